@@ -6,9 +6,6 @@
 
 #![forbid(unsafe_code)]
 
-#[path = "../tests/support/mod.rs"]
-mod support;
-
 use std::fs;
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -51,6 +48,7 @@ const REQUESTED: [(&str, &str); 14] = [
 ];
 
 fn main() {
+    support::node::set_default_binary(env!("CARGO_BIN_EXE_corelane"));
     let args: Vec<String> = std::env::args().skip(1).collect();
     // `cargo test --benches` only wants to know that it builds.
     if !args.iter().any(|arg| arg == "--bench") {

@@ -10,8 +10,6 @@
 mod etcd;
 #[path = "control_plane/lost_schedulers.rs"]
 mod lost_schedulers;
-#[path = "../tests/support/mod.rs"]
-mod support;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -47,6 +45,7 @@ const PARTS: [(&str, fn()); 8] = [
 ];
 
 fn main() {
+    support::node::set_default_binary(env!("CARGO_BIN_EXE_corelane"));
     let args: Vec<String> = std::env::args().skip(1).collect();
     if args.first().is_some_and(|arg| arg == LOG_MEMBER) {
         return log_member(&args[1..]);

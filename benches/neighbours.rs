@@ -6,16 +6,13 @@
 
 #![forbid(unsafe_code)]
 
-#[path = "../tests/support/mod.rs"]
-mod support;
-
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use shards::partition::Partition;
-use shards::slot::slot_of;
+use base::partition::Partition;
+use base::slot::slot_of;
 use support::http_client::HttpClient;
 use support::http_node::{Folder, flags, proxy};
 use support::http_server::Upstream;
@@ -27,6 +24,7 @@ use support::{Client, DRIVERS, Node, Options, http_load, quantile, tools};
 const DURATION: Duration = Duration::from_secs(2);
 
 fn main() {
+    support::node::set_default_binary(env!("CARGO_BIN_EXE_corelane"));
     // `cargo test --benches` only wants to know that it builds.
     if !std::env::args().any(|arg| arg == "--bench") {
         return;

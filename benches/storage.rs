@@ -5,9 +5,6 @@
 
 #![forbid(unsafe_code)]
 
-#[path = "../tests/support/mod.rs"]
-mod support;
-
 use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,6 +26,7 @@ const PARTS: [(&str, fn()); 4] =
     [("always", always), ("everysec", everysec), ("snapshot", snapshot), ("restart", restart)];
 
 fn main() {
+    support::node::set_default_binary(env!("CARGO_BIN_EXE_corelane"));
     let args: Vec<String> = std::env::args().skip(1).collect();
     // `cargo test --benches` only wants to know that it builds.
     if !args.iter().any(|arg| arg == "--bench") {

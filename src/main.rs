@@ -2,46 +2,19 @@
 
 #![forbid(unsafe_code)]
 
-mod access_log;
-mod announce;
-mod args;
-mod certificates;
-mod client;
-mod cluster;
-mod config;
-mod control;
-mod cores;
-mod data_dir;
-mod flag_file;
-mod jobs;
-mod listeners;
-mod log_options;
-mod logging;
-mod metrics;
-mod names;
-mod node_settings;
-mod proxy_setup;
+mod cli;
+mod node;
 #[cfg(test)]
 mod reference;
-mod reload;
-mod route_list;
-mod salvage;
-mod serve;
-mod shard_threads;
-mod signals;
-mod sockets;
 mod stdout;
-mod storage;
-mod traces;
-mod transfer;
-mod trim;
-mod upstream_tls;
 
 use std::process::ExitCode;
 
 use controlplane::jobs::{Preparation, become_command};
 
-use log_options::LogFormat;
+use cli::log_options::LogFormat;
+use cli::{args, client, config, jobs, salvage, transfer};
+use node::{logging, serve, signals};
 
 fn main() -> ExitCode {
     let ended = match args::read() {

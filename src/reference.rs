@@ -1,5 +1,5 @@
-//! The pages docs/FLAGS.md, SETTINGS.md and ERRORS.md, made from what the program itself
-//! has, and the figures of docs/limits.md compared with it. `CORELANE_UPDATE=1 cargo test -p corelane
+//! The pages docs/reference/flags.md, settings.md and errors.md, made from what the program itself
+//! has, and the figures of docs/reference/limits.md compared with it. `CORELANE_UPDATE=1 cargo test -p corelane
 //! --bin corelane` writes them anew.
 //!
 //! Owns what is written by hand beside the tables: what to do about an error.
@@ -9,25 +9,25 @@ use std::fmt::Write;
 use clap::{Arg, Command};
 use controlplane::admin::loaded::MAX_ROUTES;
 use dataplane::proxy::ProxyError;
-use shards::config::{MAX_CANDIDATES, MAX_PATH, MAX_SEGMENTS};
+use routing::config::{MAX_CANDIDATES, MAX_PATH, MAX_SEGMENTS};
 use shards::limit;
 use shards::partition::MAX_SHARDS;
 use shards::persistence::Durability;
 use shards::settings::{PARAMETERS, Settings};
 
-use crate::args;
-use crate::config;
+use crate::cli::args;
+use crate::cli::config;
 
 /// Makes a page.
 type Writer = fn() -> String;
 
 const PAGES: [(&str, Writer); 3] =
-    [("FLAGS.md", flags), ("SETTINGS.md", settings), ("ERRORS.md", errors)];
+    [("flags.md", flags), ("settings.md", settings), ("errors.md", errors)];
 
 #[test]
 fn the_pages_are_up_to_date() {
     for (name, page) in PAGES {
-        let path = format!("docs/{name}");
+        let path = format!("docs/reference/{name}");
         let page = page();
         if std::env::var_os("CORELANE_UPDATE").is_some() {
             std::fs::write(&path, &page).expect(name);
@@ -35,16 +35,16 @@ fn the_pages_are_up_to_date() {
         let stored = std::fs::read_to_string(&path).unwrap_or_default();
         assert!(
             stored == page,
-            "docs/{name} is stale: CORELANE_UPDATE=1 cargo test -p corelane --bin corelane"
+            "docs/reference/{name} is stale: CORELANE_UPDATE=1 cargo test -p corelane --bin corelane"
         );
     }
 }
 
-/// Figures of docs/limits.md that others can look up in the program, each with its row.
+/// Figures of docs/reference/limits.md that others can look up in the program, each with its row.
 #[test]
 fn limits_are_as_told() {
-    let page = std::fs::read_to_string("docs/limits.md");
-    let page = page.expect("docs/limits.md");
+    let page = std::fs::read_to_string("docs/reference/limits.md");
+    let page = page.expect("docs/reference/limits.md");
     let settings = Settings::default();
     let mib = |bytes: u64| format!("{} MiB", bytes >> 20);
     let count = |number: usize| config::grouped(number);
@@ -139,8 +139,8 @@ fn meaning(arg: &Arg) -> String {
 fn settings() -> String {
     let mut page = String::from(
         "# Settings\n\nRedis clients read these parameters with `CONFIG GET` and change them with `CONFIG \
-         SET`. A change lasts until the node\nstops. [Flags](FLAGS.md) and a \
-         [Keyspace](CONFIGURATION.md#keyspace) set permanent values.\n\n| parameter | default | CONFIG SET | meaning |\n| --- | --- | --- | --- |\n",
+         SET`. A change lasts until the node\nstops. [Flags](flags.md) and a \
+         [Keyspace](configuration.md#keyspace) set permanent values.\n\n| parameter | default | CONFIG SET | meaning |\n| --- | --- | --- | --- |\n",
     );
     let defaults = Settings { durability: Durability::Everysec, ..Settings::default() };
     for parameter in PARAMETERS {
@@ -162,7 +162,7 @@ const REMEDIES: [(&str, &str); 32] = [
     (
         "not_configured",
         "add an HTTPRoute with `corelane apply -f FILE`, or start the node with `--proxy URL` or \
-         `--config FILE`; see [proxy.md](proxy.md)",
+         `--config FILE`; see [proxy.md](../proxy.md)",
     ),
     ("not_attached", "use the port of the route's Gateway, or remove `parentRefs`"),
     ("no_host", "compare `hostnames` with `/routes` of the admin port"),
@@ -171,10 +171,10 @@ const REMEDIES: [(&str, &str); 32] = [
     ("loop", "correct the address of the backend that leads back to this proxy"),
     (
         "body_too_large",
-        "raise `maxBodySize` of the [ProxySettings](CONFIGURATION.md#proxysettings)",
+        "raise `maxBodySize` of the [ProxySettings](configuration.md#proxysettings)",
     ),
-    ("denied", "check the [AccessPolicies](proxy.md#access-control) of the route"),
-    ("limited", "wait as `Retry-After` says, or raise the [limit](rate-limits.md)"),
+    ("denied", "check the [AccessPolicies](../proxy.md#access-control) of the route"),
+    ("limited", "wait as `Retry-After` says, or raise the [limit](../rate-limits.md)"),
     ("no_bucket", "raise `--limit-buckets`"),
     ("no_backend", "add the Service that the route names, or give it a weight above 0"),
     ("unresolved", "read the log, and check the name with `getent hosts NAME`"),
@@ -189,7 +189,10 @@ const REMEDIES: [(&str, &str); 32] = [
         "add endpoints, or raise `circuitBreaker.maxParallelRequests` or `pendingTimeout`",
     ),
     ("connect_failed", "start the backend, and check its address in `/routes` of the admin port"),
-    ("upstream_tls", "read the log; [TLS to backends](tls.md#tls-to-backends) explains the check"),
+    (
+        "upstream_tls",
+        "read the log; [TLS to backends](../tls.md#tls-to-backends) explains the check",
+    ),
     ("connect_timeout", "check the address and the firewall"),
     ("response_timeout", "check the backend, or raise `timeouts` of the route"),
     ("request_timeout", "check the backend, or raise `timeouts.request` of the route"),

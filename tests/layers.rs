@@ -24,7 +24,7 @@ const NOT_IN_SHARDS: [&str; 6] = ["tokio", "io-uring", "mio", "socket2", "rand",
 fn packages() -> Vec<Value> {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--no-deps", "--offline", "--manifest-path"])
-        .arg("Cargo.toml")
+        .arg(support::root().join("Cargo.toml"))
         .output()
         .expect("run cargo metadata");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

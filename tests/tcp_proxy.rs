@@ -2,7 +2,8 @@
 
 #![forbid(unsafe_code)]
 
-mod support;
+#[macro_use]
+extern crate support;
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::eventually;
-use crate::support::http_client::HttpClient;
-use crate::support::http_node::Folder;
-use crate::support::machines::{Machines, address};
+use support::eventually;
+use support::http_client::HttpClient;
+use support::http_node::Folder;
+use support::machines::{Machines, address};
 
 /// How long it may take until one leads.
 const SOON: Duration = Duration::from_secs(60);

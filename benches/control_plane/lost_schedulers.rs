@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::support::eventually;
 use super::{Cluster, IDLE_WORKERS, NODES, SOON, job, shown};
+use support::eventually;
 
 const JOBS: usize = 10_000;
 /// So many of them keep all their runs, which are looked at in the end.

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use shards::config::CompiledConfig;
-use shards::config::input::{ConfigInput, Match, Path, Protocol, Route, Rule};
-use shards::route::{self, Patterns, Request};
+use routing::config::CompiledConfig;
+use routing::config::input::{ConfigInput, Match, Path, Protocol, Route, Rule};
+use routing::route::{self, Patterns, Request};
 
 /// Rules that are looked at until one is found that leads to a server.
 const MOST_RULES: usize = 1_000;

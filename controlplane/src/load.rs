@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use routing::config::{BackendId, CompiledConfig, ProxySettings};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use shards::config::{BackendId, CompiledConfig, ProxySettings};
 
 use crate::compile::{
     BackendTls, ListenerCertificate, Overlap, ResolvedRoutes, backend_tls, certificates, compile,

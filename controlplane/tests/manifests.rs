@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use controlplane::resources::Diagnostic;
 use controlplane::{Loaded, load_text};
-use shards::config::{BackendId, LimitId, RuleId};
+use routing::config::{BackendId, LimitId, RuleId};
 
 fn manifests(folder: &str) -> Vec<PathBuf> {
     let folder = Path::new("tests/manifests").join(folder);
@@ -177,7 +177,7 @@ fn a_limit_whose_buckets_can_have_no_name_is_an_error() {
             keys.join(", ")
         )
     };
-    let room = shards::limit::LONGEST_NAME - "abc".len();
+    let room = base::rate::LONGEST_NAME - "abc".len();
     load_text("a.yaml", &policy(room), 1).expect("a name of colons");
     let expected = "a.yaml:4:43: spec.limits[0].key: expected fewer: the name of a bucket, \
         abc:VALUE:VALUE and so on, has at most 512 bytes";

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use controlplane::configuration::{Change, ConfigState, SourceText, plan_apply, plan_delete};
 use controlplane::{Compiler, Loaded, Sources, load};
 use fastrand::Rng;
-use shards::config::RuleId;
+use routing::config::RuleId;
 
 /// What can be told of a configuration beside its tables.
 fn shown(loaded: &Loaded) -> String {

@@ -3,7 +3,7 @@
 
 use controlplane::load_text;
 use dataplane::proxy::EndpointRegistry;
-use shards::settings::Settings;
+use shards::settings::{Settings, parameter};
 
 /// See the module's text.
 pub fn manifests(data: &[u8]) {
@@ -18,8 +18,15 @@ pub fn manifests(data: &[u8]) {
             let ports: Vec<_> = loaded.config.ports().map(|(_, number)| number).collect();
             let served = EndpointRegistry::new(1).activate(loaded.config, &ports);
             assert!(served.is_ok(), "what is valid is served: {}", served.unwrap_err());
-            let applied = loaded.keyspace.apply(&mut Settings::default());
-            assert_eq!(applied, Ok(()), "what is valid is a setting");
+            let maxmemory = loaded.keyspace.maxmemory.map(|bytes| bytes.to_string());
+            for (name, value) in
+                [("maxmemory", maxmemory), ("maxmemory-policy", loaded.keyspace.eviction)]
+            {
+                let set = parameter(name).and_then(|parameter| parameter.set).expect("a setting");
+                let applied =
+                    value.map_or(Ok(()), |value| set(&mut Settings::default(), value.as_bytes()));
+                assert_eq!(applied, Ok(()), "CONFIG SET accepts a valid Keyspace");
+            }
         }
         Err(faults) => {
             assert!(!faults.is_empty(), "an error says what is wrong");

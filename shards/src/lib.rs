@@ -3,15 +3,11 @@
 //! No sockets, no threads, no clocks and no randomness of its own: bytes, the time and
 //! a seed come in, bytes and effects go out, so that whole shards can be simulated.
 
-pub mod balance;
 pub mod blocking;
-pub mod breaker;
 pub mod command;
-pub mod config;
 pub mod effects;
 pub mod fault;
 pub mod glob;
-pub mod ids;
 pub mod journal;
 pub mod latency;
 pub mod limit;
@@ -20,24 +16,19 @@ pub mod memory_budget;
 pub mod multi_shard;
 pub mod notify;
 pub mod number;
-pub mod partition;
 pub mod pause;
 pub mod persistence;
 pub mod pubsub;
 pub mod refreshes;
 pub mod reply;
 pub mod reply_queue;
-mod rng;
-pub mod route;
 pub mod script;
 pub mod session;
 pub mod settings;
-pub mod slot;
 pub mod slow_log;
 pub mod snapshot;
 pub mod stats;
 pub mod store;
-pub mod swar;
-pub mod time;
-pub mod timer_wheel;
 pub mod watch;
+
+pub use base::{ids, partition, rng, slot, swar, time, timer_wheel};

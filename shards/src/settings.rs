@@ -17,7 +17,7 @@ use crate::persistence::Durability;
 use crate::store::{EvictionPolicy, Packing};
 use parameters::POLICIES;
 pub(crate) use parameters::percentiles;
-pub use parameters::{PARAMETERS, Parameter, Refusal, parameter, parse_bytes};
+pub use parameters::{PARAMETERS, Parameter, Refusal, parameter};
 pub use unused::{UNUSED, Unused};
 
 /// When a client's pending output gets it closed; 0 is never.

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::support::http_client::HttpClient;
-use crate::support::http_node::{allow_files, counter, expect_files_back, open_files, proxy};
-use crate::support::http_server::Upstream;
-use crate::support::{connect_one_of_many, eventually, tell};
+use support::http_client::HttpClient;
+use support::http_node::{allow_files, counter, expect_files_back, open_files, proxy};
+use support::http_server::Upstream;
+use support::{connect_one_of_many, eventually, tell};
 
 const WANTED: usize = 20_000;
 /// Open files that a node keeps for itself; of the others it gives fifteen of sixteen to clients.

@@ -7,8 +7,7 @@
 #![forbid(unsafe_code)]
 
 #[macro_use]
-#[path = "../support/mod.rs"]
-mod support;
+extern crate support;
 
 mod http;
 mod resp;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::support::{Client, Node, connect_one_of_many, eventually, tell};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use support::{Client, Node, connect_one_of_many, eventually, tell};
 
 const WANTED: usize = 20_000;
 /// Open files that are no connection, in the node and in this test.

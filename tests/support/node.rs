@@ -72,10 +72,18 @@ pub struct Node {
     password: Option<String>,
 }
 
-/// The binary under test: the one that cargo built for the tests, or another on request.
+static BINARY: std::sync::OnceLock<PathBuf> = std::sync::OnceLock::new();
+
+/// The binary under test. Cargo builds no binary for another package, so `./test` names it.
 pub fn binary() -> PathBuf {
-    std::env::var_os("CORELANE_BINARY")
-        .map_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_corelane")), PathBuf::from)
+    let named = std::env::var_os("CORELANE_BINARY").map(PathBuf::from);
+    let binary = named.or_else(|| BINARY.get().cloned());
+    binary.expect("CORELANE_BINARY is not set: run these tests with `./test quick FILTER`")
+}
+
+/// Sets the binary that is used without `CORELANE_BINARY`. For benchmarks, which cargo gives one.
+pub fn set_default_binary(path: &str) {
+    BINARY.get_or_init(|| path.into());
 }
 
 /// Shards of each node; a whole run of tests is with one number of them.

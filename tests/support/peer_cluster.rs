@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use shards::ids::ShardId;
-use shards::partition::Partition;
+use base::ids::ShardId;
+use base::partition::Partition;
 
 use super::node::fresh_dir;
 use super::peer::free_address;

@@ -16,7 +16,7 @@ use crate::verdict::Objection;
 /// Points of the curve of percentiles for each time that the distance to 100 % halves.
 const TICKS: u32 = 5;
 
-/// See docs/benchmarking.md for the fields.
+/// See docs/corelane-bench.md for the fields.
 pub(crate) fn summary(plan: &Plan, outcome: &Outcome, objections: &[Objection]) -> Value {
     let (latency, counts) = (outcome.latency(), &outcome.record.counts);
     let seconds = outcome.measured.0 as f64 / 1e9;

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use base::file::{FileHeader, FileKind};
 use serde::{Deserialize, Serialize};
-use shards::journal::{FileHeader, FileKind};
 
 use crate::peer::{Authority, Identity};
 use crate::stored_file::{self, FileError};

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use shards::config::access::Access;
+use routing::config::access::Access;
 
 use super::limits::{resolve, routes_by_id};
 use crate::resources::model::{Id, Model, RouteRule};

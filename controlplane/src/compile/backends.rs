@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
-use shards::config::input::Backend;
+use routing::config::input::Backend;
 
 use crate::resources::model::{
     BackendRef, EndpointSlice, Id, Model, ReferenceGrant, Service, TrafficPolicy,

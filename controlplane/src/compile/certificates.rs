@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
-use shards::config::Protocol;
+use routing::config::Protocol;
 
 use crate::resources::model::{Gateway, GatewayListener, Id, Model, ReferenceGrant, Secret};
 use crate::resources::{Diagnostic, Known, SourceLocation};

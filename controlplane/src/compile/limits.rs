@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use shards::config::input::Limit;
+use routing::config::input::Limit;
 
 use crate::resources::model::{HttpRoute, Id, Model, RateLimitPolicy, TargetRef};
 use crate::resources::{Diagnostic, Known, SourceLocation, hint};

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use shards::config::input::{Listener, Protocol};
+use routing::config::input::{Listener, Protocol};
 
 use crate::resources::model::{Gateway, HttpRoute, Id, Model, ParentRef, TcpRoute};
 use crate::resources::{Diagnostic, Known, SourceLocation, Spanned, hint};

@@ -26,8 +26,8 @@ pub(crate) use certificates::certificates;
 pub(crate) use overlaps::{Overlap, overlaps};
 pub(crate) use resolved::ResolvedRoutes;
 
-use shards::config::input::{ConfigInput, Route};
-use shards::config::{CompiledConfig, MAX_CANDIDATES};
+use routing::config::input::{ConfigInput, Route};
+use routing::config::{CompiledConfig, MAX_CANDIDATES};
 
 use crate::example::Example;
 use crate::resources::model::Model;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use shards::config::{CompiledConfig, RouteRow, RuleView};
+use routing::config::{CompiledConfig, RouteRow, RuleView};
 
 use crate::PROXY_FLAG;
 use crate::resources::model::Id;

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use shards::config::input::Route;
+use routing::config::input::Route;
 
 use crate::resources::model::{
     AccessPolicy, Gateway, HttpRoute, Model, RateLimitPolicy, ReferenceGrant, Service,

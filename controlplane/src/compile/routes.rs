@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use shards::config::input::{Route, Rule};
+use routing::config::input::{Route, Rule};
 
 use super::access::AccessRules;
 use super::backends::Backends;

@@ -1,5 +1,5 @@
 //! The log on disk, written and synced by a thread of its own: one sync for all that came during
-//! the last one. Segments and frames are those of `shards::journal`; docs/storage-format.md draws
+//! the last one. Segments and frames are those of `base::file`; docs/storage-format.md draws
 //! them.
 //!
 //! ```text
@@ -15,11 +15,11 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
-use shards::journal::{
+use base::file::{
     BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId,
     Position, Salt, Scan, ScanEnd, Scanned,
 };
-use shards::time::UnixMs;
+use base::time::UnixMs;
 
 use crate::service::now_ms;
 

@@ -4,9 +4,9 @@
 
 use std::net::IpAddr;
 
-use shards::config::access::Network;
-use shards::config::{RoutePathError, route_path};
-use shards::time::Nanos;
+use base::time::Nanos;
+use routing::config::access::Network;
+use routing::config::{RoutePathError, route_path};
 
 use super::schema::Format;
 
@@ -299,7 +299,7 @@ pub fn bytes(text: &str) -> Option<u64> {
         "mi" => 1 << 20,
         "gi" => 1 << 30,
         "ti" => 1 << 40,
-        unit => shards::settings::parse_bytes(&format!("1{unit}"))?,
+        unit => base::size::parse_bytes(&format!("1{unit}"))?,
     };
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     // More digits than these are less than a byte.

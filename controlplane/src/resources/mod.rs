@@ -1,11 +1,11 @@
 //! The documents that operators write: Gateway, HTTPRoute, Service and so on.
 //!
 //! Owns one schema (`schema`, `kinds`) from which everything else is made: what is accepted, the
-//! errors, `corelane explain`, the JSON Schema for editors, docs/CONFIGURATION.md. Reads no file
+//! errors, `corelane explain`, the JSON Schema for editors, docs/reference/configuration.md. Reads no file
 //! and resolves no reference between documents: that is `load` and `compile`.
 //!
 //! ```text
-//!   text --yaml--> tree with places --check(schema)--> model --compile--> shards::config
+//!   text --yaml--> tree with places --check(schema)--> model --compile--> routing::config
 //! ```
 //! Errors are gathered, never only the first: each says file, line, column, field, and what was
 //! expected. A document with an error is not compiled, but what it refers to is checked as far as that

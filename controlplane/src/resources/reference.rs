@@ -1,4 +1,4 @@
-//! docs/CONFIGURATION.md, from the schema.
+//! docs/reference/configuration.md, from the schema.
 
 use std::fmt::Write as _;
 
@@ -109,7 +109,7 @@ mod tests {
     /// `CORELANE_UPDATE=1 cargo test` writes the page anew.
     #[test]
     fn the_page_is_up_to_date() {
-        let path = "../docs/CONFIGURATION.md";
+        let path = "../docs/reference/configuration.md";
         let page = super::reference_markdown();
         if std::env::var_os("CORELANE_UPDATE").is_some() {
             std::fs::write(path, &page).unwrap();
@@ -117,7 +117,7 @@ mod tests {
         let stored = std::fs::read_to_string(path).unwrap_or_default();
         assert!(
             stored == page,
-            "docs/CONFIGURATION.md is stale: CORELANE_UPDATE=1 cargo test -p controlplane"
+            "docs/reference/configuration.md is stale: CORELANE_UPDATE=1 cargo test -p controlplane"
         );
     }
 }

@@ -1,7 +1,7 @@
 //! The one form of a path that is routed on and forwarded: its normal form
-//! ([`shards::route::path`]), which routes have as well. What has none is refused.
+//! ([`routing::route::path`]), which routes have as well. What has none is refused.
 
-use shards::route::path::{PathError, normalize};
+use routing::route::path::{PathError, normalize};
 
 use super::ParseError;
 

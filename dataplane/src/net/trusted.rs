@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-pub use shards::config::access::Network;
+pub use routing::config::access::Network;
 
 use crate::http::{Fields, KnownHeader};
 

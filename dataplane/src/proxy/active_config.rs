@@ -12,20 +12,20 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use shards::balance::{Health, Maglev};
-use shards::breaker::Breaker;
-use shards::config::{
+use routing::balance::{Health, Maglev};
+use routing::breaker::Breaker;
+use routing::config::{
     BackendId, BackendView, CompiledConfig, PortId, Protocol, ProxySettings, RuleId,
 };
+use routing::route::Patterns;
 use shards::limit::{Policies, Rate};
-use shards::route::Patterns;
 
-use super::conns::{AddressText, Target};
-use super::endpoint_failure::{Failure, LastFailure};
-use super::members::Members;
-use super::request_counts::RequestCounts;
-use super::rule_plan::RulePlan;
-use super::share::IdleCount;
+use super::backend::endpoint_failure::{Failure, LastFailure};
+use super::backend::members::Members;
+use super::backend::share::IdleCount;
+use super::h1::conns::{AddressText, Target};
+use super::observe::request_counts::RequestCounts;
+use super::policy::rule_plan::RulePlan;
 use crate::driver::clock;
 use crate::net;
 use crate::net::trusted::TrustedProxies;
@@ -51,7 +51,7 @@ pub(super) struct Endpoint {
 
 /// What all shards and generations know of an endpoint.
 #[derive(Debug)]
-pub(super) struct EndpointState {
+pub(crate) struct EndpointState {
     pub(super) health: Health,
     pub(super) failure: LastFailure,
     /// Of its health checks.

@@ -17,10 +17,10 @@ const KEPT_LARGE: usize = 16;
 const SMALL_BUFFER_BYTES: usize = 2 * RECEIVE_BUFFER_BYTES;
 /// Longer ones are given back to the allocator: a connection's credit, and what comes before it
 /// is stopped.
-pub(super) const LARGE_BUFFER_BYTES: usize = super::SEND_CREDIT_BYTES + 2 * RECEIVE_BUFFER_BYTES;
+pub(crate) const LARGE_BUFFER_BYTES: usize = super::SEND_CREDIT_BYTES + 2 * RECEIVE_BUFFER_BYTES;
 
 #[derive(Debug)]
-pub(super) struct Buffers {
+pub(crate) struct Buffers {
     small: Pool,
     large: Vec<Vec<u8>>,
     /// Bytes of those that were given back to the allocator.
@@ -37,13 +37,13 @@ impl Default for Buffers {
 
 impl Buffers {
     /// An empty buffer with some room.
-    pub(super) fn take(&mut self) -> Vec<u8> {
+    pub(crate) fn take(&mut self) -> Vec<u8> {
         self.small.take()
     }
 
     /// Makes sure that a buffer has memory.
     #[inline]
-    pub(super) fn fill(&mut self, buffer: &mut Vec<u8>) {
+    pub(crate) fn fill(&mut self, buffer: &mut Vec<u8>) {
         if buffer.capacity() == 0 {
             *buffer = self.take();
         }
@@ -51,7 +51,7 @@ impl Buffers {
 
     /// Makes room for so many more bytes; a large buffer has `most`, if that is more.
     #[inline]
-    pub(super) fn make_room(&mut self, buffer: &mut Vec<u8>, more: usize, most: usize) {
+    pub(crate) fn make_room(&mut self, buffer: &mut Vec<u8>, more: usize, most: usize) {
         let len = buffer.len() + more;
         if buffer.capacity() < len && len > 2 * NEW_BUFFER_BYTES {
             self.grow(buffer, len, most);
@@ -72,7 +72,7 @@ impl Buffers {
     }
 
     /// Takes the memory of what has been sent back.
-    pub(super) fn put_payload(&mut self, payload: Payload) {
+    pub(crate) fn put_payload(&mut self, payload: Payload) {
         let (mut bytes, list) = payload.into_buffers();
         self.put(&mut bytes);
         if list.capacity() > 0 && self.lists.len() < MAX_KEPT {
@@ -82,7 +82,7 @@ impl Buffers {
 
     /// Whether so many bytes have been given back to the allocator; from a yes on they are
     /// counted anew.
-    pub(super) fn take_dropped(&mut self, many: usize) -> bool {
+    pub(crate) fn take_dropped(&mut self, many: usize) -> bool {
         let enough = self.dropped >= many;
         if enough {
             self.dropped = 0;
@@ -92,14 +92,14 @@ impl Buffers {
 
     /// A burst ebbs: what it has left here is given back to the allocator, but for what some
     /// connections need.
-    pub(super) fn let_go(&mut self) {
+    pub(crate) fn let_go(&mut self) {
         self.large = Vec::new();
         self.small.shrink(STAY_BYTES);
         self.lists.truncate(self.small.len());
     }
 
     /// A list for received bytes that are spliced in.
-    pub(super) fn fill_list(&mut self, list: &mut Vec<(usize, RetainedBuffer)>) {
+    pub(crate) fn fill_list(&mut self, list: &mut Vec<(usize, RetainedBuffer)>) {
         if list.capacity() == 0 {
             *list = self.lists.pop().unwrap_or_default();
         }
@@ -107,7 +107,7 @@ impl Buffers {
 
     /// Takes a buffer's memory back.
     #[inline]
-    pub(super) fn put(&mut self, buffer: &mut Vec<u8>) {
+    pub(crate) fn put(&mut self, buffer: &mut Vec<u8>) {
         // Most have none: what is rare in a request has buffers of its own.
         if buffer.capacity() > 0 {
             self.keep(std::mem::take(buffer));

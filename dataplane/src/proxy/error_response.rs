@@ -12,8 +12,8 @@
 
 use std::sync::LazyLock;
 
-use super::access_log::text;
 use super::error::ProxyError;
+use super::observe::access_log::text;
 use crate::http::ParseError;
 use crate::http::write::decimal;
 

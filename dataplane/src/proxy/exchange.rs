@@ -7,30 +7,30 @@
 
 use std::sync::Arc;
 
-use shards::config::RuleId;
+use routing::config::RuleId;
 use shards::time::Nanos;
 
 use super::buffers::Buffers;
-use super::conns::Target;
 use super::error::ProxyError;
-use super::filters::FilterPlan;
-use super::gate::Ticket;
-use super::request_id::RequestId;
+use super::h1::conns::Target;
+use super::observe::request_id::RequestId;
+use super::policy::filters::FilterPlan;
+use super::policy::gate::Ticket;
 use crate::driver::ConnKey;
 use crate::http::{Body, Fields, Framing, Method, ParseError};
 
 /// One of the streams of a connection. HTTP/1.1 has no others than the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct StreamId(pub(super) u32);
+pub(crate) struct StreamId(pub(super) u32);
 
 impl StreamId {
     /// The only stream of a connection that speaks HTTP/1.1.
-    pub(super) const HTTP1: Self = Self(0);
+    pub(crate) const HTTP1: Self = Self(0);
 }
 
 /// Who has asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(crate) enum Origin {
     /// A client, over a stream of its connection: the answer is written there.
     Client(ConnKey, StreamId),
     /// A health check: nobody waits for the answer.
@@ -39,94 +39,94 @@ pub(super) enum Origin {
 
 /// One request and its answer.
 #[derive(Debug)]
-pub(super) struct Exchange {
-    pub(super) origin: Origin,
-    pub(super) id: RequestId,
-    pub(super) started: Nanos,
+pub(crate) struct Exchange {
+    pub(crate) origin: Origin,
+    pub(crate) id: RequestId,
+    pub(crate) started: Nanos,
     /// Who answers it: a server's connection, and which of its streams.
-    pub(super) upstream: Option<(ConnKey, StreamId)>,
+    pub(crate) upstream: Option<(ConnKey, StreamId)>,
     /// Where it went, for a second try and for the records.
-    pub(super) endpoint: Option<Target>,
-    pub(super) head: Head,
+    pub(crate) endpoint: Option<Target>,
+    pub(crate) head: Head,
     /// What is still to come of the request.
-    pub(super) request: Body,
+    pub(crate) request: Body,
     /// Bytes of the request's content so far, and those of them that nobody wanted.
-    pub(super) request_bytes: u64,
-    pub(super) discarded: u64,
+    pub(crate) request_bytes: u64,
+    pub(crate) discarded: u64,
     /// The same when its speed was last looked at, and when that was.
-    pub(super) request_bytes_then: u64,
-    pub(super) request_looked: Nanos,
+    pub(crate) request_bytes_then: u64,
+    pub(crate) request_looked: Nanos,
     /// The answer's status, once its head has come.
-    pub(super) status: u16,
+    pub(crate) status: u16,
     /// Bytes of the answer's content so far.
-    pub(super) response_bytes: u64,
+    pub(crate) response_bytes: u64,
     /// How the content is sent to the client.
-    pub(super) response: Framing,
+    pub(crate) response: Framing,
     /// When the answer's head came.
-    pub(super) answered: Option<Nanos>,
+    pub(crate) answered: Option<Nanos>,
     /// Why it is our own answer, or was broken off.
-    pub(super) cause: Option<ProxyError>,
+    pub(crate) cause: Option<ProxyError>,
     /// What was wrong with the answer's head.
-    pub(super) refusal: Option<ParseError>,
-    pub(super) tries: u8,
+    pub(crate) refusal: Option<ParseError>,
+    pub(crate) tries: u8,
     /// How often it has been sent again.
-    pub(super) resent: u32,
+    pub(crate) resent: u32,
     /// Whether the answer at hand is passed on, whatever its status is.
-    pub(super) is_settled: bool,
+    pub(crate) is_settled: bool,
     /// Its place among the requests that its service may have.
-    pub(super) ticket: Option<Ticket>,
+    pub(crate) ticket: Option<Ticket>,
     /// What its rule changes.
-    pub(super) filters: Option<Arc<FilterPlan>>,
+    pub(crate) filters: Option<Arc<FilterPlan>>,
     /// Whether the server has said that it wants the content.
-    pub(super) continued: bool,
+    pub(crate) continued: bool,
     /// Interim answers so far.
-    pub(super) interims: u16,
+    pub(crate) interims: u16,
     /// Whether the client takes trailers.
-    pub(super) trailers: bool,
+    pub(crate) trailers: bool,
     /// Whether the client's connection ends with the answer.
-    pub(super) close: bool,
+    pub(crate) close: bool,
     /// When something last came or went.
-    pub(super) progress: Nanos,
+    pub(crate) progress: Nanos,
     /// How long it may not.
-    pub(super) patience: Nanos,
+    pub(crate) patience: Nanos,
     /// How long one server may take in all, and when that is over for the one at hand. What the
     /// client takes for its part is not counted.
-    pub(super) backend: Nanos,
-    pub(super) backend_until: Nanos,
+    pub(crate) backend: Nanos,
+    pub(crate) backend_until: Nanos,
     /// Since when the server has taken all that has come of the request, and waits for the client.
-    pub(super) client_awaited: Option<Nanos>,
+    pub(crate) client_awaited: Option<Nanos>,
     /// When all must be over.
-    pub(super) until: Nanos,
+    pub(crate) until: Nanos,
     /// The client's own name for it, if that is kept.
-    pub(super) given: Vec<u8>,
+    pub(crate) given: Vec<u8>,
     /// The record's beginning, if there is an access log.
-    pub(super) record: Vec<u8>,
+    pub(crate) record: Vec<u8>,
     /// Its span in a trace: the number, and what there is of it, if anybody hears of it.
-    pub(super) span: u64,
-    pub(super) trace: Vec<u8>,
+    pub(crate) span: u64,
+    pub(crate) trace: Vec<u8>,
     /// Fields that the limiter adds to the answer.
-    pub(super) extra: Vec<u8>,
+    pub(crate) extra: Vec<u8>,
     /// Fields that Connection names, of the request and of the answer: they do not go on as
     /// trailers.
-    pub(super) request_hops: Vec<u8>,
-    pub(super) response_hops: Vec<u8>,
+    pub(crate) request_hops: Vec<u8>,
+    pub(crate) response_hops: Vec<u8>,
     /// Which idle connection of another shard is waited for, and whether one has been.
-    pub(super) borrowing: Option<u32>,
-    pub(super) borrowed: bool,
+    pub(crate) borrowing: Option<u32>,
+    pub(crate) borrowed: bool,
     /// The head, while another shard decides on a limit, or looks for an idle connection.
-    pub(super) held: Vec<u8>,
+    pub(crate) held: Vec<u8>,
     /// Limits that have been asked, and the generation of the configuration that has them.
-    pub(super) limits: usize,
-    pub(super) generation: u64,
+    pub(crate) limits: usize,
+    pub(crate) generation: u64,
     /// Which question is open.
-    pub(super) asked: u32,
+    pub(crate) asked: u32,
     /// The rule that the request was found by, and the generation of the configuration that has it.
-    pub(super) matched: Option<(u64, RuleId)>,
+    pub(crate) matched: Option<(u64, RuleId)>,
 }
 
 impl Exchange {
     /// Nothing is known yet but who asks.
-    pub(super) fn new(origin: Origin) -> Self {
+    pub(crate) fn new(origin: Origin) -> Self {
         let head = Head {
             is_head: false,
             method: Method::Get,
@@ -186,48 +186,48 @@ impl Exchange {
     }
 
     /// The connection to the server that answers it.
-    pub(super) fn server(&self) -> Option<ConnKey> {
+    pub(crate) fn server(&self) -> Option<ConnKey> {
         self.upstream.map(|(conn, _)| conn)
     }
 
     /// The client's own name for it.
-    pub(super) fn given_id(&self) -> Option<&[u8]> {
+    pub(crate) fn given_id(&self) -> Option<&[u8]> {
         (!self.given.is_empty()).then_some(&self.given)
     }
 
     /// Whether the client owes bytes: not while it waits for a 100, nor while the request has no
     /// server yet, since nothing of the content is read then.
-    pub(super) fn awaits_content(&self) -> bool {
+    pub(crate) fn awaits_content(&self) -> bool {
         let waits = self.head.expects_continue && self.request_bytes == 0 && !self.continued;
         !self.request.is_done() && !waits && self.held.is_empty()
     }
 
     /// The server has taken all that there is: from here on its time does not run.
-    pub(super) fn await_client(&mut self, now: Nanos) {
+    pub(crate) fn await_client(&mut self, now: Nanos) {
         if self.client_awaited.is_none() && self.awaits_content() {
             self.client_awaited = Some(now);
         }
     }
 
     /// The client has gone on; says whether the server's time runs again.
-    pub(super) fn stop_awaiting_client(&mut self, now: Nanos) -> bool {
+    pub(crate) fn stop_awaiting_client(&mut self, now: Nanos) -> bool {
         let Some(since) = self.client_awaited.take() else { return false };
         self.backend_until = self.backend_until.after(now.since(since));
         true
     }
 
     /// The speed of the content is looked at from here on.
-    pub(super) fn look_at_speed(&mut self, now: Nanos) {
+    pub(crate) fn look_at_speed(&mut self, now: Nanos) {
         (self.request_bytes_then, self.request_looked) = (self.request_bytes, now);
     }
 
     /// Whether an answer is under way whose end is the connection's.
-    pub(super) fn ends_with_connection(&self) -> bool {
+    pub(crate) fn ends_with_connection(&self) -> bool {
         self.status != 0 && self.response == Framing::UntilClose
     }
 
     /// Adds what limits and filters have to say to an answer's fields, and omits what they remove.
-    pub(super) fn add_fields(&self, added: &mut Vec<u8>, fields: &mut Fields, bytes: &[u8]) {
+    pub(crate) fn add_fields(&self, added: &mut Vec<u8>, fields: &mut Fields, bytes: &[u8]) {
         added.extend_from_slice(&self.extra);
         if let Some(filters) = &self.filters {
             filters.response.omit(fields, bytes);
@@ -236,7 +236,7 @@ impl Exchange {
     }
 
     /// Makes it ready for the next request; keeps the memory of short texts.
-    pub(super) fn clear(&mut self, buffers: &mut Buffers) {
+    pub(crate) fn clear(&mut self, buffers: &mut Buffers) {
         buffers.put(&mut self.record);
         buffers.put(&mut self.trace);
         buffers.put(&mut self.held);
@@ -250,16 +250,16 @@ impl Exchange {
 
 /// What is remembered of a request's head.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Head {
+pub(crate) struct Head {
     /// Whether the answer has no content whatever its head says.
-    pub(super) is_head: bool,
-    pub(super) method: Method,
+    pub(crate) is_head: bool,
+    pub(crate) method: Method,
     /// Whether a second one does what one does (RFC 9110 section 9.2.2).
-    pub(super) idempotent: bool,
+    pub(crate) idempotent: bool,
     /// Whether the client speaks HTTP/1.0.
-    pub(super) old: bool,
+    pub(crate) old: bool,
     /// Whether it wants to speak another protocol.
-    pub(super) upgrade: bool,
+    pub(crate) upgrade: bool,
     /// Whether it waits for a 100 before it sends the content.
-    pub(super) expects_continue: bool,
+    pub(crate) expects_continue: bool,
 }

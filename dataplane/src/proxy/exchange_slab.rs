@@ -11,14 +11,14 @@ use crate::driver::{ConnKey, make_room};
 
 /// Names one exchange of a shard, and after its end none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ExchangeId {
+pub(crate) struct ExchangeId {
     index: u32,
     generation: u32,
 }
 
 /// See the module's text.
 #[derive(Debug, Default)]
-pub(super) struct Exchanges {
+pub(crate) struct Exchanges {
     entries: Vec<Entry>,
     free: Vec<u32>,
 }
@@ -32,7 +32,7 @@ struct Entry {
 
 impl Exchanges {
     /// One begins.
-    pub(super) fn open(&mut self, origin: Origin) -> ExchangeId {
+    pub(crate) fn open(&mut self, origin: Origin) -> ExchangeId {
         let Some(index) = self.free.pop() else {
             let index = self.entries.len();
             make_room(&mut self.entries, index + 1);
@@ -46,7 +46,7 @@ impl Exchanges {
 
     /// The exchange of a connection, if it has one.
     #[inline]
-    pub(super) fn get(&mut self, id: Option<ExchangeId>) -> Option<&mut Exchange> {
+    pub(crate) fn get(&mut self, id: Option<ExchangeId>) -> Option<&mut Exchange> {
         let id = id?;
         let entry = self.entries.get_mut(id.index as usize)?;
         (entry.generation == id.generation).then_some(&mut entry.exchange)
@@ -54,7 +54,7 @@ impl Exchanges {
 
     /// The same, to be read.
     #[inline]
-    pub(super) fn peek(&self, id: Option<ExchangeId>) -> Option<&Exchange> {
+    pub(crate) fn peek(&self, id: Option<ExchangeId>) -> Option<&Exchange> {
         let id = id?;
         let entry = self.entries.get(id.index as usize)?;
         (entry.generation == id.generation).then_some(&entry.exchange)
@@ -62,7 +62,7 @@ impl Exchanges {
 
     /// The connection of the client that has asked, if one has.
     #[inline]
-    pub(super) fn client(&self, id: Option<ExchangeId>) -> Option<ConnKey> {
+    pub(crate) fn client(&self, id: Option<ExchangeId>) -> Option<ConnKey> {
         match self.peek(id)?.origin {
             Origin::Client(conn, _) => Some(conn),
             Origin::Check => None,
@@ -71,12 +71,12 @@ impl Exchanges {
 
     /// Whether it is a health check.
     #[inline]
-    pub(super) fn is_check(&self, id: Option<ExchangeId>) -> bool {
+    pub(crate) fn is_check(&self, id: Option<ExchangeId>) -> bool {
         self.peek(id).is_some_and(|exchange| exchange.origin == Origin::Check)
     }
 
     /// One is over.
-    pub(super) fn close(&mut self, id: ExchangeId, buffers: &mut Buffers) {
+    pub(crate) fn close(&mut self, id: ExchangeId, buffers: &mut Buffers) {
         let Some(exchange) = self.get(Some(id)) else { return };
         exchange.clear(buffers);
         let entry = &mut self.entries[id.index as usize];

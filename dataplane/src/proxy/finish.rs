@@ -5,14 +5,14 @@
 use shards::fault;
 
 use super::HttpProxy;
-use super::access_log::{self, ResponseFields};
-use super::body::MAX_DISCARD_BYTES;
-use super::conns::{AddressText, Client, Refused, Stage, Target, Upstream, UpstreamState};
 use super::error::ProxyError;
 use super::error_response;
 use super::exchange::Exchange;
 use super::exchange_slab::ExchangeId;
-use super::traces::SpanEnd;
+use super::h1::body::MAX_DISCARD_BYTES;
+use super::h1::conns::{AddressText, Client, Refused, Stage, Target, Upstream, UpstreamState};
+use super::observe::access_log::{self, ResponseFields};
+use super::observe::traces::SpanEnd;
 use crate::driver::{ConnKey, Driver};
 use crate::http::Body;
 use crate::shard::Context;

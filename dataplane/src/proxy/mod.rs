@@ -2,7 +2,7 @@
 //!
 //! Owns both kinds of connections, the idle ones to servers, and what an exchange between two of
 //! them has come to. Lives in the shard's loop, which hands it events and the driver. Decides
-//! nothing by itself about routes (`shards::route`), endpoints (`shards::balance`) and grammar
+//! nothing by itself about routes (`routing::route`), endpoints (`routing::balance`) and grammar
 //! (`http`). A turn:
 //!
 //! ```text
@@ -15,66 +15,45 @@
 
 #![forbid(unsafe_code)]
 
-mod access;
-mod access_log;
-mod access_writer;
 mod active_config;
-mod balancer;
-mod body;
+mod backend;
 mod buffers;
-mod connect;
-mod conns;
 mod date;
-mod dial;
-mod downstream;
-mod endpoint_failure;
 mod error;
 mod error_response;
 mod exchange;
 mod exchange_slab;
-mod filters;
 mod finish;
-mod gate;
-mod health_checks;
-mod limit_headers;
-mod limits;
-mod members;
+mod h1;
+mod observe;
 mod output;
-mod pending_requests;
 mod phases;
+mod policy;
 mod protocol;
-mod request_counts;
-mod request_id;
 mod route;
-mod rule_plan;
 mod send;
-mod share;
 mod tcp;
 mod timers;
-mod traces;
-mod tunnel;
-mod upstream;
-mod upstream_pool;
 
 use std::sync::Arc;
 
-use shards::config::ProxySettings;
+use routing::config::ProxySettings;
 use shards::ids::ShardId;
 use shards::limit::Limiter;
 use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
 
-use access_writer::LineBatch;
-pub use access_writer::{LogHandle, LogSender, LogSink, Writer, access_log};
 pub use active_config::{ActiveConfig, EndpointRegistry, EndpointView};
-pub use endpoint_failure::Failure;
+pub use backend::endpoint_failure::Failure;
+pub use backend::members::{ActiveInputs, ResolvedName};
+pub use backend::share::ShareMessage;
 pub use error::{ErrorCounts, ProxyError};
 pub(crate) use error_response::PLAIN_REFUSAL;
-pub use members::{ActiveInputs, ResolvedName};
-pub use request_counts::{BOUNDS_MS, CLASSES, RequestFigures};
-pub use share::ShareMessage;
+use observe::access_writer::LineBatch;
+pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_log};
+pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestFigures};
+pub use observe::traces::TraceSetup;
 pub(crate) use tcp::{Setup as TcpSetup, TcpProxy};
-pub use traces::TraceSetup;
 
 use crate::conn::{SendList, Table};
 use crate::driver::{ConnKey, Driver, Event, RecvBuffer, Socket};
@@ -83,19 +62,19 @@ use crate::net::proxy_protocol::ForwardedAddresses;
 use crate::publish::{Publisher, Subscriber};
 use crate::shard::{Context, Listener};
 use crate::telemetry::{Latency, ProxyStats};
-use access_log::{AccessLog, MAX_LINE_AGE};
+use backend::health_checks::HealthChecks;
+use backend::share::PendingShares;
+use backend::upstream_pool::UpstreamPool;
 use buffers::Buffers;
-use conns::{Client, Refused, Stage, Upstream};
 use date::Date;
 use exchange_slab::Exchanges;
-use health_checks::HealthChecks;
-use limits::PendingLimitChecks;
-pub use limits::RemoteLimitCheck;
-use pending_requests::PendingRequests;
-use request_id::Random;
-use share::PendingShares;
-use traces::Traces;
-use upstream_pool::UpstreamPool;
+use h1::conns::{Client, Refused, Stage, Upstream};
+use observe::access_log::{AccessLog, MAX_LINE_AGE};
+use observe::request_id::Random;
+use observe::traces::Traces;
+use policy::limits::PendingLimitChecks;
+pub use policy::limits::RemoteLimitCheck;
+use policy::pending_requests::PendingRequests;
 
 /// Bytes that one side of an exchange may have sent and the other not taken: beyond it the
 /// sender's connection stops receiving, and goes on at half of it.

@@ -11,32 +11,32 @@ use crate::driver::{ConnKey, Driver, Payload, RetainedBuffer};
 
 /// Output of one connection: what is encoded and not yet handed over, and what is on its way.
 #[derive(Debug, Default)]
-pub(super) struct Output {
-    pub(super) bytes: Vec<u8>,
+pub(crate) struct Output {
+    pub(crate) bytes: Vec<u8>,
     /// Received bytes to be spliced in, by the offset in `bytes` before which they belong.
-    pub(super) kept: Vec<(usize, RetainedBuffer)>,
+    pub(crate) kept: Vec<(usize, RetainedBuffer)>,
     kept_bytes: usize,
-    pub(super) send: SendState,
+    pub(crate) send: SendState,
 }
 
 impl Output {
     /// Bytes that the peer has not taken.
-    pub(super) fn pending(&self) -> usize {
+    pub(crate) fn pending(&self) -> usize {
         self.encoded() + self.send.in_flight()
     }
 
     /// Bytes that wait for the next send.
-    pub(super) fn encoded(&self) -> usize {
+    pub(crate) fn encoded(&self) -> usize {
         self.bytes.len() + self.kept_bytes
     }
 
     /// Where it ends now; [`Output::each_since`] reads what is added behind.
-    pub(super) fn mark(&self) -> Mark {
+    pub(crate) fn mark(&self) -> Mark {
         Mark { bytes: self.bytes.len(), kept: self.kept.len() }
     }
 
     /// Calls `each` with all that has been added since, in order.
-    pub(super) fn each_since(&self, mark: Mark, mut each: impl FnMut(&[u8])) {
+    pub(crate) fn each_since(&self, mark: Mark, mut each: impl FnMut(&[u8])) {
         let mut at = mark.bytes;
         for (offset, kept) in &self.kept[mark.kept..] {
             each(&self.bytes[at..*offset]);
@@ -47,18 +47,18 @@ impl Output {
     }
 
     /// Brings the sum of all that is pending up to date.
-    pub(super) fn account(&mut self, sum: &mut usize) {
+    pub(crate) fn account(&mut self, sum: &mut usize) {
         self.send.account(self.pending(), sum);
     }
 
     /// Adds received bytes from where they are.
-    pub(super) fn splice(&mut self, kept: RetainedBuffer) {
+    pub(crate) fn splice(&mut self, kept: RetainedBuffer) {
         self.kept_bytes += kept.bytes().len();
         self.kept.push((self.bytes.len(), kept));
     }
 
     /// What another connection could not send.
-    pub(super) fn put_back(&mut self, unsent: (Vec<u8>, Vec<(usize, RetainedBuffer)>)) {
+    pub(crate) fn put_back(&mut self, unsent: (Vec<u8>, Vec<(usize, RetainedBuffer)>)) {
         debug_assert_eq!(self.encoded(), 0, "it is the first to be sent");
         (self.bytes, self.kept) = unsent;
         self.kept_bytes = self.kept.iter().map(|(_, kept)| kept.bytes().len()).sum();
@@ -66,7 +66,7 @@ impl Output {
 
     /// Sends what is encoded, unless something is in flight; returns the payload when it left at once.
     #[inline]
-    pub(super) fn flush<D: Driver>(
+    pub(crate) fn flush<D: Driver>(
         &mut self,
         driver: &mut D,
         key: ConnKey,
@@ -83,7 +83,7 @@ impl Output {
 
     /// A payload has left: what has come behind it is next. `sum` and `list` are those of all connections.
     #[inline]
-    pub(super) fn sent(&mut self, key: ConnKey, now: Nanos, sum: &mut usize, list: &mut SendList) {
+    pub(crate) fn sent(&mut self, key: ConnKey, now: Nanos, sum: &mut usize, list: &mut SendList) {
         self.send.settle(now);
         self.account(sum);
         if self.encoded() > 0 {
@@ -92,7 +92,7 @@ impl Output {
     }
 
     /// What is to be sent.
-    pub(super) fn take(&mut self) -> (Vec<u8>, Vec<(usize, RetainedBuffer)>) {
+    pub(crate) fn take(&mut self) -> (Vec<u8>, Vec<(usize, RetainedBuffer)>) {
         self.kept_bytes = 0;
         (std::mem::take(&mut self.bytes), std::mem::take(&mut self.kept))
     }
@@ -100,7 +100,7 @@ impl Output {
 
 /// A place in an output.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Mark {
+pub(crate) struct Mark {
     bytes: usize,
     kept: usize,
 }

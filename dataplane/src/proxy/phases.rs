@@ -12,18 +12,18 @@
 
 #![forbid(unsafe_code)]
 
+use routing::config::{BackendId, RuleId};
+use routing::route::{self, Headers, NoRoute};
 use shards::command::Shard;
-use shards::config::{BackendId, RuleId};
-use shards::route::{self, Headers, NoRoute};
 
 use super::HttpProxy;
-use super::conns::{Client, Target};
 use super::error::ProxyError;
-use super::filters::Asked;
-use super::gate::Refusal;
-use super::limit_headers::ThrottleReply;
-use super::limits::{self, Buckets, KeySource, LimitProgress};
-use super::rule_plan::Shortcut;
+use super::h1::conns::{Client, Target};
+use super::policy::filters::Asked;
+use super::policy::gate::Refusal;
+use super::policy::limit_headers::ThrottleReply;
+use super::policy::limits::{self, Buckets, KeySource, LimitProgress};
+use super::policy::rule_plan::Shortcut;
 use crate::http::write::Scheme;
 use crate::http::{self, Fields, Framing, KnownHeader, Method, RequestHead};
 

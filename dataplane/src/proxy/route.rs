@@ -7,15 +7,15 @@
 use shards::fault;
 
 use super::HttpProxy;
-use super::access_log;
-use super::body::FOR_EVER;
-use super::conns::{AddressText, Client, Stage};
-use super::downstream::Input;
 use super::error::ProxyError;
 use super::exchange::{Head, Origin, StreamId};
+use super::h1::body::FOR_EVER;
+use super::h1::conns::{AddressText, Client, Stage};
+use super::h1::downstream::Input;
+use super::observe::access_log;
+use super::observe::request_id;
+use super::observe::traces::{self, SpanStart, Traces};
 use super::phases::{Destination, Next, Resume};
-use super::request_id;
-use super::traces::{self, SpanStart, Traces};
 use crate::driver::Driver;
 use crate::http::write::Address;
 use crate::http::{
@@ -251,7 +251,7 @@ impl HttpProxy {
         let before = upstream.out.mark();
         http::write::request(&mut upstream.out.bytes, bytes, head, &self.fields, &forward);
         upstream.replayable = exchange.head.idempotent;
-        super::body::keep(&mut self.buffers, upstream, before);
+        super::h1::body::keep(&mut self.buffers, upstream, before);
         Self::make_dirty_upstream(&mut self.dirty, upstream);
     }
 }

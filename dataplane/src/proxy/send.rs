@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use super::conns::{Client, Stage, Upstream, UpstreamState};
+use super::h1::conns::{Client, Stage, Upstream, UpstreamState};
 use shards::fault;
 
 use super::{HttpProxy, timers};

@@ -9,11 +9,11 @@ use shards::time::Nanos;
 use shards::timer_wheel::TimerWheel;
 
 use super::HttpProxy;
-use super::conns::{Client, Stage, Upstream, UpstreamState};
-use super::downstream::HALF_CLOSED_TIMEOUT;
 use super::error::ProxyError;
 use super::exchange::Exchange;
 use super::exchange_slab::Exchanges;
+use super::h1::conns::{Client, Stage, Upstream, UpstreamState};
+use super::h1::downstream::HALF_CLOSED_TIMEOUT;
 use crate::conn::{Deadline, LINGER};
 use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;

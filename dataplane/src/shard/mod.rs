@@ -26,6 +26,7 @@ mod protocol;
 mod protocols;
 mod proxy_headers;
 mod resting;
+mod runner;
 mod shutdown;
 mod spin;
 mod turn;
@@ -50,6 +51,7 @@ pub use handle::{RunState, ShardHandle};
 pub use outstanding::Outstanding;
 pub(crate) use protocol::{Protocol, RemoteReply};
 pub use protocols::{Owner, ProtocolSetup, ProtocolStats, Service};
+pub use runner::ShardRunner;
 
 use crate::driver::{Driver, Event, ListenerId, Tls, Wait};
 use crate::publish::{Publisher, Subscriber};

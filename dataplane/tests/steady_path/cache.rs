@@ -7,13 +7,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, mpsc};
 
-use dataplane::driver::epoll::Epoll;
-use dataplane::driver::uring::Uring;
-use dataplane::driver::{Driver, Waker};
+use dataplane::driver::select::{self, DriverPreference};
+use dataplane::driver::{DriverKind, Waker};
 use dataplane::net::listen_on;
 use dataplane::publish::publication;
 use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, MeshStats};
-use dataplane::shard::{EventLoop, ProtocolSetup, RunState, Service, Setup, ShardHandle};
+use dataplane::shard::{ProtocolSetup, RunState, Service, Setup, ShardHandle, ShardRunner};
 use shards::session::ServerMode;
 use shards::settings::Settings;
 use shards::time::Nanos;
@@ -35,11 +34,7 @@ struct Server {
 
 impl Server {
     /// A server of so many shards, as one that has all keys or as a node of a cluster.
-    fn start<D: Driver + 'static>(
-        driver: fn() -> std::io::Result<D>,
-        face: ServerMode,
-        shards: u16,
-    ) -> Self {
+    fn start(driver: DriverKind, face: ServerMode, shards: u16) -> Self {
         let listener = listen_on("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let node: Arc<[Arc<ShardHandle>]> = (0..shards).map(|_| Arc::default()).collect();
@@ -67,10 +62,9 @@ impl Server {
             };
             let (started, start) = mpsc::channel();
             let thread = std::thread::spawn(move || {
-                let driver = driver().unwrap();
-                let waker = driver.waker();
-                let mut server = EventLoop::new(driver, setup).unwrap();
-                started.send(waker).unwrap();
+                let (driver, _) = select::open(DriverPreference::Only(driver)).unwrap();
+                let mut server = ShardRunner::new(driver, setup).unwrap();
+                started.send(server.waker()).unwrap();
                 count_futexes();
                 count_allocations(true);
                 server.run().unwrap();
@@ -189,7 +183,7 @@ fn connect(server: &Server, count: usize) -> Vec<TcpStream> {
     (0..count).map(client).collect()
 }
 
-fn nothing_is_allocated<D: Driver + 'static>(driver: fn() -> std::io::Result<D>, face: ServerMode) {
+fn nothing_is_allocated(driver: DriverKind, face: ServerMode) {
     let server = Server::start(driver, face, 1);
     let mut clients = connect(&server, 20);
     prime(&mut clients[0]);
@@ -232,7 +226,7 @@ fn until_steady(server: &Server, mut work: impl FnMut()) {
 }
 
 /// Over several shards: whatever one client asks at a time, and reads in a pipeline.
-fn nor_is_it_across<D: Driver + 'static>(driver: fn() -> std::io::Result<D>, shards: u16) {
+fn nor_is_it_across(driver: DriverKind, shards: u16) {
     let server = Server::start(driver, ServerMode::Standalone, shards);
     let mut clients = connect(&server, 20);
     prime(&mut clients[0]);
@@ -279,11 +273,11 @@ fn nor_is_it_across<D: Driver + 'static>(driver: fn() -> std::io::Result<D>, sha
 fn neither_driver_allocates_or_waits_for_a_lock() {
     let _turn = alone();
     for face in [ServerMode::Standalone, ServerMode::Cluster] {
-        nothing_is_allocated(Uring::new, face);
-        nothing_is_allocated(Epoll::new, face);
+        nothing_is_allocated(DriverKind::Uring, face);
+        nothing_is_allocated(DriverKind::Epoll, face);
     }
     for shards in [2, 3] {
-        nor_is_it_across(Uring::new, shards);
-        nor_is_it_across(Epoll::new, shards);
+        nor_is_it_across(DriverKind::Uring, shards);
+        nor_is_it_across(DriverKind::Epoll, shards);
     }
 }

@@ -5,14 +5,15 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, mpsc};
 
-use dataplane::driver::epoll::Epoll;
-use dataplane::driver::uring::Uring;
-use dataplane::driver::{Driver, Waker};
+use dataplane::driver::select::{self, DriverPreference};
+use dataplane::driver::{DriverKind, Waker};
 use dataplane::net::listen_on;
 use dataplane::proxy::{self, EndpointRegistry, access_log};
 use dataplane::publish::publication;
-use dataplane::shard::{EventLoop, ProtocolSetup, RunState, Setup, ShardHandle};
-use shards::config::input::{Backend, ConfigInput, Key, Limit, Listener, Match, Path, Route, Rule};
+use dataplane::shard::{ProtocolSetup, RunState, Setup, ShardHandle, ShardRunner};
+use routing::config::input::{
+    Backend, ConfigInput, Key, Limit, Listener, Match, Path, Route, Rule,
+};
 use shards::settings::Settings;
 use shards::time::Nanos;
 
@@ -104,7 +105,7 @@ struct Server {
 }
 
 impl Server {
-    fn start<D: Driver + 'static>(driver: fn() -> std::io::Result<D>) -> Self {
+    fn start(driver: DriverKind) -> Self {
         let backend = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = backend.local_addr().unwrap();
         std::thread::spawn(move || serve(&backend));
@@ -142,10 +143,9 @@ impl Server {
         };
         let (started, start) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            let driver = driver().unwrap();
-            let waker = driver.waker();
-            let mut server = EventLoop::new(driver, setup).unwrap();
-            started.send(waker).unwrap();
+            let (driver, _) = select::open(DriverPreference::Only(driver)).unwrap();
+            let mut server = ShardRunner::new(driver, setup).unwrap();
+            started.send(server.waker()).unwrap();
             count_futexes();
             count_allocations(true);
             server.run().unwrap();
@@ -226,7 +226,7 @@ fn load_long(clients: &mut [TcpStream], rounds: usize) {
     }
 }
 
-fn nothing_is_allocated<D: Driver + 'static>(driver: fn() -> std::io::Result<D>) {
+fn nothing_is_allocated(driver: DriverKind) {
     let server = Server::start(driver);
     let connect = |_| {
         let client = TcpStream::connect(server.http).unwrap();
@@ -259,6 +259,6 @@ fn nothing_is_allocated<D: Driver + 'static>(driver: fn() -> std::io::Result<D>)
 #[test]
 fn neither_driver_allocates_or_waits_for_a_lock() {
     let _turn = alone();
-    nothing_is_allocated(Uring::new);
-    nothing_is_allocated(Epoll::new);
+    nothing_is_allocated(DriverKind::Uring);
+    nothing_is_allocated(DriverKind::Epoll);
 }

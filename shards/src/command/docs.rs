@@ -7,7 +7,7 @@ use std::fmt::Write;
 use super::spec::{CommandSpec, Flags, Group};
 use super::table::COMMANDS;
 
-/// docs/COMMANDS.md.
+/// docs/reference/commands.md.
 pub fn reference_markdown() -> String {
     let mut page = String::from(
         "# Commands\n\nThese are the Redis commands that Corelane supports. Their replies are tested \
@@ -61,7 +61,7 @@ mod tests {
     /// `CORELANE_UPDATE=1 cargo test` writes the page anew.
     #[test]
     fn the_page_is_up_to_date() {
-        let path = "../docs/COMMANDS.md";
+        let path = "../docs/reference/commands.md";
         let page = super::reference_markdown();
         if std::env::var_os("CORELANE_UPDATE").is_some() {
             std::fs::write(path, &page).unwrap();
@@ -69,7 +69,7 @@ mod tests {
         let stored = std::fs::read_to_string(path).unwrap_or_default();
         assert!(
             stored == page,
-            "docs/COMMANDS.md is stale: CORELANE_UPDATE=1 cargo test -p shards"
+            "docs/reference/commands.md is stale: CORELANE_UPDATE=1 cargo test -p shards"
         );
     }
 }

@@ -13,7 +13,8 @@ use crate::notify::EventClass;
 use crate::pubsub::Topic;
 use crate::store::{Key, KeyChange, What};
 
-use super::{Args, CommandSpec, Flags, Group, Shard, pubsub};
+use super::connection::pubsub;
+use super::{Args, CommandSpec, Flags, Group, Shard};
 
 /// An event's class and name.
 type Event = (EventClass, &'static str);

@@ -10,7 +10,7 @@ use crate::ids::{ShardId, SlotId};
 use crate::partition::Partition;
 use crate::slot::slot_of;
 
-use super::pubsub::may_run_subscribed;
+use super::connection::pubsub::may_run_subscribed;
 use super::redirect::redirect_for;
 use super::{Args, CommandSpec, Flags, Shard, lookup, reach_of, script_of};
 use crate::script::Reach;

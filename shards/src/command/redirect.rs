@@ -13,8 +13,9 @@ use crate::reply::Reply;
 use crate::session::{ServerMode, Session, Transaction};
 use crate::slot::slot_of;
 
+use super::connection::transaction;
 use super::policy::RequestPolicy;
-use super::{Args, CommandSpec, Flags, NodeApi, Shard, count_rejected, transaction};
+use super::{Args, CommandSpec, Flags, NodeApi, Shard, count_rejected};
 
 /// One shard as a node of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]

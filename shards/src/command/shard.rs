@@ -6,8 +6,9 @@
 
 use std::sync::Arc;
 
+use super::connection::transaction;
 use super::measured::Measured;
-use super::{Availability, events, transaction};
+use super::{Availability, events};
 use crate::effects::Effects;
 use crate::ids::{ClientId, DbId, ShardId};
 use crate::latency::Spikes;

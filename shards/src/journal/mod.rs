@@ -16,8 +16,6 @@
 
 mod batch;
 mod followed;
-mod frame;
-mod header;
 mod held;
 mod load;
 mod part;
@@ -25,14 +23,16 @@ mod portion;
 mod record;
 mod recorder;
 mod replay;
-mod scan;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use base::file::Bytes;
+pub use base::file::{
+    BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, HEADER_BYTES, HeaderError,
+    MAX_FRAME_BYTES, NodeId, Position, Salt, Scan, ScanEnd, Scanned, VERSION,
+};
 pub(crate) use batch::LEND_FROM_BYTES;
 pub use batch::{BatchHead, Batches, LentPart, Mark, Records, RecordsMark};
-pub use frame::{FRAME_HEAD_BYTES, FrameHead, MAX_FRAME_BYTES, Salt};
-pub use header::{FileHeader, FileKind, HEADER_BYTES, HeaderError, NodeId, VERSION};
 pub use load::{LoadError, Loader};
 pub use part::Part;
 pub(crate) use part::{PartLog, put_string};
@@ -40,58 +40,3 @@ pub(crate) use portion::{Progress, encode_change, encode_portion};
 pub use record::{Record, RecordError, SlotRange, split_records};
 pub use recorder::Recorder;
 pub use replay::{Gap, Replay};
-pub use scan::{Scan, ScanEnd, Scanned};
-
-/// What files are written and read in: direct I/O wants whole blocks.
-pub const BLOCK_BYTES: usize = 4096;
-
-/// The place of a batch in the journal's order, counted from 1; 0 is before all of them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Position(pub u64);
-
-impl Position {
-    /// The place behind it.
-    #[must_use]
-    pub const fn next(self) -> Self {
-        Self(self.0 + 1)
-    }
-
-    /// The place before it; of the start, the start.
-    #[must_use]
-    pub const fn previous(self) -> Self {
-        Self(self.0.saturating_sub(1))
-    }
-}
-
-/// Reads little-endian numbers off the front of some bytes.
-pub(crate) struct Bytes<'a>(pub(crate) &'a [u8]);
-
-impl<'a> Bytes<'a> {
-    pub(crate) fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(len)?;
-        self.0 = rest;
-        Some(taken)
-    }
-
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (taken, rest) = self.0.split_first_chunk::<N>()?;
-        self.0 = rest;
-        Some(*taken)
-    }
-
-    pub(crate) fn u8(&mut self) -> Option<u8> {
-        self.array().map(|[byte]| byte)
-    }
-
-    pub(crate) fn u16(&mut self) -> Option<u16> {
-        self.array().map(u16::from_le_bytes)
-    }
-
-    pub(crate) fn u32(&mut self) -> Option<u32> {
-        self.array().map(u32::from_le_bytes)
-    }
-
-    pub(crate) fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_le_bytes)
-    }
-}

@@ -18,9 +18,9 @@
 
 #![forbid(unsafe_code)]
 
-use super::rate::{Debt, Rate, Tokens};
 use super::table::BucketHandle;
 use crate::time::Nanos;
+use base::rate::{Debt, Rate, Tokens};
 
 /// See the module's text. `Default` is a full one. Clocks stay below 2^63 ns, so that adding a
 /// debt to them cannot overflow.

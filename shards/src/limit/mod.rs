@@ -10,17 +10,16 @@
 mod bucket;
 mod index;
 mod policy;
-mod rate;
 mod table;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
+pub use base::rate::{LONGEST_NAME, MOST_TOKENS, Rate, RateError, Tokens};
 pub use bucket::{Bucket, Decision, Verdict};
 pub use policy::{Policies, PolicyError};
-pub use rate::{MOST_TOKENS, Rate, RateError, Tokens};
-pub use table::{BucketHandle, BucketName, LONGEST_NAME, MOST_BUCKETS};
+pub use table::{BucketHandle, BucketName, MOST_BUCKETS};
 
 use crate::stats::ShardStats;
 use crate::store::KeyHash;
@@ -115,7 +114,7 @@ impl Limiter {
             decision.place = self.table.insert(name, bucket, now);
             if decision.place.is_none() {
                 decision.verdict = Verdict::TableFull;
-                decision.owed = rate::Debt::ZERO;
+                decision.owed = base::rate::Debt::ZERO;
             }
         }
         self.count(decision.verdict, cost);

@@ -5,8 +5,8 @@
 
 #![forbid(unsafe_code)]
 
-use super::rate::Rate;
-use super::table::LONGEST_NAME;
+use super::LONGEST_NAME;
+use base::rate::Rate;
 
 /// See the module's text. `Default` has none.
 #[derive(Clone, Debug, Default)]

@@ -19,14 +19,12 @@
 
 #![forbid(unsafe_code)]
 
+use super::LONGEST_NAME;
 use super::bucket::Bucket;
 use super::index::{Index, PLACE_BITS};
 use crate::store::KeyHash;
 use crate::store::slab::prefetch;
 use crate::time::Nanos;
-
-/// Longest name of a bucket in bytes.
-pub const LONGEST_NAME: usize = 512;
 
 /// Most buckets of one shard: what the index can tell apart.
 pub const MOST_BUCKETS: u32 = (1 << PLACE_BITS) - 1;

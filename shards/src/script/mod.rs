@@ -73,7 +73,7 @@ impl Pool {
             return Ok(engine);
         }
         self.seed.set(self.seed.get().wrapping_add(1));
-        Engine::new(Rng::new(self.seed.get()).next())
+        Engine::new(Rng::new(self.seed.get()).draw())
     }
 
     fn put(&self, engine: Engine) {

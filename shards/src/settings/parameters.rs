@@ -6,6 +6,8 @@
 
 #![forbid(unsafe_code)]
 
+use base::size::parse_bytes;
+
 use super::unused::place;
 use super::{BindAddress, OutputLimit, Settings, UNUSED, Unused};
 use crate::notify::EventClasses;
@@ -40,23 +42,6 @@ pub(super) const POLICIES: [(&str, EvictionPolicy); 8] = [
     ("volatile-random", EvictionPolicy::VolatileRandom),
     ("volatile-ttl", EvictionPolicy::VolatileTtl),
 ];
-
-/// Bytes with Redis' units: `k` is 1000, `kb` is 1024, and so on.
-pub fn parse_bytes(text: &str) -> Option<u64> {
-    let lower = text.to_ascii_lowercase();
-    let digits = lower.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let factor = match &lower[digits.len()..] {
-        "" | "b" => 1,
-        "k" => 1_000,
-        "kb" => 1 << 10,
-        "m" => 1_000_000,
-        "mb" => 1 << 20,
-        "g" => 1_000_000_000,
-        "gb" => 1 << 30,
-        _ => return None,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(factor)
-}
 
 fn memory(value: &[u8]) -> Result<u64, Refusal> {
     let text = std::str::from_utf8(value).ok();
@@ -489,7 +474,7 @@ pub const PARAMETERS: &[Parameter] = &[
             s.notify = EventClasses::parse(value).ok_or(WRONG)?;
             Ok(())
         },
-        "Key events that are published, as [letters](messages.md#key-events).",
+        "Key events that are published, as [letters](../pubsub.md#key-events).",
     ),
     fixed("port", |s| s.port.to_string().into(), "Port of --resp."),
     unused!("prefetch-batch-max-size"),

@@ -16,7 +16,7 @@ fn bytes_have_units() {
         ("1tb", None),
         ("99999999999gb", None),
     ] {
-        assert_eq!(parse_bytes(text), expect, "{text}");
+        assert_eq!(base::size::parse_bytes(text), expect, "{text}");
     }
 }
 

@@ -570,7 +570,7 @@ impl Store {
 
     /// Something random.
     pub(crate) fn random(&mut self) -> u64 {
-        self.random.next()
+        self.random.draw()
     }
 }
 

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use crate::support::resp;
-use crate::support::{Client, Node, Options, eventually};
+use support::resp;
+use support::{Client, Node, Options, eventually};
 
 /// Sends bytes; what comes back until the node closes.
 fn until_closed(node: &Node, bytes: &[u8]) -> String {
@@ -181,7 +181,7 @@ fn authentication_within_a_pipeline(driver: &str) {
 fn noise_harms_nobody_else(driver: &str) {
     let node = Node::start(driver);
     let mut witness = node.client();
-    let mut rng = crate::support::rng::Rng::new(0x5eed);
+    let mut rng = support::rng::Rng::new(0x5eed);
     let words: [&[u8]; 12] = [
         b"*",
         b"$",

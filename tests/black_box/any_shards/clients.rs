@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{Node, root, tools};
+use support::{Node, root, tools};
 
 /// How long one client's script may take.
 const LIMIT: Duration = Duration::from_secs(60);

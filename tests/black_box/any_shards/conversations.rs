@@ -9,11 +9,11 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::support::conversation;
-use crate::support::format;
-use crate::support::peer::{Kind, Peer, version_of};
-use crate::support::peer_cluster::PeerCluster;
-use crate::support::{Client, Node, Options, root};
+use support::conversation;
+use support::format;
+use support::peer::{Kind, Peer, version_of};
+use support::peer_cluster::PeerCluster;
+use support::{Client, Node, Options, root};
 
 /// With one server that has all keys.
 const STANDALONE: &str = "tests/conversations";
@@ -128,7 +128,11 @@ fn every_command_has_a_conversation() {
             }
         }
     }
-    let mut missing: Vec<&str> = shards::command::COMMANDS.iter().map(|spec| spec.name).collect();
-    missing.retain(|name| !spoken.contains(*name) && !ABOUT_FILES.contains(name));
+    let node = Node::start("epoll");
+    let list = node.client().call("COMMAND LIST");
+    let names = list.items();
+    assert!(names.len() > 200, "{names:?}");
+    let mut missing: Vec<String> = names.iter().map(support::Value::text).collect();
+    missing.retain(|name| !spoken.contains(name) && !ABOUT_FILES.contains(&name.as_str()));
     assert!(missing.is_empty(), "no conversation has: {missing:?}");
 }

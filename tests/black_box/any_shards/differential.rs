@@ -5,11 +5,11 @@
 
 use std::net::SocketAddr;
 
-use crate::support::collections;
-use crate::support::peer::{Kind, Peer};
-use crate::support::resp::{self, Value};
-use crate::support::scripts::{Writer, comparable, seed};
-use crate::support::{Client, Node, format};
+use support::collections;
+use support::peer::{Kind, Peer};
+use support::resp::{self, Value};
+use support::scripts::{Writer, comparable, seed};
+use support::{Client, Node, format};
 
 const SCRIPTS: usize = 60;
 const COMMANDS: usize = 150;

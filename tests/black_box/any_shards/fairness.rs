@@ -4,8 +4,8 @@
 use std::io::Write;
 use std::time::Duration;
 
-use crate::support::resp::{self, Value};
-use crate::support::{Client, Node, eventually};
+use support::resp::{self, Value};
+use support::{Client, Node, eventually};
 
 /// Asks again and again and never reads: small values, large ones, large ones that are
 /// overwritten meanwhile so that only the unsent replies hold them.

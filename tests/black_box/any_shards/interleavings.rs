@@ -5,9 +5,9 @@
 use std::net::Shutdown;
 use std::time::Duration;
 
-use crate::support::Node;
-use crate::support::resp::{self, Value};
-use crate::support::rng::Rng;
+use support::Node;
+use support::resp::{self, Value};
+use support::rng::Rng;
 
 /// Scripts a driver is tried with.
 const SCRIPTS: u64 = 400;

@@ -4,8 +4,8 @@
 use std::net::Shutdown;
 use std::time::Duration;
 
-use crate::support::resp::{self, Value};
-use crate::support::{Client, Node, eventually};
+use support::resp::{self, Value};
+use support::{Client, Node, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
 

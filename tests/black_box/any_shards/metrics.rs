@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::support::{Node, Options, http};
+use support::{Node, Options, http};
 
 fn health_and_readiness(driver: &str) {
     let node = Node::start(driver);

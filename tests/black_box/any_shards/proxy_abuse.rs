@@ -5,10 +5,10 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::time::{Duration, Instant};
 
-use crate::support::eventually;
-use crate::support::http_client::{HttpClient, content, difference};
-use crate::support::http_load::asked;
-use crate::support::http_node::{clear_stage, counter, errors, stage};
+use support::eventually;
+use support::http_client::{HttpClient, content, difference};
+use support::http_load::asked;
+use support::http_node::{clear_stage, counter, errors, stage};
 
 /// What is refused before it is read: bytes, status (0: any of several).
 fn heads_and_chunks() -> Vec<(&'static str, Vec<u8>, u16)> {
@@ -250,7 +250,7 @@ fn come_and_gone(driver: &str) {
             1 => web.send("GET / HTTP/1.1\r\nHo"),
             2 => web.reset_on_drop(),
             _ => {
-                let mut done = crate::support::http_load::Done::default();
+                let mut done = support::http_load::Done::default();
                 asked(&mut web, "/bytes/10", &mut done).expect("an answer");
                 web.send("\r\n"); // RFC 9112 section 2.2
             }

@@ -4,10 +4,10 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::http_client::content;
-use crate::support::http_node::{Folder, counter, errors, expect_files_back, open_files, proxy};
-use crate::support::http_server::Upstream;
-use crate::support::{Node, eventually, http_peers, root, tools};
+use support::http_client::content;
+use support::http_node::{Folder, counter, errors, expect_files_back, open_files, proxy};
+use support::http_server::Upstream;
+use support::{Node, eventually, http_peers, root, tools};
 
 /// How long one client may take.
 const LIMIT: Duration = Duration::from_secs(60);

@@ -5,12 +5,12 @@ use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::support::Node;
-use crate::support::http_client::{HttpClient, content, difference};
-use crate::support::http_load::Load;
-use crate::support::http_node::{Folder, counter, errors, proxy, proxy_on};
-use crate::support::http_peers::{self, Process};
-use crate::support::http_server::Upstream;
+use support::Node;
+use support::http_client::{HttpClient, content, difference};
+use support::http_load::Load;
+use support::http_node::{Folder, counter, errors, proxy, proxy_on};
+use support::http_peers::{self, Process};
+use support::http_server::Upstream;
 
 /// Long enough for every way of being sent: from a head's packet to many of them.
 const LENGTHS: [usize; 6] = [0, 1, 900, 20_000, 70_001, 400_000];

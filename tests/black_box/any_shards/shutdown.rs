@@ -4,9 +4,9 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::resp::{self, Value};
-use crate::support::{Client, Node, Options, eventually};
 use rustix::process::Signal;
+use support::resp::{self, Value};
+use support::{Client, Node, Options, eventually};
 
 /// Room for a busy machine; the promise itself is 30 s at most.
 const TIMEOUT: Duration = Duration::from_secs(5);

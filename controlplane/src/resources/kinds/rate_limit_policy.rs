@@ -1,6 +1,6 @@
 //! RateLimitPolicy: how much of something there may be.
 
-use shards::limit::MOST_TOKENS;
+use base::rate::MOST_TOKENS;
 
 use crate::resources::formats::{DURATION, KEY, LIMIT, NAME, SECTION};
 use crate::resources::schema::{FieldType, Kind, one_of, optional, required, with_default};

@@ -1,7 +1,7 @@
 //! AccessPolicy.
 
-use shards::config::access::{Access, AccessRule};
-use shards::config::route_path;
+use routing::config::access::{Access, AccessRule};
+use routing::config::route_path;
 
 use super::policy::targets;
 use super::{Id, Reader, TargetRef};

@@ -1,8 +1,8 @@
 //! Filters of HTTPRoutes.
 
-use shards::config::filters::{Cors, Filters, HeaderChange, PathChange, Redirect, Rewrite};
-use shards::config::input::{Match, Path};
-use shards::config::route_path;
+use routing::config::filters::{Cors, Filters, HeaderChange, PathChange, Redirect, Rewrite};
+use routing::config::input::{Match, Path};
+use routing::config::route_path;
 
 use super::Reader;
 use crate::resources::tree::Node;

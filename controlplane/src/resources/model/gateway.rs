@@ -1,6 +1,6 @@
 //! Gateway.
 
-use shards::config::Protocol;
+use routing::config::Protocol;
 
 use super::{Id, Reader, Spanned, named};
 use crate::resources::tree::Node;

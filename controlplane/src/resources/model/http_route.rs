@@ -1,9 +1,9 @@
 //! HTTPRoute.
 
-use shards::config::input::{Filters, Match, Path};
-use shards::config::{RoutePathError, route_path};
-use shards::route::check_pattern;
-use shards::time::Nanos;
+use base::time::Nanos;
+use routing::config::input::{Filters, Match, Path};
+use routing::config::{RoutePathError, route_path};
+use routing::route::check_pattern;
 
 use super::{Id, Reader, SourceLocation, Spanned, filters, is_misspelt, named};
 use crate::resources::advice::{of_format, pattern_of};

@@ -1,7 +1,6 @@
 //! Keyspace.
 
-use shards::persistence::Durability;
-use shards::settings::{Settings, parameter};
+use base::durability::Durability;
 
 use super::{Diagnostic, Id, Reader, SourceLocation};
 use crate::resources::formats::bytes;
@@ -16,29 +15,6 @@ pub struct Keyspace {
     pub eviction: Option<String>,
     /// What a crash may take back. Only a start applies it.
     pub durability: Option<Durability>,
-}
-
-impl Keyspace {
-    /// Puts it into the settings of a node.
-    ///
-    /// # Errors
-    /// When CONFIG SET would refuse it.
-    pub fn apply(&self, settings: &mut Settings) -> Result<(), &'static str> {
-        let mut set = |name: &str, value: String| match parameter(name).and_then(|p| p.set) {
-            Some(set) => set(settings, value.as_bytes()),
-            None => Err("no such parameter"),
-        };
-        if let Some(bytes) = self.maxmemory {
-            set("maxmemory", bytes.to_string())?;
-        }
-        if let Some(policy) = &self.eviction {
-            set("maxmemory-policy", policy.clone())?;
-        }
-        if let Some(durability) = self.durability {
-            settings.durability = durability;
-        }
-        Ok(())
-    }
 }
 
 pub(super) fn read(

@@ -39,7 +39,7 @@ pub use service::{Service, ServicePort};
 pub use tcp_route::TcpRoute;
 pub use traffic_policy::TrafficPolicy;
 
-use shards::config::ProxySettings;
+use routing::config::ProxySettings;
 
 use super::diagnostic::{Diagnostic, SourceLocation, Spanned, nearest};
 use super::tree::{Mark, Node, Value};

@@ -1,8 +1,8 @@
 //! RateLimitPolicy.
 
-use shards::config::input::{Key, Limit};
-use shards::limit::{LONGEST_NAME, MOST_TOKENS, Rate, RateError, Tokens};
-use shards::time::Nanos;
+use base::rate::{LONGEST_NAME, MOST_TOKENS, Rate, RateError, Tokens};
+use base::time::Nanos;
+use routing::config::input::{Key, Limit};
 
 use super::{Id, Reader, Spanned, named};
 use crate::resources::formats::duration;

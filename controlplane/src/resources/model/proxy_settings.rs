@@ -1,7 +1,7 @@
 //! ProxySettings.
 
-use shards::config::ProxySettings;
-use shards::time::Nanos;
+use base::time::Nanos;
+use routing::config::ProxySettings;
 
 use super::{Diagnostic, Id, Reader, SourceLocation};
 use crate::resources::formats::{bytes, duration};

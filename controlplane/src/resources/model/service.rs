@@ -1,6 +1,6 @@
 //! Service.
 
-use shards::config::input::Balance;
+use routing::config::input::Balance;
 
 use super::{Id, Reader, SourceLocation, Spanned, named};
 use crate::resources::diagnostic::nearest;

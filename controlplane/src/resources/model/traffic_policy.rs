@@ -1,7 +1,7 @@
 //! TrafficPolicy.
 
-use shards::config::input::{Announcement, HealthCheck, Key, RequestQueue, Retry, Trip};
-use shards::time::Nanos;
+use base::time::Nanos;
+use routing::config::input::{Announcement, HealthCheck, Key, RequestQueue, Retry, Trip};
 
 use super::{Id, Reader, Spanned};
 use crate::resources::formats::duration;

@@ -16,7 +16,6 @@
 mod driver;
 mod link;
 mod net;
-mod rng;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -24,5 +23,5 @@ mod tests;
 pub use driver::SimDriver;
 pub use link::{Direction, Read};
 pub use net::{Counts, FaultRates, Net};
-pub use rng::Rng;
+pub use shards::rng::Rng;
 pub use socket::SimSocket;

@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::io::Errno;
 use shards::time::{Nanos, Now};
 
+use super::Rng;
 use super::link::{CloseState, Direction, Link, Read, Server, move_front};
-use super::rng::Rng;
 use super::socket::SimSocket;
 use crate::driver::conn_slots::ConnSlots;
 use crate::driver::{ConnKey, Event, ListenerId, Payload};

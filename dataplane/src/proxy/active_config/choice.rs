@@ -4,13 +4,13 @@
 
 #![forbid(unsafe_code)]
 
-use shards::balance::{self, EndpointSet, Policy};
-use shards::config::{BackendId, Balance, RuleId};
+use routing::balance::{self, EndpointSet, Policy};
+use routing::config::{BackendId, Balance, RuleId};
 use shards::time::Nanos;
 
 use super::{ActiveConfig, Endpoint};
-use crate::proxy::conns::Target;
-use crate::proxy::upstream_pool::UpstreamPool;
+use crate::proxy::backend::upstream_pool::UpstreamPool;
+use crate::proxy::h1::conns::Target;
 
 /// What drawing an endpoint needs beside the configuration.
 pub(in crate::proxy) struct Draw<'a> {

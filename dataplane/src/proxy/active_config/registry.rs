@@ -10,24 +10,24 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use shards::balance::{self, Health, Maglev};
-use shards::breaker::Breaker;
-use shards::config::{
+use routing::balance::{self, Health, Maglev};
+use routing::breaker::Breaker;
+use routing::config::{
     BackendId, BackendView, Balance, CompiledConfig, EndpointId, LimitId, RuleId,
 };
+use routing::route::Patterns;
 use shards::limit::{Policies, Rate, Tokens};
-use shards::route::Patterns;
 
 use super::{ActiveConfig, Endpoint, EndpointState, NOT_LISTED};
 use crate::driver::clock;
-use crate::proxy::conns::AddressText;
-use crate::proxy::endpoint_failure::LastFailure;
-use crate::proxy::filters::FilterPlan;
-use crate::proxy::limit_headers::{self, QuotaWindow};
-use crate::proxy::members::{ActiveInputs, Members};
-use crate::proxy::request_counts::CountRegistry;
-use crate::proxy::rule_plan::RulePlan;
-use crate::proxy::share::IdleCount;
+use crate::proxy::backend::endpoint_failure::LastFailure;
+use crate::proxy::backend::members::{ActiveInputs, Members};
+use crate::proxy::backend::share::IdleCount;
+use crate::proxy::h1::conns::AddressText;
+use crate::proxy::observe::request_counts::CountRegistry;
+use crate::proxy::policy::filters::FilterPlan;
+use crate::proxy::policy::limit_headers::{self, QuotaWindow};
+use crate::proxy::policy::rule_plan::RulePlan;
 use crate::tls::{ServerIdentity, UpstreamTls};
 
 /// Who knows all endpoints that are in use; the control side has one.

@@ -7,7 +7,7 @@ use std::io;
 use super::TcpProxy;
 use super::relay::{CloseReason, Relay, Side};
 use crate::driver::{ConnKey, Driver};
-use crate::proxy::access_log;
+use crate::proxy::observe::access_log;
 use crate::shard::Context;
 
 impl TcpProxy {

@@ -4,20 +4,21 @@
 
 use std::net::IpAddr;
 
-use shards::balance;
-use shards::config::{Announcement, RuleId};
-use shards::route;
+use routing::balance;
+use routing::config::{Announcement, RuleId};
+use routing::route;
 
 use super::TcpProxy;
 use super::relay::{AcceptedClient, CloseReason, Link, Relay};
 use crate::driver::{ConnKey, Driver, Socket};
 use crate::http::write::Address;
 use crate::net::proxy_protocol::{self, ForwardedAddresses, Version};
-use crate::proxy::balancer::Balancer;
-use crate::proxy::conns::Target;
-use crate::proxy::dial::dial;
-use crate::proxy::gate::Refusal;
-use crate::proxy::{ProxyError, access_log};
+use crate::proxy::ProxyError;
+use crate::proxy::backend::balancer::Balancer;
+use crate::proxy::backend::dial::dial;
+use crate::proxy::h1::conns::Target;
+use crate::proxy::observe::access_log;
+use crate::proxy::policy::gate::Refusal;
 use crate::shard::{Context, Listener, Owner};
 use crate::tls::UpstreamTls;
 

@@ -25,11 +25,11 @@ use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
 
 use super::MAX_CLIENTS;
-use super::access_writer::LineBatch;
 use super::active_config::ActiveConfig;
+use super::backend::upstream_pool::UpstreamPool;
 use super::buffers::Buffers;
-use super::request_id::Random;
-use super::upstream_pool::UpstreamPool;
+use super::observe::access_writer::LineBatch;
+use super::observe::request_id::Random;
 use crate::conn::{SendList, Table};
 use crate::driver::{ConnKey, Driver, Event, Socket, Wait};
 use crate::publish::Subscriber;

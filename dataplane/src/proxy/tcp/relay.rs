@@ -10,9 +10,9 @@ use shards::time::Nanos;
 
 use crate::conn::{Deadline, Keyed};
 use crate::driver::ConnKey;
-use crate::proxy::conns::Target;
-use crate::proxy::gate::Ticket;
+use crate::proxy::h1::conns::Target;
 use crate::proxy::output::Output;
+use crate::proxy::policy::gate::Ticket;
 
 /// One of the two connections.
 #[derive(Debug)]

@@ -3,8 +3,8 @@
 #![forbid(unsafe_code)]
 
 use super::command;
+use crate::command::server::{cluster, introspect};
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::{cluster, introspect};
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[

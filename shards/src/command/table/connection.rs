@@ -3,13 +3,14 @@
 #![forbid(unsafe_code)]
 
 use super::command;
+use crate::command::connection::{client, handshake, pause};
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
+use crate::command::server::introspect;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::{client, connection, introspect, pause};
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[
-    command("auth", -2, "[ <username> ] <password>", connection::auth)
+    command("auth", -2, "[ <username> ] <password>", handshake::auth)
         .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY], Keys::NONE)
         .doc("1.0.0", "O(1)", "Authenticates the connection."),
     command("client", -2, "", introspect::help)
@@ -70,24 +71,24 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("client|unpause", 2, "", pause::unpause)
         .is(Group::Connection, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], Keys::NONE)
         .doc("6.2.0", "O(N) in the number of connections", "Ends a pause of CLIENT PAUSE."),
-    command("echo", 2, "<message>", connection::echo)
+    command("echo", 2, "<message>", handshake::echo)
         .is(Group::Connection, &[Flags::LOADING, Flags::STALE, Flags::FAST], Keys::NONE)
         .doc("1.0.0", "O(1)", "Returns the message."),
-    command("hello", -1, "[ <protover> [ AUTH <username> <password> ] [ SETNAME <clientname> ] ]", connection::hello)
+    command("hello", -1, "[ <protover> [ AUTH <username> <password> ] [ SETNAME <clientname> ] ]", handshake::hello)
         .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY], Keys::NONE)
         .doc("6.0.0", "O(1)", "Selects the protocol version and returns information about the \
             server."),
-    command("ping", -1, "[ <message> ]", connection::ping)
+    command("ping", -1, "[ <message> ]", handshake::ping)
         .is(Group::Connection, &[Flags::FAST], Keys::NONE)
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .doc("1.0.0", "O(1)", "Returns PONG or the message."),
-    command("quit", -1, "", connection::quit)
+    command("quit", -1, "", handshake::quit)
         .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY, Flags::IMMEDIATE], Keys::NONE)
         .doc("1.0.0", "O(1)", "Closes the connection."),
-    command("reset", 1, "", connection::reset)
+    command("reset", 1, "", handshake::reset)
         .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY, Flags::IMMEDIATE], Keys::NONE)
         .doc("6.2.0", "O(1)", "Resets the connection to its initial state."),
-    command("select", 2, "<index>", connection::select)
+    command("select", 2, "<index>", handshake::select)
         .is(Group::Connection, &[Flags::LOADING, Flags::STALE, Flags::FAST, Flags::ALLOW_BUSY], Keys::NONE)
         .doc("1.0.0", "O(1)", "Selects the database."),
 ];

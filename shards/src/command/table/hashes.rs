@@ -4,7 +4,7 @@
 
 use super::command;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::{field_expiry, hashes};
+use crate::command::types::{field_expiry, hashes};
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[

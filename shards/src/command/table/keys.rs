@@ -4,8 +4,9 @@
 
 use super::{SECOND_KEY, command};
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
+use crate::command::server::introspect;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::{expiry, introspect, keys};
+use crate::command::types::{expiry, keys};
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[

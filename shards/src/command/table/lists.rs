@@ -5,7 +5,7 @@
 use super::command;
 use crate::command::policy::RequestPolicy;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::{blocking, lists};
+use crate::command::types::{blocking, lists};
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[

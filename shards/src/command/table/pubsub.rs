@@ -3,9 +3,10 @@
 #![forbid(unsafe_code)]
 
 use super::command;
+use crate::command::connection::pubsub;
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
+use crate::command::server::introspect;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::{introspect, pubsub};
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[

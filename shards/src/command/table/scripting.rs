@@ -4,8 +4,9 @@
 
 use super::command;
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
+use crate::command::server::introspect;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::{functions, introspect, scripting};
+use crate::command::{functions, scripting};
 
 const EVAL: &[Flags] = &[
     Flags::NOSCRIPT,

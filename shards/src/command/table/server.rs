@@ -4,8 +4,9 @@
 
 use super::{SECOND_KEY, command};
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
+use crate::command::server::{config, info, introspect, latency, memory, saving, slow_log};
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::{config, info, introspect, keys, latency, memory, saving, slow_log};
+use crate::command::types::keys;
 
 const LATENCY: &[Flags] = &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE];
 const LATENCY_TIPS: &[&str] =

@@ -4,8 +4,8 @@
 
 use super::command;
 use crate::command::policy::RequestPolicy;
-use crate::command::sets;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
+use crate::command::types::sets;
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[

@@ -5,7 +5,7 @@
 use super::command;
 use crate::command::policy::RequestPolicy;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::{blocking, score_ranges, sorted_combine, sorted_sets};
+use crate::command::types::{blocking, score_ranges, sorted_combine, sorted_sets};
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[

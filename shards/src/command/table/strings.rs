@@ -5,7 +5,7 @@
 use super::command;
 use crate::command::policy::RequestPolicy;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::{counters, fetch, strings, subsequence};
+use crate::command::types::{counters, fetch, strings, subsequence};
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[

@@ -3,9 +3,9 @@
 #![forbid(unsafe_code)]
 
 use super::command;
+use crate::command::connection::transaction;
 use crate::command::policy::RequestPolicy;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::transaction;
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[

@@ -1,0 +1,136 @@
+//! Why requests to endpoints fail, for the log and the admin port.
+//!
+//! Owns the last failure of each endpoint, which all shards write, and how often the log tells one.
+
+#![forbid(unsafe_code)]
+
+use std::fmt;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+use routing::balance::FAILURES;
+use shards::time::Nanos;
+
+use crate::proxy::active_config::ActiveConfig;
+use crate::proxy::error::ProxyError;
+use crate::proxy::h1::conns::Target;
+
+const LOG_TARGET: &str = "dataplane::proxy::endpoint_failure";
+
+/// How long the log is silent about an endpoint after it has told a failure: one of many requests may
+/// fail, and each success begins a new row of failures.
+const SILENCE: Nanos = Nanos(10 * Nanos::SECOND.0);
+/// Numbers below it are statuses, others [`ProxyError`]s.
+const FIRST_ERROR: u32 = 1_000;
+
+/// What went wrong with a request at an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// It answered with a gateway's error.
+    Status(u16),
+    /// It gave no answer that can be passed on.
+    Error(ProxyError),
+}
+
+impl From<ProxyError> for Failure {
+    fn from(error: ProxyError) -> Self {
+        Self::Error(error)
+    }
+}
+
+/// As short as in the access log: `connect_failed`, `status 503`.
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Status(status) => write!(f, "status {status}"),
+            Self::Error(error) => f.write_str(error.label()),
+        }
+    }
+}
+
+/// The last failure of an endpoint.
+#[derive(Debug, Default)]
+pub(crate) struct LastFailure {
+    /// 0 before the first one.
+    number: AtomicU32,
+    silent_until: AtomicU64,
+}
+
+impl LastFailure {
+    /// It, if there has been one.
+    pub(crate) fn get(&self) -> Option<Failure> {
+        match self.number.load(Ordering::Relaxed) {
+            0 => None,
+            status @ 1..FIRST_ERROR => Some(Failure::Status(status as u16)),
+            error => ProxyError::all().nth((error - FIRST_ERROR) as usize).map(Failure::Error),
+        }
+    }
+
+    pub(crate) fn set(&self, failure: Failure) {
+        let number = match failure {
+            Failure::Status(status) => status.into(),
+            Failure::Error(error) => FIRST_ERROR + error.index() as u32,
+        };
+        self.number.store(number, Ordering::Relaxed);
+    }
+
+    /// Whether the log may tell a failure now; then it is silent for a while.
+    fn may_tell(&self, now: Nanos) -> bool {
+        let (until, order) = (self.silent_until.load(Ordering::Relaxed), Ordering::Relaxed);
+        let next = now.after(SILENCE).0;
+        until <= now.0 && self.silent_until.compare_exchange(until, next, order, order).is_ok()
+    }
+}
+
+impl ActiveConfig {
+    /// An endpoint has failed. Says whether that was once too often: then others get its requests for a
+    /// while.
+    pub(crate) fn endpoint_failed(&self, target: &Target, failure: Failure, now: Nanos) -> bool {
+        self.note_outcome(target, true, now);
+        let Some(endpoint) = self.find(target) else { return false };
+        let (address, state) = (target.address, &endpoint.shared);
+        state.failure.set(failure);
+        if state.health.failures() == 0 && state.failure.may_tell(now) {
+            tracing::warn!(target: LOG_TARGET, %address, cause = %failure, "a request to a backend has failed");
+        }
+        let is_ejected = state.health.failed(now);
+        if is_ejected {
+            tracing::warn!(
+                target: LOG_TARGET, %address,
+                cause = %failure,
+                "an endpoint has failed {FAILURES} times in a row. For a while it only gets requests if \
+                 no other endpoint of its Service works"
+            );
+        }
+        is_ejected
+    }
+
+    /// An endpoint has answered, or accepted a connection, for a client that had come by then.
+    pub(crate) fn endpoint_succeeded(&self, target: &Target, asked: Nanos, now: Nanos) {
+        self.note_outcome(target, false, now);
+        if let Some(endpoint) = self.find(target) {
+            endpoint.shared.health.succeeded(asked);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_failure_is_kept_and_rarely_told() {
+        let last = LastFailure::default();
+        assert_eq!(last.get(), None);
+        for (failure, text) in [
+            (Failure::Status(503), "status 503"),
+            (ProxyError::SlowHead.into(), "slow_head"),
+            (ProxyError::ConnectFailed.into(), "connect_failed"),
+        ] {
+            last.set(failure);
+            assert_eq!((last.get(), failure.to_string()), (Some(failure), text.into()));
+        }
+        let second = Nanos::SECOND.0;
+        let told = [1, 2, 10, 11, 12].map(|at| last.may_tell(Nanos(at * second)));
+        assert_eq!(told, [true, false, false, true, false]);
+    }
+}

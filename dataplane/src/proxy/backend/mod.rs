@@ -1,0 +1,10 @@
+//! Backend endpoints: membership, balancing, connecting, pooling and health checks.
+
+pub(super) mod balancer;
+pub(super) mod connect;
+pub(super) mod dial;
+pub(super) mod endpoint_failure;
+pub(super) mod health_checks;
+pub(super) mod members;
+pub(super) mod share;
+pub(super) mod upstream_pool;

@@ -1,0 +1,405 @@
+//! The access log: one JSON line a request, or a connection of a TCP route.
+//!
+//! Owns the form of a line and the batch that a shard collects lines in. The lines leave for
+//! the thread that writes them when enough have come together, or after a tenth of a second; a
+//! batch that finds no room there is dropped and its lines are counted.
+//!
+//! ```text
+//! {"time":1700000000.123456,"id":"..","client":"192.0.2.7","method":"GET","host":"shop.example",
+//!  "path":"/cart?n=1","version":"1.1","agent":"curl/8.5","status":200,"bytes_in":0,
+//!  "bytes_out":128,"us":412,"tries":1,"first_us":398,"endpoint":"10.0.0.4:8080","cause":"-"}
+//! {"time":1700000000.123456,"id":"..","client":"192.0.2.7","protocol":"tcp","port":5432,
+//!  "route":"default/database","bytes_in":71,"bytes_out":390,"us":2041,"tries":1,
+//!  "endpoint":"10.0.0.5:5432","cause":"-"}
+//! ```
+
+#![forbid(unsafe_code)]
+
+use std::io::Write;
+use std::time::Duration;
+
+use shards::swar::{HIGH, ONES, mark};
+use shards::time::Nanos;
+
+use super::access_writer::{LineBatch, LogSender};
+use crate::http::write::{PAIRS, decimal};
+
+/// Bytes of lines after which a batch leaves.
+const BATCH_BYTES: usize = 128 << 10;
+/// How long a line waits for others at the most.
+pub(crate) const MAX_LINE_AGE: Nanos = Nanos(100_000_000);
+/// How long an ending shard waits for room for its last lines.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest text of a request that a line holds; what is longer is cut and ends in `...`.
+const LONGEST_TEXT: usize = 1_024;
+
+/// See the module's text.
+#[derive(Default)]
+pub(crate) struct AccessLog {
+    sender: Option<LogSender>,
+    lines: Box<LineBatch>,
+    /// When the first of them came, and how long it waits for others at the most.
+    since: Nanos,
+    max_age: Nanos,
+    /// How a line begins in this second.
+    stamp: Vec<u8>,
+    second: Option<u64>,
+}
+
+impl AccessLog {
+    pub(crate) fn new(sender: Option<LogSender>, max_age: Nanos) -> Self {
+        let (lines, since, stamp) = (Box::default(), Nanos(0), Vec::new());
+        Self { sender, lines, since, max_age, stamp, second: None }
+    }
+
+    /// Whether anybody reads it.
+    #[inline]
+    pub(crate) fn is_on(&self) -> bool {
+        self.sender.is_some()
+    }
+
+    /// The first part of a line.
+    pub(crate) fn begin(&mut self, line: &mut Vec<u8>, asked: &RequestFields<'_>) {
+        let second = asked.wall_us / 1_000_000;
+        if self.second.replace(second) != Some(second) {
+            self.stamp.clear();
+            number(&mut self.stamp, b"{\"time\":", second);
+            self.stamp.push(b'.');
+        }
+        line.extend_from_slice(&self.stamp);
+        padded(line, asked.wall_us % 1_000_000);
+        put(line, b",\"id\":\"");
+        line.extend_from_slice(asked.id);
+        put(line, b"\",\"client\":\"");
+        line.extend_from_slice(asked.client);
+        put(line, b"\",\"method\":\"");
+        plain_text(line, asked.method);
+        put(line, b"\",\"host\":\"");
+        plain_text(line, asked.host);
+        put(line, b"\",\"path\":\"");
+        text(line, asked.path);
+        put(line, b"\",\"agent\":\"");
+        text(line, asked.agent);
+        put(line, if asked.old { b"\",\"version\":\"1.0\"" } else { b"\",\"version\":\"1.1\"" });
+    }
+
+    /// Adds a line that [`Self::begin`] has begun; the second part is written straight into the batch.
+    pub(crate) fn finish(&mut self, line: &[u8], became: &ResponseFields<'_>, now: Nanos) {
+        self.add(line, now);
+        finish(&mut self.lines.bytes, became);
+    }
+
+    /// Adds a whole line.
+    pub(crate) fn add(&mut self, line: &[u8], now: Nanos) {
+        if self.lines.count == 0 {
+            self.since = now;
+        }
+        self.lines.bytes.extend_from_slice(line);
+        self.lines.count += 1;
+    }
+
+    /// Adds whole lines, and leaves the list empty.
+    pub(crate) fn add_all(&mut self, lines: &mut LineBatch, now: Nanos) {
+        self.add(&lines.bytes, now);
+        self.lines.count += lines.count - 1;
+        lines.bytes.clear();
+        lines.count = 0;
+    }
+
+    /// Lets a batch leave when it is full or old. Says how many lines were lost.
+    pub(crate) fn send_batch(&mut self, now: Nanos) -> u64 {
+        let due = self.lines.bytes.len() >= BATCH_BYTES || self.due().is_some_and(|at| at <= now);
+        let Some(sender) = self.sender.as_mut().filter(|_| due) else { return 0 };
+        let blank = sender.empty_batch();
+        match sender.send(std::mem::replace(&mut self.lines, blank)) {
+            Ok(()) => 0,
+            Err(mut lost) => {
+                lost.bytes.clear();
+                let count = std::mem::take(&mut lost.count);
+                self.lines = lost;
+                count
+            }
+        }
+    }
+
+    /// Lines that the file did not take.
+    pub(crate) fn failed(&self) -> u64 {
+        self.sender.as_ref().map_or(0, LogSender::failed)
+    }
+
+    /// When the lines at hand leave at the latest.
+    pub(crate) fn due(&self) -> Option<Nanos> {
+        (self.lines.count > 0).then(|| self.since.after(self.max_age))
+    }
+}
+
+/// The lines at hand are not lost when a shard ends in order.
+impl Drop for AccessLog {
+    fn drop(&mut self) {
+        self.since = Nanos(0);
+        let end = Nanos(u64::MAX);
+        if let Some(sender) = &mut self.sender
+            && self.lines.count > 0
+        {
+            sender.await_room(CLOSE_TIMEOUT);
+            self.send_batch(end);
+        }
+    }
+}
+
+/// What is known of a request when its head has come.
+#[derive(Default)]
+pub(crate) struct RequestFields<'a> {
+    pub(crate) wall_us: u64,
+    pub(crate) id: &'a [u8],
+    pub(crate) client: &'a [u8],
+    /// A token.
+    pub(crate) method: &'a [u8],
+    /// A name or an address, with its port.
+    pub(crate) host: &'a [u8],
+    pub(crate) path: &'a [u8],
+    pub(crate) old: bool,
+    pub(crate) agent: &'a [u8],
+}
+
+/// What became of it.
+pub(crate) struct ResponseFields<'a> {
+    pub(crate) status: u16,
+    pub(crate) bytes_in: u64,
+    pub(crate) bytes_out: u64,
+    pub(crate) us: u64,
+    pub(crate) first_us: Option<u64>,
+    pub(crate) tries: u8,
+    pub(crate) endpoint: &'a [u8],
+    pub(crate) cause: &'a str,
+}
+
+/// The second part of a line.
+fn finish(line: &mut Vec<u8>, became: &ResponseFields<'_>) {
+    number(line, b",\"status\":", became.status.into());
+    number(line, b",\"bytes_in\":", became.bytes_in);
+    number(line, b",\"bytes_out\":", became.bytes_out);
+    number(line, b",\"us\":", became.us);
+    number(line, b",\"tries\":", became.tries.into());
+    if let Some(first) = became.first_us {
+        number(line, b",\"first_us\":", first);
+    }
+    finish_with(line, became.endpoint, became.cause);
+}
+
+/// What is known of a TCP connection when it has come.
+pub(crate) struct Connection<'a> {
+    pub(crate) wall_us: u64,
+    pub(crate) id: &'a [u8],
+    pub(crate) client: &'a [u8],
+    /// Where it came to.
+    pub(crate) port: u16,
+    pub(crate) route: &'a str,
+}
+
+/// What became of it.
+pub(crate) struct ConnectionEnd<'a> {
+    pub(crate) bytes_in: u64,
+    pub(crate) bytes_out: u64,
+    pub(crate) us: u64,
+    pub(crate) tries: u8,
+    pub(crate) endpoint: &'a [u8],
+    pub(crate) cause: &'a str,
+}
+
+/// The first part of a connection's line.
+pub(crate) fn begin_connection(line: &mut Vec<u8>, it: &Connection<'_>) {
+    number(line, b"{\"time\":", it.wall_us / 1_000_000);
+    line.push(b'.');
+    padded(line, it.wall_us % 1_000_000);
+    put(line, b",\"id\":\"");
+    line.extend_from_slice(it.id);
+    put(line, b"\",\"client\":\"");
+    line.extend_from_slice(it.client);
+    put(line, b"\",\"protocol\":\"tcp\"");
+    number(line, b",\"port\":", it.port.into());
+    put(line, b",\"route\":\"");
+    text(line, it.route.as_bytes());
+    line.push(b'"');
+}
+
+/// The second part.
+pub(crate) fn finish_connection(line: &mut Vec<u8>, end: &ConnectionEnd<'_>) {
+    number(line, b",\"bytes_in\":", end.bytes_in);
+    number(line, b",\"bytes_out\":", end.bytes_out);
+    number(line, b",\"us\":", end.us);
+    number(line, b",\"tries\":", end.tries.into());
+    finish_with(line, end.endpoint, end.cause);
+}
+
+/// Who has answered, if anybody has, and why it ended.
+fn finish_with(line: &mut Vec<u8>, endpoint: &[u8], cause: &str) {
+    if !endpoint.is_empty() {
+        put(line, b",\"endpoint\":\"");
+        line.extend_from_slice(endpoint);
+        line.push(b'"');
+    }
+    put(line, b",\"cause\":\"");
+    line.extend_from_slice(cause.as_bytes());
+    put(line, b"\"}\n");
+}
+
+/// What is always the same: a copy whose length is known is a few moves.
+#[inline(always)]
+fn put<const N: usize>(line: &mut Vec<u8>, bytes: &[u8; N]) {
+    line.extend_from_slice(bytes);
+}
+
+#[inline(always)]
+fn number<const N: usize>(line: &mut Vec<u8>, name: &[u8; N], n: u64) {
+    put(line, name);
+    decimal(line, n);
+}
+
+/// Six digits.
+fn padded(line: &mut Vec<u8>, n: u64) {
+    let pair = |power: u64| PAIRS[(n / power % 100) as usize];
+    line.extend_from_slice([10_000, 100, 1].map(pair).as_flattened());
+}
+
+/// Text that needs no escapes.
+fn plain_text(line: &mut Vec<u8>, bytes: &[u8]) {
+    match bytes.get(..LONGEST_TEXT) {
+        Some(shown) if shown.len() < bytes.len() => {
+            line.extend_from_slice(shown);
+            put(line, b"...");
+        }
+        _ => line.extend_from_slice(bytes),
+    }
+}
+
+/// Text within a JSON string (RFC 8259 section 7). Bytes beyond ASCII are written as the
+/// characters of Latin-1 (`\u00e9`), so that a line is valid whatever a client has sent.
+pub(crate) fn text(line: &mut Vec<u8>, bytes: &[u8]) {
+    let shown = &bytes[..bytes.len().min(LONGEST_TEXT)];
+    let plain = |b: &u8| (0x20..0x7f).contains(b) && *b != b'"' && *b != b'\\';
+    // The last eight bytes may be looked at twice.
+    let all_plain = match shown.last_chunk::<8>() {
+        Some(last) => {
+            let words = shown.as_chunks::<8>().0.iter().chain([last]);
+            words.fold(true, |all, word| all & is_plain(u64::from_le_bytes(*word)))
+        }
+        None => shown.iter().all(plain),
+    };
+    if all_plain {
+        return plain_text(line, bytes);
+    }
+    for byte in shown {
+        match byte {
+            b if plain(b) => line.push(*b),
+            b'"' | b'\\' => put(line, &[b'\\', *byte]),
+            // Writing into memory does not fail.
+            _ => drop(write!(line, "\\u{byte:04x}")),
+        }
+    }
+    if shown.len() < bytes.len() {
+        put(line, b"...");
+    }
+}
+
+/// Whether eight bytes all are visible ASCII or spaces, and neither quotes nor backslashes.
+#[inline]
+fn is_plain(word: u64) -> bool {
+    // Nothing borrows where no byte is below a space, so that none is marked.
+    let below_space = word.wrapping_sub(ONES * 0x20) & HIGH;
+    let odd = mark(word, b'"') | mark(word, b'\\') | mark(word, 0x7f);
+    (word & HIGH) | below_space | odd == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eight_bytes_are_plain_when_each_is() {
+        for (byte, at) in (0..=255u8).flat_map(|byte| (0..8).map(move |at| (byte, at))) {
+            for other in [b' ', b'~', b'!', b'#', b'[', b']'] {
+                let mut word = [other; 8];
+                word[at] = byte;
+                let expected = (0x20..0x7f).contains(&byte) && byte != b'"' && byte != b'\\';
+                assert_eq!(is_plain(u64::from_le_bytes(word)), expected, "{byte} among {other}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_second_is_that_of_the_request() {
+        let mut log = AccessLog::default();
+        for (wall_us, expect) in [
+            (1_700_000_000_999_999, "{\"time\":1700000000.999999,"),
+            (1_700_000_001_000_000, "{\"time\":1700000001.000000,"),
+            (12_345_678, "{\"time\":12.345678,"),
+        ] {
+            let mut line = Vec::new();
+            log.begin(&mut line, &RequestFields { wall_us, ..RequestFields::default() });
+            assert!(line.starts_with(expect.as_bytes()), "{}", line.escape_ascii());
+        }
+    }
+
+    #[test]
+    fn one_odd_byte_is_found_wherever_it_is() {
+        for len in 0..=17 {
+            for at in 0..len {
+                let mut bytes = vec![b'x'; len];
+                bytes[at] = b'"';
+                assert_eq!(shown(&bytes).matches("\\\"").count(), 1, "at {at} of {len}");
+            }
+        }
+    }
+
+    fn shown(bytes: &[u8]) -> String {
+        let mut line = Vec::new();
+        text(&mut line, bytes);
+        String::from_utf8(line).unwrap()
+    }
+
+    #[test]
+    fn whatever_a_client_sends_stays_within_its_string() {
+        assert_eq!(shown(b"/a?b=c"), "/a?b=c");
+        assert_eq!(shown(b"a\"b\\c\x01\xff"), "a\\\"b\\\\c\\u0001\\u00ff");
+        assert_eq!(shown(&[b'x'; 1_030]), "x".repeat(1_024) + "...");
+    }
+
+    #[test]
+    fn a_line_is_json() {
+        let mut line = Vec::new();
+        AccessLog::default().begin(
+            &mut line,
+            &RequestFields {
+                wall_us: 1_700_000_000_000_042,
+                id: b"ab",
+                client: b"192.0.2.7",
+                method: b"GET",
+                host: b"shop.example",
+                path: b"/x",
+                old: false,
+                agent: b"curl/8.5",
+            },
+        );
+        finish(
+            &mut line,
+            &ResponseFields {
+                status: 200,
+                bytes_in: 0,
+                bytes_out: 128,
+                us: 10_412,
+                first_us: Some(398),
+                tries: 1,
+                endpoint: b"[::1]:80",
+                cause: "-",
+            },
+        );
+        assert_eq!(
+            String::from_utf8(line).unwrap(),
+            "{\"time\":1700000000.000042,\"id\":\"ab\",\"client\":\"192.0.2.7\",\"method\":\"GET\",\
+             \"host\":\"shop.example\",\"path\":\"/x\",\"agent\":\"curl/8.5\",\"version\":\"1.1\",\
+             \"status\":200,\"bytes_in\":0,\"bytes_out\":128,\"us\":10412,\"tries\":1,\
+             \"first_us\":398,\"endpoint\":\"[::1]:80\",\"cause\":\"-\"}\n"
+        );
+    }
+}

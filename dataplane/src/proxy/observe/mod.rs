@@ -1,0 +1,7 @@
+//! Access log, traces and request metrics.
+
+pub(super) mod access_log;
+pub(super) mod access_writer;
+pub(super) mod request_counts;
+pub(super) mod request_id;
+pub(super) mod traces;

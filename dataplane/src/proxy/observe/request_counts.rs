@@ -1,0 +1,206 @@
+//! Requests of each route and of each service: how many, how they ended, and how long they took.
+//!
+//! Owns the counts, which outlive a change of the configuration. Each shard has its own, since they are
+//! written with every request. A request that such a change has overtaken is only in the node's totals.
+
+#![forbid(unsafe_code)]
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use routing::config::{BackendId, CompiledConfig, RuleId};
+use shards::ids::ShardId;
+use shards::stats::Counter;
+use shards::time::Nanos;
+
+use crate::proxy::active_config::ActiveConfig;
+use crate::proxy::exchange::Exchange;
+
+/// Routes that are counted, and as many services: each has a line of its own for every number.
+const MOST: usize = 1_000;
+
+/// How requests end, by the first digit of their status.
+pub const CLASSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
+
+/// Upper ends of the histogram's buckets, in milliseconds; the last bucket has none.
+pub const BOUNDS_MS: [u64; 8] = [1, 5, 10, 25, 100, 250, 1_000, 5_000];
+
+/// What one shard has counted.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct ShardCounts {
+    classes: [Counter; CLASSES.len()],
+    /// Of those that a server has had; each request is in one bucket.
+    buckets: [Counter; BOUNDS_MS.len() + 1],
+    micros: Counter,
+}
+
+const _: () = assert!(size_of::<ShardCounts>() == 128, "a pair of cache lines");
+
+/// Those of all shards.
+type Counts = Arc<[ShardCounts]>;
+
+/// Requests of a route or a service, for the metrics page.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequestFigures {
+    /// By [`CLASSES`].
+    pub classes: [u64; CLASSES.len()],
+    /// By [`BOUNDS_MS`], each with those of the buckets before it; the last one has all.
+    pub within: [u64; BOUNDS_MS.len() + 1],
+    /// What they have taken together.
+    pub micros: u64,
+}
+
+/// By name; the control side has one.
+#[derive(Debug, Default)]
+pub(crate) struct CountRegistry {
+    routes: HashMap<String, Counts>,
+    services: HashMap<String, Counts>,
+}
+
+/// The counts of a generation.
+#[derive(Debug, Default)]
+pub(crate) struct RequestCounts {
+    /// Of the route of each rule.
+    rules: Vec<Option<Counts>>,
+    backends: Vec<Option<Counts>>,
+}
+
+impl CountRegistry {
+    /// Finds what there is for a configuration, and forgets what no generation has any more.
+    pub(crate) fn follow(&mut self, config: &CompiledConfig, shards: usize) -> RequestCounts {
+        let rules = (0..config.rules()).map(|n| config.rule(RuleId(n)).route());
+        let backends = (0..config.backends()).map(|n| config.backend(BackendId(n)).name());
+        RequestCounts {
+            rules: find(&mut self.routes, rules, shards),
+            backends: find(&mut self.services, backends, shards),
+        }
+    }
+}
+
+fn find<'n>(
+    known: &mut HashMap<String, Counts>,
+    names: impl Iterator<Item = &'n str>,
+    shards: usize,
+) -> Vec<Option<Counts>> {
+    known.retain(|_, counts| Arc::strong_count(counts) > 1);
+    let counts = |name: &str| {
+        if !known.contains_key(name) && known.len() < MOST {
+            let new = (0..shards).map(|_| ShardCounts::default()).collect();
+            known.insert(name.to_owned(), new);
+        }
+        known.get(name).cloned()
+    };
+    names.map(counts).collect()
+}
+
+impl ShardCounts {
+    fn add(&self, status: u16, took: Option<Nanos>) {
+        // RFC 9110 section 15: what is beyond 599 is taken for a 5xx.
+        self.classes[usize::from(status / 100).min(CLASSES.len() - 1)].add(1);
+        if let Some(took) = took {
+            let bucket = BOUNDS_MS.iter().take_while(|ms| took.0 > *ms * Nanos::MILLISECOND.0);
+            self.buckets[bucket.count()].add(1);
+            self.micros.add(took.0 / 1_000);
+        }
+    }
+}
+
+impl ActiveConfig {
+    /// Counts a request that is over, for its route and the service that had it.
+    pub(crate) fn count_request(&self, exchange: &Exchange, shard: ShardId, took: Nanos) {
+        let own = self.config.generation();
+        let rule = exchange.matched.filter(|(generation, _)| *generation == own);
+        let endpoint = exchange.endpoint.as_ref().filter(|target| target.generation == own);
+        let rule = rule.and_then(|(_, rule)| self.counts.rules.get(rule.0 as usize));
+        let backend = endpoint.and_then(|it| self.counts.backends.get(it.backend.0 as usize));
+        // Others are refused within no time, and would hide how long servers take.
+        let took = exchange.endpoint.is_some().then_some(took);
+        for counts in rule.into_iter().chain(backend).flatten() {
+            counts[usize::from(shard.0)].add(exchange.status, took);
+        }
+    }
+
+    /// Routes that have had requests, by name.
+    pub fn counted_routes(&self) -> impl Iterator<Item = (&str, RequestFigures)> {
+        let names = (0..self.config.rules()).map(|n| self.config.rule(RuleId(n)).route());
+        figures(names, &self.counts.rules)
+    }
+
+    /// The same for ports of services.
+    pub fn counted_services(&self) -> impl Iterator<Item = (&str, RequestFigures)> {
+        let names = (0..self.config.backends()).map(|n| self.config.backend(BackendId(n)).name());
+        figures(names, &self.counts.backends)
+    }
+}
+
+fn figures<'n>(
+    names: impl Iterator<Item = &'n str>,
+    counts: &[Option<Counts>],
+) -> impl Iterator<Item = (&'n str, RequestFigures)> {
+    // Rules of one route have the same.
+    let by_name: BTreeMap<_, _> =
+        names.zip(counts).filter_map(|(name, counts)| Some((name, counts.as_ref()?))).collect();
+    let all = by_name.into_iter().map(|(name, counts)| (name, sum(counts)));
+    all.filter(|(_, figures)| figures.classes != [0; CLASSES.len()])
+}
+
+fn sum(shards: &[ShardCounts]) -> RequestFigures {
+    let mut all = RequestFigures::default();
+    for shard in shards {
+        all.classes.iter_mut().zip(&shard.classes).for_each(|(sum, one)| *sum += one.get());
+        let mut within = 0;
+        for (sum, bucket) in all.within.iter_mut().zip(&shard.buckets) {
+            within += bucket.get();
+            *sum += within;
+        }
+        all.micros += shard.micros.get();
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn figures_are_those_of_all_shards() {
+        let ms = |n: u64| Some(Nanos(n * Nanos::MILLISECOND.0));
+        let shards = [ShardCounts::default(), ShardCounts::default()];
+        for (shard, status, took) in [
+            (0, 200, ms(1)),
+            (1, 204, ms(2)),
+            (1, 503, ms(9_000)),
+            (0, 429, None),
+            (0, 0, ms(100)),
+            (0, 999, None),
+        ] {
+            shards[shard].add(status, took);
+        }
+        let expected = RequestFigures {
+            classes: [1, 0, 2, 0, 1, 2],
+            within: [1, 2, 2, 2, 3, 3, 3, 3, 4],
+            micros: 9_103_000,
+        };
+        assert_eq!(sum(&shards), expected);
+    }
+
+    #[test]
+    fn counts_stay_with_their_names() {
+        let mut known = HashMap::new();
+        let first = find(&mut known, ["a", "b", "a"].into_iter(), 2);
+        let is_same = |one: &Option<Counts>, other: &Option<Counts>| match (one, other) {
+            (Some(one), Some(other)) => Arc::ptr_eq(one, other),
+            _ => false,
+        };
+        assert!(is_same(&first[0], &first[2]) && !is_same(&first[0], &first[1]));
+        let second = find(&mut known, ["b"].into_iter(), 2);
+        assert!(is_same(&second[0], &first[1]));
+        drop(first);
+        find(&mut known, std::iter::empty(), 2);
+        assert_eq!(known.len(), 1, "nobody has a any more");
+        let many: Vec<String> = (0..2 * MOST).map(|n| n.to_string()).collect();
+        let all = find(&mut known, many.iter().map(String::as_str), 1);
+        assert_eq!(all.iter().flatten().count(), MOST - 1, "b is still there");
+    }
+}

@@ -1,0 +1,262 @@
+//! Traces of requests: W3C Trace Context in and out, and a span of OpenTelemetry for each request that is
+//! sampled.
+//!
+//! Owns the form of both. Whoever began a trace has decided whether it is sampled; the share of those that
+//! begin here is a setting. Spans leave for the thread that sends them as lines of the access log do.
+//!
+//! ```text
+//! traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01
+//!                 trace                            parent           sampled
+//! ```
+//!
+//! An exchange keeps the number of its span, and the span so far, if that is sampled: most are not, and need
+//! no memory. The traceparent is made when the request is written.
+
+#![forbid(unsafe_code)]
+
+use shards::time::Nanos;
+
+use super::access_log::{AccessLog, text};
+use super::access_writer::LogSender;
+use super::request_id::{Random, RequestId, digits};
+use crate::http::write::decimal;
+use crate::http::{Fields, KnownHeader};
+
+/// Bytes of a traceparent.
+const PARENT: usize = 55;
+const TRACE: std::ops::Range<usize> = 3..35;
+const SPAN: std::ops::Range<usize> = 36..52;
+/// What a server gets: a whole field.
+const LINE: usize = NAME.len() + PARENT + 2;
+const NAME: &[u8] = b"traceparent: ";
+/// How long a span waits for others at the most: each batch takes a connection to the collector.
+const MAX_SPAN_AGE: Nanos = Nanos::SECOND;
+
+/// Who hears of requests, and of how many.
+#[derive(Debug)]
+pub struct TraceSetup {
+    /// The way to the thread that sends spans.
+    pub sender: LogSender,
+    /// How many of a hundred traces that begin here are sampled.
+    pub percent: u8,
+}
+
+/// See the module's text.
+#[derive(Default)]
+pub(crate) struct Traces {
+    pub(crate) spans: AccessLog,
+    /// Random numbers below it are sampled, of those with 32 bits.
+    share: u64,
+}
+
+/// What is known of a request when its head has come.
+pub(crate) struct SpanStart<'a> {
+    pub(crate) method: &'a [u8],
+    pub(crate) host: &'a [u8],
+    pub(crate) path: &'a [u8],
+    pub(crate) client: &'a [u8],
+}
+
+/// What became of it.
+pub(crate) struct SpanEnd<'a> {
+    pub(crate) wall_us: u64,
+    pub(crate) us: u64,
+    pub(crate) status: u16,
+    pub(crate) endpoint: &'a [u8],
+    pub(crate) cause: Option<&'a str>,
+}
+
+impl Traces {
+    pub(crate) fn new(setup: Option<TraceSetup>) -> Self {
+        let share = setup.as_ref().map_or(0, |it| u64::from(it.percent) * (1 << 32) / 100);
+        Self { spans: AccessLog::new(setup.map(|it| it.sender), MAX_SPAN_AGE), share }
+    }
+
+    /// Whether anybody is to hear of a request: as its client says, if that has begun the trace.
+    pub(crate) fn samples(&self, received: Option<&[u8]>, random: &mut Random) -> bool {
+        match received {
+            Some(received) => matches!(
+                received[PARENT - 1],
+                b'1' | b'3' | b'5' | b'7' | b'9' | b'b' | b'd' | b'f'
+            ),
+            None => random.next() >> 32 < self.share,
+        }
+    }
+
+    /// Begins the span of a request that is sampled. Its trace is the client's, if `received` names one, or a
+    /// new one with the request's own name.
+    pub(crate) fn begin(
+        out: &mut Vec<u8>,
+        (id, span): (&RequestId, u64),
+        received: Option<&[u8]>,
+        asked: &SpanStart<'_>,
+    ) {
+        let trace = received.map_or(&id.text()[..], |received| &received[TRACE]);
+        for part in [b"{\"traceId\":\"", trace, b"\",\"spanId\":\"", &digits(span)[..]] {
+            out.extend_from_slice(part);
+        }
+        if let Some(received) = received {
+            out.extend_from_slice(b"\",\"parentSpanId\":\"");
+            out.extend_from_slice(&received[SPAN]);
+        }
+        out.extend_from_slice(b"\",\"kind\":2,\"name\":\"");
+        text(out, asked.method);
+        out.extend_from_slice(b"\",\"attributes\":[");
+        attribute(out, "http.request.method", asked.method);
+        for (name, value) in [
+            ("server.address", asked.host),
+            ("url.path", asked.path),
+            ("client.address", asked.client),
+        ] {
+            out.push(b',');
+            attribute(out, name, value);
+        }
+    }
+
+    /// A request that is sampled has come to its end: its span leaves.
+    pub(crate) fn finish(&mut self, span: &mut Vec<u8>, end: &SpanEnd<'_>, now: Nanos) {
+        span.extend_from_slice(
+            b",{\"key\":\"http.response.status_code\",\"value\":{\"intValue\":\"",
+        );
+        decimal(span, end.status.into());
+        span.extend_from_slice(b"\"}}");
+        if !end.endpoint.is_empty() {
+            span.push(b',');
+            attribute(span, "upstream.address", end.endpoint);
+        }
+        if let Some(cause) = end.cause {
+            span.push(b',');
+            attribute(span, "error.type", cause.as_bytes());
+        }
+        span.extend_from_slice(b"],\"startTimeUnixNano\":\"");
+        decimal(span, end.wall_us.saturating_sub(end.us) * 1_000);
+        span.extend_from_slice(b"\",\"endTimeUnixNano\":\"");
+        decimal(span, end.wall_us * 1_000);
+        let has_failed = end.status >= 500 || end.status == 0;
+        span.extend_from_slice(if has_failed {
+            b"\",\"status\":{\"code\":2}}\n"
+        } else {
+            b"\"}\n"
+        });
+        self.spans.add(span, now);
+    }
+}
+
+/// The traceparent of a client that goes on with its trace. Of several nobody can tell which one is meant.
+#[inline]
+pub(crate) fn received<'a>(fields: &Fields, bytes: &'a [u8]) -> Option<&'a [u8]> {
+    if !fields.has(KnownHeader::TraceParent) {
+        return None;
+    }
+    let mut parents = fields.all(KnownHeader::TraceParent).map(|it| it.of(bytes));
+    parents.next().filter(|one| parents.next().is_none() && is_parent(one))
+}
+
+/// The field for a request's server.
+pub(crate) fn line(
+    (id, span): (&RequestId, u64),
+    received: Option<&[u8]>,
+    is_sampled: bool,
+) -> [u8; LINE] {
+    let mut line = *b"traceparent: 00-00000000000000000000000000000000-0000000000000000-00\r\n";
+    let parent = &mut line[NAME.len()..];
+    match received {
+        Some(received) => parent[TRACE].copy_from_slice(&received[TRACE]),
+        None => parent[TRACE].copy_from_slice(id.text()),
+    }
+    parent[SPAN].copy_from_slice(&digits(span));
+    parent[PARENT - 1] += u8::from(is_sampled);
+    line
+}
+
+fn attribute(out: &mut Vec<u8>, name: &str, value: &[u8]) {
+    out.extend_from_slice(b"{\"key\":\"");
+    out.extend_from_slice(name.as_bytes());
+    out.extend_from_slice(b"\",\"value\":{\"stringValue\":\"");
+    text(out, value);
+    out.extend_from_slice(b"\"}}");
+}
+
+/// Whether a text is a traceparent: of version 00, or of a later one, which may have more behind it.
+fn is_parent(text: &[u8]) -> bool {
+    let Some((parent, rest)) = text.split_at_checked(PARENT) else { return false };
+    let is_hex = |part: &[u8]| part.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    let is_name = |part: &[u8]| is_hex(part) && part.iter().any(|b| *b != b'0');
+    let version = &parent[..2];
+    is_hex(version)
+        && version != b"ff"
+        && (rest.is_empty() || version != b"00" && rest[0] == b'-')
+        && [2, 35, 52].iter().all(|at| parent[*at] == b'-')
+        && is_name(&parent[TRACE])
+        && is_name(&parent[SPAN])
+        && is_hex(&parent[53..])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SAMPLED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+
+    #[test]
+    fn what_is_a_traceparent() {
+        let zeros = SAMPLED.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32));
+        let later = SAMPLED.replace("00-4", "01-4");
+        for (text, expected) in [
+            (SAMPLED, true),
+            (&later, true),
+            (&format!("{later}-more"), true),
+            (&format!("{later}more"), false),
+            (&format!("{SAMPLED}-more"), false),
+            (&zeros, false),
+            (&SAMPLED.to_uppercase(), false),
+            (&SAMPLED.replace("00-4", "ff-4"), false),
+            (&SAMPLED[..54], false),
+            ("", false),
+        ] {
+            assert_eq!(is_parent(text.as_bytes()), expected, "{text}");
+        }
+    }
+
+    /// The span, and the field for the server.
+    fn begun(percent: u64, received: Option<&str>) -> (Vec<u8>, String) {
+        let traces = Traces { spans: AccessLog::default(), share: percent * (1 << 32) / 100 };
+        let asked = SpanStart { method: b"GET", host: b"a.example", path: b"/\"x", client: b"::1" };
+        let received = received.map(str::as_bytes);
+        let mut random = Random::new(7);
+        let (id, span, mut out) = (random.id(), random.next(), Vec::new());
+        let is_sampled = traces.samples(received, &mut random);
+        if is_sampled {
+            Traces::begin(&mut out, (&id, span), received, &asked);
+        }
+        let line = line((&id, span), received, is_sampled);
+        (out, String::from_utf8(line.into()).unwrap())
+    }
+
+    #[test]
+    fn a_trace_goes_on_with_another_parent() {
+        let (mut span, line) = begun(0, Some(SAMPLED));
+        assert!(line.starts_with("traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-"), "{line}");
+        assert!(line.ends_with("-01\r\n") && !line.contains("00f067aa0ba902b7"));
+        assert!(is_parent(line["traceparent: ".len()..].trim_end().as_bytes()));
+        let end =
+            SpanEnd { wall_us: 5_000, us: 3_000, status: 502, endpoint: b"", cause: Some("x") };
+        Traces::default().finish(&mut span, &end, Nanos(0));
+        let span = String::from_utf8(span).unwrap();
+        for part in [
+            "\"parentSpanId\":\"00f067aa0ba902b7\"",
+            "\"startTimeUnixNano\":\"2000000\",\"endTimeUnixNano\":\"5000000\",\"status\":{\"code\":2}}\n",
+            r#"{"key":"url.path","value":{"stringValue":"/\"x"}}"#,
+        ] {
+            assert!(span.contains(part), "{part} is not in {span}");
+        }
+    }
+
+    #[test]
+    fn a_new_trace_is_sampled_by_its_share() {
+        let (span, line) = begun(100, None);
+        assert!(line.ends_with("-01\r\n") && !span.is_empty());
+        let (span, line) = begun(0, None);
+        assert!(line.ends_with("-00\r\n") && span.is_empty(), "{line}");
+    }
+}

@@ -1,0 +1,325 @@
+//! Filters of a rule, as they are carried out: what is known before a request comes is written down once,
+//! off the shards.
+//!
+//! Owns the order: limits are asked first, then a request is answered here (a redirect, a preflight), or
+//! changed on its way to a server. An answer is changed by the rule that its request had, whatever the
+//! configuration is by then.
+
+#![forbid(unsafe_code)]
+
+use routing::config::access::Access;
+use routing::config::filters::{Cors, Filters, HeaderChange, Redirect, Rewrite};
+
+use crate::http::write::{Scheme, decimal};
+use crate::http::{Fields, Method, RequestHead};
+
+/// Changes of a head.
+#[derive(Debug, Default)]
+pub(crate) struct HeadChanges {
+    /// Names whose lines do not go on.
+    omitted: Vec<Box<[u8]>>,
+    /// Whole lines.
+    pub(crate) added: Vec<u8>,
+}
+
+/// See the module's text.
+#[derive(Debug)]
+pub(crate) struct FilterPlan {
+    pub(crate) request: HeadChanges,
+    pub(crate) response: HeadChanges,
+    pub(crate) rewrite: Rewrite,
+    pub(crate) access: Vec<Access>,
+    /// Whether it changes or answers anything: policies alone do not.
+    pub(crate) acts: bool,
+    redirect: Option<Redirect>,
+    cors: Option<CorsPlan>,
+}
+
+#[derive(Debug)]
+struct CorsPlan {
+    rule: Cors,
+    /// Lines of answers to a preflight and of others, as far as they are always the same.
+    preflight: Vec<u8>,
+    actual: Vec<u8>,
+}
+
+/// What a redirect takes from the request.
+pub(crate) struct Asked<'a> {
+    pub(crate) bytes: &'a [u8],
+    pub(crate) head: &'a RequestHead,
+    pub(crate) fields: &'a Fields,
+    /// In normal form.
+    pub(crate) path: &'a [u8],
+    pub(crate) scheme: Scheme,
+    /// Where the client has asked.
+    pub(crate) port: Option<u16>,
+}
+
+impl HeadChanges {
+    fn of(changes: &[HeaderChange]) -> Self {
+        let mut all = Self::default();
+        for change in changes {
+            if let HeaderChange::Set(name, _) | HeaderChange::Remove(name) = change {
+                all.omitted.push(name.as_bytes().into());
+            }
+            if let HeaderChange::Set(name, value) | HeaderChange::Add(name, value) = change {
+                line(&mut all.added, name, value.as_bytes());
+            }
+        }
+        all
+    }
+
+    /// Marks the lines of a head that do not go on.
+    pub(crate) fn omit(&self, fields: &mut Fields, bytes: &[u8]) {
+        for name in &self.omitted {
+            fields.omit(bytes, name);
+        }
+    }
+}
+
+fn line(out: &mut Vec<u8>, name: &str, value: &[u8]) {
+    out.extend_from_slice(name.as_bytes());
+    out.extend_from_slice(b": ");
+    out.extend_from_slice(value);
+    out.extend_from_slice(b"\r\n");
+}
+
+impl FilterPlan {
+    pub(crate) fn of(filters: Filters) -> Self {
+        let acts = Filters { access: Vec::new(), ..filters.clone() } != Filters::default();
+        let mut response = HeadChanges::of(&filters.response_headers);
+        if filters.cors.is_some() {
+            // What a server says of it would be there twice.
+            let names = ["origin", "credentials", "methods", "headers"];
+            let names = names.map(|part| format!("access-control-allow-{part}"));
+            let names = names.iter().map(String::as_str);
+            let others = ["access-control-expose-headers", "access-control-max-age"];
+            response.omitted.extend(names.chain(others).map(|name| name.as_bytes().into()));
+        }
+        Self {
+            request: HeadChanges::of(&filters.request_headers),
+            response,
+            rewrite: filters.rewrite.unwrap_or_default(),
+            access: filters.access,
+            acts,
+            redirect: filters.redirect,
+            cors: filters.cors.map(CorsPlan::of),
+        }
+    }
+
+    /// Adds the lines that an answer gets whoever gives it, and says with which status the proxy answers
+    /// the request itself, if it does.
+    pub(crate) fn answer(&self, asked: &Asked<'_>, out: &mut Vec<u8>) -> Option<u16> {
+        if let Some(cors) = &self.cors
+            && cors.answer(asked, out)
+        {
+            return Some(200);
+        }
+        let redirect = self.redirect.as_ref()?;
+        location(redirect, asked, out);
+        Some(redirect.status)
+    }
+}
+
+/// The Location of a redirect (RFC 9110 section 10.2.2). As Gateway API has it, the port stays unless the
+/// redirect names a scheme; the scheme's own port is not written.
+fn location(redirect: &Redirect, asked: &Asked<'_>, out: &mut Vec<u8>) {
+    let was_https = asked.scheme == Scheme::Https;
+    let is_https = redirect.https.unwrap_or(was_https);
+    out.extend_from_slice(if is_https { b"Location: https://" } else { b"Location: http://" });
+    match &redirect.hostname {
+        Some(name) => out.extend_from_slice(name.as_bytes()),
+        None => out.extend_from_slice(asked.head.host.of(asked.bytes)),
+    }
+    let usual = if is_https { 443 } else { 80 };
+    let kept = asked.port.filter(|_| redirect.https.is_none());
+    if let Some(port) = redirect.port.or(kept).filter(|port| *port != usual) {
+        out.push(b':');
+        decimal(out, port.into());
+    }
+    match &redirect.path {
+        Some(change) => change.apply(asked.path, out),
+        None => out.extend_from_slice(asked.path),
+    }
+    if let Some(query) = asked.head.target.query {
+        out.push(b'?');
+        out.extend_from_slice(query.of(asked.bytes));
+    }
+    out.extend_from_slice(b"\r\n");
+}
+
+impl CorsPlan {
+    fn of(rule: Cors) -> Self {
+        let (mut preflight, mut actual) = (Vec::new(), Vec::new());
+        for out in [&mut preflight, &mut actual] {
+            if rule.credentials {
+                line(out, "Access-Control-Allow-Credentials", b"true");
+            }
+            if !rule.exposed.is_empty() {
+                line(out, "Access-Control-Expose-Headers", rule.exposed.join(", ").as_bytes());
+            }
+        }
+        for (name, list) in [("Methods", &rule.methods), ("Headers", &rule.headers)] {
+            if !list.is_empty() && !is_all(list) {
+                let name = format!("Access-Control-Allow-{name}");
+                line(&mut preflight, &name, list.join(", ").as_bytes());
+            }
+        }
+        line(&mut preflight, "Access-Control-Max-Age", rule.max_age_seconds.to_string().as_bytes());
+        Self { rule, preflight, actual }
+    }
+
+    /// Adds what a page of another origin may do; says whether the request asks for that alone. To an
+    /// origin that may do nothing, nothing is said, and its browser keeps the answer from it.
+    fn answer(&self, asked: &Asked<'_>, out: &mut Vec<u8>) -> bool {
+        let value = |name: &[u8]| {
+            let mut lines = asked.fields.named(asked.bytes, name);
+            lines.next().map(|value| value.of(asked.bytes))
+        };
+        // Whoever stores an answer is told that it depends on it.
+        out.extend_from_slice(b"Vary: Origin\r\n");
+        let Some(origin) = value(b"origin") else { return false };
+        let method = value(b"access-control-request-method");
+        let is_preflight = asked.head.method == Method::Options && method.is_some();
+        if !self.rule.origins.iter().any(|allowed| has_origin(allowed.as_bytes(), origin)) {
+            return is_preflight;
+        }
+        line(out, "Access-Control-Allow-Origin", origin);
+        if !is_preflight {
+            out.extend_from_slice(&self.actual);
+            return false;
+        }
+        out.extend_from_slice(&self.preflight);
+        // With cookies a `*` would stand for itself, so that what has been asked for is named.
+        if let Some(method) = method.filter(|_| is_all(&self.rule.methods)) {
+            line(out, "Access-Control-Allow-Methods", method);
+        }
+        let headers = value(b"access-control-request-headers");
+        if let Some(headers) = headers.filter(|_| is_all(&self.rule.headers)) {
+            line(out, "Access-Control-Allow-Headers", headers);
+        }
+        true
+    }
+}
+
+fn is_all(list: &[String]) -> bool {
+    matches!(list, [one] if one == "*")
+}
+
+/// Whether an origin is allowed by one that may have a `*`. Scheme and host are in any case.
+fn has_origin(allowed: &[u8], origin: &[u8]) -> bool {
+    let Some(star) = allowed.iter().position(|byte| *byte == b'*') else {
+        return allowed.eq_ignore_ascii_case(origin);
+    };
+    let (start, end) = (&allowed[..star], &allowed[star + 1..]);
+    let Some(middle) = origin.len().checked_sub(start.len() + end.len()) else { return false };
+    middle > 0
+        && origin[..start.len()].eq_ignore_ascii_case(start)
+        && origin[start.len() + middle..].eq_ignore_ascii_case(end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::{self, HeadLimits, Scan};
+
+    /// What a plan adds to the answer of a request.
+    fn answered(filters: Filters, request: &str, scheme: Scheme) -> (Option<u16>, String) {
+        let limits = HeadLimits::default();
+        let (bytes, mut fields) = (request.replace('\n', "\r\n"), Fields::new(&limits));
+        let bytes = bytes.as_bytes();
+        let head = http::request(bytes, &mut Scan::default(), &limits, &mut fields);
+        let head = head.expect("a request").expect("all of it");
+        let path = head.target.path(bytes);
+        let asked = Asked { bytes, head: &head, fields: &fields, path, scheme, port: head.port };
+        let mut out = Vec::new();
+        let status = FilterPlan::of(filters).answer(&asked, &mut out);
+        (status, String::from_utf8(out).expect("text").replace("\r\n", "\n"))
+    }
+
+    /// Gateway API's conformance tests (HTTPRouteRedirectPortAndScheme, HTTPRouteRedirectPath).
+    #[test]
+    fn where_redirects_lead() {
+        use routing::config::filters::PathChange;
+        let same = Redirect { https: None, hostname: None, port: None, path: None, status: 302 };
+        let name = Some("example.org".to_owned());
+        let to = Some(PathChange::Prefix("/a".into(), "/b".into()));
+        for (redirect, host, scheme, expect) in [
+            (same.clone(), "a.test", Scheme::Http, "http://a.test/a/x?q=1"),
+            (same.clone(), "a.test:8080", Scheme::Http, "http://a.test:8080/a/x?q=1"),
+            (same.clone(), "a.test:443", Scheme::Https, "https://a.test/a/x?q=1"),
+            (
+                Redirect { hostname: name.clone(), ..same.clone() },
+                "a.test:8080",
+                Scheme::Http,
+                "http://example.org:8080/a/x?q=1",
+            ),
+            (
+                Redirect { https: Some(true), ..same.clone() },
+                "a.test:8080",
+                Scheme::Http,
+                "https://a.test/a/x?q=1",
+            ),
+            (
+                Redirect { https: Some(true), port: Some(8443), ..same.clone() },
+                "a.test",
+                Scheme::Http,
+                "https://a.test:8443/a/x?q=1",
+            ),
+            (
+                Redirect { https: Some(false), ..same.clone() },
+                "a.test",
+                Scheme::Https,
+                "http://a.test/a/x?q=1",
+            ),
+            (
+                Redirect { port: Some(80), ..same.clone() },
+                "a.test:8080",
+                Scheme::Http,
+                "http://a.test/a/x?q=1",
+            ),
+            (Redirect { path: to, ..same }, "[::1]:81", Scheme::Http, "http://[::1]:81/b/x?q=1"),
+        ] {
+            let filters = Filters { redirect: Some(redirect), ..Filters::default() };
+            let request = format!("GET /a/x?q=1 HTTP/1.1\nHost: {host}\n\n");
+            let seen = answered(filters, &request, scheme);
+            assert_eq!(seen, (Some(302), format!("Location: {expect}\n")));
+        }
+    }
+
+    /// The same of HTTPRouteCORS.
+    #[test]
+    fn who_may_read_answers() {
+        let strings = |list: &[&str]| list.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>();
+        let cors = Cors {
+            origins: strings(&["https://www.foo.com", "https://*.bar.com"]),
+            credentials: true,
+            methods: strings(&["GET", "OPTIONS"]),
+            headers: strings(&["*"]),
+            exposed: strings(&["x-3", "x-4"]),
+            max_age_seconds: 3_600,
+        };
+        let ask = |method: &str, origin: &str| {
+            let request = format!(
+                "{method} / HTTP/1.1\nHost: a\nOrigin: {origin}\nAccess-Control-Request-Method: GET\n\
+                 Access-Control-Request-Headers: x-1, x-2\n\n"
+            );
+            let filters = Filters { cors: Some(cors.clone()), ..Filters::default() };
+            answered(filters, &request, Scheme::Http)
+        };
+        let vary = "Vary: Origin\n";
+        let allowed =
+            "Access-Control-Allow-Credentials: true\nAccess-Control-Expose-Headers: x-3, x-4\n";
+        for origin in ["https://www.foo.com", "https://a.b.bar.com"] {
+            let origin_line = format!("{vary}Access-Control-Allow-Origin: {origin}\n{allowed}");
+            assert_eq!(ask("GET", origin), (None, origin_line.clone()));
+            let rest = "Access-Control-Allow-Methods: GET, OPTIONS\nAccess-Control-Max-Age: 3600\n\
+                        Access-Control-Allow-Headers: x-1, x-2\n";
+            assert_eq!(ask("OPTIONS", origin), (Some(200), origin_line + rest));
+        }
+        for origin in ["https://foobar.com", "https://.bar.com", "http://www.foo.com", "null"] {
+            assert_eq!(ask("GET", origin), (None, vary.into()), "{origin}");
+            assert_eq!(ask("OPTIONS", origin), (Some(200), vary.into()), "{origin}");
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Whether a service gets one more request, as its TrafficPolicy says.
+//!
+//! Owns no state: the counts of each service are in its [`Breaker`].
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use routing::breaker::{Breaker, Change};
+use routing::config::BackendId;
+use shards::time::Nanos;
+
+use crate::proxy::active_config::ActiveConfig;
+use crate::proxy::h1::conns::Target;
+
+const LOG_TARGET: &str = "dataplane::proxy::gate";
+
+/// A place among the requests that a service may have; it is free again once this is gone.
+#[derive(Debug)]
+pub(crate) struct Ticket(Arc<Breaker>);
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.0.leave();
+    }
+}
+
+impl Ticket {
+    /// Of a request that has been let in.
+    pub(crate) fn of(breaker: &Arc<Breaker>) -> Self {
+        Self(breaker.clone())
+    }
+
+    /// Whether it is one of this service.
+    pub(crate) fn is_of(&self, breaker: &Arc<Breaker>) -> bool {
+        Arc::ptr_eq(&self.0, breaker)
+    }
+}
+
+/// Why a service gets no further request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// It has as many as it may.
+    Full,
+    /// Too many have failed.
+    Open,
+}
+
+impl ActiveConfig {
+    /// Lets a request in.
+    pub(crate) fn enter(&self, backend: BackendId, now: Nanos) -> Result<Option<Ticket>, Refusal> {
+        let Some(breaker) = self.breaker(backend) else { return Ok(None) };
+        if self.is_circuit_open(backend, now) {
+            return Err(Refusal::Open);
+        }
+        match self.config.backend(backend).most_requests() {
+            Some(most) if !breaker.enter(most) => Err(Refusal::Full),
+            Some(_) => Ok(Some(Ticket(breaker.clone()))),
+            None => Ok(None),
+        }
+    }
+
+    /// Whether a service gets no request since too many have failed.
+    pub(crate) fn is_circuit_open(&self, backend: BackendId, now: Nanos) -> bool {
+        let Some(breaker) = self.breaker(backend) else { return false };
+        let trip = self.config.backend(backend).trip();
+        trip.is_some_and(|trip| breaker.refuses(&trip, now))
+    }
+
+    /// Notes how a request went at an endpoint.
+    #[inline]
+    pub(crate) fn note_outcome(&self, target: &Target, has_failed: bool, now: Nanos) {
+        let Some((view, breaker)) = self.policy(target) else { return };
+        let Some(trip) = view.trip() else { return };
+        match breaker.note(&trip, has_failed, now) {
+            Some(Change::Opened) => tracing::warn!(
+                target: LOG_TARGET, service = view.name(),
+                "{} of 100 requests and more have failed: it gets none for {} ms",
+                trip.percent,
+                trip.open.0 / Nanos::MILLISECOND.0
+            ),
+            Some(Change::Closed) => {
+                tracing::info!(target: LOG_TARGET, service = view.name(), "it gets requests again")
+            }
+            None => {}
+        }
+    }
+}

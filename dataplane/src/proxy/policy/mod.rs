@@ -1,0 +1,9 @@
+//! Per-request policies: access control, filters, rate limits and concurrency limits.
+
+pub(super) mod access;
+pub(super) mod filters;
+pub(super) mod gate;
+pub(super) mod limit_headers;
+pub(super) mod limits;
+pub(super) mod pending_requests;
+pub(super) mod rule_plan;

@@ -1,0 +1,264 @@
+//! Requests that wait because their service has as many as it may, as its TrafficPolicy says.
+//!
+//! Owns those of this shard, with their numbers in the queue of the whole node (`routing::breaker`). A
+//! request's head is kept meanwhile. One that has left the queue early, since its client has gone or
+//! its time was up, stays listed until its turn.
+//!
+//! ```text
+//! balance: full --> pending --its turn--> an endpoint is chosen, the request goes on from its head
+//!                      \--too long--> 503
+//! ```
+
+#![forbid(unsafe_code)]
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use routing::breaker::{Breaker, QueueNumber};
+use routing::config::{BackendId, RuleId};
+use shards::time::Nanos;
+
+use super::gate::Ticket;
+use crate::driver::{ConnKey, Driver};
+use crate::proxy::HttpProxy;
+use crate::proxy::active_config::ActiveConfig;
+use crate::proxy::error::ProxyError;
+use crate::proxy::exchange_slab::ExchangeId;
+use crate::proxy::h1::body::FOR_EVER;
+use crate::proxy::h1::conns::Client;
+use crate::proxy::phases::Resume;
+use crate::shard::Context;
+
+/// How often a shard looks whether a request has left another shard.
+const LOOK_INTERVAL: Nanos = Nanos::MILLISECOND;
+/// Requests that go on, or are told that they have waited too long, in one turn.
+const PER_TURN: usize = 32;
+
+/// A request that waits.
+#[derive(Clone, Copy, Debug)]
+struct PendingRequest {
+    number: QueueNumber,
+    client: ConnKey,
+    exchange: ExchangeId,
+    /// Where it goes, in the configuration of that generation.
+    to: (RuleId, BackendId),
+    key: u64,
+    generation: u64,
+    until: Nanos,
+}
+
+/// Those of one service, in the order of their numbers.
+#[derive(Debug)]
+struct ServiceQueue {
+    breaker: Arc<Breaker>,
+    /// How many requests the service may have at a time, in the configuration of that generation.
+    most: u32,
+    generation: u64,
+    requests: VecDeque<PendingRequest>,
+    /// So many of the first ones have been told that they have waited too long.
+    expired: usize,
+}
+
+/// See the module's text.
+#[derive(Debug, Default)]
+pub(crate) struct PendingRequests {
+    queues: Vec<ServiceQueue>,
+    next_look: Option<Nanos>,
+}
+
+/// What becomes of a request that has waited.
+enum Outcome {
+    Admitted(Ticket),
+    TooLate,
+}
+
+impl PendingRequests {
+    /// When the queues are to be looked at again, if anybody waits: at once if a request has ended since
+    /// they were looked at.
+    pub(crate) fn next_look(&self) -> Option<Nanos> {
+        let has_turn = self.queues.iter().any(ServiceQueue::has_turn);
+        if has_turn { Some(Nanos(0)) } else { self.next_look }
+    }
+
+    /// Adds a request to its service's queue; `false` when as many wait as may.
+    pub(crate) fn add(
+        &mut self,
+        served: &ActiveConfig,
+        client: &Client,
+        to: (RuleId, BackendId),
+        key: u64,
+        now: Nanos,
+    ) -> bool {
+        let backend = served.config.backend(to.1);
+        let (Some(breaker), Some(queue)) = (served.breaker(to.1), backend.queue()) else {
+            return false;
+        };
+        let Some(exchange) = client.exchange else { return false };
+        let most = backend.most_requests().unwrap_or(u32::MAX);
+        let Some(number) = breaker.enqueue(most, queue.most) else { return false };
+        let request = PendingRequest {
+            number,
+            client: client.key,
+            exchange,
+            to,
+            key,
+            generation: served.config.generation(),
+            until: now.after(queue.timeout),
+        };
+        let queue = self.queues.iter_mut().find(|queue| Arc::ptr_eq(&queue.breaker, breaker));
+        match queue {
+            Some(queue) => queue.requests.push_back(request),
+            None => self.queues.push(ServiceQueue {
+                breaker: breaker.clone(),
+                most,
+                generation: request.generation,
+                requests: VecDeque::from([request]),
+                expired: 0,
+            }),
+        }
+        self.next_look = Some(now);
+        true
+    }
+
+    /// How many wait.
+    fn len(&self) -> usize {
+        self.queues.iter().map(|queue| queue.requests.len() - queue.expired).sum()
+    }
+
+    /// The next request that need not wait any longer.
+    fn next(&mut self, served: &ActiveConfig, now: Nanos) -> Option<(PendingRequest, Outcome)> {
+        self.queues.iter_mut().find_map(|queue| queue.next(served, now))
+    }
+
+    /// Plans the next look. A request that leaves this shard is seen at once; of other shards
+    /// nobody says so.
+    fn plan(&mut self, now: Nanos, is_alone: bool) {
+        self.queues.retain(|queue| !queue.requests.is_empty());
+        let until =
+            |queue: &ServiceQueue| queue.requests.get(queue.expired).map(|request| request.until);
+        self.next_look = match is_alone {
+            true => self.queues.iter().filter_map(until).min(),
+            false => (!self.queues.is_empty()).then(|| now.after(LOOK_INTERVAL)),
+        };
+    }
+}
+
+impl ServiceQueue {
+    /// Whether the first request need not wait any longer.
+    fn has_turn(&self) -> bool {
+        let first = self.requests.front();
+        first.is_some_and(|first| self.breaker.has_turn(first.number, self.most))
+    }
+
+    fn next(&mut self, served: &ActiveConfig, now: Nanos) -> Option<(PendingRequest, Outcome)> {
+        let generation = served.config.generation();
+        if self.generation != generation {
+            (self.most, self.generation) = (served.most_requests(&self.breaker), generation);
+        }
+        if self.has_turn() {
+            let request = self.requests.pop_front()?;
+            match self.expired {
+                0 => self.breaker.end_wait(),
+                _ => self.expired -= 1,
+            }
+            return Some((request, Outcome::Admitted(Ticket::of(&self.breaker))));
+        }
+        let late = *self.requests.get(self.expired).filter(|request| request.until <= now)?;
+        self.expired += 1;
+        self.breaker.end_wait();
+        Some((late, Outcome::TooLate))
+    }
+}
+
+impl ActiveConfig {
+    /// How many requests a service may have at a time; any number when its policy has gone.
+    fn most_requests(&self, breaker: &Arc<Breaker>) -> u32 {
+        let backends = (0..self.config.backends()).map(BackendId);
+        let its = |id: &BackendId| self.breaker(*id).is_some_and(|it| Arc::ptr_eq(it, breaker));
+        let backend = backends.into_iter().find(its).map(|id| self.config.backend(id));
+        backend.and_then(|backend| backend.most_requests()).unwrap_or(u32::MAX)
+    }
+}
+
+impl HttpProxy {
+    /// The time-outs of a request that waits: its route's counts from the beginning, and no server
+    /// is to blame.
+    pub(crate) fn limit_pending(&mut self, client: &Client, rule: RuleId) {
+        let Some(exchange) = self.exchanges.get(client.exchange) else { return };
+        exchange.limit(self.served.get().rule_plans[rule.0 as usize].spans);
+        exchange.patience = FOR_EVER;
+    }
+
+    /// Whether any request waits for its service.
+    pub(crate) fn has_pending(&self) -> bool {
+        !self.pending_requests.queues.is_empty()
+    }
+
+    /// Requests that have waited go on, or are told that it took too long.
+    pub(crate) fn admit_pending<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if self.pending_requests.queues.is_empty() {
+            return;
+        }
+        let (now, mut left) = (self.now.mono, PER_TURN);
+        while left > 0
+            && let Some((request, outcome)) = self.pending_requests.next(self.served.get(), now)
+        {
+            left -= 1;
+            let Some(mut client) = self.clients.take(request.client) else { continue };
+            let exchange = self.exchanges.get(Some(request.exchange));
+            if exchange.is_some_and(|exchange| !exchange.held.is_empty()) {
+                self.end_waiting(cx, &mut client, request, outcome);
+            }
+            self.clients.put(client);
+        }
+        self.pending_requests.plan(now, cx.node.len() == 1);
+        if left == 0 && self.pending_requests.next_look.is_some() {
+            self.pending_requests.next_look = Some(now);
+        }
+        self.stats.pending_requests.set(self.pending_requests.len() as u64);
+    }
+
+    /// How a request goes on that has been let in.
+    fn next_step(&mut self, request: &PendingRequest) -> Result<Resume, ProxyError> {
+        let served = self.served.get();
+        if served.config.generation() != request.generation {
+            return Ok(Resume::Nothing); // its route may lead elsewhere by now
+        }
+        if served.is_circuit_open(request.to.1, self.now.mono) {
+            return Err(ProxyError::CircuitOpen);
+        }
+        let target = self.balancer().choose(request.to, request.key);
+        target.map(Resume::Target).ok_or_else(|| self.no_endpoint(request.to.1))
+    }
+
+    fn end_waiting<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: &mut Client,
+        request: PendingRequest,
+        outcome: Outcome,
+    ) {
+        let Some(exchange) = self.exchanges.get(client.exchange) else { return };
+        match outcome {
+            Outcome::TooLate => self.answer(client, ProxyError::PendingTimeout),
+            Outcome::Admitted(ticket) => {
+                exchange.ticket = Some(ticket);
+                exchange.patience = self.settings.response_timeout;
+                exchange.progress = self.now.mono;
+                exchange.look_at_speed(self.now.mono);
+                let mut held = std::mem::take(&mut exchange.held);
+                match self.next_step(&request) {
+                    Ok(heard) => self.resume_request(cx, client, held, heard),
+                    Err(cause) => {
+                        self.buffers.put(&mut held);
+                        self.answer(client, cause);
+                    }
+                }
+            }
+        }
+        // What came behind the head waits in the client's input.
+        if !client.input.is_empty() {
+            self.parse_input(cx, client);
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! The event loop on a real driver, behind a non-generic type.
+//!
+//! Generic code is compiled in the crate that instantiates it. This module instantiates the loop
+//! once for each driver, so that an edit to the binary or to a test does not compile it again.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use super::{EventLoop, Listener, Setup, ShardStorage};
+use crate::driver::epoll::Epoll;
+use crate::driver::select::OpenDriver;
+use crate::driver::uring::Uring;
+use crate::driver::{Driver, Waker};
+use crate::publish::Publisher;
+use crate::tls::TlsConfigs;
+
+enum AnyLoop {
+    Uring(Box<EventLoop<Uring>>),
+    Epoll(Box<EventLoop<Epoll>>),
+}
+
+/// A shard that is ready to run on the thread that opened its driver.
+pub struct ShardRunner {
+    event_loop: AnyLoop,
+    waker: Waker,
+}
+
+macro_rules! with_loop {
+    ($runner:expr, $name:ident => $body:expr) => {
+        match &mut $runner.event_loop {
+            AnyLoop::Uring($name) => $body,
+            AnyLoop::Epoll($name) => $body,
+        }
+    };
+}
+
+impl ShardRunner {
+    /// Creates the shard's event loop.
+    ///
+    /// # Errors
+    /// When the driver rejects a listener.
+    pub fn new(driver: OpenDriver, setup: Setup) -> io::Result<Self> {
+        let (waker, event_loop) = match driver {
+            OpenDriver::Uring(driver) => {
+                (driver.waker(), AnyLoop::Uring(Box::new(EventLoop::new(*driver, setup)?)))
+            }
+            OpenDriver::Epoll(driver) => {
+                (driver.waker(), AnyLoop::Epoll(Box::new(EventLoop::new(*driver, setup)?)))
+            }
+        };
+        Ok(Self { event_loop, waker })
+    }
+
+    /// Wakes the shard from another thread.
+    pub fn waker(&self) -> Waker {
+        self.waker.clone()
+    }
+
+    /// See [`EventLoop::with_tls`].
+    ///
+    /// # Errors
+    /// When the driver rejects a listener.
+    pub fn with_tls(
+        &mut self,
+        configs: &Publisher<TlsConfigs>,
+        listeners: Vec<(OwnedFd, Listener)>,
+    ) -> io::Result<()> {
+        with_loop!(self, event_loop => event_loop.with_tls(configs, listeners))
+    }
+
+    /// See [`EventLoop::with_storage`].
+    pub fn with_storage(&mut self, storage: ShardStorage) {
+        with_loop!(self, event_loop => event_loop.with_storage(storage));
+    }
+
+    /// Runs the shard until it is told to stop.
+    ///
+    /// # Errors
+    /// When the driver fails.
+    pub fn run(&mut self) -> io::Result<()> {
+        with_loop!(self, event_loop => event_loop.run())
+    }
+}

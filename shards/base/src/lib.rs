@@ -1,0 +1,15 @@
+//! Types that the data plane and the control plane share: time, ids, slots, rates and file frames.
+//!
+//! No I/O, clock or thread. An edit here recompiles every other crate, so keep it small.
+
+pub mod durability;
+pub mod file;
+pub mod ids;
+pub mod partition;
+pub mod rate;
+pub mod rng;
+pub mod size;
+pub mod slot;
+pub mod swar;
+pub mod time;
+pub mod timer_wheel;

@@ -1,0 +1,73 @@
+//! Numbers that look random, the same for the same seed: SplitMix64 (Steele et al., 2014).
+
+#![forbid(unsafe_code)]
+
+/// A seeded random number generator. Not for secrets.
+#[derive(Clone, Copy, Debug)]
+pub struct Rng(u64);
+
+impl Rng {
+    /// Creates the generator of a seed.
+    pub fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
+    /// The next 64 bits.
+    pub fn draw(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut z = self.0;
+        z = (z ^ z >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        z = (z ^ z >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
+        z ^ z >> 31
+    }
+
+    /// A number below `n`, which is not 0.
+    pub fn below(&mut self, n: usize) -> usize {
+        (self.draw() % n as u64) as usize
+    }
+
+    /// A number from `least` to `most`, both included.
+    pub fn between(&mut self, least: usize, most: usize) -> usize {
+        least + self.below(most - least + 1)
+    }
+
+    /// True in so many of a hundred cases.
+    pub fn chance(&mut self, percent: usize) -> bool {
+        self.below(100) < percent
+    }
+
+    /// One of them.
+    pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
+        &from[self.below(from.len())]
+    }
+
+    /// So many different numbers below `n`, or all of them: any choice as likely as any other
+    /// (Floyd's algorithm; Bentley, Programming Pearls, 1987).
+    pub fn choose(&mut self, n: usize, count: usize) -> std::collections::BTreeSet<usize> {
+        let mut chosen = std::collections::BTreeSet::new();
+        for last in n.saturating_sub(count)..n {
+            let number = self.below(last + 1);
+            if !chosen.insert(number) {
+                chosen.insert(last);
+            }
+        }
+        chosen
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chooses_as_many_as_there_are_and_each_as_often() {
+        let (mut rng, mut times) = (Rng::new(7), [0; 10]);
+        for _ in 0..10_000 {
+            let chosen = rng.choose(10, 3);
+            assert_eq!(chosen.len(), 3);
+            chosen.iter().for_each(|n| times[*n] += 1);
+        }
+        assert!(times.iter().all(|n| (2_800..3_200).contains(n)), "{times:?}");
+        assert_eq!(rng.choose(4, 9).len(), 4);
+    }
+}

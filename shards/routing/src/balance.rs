@@ -1,0 +1,448 @@
+//! Which endpoint of a backend gets a request, and which ones get none for a while.
+//!
+//! Owns the choice (the less loaded of two, round robin, or by a key), passive ejection, slow start, and
+//! what health checks have come to. Sees numbers of endpoints only: no addresses, no connections, no clock, no
+//! randomness of its own.
+//!
+//! ```text
+//!            FAILURES in a row                 its time is up
+//! serving --------------------> ejected ----------------------> serving, on probation:
+//!    ^                             |                                the next failure ejects
+//!    |------------- a success of a request that came since ---------|
+//! ```
+//! An ejected endpoint gets requests where no other one works.
+//!
+//! Least load: of two endpoints drawn at random the one with fewer requests under way
+//! (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 2001).
+
+#![forbid(unsafe_code)]
+
+mod maglev;
+
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+
+use base::time::Nanos;
+
+pub use maglev::Maglev;
+
+/// Failures in a row after which an endpoint gets no requests (Envoy's
+/// `consecutive_gateway_failure` has the same default).
+pub const FAILURES: u32 = 5;
+/// How long the first ejection lasts; the n-th in a row lasts n times that.
+pub const EJECTION: Nanos = Nanos(10_000_000_000);
+/// The longest ejection.
+pub const LONGEST_EJECTION: Nanos = Nanos(300_000_000_000);
+/// How long a slow answer counts.
+const MEMORY: Nanos = Nanos(10_000_000_000);
+/// The share of its requests that an endpoint gets at the least while it starts, in 1,024.
+const LEAST_SHARE: u64 = 102;
+
+/// How requests are spread over a backend's endpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Policy<'a> {
+    /// Of two drawn at random, the one with less load.
+    LeastLoad,
+    /// One after the other.
+    RoundRobin,
+    /// By a key, which stands in for what is drawn at random.
+    Key(&'a Maglev),
+}
+
+/// What is known of one endpoint on the whole node. Shards write it only when an endpoint
+/// fails, or works again.
+#[derive(Debug, Default)]
+pub struct Health {
+    /// Failures since the last success.
+    failures: AtomicU32,
+    /// Ejections since the last success.
+    ejections: AtomicU32,
+    /// Since when and until when it gets no requests, on the monotonic clock; 0 for not at all.
+    ejected_at: AtomicU64,
+    ejected_until: AtomicU64,
+    /// Whether its health checks fail: it gets no requests until they pass. Only its home writes it.
+    is_down: AtomicBool,
+    /// Since when it gets requests; 0 where nothing is known before.
+    since: AtomicU64,
+}
+
+impl Health {
+    /// It gets requests from here on, having got none before.
+    pub fn begins(&self, now: Nanos) {
+        self.since.store(now.0, Ordering::Relaxed);
+    }
+
+    /// Whether one that began less than `span` ago sits a choice out. The longer it is there, the fewer
+    /// it does.
+    pub fn rests(&self, span: Nanos, now: Nanos, random: u64) -> bool {
+        let age = now.0.saturating_sub(self.since.load(Ordering::Relaxed));
+        if age >= span.0 {
+            return false;
+        }
+        let share = (u128::from(age) * 1_024 / u128::from(span.0)) as u64;
+        random.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 54 >= share.max(LEAST_SHARE)
+    }
+
+    /// Whether it gets no requests now.
+    pub fn is_out(&self, now: Nanos) -> bool {
+        self.is_down() || self.is_ejected(now)
+    }
+
+    fn is_ejected(&self, now: Nanos) -> bool {
+        self.ejected_until.load(Ordering::Relaxed) > now.0
+    }
+
+    /// Whether its health checks fail.
+    pub fn is_down(&self) -> bool {
+        self.is_down.load(Ordering::Relaxed)
+    }
+
+    /// What its health checks have come to; says whether that is new.
+    pub fn set_down(&self, is_down: bool) -> bool {
+        self.is_down.swap(is_down, Ordering::Relaxed) != is_down
+    }
+
+    /// Failures since the last success.
+    pub fn failures(&self) -> u32 {
+        self.failures.load(Ordering::Relaxed)
+    }
+
+    /// It has answered a request that had come by then.
+    pub fn succeeded(&self, asked: Nanos) {
+        // Looked at first, so that the word stays shared while all is well.
+        if self.failures() == 0 || asked.0 < self.ejected_at.load(Ordering::Relaxed) {
+            return; // what was under way when it was ejected says nothing new
+        }
+        self.failures.store(0, Ordering::Relaxed);
+        self.ejections.store(0, Ordering::Relaxed);
+        if self.is_ejected(asked) {
+            self.ejected_until.store(0, Ordering::Relaxed);
+            self.begins(asked);
+        }
+    }
+
+    /// It has failed: could not be reached, broke off, took too long, or said that its own
+    /// gateway failed. Says whether it is ejected for that.
+    pub fn failed(&self, now: Nanos) -> bool {
+        let failures = self.failures.fetch_add(1, Ordering::Relaxed).saturating_add(1);
+        if failures < FAILURES || self.is_ejected(now) {
+            return false; // what was under way when it was ejected says nothing new
+        }
+        let ejections = u64::from(self.ejections.fetch_add(1, Ordering::Relaxed)) + 1;
+        let span = EJECTION.0.saturating_mul(ejections).min(LONGEST_EJECTION.0);
+        let until = Nanos(now.0.saturating_add(span));
+        self.ejected_at.store(now.0, Ordering::Relaxed);
+        self.ejected_until.store(until.0, Ordering::Relaxed);
+        self.begins(until);
+        true
+    }
+}
+
+/// How long an endpoint takes to answer, as one shard sees it: a slow answer counts at once, and is
+/// forgotten over ten seconds ("peak EWMA", as in Finagle).
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AnswerTime {
+    /// Nanoseconds; 0 before the first answer.
+    nanos: u64,
+    at: Nanos,
+}
+
+impl AnswerTime {
+    /// What counts of it now.
+    fn at(&self, now: Nanos) -> u64 {
+        let (memory, age) = (u128::from(MEMORY.0), u128::from(now.since(self.at).0));
+        (u128::from(self.nanos) * memory / (memory + age)) as u64
+    }
+
+    /// An answer has taken so long.
+    pub fn note(&mut self, span: Nanos, now: Nanos) {
+        let kept = self.at(now);
+        let forgotten = self.nanos - kept;
+        // The part that is forgotten is made up for by what is new.
+        let part = u128::from(span.0) * u128::from(forgotten) / u128::from(self.nanos.max(1));
+        self.nanos = span.0.max(kept + part as u64).max(1);
+        self.at = now;
+    }
+
+    /// How long a further request would take beside so many. One that has never answered gets one at a
+    /// time.
+    pub fn load(&self, under_way: u32, now: Nanos) -> u64 {
+        match (self.nanos, under_way) {
+            (0, 0) => 0,
+            (0, _) => u64::MAX,
+            _ => self.at(now).max(1).saturating_mul(u64::from(under_way) + 1),
+        }
+    }
+}
+
+/// What the checks of an endpoint have come to so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CheckStreak {
+    /// Whether the last one was passed, and how many before it were like it, itself among them.
+    last: Option<(bool, u32)>,
+    is_down: bool,
+}
+
+/// What a check has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The endpoint gets no requests from here on.
+    Down,
+    /// It gets requests again.
+    Up,
+}
+
+impl CheckStreak {
+    /// Notes a check. `failures` in a row take an endpoint out, and `passes` bring it back; the first
+    /// check ever decides alone, since nothing better is known.
+    pub fn note(&mut self, passed: bool, failures: u32, passes: u32) -> Option<Outcome> {
+        let (count, needed) = match self.last {
+            None => (1, 1),
+            Some((same, count)) if same == passed => {
+                (count.saturating_add(1), if passed { passes } else { failures })
+            }
+            Some(_) => (1, if passed { passes } else { failures }),
+        };
+        self.last = Some((passed, count));
+        if count < needed || self.is_down != passed {
+            return None;
+        }
+        self.is_down = !passed;
+        Some(if passed { Outcome::Up } else { Outcome::Down })
+    }
+
+    /// Whether the endpoint is to get no requests.
+    pub fn is_down(&self) -> bool {
+        self.is_down
+    }
+}
+
+/// A hash of a name or a key, the same on every node.
+#[must_use]
+pub fn hash(bytes: &[u8]) -> u64 {
+    crate::config::hash_table::hash_exact(0, bytes)
+}
+
+/// The endpoints of one backend, `0..len`, as a chooser sees them.
+pub trait EndpointSet {
+    /// How many there are.
+    fn len(&self) -> usize;
+    /// Whether one gets no requests.
+    fn is_ejected(&self, n: usize) -> bool;
+    /// What one has to do: requests under way, or the time that they take.
+    fn load(&self, n: usize) -> u64;
+    /// Whether one that has just begun sits this choice out.
+    fn rests(&self, _n: usize) -> bool {
+        false
+    }
+    /// Whether there is none.
+    fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+/// Chooses one of the endpoints; `None` only when there is none. `turn` counts the choices of
+/// the backend so far, `random` is drawn anew for each. An endpoint that is ejected, or that
+/// has just failed (`not`), is chosen only when all are: some answer is likelier than none.
+pub fn choose(
+    policy: Policy<'_>,
+    all: &impl EndpointSet,
+    turn: u64,
+    random: u64,
+    not: Option<usize>,
+) -> Option<usize> {
+    let len = all.len();
+    if len == 0 {
+        return None;
+    }
+    let is_sound = |n: usize| Some(n) != not && !all.is_ejected(n);
+    let fits = |n: usize| is_sound(n) && !all.rests(n);
+    let first = match policy {
+        Policy::RoundRobin => (turn % len as u64) as usize,
+        Policy::LeastLoad => of_two(all, random, fits),
+        Policy::Key(table) => table.find(random, fits).min(len - 1),
+    };
+    // The neighbours of one that does not fit, in a ring.
+    let ring = || (0..len).map(|step| (first + step) % len);
+    let sound = || ring().find(|n| is_sound(*n));
+    let other = || ring().find(|n| Some(*n) != not);
+    ring().find(|n| fits(*n)).or_else(sound).or_else(other).or(Some(first))
+}
+
+fn of_two(all: &impl EndpointSet, random: u64, fits: impl Fn(usize) -> bool) -> usize {
+    let len = all.len();
+    let (low, high) = (random & 0xffff_ffff, random >> 32);
+    let one = scaled(low, len);
+    if len == 1 {
+        return one;
+    }
+    // The second is another one: an offset of 1 to len - 1 from the first.
+    let two = (one + 1 + scaled(high, len - 1)) % len;
+    match (fits(one), fits(two)) {
+        (true, false) => one,
+        (false, true) => two,
+        _ if all.load(two) < all.load(one) => two,
+        _ => one,
+    }
+}
+
+/// 32 random bits, as a number below `len` (Lemire's multiplication).
+fn scaled(bits: u64, len: usize) -> usize {
+    ((bits * len as u64) >> 32) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    struct Table<'a> {
+        out: &'a [bool],
+        load: &'a [u32],
+    }
+
+    impl EndpointSet for Table<'_> {
+        fn len(&self) -> usize {
+            self.out.len()
+        }
+        fn is_ejected(&self, n: usize) -> bool {
+            self.out[n]
+        }
+        fn load(&self, n: usize) -> u64 {
+            self.load[n].into()
+        }
+    }
+
+    fn random(seed: &mut u64) -> u64 {
+        *seed =
+            seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        *seed ^ *seed >> 29
+    }
+
+    #[test]
+    fn round_robin_goes_round_and_skips_the_ejected() {
+        let table = Table { out: &[false, true, false], load: &[9, 0, 0] };
+        let chosen: Vec<_> =
+            (0..6).map(|turn| choose(Policy::RoundRobin, &table, turn, 0, None).unwrap()).collect();
+        assert_eq!(chosen, [0, 2, 2, 0, 2, 2]);
+        assert_eq!(choose(Policy::RoundRobin, &table, 0, 0, Some(0)), Some(2), "not this one");
+    }
+
+    /// With n requests under way the busiest of ten endpoints has few more than its share;
+    /// drawn at random alone it would have about 1.6 times that.
+    #[test]
+    fn least_request_levels_the_load() {
+        let mut load = [0u32; 10];
+        let mut seed = 1;
+        for _ in 0..1_000 {
+            let table = Table { out: &[false; 10], load: &load };
+            let n = choose(Policy::LeastLoad, &table, 0, random(&mut seed), None).unwrap();
+            load[n] += 1;
+        }
+        assert!(load.iter().all(|n| (96..=104).contains(n)), "{load:?}");
+    }
+
+    #[test]
+    fn a_single_endpoint_is_chosen_even_when_it_has_failed() {
+        for policy in [Policy::LeastLoad, Policy::RoundRobin] {
+            let table = Table { out: &[true], load: &[0] };
+            assert_eq!(choose(policy, &table, 7, u64::MAX, Some(0)), Some(0));
+            let none = Table { out: &[], load: &[] };
+            assert_eq!(choose(policy, &none, 7, 7, None), None);
+        }
+    }
+
+    #[test]
+    fn five_failures_in_a_row_eject_longer_each_time() {
+        let (health, second) = (Health::default(), Nanos::SECOND.0);
+        let at = |seconds: u64| Nanos(seconds * second);
+        for _ in 0..FAILURES - 1 {
+            assert!(!health.failed(at(1)));
+        }
+        health.succeeded(at(1));
+        for n in 1..=FAILURES {
+            assert_eq!(health.failed(at(2)), n == FAILURES, "after a success counting begins anew");
+        }
+        assert!(health.is_ejected(at(11)) && !health.is_ejected(at(12)));
+        assert!(!health.failed(at(3)), "it is out already");
+        assert!(health.failed(at(12)), "on probation one failure is enough");
+        assert!(health.is_ejected(at(31)) && !health.is_ejected(at(32)));
+        health.succeeded(at(11));
+        assert!(health.failures() > 0 && health.is_ejected(at(31)), "it was under way before");
+        health.succeeded(at(13));
+        assert!(!health.is_ejected(at(13)), "it works again, as nobody else did");
+        assert!(!health.failed(at(40)));
+        assert!(health.set_down(true) && !health.set_down(true) && health.is_out(at(99)));
+        assert!(health.set_down(false) && !health.is_out(at(99)));
+    }
+
+    #[test]
+    fn who_begins_gets_more_and_more() {
+        let health = Health::default();
+        health.begins(Nanos(1_000));
+        let rests = |now: u64| {
+            let random = |n: u64| n.wrapping_mul(0xd6e8_feb8_6659_fd93);
+            (0..1_000).filter(|n| health.rests(Nanos(1_000), Nanos(now), random(*n))).count()
+        };
+        let seen = [1_000, 1_500, 1_900, 2_000].map(rests);
+        assert!(seen[0] > 850 && seen[0] < 950, "a tenth at first: {seen:?}");
+        assert!((450..550).contains(&seen[1]) && (50..150).contains(&seen[2]), "{seen:?}");
+        assert_eq!(seen[3], 0);
+    }
+
+    #[test]
+    fn a_slow_answer_counts_at_once_and_for_a_while() {
+        let (second, ms) = (Nanos::SECOND.0, Nanos::MILLISECOND.0);
+        let mut time = AnswerTime::default();
+        assert_eq!((time.load(0, Nanos(0)), time.load(1, Nanos(0))), (0, u64::MAX));
+        time.note(Nanos(ms), Nanos(second));
+        assert_eq!(time.load(3, Nanos(second)), 4 * ms);
+        time.note(Nanos(100 * ms), Nanos(second));
+        assert_eq!(time.load(0, Nanos(second)), 100 * ms, "at once");
+        time.note(Nanos(ms), Nanos(2 * second));
+        assert!(
+            time.load(0, Nanos(2 * second)) > 80 * ms,
+            "one quick answer does not make up for it"
+        );
+        (2..60).for_each(|n| time.note(Nanos(ms), Nanos(n * second)));
+        assert!(time.load(0, Nanos(60 * second)) < 5 * ms);
+    }
+
+    /// `+` is a check that is passed, `-` one that is not; `d` and `u` stand after those that change
+    /// something, with three failures and two passes needed.
+    #[test]
+    fn checks_in_a_row() {
+        for text in ["-d++u--+---d", "+--+---d-+-++u", "-d---++u", "++---d", "-d+-+-++u"] {
+            let (mut streak, mut seen) = (CheckStreak::default(), String::new());
+            for check in text.chars().filter(|c| "+-".contains(*c)) {
+                seen.push(check);
+                match streak.note(check == '+', 3, 2) {
+                    Some(Outcome::Down) => seen.push('d'),
+                    Some(Outcome::Up) => seen.push('u'),
+                    None => {}
+                }
+            }
+            assert_eq!(seen, text);
+        }
+    }
+
+    proptest! {
+        /// Whoever is chosen fits, unless none does, and then it is at least not the one that
+        /// has just failed, unless there is no other.
+        #[test]
+        fn the_chosen_fits(
+            out in prop::collection::vec(any::<bool>(), 1..9), bits: u64, turn: u64, not in 0..9usize,
+        ) {
+            let load = vec![0; out.len()];
+            let table = Table { out: &out, load: &load };
+            let names: Vec<u64> = (1..=out.len() as u64).map(|n| n << 33 | n).collect();
+            let keys = Maglev::of(&names);
+            for policy in [Policy::LeastLoad, Policy::RoundRobin, Policy::Key(&keys)] {
+                let n = choose(policy, &table, turn, bits, Some(not)).unwrap();
+                let some_fit = (0..out.len()).any(|n| !out[n] && n != not);
+                prop_assert!(n < out.len());
+                prop_assert!(!some_fit || !out[n] && n != not);
+                prop_assert!(n != not || out.len() == 1);
+            }
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! CLIENT: who is connected, under which name, and with which modes.
+
+#![forbid(unsafe_code)]
+
+use std::fmt::Write;
+
+use crate::ids::ClientId;
+use crate::pubsub::Topic;
+use crate::reply::Protocol;
+use crate::session::{ReplyMode, Session};
+use crate::time::Now;
+
+use super::client_filter::{ClientFilter, capabilities, flags, seconds_since, shown_address};
+use crate::command::{CommandError, ConnStats, Context, Flow};
+
+type Done = Result<(), CommandError>;
+
+/// A name without spaces, control characters or what is not ASCII.
+pub(crate) fn valid_name<'a>(
+    name: &'a [u8],
+    complaint: &'static str,
+) -> Result<&'a [u8], CommandError> {
+    let fine = name.iter().all(|byte| (b'!'..=b'~').contains(byte));
+    if fine { Ok(name) } else { Err(CommandError::Text(complaint)) }
+}
+
+pub(crate) fn id(c: &mut Context<'_>) -> Done {
+    c.reply.integer(c.session.id.0 as i64);
+    Ok(())
+}
+
+pub(crate) fn getname(c: &mut Context<'_>) -> Done {
+    if c.session.name.is_empty() {
+        c.reply.null()
+    } else {
+        c.reply.bulk(&c.session.name)
+    }
+    Ok(())
+}
+
+pub(crate) fn setname(c: &mut Context<'_>) -> Done {
+    let name = valid_name(
+        c.args.at(2),
+        "ERR Client names cannot contain spaces, newlines or special characters.",
+    )?;
+    c.session.name = name.into();
+    c.reply.ok();
+    Ok(())
+}
+
+pub(crate) fn setinfo(c: &mut Context<'_>) -> Done {
+    let (attribute, value) = (c.args.at(2), c.args.at(3));
+    let target = match attribute.to_ascii_lowercase().as_slice() {
+        b"lib-name" => &mut c.session.library_name,
+        b"lib-ver" => &mut c.session.library_version,
+        _ => {
+            let shown = String::from_utf8_lossy(attribute);
+            return Err(CommandError::Other(format!("ERR Unrecognized option '{shown}'")));
+        }
+    };
+    if valid_name(value, "").is_err() {
+        let shown = String::from_utf8_lossy(attribute);
+        let text = format!("ERR {shown} cannot contain spaces, newlines or special characters.");
+        return Err(CommandError::Other(text));
+    }
+    *target = value.into();
+    c.reply.ok();
+    Ok(())
+}
+
+/// What a client can do beyond the protocol. Nothing depends on it here, since there is no replica
+/// that would send a client elsewhere.
+pub(crate) fn capa(c: &mut Context<'_>) -> Done {
+    c.session.follows_redirects |=
+        c.args.from(2).any(|word| word.eq_ignore_ascii_case(b"redirect"));
+    c.reply.ok();
+    Ok(())
+}
+
+/// One line of CLIENT LIST; fields as in Redis, those that mean nothing here left out.
+fn describe(session: &Session, stats: ConnStats, now: Now) -> Vec<u8> {
+    let (age, idle) = (seconds_since(now, session.created), seconds_since(now, session.last_seen));
+    let flags = flags(session, stats);
+    let queued = session.transaction.as_ref().map_or(-1, |t| t.queue.len() as i64);
+    let multi_bytes = session.transaction.as_ref().map_or(0, |t| t.memory());
+    let resp = if session.protocol == Protocol::Resp3 { 3 } else { 2 };
+    let command = session.last_command.map_or("NULL", |spec| spec.name);
+    let listens = |topic| session.topics.as_ref().map_or(0, |topics| topics.count(topic));
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let mut line = String::new();
+    // Writing to a string cannot fail.
+    let _ = write!(
+        line,
+        "id={} addr={} laddr={} fd={} name={} age={age} idle={idle} flags={flags} capa={} db={} sub={} \
+         psub={} ssub={} multi={queued} watch={} qbuf={} qbuf-free=0 argv-mem=0 \
+         multi-mem={multi_bytes} rbs=0 rbp=0 obl={} oll=0 omem={} tot-mem={} events=r \
+         cmd={command} user=default redir=-1 resp={resp} lib-name={} lib-ver={} tot-net-in={} \
+         tot-net-out={} tot-cmds={}",
+        session.id.0,
+        shown_address(session.peer),
+        shown_address(session.local),
+        stats.descriptor,
+        text(&session.name),
+        capabilities(session),
+        session.db.0,
+        listens(Topic::Channel),
+        listens(Topic::Pattern),
+        listens(Topic::Sharded),
+        session.watched.len(),
+        stats.unread,
+        stats.unsent,
+        stats.unsent,
+        size_of::<Session>() + stats.unread + stats.unsent + multi_bytes,
+        text(&session.library_name),
+        text(&session.library_version),
+        stats.received,
+        stats.sent,
+        session.commands - u64::from(stats.blocked),
+    );
+    line.push('\n');
+    line.into_bytes()
+}
+
+pub(crate) fn info(c: &mut Context<'_>) -> Done {
+    let line = describe(c.session, c.node.own_stats(), c.now);
+    c.reply.verbatim(&line);
+    Ok(())
+}
+
+pub(crate) fn list(c: &mut Context<'_>) -> Done {
+    let filter = ClientFilter::parse(c)?;
+    let (me, skip_me) = (c.session.id, filter.skip_me == Some(true));
+    let (own, now) = (c.node.own_stats(), c.now);
+    let mut lines = Vec::new();
+    if !c.session.is_remote && !skip_me && filter.meets(c.session, own, now) {
+        lines.push((c.session.id, describe(c.session, own, now)));
+    }
+    c.each_client(&mut |session, stats| {
+        // A session that acts for a remote client meets that client among the others.
+        if filter.meets(session, stats, now) && !(skip_me && session.id == me) {
+            lines.push((session.id, describe(session, stats, now)));
+        }
+    });
+    lines.sort();
+    let text: Vec<u8> = lines.into_iter().flat_map(|(_, line)| line).collect();
+    c.reply.verbatim(&text);
+    Ok(())
+}
+
+pub(crate) fn kill(c: &mut Context<'_>) -> Done {
+    let old_style = c.args.len() == 3;
+    let filter =
+        if old_style { ClientFilter::from_address(c.args.at(2)) } else { ClientFilter::parse(c)? };
+    let spares_me = filter.skip_me != Some(false);
+    let (own, now) = (c.node.own_stats(), c.now);
+    let (me, mut doomed) = (c.session.id, Vec::<ClientId>::new());
+    let mut mine = !c.session.is_remote && !spares_me && filter.meets(c.session, own, now);
+    c.each_client(&mut |session, stats| {
+        // See `list`.
+        if session.id == me {
+            mine |= !spares_me && filter.meets(session, stats, now);
+        } else if filter.meets(session, stats, now) {
+            doomed.push(session.id);
+        }
+    });
+    let killed = doomed.len() + usize::from(mine);
+    c.shard.effects.close.extend(doomed);
+    if mine {
+        c.flow = Flow::Close;
+    }
+    match (old_style, killed) {
+        (true, 0) => return Err(CommandError::Text("ERR No such client")),
+        (true, _) => c.reply.ok(),
+        (false, n) => c.reply.count(n),
+    }
+    Ok(())
+}
+
+pub(crate) fn unblock(c: &mut Context<'_>) -> Done {
+    let id = c.integer(2)?;
+    let error = match c.args.get(3).map(<[u8]>::to_ascii_lowercase).as_deref() {
+        None | Some(b"timeout") => false,
+        Some(b"error") => true,
+        _ => {
+            return Err(CommandError::Text("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"));
+        }
+    };
+    let mut found = None;
+    c.each_client(&mut |session, stats| {
+        if stats.blocked && i64::try_from(session.id.0) == Ok(id) {
+            found = Some(session.id);
+        }
+    });
+    c.shard.effects.unblock.extend(found.map(|client| (client, error)));
+    c.reply.count(usize::from(found.is_some()));
+    Ok(())
+}
+
+fn on_or_off(word: &[u8]) -> Result<bool, CommandError> {
+    if word.eq_ignore_ascii_case(b"on") {
+        Ok(true)
+    } else if word.eq_ignore_ascii_case(b"off") {
+        Ok(false)
+    } else {
+        Err(CommandError::Syntax)
+    }
+}
+
+pub(crate) fn no_evict(c: &mut Context<'_>) -> Done {
+    c.session.no_evict = on_or_off(c.args.at(2))?;
+    c.reply.ok();
+    Ok(())
+}
+
+pub(crate) fn no_touch(c: &mut Context<'_>) -> Done {
+    c.session.no_touch = on_or_off(c.args.at(2))?;
+    c.reply.ok();
+    Ok(())
+}
+
+pub(crate) fn reply(c: &mut Context<'_>) -> Done {
+    match c.args.at(2).to_ascii_lowercase().as_slice() {
+        b"on" => {
+            c.session.replies = ReplyMode::On;
+            c.reply.ok();
+        }
+        b"off" => c.session.replies = ReplyMode::Off,
+        b"skip" if c.session.replies != ReplyMode::Off => c.session.replies = ReplyMode::SkipNext,
+        b"skip" => {}
+        _ => return Err(CommandError::Syntax),
+    }
+    Ok(())
+}

@@ -1,0 +1,264 @@
+//! Which clients CLIENT LIST and CLIENT KILL mean: Valkey 9's filters.
+//!
+//! Owns their words and how they are refused. A filter that is given again replaces the earlier
+//! one, but for the numbers of ID and NOT-ID, which add up; all that are given must hold.
+
+#![forbid(unsafe_code)]
+
+use std::net::SocketAddr;
+
+use crate::number;
+use crate::session::Session;
+use crate::time::Now;
+
+use crate::command::{CommandError, ConnStats, Context};
+
+/// Letters of the field `flags` that Valkey knows; those of ours are among them.
+const FLAGS: &[u8] = b"ABEIMNOPRSTUbcdeirtux";
+/// Letters of the field `capa`.
+const CAPABILITIES: &[u8] = b"r";
+
+/// Redis' kinds of clients; there are none of another kind here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Normal,
+    PubSub,
+    Replication,
+}
+
+impl Kind {
+    fn named(word: &[u8]) -> Result<Self, CommandError> {
+        match word.to_ascii_lowercase().as_slice() {
+            b"normal" => Ok(Self::Normal),
+            b"pubsub" => Ok(Self::PubSub),
+            b"master" | b"primary" | b"replica" | b"slave" => Ok(Self::Replication),
+            _ => {
+                let shown = String::from_utf8_lossy(word);
+                Err(CommandError::Other(format!("ERR Unknown client type '{shown}'")))
+            }
+        }
+    }
+
+    fn of(session: &Session) -> Self {
+        if session.is_subscriber() { Self::PubSub } else { Self::Normal }
+    }
+}
+
+/// One condition, without the NOT- that may stand before it.
+#[derive(Clone, Debug)]
+enum Condition<'a> {
+    Kind(Kind),
+    Peer(&'a [u8]),
+    Local(&'a [u8]),
+    Ip(&'a [u8]),
+    User,
+    Name(&'a [u8]),
+    LibraryName(&'a [u8]),
+    LibraryVersion(&'a [u8]),
+    /// All of these letters.
+    Flags(&'a [u8]),
+    Capabilities(&'a [u8]),
+    Db(u8),
+    /// Connected for so many seconds.
+    Older(u64),
+    /// Silent for so many seconds.
+    Idle(u64),
+}
+
+impl Condition<'_> {
+    fn holds(&self, session: &Session, stats: ConnStats, now: Now) -> bool {
+        let shown = |wanted: &[u8], address| *wanted == *shown_address(address).as_bytes();
+        let has = |wanted: &[u8], value: &[u8]| !value.is_empty() && wanted == value;
+        match *self {
+            Self::Kind(kind) => Kind::of(session) == kind,
+            Self::Peer(address) => shown(address, session.peer),
+            Self::Local(address) => shown(address, session.local),
+            Self::Ip(ip) => {
+                session.peer.is_some_and(|peer| *ip == *peer.ip().to_string().as_bytes())
+            }
+            Self::User => true, // there is only one
+            Self::Name(name) => has(name, &session.name),
+            Self::LibraryName(name) => has(name, &session.library_name),
+            Self::LibraryVersion(version) => has(version, &session.library_version),
+            Self::Flags(wanted) => {
+                let flags = flags(session, stats);
+                wanted.iter().all(|flag| flags.as_bytes().contains(flag))
+            }
+            Self::Capabilities(wanted) => {
+                let can = capabilities(session).as_bytes();
+                wanted.iter().all(|capability| can.contains(capability))
+            }
+            Self::Db(db) => session.db.0 == db,
+            Self::Older(seconds) => seconds_since(now, session.created) >= seconds,
+            Self::Idle(seconds) => seconds_since(now, session.last_seen) >= seconds,
+        }
+    }
+
+    /// Whether a later condition takes the place of this one.
+    fn gives_way_to(&self, later: &Self) -> bool {
+        std::mem::discriminant(self) == std::mem::discriminant(later)
+    }
+}
+
+/// See the module's text.
+#[derive(Default)]
+pub(crate) struct ClientFilter<'a> {
+    ids: Vec<u64>,
+    not_ids: Vec<u64>,
+    /// Each with whether it must hold, or must not.
+    conditions: Vec<(bool, Condition<'a>)>,
+    /// SKIPME, where it was said.
+    pub(crate) skip_me: Option<bool>,
+}
+
+impl<'a> ClientFilter<'a> {
+    /// Clients that have connected from this address, the one that asks among them.
+    pub(crate) fn from_address(address: &'a [u8]) -> Self {
+        let conditions = vec![(true, Condition::Peer(address))];
+        Self { conditions, skip_me: Some(false), ..Self::default() }
+    }
+
+    /// The filters from the third argument on.
+    pub(crate) fn parse(c: &Context<'a>) -> Result<Self, CommandError> {
+        let (mut filter, mut n) = (Self::default(), 2);
+        while let Some(word) = c.args.get(n) {
+            let Some(value) = c.args.get(n + 1) else { return Err(CommandError::Syntax) };
+            let word = word.to_ascii_lowercase();
+            let (wanted, name) = match word.strip_prefix(b"not-") {
+                Some(name) => (false, name),
+                None => (true, &word[..]),
+            };
+            n += 2;
+            if name == b"id" {
+                let ids = if wanted { &mut filter.ids } else { &mut filter.not_ids };
+                ids.push(client_number(value)?);
+                // More numbers may follow, up to the next word.
+                while let Some(id) = c.args.get(n).filter(|id| number::integer(id).is_some()) {
+                    ids.push(client_number(id)?);
+                    n += 1;
+                }
+            } else if word == b"skipme" {
+                filter.skip_me = Some(yes_or_no(value)?);
+            } else {
+                let condition = condition(c, name, value, wanted)?;
+                let stays = |(other, earlier): &(bool, Condition<'_>)| {
+                    *other != wanted || !earlier.gives_way_to(&condition)
+                };
+                filter.conditions.retain(stays);
+                filter.conditions.push((wanted, condition));
+            }
+        }
+        Ok(filter)
+    }
+
+    /// Whether it means this client.
+    pub(crate) fn meets(&self, session: &Session, stats: ConnStats, now: Now) -> bool {
+        (self.ids.is_empty() || self.ids.contains(&session.id.0))
+            && !self.not_ids.contains(&session.id.0)
+            && self.conditions.iter().all(|(wanted, one)| one.holds(session, stats, now) == *wanted)
+    }
+}
+
+fn condition<'a>(
+    c: &Context<'a>,
+    name: &[u8],
+    value: &'a [u8],
+    wanted: bool,
+) -> Result<Condition<'a>, CommandError> {
+    let known = |letters: &[u8], kind: &str, not: &str| {
+        if value.iter().all(|letter| letters.contains(letter)) {
+            return Ok(value);
+        }
+        let shown = String::from_utf8_lossy(value);
+        let place = if wanted { "provided" } else { not };
+        Err(CommandError::Other(format!("ERR Unknown {kind} found in the {place} filter: {shown}")))
+    };
+    Ok(match name {
+        b"type" => Condition::Kind(Kind::named(value)?),
+        b"addr" => Condition::Peer(value),
+        b"laddr" => Condition::Local(value),
+        b"ip" => Condition::Ip(value),
+        b"user" if value == b"default" => Condition::User,
+        b"user" => {
+            let shown = String::from_utf8_lossy(value);
+            return Err(CommandError::Other(format!("ERR No such user '{shown}'")));
+        }
+        b"name" => Condition::Name(value),
+        b"lib-name" => Condition::LibraryName(value),
+        b"lib-ver" => Condition::LibraryVersion(value),
+        b"flags" => Condition::Flags(known(FLAGS, "flags", "NOT-FLAGS")?),
+        b"capa" => Condition::Capabilities(known(CAPABILITIES, "capa", "NOT-CAPA")?),
+        b"db" => Condition::Db(database(value, c.databases(), wanted)?),
+        b"maxage" if wanted => Condition::Older(seconds(value, "maxage")?),
+        b"idle" if wanted => Condition::Idle(seconds(value, "idle")?),
+        _ => return Err(CommandError::Syntax),
+    })
+}
+
+fn database(text: &[u8], databases: u8, wanted: bool) -> Result<u8, CommandError> {
+    let name = if wanted { "DB" } else { "NOT-DB" };
+    let number = number::integer(text).ok_or_else(|| {
+        CommandError::Other(format!("ERR {name} is not an integer or out of range"))
+    })?;
+    u8::try_from(number).ok().filter(|db| *db < databases).ok_or_else(|| {
+        let last = databases - 1;
+        CommandError::Other(format!("ERR {name} number should be between 0 and {last}"))
+    })
+}
+
+fn seconds(text: &[u8], name: &str) -> Result<u64, CommandError> {
+    match number::integer(text) {
+        None => Err(CommandError::Other(format!("ERR {name} is not an integer or out of range"))),
+        Some(n) if n <= 0 => {
+            Err(CommandError::Other(format!("ERR {name} should be greater than 0")))
+        }
+        Some(n) => Ok(n as u64),
+    }
+}
+
+/// The number of a client.
+pub(crate) fn client_number(text: &[u8]) -> Result<u64, CommandError> {
+    match number::integer(text) {
+        None => Err(CommandError::Syntax),
+        Some(id) if id <= 0 => Err(CommandError::Text("ERR client-id should be greater than 0")),
+        Some(id) => Ok(id as u64),
+    }
+}
+
+fn yes_or_no(word: &[u8]) -> Result<bool, CommandError> {
+    if word.eq_ignore_ascii_case(b"yes") {
+        Ok(true)
+    } else if word.eq_ignore_ascii_case(b"no") {
+        Ok(false)
+    } else {
+        Err(CommandError::Syntax)
+    }
+}
+
+/// An address as CLIENT LIST shows it.
+pub(crate) fn shown_address(address: Option<SocketAddr>) -> String {
+    address.map_or_else(|| "?:0".into(), |address| address.to_string())
+}
+
+pub(crate) fn seconds_since(now: Now, then: Now) -> u64 {
+    now.mono.since(then.mono).0 / 1_000_000_000
+}
+
+/// The letters of a client in the field `capa`.
+pub(crate) fn capabilities(session: &Session) -> &'static str {
+    if session.follows_redirects { "r" } else { "" }
+}
+
+/// The letters of a client in the field `flags`.
+pub(crate) fn flags(session: &Session, stats: ConnStats) -> String {
+    let flags = [
+        (session.readonly, 'r'),
+        (session.is_subscriber(), 'P'),
+        (session.transaction.is_some(), 'x'),
+        (stats.blocked, 'b'),
+        (session.no_evict, 'e'),
+        (session.no_touch, 'T'),
+    ];
+    let shown: String = flags.into_iter().filter(|(on, _)| *on).map(|(_, flag)| flag).collect();
+    if shown.is_empty() { "N".into() } else { shown }
+}

@@ -1,0 +1,232 @@
+//! Publish and subscribe: SUBSCRIBE and its kin, PUBLISH, SPUBLISH, PUBSUB.
+//!
+//! Owns what a client is told of its subscriptions. On a node of several shards the homes of the
+//! channels know of a subscription, and of its end, before the client is told
+//! ([`crate::multi_shard`]), so that nothing is missed or heard that is said after that.
+
+#![forbid(unsafe_code)]
+
+use crate::effects::Unsubscribed;
+use crate::glob;
+use crate::ids::ShardId;
+use crate::pubsub::{Publication, Subscriber, Topic};
+use crate::reply::Protocol;
+use crate::session::Session;
+use crate::slot::slot_of;
+
+use crate::command::{CommandError, CommandSpec, Context, Flags, Shard};
+
+type Done = Result<(), CommandError>;
+
+/// What a command of a subscriber that may not run is told in RESP2, which has no other place for
+/// messages than among replies.
+pub(crate) fn refused_to_subscriber(session: &Session, spec: &CommandSpec) -> Option<String> {
+    if may_run_subscribed(session, spec) {
+        return None;
+    }
+    Some(format!(
+        "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
+         allowed in this context",
+        spec.name
+    ))
+}
+
+/// Whether a command may run for a client as far as its subscriptions are concerned.
+pub(crate) fn may_run_subscribed(session: &Session, spec: &CommandSpec) -> bool {
+    !session.is_subscriber()
+        || session.protocol == Protocol::Resp3
+        || is_confirmed(spec)
+        || matches!(spec.name, "ping" | "quit")
+}
+
+/// Whether a command subscribes, or ends that: its client is told so as it is told of messages,
+/// whether it wants replies or not.
+pub fn is_confirmed(spec: &CommandSpec) -> bool {
+    spec.flags.has(Flags::PUBSUB) && spec.flags.has(Flags::NOSCRIPT) || spec.name == "reset"
+}
+
+/// Whether such a command subscribes.
+pub(crate) fn is_subscribe(spec: &CommandSpec) -> bool {
+    matches!(spec.name, "subscribe" | "psubscribe" | "ssubscribe")
+}
+
+/// What a command that subscribes, or ends that, is about.
+pub(crate) fn topic_of(spec: &CommandSpec) -> Topic {
+    match spec.name {
+        "psubscribe" | "punsubscribe" => Topic::Pattern,
+        "ssubscribe" | "sunsubscribe" | "spublish" => Topic::Sharded,
+        _ => Topic::Channel,
+    }
+}
+
+/// The shards that have to know of a subscription, beside that of the client.
+fn homes(shard: &Shard, topic: Topic, name: &[u8]) -> impl Iterator<Item = ShardId> + use<> {
+    let (me, home) = (shard.id, shard.partition.home(slot_of(name)));
+    let everywhere = topic.is_known_everywhere(name);
+    let all = (0..shard.partition.shards()).map(ShardId);
+    all.filter(move |other| *other != me && (everywhere || *other == home))
+}
+
+/// A client listens to something no more; other shards learn it by the effects.
+fn forget(shard: &mut Shard, topic: Topic, name: &[u8], connection: u64) {
+    let subscriber = Subscriber { shard: shard.id, connection };
+    shard.subscriptions.remove(topic, name, subscriber);
+    let told: Vec<ShardId> = homes(shard, topic, name).collect();
+    let unsubscribed = |home| (home, Unsubscribed { topic, name: name.into(), subscriber });
+    shard.effects.unsubscribe.extend(told.into_iter().map(unsubscribed));
+}
+
+/// A client listens to nothing any more.
+pub(crate) fn forget_all(shard: &mut Shard, session: &mut Session) {
+    let Some(topics) = session.topics.take() else { return };
+    for topic in Topic::ALL {
+        for name in &topics.0[topic as usize] {
+            forget(shard, topic, name, session.connection);
+        }
+    }
+}
+
+/// Tells a client of one change: what, to what, and how many are left of the kind.
+fn confirm(c: &mut Context<'_>, topic: Topic, name: Option<&[u8]>, what: &str) {
+    let count = c.session.topics.as_ref().map_or(0, |topics| match topic {
+        Topic::Sharded => topics.0[Topic::Sharded as usize].len(),
+        _ => topics.0[Topic::Channel as usize].len() + topics.0[Topic::Pattern as usize].len(),
+    });
+    c.reply.push(3);
+    c.reply.bulk(what.as_bytes());
+    match name {
+        Some(name) => c.reply.bulk(name),
+        None => c.reply.null(),
+    }
+    c.reply.count(count);
+}
+
+pub(crate) fn subscribe(c: &mut Context<'_>) -> Done {
+    let (topic, connection) = (topic_of(c.spec), c.session.connection);
+    for name in c.args.from(1) {
+        if c.session.is_remote {
+            // It has gone while the homes were told.
+            forget(c.shard, topic, name, connection);
+            continue;
+        }
+        let topics = c.session.topics.get_or_insert_default();
+        if !topics.0[topic as usize].contains(name) {
+            topics.0[topic as usize].insert(name.into());
+            let subscriber = Subscriber { shard: c.shard.id, connection };
+            c.shard.subscriptions.add(topic, name, subscriber);
+        }
+        confirm(c, topic, Some(name), c.spec.name);
+    }
+    Ok(())
+}
+
+pub(crate) fn unsubscribe(c: &mut Context<'_>) -> Done {
+    let topic = topic_of(c.spec);
+    let mut names: Vec<Box<[u8]>> = c.args.from(1).map(Box::from).collect();
+    if names.is_empty() {
+        let own = c.session.topics.as_ref().map(|topics| &topics.0[topic as usize]);
+        names = own.into_iter().flatten().cloned().collect();
+        if names.is_empty() {
+            confirm(c, topic, None, c.spec.name);
+        }
+    }
+    for name in names {
+        if let Some(topics) = &mut c.session.topics
+            && topics.0[topic as usize].remove(&name)
+        {
+            if topics.0.iter().all(|names| names.is_empty()) {
+                c.session.topics = None;
+            }
+            let subscriber = Subscriber { shard: c.shard.id, connection: c.session.connection };
+            c.shard.subscriptions.remove(topic, &name, subscriber);
+        }
+        confirm(c, topic, Some(&name), c.spec.name);
+    }
+    Ok(())
+}
+
+pub(crate) fn publish(c: &mut Context<'_>) -> Done {
+    let topic = topic_of(c.spec);
+    let (channel, payload) = (c.args.at(1), c.args.at(2));
+    let heard = say(c.shard, topic, channel, payload);
+    c.reply.count(heard);
+    Ok(())
+}
+
+/// Says something on a channel whose subscribers this shard knows; how many hear it.
+pub(crate) fn say(shard: &mut Shard, topic: Topic, channel: &[u8], payload: &[u8]) -> usize {
+    if shard.subscriptions.is_empty() {
+        return 0;
+    }
+    let said = Publication { topic, channel: channel.into(), payload: payload.into() };
+    let (mut heard, mut shards) = (0, Vec::new());
+    shard.subscriptions.hearers(&said, |_, subscribers| {
+        heard += subscribers.len();
+        let mut next = subscribers.first();
+        while let Some(subscriber) = next {
+            if !shards.contains(&subscriber.shard) {
+                shards.push(subscriber.shard);
+            }
+            let last = Subscriber { connection: u64::MAX, ..*subscriber };
+            next = subscribers.range(last..).find(|other| other.shard != last.shard);
+        }
+    });
+    if heard > 0 {
+        shard.effects.publish.push((said, shards));
+    }
+    heard
+}
+
+/// The channels that are at home here: a cluster's client asks one node, which tells of its own.
+fn own_channels(c: &mut Context<'_>, topic: Topic) -> Done {
+    if c.args.len() > 3 {
+        let name = String::from_utf8_lossy(c.args.at(1)).into_owned();
+        let text = format!(
+            "ERR unknown subcommand or wrong number of arguments for '{name}'. Try PUBSUB HELP."
+        );
+        return Err(CommandError::Other(text));
+    }
+    let pattern = if c.args.len() == 3 { Some(c.pattern(2)?) } else { None };
+    let (partition, me) = (c.shard.partition, c.shard.id);
+    let names: Vec<&[u8]> = c
+        .shard
+        .subscriptions
+        .all(topic)
+        .map(|(name, _)| name)
+        .filter(|name| partition.home(slot_of(name)) == me)
+        .filter(|name| pattern.is_none_or(|pattern| glob::matches(pattern, name, false)))
+        .collect();
+    c.reply.array(names.len());
+    names.into_iter().for_each(|name| c.reply.bulk(name));
+    Ok(())
+}
+
+pub(crate) fn channels(c: &mut Context<'_>) -> Done {
+    own_channels(c, Topic::Channel)
+}
+
+pub(crate) fn shard_channels(c: &mut Context<'_>) -> Done {
+    own_channels(c, Topic::Sharded)
+}
+
+fn numbers(c: &mut Context<'_>, topic: Topic) -> Done {
+    c.reply.array(2 * (c.args.len() - 2));
+    for name in c.args.from(2) {
+        c.reply.bulk(name);
+        c.reply.count(c.shard.subscriptions.of(topic, name).count());
+    }
+    Ok(())
+}
+
+pub(crate) fn numsub(c: &mut Context<'_>) -> Done {
+    numbers(c, Topic::Channel)
+}
+
+pub(crate) fn shard_numsub(c: &mut Context<'_>) -> Done {
+    numbers(c, Topic::Sharded)
+}
+
+pub(crate) fn numpat(c: &mut Context<'_>) -> Done {
+    c.reply.count(c.shard.subscriptions.all(Topic::Pattern).count());
+    Ok(())
+}

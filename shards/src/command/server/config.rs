@@ -1,0 +1,148 @@
+//! CONFIG, TIME, and what there is one answer to: ROLE, WAIT and MODULE LIST.
+
+#![forbid(unsafe_code)]
+
+use crate::glob;
+use crate::number;
+use crate::settings::{PARAMETERS, Parameter, Refusal, Settings, parameter};
+use crate::stats::Baseline;
+
+use crate::command::connection::handshake::REDIS_VERSION;
+use crate::command::{Args, CommandError, Context};
+
+type Done = Result<(), CommandError>;
+
+pub(crate) fn config_get(c: &mut Context<'_>) -> Done {
+    let patterns = (2..c.args.len()).map(|n| c.pattern(n)).collect::<Result<Vec<_>, _>>()?;
+    let fits = |p: &&Parameter| patterns.iter().any(|g| glob::matches(g, p.name.as_bytes(), true));
+    let matching: Vec<&Parameter> = PARAMETERS.iter().filter(fits).collect();
+    c.reply.map(matching.len());
+    for parameter in matching {
+        c.reply.bulk(parameter.name.as_bytes());
+        c.reply.bulk(&(parameter.get)(&c.shard.settings));
+    }
+    Ok(())
+}
+
+pub(crate) fn config_set(c: &mut Context<'_>) -> Done {
+    if !c.args.len().is_multiple_of(2) {
+        return Err(CommandError::Syntax);
+    }
+    let args = *c.args;
+    let settings = c.node.change_settings(&mut |old| changed(&args, old))?;
+    c.shard.set_settings(settings);
+    c.reply.ok();
+    Ok(())
+}
+
+/// What Valkey refuses to set even to the value that it has.
+const ALWAYS_REFUSED: [&str; 2] = ["databases", "io-threads"];
+
+/// All or nothing: the settings in force change only when every pair was taken.
+fn changed(args: &Args<'_>, old: &Settings) -> Result<Settings, CommandError> {
+    let mut settings = old.clone();
+    let mut seen: Vec<&str> = Vec::new();
+    for n in (2..args.len()).step_by(2) {
+        let name = String::from_utf8_lossy(args.at(n)).into_owned();
+        let Some(parameter) = parameter(&name) else {
+            let text =
+                format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'");
+            return Err(CommandError::Other(text));
+        };
+        let refuse = |why| not_set(&name, why);
+        if seen.contains(&parameter.name) {
+            return Err(refuse("duplicate parameter"));
+        }
+        seen.push(parameter.name);
+        let (set, value) = (parameter.set, args.at(n + 1));
+        match set {
+            Some(set) => set(&mut settings, value).map_err(refuse)?,
+            // Who sets all that CONFIG GET has returned changes nothing.
+            None if ALWAYS_REFUSED.contains(&parameter.name)
+                || (parameter.get)(&settings) != value =>
+            {
+                return Err(refuse("can't set immutable config"));
+            }
+            None => {}
+        }
+    }
+    settings.check(&seen).map_err(|(name, why)| not_set(name, why))?;
+    Ok(settings)
+}
+
+fn not_set(name: &str, why: Refusal) -> CommandError {
+    CommandError::Other(format!(
+        "ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"
+    ))
+}
+
+pub(crate) fn config_resetstat(c: &mut Context<'_>) -> Done {
+    c.shard.baseline = Baseline {
+        stats: c.shard.stats.copy(),
+        accepted: c.node.connections_accepted(),
+        refused: c.node.connections_refused(),
+    };
+    c.shard.reset_latencies();
+    if c.counted {
+        let calls = c.shard.stats.calls.of(c.spec).get() - 1;
+        c.shard.baseline.stats.calls.of(c.spec).set(calls);
+        c.shard.stats.count_again(c.spec);
+    }
+    c.reply.ok();
+    Ok(())
+}
+
+/// The node was not started from a file of such settings.
+pub(crate) fn config_rewrite(_: &mut Context<'_>) -> Done {
+    Err(CommandError::Text("ERR The server is running without a config file"))
+}
+
+pub(crate) fn role(c: &mut Context<'_>) -> Done {
+    c.reply.array(3);
+    c.reply.bulk(b"master");
+    c.reply.integer(0);
+    c.reply.array(0);
+    Ok(())
+}
+
+/// A node is nobody's replica, and stays that.
+pub(crate) fn replicaof(c: &mut Context<'_>) -> Done {
+    let is = |at: usize, word: &str| c.args.at(at).eq_ignore_ascii_case(word.as_bytes());
+    if !(is(1, "no") && is(2, "one")) {
+        return Err(CommandError::Text("ERR Replication is not supported, only REPLICAOF NO ONE"));
+    }
+    c.reply.ok();
+    Ok(())
+}
+
+/// There are no replicas to wait for.
+pub(crate) fn wait(c: &mut Context<'_>) -> Done {
+    c.integer(1)?;
+    match number::integer(c.args.at(2)) {
+        None => return Err(CommandError::Text("ERR timeout is not an integer or out of range")),
+        Some(..0) => return Err(CommandError::Text("ERR timeout is negative")),
+        Some(_) => c.reply.integer(0),
+    }
+    Ok(())
+}
+
+/// Valkey's has a picture above the version.
+pub(crate) fn lolwut(c: &mut Context<'_>) -> Done {
+    if c.args.len() > 2 && c.args.at(1).eq_ignore_ascii_case(b"version") {
+        c.integer(2)?;
+    }
+    c.reply.verbatim(format!("Redis ver. {REDIS_VERSION}\n").as_bytes());
+    Ok(())
+}
+
+pub(crate) fn module_list(c: &mut Context<'_>) -> Done {
+    c.reply.array(0);
+    Ok(())
+}
+
+pub(crate) fn time(c: &mut Context<'_>) -> Done {
+    c.reply.array(2);
+    c.reply.text(c.now.unix_seconds());
+    c.reply.text(c.now.wall_us % 1_000_000);
+    Ok(())
+}

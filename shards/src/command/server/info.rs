@@ -1,0 +1,375 @@
+//! INFO: the node in lines of `name:value`.
+
+#![forbid(unsafe_code)]
+
+mod joined;
+
+use std::fmt::Write;
+
+use crate::ids::DbId;
+use crate::pause::Pause;
+use crate::persistence::Durability;
+use crate::pubsub::Topic;
+use crate::session::ServerMode;
+use crate::settings::percentiles;
+use crate::slot::slot_of;
+use crate::stats::{CommandCounts, Counter, ShardStats};
+
+pub(crate) use joined::joined;
+
+use super::saving::last_save;
+use crate::command::connection::handshake::REDIS_VERSION;
+use crate::command::shard::STARTUP_BYTES;
+use crate::command::table::COMMANDS;
+use crate::command::{Availability, CommandError, Context};
+
+type Done = Result<(), CommandError>;
+type Section = fn(&Context<'_>, &mut String);
+
+/// Sections in order, and whether they are shown unasked.
+const SECTIONS: &[(&str, bool, Section)] = &[
+    ("Server", true, server),
+    ("Clients", true, clients),
+    ("Memory", true, memory),
+    ("Persistence", true, persistence),
+    ("Stats", true, stats),
+    ("Replication", true, replication),
+    ("CPU", true, cpu),
+    ("Errorstats", true, error_stats),
+    ("Cluster", true, |c, out| line(out, "cluster_enabled", u8::from(in_cluster(c)))),
+    ("Commandstats", false, command_stats),
+    ("Latencystats", false, latency_stats),
+    ("Keyspace", true, keyspace),
+];
+
+fn line(out: &mut String, name: &str, value: impl std::fmt::Display) {
+    // Writing to a string cannot fail.
+    let _ = write!(out, "{name}:{value}\r\n");
+}
+
+pub(crate) fn info(c: &mut Context<'_>) -> Done {
+    let wanted: Vec<Vec<u8>> = c.args.from(1).map(<[u8]>::to_ascii_lowercase).collect();
+    let has = |name: &[u8]| wanted.iter().any(|word| word == name);
+    let all = has(b"all") || has(b"everything");
+    let usual = wanted.is_empty() || has(b"default");
+    let mut text = String::new();
+    for (name, by_default, section) in SECTIONS {
+        if all || usual && *by_default || has(name.to_ascii_lowercase().as_bytes()) {
+            if !text.is_empty() {
+                text.push_str("\r\n");
+            }
+            let _ = write!(text, "# {name}\r\n");
+            section(c, &mut text);
+        }
+    }
+    c.reply.verbatim(text.as_bytes());
+    Ok(())
+}
+
+fn in_cluster(c: &Context<'_>) -> bool {
+    c.session.mode == ServerMode::Cluster
+}
+
+/// Where clients like this one connect.
+fn port(c: &Context<'_>) -> u16 {
+    let (info, me) = (c.node.info(), usize::from(c.shard.id.0));
+    let node = info.cluster.get(me).filter(|_| in_cluster(c));
+    node.map_or(info.port, |node| node.port)
+}
+
+fn server(c: &Context<'_>, out: &mut String) {
+    let info = c.node.info();
+    line(out, "redis_version", REDIS_VERSION);
+    line(out, "redis_git_sha1", "00000000");
+    line(out, "redis_git_dirty", 0);
+    line(out, "server_name", "corelane");
+    line(out, "corelane_version", &info.version);
+    line(out, "corelane_driver", info.driver);
+    line(out, "corelane_shards", info.shards);
+    line(out, "server_mode", if in_cluster(c) { "cluster" } else { "standalone" });
+    line(out, "redis_mode", if in_cluster(c) { "cluster" } else { "standalone" });
+    line(out, "os", &info.os);
+    line(out, "arch_bits", usize::BITS);
+    line(out, "multiplexing_api", info.driver);
+    line(out, "process_id", info.pid);
+    line(out, "run_id", &info.run_id);
+    line(out, "tcp_port", port(c));
+    let zone = String::from_utf8_lossy(&c.shard.settings.availability_zone);
+    line(out, "availability_zone", zone);
+    line(out, "server_time_usec", c.now.wall_us);
+    let uptime = c.now.unix_seconds().saturating_sub(info.started);
+    line(out, "uptime_in_seconds", uptime);
+    line(out, "uptime_in_days", uptime / 86_400);
+    line(out, "executable", &info.executable);
+    line(out, "config_file", "");
+}
+
+fn clients(c: &Context<'_>, out: &mut String) {
+    // A session that acts for a client of another shard is no client.
+    let own = usize::from(!c.session.is_remote);
+    let (mut connected, mut watching, mut most_unread, mut most_unsent) = (own, 0, 0, 0);
+    let (mut blocked, mut subscribers) = (0, usize::from(c.session.is_subscriber()));
+    let mut watched = c.session.watched.len();
+    c.each_client(&mut |session, stats| {
+        connected += 1;
+        blocked += usize::from(stats.blocked || stats.postponed);
+        subscribers += usize::from(session.is_subscriber());
+        watching += usize::from(!session.watched.is_empty());
+        watched += session.watched.len();
+        most_unread = most_unread.max(stats.unread);
+        most_unsent = most_unsent.max(stats.unsent);
+    });
+    watching += usize::from(!c.session.watched.is_empty());
+    line(out, "connected_clients", connected);
+    line(out, "cluster_connections", 0);
+    line(out, "maxclients", c.shard.settings.maxclients);
+    line(out, "client_recent_max_input_buffer", most_unread);
+    line(out, "client_recent_max_output_buffer", most_unsent);
+    line(out, "blocked_clients", blocked);
+    line(out, "pubsub_clients", subscribers);
+    line(out, "watching_clients", watching);
+    line(out, "total_watched_keys", watched);
+    line(out, "tracking_clients", 0);
+    line(out, "total_blocking_keys", c.shard.store.watches.awaited());
+    let pause = c.shard.pause.at(c.now);
+    let left = pause.map_or(0, |pause| pause.until.since(c.now.mono).0.div_ceil(1_000_000));
+    line(out, "paused_reason", if pause.is_some() { "client_pause" } else { "none" });
+    line(
+        out,
+        "paused_actions",
+        match pause {
+            None => "none",
+            Some(Pause { writes_only: true, .. }) => "write",
+            Some(_) => "all",
+        },
+    );
+    line(out, "paused_timeout_milliseconds", left);
+}
+
+/// Bytes in the unit that people read.
+fn human(bytes: u64) -> String {
+    let units = [(1u64 << 30, "G"), (1 << 20, "M"), (1 << 10, "K")];
+    match units.into_iter().find(|(size, _)| bytes >= *size) {
+        Some((size, unit)) => format!("{:.2}{unit}", bytes as f64 / size as f64),
+        None => format!("{bytes}B"),
+    }
+}
+
+fn percent(part: u64, whole: u64) -> String {
+    format!("{:.2}%", part as f64 * 100.0 / whole.max(1) as f64)
+}
+
+fn ratio(part: u64, whole: u64) -> String {
+    format!("{:.2}", part as f64 / whole.max(1) as f64)
+}
+
+fn memory(c: &Context<'_>, out: &mut String) {
+    let used = c.shard.memory_used() as u64;
+    let resident = c.node.resident_bytes();
+    let limit = c.shard.settings.maxmemory;
+    line(out, "used_memory", used);
+    line(out, "used_memory_human", human(used));
+    line(out, "used_memory_rss", resident);
+    line(out, "used_memory_rss_human", human(resident));
+    let peak = c.shard.measured.peak_memory.max(used);
+    line(out, "used_memory_peak", peak);
+    line(out, "used_memory_peak_human", human(peak));
+    line(out, "used_memory_peak_perc", percent(used, peak));
+    let overhead = (STARTUP_BYTES + c.shard.store.memory_of_index()) as u64;
+    let dataset = used.saturating_sub(overhead);
+    line(out, "used_memory_overhead", overhead);
+    line(out, "used_memory_startup", STARTUP_BYTES);
+    line(out, "used_memory_dataset", dataset);
+    line(
+        out,
+        "used_memory_dataset_perc",
+        percent(dataset, used.saturating_sub(STARTUP_BYTES as u64)),
+    );
+    line(out, "corelane_waiting_memory", c.shard.store.memory_waiting());
+    let (system, scripts) = (c.node.system_memory(), c.shard.scripts.text_bytes() as u64);
+    line(out, "total_system_memory", system);
+    line(out, "total_system_memory_human", human(system));
+    line(out, "used_memory_scripts", scripts);
+    line(out, "used_memory_scripts_human", human(scripts));
+    line(out, "number_of_cached_scripts", c.shard.scripts.len());
+    line(out, "number_of_functions", 0);
+    line(out, "number_of_libraries", 0);
+    line(out, "maxmemory", limit);
+    line(out, "maxmemory_human", human(limit));
+    line(out, "maxmemory_policy", c.shard.settings.policy_name());
+    line(out, "mem_fragmentation_ratio", ratio(resident, used));
+    let mut clients = 0;
+    c.each_client(&mut |_, stats| clients += stats.unread + stats.unsent);
+    line(out, "mem_clients_normal", clients);
+    line(out, "mem_allocator", "corelane-slab");
+    let (waiting, all) = c.shard.store.freed_later();
+    line(out, "lazyfree_pending_objects", waiting);
+    line(out, "lazyfreed_objects", all);
+}
+
+/// A snapshot is what Valkey's RDB file is for, and the journal its AOF, which a snapshot cuts.
+fn persistence(c: &Context<'_>, out: &mut String) {
+    let (node, availability) = (&c.shard.persistence, c.shard.availability);
+    let busy = u8::from(node.is_busy());
+    let status = |failed: bool| if failed { "err" } else { "ok" };
+    let seconds = |seconds: Option<u64>| seconds.map_or("-1".into(), |n| n.to_string());
+    let unsaved = c.shard.store.recorder.as_ref().map_or(0, |recorder| recorder.unsaved(node));
+    line(out, "loading", u8::from(availability == Availability::Loading));
+    line(out, "rdb_changes_since_last_save", unsaved);
+    line(out, "rdb_bgsave_in_progress", busy);
+    line(out, "rdb_last_save_time", last_save(c));
+    line(out, "rdb_last_bgsave_status", status(node.has_failed()));
+    line(out, "rdb_last_bgsave_time_sec", seconds(node.last_took()));
+    line(out, "rdb_current_bgsave_time_sec", seconds(node.running_for(c.now.unix_ms())));
+    line(out, "rdb_saves", node.saves());
+    line(out, "rdb_last_cow_size", 0);
+    line(out, "aof_enabled", u8::from(c.shard.settings.durability != Durability::None));
+    line(out, "aof_rewrite_in_progress", busy);
+    line(out, "aof_rewrite_scheduled", u8::from(node.is_scheduled()));
+    line(out, "aof_last_rewrite_time_sec", seconds(node.last_took()));
+    line(out, "aof_current_rewrite_time_sec", seconds(node.running_for(c.now.unix_ms())));
+    line(out, "aof_last_bgrewrite_status", status(node.has_failed()));
+    let refused = matches!(availability, Availability::NoWrites(_));
+    line(out, "aof_last_write_status", status(refused));
+}
+
+/// Channels that are at home here and that somebody listens to.
+fn own_topics(c: &Context<'_>, topic: Topic) -> usize {
+    let here = |name: &[u8]| c.shard.partition.home(slot_of(name)) == c.shard.id;
+    c.shard.subscriptions.all(topic).filter(|(name, _)| here(name)).count()
+}
+
+fn stats(c: &Context<'_>, out: &mut String) {
+    let baseline = &c.shard.baseline;
+    let since = |count: fn(&ShardStats) -> &Counter| {
+        count(&c.shard.stats).get().saturating_sub(count(&baseline.stats).get())
+    };
+    let accepted = c.node.connections_accepted().saturating_sub(baseline.accepted);
+    let refused = c.node.connections_refused().saturating_sub(baseline.refused);
+    let (mut received, mut sent) = (c.node.own_stats().received, c.node.own_stats().sent);
+    c.each_client(&mut |_, stats| {
+        received += stats.received;
+        sent += stats.sent;
+    });
+    line(out, "total_connections_received", accepted);
+    line(out, "total_commands_processed", since(|stats| &stats.commands));
+    let traffic = c.node.traffic();
+    let counts = [c.shard.stats.commands.get(), traffic.received, traffic.sent];
+    let [commands, input, output] = c.shard.measured.per_second(c.now.mono, counts);
+    line(out, "instantaneous_ops_per_sec", commands);
+    line(out, "total_net_input_bytes", traffic.received);
+    line(out, "total_net_output_bytes", traffic.sent);
+    line(out, "instantaneous_input_kbps", format_args!("{:.2}", input as f64 / 1024.0));
+    line(out, "instantaneous_output_kbps", format_args!("{:.2}", output as f64 / 1024.0));
+    line(out, "rejected_connections", refused);
+    line(out, "sync_full", 0);
+    line(out, "sync_partial_ok", 0);
+    line(out, "sync_partial_err", 0);
+    line(out, "expired_keys", since(|stats| &stats.expired_keys));
+    line(out, "expired_fields", since(|stats| &stats.expired_fields));
+    line(out, "evicted_keys", since(|stats| &stats.evicted_keys));
+    line(out, "keyspace_hits", since(|stats| &stats.keyspace_hits));
+    line(out, "keyspace_misses", since(|stats| &stats.keyspace_misses));
+    line(out, "pubsub_channels", own_topics(c, Topic::Channel));
+    line(out, "pubsub_patterns", c.shard.subscriptions.all(Topic::Pattern).count());
+    line(out, "pubsubshard_channels", own_topics(c, Topic::Sharded));
+    line(out, "latest_fork_usec", 0);
+    line(out, "total_forks", 0);
+    line(out, "acl_access_denied_auth", since(|stats| &stats.refused_password));
+    line(out, "total_error_replies", since(|stats| &stats.errors));
+    line(out, "total_reads_processed", traffic.receives);
+    line(out, "total_writes_processed", traffic.sends);
+    line(out, "client_query_buffer_limit_disconnections", traffic.closed_input);
+    line(out, "client_output_buffer_limit_disconnections", traffic.closed_output);
+    line(out, "current_clients_net_input_bytes", received);
+    line(out, "current_clients_net_output_bytes", sent);
+}
+
+fn replication(c: &Context<'_>, out: &mut String) {
+    line(out, "role", "master");
+    line(out, "connected_slaves", 0);
+    line(out, "master_failover_state", "no-failover");
+    line(out, "master_replid", &c.node.info().run_id);
+    line(out, "master_repl_offset", 0);
+    line(out, "repl_backlog_active", 0);
+}
+
+fn cpu(c: &Context<'_>, out: &mut String) {
+    let [kernel, user] = c.node.cpu_seconds();
+    line(out, "used_cpu_sys", format_args!("{kernel:.6}"));
+    line(out, "used_cpu_user", format_args!("{user:.6}"));
+    line(out, "used_cpu_sys_children", "0.000000");
+    line(out, "used_cpu_user_children", "0.000000");
+    let busy = c.node.traffic().busy.0 as f64 / 1e9;
+    line(out, "used_active_time_main_thread", format_args!("{busy:.6}"));
+}
+
+/// Percentiles of all shards of the node, whichever says them.
+fn latency_stats(c: &Context<'_>, out: &mut String) {
+    let percentiles = percentiles(&c.shard.settings.latency_percentiles).unwrap_or_default();
+    for spec in COMMANDS {
+        let histogram = c.latency_of(spec);
+        if histogram.calls() == 0 {
+            continue;
+        }
+        let one = |percent: &f64| format!("p{percent}={:.3}", histogram.percentile(*percent));
+        let shown: Vec<String> = percentiles.iter().map(one).collect();
+        line(out, &format!("latency_percentiles_usec_{}", spec.name), shown.join(","));
+    }
+}
+
+fn error_stats(c: &Context<'_>, out: &mut String) {
+    let codes = c.shard.stats.error_codes.all().zip(c.shard.baseline.stats.error_codes.all());
+    let since = codes.map(|((code, now), (_, then))| (code, now.get().saturating_sub(then.get())));
+    let mut met: Vec<(&str, u64)> = since.filter(|(_, count)| *count > 0).collect();
+    met.sort_unstable();
+    for (code, count) in met {
+        line(out, &format!("errorstat_{code}"), format_args!("count={count}"));
+    }
+}
+
+/// What a call takes on average, as `cmdstat_` lines say it.
+fn usec_per_call(usec: u64, calls: u64) -> String {
+    format!("{:.2}", usec as f64 / calls.max(1) as f64)
+}
+
+fn command_stats(c: &Context<'_>, out: &mut String) {
+    let (stats, before) = (&c.shard.stats, &c.shard.baseline.stats);
+    for spec in COMMANDS {
+        let since = |now: &CommandCounts, then: &CommandCounts| {
+            now.of(spec).get().saturating_sub(then.of(spec).get())
+        };
+        let calls = since(&stats.calls, &before.calls);
+        let rejected = since(&stats.rejected_calls, &before.rejected_calls);
+        let failed = since(&stats.failed_calls, &before.failed_calls).saturating_sub(rejected);
+        let usec = since(&stats.command_ns, &before.command_ns) / 1_000;
+        if calls + failed + rejected > 0 {
+            let per_call = usec_per_call(usec, calls);
+            line(
+                out,
+                &format!("cmdstat_{}", spec.name),
+                format_args!(
+                    "calls={calls},usec={usec},usec_per_call={per_call},rejected_calls={rejected},\
+                     failed_calls={failed}"
+                ),
+            );
+        }
+    }
+}
+
+fn keyspace(c: &Context<'_>, out: &mut String) {
+    for db in 0..c.databases() {
+        let keys = c.shard.store.len(DbId(db));
+        if keys > 0 {
+            let expires = c.shard.store.expires(DbId(db));
+            let fields = c.shard.store.with_expiring_fields(DbId(db));
+            line(
+                out,
+                &format!("db{db}"),
+                format_args!(
+                    "keys={keys},expires={expires},avg_ttl=0,keys_with_volatile_items={fields}"
+                ),
+            );
+        }
+    }
+}

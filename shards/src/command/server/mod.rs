@@ -1,0 +1,11 @@
+//! Commands that inspect or administer the node.
+
+pub(super) mod cluster;
+pub(super) mod config;
+pub(super) mod info;
+pub(super) mod introspect;
+pub(super) mod latency;
+pub(super) mod latency_graph;
+pub(super) mod memory;
+pub(super) mod saving;
+pub(super) mod slow_log;

@@ -1,0 +1,100 @@
+//! BGSAVE, SAVE, LASTSAVE and BGREWRITEAOF: snapshots when a client asks for one. And SHUTDOWN.
+//!
+//! A snapshot holds all keys, and the journal is cut after it: so it is what both BGSAVE and
+//! BGREWRITEAOF are for.
+
+#![forbid(unsafe_code)]
+
+use crate::persistence::Truncation;
+use crate::settings::Settings;
+
+use crate::command::{CommandError, Context, Flow, IncrementalOp};
+
+type Done = Result<(), CommandError>;
+
+const BUSY: CommandError = CommandError::Text("ERR Background save already in progress");
+
+/// Whether the node stores keys at all.
+fn check_stored(c: &Context<'_>) -> Done {
+    let Settings { durability, .. } = c.shard.settings;
+    if durability == crate::persistence::Durability::None {
+        return Err(CommandError::Text(
+            "ERR this node stores no keys: it runs with --durability none, or without a data \
+             directory (--data-dir)",
+        ));
+    }
+    Ok(())
+}
+
+/// Starts a snapshot; none while another one is being taken.
+fn start(c: &Context<'_>) -> Result<Option<u64>, CommandError> {
+    check_stored(c)?;
+    Ok(c.shard.persistence.ask())
+}
+
+pub(crate) fn bgsave(c: &mut Context<'_>) -> Done {
+    let schedule = c.args.get(1).is_none_or(|word| word.eq_ignore_ascii_case(b"schedule"));
+    if !schedule || c.args.len() > 2 {
+        return Err(CommandError::Syntax);
+    }
+    start(c)?.ok_or(BUSY)?;
+    c.reply.simple("Background saving started");
+    Ok(())
+}
+
+/// Answers when the snapshot is stored. Other clients are served meanwhile.
+pub(crate) fn save(c: &mut Context<'_>) -> Done {
+    let number = start(c)?.ok_or(BUSY)?;
+    c.go_on(IncrementalOp::save(number));
+    Ok(())
+}
+
+pub(crate) fn bgrewriteaof(c: &mut Context<'_>) -> Done {
+    check_stored(c)?;
+    let started = match c.shard.persistence.ask_to_truncate() {
+        Truncation::Started => "Background append only file rewriting started",
+        Truncation::Scheduled => "Background append only file rewriting scheduled",
+        Truncation::Running => {
+            return Err(CommandError::Text(
+                "ERR Background append only file rewriting already in progress",
+            ));
+        }
+    };
+    c.reply.simple(started);
+    Ok(())
+}
+
+/// Ends the node as SIGTERM does: what it stores is on the disk then. It has no reply but the end of
+/// the connection.
+pub(crate) fn shutdown(c: &mut Context<'_>) -> Done {
+    let (mut save, mut abort, mut force) = (None, false, false);
+    for word in c.args.from(1) {
+        match word.to_ascii_lowercase().as_slice() {
+            b"save" if save != Some(false) => save = Some(true),
+            b"nosave" if save != Some(true) => save = Some(false),
+            b"abort" if c.args.len() == 2 => abort = true,
+            b"force" => force = true,
+            b"now" | b"safe" => {} // there are no replicas to wait for, and no cluster to fail over
+            _ => return Err(CommandError::Syntax),
+        }
+    }
+    if abort {
+        return Err(CommandError::Text("ERR No shutdown in progress."));
+    }
+    if save == Some(true) && !force {
+        check_stored(c)?;
+    }
+    c.node.shut_down();
+    c.flow = Flow::Close;
+    Ok(())
+}
+
+pub(crate) fn lastsave(c: &mut Context<'_>) -> Done {
+    c.reply.count(last_save(c) as usize);
+    Ok(())
+}
+
+/// In seconds since 1970: the last snapshot, or the start, as in Valkey.
+pub(crate) fn last_save(c: &Context<'_>) -> u64 {
+    c.shard.persistence.last_save().unwrap_or(c.node.info().started)
+}

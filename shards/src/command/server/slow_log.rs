@@ -1,0 +1,93 @@
+//! SLOWLOG and COMMANDLOG: commands that took long or have much to say, on the first shard for the
+//! whole node.
+
+#![forbid(unsafe_code)]
+
+use crate::number;
+use crate::slow_log::CommandLog;
+
+use crate::command::connection::client_filter::shown_address;
+use crate::command::{CommandError, Context};
+
+type Done = Result<(), CommandError>;
+
+/// Commands that are returned unless another number is asked for.
+const USUAL: i64 = 10;
+
+/// The log that an argument names.
+fn named(name: &[u8]) -> Result<CommandLog, CommandError> {
+    let is_named = |(log, _): &&(&str, CommandLog)| name.eq_ignore_ascii_case(log.as_bytes());
+    let found = CommandLog::NAMES.iter().find(is_named);
+    found.map(|(_, log)| *log).ok_or(CommandError::Text(
+        "ERR type should be one of the following: slow, large-request, large-reply",
+    ))
+}
+
+pub(crate) fn slowlog_get(c: &mut Context<'_>) -> Done {
+    if c.args.len() > 3 {
+        return Err(CommandError::Text(
+            "ERR unknown subcommand or wrong number of arguments for 'GET'. Try SLOWLOG HELP.",
+        ));
+    }
+    let wanted = c.args.get(2).map_or(Some(USUAL), number::integer);
+    reply_latest(c, wanted, |_| Ok(CommandLog::Slow))
+}
+
+pub(crate) fn commandlog_get(c: &mut Context<'_>) -> Done {
+    reply_latest(c, number::integer(c.args.at(2)), |c| named(c.args.at(3)))
+}
+
+fn reply_latest(
+    c: &mut Context<'_>,
+    wanted: Option<i64>,
+    log: impl FnOnce(&Context<'_>) -> Result<CommandLog, CommandError>,
+) -> Done {
+    let Some(wanted @ -1..) = wanted else {
+        return Err(CommandError::Text("ERR count should be greater than or equal to -1"));
+    };
+    let log = log(c)?;
+    let all = c.shard.command_logs[log as usize].latest();
+    let count = usize::try_from(wanted).map_or(all.len(), |wanted| all.len().min(wanted));
+    c.reply.array(count);
+    for (number, slow) in all.take(count) {
+        c.reply.array(6);
+        c.reply.integer(*number as i64);
+        c.reply.integer(slow.at as i64);
+        c.reply.integer(match log {
+            CommandLog::Slow => (slow.took.0 / 1_000) as i64,
+            CommandLog::LargeRequest | CommandLog::LargeReply => slow.bytes as i64,
+        });
+        c.reply.array(slow.args.iter().len());
+        slow.args.iter().for_each(|arg| c.reply.bulk(arg));
+        c.reply.bulk(shown_address(slow.peer).as_bytes());
+        c.reply.bulk(&slow.name);
+    }
+    Ok(())
+}
+
+fn reply_len(c: &mut Context<'_>, log: CommandLog) -> Done {
+    c.reply.count(c.shard.command_logs[log as usize].latest().len());
+    Ok(())
+}
+
+pub(crate) fn slowlog_len(c: &mut Context<'_>) -> Done {
+    reply_len(c, CommandLog::Slow)
+}
+
+pub(crate) fn commandlog_len(c: &mut Context<'_>) -> Done {
+    reply_len(c, named(c.args.at(2))?)
+}
+
+fn forget(c: &mut Context<'_>, log: CommandLog) -> Done {
+    c.shard.command_logs[log as usize].reset();
+    c.reply.ok();
+    Ok(())
+}
+
+pub(crate) fn slowlog_reset(c: &mut Context<'_>) -> Done {
+    forget(c, CommandLog::Slow)
+}
+
+pub(crate) fn commandlog_reset(c: &mut Context<'_>) -> Done {
+    forget(c, named(c.args.at(2))?)
+}

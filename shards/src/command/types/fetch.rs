@@ -1,0 +1,77 @@
+//! CL.FETCH: a value that one client refreshes while the others wait for it, or take the old one.
+//!
+//! Owns the command. A value is refreshed by a plain SET with an expiry, so that nothing but the readers
+//! has to know; who has promised to do that is in [`crate::refreshes`].
+
+#![forbid(unsafe_code)]
+
+use crate::number;
+use crate::reply::Reply;
+use crate::time::Nanos;
+
+use crate::command::{CommandError, Context};
+
+type Done = Result<(), CommandError>;
+
+/// Longest time that can be asked for, in milliseconds: a day.
+const LONGEST: i64 = 86_400_000;
+
+struct Options {
+    /// How long the client may take to bring a new value.
+    lease: Nanos,
+    /// Milliseconds before its expiry from which on a value is refreshed.
+    ahead: u64,
+    /// How long to wait for somebody else's.
+    wait: Nanos,
+}
+
+fn milliseconds(c: &Context<'_>, at: usize) -> Result<u64, CommandError> {
+    let number = c.args.get(at).ok_or(CommandError::Syntax)?;
+    let number = number::integer(number).ok_or(CommandError::NotInteger)?;
+    let why = "ERR a time has to be between 0 and 86400000 milliseconds";
+    let valid = (0..=LONGEST).contains(&number);
+    if valid { Ok(number as u64) } else { Err(CommandError::Text(why)) }
+}
+
+fn options(c: &Context<'_>) -> Result<Options, CommandError> {
+    let span = |ms: u64| Nanos(ms * Nanos::MILLISECOND.0);
+    let lease = span(milliseconds(c, 2)?);
+    let mut options = Options { lease, ahead: 0, wait: lease };
+    let mut at = 3;
+    while let Some(word) = c.args.get(at) {
+        let value = milliseconds(c, at + 1);
+        match () {
+            () if word.eq_ignore_ascii_case(b"ahead") => options.ahead = value?,
+            () if word.eq_ignore_ascii_case(b"wait") => options.wait = span(value?),
+            () => return Err(CommandError::Syntax),
+        }
+        at += 2;
+    }
+    Ok(options)
+}
+
+pub(crate) fn fetch(c: &mut Context<'_>) -> Done {
+    let Options { lease, ahead, wait } = options(c)?;
+    let (db, key, now) = (c.session.db, c.key(1), c.now);
+    let Some(entry) = c.shard.store.entry(db, key, now) else {
+        match c.shard.refreshes.take((db, key.bytes), lease, now.mono) {
+            Ok(()) => {
+                c.reply.array(2);
+                c.reply.null();
+                c.reply.integer(1);
+            }
+            // Whoever is told that time is up asks again, and may get the next turn.
+            Err(until) => c.wait_or(Some(until.min(now.mono.after(wait))), Reply::null_array),
+        }
+        return Ok(());
+    };
+    let ages = entry.expiry.is_some_and(|at| at.0.saturating_sub(now.unix_ms().0) < ahead);
+    let refresh = ages && c.shard.refreshes.take((db, key.bytes), lease, now.mono).is_ok();
+    if !ages {
+        c.shard.refreshes.end(db, key.bytes);
+    }
+    c.reply.array(2);
+    c.reply_value(key)?;
+    c.reply.integer(refresh.into());
+    Ok(())
+}

@@ -1,0 +1,17 @@
+//! Commands on keys and their values, one module for each data type.
+
+pub(super) mod blocking;
+pub(super) mod collections;
+pub(super) mod counters;
+pub(super) mod expiry;
+pub(super) mod fetch;
+pub(super) mod field_expiry;
+pub(super) mod hashes;
+pub(super) mod keys;
+pub(super) mod lists;
+pub(super) mod score_ranges;
+pub(super) mod sets;
+pub(super) mod sorted_combine;
+pub(super) mod sorted_sets;
+pub(super) mod strings;
+pub(super) mod subsequence;

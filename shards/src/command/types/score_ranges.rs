@@ -1,0 +1,254 @@
+//! Ranges of sorted sets: by rank, by score and by name.
+//!
+//! Owns how a range is written and which ranks it means; all commands on ranges follow from
+//! that.
+
+#![forbid(unsafe_code)]
+
+use std::ops::Range;
+
+use crate::number;
+use crate::store::{Change, Edge, SortedSet, View};
+
+use super::lists::ranks;
+use crate::command::{CommandError, Context};
+
+type Done = Result<(), CommandError>;
+
+/// What the ends of a range are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum By {
+    Rank,
+    Score,
+    Name,
+}
+
+/// A range as it was asked for.
+enum Asked<'a> {
+    Ranks(i64, i64),
+    Edges(Edge<'a>, Edge<'a>),
+}
+
+/// An end of a range by score; `is_end` for the upper one.
+fn score_edge(text: &[u8], is_end: bool) -> Result<Edge<'static>, CommandError> {
+    let (exclusive, number) = match text {
+        [b'(', number @ ..] => (true, number),
+        number => (false, number),
+    };
+    let score = number::parse_double(number);
+    let score = score.ok_or(CommandError::Text("ERR min or max is not a float"))?;
+    Ok(Edge::Score { score, behind: exclusive != is_end })
+}
+
+/// An end of a range by name.
+fn name_edge(text: &[u8], is_end: bool) -> Result<Edge<'_>, CommandError> {
+    match text {
+        b"-" => Ok(Edge::First),
+        b"+" => Ok(Edge::Last),
+        [b'(', name @ ..] => Ok(Edge::Member { name, behind: !is_end }),
+        [b'[', name @ ..] => Ok(Edge::Member { name, behind: is_end }),
+        _ => Err(CommandError::Text("ERR min or max not valid string range item")),
+    }
+}
+
+impl<'a> Asked<'a> {
+    /// Reads the ends from two arguments.
+    fn parse(c: &Context<'a>, by: By, (min, max): (usize, usize)) -> Result<Self, CommandError> {
+        let (low, high) = (c.args.at(min), c.args.at(max));
+        Ok(match by {
+            By::Rank => Self::Ranks(c.integer(min)?, c.integer(max)?),
+            By::Score => Self::Edges(score_edge(low, false)?, score_edge(high, true)?),
+            By::Name => Self::Edges(name_edge(low, false)?, name_edge(high, true)?),
+        })
+    }
+
+    /// The ranks that it means, the lowest score first; numbers count from the highest where
+    /// the range is `reversed`.
+    fn ranks(&self, set: View<'_, SortedSet>, reversed: bool) -> Range<usize> {
+        match *self {
+            Self::Ranks(from, to) => {
+                let len = set.len();
+                let found = ranks(len, from, to);
+                if reversed { len - found.end..len - found.start } else { found }
+            }
+            Self::Edges(low, high) => {
+                let (from, to) = (set.before(low), set.before(high));
+                from.min(to)..to
+            }
+        }
+    }
+}
+
+/// Which words a command takes behind its range.
+#[derive(Clone, Copy)]
+struct Words {
+    by: By,
+    reversed: bool,
+    /// BYSCORE, BYLEX and REV.
+    kinds: bool,
+    scores: bool,
+}
+
+/// A range with what is to become of it.
+struct Query<'a> {
+    range: Asked<'a>,
+    reversed: bool,
+    scores: bool,
+    skip: usize,
+    most: usize,
+}
+
+impl<'a> Query<'a> {
+    /// Reads the range at an argument and all behind it.
+    fn parse(c: &Context<'a>, at: usize, words: Words) -> Result<Self, CommandError> {
+        let Words { mut by, mut reversed, .. } = words;
+        let (mut scores, mut limit, mut n) = (false, None, at + 2);
+        while let Some(word) = c.args.get(n) {
+            let unset = words.kinds && by == By::Rank;
+            match word.to_ascii_lowercase().as_slice() {
+                b"withscores" if words.scores => scores = true,
+                b"limit" if c.args.get(n + 2).is_some() => {
+                    limit = Some((c.integer(n + 1)?, c.integer(n + 2)?));
+                    n += 2;
+                }
+                b"rev" if words.kinds && !reversed => reversed = true,
+                b"byscore" if unset => by = By::Score,
+                b"bylex" if unset => by = By::Name,
+                _ => return Err(CommandError::Syntax),
+            }
+            n += 1;
+        }
+        if by == By::Rank && limit.is_some_and(|(_, most)| most != -1) {
+            return Err(CommandError::Text(
+                "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or \
+                 BYLEX",
+            ));
+        }
+        if by == By::Name && scores {
+            return Err(CommandError::Text(
+                "ERR syntax error, WITHSCORES not supported in combination with BYLEX",
+            ));
+        }
+        // The higher end comes first where the range is reversed, but for ranks.
+        let ends = if reversed && by != By::Rank { (at + 1, at) } else { (at, at + 1) };
+        let (skip, most) = limit.filter(|_| by != By::Rank).unwrap_or((0, -1));
+        // Who skips a negative number gets nothing, and who wants one gets all.
+        let most = if skip < 0 { 0 } else { usize::try_from(most).unwrap_or(usize::MAX) };
+        let skip = usize::try_from(skip).unwrap_or(0);
+        Ok(Self { range: Asked::parse(c, by, ends)?, reversed, scores, skip, most })
+    }
+
+    fn ranks(&self, set: View<'_, SortedSet>) -> Range<usize> {
+        let Range { start, end } = self.range.ranks(set, self.reversed);
+        let skip = self.skip.min(end - start);
+        let count = (end - start - skip).min(self.most);
+        if self.reversed {
+            end - skip - count..end - skip
+        } else {
+            start + skip..start + skip + count
+        }
+    }
+}
+
+fn range(c: &mut Context<'_>, words: Words) -> Done {
+    let query = Query::parse(c, 2, words)?;
+    let (set, reply) = c.read::<SortedSet>(c.key(1))?;
+    let ranks = set.map_or(0..0, |set| query.ranks(set));
+    reply.pairs(ranks.len(), query.scores);
+    if let Some(set) = set {
+        set.walk(ranks, query.reversed, |member, score| {
+            reply.pair(query.scores);
+            reply.bulk(member);
+            if query.scores {
+                reply.double(score);
+            }
+            true
+        });
+    }
+    Ok(())
+}
+
+const ANY: Words = Words { by: By::Rank, reversed: false, kinds: true, scores: true };
+
+pub(crate) fn zrange(c: &mut Context<'_>) -> Done {
+    range(c, ANY)
+}
+
+pub(crate) fn zrevrange(c: &mut Context<'_>) -> Done {
+    range(c, Words { reversed: true, kinds: false, ..ANY })
+}
+
+pub(crate) fn zrangebyscore(c: &mut Context<'_>) -> Done {
+    range(c, Words { by: By::Score, kinds: false, ..ANY })
+}
+
+pub(crate) fn zrevrangebyscore(c: &mut Context<'_>) -> Done {
+    range(c, Words { by: By::Score, reversed: true, kinds: false, ..ANY })
+}
+
+pub(crate) fn zrangebylex(c: &mut Context<'_>) -> Done {
+    range(c, Words { by: By::Name, kinds: false, ..ANY })
+}
+
+pub(crate) fn zrevrangebylex(c: &mut Context<'_>) -> Done {
+    range(c, Words { by: By::Name, reversed: true, kinds: false, ..ANY })
+}
+
+pub(crate) fn zrangestore(c: &mut Context<'_>) -> Done {
+    let query = Query::parse(c, 3, Words { scores: false, ..ANY })?;
+    c.expect::<SortedSet>(2..3)?;
+    let (store, db, mut count) = (&c.shard.store, c.session.db, 0);
+    let source = store.peek::<SortedSet>(db, c.key(2), c.now);
+    let stored: SortedSet = c.build(|set: &mut Change<'_, SortedSet>| {
+        if let Some(source) = source {
+            let ranks = query.ranks(source);
+            count = ranks.len();
+            source.walk(ranks, false, |member, score| {
+                set.set(member, score);
+                true
+            });
+        }
+    });
+    c.shard.store.replace(db, c.key(1), stored, c.now)?;
+    c.reply.count(count);
+    Ok(())
+}
+
+fn count(c: &mut Context<'_>, by: By) -> Done {
+    let asked = Asked::parse(c, by, (2, 3))?;
+    let (set, reply) = c.read::<SortedSet>(c.key(1))?;
+    reply.count(set.map_or(0, |set| asked.ranks(set, false).len()));
+    Ok(())
+}
+
+pub(crate) fn zcount(c: &mut Context<'_>) -> Done {
+    count(c, By::Score)
+}
+
+pub(crate) fn zlexcount(c: &mut Context<'_>) -> Done {
+    count(c, By::Name)
+}
+
+fn remove(c: &mut Context<'_>, by: By) -> Done {
+    let asked = Asked::parse(c, by, (2, 3))?;
+    let removed = c.change(c.key(1), |set: &mut Change<'_, SortedSet>| {
+        let ranks = asked.ranks(set.view(), false);
+        let count = ranks.len();
+        set.remove_ranks(ranks);
+        count
+    })?;
+    c.reply.count(removed);
+    Ok(())
+}
+
+pub(crate) fn zremrangebyrank(c: &mut Context<'_>) -> Done {
+    remove(c, By::Rank)
+}
+
+pub(crate) fn zremrangebyscore(c: &mut Context<'_>) -> Done {
+    remove(c, By::Score)
+}
+
+pub(crate) fn zremrangebylex(c: &mut Context<'_>) -> Done {
+    remove(c, By::Name)
+}

@@ -1,0 +1,263 @@
+//! Commands on sets.
+
+#![forbid(unsafe_code)]
+
+use crate::number;
+use crate::store::{Change, Set, View};
+
+use super::collections::{Pick, begin_scan, reply_scan};
+use crate::command::{CommandError, Context};
+
+type Done = Result<(), CommandError>;
+
+pub(crate) fn sadd(c: &mut Context<'_>) -> Done {
+    let args = c.args;
+    let added = c.change(c.key(1), |set: &mut Change<'_, Set>| {
+        args.from(2).filter(|member| set.add(member)).count()
+    })?;
+    c.reply.count(added);
+    Ok(())
+}
+
+pub(crate) fn srem(c: &mut Context<'_>) -> Done {
+    let args = c.args;
+    let removed = c.change(c.key(1), |set: &mut Change<'_, Set>| {
+        args.from(2).filter(|member| set.remove(member)).count()
+    })?;
+    c.reply.count(removed);
+    Ok(())
+}
+
+pub(crate) fn scard(c: &mut Context<'_>) -> Done {
+    let (set, reply) = c.read::<Set>(c.key(1))?;
+    reply.count(set.map_or(0, View::<Set>::len));
+    Ok(())
+}
+
+pub(crate) fn sismember(c: &mut Context<'_>) -> Done {
+    let member = c.args.at(2);
+    let (set, reply) = c.read::<Set>(c.key(1))?;
+    reply.integer(set.is_some_and(|set| set.has(member)).into());
+    Ok(())
+}
+
+pub(crate) fn smismember(c: &mut Context<'_>) -> Done {
+    let args = c.args;
+    let (set, reply) = c.read::<Set>(c.key(1))?;
+    reply.array(args.len() - 2);
+    for member in args.from(2) {
+        reply.integer(set.is_some_and(|set| set.has(member)).into());
+    }
+    Ok(())
+}
+
+pub(crate) fn smembers(c: &mut Context<'_>) -> Done {
+    let (set, reply) = c.read::<Set>(c.key(1))?;
+    reply.set(set.map_or(0, View::<Set>::len));
+    if let Some(set) = set {
+        set.walk(|member| {
+            reply.bulk(member);
+            true
+        });
+    }
+    Ok(())
+}
+
+pub(crate) fn smove(c: &mut Context<'_>) -> Done {
+    let (from, to, member) = (c.key(1), c.key(2), c.args.at(3));
+    let there = c.read::<Set>(from)?.0.map(|set| set.has(member));
+    if there.is_some() {
+        c.read::<Set>(to)?;
+    }
+    let moves = there == Some(true);
+    if moves && from.bytes != to.bytes {
+        c.change(to, |set: &mut Change<'_, Set>| set.add(member))?;
+        c.change(from, |set: &mut Change<'_, Set>| set.remove(member))?;
+    }
+    c.reply.integer(moves.into());
+    Ok(())
+}
+
+pub(crate) fn spop(c: &mut Context<'_>) -> Done {
+    if c.args.len() > 3 {
+        return Err(CommandError::Syntax);
+    }
+    let count = if c.args.len() > 2 { Some(c.positive(2)?) } else { None };
+    let (key, rng) = (c.key(1), c.rng());
+    c.change_and_reply(key, |set: &mut Change<'_, Set>, reply| {
+        let ranks = Pick::Different(count.unwrap_or(1)).ranks(set.view().len(), rng);
+        let all = set.view();
+        let picked: Vec<Box<[u8]>> =
+            ranks.into_iter().filter_map(|rank| all.nth(rank)).map(Box::from).collect();
+        match (count, picked.first()) {
+            (None, None) => reply.null(),
+            (None, Some(member)) => reply.bulk(member),
+            (Some(_), _) => {
+                reply.set(picked.len());
+                picked.iter().for_each(|member| reply.bulk(member));
+            }
+        }
+        for member in &picked {
+            set.remove(member);
+        }
+    })
+}
+
+pub(crate) fn srandmember(c: &mut Context<'_>) -> Done {
+    if c.args.len() > 3 {
+        return Err(CommandError::Syntax);
+    }
+    let count = if c.args.len() > 2 { Some(c.signed_count(2)?) } else { None };
+    let pick = count.map_or(Ok(Pick::Repeated(1)), |count| Pick::of(count, false))?;
+    let rng = c.rng();
+    let (set, reply) = c.read::<Set>(c.key(1))?;
+    let ranks = pick.ranks(set.map_or(0, View::<Set>::len), rng);
+    if count.is_some() {
+        reply.array(ranks.len());
+    } else if ranks.is_empty() {
+        reply.null();
+    }
+    for member in ranks.into_iter().filter_map(|rank| set?.nth(rank)) {
+        reply.bulk(member);
+    }
+    Ok(())
+}
+
+pub(crate) fn sscan(c: &mut Context<'_>) -> Done {
+    let Some(options) = begin_scan::<Set>(c)? else { return Ok(()) };
+    let (set, reply) = c.read::<Set>(c.key(1))?;
+    let (mut found, mut next) = (Vec::new(), 0);
+    if let Some(set) = set {
+        next = set.scan(options.cursor, options.count, |member| {
+            if options.wants(member) {
+                found.push(member);
+            }
+        });
+    }
+    reply_scan(reply, next, &found);
+    Ok(())
+}
+
+/// How sets become one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Combine {
+    /// What is in all.
+    Inter,
+    /// What is in any.
+    Union,
+    /// What is in the first and no other.
+    Diff,
+}
+
+impl Combine {
+    /// The members, `most` of them; a set that is not there is an empty one.
+    fn members<'a>(self, sets: &[Option<View<'a, Set>>], most: usize) -> Vec<&'a [u8]> {
+        let mut members = Vec::new();
+        let has =
+            |set: &Option<View<'a, Set>>, member: &[u8]| set.is_some_and(|set| set.has(member));
+        let mut take = |set: &Option<View<'a, Set>>, wants: &dyn Fn(&[u8]) -> bool| {
+            let Some(set) = set else { return };
+            set.walk(|member| {
+                if wants(member) {
+                    members.push(member);
+                }
+                members.len() < most
+            });
+        };
+        match self {
+            Self::Inter if sets.iter().any(Option::is_none) => {}
+            Self::Inter => {
+                let size = |n: &usize| sets[*n].map_or(0, View::<Set>::len);
+                let smallest = (0..sets.len()).min_by_key(size).unwrap_or(0);
+                take(&sets[smallest], &|member| sets.iter().all(|set| has(set, member)));
+            }
+            Self::Union => {
+                for (n, set) in sets.iter().enumerate() {
+                    take(set, &|member| !sets[..n].iter().any(|set| has(set, member)));
+                }
+            }
+            Self::Diff => {
+                take(&sets[0], &|member| !sets[1..].iter().any(|set| has(set, member)));
+            }
+        }
+        members
+    }
+}
+
+fn combine(c: &mut Context<'_>, how: Combine) -> Done {
+    let keys = 1..c.args.len();
+    c.expect::<Set>(keys.clone())?;
+    let (store, db, now) = (&c.shard.store, c.session.db, c.now);
+    let sets: Vec<_> = keys.map(|n| store.peek(db, c.key(n), now)).collect();
+    let members = how.members(&sets, usize::MAX);
+    c.reply.set(members.len());
+    members.into_iter().for_each(|member| c.reply.bulk(member));
+    Ok(())
+}
+
+fn combine_and_store(c: &mut Context<'_>, how: Combine) -> Done {
+    let keys = 2..c.args.len();
+    c.expect::<Set>(keys.clone())?;
+    let members = how.members(&c.views(keys), usize::MAX);
+    let count = members.len();
+    let set: Set = c.build(|set: &mut Change<'_, Set>| {
+        for member in members {
+            set.add(member);
+        }
+    });
+    c.shard.store.replace(c.session.db, c.key(1), set, c.now)?;
+    c.reply.count(count);
+    Ok(())
+}
+
+pub(crate) fn sinter(c: &mut Context<'_>) -> Done {
+    combine(c, Combine::Inter)
+}
+
+pub(crate) fn sunion(c: &mut Context<'_>) -> Done {
+    combine(c, Combine::Union)
+}
+
+pub(crate) fn sdiff(c: &mut Context<'_>) -> Done {
+    combine(c, Combine::Diff)
+}
+
+pub(crate) fn sinterstore(c: &mut Context<'_>) -> Done {
+    combine_and_store(c, Combine::Inter)
+}
+
+pub(crate) fn sunionstore(c: &mut Context<'_>) -> Done {
+    combine_and_store(c, Combine::Union)
+}
+
+pub(crate) fn sdiffstore(c: &mut Context<'_>) -> Done {
+    combine_and_store(c, Combine::Diff)
+}
+
+/// `LIMIT count` at the end of SINTERCARD and ZINTERCARD; 0 is none, and the last one counts.
+pub(crate) fn limit_at(c: &Context<'_>, at: usize) -> Result<usize, CommandError> {
+    let mut limit = 0;
+    for n in (at..c.args.len()).step_by(2) {
+        match (c.args.at(n), c.args.get(n + 1)) {
+            (word, Some(count)) if word.eq_ignore_ascii_case(b"limit") => {
+                let count = number::integer(count).and_then(|n| usize::try_from(n).ok());
+                limit = count.ok_or(CommandError::Text("ERR LIMIT can't be negative"))?;
+            }
+            _ => return Err(CommandError::Syntax),
+        }
+    }
+    Ok(if limit == 0 { usize::MAX } else { limit })
+}
+
+pub(crate) fn sintercard(c: &mut Context<'_>) -> Done {
+    let keys = c.counted_keys(
+        1,
+        CommandError::Text("ERR numkeys should be greater than 0"),
+        CommandError::Text("ERR Number of keys can't be greater than number of args"),
+    )?;
+    let most = limit_at(c, keys.end)?;
+    c.expect::<Set>(keys.clone())?;
+    let count = Combine::Inter.members(&c.views(keys), most).len();
+    c.reply.count(count);
+    Ok(())
+}

@@ -1,0 +1,340 @@
+//! Commands on sorted sets. Ranges are in `score_ranges`, unions and their kin in
+//! `sorted_combine`.
+//!
+//! Owns also what the blocking ones ([`super::blocking`]) do once there is something:
+//! [`pop_first`].
+
+#![forbid(unsafe_code)]
+
+use std::ops::Range;
+
+use crate::number;
+use crate::reply::Reply;
+use crate::store::{Change, SortedSet, View};
+
+use super::collections::{Pick, begin_scan, reply_scan};
+use super::lists::count_at;
+use crate::command::{CommandError, Context};
+
+type Done = Result<(), CommandError>;
+
+/// The options of ZADD.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct AddOptions {
+    /// NX: leaves members that are there.
+    only_new: bool,
+    /// XX: adds none.
+    only_old: bool,
+    /// GT: only to a higher score.
+    only_up: bool,
+    /// LT: only to a lower one.
+    only_down: bool,
+    /// CH: counts changed members, too.
+    changed: bool,
+    /// INCR: adds to the score.
+    add: bool,
+}
+
+impl AddOptions {
+    /// Options and the first argument behind them.
+    fn parse(c: &Context<'_>) -> Result<(Self, usize), CommandError> {
+        let (mut options, mut n) = (Self::default(), 2);
+        while let Some(word) = c.args.get(n) {
+            match word.to_ascii_lowercase().as_slice() {
+                b"nx" => options.only_new = true,
+                b"xx" => options.only_old = true,
+                b"gt" => options.only_up = true,
+                b"lt" => options.only_down = true,
+                b"ch" => options.changed = true,
+                b"incr" => options.add = true,
+                _ => break,
+            }
+            n += 1;
+        }
+        let left = c.args.len() - n;
+        if left == 0 || !left.is_multiple_of(2) {
+            return Err(CommandError::Syntax);
+        }
+        let Self { only_new, only_old, only_up, only_down, add, .. } = options;
+        let text = match () {
+            () if only_new && only_old => {
+                "ERR XX and NX options at the same time are not compatible"
+            }
+            () if only_up && only_down || only_new && (only_up || only_down) => {
+                "ERR GT, LT, and/or NX options at the same time are not compatible"
+            }
+            () if add && left > 2 => "ERR INCR option supports a single increment-element pair",
+            () => return Ok((options, n)),
+        };
+        Err(CommandError::Text(text))
+    }
+
+    /// The score that a member gets, if it gets one.
+    fn new_score(self, old: Option<f64>, score: f64) -> Result<Option<f64>, CommandError> {
+        let Some(old) = old else { return Ok(Some(score).filter(|_| !self.only_old)) };
+        if self.only_new {
+            return Ok(None);
+        }
+        let score = if self.add { old + score } else { score };
+        if score.is_nan() {
+            return Err(CommandError::Text("ERR resulting score is not a number (NaN)"));
+        }
+        let refused = self.only_up && score <= old || self.only_down && score >= old;
+        Ok(Some(score).filter(|_| !refused))
+    }
+}
+
+fn score_at(c: &Context<'_>, n: usize) -> Result<f64, CommandError> {
+    number::parse_double(c.args.at(n)).ok_or(CommandError::NotFloat)
+}
+
+fn add(c: &mut Context<'_>, options: AddOptions, from: usize) -> Done {
+    let pairs = (from..c.args.len()).step_by(2);
+    let scores: Vec<f64> = pairs.clone().map(|n| score_at(c, n)).collect::<Result<_, _>>()?;
+    let args = c.args;
+    let (added, changed, last) = c.change(c.key(1), |set: &mut Change<'_, SortedSet>| {
+        let (mut added, mut changed, mut last) = (0, 0, None);
+        for (n, score) in pairs.zip(scores) {
+            let member = args.at(n + 1);
+            if options == AddOptions::default() {
+                let old = set.set(member, score);
+                added += usize::from(old.is_none());
+                continue;
+            }
+            let old = set.view().score(member);
+            last = options.new_score(old, score)?;
+            if let Some(score) = last {
+                set.set(member, score);
+                added += usize::from(old.is_none());
+                changed += usize::from(old != Some(score));
+            }
+        }
+        Ok::<_, CommandError>((added, changed, last))
+    })??;
+    match last {
+        Some(score) if options.add => c.reply.double(score),
+        None if options.add => c.reply.null(),
+        _ => c.reply.count(if options.changed { changed } else { added }),
+    }
+    Ok(())
+}
+
+pub(crate) fn zadd(c: &mut Context<'_>) -> Done {
+    let (options, from) = AddOptions::parse(c)?;
+    add(c, options, from)
+}
+
+pub(crate) fn zincrby(c: &mut Context<'_>) -> Done {
+    add(c, AddOptions { add: true, ..AddOptions::default() }, 2)
+}
+
+pub(crate) fn zrem(c: &mut Context<'_>) -> Done {
+    let args = c.args;
+    let removed = c.change(c.key(1), |set: &mut Change<'_, SortedSet>| {
+        args.from(2).filter(|member| set.remove(member).is_some()).count()
+    })?;
+    c.reply.count(removed);
+    Ok(())
+}
+
+pub(crate) fn zcard(c: &mut Context<'_>) -> Done {
+    let (set, reply) = c.read::<SortedSet>(c.key(1))?;
+    reply.count(set.map_or(0, View::<SortedSet>::len));
+    Ok(())
+}
+
+fn reply_score(reply: &mut Reply, score: Option<f64>) {
+    match score {
+        Some(score) => reply.double(score),
+        None => reply.null(),
+    }
+}
+
+pub(crate) fn zscore(c: &mut Context<'_>) -> Done {
+    let member = c.args.at(2);
+    let (set, reply) = c.read::<SortedSet>(c.key(1))?;
+    reply_score(reply, set.and_then(|set| set.score(member)));
+    Ok(())
+}
+
+pub(crate) fn zmscore(c: &mut Context<'_>) -> Done {
+    let args = c.args;
+    let (set, reply) = c.read::<SortedSet>(c.key(1))?;
+    reply.array(args.len() - 2);
+    args.from(2).for_each(|member| reply_score(reply, set.and_then(|set| set.score(member))));
+    Ok(())
+}
+
+fn rank(c: &mut Context<'_>, backwards: bool) -> Done {
+    let with_score = match c.args.get(3) {
+        None => false,
+        Some(word) if c.args.len() == 4 && word.eq_ignore_ascii_case(b"withscore") => true,
+        Some(_) if c.args.len() > 4 => return Err(c.wrong_number()),
+        Some(_) => return Err(CommandError::Syntax),
+    };
+    let member = c.args.at(2);
+    let (set, reply) = c.read::<SortedSet>(c.key(1))?;
+    let found = set.and_then(|set| Some((set.len(), set.rank(member)?)));
+    let Some((len, (rank, score))) = found else {
+        if with_score {
+            reply.null_array();
+        } else {
+            reply.null();
+        }
+        return Ok(());
+    };
+    if with_score {
+        reply.array(2);
+    }
+    reply.count(if backwards { len - 1 - rank } else { rank });
+    if with_score {
+        reply.double(score);
+    }
+    Ok(())
+}
+
+pub(crate) fn zrank(c: &mut Context<'_>) -> Done {
+    rank(c, false)
+}
+
+pub(crate) fn zrevrank(c: &mut Context<'_>) -> Done {
+    rank(c, true)
+}
+
+/// The ranks of the lowest or highest members.
+fn lowest(len: usize, count: usize, highest: bool) -> Range<usize> {
+    let count = count.min(len);
+    if highest { len - count..len } else { 0..count }
+}
+
+fn pop(c: &mut Context<'_>, highest: bool) -> Done {
+    if c.args.len() > 3 {
+        return Err(CommandError::Syntax);
+    }
+    let count = if c.args.len() == 3 { Some(c.positive(2)?) } else { None };
+    c.change_and_reply(c.key(1), |set: &mut Change<'_, SortedSet>, reply| {
+        let ranks = lowest(set.view().len(), count.unwrap_or(1), highest);
+        // Without a count, RESP3 has no array for the pair.
+        match count {
+            Some(_) => reply.pairs(ranks.len(), true),
+            None => reply.array(2 * ranks.len()),
+        }
+        set.view().walk(ranks.clone(), highest, |member, score| {
+            reply.pair(count.is_some());
+            reply.bulk(member);
+            reply.double(score);
+            true
+        });
+        set.remove_ranks(ranks);
+    })
+}
+
+pub(crate) fn zpopmin(c: &mut Context<'_>) -> Done {
+    pop(c, false)
+}
+
+pub(crate) fn zpopmax(c: &mut Context<'_>) -> Done {
+    pop(c, true)
+}
+
+/// Takes so many members from the first of the keys that has a sorted set, and encodes the key
+/// and them; `false` when none has, and nothing is encoded.
+pub(crate) fn pop_first(
+    c: &mut Context<'_>,
+    keys: Range<usize>,
+    highest: bool,
+    count: usize,
+) -> Result<bool, CommandError> {
+    for key in keys {
+        if c.read::<SortedSet>(c.key(key))?.0.is_none() {
+            continue;
+        }
+        c.reply.array(2);
+        c.reply.bulk(c.args.at(key));
+        c.change_and_reply(c.key(key), |set: &mut Change<'_, SortedSet>, reply| {
+            let ranks = lowest(set.view().len(), count, highest);
+            reply.array(ranks.len());
+            set.view().walk(ranks.clone(), highest, |member, score| {
+                reply.array(2);
+                reply.bulk(member);
+                reply.double(score);
+                true
+            });
+            set.remove_ranks(ranks);
+        })?;
+        return Ok(true);
+    }
+    Ok(false)
+}
+
+/// MIN or MAX: whether the highest members are meant.
+pub(crate) fn which_end(c: &Context<'_>, at: usize) -> Result<bool, CommandError> {
+    match c.args.get(at).map(<[u8]>::to_ascii_lowercase).as_deref() {
+        Some(b"min") => Ok(false),
+        Some(b"max") => Ok(true),
+        _ => Err(CommandError::Syntax),
+    }
+}
+
+pub(crate) fn zmpop(c: &mut Context<'_>) -> Done {
+    let none = CommandError::Text("ERR numkeys should be greater than 0");
+    let keys = c.counted_keys(1, none, CommandError::Syntax)?;
+    let (highest, count) = (which_end(c, keys.end)?, count_at(c, keys.end + 1)?);
+    if !pop_first(c, keys, highest, count)? {
+        c.reply.null_array();
+    }
+    Ok(())
+}
+
+pub(crate) fn zrandmember(c: &mut Context<'_>) -> Done {
+    let scores = c.args.len() > 3;
+    let count = if c.args.len() > 2 { Some(c.signed_count(2)?) } else { None };
+    if scores && (c.args.len() > 4 || !c.args.at(3).eq_ignore_ascii_case(b"withscores")) {
+        return Err(CommandError::Syntax);
+    }
+    let rng = c.rng();
+    let (set, reply) = c.read::<SortedSet>(c.key(1))?;
+    let pick = match (set, count) {
+        (None, _) | (_, None) => Pick::Repeated(1),
+        (Some(_), Some(count)) => Pick::of(count, scores)?,
+    };
+    let ranks = pick.ranks(set.map_or(0, View::<SortedSet>::len), rng);
+    match count {
+        Some(_) => reply.pairs(ranks.len(), scores),
+        None if ranks.is_empty() => reply.null(),
+        None => {}
+    }
+    for rank in ranks {
+        if let Some(set) = set {
+            set.walk(rank..rank + 1, false, |member, score| {
+                reply.pair(scores);
+                reply.bulk(member);
+                if scores {
+                    reply.double(score);
+                }
+                true
+            });
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn zscan(c: &mut Context<'_>) -> Done {
+    let Some(options) = begin_scan::<SortedSet>(c)? else { return Ok(()) };
+    let (set, reply) = c.read::<SortedSet>(c.key(1))?;
+    let (mut found, mut next) = (Vec::new(), 0);
+    if let Some(set) = set {
+        next = set.scan(options.cursor, options.count, |member, score| {
+            if options.wants(member) {
+                found.push((member, number::double(score)));
+            }
+        });
+    }
+    let mut parts: Vec<&[u8]> = Vec::new();
+    for (member, score) in &found {
+        parts.push(member);
+        parts.extend((!options.names_only).then_some(score.as_bytes()));
+    }
+    reply_scan(reply, next, &parts);
+    Ok(())
+}

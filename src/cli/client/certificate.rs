@@ -1,0 +1,137 @@
+//! `corelane certificate`: certificates for programs, from the authority of a cluster.
+//!
+//! The key is made here and never leaves the directory. Files are replaced whole.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use clap::{Args, Subcommand};
+use controlplane::api::{
+    ASK_INTERVAL, AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey,
+};
+
+use super::{Server, told};
+use crate::cli::config::say;
+
+/// Where the answer to a request comes from.
+const API: &str = "/api/v1/certificates";
+/// Flags of `corelane certificate`.
+#[derive(Debug, Args)]
+pub(crate) struct CertificateOptions {
+    #[command(subcommand)]
+    command: CertificateCommand,
+}
+
+/// What it does.
+#[derive(Debug, Subcommand)]
+enum CertificateCommand {
+    /// Create a key and a certificate for a program. The certificate is valid for 72 hours, for clients and
+    /// servers.
+    Issue(IssueOptions),
+}
+
+#[derive(Debug, Args)]
+struct IssueOptions {
+    /// SPIFFE ID of the program, such as spiffe://example.org/shop.
+    #[arg(long, value_name = "URI")]
+    name: String,
+    /// DNS name for clients that do not check the SPIFFE ID. Can be repeated.
+    #[arg(long, value_name = "NAME")]
+    dns: Vec<String>,
+    /// Directory for tls.key, tls.crt and ca.crt. Existing files are replaced.
+    #[arg(long, value_name = "DIR")]
+    out: PathBuf,
+    /// Keep running, and replace the files after 36 hours or when the CA of the cluster changes.
+    #[arg(long)]
+    renew: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// `corelane certificate`
+pub(crate) fn certificate(options: &CertificateOptions) -> Result<(), String> {
+    let CertificateCommand::Issue(options) = &options.command;
+    let mut issued = issue(options)?;
+    if !options.renew {
+        return Ok(());
+    }
+    let mut told = None;
+    loop {
+        std::thread::sleep(ASK_INTERVAL);
+        let renewed = match is_old(options, &issued) {
+            Ok(false) => {
+                told = None;
+                continue;
+            }
+            Ok(true) => issue(options),
+            Err(why) => Err(why),
+        };
+        match renewed {
+            Ok(new) => (issued, told) = (new, None),
+            Err(why) if told.as_ref() == Some(&why) => {}
+            Err(why) => {
+                eprintln!("corelane: cannot renew the certificate: {why}");
+                told = Some(why);
+            }
+        }
+    }
+}
+
+/// Whether it is time for another one.
+fn is_old(options: &IssueOptions, issued: &Issued) -> Result<bool, String> {
+    if now_ms() >= issued.renew_ms {
+        return Ok(true);
+    }
+    let path = format!("{API}/authorities");
+    let now: AuthorityList = options.server.client()?.get(&path).map_err(told)?;
+    Ok(now.authorities != issued.authorities)
+}
+
+/// What was written last.
+struct Issued {
+    authorities: String,
+    /// When half of its life is over.
+    renew_ms: u64,
+}
+
+fn issue(options: &IssueOptions) -> Result<Issued, String> {
+    let IssueOptions { name, dns, out, server, .. } = options;
+    let key = WorkloadKey::create()?;
+    let (name, dns_names, public_key) = (name.clone(), dns.clone(), key.public);
+    let request = CertificateRequest { name, dns_names, public_key };
+    let issued: IssuedCertificate = server.client()?.post(API, &request).map_err(told)?;
+    let IssuedCertificate { certificate, authorities, until_ms } = issued;
+    let text = |error: io::Error| format!("{}: {error}", out.display());
+    fs::create_dir_all(out).map_err(text)?;
+    for (file, content) in
+        [("ca.crt", &authorities), ("tls.key", &key.private), ("tls.crt", &certificate)]
+    {
+        replace(&out.join(file), content).map_err(text)?;
+    }
+    let until = jiff::Timestamp::from_millisecond(until_ms as i64).map_err(|it| it.to_string())?;
+    say(&format!(
+        "{} in {} is valid until {}\n",
+        request.name,
+        out.display(),
+        until.strftime("%Y-%m-%dT%H:%M:%SZ")
+    ))?;
+    let now = now_ms();
+    Ok(Issued { authorities, renew_ms: now + until_ms.saturating_sub(now) / 2 })
+}
+
+/// Puts a file in the place of another one. Nobody but its owner reads it.
+fn replace(path: &Path, content: &str) -> io::Result<()> {
+    let new = path.with_added_extension("new");
+    let mut options = OpenOptions::new();
+    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    file.write_all(content.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(new, path)
+}
+
+fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}

@@ -1,0 +1,149 @@
+//! `corelane cluster`: who belongs to a cluster, and how others join.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use controlplane::api::{Invitation, Management, MembersRequest};
+use controlplane::{Backup, LeaveOutcome, leave_cluster};
+
+use super::{Server, report, status, told};
+use crate::cli::config::say;
+use crate::cli::salvage;
+
+/// Flags of `corelane cluster`.
+#[derive(Debug, Args)]
+pub(crate) struct ClusterOptions {
+    #[command(subcommand)]
+    command: ClusterCommand,
+}
+
+/// What it does.
+#[derive(Debug, Subcommand)]
+enum ClusterCommand {
+    /// Print the command that starts a new node of the cluster. It is valid for a day. The first token
+    /// turns a single node into a cluster.
+    Token {
+        #[command(flatten)]
+        server: Server,
+    },
+    /// List the nodes.
+    Members(super::StatusOptions),
+    /// Make a node a voter. The first three nodes are voters automatically. With five voters, two can fail.
+    Promote(Node),
+    /// Remove a node permanently.
+    Remove(Node),
+    /// Make a node the leader, for example before you stop the current one.
+    Transfer(Node),
+    /// Replace the CA that signs the certificates of the nodes. A second call prints the nodes for which the
+    /// change waits.
+    Rotate {
+        #[command(flatten)]
+        server: Server,
+    },
+    /// Write the configuration with its history and its secrets to a file.
+    Backup(BackupFile),
+    /// Restore the documents of a backup and delete all others.
+    Restore(BackupFile),
+    /// Remove a stopped node from its cluster, so that it can join another one. With --keep-configuration it
+    /// can start a new cluster after the majority was lost.
+    Leave {
+        /// Data directory of the node. Its keys stay.
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+        /// Keep the newest configuration that the node knows.
+        #[arg(long)]
+        keep_configuration: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+struct BackupFile {
+    /// Backup file.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    #[command(flatten)]
+    server: Server,
+}
+
+#[derive(Debug, Args)]
+struct Node {
+    /// Number of the node, as `members` lists it.
+    node: u64,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// `corelane cluster`
+pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
+    let (change, server) = match &options.command {
+        ClusterCommand::Members(options) => return status(options),
+        ClusterCommand::Token { server } => {
+            let invited: Invitation =
+                server.client()?.post("/api/v1/cluster/token", &()).map_err(told)?;
+            if let Some(note) = &invited.note {
+                eprintln!("corelane: note: {note}");
+            }
+            return say(&format!("corelane serve --join {}\n", invited.join));
+        }
+        ClusterCommand::Rotate { server } => (Management::Rotate, server),
+        ClusterCommand::Backup(options) => return backup(options),
+        ClusterCommand::Restore(options) => return restore(options),
+        ClusterCommand::Leave { directory, keep_configuration } => {
+            return leave(directory, *keep_configuration);
+        }
+        ClusterCommand::Promote(Node { node, server }) => (Management::Promote(*node), server),
+        ClusterCommand::Remove(Node { node, server }) => (Management::Remove(*node), server),
+        ClusterCommand::Transfer(Node { node, server }) => (Management::Transfer(*node), server),
+    };
+    let request = MembersRequest { change };
+    server.client()?.post::<()>("/api/v1/cluster/members", &request).map_err(told)?;
+    say(&match change {
+        Management::Promote(node) => format!("node {node} is a voter\n"),
+        Management::Remove(node) => format!(
+            "node {node} is removed; stop it, because it continues to serve its last configuration\n"
+        ),
+        Management::Transfer(node) => format!("node {node} becomes the leader\n"),
+        Management::Rotate => {
+            "the nodes replace the CA now, which takes some seconds, or a minute if \
+            programs renew their certificates\n"
+                .into()
+        }
+    })
+}
+
+fn backup(BackupFile { file, server }: &BackupFile) -> Result<(), String> {
+    let backup: Backup = server.client()?.post("/api/v1/cluster/backup", &()).map_err(told)?;
+    backup.save(file).map_err(|error| format!("{}: {error}", file.display()))?;
+    let (revision, documents) = (backup.revision(), backup.documents());
+    say(&format!("revision {revision} with {documents} documents is in {}\n", file.display()))
+}
+
+fn restore(BackupFile { file, server }: &BackupFile) -> Result<(), String> {
+    let backup = Backup::read(file).map_err(|error| error.to_string())?;
+    let restored = server.client()?.post("/api/v1/cluster/restore", &backup).map_err(told)?;
+    report(&restored, false)
+}
+
+fn leave(directory: &Path, keeps: bool) -> Result<(), String> {
+    if !directory.join("node").exists() {
+        return Err(format!("{} is no data directory", directory.display()));
+    }
+    // A node that runs has it open, and nobody else can.
+    let held = salvage::open(directory, "corelane cluster leave")?;
+    let kept = leave_cluster(directory, keeps);
+    let kept = kept.map_err(|why| format!("{}: {why}", directory.display()))?;
+    drop(held);
+    say(&match kept {
+        LeaveOutcome::With(revision) => {
+            format!("it belongs to no cluster, and begins with revision {revision}\n")
+        }
+        LeaveOutcome::Empty => "it belongs to no cluster, and has no configuration\n".into(),
+        LeaveOutcome::Renamed(old) => {
+            let new = old.with_extension("");
+            let (old, new) = (old.display(), new.display());
+            format!(
+                "it was in no cluster; it has no configuration now. `mv {old} {new}` brings the old one back\n"
+            )
+        }
+    })
+}

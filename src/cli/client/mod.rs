@@ -1,0 +1,349 @@
+//! Commands that talk to a running node through its admin port, in kubectl's words.
+
+mod audit;
+mod certificate;
+mod cluster;
+mod server;
+mod show;
+
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+use controlplane::api::{
+    Action, ApplyRequest, CallError, DeleteRequest, DocumentList, Fault, History, RollbackRequest,
+    Status, Written,
+};
+use controlplane::configuration::Key;
+use controlplane::resources::{Diagnostic, Places, document_keys, kind_called, unknown_kind};
+
+use crate::cli::config::{described, say};
+pub(crate) use audit::{AuditOptions, audit};
+pub(crate) use certificate::{CertificateOptions, certificate};
+pub(crate) use cluster::{ClusterOptions, cluster};
+pub(crate) use server::Server;
+
+/// Which documents.
+#[derive(Debug, Args)]
+struct Files {
+    /// Files, or directories with *.yaml, *.yml and *.json files; - for standard input.
+    #[arg(value_name = "FILE_OR_DIR", required_unless_present = "flagged")]
+    files: Vec<PathBuf>,
+    /// The same files as a flag, as in kubectl.
+    #[arg(short = 'f', long = "file", value_name = "FILE_OR_DIR", num_args = 1..)]
+    flagged: Vec<PathBuf>,
+}
+
+/// Flags of `corelane apply`.
+#[derive(Debug, Args)]
+pub(crate) struct ApplyOptions {
+    #[command(flatten)]
+    files: Files,
+    /// Check the change without applying it.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// Flags of `corelane diff`.
+#[derive(Debug, Args)]
+pub(crate) struct DiffOptions {
+    #[command(flatten)]
+    files: Files,
+    /// Exit with status 1 if there are differences, and with 2 after an error.
+    #[arg(long)]
+    pub(crate) exit_code: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// Flags of `corelane get`.
+#[derive(Debug, Args)]
+pub(crate) struct GetOptions {
+    /// Kind of the documents, such as HTTPRoute or httproutes; `all` for all kinds.
+    #[arg(value_name = "KIND[/NAME]")]
+    kind: String,
+    /// Name of one document.
+    name: Option<String>,
+    /// Documents of all namespaces, which is the default without a name.
+    #[arg(short = 'A', long, conflicts_with = "namespace")]
+    all_namespaces: bool,
+    /// Only documents of this namespace. With a name the default is `default`, otherwise all namespaces.
+    #[arg(short = 'n', long, value_name = "NAMESPACE")]
+    namespace: Option<String>,
+    /// Output format. `apply` accepts the formats yaml and json.
+    #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = Format::Table)]
+    output: Format,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// Output formats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    /// A summary.
+    #[value(alias = "wide")]
+    Table,
+    /// All details as YAML.
+    Yaml,
+    /// All details as JSON.
+    Json,
+}
+
+/// Flags of `corelane delete`.
+#[derive(Debug, Args)]
+pub(crate) struct DeleteOptions {
+    /// Kind of the document, such as HTTPRoute.
+    #[arg(value_name = "KIND[/NAME]", required_unless_present = "files")]
+    kind: Option<String>,
+    /// Name of the document.
+    name: Option<String>,
+    /// Delete the documents of these files, one after the other.
+    #[arg(short = 'f', long = "file", value_name = "FILE_OR_DIR", num_args = 1.., conflicts_with_all = ["kind", "dry_run"])]
+    files: Vec<PathBuf>,
+    /// Namespace of the document.
+    #[arg(short = 'n', long, value_name = "NAMESPACE", default_value = "default")]
+    namespace: String,
+    /// Check the change without applying it.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// Flags of `corelane history`.
+#[derive(Debug, Args)]
+pub(crate) struct HistoryOptions {
+    #[command(flatten)]
+    server: Server,
+}
+
+/// Flags of `corelane rollback`.
+#[derive(Debug, Args)]
+pub(crate) struct RollbackOptions {
+    /// Revision to restore, as `history` lists it.
+    revision: u64,
+    /// Check the change without applying it.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// Flags of `corelane status`.
+#[derive(Debug, Args)]
+pub(crate) struct StatusOptions {
+    /// Output format.
+    #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = Format::Table)]
+    output: Format,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// `corelane apply`
+pub(crate) fn apply(options: &ApplyOptions) -> Result<(), String> {
+    let written = send(&options.files, options.dry_run, &options.server)?;
+    report(&written, options.dry_run)
+}
+
+/// `corelane diff`; whether there are differences.
+pub(crate) fn diff(options: &DiffOptions) -> Result<bool, String> {
+    let written = send(&options.files, true, &options.server)?;
+    say(&show::differences(&written)?)?;
+    Ok(written.documents.iter().any(|it| it.action != Action::Unchanged))
+}
+
+fn send(files: &Files, dry_run: bool, server: &Server) -> Result<Written, String> {
+    let files = [&files.flagged[..], &files.files].concat();
+    let (files, warnings) =
+        controlplane::read_texts(&files).map_err(|faults| described(&faults))?;
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    let request = ApplyRequest { files, dry_run };
+    let written = server.client()?.post("/api/v1/apply", &request);
+    // The node does not know the files. If it cannot serve a document, it only names the document.
+    let places = LazyCell::new(|| Places::of(&request.files));
+    let explain = |words: String| places.explain(&words);
+    let written: Written = written.map_err(|error| match error {
+        CallError::Refused(refusal) if refusal.errors.is_empty() => explain(refusal.message),
+        error => told(error),
+    })?;
+    for warning in &written.warnings {
+        let text = Diagnostic::from(warning.clone()).to_string();
+        eprintln!("warning: {}", if warning.line == 0 { explain(text) } else { text });
+    }
+    Ok(written)
+}
+
+/// `corelane get`
+pub(crate) fn get(options: &GetOptions) -> Result<(), String> {
+    let (word, name) = kind_and_name(&options.kind, options.name.as_deref());
+    let mut query = Vec::new();
+    if word != "all" {
+        query.push(format!("kind={}", kind(word)?));
+    }
+    let namespace = options.namespace.as_deref();
+    let namespace = namespace.or(name.filter(|_| !options.all_namespaces).map(|_| "default"));
+    for (field, value) in [("namespace", namespace), ("name", name)] {
+        let Some(value) = value else { continue };
+        if !value.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
+            return Err(format!("'{value}' is no {field}"));
+        }
+        query.push(format!("{field}={value}"));
+    }
+    let path = format!("/api/v1/documents?{}", query.join("&"));
+    let list: DocumentList = options.server.client()?.get(&path).map_err(told)?;
+    if let (Some(name), []) = (name, &list.items[..]) {
+        return Err(format!("there is no {} {name}", kind(word)?));
+    }
+    if let Some(stale) = &list.stale {
+        eprintln!("warning: {stale}");
+    }
+    say(&match options.output {
+        Format::Table => show::documents(&list.items),
+        Format::Yaml => show::yaml(&list.items)?,
+        Format::Json => show::json(list.items, name.is_some()),
+    })
+}
+
+/// `corelane delete`
+pub(crate) fn delete(options: &DeleteOptions) -> Result<(), String> {
+    let Some(word) = &options.kind else { return delete_files(options) };
+    let (word, name) = kind_and_name(word, options.name.as_deref());
+    let name = name.ok_or("the name of the document is missing")?;
+    let namespace = options.namespace.clone();
+    delete_one(options, Key { kind: kind(word)?.into(), namespace, name: name.into() })
+}
+
+fn delete_one(options: &DeleteOptions, key: Key) -> Result<(), String> {
+    let request = DeleteRequest { key, dry_run: options.dry_run };
+    let written = options.server.client()?.post("/api/v1/delete", &request);
+    let written = written.map_err(|error| match &error {
+        CallError::Refused(refusal) if !refusal.errors.is_empty() => {
+            let fields = fields_by_document(&refusal.errors);
+            format!(
+                "other documents refer to {}: delete or change them first\n{fields}",
+                request.key
+            )
+        }
+        _ => told(error),
+    })?;
+    report(&written, options.dry_run)
+}
+
+/// Where each document refers to one that is to be deleted, a line each.
+fn fields_by_document(errors: &[Fault]) -> String {
+    const SHOWN: usize = 100;
+    let mut documents: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for error in errors {
+        let field = error.text.split(": ").next().unwrap_or_default();
+        documents.entry(&error.file).or_default().push(field);
+    }
+    let shown = documents.iter().take(SHOWN);
+    let mut lines: Vec<_> =
+        shown.map(|(it, fields)| format!("{it}: {}", fields.join(", "))).collect();
+    if documents.len() > SHOWN {
+        lines.push(format!("and {} more", documents.len() - SHOWN));
+    }
+    lines.join("\n")
+}
+
+/// Who needs others goes before them, in whatever order the files have them.
+fn delete_files(options: &DeleteOptions) -> Result<(), String> {
+    let (texts, _) =
+        controlplane::read_texts(&options.files).map_err(|faults| described(&faults))?;
+    let mut keys = document_keys(&texts);
+    loop {
+        let (count, mut refused) = (keys.len(), Vec::new());
+        keys.retain(|key| match delete_one(options, key.clone()) {
+            Ok(()) => false,
+            Err(why) => {
+                refused.push(why);
+                true
+            }
+        });
+        if keys.is_empty() {
+            return Ok(());
+        }
+        if keys.len() == count {
+            return Err(refused.join("\n"));
+        }
+    }
+}
+
+/// `service/web` is `service web`.
+fn kind_and_name<'a>(word: &'a str, name: Option<&'a str>) -> (&'a str, Option<&'a str>) {
+    match (word.split_once('/'), name) {
+        (Some((kind, name)), None) => (kind, Some(name)),
+        _ => (word, name),
+    }
+}
+
+/// `corelane history`
+pub(crate) fn history(options: &HistoryOptions) -> Result<(), String> {
+    let history: History = options.server.client()?.get("/api/v1/history").map_err(told)?;
+    say(&show::history(&history))
+}
+
+/// `corelane rollback`
+pub(crate) fn rollback(options: &RollbackOptions) -> Result<(), String> {
+    let request = RollbackRequest { revision: options.revision, dry_run: options.dry_run };
+    let written = options.server.client()?.post("/api/v1/rollback", &request).map_err(told)?;
+    report(&written, options.dry_run)
+}
+
+/// `corelane status`
+pub(crate) fn status(options: &StatusOptions) -> Result<(), String> {
+    let status: Status = options.server.client()?.get("/api/v1/status").map_err(told)?;
+    say(&match options.output {
+        Format::Table => show::status(&status),
+        Format::Yaml => show::yaml_of(&status)?,
+        Format::Json => show::json_of(&status)?,
+    })
+}
+
+fn kind(word: &str) -> Result<&'static str, String> {
+    kind_called(word).ok_or_else(|| unknown_kind(word))
+}
+
+/// As `validate` says it.
+fn told(error: CallError) -> String {
+    match error {
+        CallError::Refused(refusal) if !refusal.errors.is_empty() => {
+            let errors: Vec<Diagnostic> = refusal.errors.into_iter().map(Into::into).collect();
+            described(&errors)
+        }
+        error => error.to_string(),
+    }
+}
+
+/// A line for each document, and the revision.
+fn report(written: &Written, dry_run: bool) -> Result<(), String> {
+    let suffix = if dry_run { " (dry run)" } else { "" };
+    let mut text = String::new();
+    for outcome in &written.documents {
+        let action = show::action(outcome.action);
+        text += &format!("{} {action}{suffix}\n", outcome.key);
+    }
+    let is_changed = written.documents.iter().any(|it| it.action != Action::Unchanged);
+    if is_changed && !dry_run {
+        text += &format!("revision {}\n", written.revision);
+    }
+    say(&text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_refers_twice_is_named_once() {
+        let error = |file: &str, text: &str| {
+            let (file, text) = (file.into(), text.into());
+            Fault { file, line: 0, column: 0, text }
+        };
+        let errors = [error("b", "x[1]: none"), error("a", "x[0]: none"), error("b", "x[0]: none")];
+        assert_eq!(fields_by_document(&errors), "a: x[0]\nb: x[1], x[0]");
+    }
+}

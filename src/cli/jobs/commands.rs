@@ -1,0 +1,231 @@
+//! Commands about the jobs of a running node, through its admin port.
+
+use clap::Args;
+use controlplane::api::Client;
+use controlplane::jobs::client;
+use controlplane::jobs::{
+    JobAnswer, JobList, JobRequest, JobStatus, RunList, RunStatus, WorkerList,
+};
+use controlplane::table::table;
+use jiff::{SignedDuration, Timestamp};
+use serde::Serialize;
+
+use crate::cli::args::Output;
+pub(crate) use crate::cli::client::Server;
+use crate::cli::config::say;
+
+/// Flags of commands that show something.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Show {
+    /// Output format.
+    #[arg(short = 'o', value_name = "FORMAT", value_enum, default_value_t = Output::Table)]
+    output: Output,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// `corelane job ls`
+pub(crate) fn list(job: Option<&str>, show: Show) -> Result<(), String> {
+    let jobs = jobs_of(job, &show.server.client()?)?;
+    if show.output == Output::Json {
+        return say(&json(&jobs)?);
+    }
+    let mut rows = vec![row(["NAME", "SCHEDULE", "STATE", "NEXT", "LAST RUN", "WHY"])];
+    rows.extend(jobs.iter().map(|job| {
+        let JobStatus { name, state, next, last, reason, .. } = job;
+        let schedule = match &job.schedule {
+            Some(schedule) if job.time_zone == "UTC" => schedule.clone(),
+            Some(schedule) => format!("{schedule} ({})", job.time_zone),
+            None => format!("after {}", job.depends_on.join(", ")),
+        };
+        let last = last.as_ref().map(|run| match job.last_items.len() {
+            0 => format!("{} {}", run.run, run.state),
+            _ => {
+                let items = job.last_items.iter().map(|(state, runs)| format!("{runs} {state}"));
+                format!("items: {}", items.collect::<Vec<_>>().join(", "))
+            }
+        });
+        let next = next.as_ref().map(|at| until(at));
+        vec![
+            name.clone(),
+            schedule,
+            state.clone(),
+            next.unwrap_or_else(|| "-".into()),
+            last.unwrap_or_else(|| "-".into()),
+            reason.clone().unwrap_or_default(),
+        ]
+    }));
+    say(&table(&rows))
+}
+
+/// `corelane job runs`
+pub(crate) fn runs(job: Option<&str>, show: Show) -> Result<(), String> {
+    let runs = runs_of(job, &show.server.client()?)?;
+    if show.output == Output::Json {
+        return say(&json(&runs)?);
+    }
+    let mut rows = vec![row(["RUN", "JOB", "SCHEDULED", "STATE", "TRIES", "TOOK", "DETAIL"])];
+    // Who has one node alone, and no items, sees nothing of them.
+    let has_nodes = runs.iter().any(|run| run.node.is_some());
+    let has_items = runs.iter().any(|run| run.item.is_some());
+    let more = |node: String, item: String| {
+        [(has_items, item), (has_nodes, node)].into_iter().filter(|it| it.0).map(|it| it.1)
+    };
+    rows[0].splice(3..3, more("NODE".into(), "ITEM".into()));
+    rows.extend(runs.iter().map(|run| {
+        let RunStatus { job, scheduled, state, tries, started, ended, detail, .. } = run;
+        // Of the latest attempt: days may be between two.
+        let started = run.latest_started.as_ref().or(started.as_ref());
+        let took = started.zip(ended.as_ref()).and_then(|(from, to)| {
+            let (from, to): (Timestamp, Timestamp) = (from.parse().ok()?, to.parse().ok()?);
+            Some(length(to.duration_since(from)))
+        });
+        let mut row = vec![
+            run.run.to_string(),
+            job.clone(),
+            scheduled.clone(),
+            state.clone(),
+            tries.to_string(),
+            took.unwrap_or_else(|| "-".into()),
+            detail.clone(),
+        ];
+        let node = run.node.map_or_else(|| "-".into(), |node| node.to_string());
+        row.splice(3..3, more(node, run.item.clone().unwrap_or_else(|| "-".into())));
+        row
+    }));
+    say(&table(&rows))
+}
+
+/// `corelane job workers`
+pub(crate) fn workers(show: Show) -> Result<(), String> {
+    let WorkerList { workers } = client::read(&show.server.client()?, "/api/v1/jobs/workers")?;
+    if show.output == Output::Json {
+        return say(&json(&workers)?);
+    }
+    let mut rows = vec![row(["NODE", "STATE", "RUNNING", "CPU", "MEMORY", "COMMANDS", "LABELS"])];
+    rows.extend(workers.iter().map(|worker| {
+        let offer = &worker.offer;
+        let cpu = |thousandths: u32| f64::from(thousandths) / 1_000.0;
+        let labels = offer.labels.iter().map(|(name, value)| format!("{name}={value}"));
+        vec![
+            if worker.node == 0 { "this".into() } else { worker.node.to_string() },
+            worker.state.clone(),
+            worker.running.to_string(),
+            format!("{} of {}", cpu(worker.cpu), cpu(offer.cpu)),
+            format!("{} of {} MiB", worker.memory >> 20, offer.memory >> 20),
+            if offer.commands > 0 { "yes" } else { "no" }.into(),
+            labels.collect::<Vec<_>>().join(","),
+        ]
+    }));
+    say(&table(&rows))
+}
+
+/// `corelane job run`, `pause`, `resume`, `cancel` and `backfill`
+pub(crate) fn request(asked: &JobRequest, server: &Server) -> Result<(), String> {
+    let JobAnswer { runs, note } = client::request(&server.client()?, asked)?;
+    if let Some(note) = note {
+        return say(&(note + "\n"));
+    }
+    say(&match (asked, &runs[..]) {
+        (JobRequest::Pause(job), _) => format!("{job} is paused\n"),
+        (JobRequest::Resume(job), _) => format!("{job} goes on\n"),
+        (JobRequest::Drain(0), _) => "nothing more begins on this node\n".into(),
+        (JobRequest::Drain(node), _) => format!("nothing more begins on node {node}\n"),
+        (JobRequest::Undrain(0), _) => "this node runs jobs again\n".into(),
+        (JobRequest::Undrain(node), _) => format!("node {node} runs jobs again\n"),
+        (JobRequest::Cancel(run), _) => format!("run {run} is ending\n"),
+        (_, []) => "there is nothing to run\n".into(),
+        (_, [run]) => format!("run {run}\n"),
+        (_, [first, .., last]) => format!("{} runs, {first} to {last}\n", runs.len()),
+    })
+}
+
+pub(super) fn runs_of(job: Option<&str>, client: &Client) -> Result<Vec<RunStatus>, String> {
+    let list: RunList = client::read(client, &format!("/api/v1/jobs/runs{}", query(job)?))?;
+    Ok(list.runs)
+}
+
+/// The run that is meant by its number, or by the name of a job of which only one is active.
+pub(super) fn active_run(what: &str, server: &Server) -> Result<u64, String> {
+    if let Ok(run) = what.parse() {
+        return Ok(run);
+    }
+    let runs = runs_of(Some(what), &server.client()?)?;
+    let active: Vec<u64> = runs.iter().filter(|run| run.ended.is_none()).map(|it| it.run).collect();
+    match active[..] {
+        [run] => Ok(run),
+        [] => Err(format!("no run of {what} is active")),
+        [latest, ..] => Err(format!(
+            "{what} has {} active runs, which `corelane job runs {what}` lists: name one, as in \
+             `corelane job cancel {latest}`",
+            active.len()
+        )),
+    }
+}
+
+/// The run that is to be repeated. A job has several that have failed, of which nobody can know which one is
+/// meant.
+pub(super) fn failed_run(what: &str, server: &Server) -> Result<u64, String> {
+    if let Ok(run) = what.parse() {
+        return Ok(run);
+    }
+    const OTHERS: [&str; 2] = ["Succeeded", "Skipped"];
+    let runs = runs_of(Some(what), &server.client()?)?;
+    let has_failed = |run: &&RunStatus| run.ended.is_some() && !OTHERS.contains(&&run.state[..]);
+    Err(match runs.iter().find(has_failed) {
+        Some(RunStatus { run, .. }) => format!(
+            "expected the number of a run, which `corelane job runs {what}` lists: the latest that failed is \
+             repeated by `corelane job run --again {run}`"
+        ),
+        None => format!(
+            "no failed run of {what} is in the history; `corelane job run {what}` starts another"
+        ),
+    })
+}
+
+/// All jobs, or one.
+pub(super) fn jobs_of(job: Option<&str>, client: &Client) -> Result<Vec<JobStatus>, String> {
+    let JobList { mut jobs, .. } = client::read(client, &format!("/api/v1/jobs{}", query(job)?))?;
+    // An older node lists all.
+    let job = job.map(|job| job.strip_prefix("default/").unwrap_or(job));
+    jobs.retain(|it| job.is_none_or(|job| it.name == job));
+    Ok(jobs)
+}
+
+fn query(job: Option<&str>) -> Result<String, String> {
+    let good = |c: char| c.is_ascii_alphanumeric() || "-./".contains(c);
+    match job {
+        Some(job) if !job.chars().all(good) => {
+            Err(format!("'{}' is not a valid job name", job.escape_debug()))
+        }
+        Some(job) => Ok(format!("?job={job}")),
+        None => Ok(String::new()),
+    }
+}
+
+fn json(value: &impl Serialize) -> Result<String, String> {
+    serde_json::to_string_pretty(value).map(|text| text + "\n").map_err(|error| error.to_string())
+}
+
+fn until(at: &str) -> String {
+    let at: Option<Timestamp> = at.parse().ok();
+    at.map_or_else(
+        || "-".into(),
+        |at| format!("in {}", length(at.duration_since(Timestamp::now()))),
+    )
+}
+
+/// A length of time as people tell it.
+fn length(time: SignedDuration) -> String {
+    match time.as_secs().max(0) {
+        0 => format!("{}ms", time.as_millis().max(0)),
+        seconds @ 1..120 => format!("{seconds}s"),
+        seconds @ 120..7_200 => format!("{}m", seconds / 60),
+        seconds @ 7_200..172_800 => format!("{}h", seconds / 3_600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
+fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
+    cells.map(str::to_owned).into()
+}

@@ -1,0 +1,268 @@
+//! The output of runs while they write it: `corelane job logs`, and `corelane job run --wait`.
+//!
+//! Standard output gets nothing else. What there is to say of a run goes to standard error.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use controlplane::api::Client;
+use controlplane::jobs::client;
+use controlplane::jobs::{JobAnswer, JobRequest, JobStatus, OutputPart, RunStatus};
+
+use super::Failure;
+use super::commands::{jobs_of, runs_of};
+use super::streams::{self, tell};
+use crate::cli::client::Server;
+
+/// How often a run that is followed is asked for more.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Once in so many pauses, a run that is followed and says nothing is asked why.
+const ASK_WHY: u32 = 10;
+
+/// How long a node may be away before nobody waits for it any more: runs may keep it from ending, and keys from
+/// starting again.
+const AWAY: Duration = Duration::from_secs(120);
+
+/// What somebody wants to see of a run.
+struct FollowOptions<'a> {
+    /// Whose latest run it is, if it was asked for like that.
+    job: Option<&'a str>,
+    /// The first attempt; by default the latest.
+    attempt: Option<u32>,
+    /// No other attempt.
+    is_alone: bool,
+    /// What is still to come, too.
+    follow: bool,
+    /// Whoever asks waits for the end, even if nobody reads the output any more, and tells of it.
+    awaits_end: bool,
+}
+
+/// `corelane job logs`: of a run, or of the latest one of a job.
+pub(crate) fn logs(
+    what: &str,
+    attempt: Option<u32>,
+    follow: bool,
+    server: &Server,
+) -> Result<(), String> {
+    let client = server.client()?;
+    let job = Some(what).filter(|what| what.parse::<u64>().is_err());
+    let run = match job {
+        Some(job) => latest_run(job, 0, follow, &client)?,
+        None => what.parse().map_err(|_| format!("expected a run or a job, not '{what}'"))?,
+    };
+    let is_alone = attempt.is_some();
+    show(run, &FollowOptions { job, attempt, is_alone, follow, awaits_end: false }, &client)
+}
+
+/// `corelane job run --wait`: an error unless all runs succeed.
+pub(crate) fn run_to_end(asked: &JobRequest, server: &Server) -> Result<(), Failure> {
+    let (client, runs) = start(asked, server).map_err(Failure::without_result)?;
+    let mut failures = Vec::new();
+    for (run, attempt) in runs {
+        tell(&format!("run {run}"));
+        match wait_for(run, attempt, &client) {
+            Ok(failure) => failures.extend(failure),
+            Err(why) => {
+                let text =
+                    format!("{why}\nrun {run} may go on: `corelane job runs` shows how it ends");
+                failures.push(Failure::without_result(text));
+                break;
+            }
+        }
+    }
+    Failure::all(failures)
+}
+
+/// Starts runs. Each has the number of its first new attempt: what a run that is repeated has written before is
+/// not shown again.
+fn start(asked: &JobRequest, server: &Server) -> Result<(Client, Vec<(u64, u32)>), String> {
+    let client = server.client()?;
+    let before = match asked {
+        JobRequest::Again(_) => runs_of(None, &client)?,
+        _ => Vec::new(),
+    };
+    let before: HashMap<u64, u32> = before.iter().map(|run| (run.run, run.tries)).collect();
+    let JobAnswer { runs, .. } = client::request(&client, asked)?;
+    let first = |run| (run, before.get(&run).map_or(1, |tries| tries + 1));
+    let runs = runs.into_iter().map(first).collect();
+    Ok((client, runs))
+}
+
+/// Shows the output of a run until it ends, and says why it has not succeeded.
+fn wait_for(run: u64, attempt: u32, client: &Client) -> Result<Option<Failure>, String> {
+    let attempt = Some(attempt);
+    let wanted =
+        FollowOptions { job: None, attempt, is_alone: false, follow: true, awaits_end: true };
+    show(run, &wanted, client)?;
+    let Some(status) = patiently(true, || status_of(run, client))? else {
+        let text = format!("run {run} has left the history: nobody knows how it ended");
+        return Ok(Some(Failure::without_result(text)));
+    };
+    let text = format!("run {run}: {}, {}", status.state, status.detail);
+    Ok(match &status.state[..] {
+        "Succeeded" => None,
+        "Unknown" => Some(Failure::without_result(text)),
+        _ => Some(text.into()),
+    })
+}
+
+/// Writes the output of a run to standard output.
+fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(), String> {
+    let FollowOptions { job, attempt: first, is_alone, follow, awaits_end } = *wanted;
+    let (mut attempt, mut from) = (first, 0);
+    let (mut idle, mut told, mut is_closed) = (0, String::new(), false);
+    loop {
+        let which = attempt.map_or_else(String::new, |attempt| format!("&attempt={attempt}"));
+        let path = format!("/api/v1/jobs/output?run={run}&from={from}{which}");
+        let read = || match client::read(client, &path) {
+            // The node that has the output may be lost, and the run has ended elsewhere.
+            Err(why) if awaits_end && has_ended(run, attempt, client)? => {
+                tell(&format!("no more output: {why}"));
+                let (attempt, text) = (attempt.unwrap_or_default(), String::new());
+                Ok(OutputPart { attempt, text, next: from, is_whole: true, left_out: None })
+            }
+            part => part,
+        };
+        let part: OutputPart = match (patiently(awaits_end, read), job) {
+            // A later run may have taken its place before it has started.
+            (Err(_), Some(job))
+                if follow && (attempt, from) == (first, 0) && status_of(run, client)?.is_none() =>
+            {
+                run = latest_run(job, run, follow, client)?;
+                continue;
+            }
+            (part, _) => part?,
+        };
+        is_closed = is_closed || streams::write(&part.text).is_err();
+        if is_closed && !awaits_end {
+            return Ok(()); // who has closed it wants no more
+        }
+        part.left_out.into_iter().for_each(|missing| tell_missing(run, missing));
+        let is_idle = part.next == from;
+        let is_last = part.is_whole || is_idle && !follow;
+        if is_last || is_idle && idle % ASK_WHY == 1 {
+            let status = patiently(awaits_end, || status_of(run, client))?;
+            let tries = status.as_ref().map_or(0, |status| status.tries);
+            let only = first.filter(|_| is_alone);
+            if let Some(asked) = only.filter(|only| is_last && !(1..=tries).contains(only)) {
+                return Err(format!("run {run} has no attempt {asked}; attempts so far: {tries}"));
+            }
+            let has_next = follow && !is_alone && part.attempt < tries;
+            let is_told = has_next || is_last && awaits_end;
+            let why = status.filter(|_| !is_told).and_then(|it| why_silent(&it, part.next == 0));
+            if let Some(why) = why.filter(|why| *why != told) {
+                tell(&why);
+                told = why;
+            }
+            if is_last && has_next {
+                (attempt, from, idle) = (Some(part.attempt + 1), 0, 0);
+                tell(&format!("attempt {}", part.attempt + 1));
+                continue;
+            }
+        }
+        if is_last {
+            return Ok(());
+        }
+        if part.attempt > 0 {
+            (attempt, from) = (Some(part.attempt), part.next);
+        }
+        if is_idle {
+            idle += 1;
+            std::thread::sleep(PAUSE);
+        }
+    }
+}
+
+/// Who passes the output on to a program must not take it for all of it.
+fn tell_missing(run: u64, bytes: u64) {
+    tell(&format!(
+        "the output of run {run} is not complete: {bytes} bytes before its end are missing. The flag \
+         --worker-output of the node sets how much it stores"
+    ));
+}
+
+/// The latest run of a job after this one. With `waits`, it may still have to come.
+fn latest_run(job: &str, after: u64, waits: bool, client: &Client) -> Result<u64, String> {
+    let (mut idle, mut told) = (0, String::new());
+    loop {
+        let latest = runs_of(Some(job), client)?.into_iter().next();
+        if let Some(latest) = latest.filter(|latest| latest.run > after) {
+            if let Some(item) = latest.item {
+                let others = format!("`corelane job runs {job}` lists those of other items");
+                tell(&format!("run {} is that of {item}; {others}", latest.run));
+            }
+            return Ok(latest.run);
+        }
+        if !waits {
+            return Err(format!(
+                "{job} has not run yet; with -f, its output is shown once it runs"
+            ));
+        }
+        if idle % ASK_WHY == 0 {
+            let status = jobs_of(Some(job), client)?.into_iter().next();
+            let why = status.map_or_else(String::new, |status| why_no_run(&status));
+            if why != told {
+                tell(&why);
+                told = why;
+            }
+        }
+        idle += 1;
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// When the first run of a job comes, or why it does not.
+fn why_no_run(job: &JobStatus) -> String {
+    let JobStatus { name, state, next, reason, depends_on, .. } = job;
+    let why = match (reason, next) {
+        (Some(reason), _) => reason.clone(),
+        (None, Some(next)) => format!("it is due at {next}"),
+        (None, None) if !depends_on.is_empty() => {
+            format!("it starts after {}", depends_on.join(", "))
+        }
+        (None, None) => format!("its schedule is {state}"),
+    };
+    format!("waiting for a run of {name}: {why}")
+}
+
+/// Why nothing comes of a run, if there is something to say: it waits, or it has failed without a word.
+fn why_silent(status: &RunStatus, is_empty: bool) -> Option<String> {
+    let RunStatus { run, state, tries, detail, .. } = status;
+    match &state[..] {
+        "Waiting" => Some(format!("run {run} waits: {detail}")),
+        "Running" | "Ending" | "Succeeded" => None,
+        _ if *tries == 0 => Some(format!("run {run} never started: {state}, {detail}")),
+        _ => Some(format!("run {run} has written nothing: {state}, {detail}")).filter(|_| is_empty),
+    }
+}
+
+/// Asks again while a node restarts, or another one takes over.
+fn patiently<T>(is_patient: bool, ask: impl Fn() -> Result<T, String>) -> Result<T, String> {
+    let mut since = None;
+    loop {
+        let why = match ask() {
+            Err(why) if is_patient => why,
+            answer => return answer,
+        };
+        let since = *since.get_or_insert_with(|| {
+            tell(&format!("waiting for the node: {why}"));
+            Instant::now()
+        });
+        if since.elapsed() > AWAY {
+            return Err(why);
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// Whether nothing more comes of a run, or of this attempt.
+fn has_ended(run: u64, attempt: Option<u32>, client: &Client) -> Result<bool, String> {
+    let is_over = |status: RunStatus| {
+        status.ended.is_some() || attempt.is_some_and(|attempt| attempt < status.tries)
+    };
+    Ok(status_of(run, client)?.is_none_or(is_over))
+}
+
+fn status_of(run: u64, client: &Client) -> Result<Option<RunStatus>, String> {
+    Ok(runs_of(None, client)?.into_iter().find(|status| status.run == run))
+}

@@ -1,0 +1,101 @@
+//! `corelane job` and its subcommands.
+
+pub(crate) mod commands;
+mod follow;
+mod import;
+mod next;
+mod streams;
+
+use std::process::ExitCode;
+
+use controlplane::jobs::JobRequest;
+
+use crate::cli::args::JobCommand;
+use crate::cli::client::Server;
+
+/// Why `corelane job` fails.
+struct Failure {
+    message: String,
+    /// The exit status.
+    status: u8,
+}
+
+impl Failure {
+    /// The result of a run is not known. The status is that of `docker run` and `timeout` where they fail
+    /// themselves.
+    fn without_result(message: String) -> Self {
+        Self { message, status: 125 }
+    }
+
+    /// All of them together: a run that has failed decides.
+    fn all(failures: Vec<Self>) -> Result<(), Self> {
+        let Some(status) = failures.iter().map(|failure| failure.status).min() else {
+            return Ok(());
+        };
+        let messages: Vec<_> = failures.into_iter().map(|failure| failure.message).collect();
+        Err(Self { message: messages.join("\n"), status })
+    }
+}
+
+/// As other commands fail.
+impl From<String> for Failure {
+    fn from(message: String) -> Self {
+        Self { message, status: 1 }
+    }
+}
+
+/// `corelane job ...`
+pub(crate) fn run(command: JobCommand) -> ExitCode {
+    match dispatch(command) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            streams::tell(&failure.message);
+            failure.status.into()
+        }
+    }
+}
+
+fn dispatch(command: JobCommand) -> Result<(), Failure> {
+    match command {
+        JobCommand::Next(options) => next::next(&options),
+        JobCommand::Ls { job, show } => commands::list(job.as_deref(), show),
+        JobCommand::Runs { job, show } => commands::runs(job.as_deref(), show),
+        JobCommand::Run { job, again, wait, server } => return start(job, again, wait, &server),
+        JobCommand::Logs { what, follow, attempt, server } => {
+            follow::logs(&what, attempt, follow, &server)
+        }
+        JobCommand::Import { files, users, tz } => import::import(&files, users, tz),
+        JobCommand::Pause { job, server } => commands::request(&JobRequest::Pause(job), &server),
+        JobCommand::Resume { job, server } => commands::request(&JobRequest::Resume(job), &server),
+        JobCommand::Workers(show) => commands::workers(show),
+        JobCommand::Drain { node, server } => commands::request(&JobRequest::Drain(node), &server),
+        JobCommand::Undrain { node, server } => {
+            commands::request(&JobRequest::Undrain(node), &server)
+        }
+        JobCommand::Cancel { run, server } => {
+            let run = commands::active_run(&run, &server)?;
+            commands::request(&JobRequest::Cancel(run), &server)
+        }
+        JobCommand::Backfill { job, from, to, server } => {
+            commands::request(&JobRequest::Backfill { job, from, to }, &server)
+        }
+    }
+    .map_err(Failure::from)
+}
+
+/// `corelane job run`
+fn start(
+    job: Option<String>,
+    again: Option<String>,
+    wait: bool,
+    server: &Server,
+) -> Result<(), Failure> {
+    let request = match again {
+        Some(run) => commands::failed_run(&run, server).map(JobRequest::Again),
+        None => job.map(JobRequest::Run).ok_or_else(|| "expected a job".into()),
+    };
+    match wait {
+        true => follow::run_to_end(&request.map_err(Failure::without_result)?, server),
+        false => Ok(commands::request(&request?, server)?),
+    }
+}

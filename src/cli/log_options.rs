@@ -1,0 +1,122 @@
+//! `--log-level` and `--log-format`: which lines the log has, and their form.
+
+use std::io::{self, Write};
+
+use clap::{Args, ValueEnum};
+use serde_json::json;
+use tracing::Level;
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::filter::Targets;
+
+use crate::cli::args::LOG;
+
+/// Flags of the log.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct LogOptions {
+    /// Lowest level of log lines: error, warn, info, debug, trace, or off. Parts of the program can have
+    /// their own level, such as info,dataplane::proxy=debug.
+    #[arg(help_heading = LOG, long = "log-level", value_name = "LEVEL", default_value = "info", value_parser = levels)]
+    pub(crate) levels: Targets,
+    /// Format of log lines.
+    #[arg(help_heading = LOG, long = "log-format", value_name = "FORMAT", value_enum, default_value_t)]
+    pub(crate) format: LogFormat,
+}
+
+/// Forms of a line.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum LogFormat {
+    /// Plain text.
+    #[default]
+    Text,
+    /// One JSON object on each line.
+    Json,
+}
+
+impl LogFormat {
+    /// A line that does not go through the log, since the log cannot take it.
+    pub(crate) fn line(self, level: Level, message: &str) -> String {
+        match self {
+            Self::Text => format!("{message}\n"),
+            Self::Json => {
+                let (timestamp, level) = (jiff::Timestamp::now().to_string(), level.as_str());
+                let fields = json!({
+                    "timestamp": timestamp,
+                    "level": level,
+                    "message": message,
+                    "target": env!("CARGO_PKG_NAME"),
+                });
+                format!("{fields}\n")
+            }
+        }
+    }
+
+    /// Has a panic reported in this form. It ends the process, so that the log's thread could not
+    /// write it any more.
+    pub(crate) fn report_panics(self) {
+        if self == Self::Json {
+            std::panic::set_hook(Box::new(move |panic| {
+                let line = self.line(Level::ERROR, &panic.to_string());
+                // There is nowhere else to report it.
+                let _ = io::stderr().write_all(line.as_bytes());
+            }));
+        }
+    }
+}
+
+/// A level for all modules, and others for some: the grammar that `RUST_LOG` has made known.
+fn levels(text: &str) -> Result<Targets, String> {
+    // Raft's library tells each step of its own; what a user has to know is logged by us.
+    let mut levels = Targets::new().with_target("openraft", LevelFilter::ERROR);
+    let mut has_default = false;
+    for part in text.split(',').map(str::trim) {
+        let (module, level) = part.split_once('=').unwrap_or(("", part));
+        // Nothing and numbers are levels for tracing; nobody means them.
+        let is_word = level.starts_with(|first: char| first.is_ascii_alphabetic());
+        let level: LevelFilter = match level.parse() {
+            Ok(level) if is_word => level,
+            _ => return Err(expected(part)),
+        };
+        match module {
+            "" if part.starts_with('=') => return Err(expected(part)),
+            "" => {
+                has_default = true;
+                levels = levels.with_default(level);
+            }
+            module => levels = levels.with_target(module, level),
+        }
+    }
+    Ok(if has_default { levels } else { levels.with_default(LevelFilter::INFO) })
+}
+
+fn expected(part: &str) -> String {
+    format!(
+        "expected error, warn, info, debug, trace or off, or MODULE=LEVEL as in \
+         dataplane::proxy=debug, not '{part}'"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn levels_for_all_and_for_some() {
+        for (text, module, most) in [
+            ("info", "dataplane", LevelFilter::INFO),
+            ("DEBUG", "dataplane", LevelFilter::DEBUG),
+            ("off", "dataplane", LevelFilter::OFF),
+            ("warn,dataplane::proxy=trace", "dataplane::proxy::connect", LevelFilter::TRACE),
+            ("warn, dataplane::proxy=trace", "dataplane::mesh", LevelFilter::WARN),
+            ("dataplane=debug", "controlplane", LevelFilter::INFO),
+        ] {
+            let levels = levels(text).expect(text);
+            for level in [Level::ERROR, Level::WARN, Level::INFO, Level::DEBUG, Level::TRACE] {
+                assert_eq!(levels.would_enable(module, &level), level <= most, "{text} {level}");
+            }
+        }
+        for bad in ["", "verbose", "info,", "dataplane", "dataplane=", "=info", "3", "a=b=info"] {
+            let why = levels(bad).expect_err(bad);
+            assert!(why.contains("expected error, warn, info, debug, trace or off"), "{why}");
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! The command line: flags, and the subcommands that run and exit.
+
+pub(crate) mod args;
+pub(crate) mod client;
+pub(crate) mod config;
+pub(crate) mod jobs;
+pub(crate) mod log_options;
+pub(crate) mod salvage;
+pub(crate) mod transfer;

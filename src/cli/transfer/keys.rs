@@ -1,0 +1,215 @@
+//! All keys of a server, with what they hold.
+//!
+//! Owns the walk: SCAN over each database, then what each key holds by the command of its type. A
+//! key that changes its type or goes meanwhile is looked at again. SCAN may name a key twice; it is
+//! read once.
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+
+use dataplane::rdb::{Entry, Value as Held};
+use redis::{Pipeline, Value};
+use shards::time::UnixMs;
+
+use super::server::{Server, string, strings};
+use crate::node::storage::now;
+
+/// Keys that are read together.
+const KEYS_AT_ONCE: usize = 256;
+/// How often a key that keeps changing its type is read.
+const MAX_READS: usize = 5;
+
+/// See the module's text.
+pub(super) struct Keys {
+    server: Server,
+    /// Databases that have not been read to their end, the present one last.
+    databases: Vec<u32>,
+    cursor: Vec<u8>,
+    total: u64,
+    /// Two hashes of each key of the present database: enough to tell billions apart.
+    seen: HashSet<(u64, u64)>,
+    hashers: [RandomState; 2],
+    /// Whether fields of hashes can expire there.
+    fields_expire: bool,
+}
+
+impl Keys {
+    pub(super) fn new(mut server: Server) -> Result<Self, String> {
+        let mut info = redis::cmd("INFO");
+        info.arg("keyspace");
+        let info = string(server.ask_one(info)?).unwrap_or_default();
+        let info = String::from_utf8_lossy(&info);
+        // db0:keys=5,expires=1,avg_ttl=0
+        let database = |line: &str| {
+            let (db, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
+            let keys: u64 = rest.split(',').next()?.parse().ok()?;
+            Some((db.parse::<u32>().ok()?, keys))
+        };
+        let found: Vec<_> = info.lines().filter_map(database).collect();
+        let total = found.iter().map(|(_, keys)| keys).sum();
+        let databases = found.into_iter().rev().map(|(db, _)| db).collect();
+        let mut known = redis::cmd("COMMAND");
+        known.arg("INFO").arg("HPTTL");
+        let fields_expire = matches!(
+            server.ask_one(known)?,
+            Value::Array(found) if matches!(found.first(), Some(Value::Array(spec)) if !spec.is_empty())
+        );
+        let (cursor, seen, hashers) = (b"0".to_vec(), HashSet::new(), Default::default());
+        Ok(Self { server, databases, cursor, total, seen, hashers, fields_expire })
+    }
+
+    /// How many there were at the beginning.
+    pub(super) fn total(&self) -> u64 {
+        self.total
+    }
+
+    /// Some more keys, and how many have been looked at; none at the end.
+    pub(super) fn next_batch(&mut self) -> Result<Option<(u64, Vec<Entry>)>, String> {
+        let Some(db) = self.databases.last().copied() else { return Ok(None) };
+        self.server.select(db)?;
+        let mut scan = redis::cmd("SCAN");
+        scan.arg(&self.cursor[..]).arg("COUNT").arg(KEYS_AT_ONCE);
+        let reply = self.server.ask_one(scan)?;
+        let Value::Array(mut parts) = reply else { return Err(unexpected("SCAN")) };
+        let keys = parts.pop().and_then(strings).ok_or_else(|| unexpected("SCAN"))?;
+        self.cursor = parts.pop().and_then(string).ok_or_else(|| unexpected("SCAN"))?;
+        let [one, two] = &self.hashers;
+        let mut new = keys;
+        new.retain(|key| self.seen.insert((one.hash_one(key), two.hash_one(key))));
+        if self.cursor == b"0" {
+            self.databases.pop();
+            self.seen.clear();
+        }
+        let (count, mut entries) = (new.len() as u64, Vec::with_capacity(new.len()));
+        for _ in 0..MAX_READS {
+            new = self.read(db, new, &mut entries)?;
+            if new.is_empty() {
+                return Ok(Some((count, entries)));
+            }
+        }
+        Err(format!("{} keeps changing its type", String::from_utf8_lossy(&new[0])))
+    }
+
+    /// Reads keys; returns those that were of another type when they were read.
+    fn read(
+        &mut self,
+        db: u32,
+        keys: Vec<Vec<u8>>,
+        entries: &mut Vec<Entry>,
+    ) -> Result<Vec<Vec<u8>>, String> {
+        let mut commands = Pipeline::with_capacity(2 * keys.len());
+        for key in &keys {
+            commands.cmd("TYPE").arg(&key[..]);
+            commands.cmd("PTTL").arg(&key[..]);
+        }
+        let mut replies = self.server.ask(&mut commands)?.into_iter();
+        let now = now().0;
+        let mut found = Vec::with_capacity(keys.len());
+        for key in keys {
+            let kind = string(self.server.check(replies.next().unwrap_or_default())?);
+            let Value::Int(left) = self.server.check(replies.next().unwrap_or_default())? else {
+                return Err(unexpected("PTTL"));
+            };
+            let kind = kind.unwrap_or_default();
+            let name = &key[..];
+            match &kind[..] {
+                b"none" => continue,
+                b"string" => commands.cmd("GET").arg(name),
+                b"list" => commands.cmd("LRANGE").arg(name).arg(0).arg(-1),
+                b"set" => commands.cmd("SMEMBERS").arg(name),
+                b"zset" => commands.cmd("ZRANGE").arg(name).arg(0).arg(-1).arg("WITHSCORES"),
+                b"hash" => commands.cmd("HGETALL").arg(name),
+                // Nothing but its place among the replies.
+                _ => commands.cmd("EXISTS").arg(name),
+            };
+            let expires = u64::try_from(left).ok().map(|left| UnixMs(now + left));
+            found.push((key, kind, expires));
+        }
+        let (replies, mut again) = (self.server.ask(&mut commands)?, Vec::new());
+        let first = entries.len();
+        for ((key, kind, expires), reply) in found.into_iter().zip(replies) {
+            if matches!(&reply, Value::ServerError(error) if error.code() == "WRONGTYPE") {
+                again.push(key);
+                continue;
+            }
+            let value = held(&kind, self.server.check(reply)?);
+            match value.ok_or_else(|| unexpected("a read"))? {
+                // It has gone meanwhile.
+                None => {}
+                Some(value) => entries.push(Entry { db, key, expires, value }),
+            }
+        }
+        if self.fields_expire {
+            self.read_field_expiries(&mut entries[first..])?;
+        }
+        Ok(again)
+    }
+
+    /// When the fields of hashes expire.
+    fn read_field_expiries(&mut self, entries: &mut [Entry]) -> Result<(), String> {
+        let mut commands = Pipeline::new();
+        for Entry { key, value, .. } in &*entries {
+            let Held::Hash(fields) = value else { continue };
+            let command = commands.cmd("HPTTL").arg(&key[..]).arg("FIELDS").arg(fields.len());
+            for (field, ..) in fields {
+                command.arg(&field[..]);
+            }
+        }
+        let (replies, now) = (self.server.ask(&mut commands)?, now().0);
+        let hashes = entries.iter_mut().filter_map(|entry| match &mut entry.value {
+            Held::Hash(fields) => Some(fields),
+            _ => None,
+        });
+        for (fields, reply) in hashes.zip(replies) {
+            // Of a key that has gone or changed there is no more to know.
+            let Value::Array(left) = reply else { continue };
+            for ((_, _, expires), left) in fields.iter_mut().zip(left) {
+                if let Value::Int(left @ 0..) = left {
+                    *expires = Some(UnixMs(now + left as u64));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What a key of this type holds, by the reply to its command: none inside when it has gone, none
+/// when the reply is not what it should be.
+fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
+    let pairs = |reply| {
+        let mut items = strings(reply)?.into_iter();
+        let mut pairs = Vec::with_capacity(items.len() / 2);
+        while let Some(first) = items.next() {
+            pairs.push((first, items.next()?));
+        }
+        Some(pairs)
+    };
+    let value = match (kind, reply) {
+        (b"string", Value::Nil) => return Some(None),
+        (b"string", reply) => Held::String(string(reply)?),
+        (b"list", reply) => Held::List(strings(reply)?),
+        (b"set", reply) => Held::Set(strings(reply)?),
+        (b"hash", reply) => Held::Hash(
+            pairs(reply)?.into_iter().map(|(field, value)| (field, value, None)).collect(),
+        ),
+        (b"zset", reply) => {
+            let score = |(member, score): (_, Vec<u8>)| {
+                Some((std::str::from_utf8(&score).ok()?.parse().ok()?, member))
+            };
+            Held::SortedSet(pairs(reply)?.into_iter().map(score).collect::<Option<_>>()?)
+        }
+        (b"stream", _) => Held::Foreign("stream"),
+        _ => Held::Foreign("value of a module"),
+    };
+    let is_empty = match &value {
+        Held::List(items) | Held::Set(items) => items.is_empty(),
+        Held::SortedSet(members) => members.is_empty(),
+        Held::Hash(fields) => fields.is_empty(),
+        Held::String(_) | Held::Foreign(_) => false,
+    };
+    Some((!is_empty).then_some(value))
+}
+
+fn unexpected(command: &str) -> String {
+    format!("the server answers {command} as no Redis does")
+}

@@ -1,0 +1,152 @@
+//! The node that gets the keys.
+//!
+//! Owns how a key is written: a collection and its expiry in one transaction, so that nobody finds a
+//! part of it and none stays for ever that should not.
+
+use dataplane::rdb::{Entry, Value as Held};
+use redis::{Pipeline, Value};
+use shards::time::UnixMs;
+
+use super::server::Server;
+use crate::node::storage::now;
+
+/// Items of a collection in one command.
+const ITEMS_AT_ONCE: usize = 1_000;
+
+/// What becomes of a key that exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OnExisting {
+    /// Nothing, and the import ends.
+    Stop,
+    /// Nothing.
+    Skip,
+    /// It gets the new value.
+    Replace,
+}
+
+/// See the module's text.
+pub(super) struct Target {
+    server: Server,
+    on_existing: OnExisting,
+    /// Keys written.
+    pub(super) written: u64,
+    /// Keys that existed and were left.
+    pub(super) skipped: u64,
+    /// Keys whose time had come.
+    pub(super) expired: u64,
+}
+
+impl Target {
+    pub(super) fn new(server: Server, on_existing: OnExisting) -> Self {
+        Self { server, on_existing, written: 0, skipped: 0, expired: 0 }
+    }
+
+    /// Writes some keys.
+    pub(super) fn write(&mut self, entries: &[Entry]) -> Result<(), String> {
+        for entries in entries.chunk_by(|a, b| a.db == b.db) {
+            self.server.select(entries[0].db)?;
+            self.write_to_selected(entries)?;
+        }
+        Ok(())
+    }
+
+    fn write_to_selected(&mut self, entries: &[Entry]) -> Result<(), String> {
+        let existing = self.existing(entries)?;
+        let (mut commands, mut count, now) = (Pipeline::new(), 0, now());
+        let mut in_the_way = None;
+        for (entry, exists) in entries.iter().zip(existing) {
+            match self.on_existing {
+                OnExisting::Stop if exists => {
+                    in_the_way = Some(&entry.key);
+                    break;
+                }
+                OnExisting::Skip if exists => self.skipped += 1,
+                _ if entry.expires.is_some_and(|at| at <= now) => self.expired += 1,
+                _ => {
+                    put(&mut commands, entry, self.on_existing == OnExisting::Replace);
+                    count += 1;
+                }
+            }
+        }
+        for reply in self.server.ask(&mut commands)? {
+            self.server.check(reply)?;
+        }
+        self.written += count;
+        let Some(key) = in_the_way else { return Ok(()) };
+        Err(format!(
+            "{} exists in database {}: use --replace to overwrite existing keys, or --skip to \
+             keep them",
+            String::from_utf8_lossy(key),
+            entries[0].db
+        ))
+    }
+
+    /// Which of the keys exist.
+    fn existing(&mut self, entries: &[Entry]) -> Result<Vec<bool>, String> {
+        if self.on_existing == OnExisting::Replace {
+            return Ok(vec![false; entries.len()]);
+        }
+        let mut commands = Pipeline::with_capacity(entries.len());
+        for entry in entries {
+            commands.cmd("EXISTS").arg(&entry.key[..]);
+        }
+        let replies = self.server.ask(&mut commands)?.into_iter();
+        replies.map(|reply| Ok(self.server.check(reply)? != Value::Int(0))).collect()
+    }
+}
+
+/// Appends what writes a key.
+fn put(commands: &mut Pipeline, entry: &Entry, replace: bool) {
+    let key = &entry.key[..];
+    if let Held::String(value) = &entry.value {
+        let set = commands.cmd("SET").arg(key).arg(&value[..]);
+        if let Some(UnixMs(at)) = entry.expires {
+            set.arg("PXAT").arg(at);
+        }
+        return;
+    }
+    commands.cmd("MULTI");
+    if replace {
+        commands.cmd("DEL").arg(key);
+    }
+    match &entry.value {
+        Held::List(items) => add(commands, "RPUSH", key, items, |out, item| {
+            out.arg(&item[..]);
+        }),
+        Held::Set(items) => add(commands, "SADD", key, items, |out, item| {
+            out.arg(&item[..]);
+        }),
+        Held::SortedSet(members) => add(commands, "ZADD", key, members, |out, (score, member)| {
+            out.arg(score.to_string()).arg(&member[..]);
+        }),
+        Held::Hash(fields) => {
+            add(commands, "HSET", key, fields, |out, (field, value, _)| {
+                out.arg(&field[..]).arg(&value[..]);
+            });
+            for (field, _, expires) in fields {
+                if let Some(UnixMs(at)) = expires {
+                    let expire = commands.cmd("HPEXPIREAT").arg(key).arg(*at);
+                    expire.arg("FIELDS").arg(1).arg(&field[..]);
+                }
+            }
+        }
+        Held::String(_) | Held::Foreign(_) => {}
+    }
+    if let Some(UnixMs(at)) = entry.expires {
+        commands.cmd("PEXPIREAT").arg(key).arg(at);
+    }
+    commands.cmd("EXEC");
+}
+
+fn add<T>(
+    commands: &mut Pipeline,
+    name: &str,
+    key: &[u8],
+    items: &[T],
+    each: impl Fn(&mut Pipeline, &T),
+) {
+    for items in items.chunks(ITEMS_AT_ONCE) {
+        let out = commands.cmd(name).arg(key);
+        items.iter().for_each(|item| each(out, item));
+    }
+}

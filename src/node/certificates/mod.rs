@@ -1,0 +1,252 @@
+//! What clients are offered that speak TLS: the certificates of `--tls-cert`, and those of Gateways.
+//!
+//! Files with certificates are read again whenever they change. One that is broken, or only half
+//! written, leaves the certificate in use as it is.
+
+mod flags;
+mod secret_files;
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use controlplane::ListenerCertificate;
+use controlplane::admin::TlsSource;
+use controlplane::resources::{Diagnostic, SourceLocation};
+use dataplane::publish::{Publisher, publication};
+use dataplane::tls::{
+    self, Certificates, Identity, IdentityError, InnerProtocol, ServerOptions, Tickets, TlsConfigs,
+};
+use routing::config::Protocol;
+
+use crate::cli::args::ServeOptions;
+use flags::{NodeCertificate, WatchedCertificate};
+use secret_files::SecretFile;
+
+const LOG_TARGET: &str = "corelane::certificates";
+
+/// See the module's text.
+pub(crate) struct CertificateStore {
+    published: Publisher<TlsConfigs>,
+    /// Those that flags name, in their order.
+    files: Vec<WatchedCertificate>,
+    node: Option<NodeCertificate>,
+    /// Those of Gateways as they were written, and the files that they are from, if they are from any.
+    documents: Vec<ListenerCertificate>,
+    secret_files: Vec<SecretFile>,
+    /// The same by port.
+    gateways: BTreeMap<u16, GatewayPort>,
+    /// By those who vouch for clients; none where these need no certificate.
+    gateway_tickets: HashMap<Option<String>, Tickets>,
+    /// The port of each listener that has TLS, by number.
+    secured: Vec<Option<u16>>,
+    /// See [`Self::faults`].
+    faults: Vec<String>,
+    /// For the admin port, whose thread may wait for a lock.
+    admin: Arc<Mutex<Option<Arc<tls::ServerConfig>>>>,
+}
+
+/// What a port of Gateways offers.
+struct GatewayPort {
+    within: InnerProtocol,
+    /// Certificates, each for a hostname or all others.
+    identities: Vec<(Option<String>, Identity)>,
+    /// Who vouches for clients, in PEM, where they need a certificate.
+    clients: Option<String>,
+}
+
+impl CertificateStore {
+    /// Reads the files that the flags name, if they do.
+    ///
+    /// # Errors
+    /// One line that says which file is wrong, and why.
+    pub(crate) fn open(options: &ServeOptions) -> Result<Self, String> {
+        let (files, node) = flags::open(options)?;
+        Ok(Self {
+            published: publication(TlsConfigs::default()),
+            files,
+            node,
+            documents: Vec::new(),
+            secret_files: Vec::new(),
+            gateways: BTreeMap::new(),
+            gateway_tickets: HashMap::new(),
+            secured: Vec::new(),
+            faults: Vec::new(),
+            admin: Arc::default(),
+        })
+    }
+
+    /// Where shards find what they offer.
+    pub(crate) fn published(&self) -> Publisher<TlsConfigs> {
+        self.published.clone()
+    }
+
+    /// What the admin port offers to other machines, now and later.
+    pub(crate) fn for_admin(&self) -> TlsSource {
+        let offered = self.admin.clone();
+        Arc::new(move || offered.lock().unwrap_or_else(PoisonError::into_inner).clone())
+    }
+
+    /// Publishes what the listeners of a configuration need. `secured` has the port of each that has
+    /// TLS, by number. Certificates that nobody could be offered are left out, and `faults` has them.
+    /// The files that `documents` are from are watched, if they are from files.
+    ///
+    /// # Errors
+    /// One line for the operator.
+    pub(crate) fn follow(
+        &mut self,
+        secured: Vec<Option<u16>>,
+        documents: Vec<ListenerCertificate>,
+        are_from_files: bool,
+    ) -> Result<(), String> {
+        self.secret_files = if are_from_files { SecretFile::of(&documents) } else { Vec::new() };
+        (self.secured, self.documents) = (secured, documents);
+        self.offer()
+    }
+
+    /// Publishes the certificates of documents as they are now.
+    fn offer(&mut self) -> Result<(), String> {
+        self.gateways.clear();
+        for one in &self.documents {
+            let within = match one.protocol {
+                Protocol::Http => InnerProtocol::Http,
+                Protocol::Tcp => InnerProtocol::Relayed,
+            };
+            let new = || GatewayPort { within, identities: Vec::new(), clients: None };
+            let port = self.gateways.entry(one.port).or_insert_with(new);
+            port.clients = one.clients.as_ref().map(|(pem, _)| pem.clone());
+            if let Ok(identity) = Identity::from_pem(&one.certificate, &one.key) {
+                port.identities.push((one.hostname.clone(), identity));
+            }
+        }
+        // A session says what has been checked of its client.
+        let used: HashSet<_> = self.gateways.values().map(|port| port.clients.clone()).collect();
+        self.gateway_tickets.retain(|clients, _| used.contains(clients));
+        for clients in used {
+            if let Entry::Vacant(place) = self.gateway_tickets.entry(clients) {
+                place.insert(Tickets::new()?);
+            }
+        }
+        self.faults = faults(&self.documents).iter().map(Diagnostic::to_string).collect();
+        self.publish()
+    }
+
+    /// Which certificates are not offered, and why.
+    pub(crate) fn faults(&self) -> &[String] {
+        &self.faults
+    }
+
+    fn publish(&self) -> Result<(), String> {
+        if self.node.is_none() && self.gateways.is_empty() {
+            return Ok(());
+        }
+        let node = self.node.as_ref().map(|node| node.http()).transpose()?;
+        let resp = self.node.as_ref().map(|node| node.resp()).transpose()?;
+        let admin = self.node.as_ref().map(NodeCertificate::admin).transpose()?;
+        *self.admin.lock().unwrap_or_else(PoisonError::into_inner) = admin;
+        let mut gateways = BTreeMap::new();
+        for (number, port) in &self.gateways {
+            let mut certificates = Certificates::default();
+            for (hostname, identity) in &port.identities {
+                certificates.add(hostname.as_deref(), identity);
+            }
+            let tickets = self.gateway_tickets.get(&port.clients).cloned();
+            let tickets = tickets.map_or_else(Tickets::new, Ok)?;
+            let clients = port.clients.as_ref().map(|pem| tls::authorities(pem.as_bytes()));
+            let options = ServerOptions {
+                certificates,
+                clients: clients.transpose()?,
+                clients_may_have_none: false,
+                within: port.within,
+                tickets,
+            };
+            gateways.insert(*number, tls::server_config(options)?);
+        }
+        let of_port = |port: &Option<u16>| gateways.get(&(*port)?).or(node.as_ref()).cloned();
+        let listeners = self.secured.iter().map(of_port).collect();
+        let mut next = Some(TlsConfigs { resp, listeners });
+        let published = self.published.update(|_| next.take().ok_or(()));
+        published.map(drop).map_err(|_| "shards still hold earlier certificates; try again".into())
+    }
+
+    /// Looks whether files have changed, and publishes what they have now. Says whether `faults` may be
+    /// others.
+    pub(crate) fn renew(&mut self) -> bool {
+        self.renew_own();
+        self.renew_secrets()
+    }
+
+    fn renew_own(&mut self) {
+        let mut all = std::mem::take(&mut self.files);
+        for (place, WatchedCertificate { files, watched }) in all.iter_mut().enumerate() {
+            let outcome = watched.look(files.read(), |contents| {
+                let node = files.understand(contents, place, self.node.as_ref())?;
+                let before = self.node.replace(node);
+                self.publish().inspect_err(|_| self.node = before)
+            });
+            let path = files.path().display();
+            match outcome {
+                Some(Ok(())) => {
+                    tracing::info!(target: LOG_TARGET, "--tls-cert {path}: new clients get the changed certificate");
+                }
+                Some(Err(why)) => {
+                    tracing::error!(target: LOG_TARGET, "{why}; the old certificate stays in use")
+                }
+                None => {}
+            }
+        }
+        self.files = all;
+    }
+
+    fn renew_secrets(&mut self) -> bool {
+        let (mut files, mut has_changed) = (std::mem::take(&mut self.secret_files), false);
+        for SecretFile { path, watched } in &mut files {
+            let mut secrets = Vec::new();
+            let outcome = watched.look(secret_files::stamp(path), |_| {
+                let renewed = secret_files::renewed(path, &self.documents)?;
+                if !renewed.changed.is_empty() {
+                    let before = std::mem::replace(&mut self.documents, renewed.documents);
+                    self.offer().inspect_err(|_| self.documents = before)?;
+                }
+                secrets = renewed.changed;
+                if renewed.faults.is_empty() { Ok(()) } else { Err(renewed.faults.join("; ")) }
+            });
+            if let Some(Err(why)) = outcome {
+                tracing::error!(target: LOG_TARGET, "{why}; the old certificate stays in use");
+            }
+            has_changed |= !secrets.is_empty();
+            for secret in secrets {
+                tracing::info!(target: LOG_TARGET, "Secret {secret}: new clients get the changed certificate");
+            }
+        }
+        self.secret_files = files;
+        has_changed
+    }
+}
+
+/// What is wrong with the certificates of documents.
+pub(crate) fn faults(certificates: &[ListenerCertificate]) -> Vec<Diagnostic> {
+    let mut faults: Vec<Diagnostic> = Vec::new();
+    for one in certificates {
+        if let Some((pem, location)) = &one.clients
+            && let Err(why) = tls::authorities(pem.as_bytes())
+        {
+            let fault = Diagnostic::new(location, format!("data.ca.crt: {why}"));
+            if !faults.contains(&fault) {
+                faults.push(fault);
+            }
+        }
+        let Err(error) = Identity::from_pem(&one.certificate, &one.key) else { continue };
+        let fault = fault(&one.location, &error);
+        if !faults.contains(&fault) {
+            faults.push(fault); // once, however many listeners have it
+        }
+    }
+    faults
+}
+
+/// What is wrong with the certificate of a Secret.
+fn fault(secret: &SourceLocation, error: &IdentityError) -> Diagnostic {
+    let part = if error.in_key { "tls.key" } else { "tls.crt" };
+    Diagnostic::new(secret, format!("data.{part}: {error}"))
+}

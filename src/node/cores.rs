@@ -1,0 +1,227 @@
+//! How many shards there are, and whether each keeps to a core of its own.
+
+use std::num::NonZero;
+
+use core_affinity::CoreId;
+use shards::partition::MAX_SHARDS;
+
+use crate::cli::args::{ServeOptions, parse_cpus};
+
+const LOG_TARGET: &str = "corelane::cores";
+
+/// Shards for each core at the most. More wait for each other all the same, and cost memory: 5 MB
+/// each, and 33 KB for each other one, since any two have parcels for each other.
+const MAX_SHARDS_PER_CORE: usize = 8;
+
+/// On so few cores the clients and servers of the same machine need one themselves. Measured on two:
+/// one shard answers 1.5 times as many GETs a second as two do beside their clients.
+const FEW_CORES: usize = 2;
+
+/// Where a shard's thread runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Placement {
+    /// On this core alone.
+    Pinned(CoreId),
+    /// Where the system puts it. A thread that keeps to a core waits whenever another program is on it.
+    Floating,
+}
+
+/// Where each shard runs: on the cores of `--cpus`, on those that the system keeps free for this
+/// process, or else anywhere.
+///
+/// # Errors
+/// One line that says what is wrong and what to do.
+pub(crate) fn choose(options: &ServeOptions) -> Result<Vec<Placement>, String> {
+    let allowed = core_affinity::get_core_ids().unwrap_or_default();
+    if allowed.is_empty() && options.cpus.is_none() {
+        return Err("the system does not tell which cores there are; use --cpus 0".into());
+    }
+    let isolated = system_list("isolated").unwrap_or_default();
+    let owned = !allowed.is_empty() && allowed.iter().all(|core| isolated.contains(&core.id));
+    let machine = Machine {
+        online: system_list("online").map_or(allowed.len(), |list| list.len()),
+        allowed: allowed.len(),
+        // Affinity and the control groups' quotas, whole cores.
+        quota: std::thread::available_parallelism().map_or(allowed.len(), NonZero::get),
+        owned,
+    };
+    let cores = match &options.cpus {
+        None => allowed,
+        Some(list) => listed(&list.0, &allowed)?,
+    };
+    let listed = options.cpus.as_ref().map(|_| cores.len());
+    let (shards, notices) = machine.shards(options.shards.map(usize::from), listed)?;
+    for notice in notices {
+        match notice {
+            Notice::Choice(text) => tracing::info!(target: LOG_TARGET, "{text}"),
+            Notice::Warning(text) => tracing::warn!(target: LOG_TARGET, "{text}"),
+        }
+    }
+    let pinned = owned || listed.is_some();
+    let place = |n: usize| match pinned {
+        true => Placement::Pinned(cores[n % cores.len()]),
+        false => Placement::Floating,
+    };
+    Ok((0..shards).map(place).collect())
+}
+
+/// Says how many shards there are and where they run, as in `2 shards on cores 0,1`.
+pub(crate) fn described(shards: &[Placement]) -> String {
+    let count =
+        if shards.len() == 1 { "one shard".into() } else { format!("{} shards", shards.len()) };
+    let pinned = shards.iter().filter_map(|shard| match shard {
+        Placement::Pinned(core) => Some(core.id.to_string()),
+        Placement::Floating => None,
+    });
+    let ids: Vec<String> = pinned.collect();
+    match ids.len() {
+        0 => format!("{count} on any core; --cpus LIST selects cores"),
+        1 => format!("{count} on core {}", ids[0]),
+        _ => format!("{count} on cores {}", ids.join(",")),
+    }
+}
+
+/// A list of cores that the system keeps.
+fn system_list(name: &str) -> Option<Vec<usize>> {
+    let list = std::fs::read_to_string(format!("/sys/devices/system/cpu/{name}")).ok()?;
+    Some(parse_cpus(list.trim()).ok()?.0)
+}
+
+/// What the operator should know.
+#[derive(Debug)]
+enum Notice {
+    /// Why there are so many.
+    Choice(String),
+    /// That what was asked for is not wise.
+    Warning(String),
+}
+
+/// Cores, by who gives them.
+#[derive(Clone, Copy, Debug)]
+struct Machine {
+    online: usize,
+    allowed: usize,
+    quota: usize,
+    /// Whether no other program runs on the cores that are allowed.
+    owned: bool,
+}
+
+impl Machine {
+    /// How many shards to run, and what to say about it. `asked` is
+    /// `--shards`, `listed` the number of cores in `--cpus`.
+    fn shards(
+        self,
+        asked: Option<usize>,
+        listed: Option<usize>,
+    ) -> Result<(usize, Vec<Notice>), String> {
+        let Self { online, allowed, quota, owned } = self;
+        let cores = listed.unwrap_or(allowed);
+        let most = usize::from(MAX_SHARDS).min(MAX_SHARDS_PER_CORE * cores);
+        let usable = if listed.is_some() { cores } else { cores.min(quota) };
+        let shared = listed.is_none() && !owned && usable <= FEW_CORES;
+        let own_choice = if shared { 1 } else { usable };
+        let shards = asked.unwrap_or(own_choice.min(most));
+        if shards == 0 || shards > most {
+            return Err(too_many(shards, most, cores, listed.is_some()));
+        }
+        let mut notices = Vec::new();
+        if asked.is_none() && listed.is_none() && shards < online {
+            let why = match () {
+                () if quota < allowed => {
+                    format!("the control group gives time for {quota}")
+                }
+                () if allowed < online => format!("this process may use {allowed}"),
+                () if shared => {
+                    "the other one is for clients on this machine; --shards 2 uses both".into()
+                }
+                () => format!("a node has at most {most} shards"),
+            };
+            notices.push(Notice::Choice(format!("shards use {shards} of {online} cores: {why}")));
+        } else if quota < cores && shards > quota {
+            let quota =
+                format!("{shards} shards, and the control group gives time for {quota} cores");
+            notices.push(Notice::Warning(quota));
+        }
+        if shards > cores {
+            let crowd = "one for each core is best";
+            notices.push(Notice::Warning(format!("{shards} shards share {cores} cores: {crowd}")));
+        }
+        Ok((shards, notices))
+    }
+}
+
+fn too_many(shards: usize, most: usize, cores: usize, are_listed: bool) -> String {
+    if most == usize::from(MAX_SHARDS) {
+        return format!("--shards {shards}: expected 1 to {most}");
+    }
+    let cores = if cores == 1 { "1 core".into() } else { format!("{cores} cores") };
+    let whose = if are_listed { "in --cpus" } else { "that this process may use" };
+    format!(
+        "--shards {shards}: expected 1 to {most}, {MAX_SHARDS_PER_CORE} for each of the {cores} {whose}: any \
+         two shards hold memory for each other"
+    )
+}
+
+fn listed(wanted: &[usize], allowed: &[CoreId]) -> Result<Vec<CoreId>, String> {
+    let known = |id: &usize| allowed.iter().find(|core| core.id == *id).copied();
+    wanted
+        .iter()
+        .map(|id| {
+            known(id).ok_or_else(|| {
+                let ids: Vec<usize> = allowed.iter().map(|core| core.id).collect();
+                format!("--cpus: core {id} is not among those this process may use ({ids:?})")
+            })
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn as_many_shards_as_cores_unless_told_or_held_back() {
+        let machine = |online, allowed, quota| Machine { online, allowed, quota, owned: false };
+        let isolated = Machine { owned: true, ..machine(2, 2, 2) };
+        for (machine, asked, listed, shards, said) in [
+            (machine(4, 4, 4), None, None, 4, ""),
+            (machine(4, 3, 3), None, None, 3, "may use 3"),
+            (machine(4, 2, 2), None, None, 1, "may use 2"),
+            (machine(2, 2, 2), None, None, 1, "for clients on this machine"),
+            (machine(2, 2, 2), Some(2), None, 2, ""),
+            (isolated, None, None, 2, ""),
+            (machine(4, 4, 1), None, None, 1, "control group gives time for 1"),
+            (machine(4, 4, 1), Some(2), None, 2, "control group gives time for 1"),
+            (machine(4, 4, 1), None, Some(3), 3, "control group gives time for 1"),
+            (machine(4, 4, 4), Some(1), None, 1, ""),
+            (machine(4, 4, 4), Some(6), None, 6, "6 shards share 4 cores"),
+            (machine(4, 4, 4), Some(3), Some(2), 3, "3 shards share 2 cores"),
+            (machine(4, 4, 4), None, Some(2), 2, ""),
+            (machine(4096, 4096, 4096), None, None, MAX_SHARDS.into(), "at most"),
+        ] {
+            let (chosen, notices) = machine.shards(asked, listed).unwrap();
+            assert_eq!(chosen, shards, "{machine:?} {asked:?} {listed:?}");
+            assert_eq!(notices.is_empty(), said.is_empty(), "{notices:?}");
+            assert!(format!("{notices:?}").contains(said), "{notices:?}");
+        }
+    }
+
+    #[test]
+    fn more_shards_than_there_is_room_for_are_refused() {
+        let refused = |cores, asked, listed| {
+            let machine = Machine { online: cores, allowed: cores, quota: cores, owned: false };
+            machine.shards(Some(asked), listed).expect_err("refused")
+        };
+        for (cores, asked, listed, said) in [
+            (4, 0, None, "expected 1 to 32, 8 for each of the 4 cores that this process may use"),
+            (4, 33, None, "expected 1 to 32, "),
+            (4, 9, Some(1), "expected 1 to 8, 8 for each of the 1 core in --cpus"),
+            (256, 1025, None, "--shards 1025: expected 1 to 1024"),
+        ] {
+            let text = refused(cores, asked, listed);
+            assert!(text.contains(said), "{text}");
+        }
+        let two = Machine { online: 2, allowed: 2, quota: 1, owned: false };
+        assert_eq!(two.shards(Some(16), None).expect("as many as there may be").0, 16);
+    }
+}

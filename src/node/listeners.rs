@@ -1,0 +1,404 @@
+//! Where clients of the proxies connect: the default listener, and those of Gateways on its host.
+//!
+//! Owns which sockets are open, what each is in a configuration, and whether an address leads
+//! back to one of them. One socket is both where a Gateway names the default listener's port.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use controlplane::Loaded;
+use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry};
+use routing::config::{CompiledConfig, Protocol};
+
+use crate::cli::args::Listen;
+use crate::node::sockets::{PortRegistry, address_of};
+
+/// Where the default listener is when nobody says.
+const DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
+
+/// Addresses that a node listens on in its life: each has a number of its own, and all are gone
+/// through when one comes or goes.
+const MOST: usize = 1_024;
+
+/// Why a configuration without Gateways is none for a node whose HTTP port is off.
+const DEFAULT_IN_USE: &str = "--http off: the routes have no port; remove this flag, or add a \
+    Gateway";
+
+/// What becomes of a configuration when a part of it cannot be served on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnFault {
+    /// Nothing of it is served.
+    Refuse,
+    /// The rest is.
+    LeaveOut,
+}
+
+/// Where clients connect.
+#[derive(Clone, Debug)]
+struct Listener {
+    address: SocketAddr,
+    protocol: Protocol,
+    is_default: bool,
+    /// Whether its clients speak TLS.
+    is_secured: bool,
+    state: State,
+}
+
+#[derive(Clone, Debug)]
+enum State {
+    /// To be bound.
+    Wanted,
+    /// It could not be, and why.
+    Refused(String),
+    Open(Arc<OwnedFd>),
+    /// Its number stays that of its address, since clients that came to it may still be there.
+    Closed,
+}
+
+impl Listener {
+    fn socket(&self) -> Option<&Arc<OwnedFd>> {
+        match &self.state {
+            State::Open(socket) => Some(socket),
+            State::Wanted | State::Refused(_) | State::Closed => None,
+        }
+    }
+
+    fn is_closed(&self) -> bool {
+        matches!(self.state, State::Closed)
+    }
+
+    /// On whose behalf it is there.
+    fn what(&self) -> String {
+        match (self.is_default, self.is_secured) {
+            (true, false) => "--http".into(),
+            (true, true) => "--https".into(),
+            (false, _) => format!("a Gateway's listener on port {}", self.address.port()),
+        }
+    }
+}
+
+/// All that there are or have been, in the order of their numbers.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Listeners(Vec<Listener>);
+
+impl Listeners {
+    /// Those of the first configuration, and why there is no default one. Nobody has to have the
+    /// default port free who has not asked for it, and who has switched it off has Gateways'
+    /// ports alone.
+    ///
+    /// # Errors
+    /// One line for the operator.
+    pub(crate) fn open(
+        http: Option<Listen>,
+        https: Option<SocketAddr>,
+        loaded: &Loaded,
+        taken: &mut PortRegistry,
+        on_fault: OnFault,
+    ) -> Result<(Self, Option<String>), String> {
+        let mut listeners = Self::default().follow(http, https, loaded)?;
+        listeners.bind(taken, on_fault)?;
+        let mut missing = None;
+        if http != Some(Listen::Off) && !listeners.has_default() {
+            // After the others, so that a port 0 takes none of theirs.
+            listeners.want(default_of(http), true, (Protocol::Http, false))?;
+            match listeners.bind(taken, OnFault::Refuse) {
+                Err(why) if http.is_some() => return Err(why),
+                bound => missing = bound.err(),
+            }
+            listeners.0.retain(|listener| !matches!(listener.state, State::Wanted));
+        }
+        if let Some(address) = https {
+            // A Gateway may have it already.
+            if !listeners.0.iter().any(|one| one.address == address && one.is_secured) {
+                listeners.want(address, true, (Protocol::Http, true))?;
+                listeners.bind(taken, OnFault::Refuse)?;
+            }
+        }
+        // Which are told first.
+        listeners.0.sort_by_key(|listener| (!listener.is_default, listener.is_secured));
+        Ok((listeners, missing))
+    }
+
+    /// What another configuration wants: ports of Gateways that have gone are closed, and new
+    /// ones are to be bound, on the host of `http`. The default one, once open, stays. `https` is
+    /// where one with TLS is to be beside it, or in its place.
+    ///
+    /// # Errors
+    /// One line for the operator.
+    pub(crate) fn follow(
+        &self,
+        http: Option<Listen>,
+        https: Option<SocketAddr>,
+        loaded: &Loaded,
+    ) -> Result<Self, String> {
+        let config = &loaded.config;
+        let default = default_of(http);
+        let mut next = self.clone();
+        for listener in next.0.iter_mut().filter(|listener| !listener.is_default) {
+            if config.port(Some(listener.address.port())).is_none() {
+                listener.state = State::Closed;
+            }
+        }
+        for (id, port) in config.ports() {
+            let (protocol, Some(port)) = (config.protocol(id), port) else { continue };
+            let is_secured = loaded.certificates.iter().any(|one| one.port == port);
+            let open = |one: &&mut Listener| !one.is_closed() && one.address.port() == port;
+            if let Some(there) = next.0.iter_mut().find(open) {
+                if there.is_default && there.is_secured != is_secured {
+                    return Err(format!(
+                        "{} listens on port {port}, and a Gateway's listener there speaks {}; choose \
+                         another port for one of them",
+                        there.what(),
+                        if is_secured { "TLS" } else { "no TLS" }
+                    ));
+                }
+                (there.protocol, there.is_secured) = (protocol, is_secured);
+                continue;
+            }
+            let address = SocketAddr::new(default.ip(), port);
+            let is_default = !is_secured && address == default && http != Some(Listen::Off);
+            next.want(address, is_default, (protocol, is_secured))?;
+        }
+        if config.port(None).is_some() && config.rules() > 0 && !next.has_default() {
+            // A Gateway may have that port.
+            let is_default = |https: SocketAddr| config.port(Some(https.port())).is_none();
+            match http {
+                Some(Listen::Off) if https.is_some_and(is_default) => {}
+                Some(Listen::Off) => return Err(DEFAULT_IN_USE.into()),
+                _ => next.want(default, true, (Protocol::Http, false))?,
+            }
+        }
+        Ok(next)
+    }
+
+    fn want(
+        &mut self,
+        address: SocketAddr,
+        is_default: bool,
+        (protocol, is_secured): (Protocol, bool),
+    ) -> Result<(), String> {
+        let known = self.0.iter().position(|one| one.is_closed() && one.address == address);
+        let state = State::Wanted;
+        let new = Listener { address, protocol, is_default, is_secured, state };
+        match known {
+            Some(known) => self.0[known] = new,
+            None if self.0.len() < MOST => self.0.push(new),
+            None => return Err(format!("{MOST} ports have been Gateways'; restart the node")),
+        }
+        Ok(())
+    }
+
+    /// Binds all that are wanted, and those that could not be before.
+    ///
+    /// # Errors
+    /// One line for the operator; nothing stays bound that was not when this is dropped.
+    pub(crate) fn bind(
+        &mut self,
+        taken: &mut PortRegistry,
+        on_fault: OnFault,
+    ) -> Result<(), String> {
+        for closed in self.0.iter().filter(|listener| listener.is_closed()) {
+            taken.forget(closed.address);
+        }
+        let is_wanted = |one: &&mut Listener| match one.state {
+            State::Wanted => true,
+            State::Refused(_) => on_fault == OnFault::LeaveOut,
+            State::Open(_) | State::Closed => false,
+        };
+        for listener in self.0.iter_mut().filter(is_wanted) {
+            let what = listener.what();
+            match taken.listen(&what, listener.address) {
+                Ok(socket) => {
+                    listener.address = address_of(&socket)?;
+                    listener.state = State::Open(Arc::new(socket.into()));
+                }
+                Err(why) if on_fault == OnFault::Refuse => return Err(format!("{what}: {why}")),
+                Err(why) => listener.state = State::Refused(format!("{what}: {why}")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Why some of them are not open.
+    pub(crate) fn faults(&self) -> Vec<String> {
+        let refused = self.0.iter().filter_map(|listener| match &listener.state {
+            State::Refused(why) => Some(why.clone()),
+            _ => None,
+        });
+        refused.collect()
+    }
+
+    /// Whether one of those could be opened by now.
+    pub(crate) fn could_open_more(&self) -> bool {
+        let mut refused = self.0.iter().filter(|one| matches!(one.state, State::Refused(_)));
+        refused.any(|listener| PortRegistry::default().listen("", listener.address).is_ok())
+    }
+
+    fn has_default(&self) -> bool {
+        self.0.iter().any(|listener| listener.is_default && !listener.is_secured)
+    }
+
+    /// Where requests of jobs go whose host is a name: the default one, or else a Gateway's.
+    pub(crate) fn for_names(&self) -> Option<SocketAddr> {
+        let is_http = |one: &&Listener| one.protocol == Protocol::Http && !one.is_secured;
+        let open = self.0.iter().filter(|one| !one.is_closed()).filter(is_http);
+        open.max_by_key(|one| one.is_default).map(|one| one.address)
+    }
+
+    /// Where they are, or are going to be.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.0.iter().filter(|listener| !listener.is_closed()).map(|listener| listener.address)
+    }
+
+    /// Where clients reach a port of the configuration, if it is open; none is the default one.
+    pub(crate) fn at(&self, port: Option<u16>) -> Option<SocketAddr> {
+        let is = |one: &&Listener| match port {
+            Some(port) => one.address.port() == port,
+            None => one.is_default,
+        };
+        self.0.iter().filter(|one| one.socket().is_some()).find(is).map(|one| one.address)
+    }
+
+    /// Whether clients speak TLS to that address.
+    pub(crate) fn is_secured(&self, address: SocketAddr) -> bool {
+        self.0.iter().any(|one| one.address == address && one.is_secured)
+    }
+
+    /// The same as people read it: `http listening on http://127.0.0.1:8080`.
+    pub(crate) fn described(&self) -> Vec<String> {
+        self.each("listening on")
+    }
+
+    /// Those that the others have not, in the same form.
+    pub(crate) fn beyond(&self, others: &Self, what: &str) -> Vec<String> {
+        let theirs = others.each(what);
+        self.each(what).into_iter().filter(|own| !theirs.contains(own)).collect()
+    }
+
+    fn each(&self, what: &str) -> Vec<String> {
+        let open = self.0.iter().filter(|listener| listener.socket().is_some());
+        let describe = |one: &Listener| match one.protocol {
+            Protocol::Http if one.is_secured => format!("https {what} https://{}", one.address),
+            Protocol::Http => format!("http {what} http://{}", one.address),
+            Protocol::Tcp if one.is_secured => format!("tls {what} {}", one.address),
+            Protocol::Tcp => format!("tcp {what} {}", one.address),
+        };
+        open.map(describe).collect()
+    }
+
+    /// A generation to serve on them.
+    ///
+    /// # Errors
+    /// As for [`EndpointRegistry::activate`].
+    pub(crate) fn serve(
+        &self,
+        config: CompiledConfig,
+        endpoints: &mut EndpointRegistry,
+        inputs: &ActiveInputs,
+    ) -> Result<ActiveConfig, String> {
+        let port_in = |listener: &Listener| {
+            let number = Some(listener.address.port());
+            if listener.is_default && config.port(number).is_none() { None } else { number }
+        };
+        let ports: Vec<Option<u16>> = self.0.iter().map(port_in).collect();
+        let sockets = self.0.iter().map(|listener| listener.socket().cloned()).collect();
+        let served = endpoints.activate_with(config, &ports, inputs)?;
+        Ok(served.listening(sockets).securing(self.secured()))
+    }
+
+    /// Which of them have TLS, in the order of their numbers.
+    fn secured(&self) -> Vec<bool> {
+        self.0.iter().map(|listener| listener.is_secured).collect()
+    }
+
+    /// The same with their ports.
+    pub(crate) fn secured_ports(&self) -> Vec<Option<u16>> {
+        self.0.iter().map(|one| one.is_secured.then(|| one.address.port())).collect()
+    }
+
+    /// The listener that connections to an address come to, if one of them does.
+    pub(crate) fn reached_by(&self, address: SocketAddr) -> Option<SocketAddr> {
+        self.addresses().find(|at| at.port() == address.port() && accepts(at.ip(), address.ip()))
+    }
+}
+
+fn default_of(http: Option<Listen>) -> SocketAddr {
+    match http {
+        Some(Listen::At(address)) => address,
+        Some(Listen::Off) | None => DEFAULT,
+    }
+}
+
+/// Whether a listener on one address accepts connections to the other.
+fn accepts(listener: IpAddr, called: IpAddr) -> bool {
+    let listener = listener.to_canonical();
+    // Who connects to no address in particular gets to the loopback.
+    let called = match called.to_canonical() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => IpAddr::V6(Ipv6Addr::LOCALHOST),
+        other => other,
+    };
+    match listener {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => called.is_ipv4() && is_local(called),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => is_local(called), // it takes IPv4, too
+        one => one == called,
+    }
+}
+
+/// Whether an address is one of this machine's.
+fn is_local(address: IpAddr) -> bool {
+    // The kernel sends from an address to itself and to no other. Nothing is sent here: any port.
+    let source = || {
+        let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+        let socket = UdpSocket::bind(any).ok()?;
+        socket.connect(SocketAddr::new(address, 9)).ok()?;
+        socket.local_addr().ok()
+    };
+    address.is_loopback() || source().is_some_and(|source| source.ip() == address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(listener: &str, called: &str, expect: bool) {
+        let address = |text: &str| text.parse::<IpAddr>().unwrap();
+        assert_eq!(accepts(address(listener), address(called)), expect, "{called} at {listener}");
+    }
+
+    #[test]
+    fn jobs_ask_a_port_without_tls() {
+        let listener = |port: u16, is_default: bool, is_secured: bool| Listener {
+            address: SocketAddr::from(([127, 0, 0, 1], port)),
+            protocol: Protocol::Http,
+            is_default,
+            is_secured,
+            state: State::Wanted,
+        };
+        let port = |all: &[Listener]| Listeners(all.to_vec()).for_names().map(|at| at.port());
+        let (http, https) = (listener(8080, true, false), listener(8443, true, true));
+        let gateway = listener(80, false, false);
+        assert_eq!(port(&[http, https.clone()]), Some(8080));
+        assert_eq!(port(&[https.clone(), gateway]), Some(80));
+        assert_eq!(port(&[https]), None);
+    }
+
+    #[test]
+    fn who_hears_what() {
+        check("127.0.0.1", "127.0.0.1", true);
+        check("127.0.0.1", "127.0.0.2", false);
+        check("127.0.0.1", "0.0.0.0", true);
+        check("127.0.0.1", "::ffff:127.0.0.1", true);
+        check("127.0.0.1", "::1", false);
+        check("0.0.0.0", "127.255.0.3", true);
+        check("0.0.0.0", "192.0.2.1", false);
+        check("0.0.0.0", "::1", false);
+        check("::", "127.0.0.1", true);
+        check("::", "::1", true);
+        check("::", "::", true);
+        check("::", "2001:db8::1", false);
+        check("::ffff:127.0.0.1", "127.0.0.1", true);
+    }
+}

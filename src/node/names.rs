@@ -1,0 +1,59 @@
+//! Names of servers behind: which a configuration has, and which endpoints they stand for.
+//!
+//! Owns that no name leads back to this node, whatever DNS says.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use controlplane::names::{Answer, NamedAddress};
+use dataplane::proxy::ResolvedName;
+use routing::config::{BackendId, CompiledConfig};
+
+use crate::node::listeners::Listeners;
+
+const LOG_TARGET: &str = "corelane::names";
+
+/// How long a start or a new configuration waits for names that have not been looked up before.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+
+/// The same by name and port, as the data path has it.
+pub(crate) type ResolvedNames = HashMap<(String, u16), ResolvedName>;
+
+fn all(config: &CompiledConfig) -> impl Iterator<Item = (&str, u16)> {
+    (0..config.backends()).flat_map(|n| config.backend(BackendId(n)).names())
+}
+
+/// The names that a configuration has.
+pub(crate) fn of(config: &CompiledConfig) -> BTreeSet<String> {
+    all(config).map(|(name, _)| name.to_owned()).collect()
+}
+
+/// What they stand for. A listener of the node itself is none: requests would go round.
+pub(crate) fn resolved(
+    config: &CompiledConfig,
+    answers: &HashMap<String, Answer>,
+    listeners: &Listeners,
+) -> ResolvedNames {
+    let mut resolved = HashMap::new();
+    for (name, port) in all(config) {
+        let Some(answer) = answers.get(name) else { continue };
+        let addresses = |list: &[NamedAddress]| -> Vec<SocketAddr> {
+            let address = |one: &NamedAddress| SocketAddr::new(one.ip, one.port.unwrap_or(port));
+            let is_foreign = |at: &SocketAddr| {
+                let own = listeners.reached_by(*at);
+                if let Some(own) = own {
+                    tracing::warn!(
+                        target: LOG_TARGET, "the name {name} stands for {at}, too, which leads back to this node, which \
+                         listens on {own}: it gets no requests"
+                    );
+                }
+                own.is_none()
+            };
+            list.iter().map(address).filter(is_foreign).collect()
+        };
+        let (first, reserve) = (addresses(&answer.first), addresses(&answer.reserve));
+        resolved.insert((name.to_owned(), port), ResolvedName { first, reserve });
+    }
+    resolved
+}

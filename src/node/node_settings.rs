@@ -1,0 +1,144 @@
+//! What the shards are told of their node: its settings, from flags, files and the system's limits,
+//! and the facts that INFO shows.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use controlplane::resources::model::Keyspace;
+use dataplane::net;
+use shards::command::{ClusterNode, NodeInfo};
+use shards::persistence::Durability;
+use shards::settings::{Settings, parameter};
+
+use crate::cli::args::ServeOptions;
+use crate::node::flag_file;
+use crate::node::serve::random_hex;
+
+const LOG_TARGET: &str = "corelane::node_settings";
+
+/// Fewer clients than this are not worth starting for.
+const FEWEST_CLIENTS: u64 = 32;
+
+/// Descriptors that the node needs besides those of clients: for files, listeners and the admin
+/// port, and for each shard its ring or poll set, its doorbell, its cluster port and one to spare.
+const fn own_descriptors(shards: usize) -> u64 {
+    60 + 4 * shards as u64
+}
+
+/// Copies the fields that a Keyspace sets into `settings`.
+///
+/// # Errors
+/// When CONFIG SET would reject a value.
+pub(crate) fn apply_keyspace(
+    keyspace: &Keyspace,
+    settings: &mut Settings,
+) -> Result<(), &'static str> {
+    let mut set = |name: &str, value: String| match parameter(name).and_then(|p| p.set) {
+        Some(set) => set(settings, value.as_bytes()),
+        None => Err("no such parameter"),
+    };
+    if let Some(bytes) = keyspace.maxmemory {
+        set("maxmemory", bytes.to_string())?;
+    }
+    if let Some(policy) = &keyspace.eviction {
+        set("maxmemory-policy", policy.clone())?;
+    }
+    if let Some(durability) = keyspace.durability {
+        settings.durability = durability;
+    }
+    Ok(())
+}
+
+/// The settings of the first start. A flag counts more than a Keyspace.
+///
+/// # Errors
+/// One line for the operator.
+pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Settings, String> {
+    let mut settings = Settings { limit_buckets: options.limit_buckets, ..Settings::default() };
+    settings.durability = Durability::Everysec;
+    apply_keyspace(keyspace, &mut settings).map_err(|why| format!("Keyspace default: {why}"))?;
+    if let Some(flag) = options.maxmemory {
+        settings.maxmemory = flag;
+    }
+    if let Some(flag) = options.durability {
+        settings.durability = flag.into();
+    }
+    if let Some(path) = &options.requirepass_file {
+        settings.requirepass = password(path)?;
+    }
+    Ok(settings)
+}
+
+/// Allows no more clients than there are open files for, after those of the node itself. Returns how
+/// many files are left for connections.
+///
+/// # Errors
+/// One line for the operator, when hardly any are left.
+pub(crate) fn limit_clients(settings: &mut Settings, shards: usize) -> Result<u64, String> {
+    let own = own_descriptors(shards);
+    let files = net::raise_file_limit();
+    let left = files.saturating_sub(own);
+    if left < FEWEST_CLIENTS {
+        let enough = (own + FEWEST_CLIENTS).next_power_of_two().max(1024);
+        return Err(format!(
+            "only {files} open files are allowed; raise `ulimit -n` (or LimitNOFILE) to {enough} \
+             or more"
+        ));
+    }
+    if left < u64::from(settings.maxclients) {
+        settings.maxclients = left as u32;
+    }
+    Ok(left)
+}
+
+/// The password in a file: its first line, without the byte order mark that some editors put before
+/// it.
+pub(crate) fn first_line(text: &str) -> &str {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    text.split(['\r', '\n']).next().unwrap_or("")
+}
+
+fn password(path: &Path) -> Result<Vec<u8>, String> {
+    let text = String::from_utf8(flag_file::read("--requirepass-file", path)?)
+        .map_err(|_| format!("--requirepass-file {}: save the file as UTF-8", path.display()))?;
+    let line = first_line(&text);
+    if line.is_empty() {
+        return Err(format!("--requirepass-file {}: the first line is empty", path.display()));
+    }
+    if line.trim() != line {
+        tracing::warn!(
+            target: LOG_TARGET, file = %path.display(),
+            "the password begins or ends with a space, which clients must send, too"
+        );
+    }
+    Ok(line.as_bytes().to_vec())
+}
+
+/// The facts that INFO shows of this process.
+///
+/// # Errors
+/// When the system gives no random numbers.
+pub(crate) fn info(
+    port: u16,
+    shards: u16,
+    cluster: Arc<[ClusterNode]>,
+) -> Result<NodeInfo, String> {
+    let system = rustix::system::uname();
+    let part = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
+    let (name, release, machine) = (system.sysname(), system.release(), system.machine());
+    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let executable = std::env::current_exe();
+    Ok(NodeInfo {
+        version: env!("CARGO_PKG_VERSION").into(),
+        driver: "", // each shard names its own
+        port,
+        pid: std::process::id(),
+        run_id: random_hex()?,
+        started: since_1970.as_secs(),
+        executable: executable.map_or_else(|_| String::new(), |path| path.display().to_string()),
+        os: format!("{} {} {}", part(name), part(release), part(machine)),
+        shards,
+        cluster,
+    })
+}

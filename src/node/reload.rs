@@ -1,0 +1,401 @@
+//! The configuration is read anew at SIGHUP, or comes from a command, and is published or refused
+//! whole.
+//!
+//! Owns what has to be remembered between two generations. What is wrong is told, each error with
+//! its place, and the node goes on with what it has.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use controlplane::admin::loaded::{DocumentSource, LoadedDocuments};
+use controlplane::configuration::ConfigState;
+use controlplane::jobs::{JobService, Jobs};
+use controlplane::names::Names;
+use controlplane::resources::model::Keyspace;
+use controlplane::{BackendTls, Compiler, ListedDocument, ListenerCertificate, Loaded, Summary};
+use dataplane::driver::Waker;
+use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogHandle};
+use dataplane::publish::{Publisher, UpdateError};
+use routing::config::CompiledConfig;
+use shards::settings::Settings;
+
+use crate::cli::args::ServeOptions;
+use crate::cli::config;
+use crate::node::certificates::CertificateStore;
+use crate::node::listeners::{Listeners, OnFault};
+use crate::node::names;
+use crate::node::node_settings::apply_keyspace;
+use crate::node::sockets::PortRegistry;
+use crate::node::upstream_tls::UpstreamCertificates;
+
+const LOG_TARGET: &str = "corelane::reload";
+
+/// How long shards may take to let go of old generations.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// How often they are looked at meanwhile.
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// What the metrics page shows of configurations.
+#[derive(Debug, Default)]
+pub(crate) struct ConfigStats {
+    pub(crate) generation: AtomicU64,
+    pub(crate) published: AtomicU64,
+    pub(crate) refused: AtomicU64,
+    /// What is in force; no shard looks at it.
+    loaded: Mutex<LoadedDocuments>,
+    /// What of it is not served, and why.
+    faults: Mutex<Vec<String>>,
+}
+
+impl ConfigStats {
+    /// The documents in force.
+    pub(crate) fn loaded(&self) -> LoadedDocuments {
+        self.loaded.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// What of the configuration in force is not served, and why.
+    pub(crate) fn faults(&self) -> Vec<String> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Says what is not served, if that has changed.
+    pub(crate) fn set_faults(&self, listeners: &Listeners, certificates: &CertificateStore) {
+        let now = [listeners.faults(), certificates.faults().to_vec()].concat();
+        let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        for new in now.iter().filter(|fault| !faults.contains(fault)) {
+            tracing::error!(target: LOG_TARGET, "{new}; the rest of the configuration is served");
+        }
+        *faults = now;
+    }
+
+    /// Another configuration is in force.
+    pub(crate) fn load(&self, generation: u64, source: DocumentSource) {
+        self.generation.store(generation, Ordering::Relaxed);
+        let loaded = LoadedDocuments { generation, source };
+        *self.loaded.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
+    }
+}
+
+/// See the module's text.
+pub(crate) struct Reload {
+    pub(crate) options: ServeOptions,
+    pub(crate) compiler: Arc<Compiler>,
+    pub(crate) endpoints: EndpointRegistry,
+    pub(crate) served: Publisher<ActiveConfig>,
+    pub(crate) settings: Publisher<Settings>,
+    pub(crate) listeners: Listeners,
+    pub(crate) names: Names,
+    /// What the generation in force was made of beside its configuration.
+    pub(crate) inputs: ActiveInputs,
+    pub(crate) taken: PortRegistry,
+    /// How many there were in the last one.
+    pub(crate) documents: usize,
+    /// The last one that was applied.
+    pub(crate) keyspace: Keyspace,
+    pub(crate) certificates: CertificateStore,
+    pub(crate) upstream_certificates: UpstreamCertificates,
+    pub(crate) access_log: Option<LogHandle>,
+    pub(crate) stats: Arc<ConfigStats>,
+    pub(crate) wakers: Vec<Waker>,
+    /// What commands have made, if the configuration comes from them.
+    pub(crate) applied: Option<Arc<ConfigState>>,
+    pub(crate) jobs: Arc<JobService>,
+}
+
+/// What a reading has come to.
+struct Read {
+    served: ActiveConfig,
+    listeners: Listeners,
+    inputs: ActiveInputs,
+    taken: PortRegistry,
+    keyspace: Keyspace,
+    certificates: Vec<ListenerCertificate>,
+    backend_tls: Vec<BackendTls>,
+    jobs: Jobs,
+    /// The revision of what commands have made; 0 for files.
+    revision: u64,
+    summary: Summary,
+    source: DocumentSource,
+}
+
+impl Reload {
+    /// Serves what a command has made, or says why not.
+    pub(crate) fn serve(&mut self, state: Arc<ConfigState>) -> Result<(), String> {
+        let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
+        let loaded = config::load_applied(&self.compiler, &state, generation);
+        let checked = loaded.and_then(|loaded| self.check(loaded, OnFault::LeaveOut, Some(&state)));
+        match checked.and_then(|read| self.publish(read, generation)) {
+            Ok(summary) => {
+                self.stats.published.fetch_add(1, Ordering::Relaxed);
+                let revision = state.revision();
+                tracing::info!(target: LOG_TARGET, "revision {revision} is published: {summary}");
+                self.applied = Some(state);
+                Ok(())
+            }
+            Err(why) => {
+                self.stats.refused.fetch_add(1, Ordering::Relaxed);
+                Err(why)
+            }
+        }
+    }
+
+    /// Reads and publishes, or says why not.
+    pub(crate) fn reload(&mut self) {
+        if let Some(log) = &self.access_log {
+            log.reopen();
+        }
+        self.renew_certificates();
+        let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
+        let read = self.read(generation);
+        let read = read.map_err(|why| format!("the configuration stays as it was: {why}"));
+        match read.and_then(|loaded| self.publish(loaded, generation)) {
+            Ok(summary) => {
+                self.stats.published.fetch_add(1, Ordering::Relaxed);
+                tracing::info!(target: LOG_TARGET, "configuration {generation} is published: {summary}");
+            }
+            Err(why) => {
+                self.stats.refused.fetch_add(1, Ordering::Relaxed);
+                tracing::error!(target: LOG_TARGET, "SIGHUP: {why}");
+            }
+        }
+    }
+
+    /// Reads the files, and checks all that could be against them.
+    fn read(&mut self, generation: u64) -> Result<Read, String> {
+        if let Some(state) = &self.applied {
+            let state = state.clone();
+            let loaded = config::load_applied(&self.compiler, &state, generation)?;
+            return self.check(loaded, OnFault::LeaveOut, Some(&state));
+        }
+        let loaded = config::load(&self.compiler, &self.options, generation, OnFault::Refuse);
+        let loaded = loaded.map_err(|faults| config::described(&faults))?;
+        if self.documents > 0 {
+            config::refuse_empty(&loaded, &self.options.config)?;
+        }
+        self.check(loaded, OnFault::Refuse, None)
+    }
+
+    /// Checks it against what this node is, and opens its ports. `applied` is what it was compiled from, if
+    /// that were no files.
+    fn check(
+        &mut self,
+        loaded: Loaded,
+        on_fault: OnFault,
+        applied: Option<&Arc<ConfigState>>,
+    ) -> Result<Read, String> {
+        let https = self.options.https_address();
+        let mut listeners = self.listeners.follow(self.options.http, https, &loaded)?;
+        config::refuse_own(&loaded, &listeners)?;
+        let mut copy = self.settings.subscribe().get().clone();
+        apply_keyspace(&loaded.keyspace, &mut copy)
+            .map_err(|why| format!("Keyspace default: {why}"))?;
+        // Last: who connects to a port that is taken back is reset.
+        let mut taken = self.taken.clone();
+        listeners.bind(&mut taken, on_fault)?;
+        let tls = self.upstream_certificates.of(&loaded.backend_tls)?;
+        let wanted = names::of(&loaded.config);
+        self.names.follow(&wanted, names::PATIENCE).map_err(|error| format!("names: {error}"))?;
+        let resolved = names::resolved(&loaded.config, &self.names.answers(), &listeners);
+        let trusted = self.inputs.trusted.clone();
+        let inputs = ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings };
+        let served = listeners.serve(loaded.config, &mut self.endpoints, &inputs)?;
+        let Loaded { keyspace, certificates, backend_tls, jobs, summary, listed, .. } = loaded;
+        let read = Read {
+            served,
+            listeners,
+            inputs,
+            taken,
+            keyspace,
+            certificates,
+            backend_tls,
+            jobs,
+            revision: applied.map_or(0, |state| state.revision()),
+            summary,
+            source: source(listed, applied),
+        };
+        Ok(read)
+    }
+
+    fn publish(&mut self, read: Read, generation: u64) -> Result<String, String> {
+        // First: the routes say who has TLS.
+        let are_from_files = matches!(read.source, DocumentSource::Files(_));
+        let secured = read.listeners.secured_ports();
+        self.certificates.follow(secured, read.certificates, are_from_files)?;
+        let wanted = names::of(read.served.config());
+        self.serve_next(read.served)?;
+        // A generation has been seen from here on, whatever becomes of the rest.
+        self.stats.load(generation, read.source);
+        self.names.retain(&wanted);
+        self.upstream_certificates.follow(read.backend_tls);
+        self.inputs = read.inputs;
+        (self.taken, self.documents) = (read.taken, read.summary.documents);
+        self.change_listeners(read.listeners);
+        self.stats.set_faults(&self.listeners, &self.certificates);
+        let (jobs, revision) = (read.jobs, read.revision);
+        let applied = self.apply_keyspace(read.keyspace);
+        let applied = applied.and_then(|()| self.jobs.set_jobs(jobs, revision));
+        applied.map_err(|why| {
+            format!("the routes are published as configuration {generation}, but {why}")
+        })?;
+        Ok(read.summary.to_string())
+    }
+
+    /// Publishes a generation once there is room for it, and wakes the shards for it.
+    fn serve_next(&self, next: ActiveConfig) -> Result<(), String> {
+        let mut next = Some(next);
+        let end = Instant::now() + PATIENCE;
+        // The value is taken only when there is room for it, and nobody else publishes.
+        while let Err(error) = self.served.update(|_| next.take().ok_or(())) {
+            if !matches!(error, UpdateError::TooManyLive) || Instant::now() > end {
+                return Err("the configuration stays as it was: earlier ones have not reached \
+                    all shards yet; try again"
+                    .into());
+            }
+            std::thread::sleep(PAUSE);
+        }
+        self.wakers.iter().for_each(Waker::wake);
+        Ok(())
+    }
+
+    /// Serves the same configuration with the endpoints that its names stand for now.
+    pub(crate) fn follow_names(&mut self) {
+        let config = self.served.subscribe().get().config().clone();
+        let resolved = names::resolved(&config, &self.names.answers(), &self.listeners);
+        if resolved == self.inputs.resolved {
+            return;
+        }
+        let inputs = ActiveInputs { resolved, ..self.inputs.clone() };
+        if let Err(why) = self.serve_with(config, inputs) {
+            tracing::error!(target: LOG_TARGET, "names of servers behind: {why}");
+        }
+    }
+
+    /// Looks for changed certificates.
+    pub(crate) fn renew_certificates(&mut self) {
+        if self.certificates.renew() {
+            self.stats.set_faults(&self.listeners, &self.certificates);
+        }
+        let Some(tls) = self.upstream_certificates.renewed() else { return };
+        let config = self.served.subscribe().get().config().clone();
+        match self.serve_with(config, ActiveInputs { tls, ..self.inputs.clone() }) {
+            Ok(()) => {
+                tracing::info!(target: LOG_TARGET, "new connections to backends use the changed certificates")
+            }
+            Err(why) => {
+                tracing::error!(target: LOG_TARGET, "changed certificates for backends: {why}");
+                self.upstream_certificates.try_again();
+            }
+        }
+    }
+
+    /// Serves the configuration in force with something else beside it.
+    fn serve_with(&mut self, config: CompiledConfig, inputs: ActiveInputs) -> Result<(), String> {
+        let next = self.listeners.serve(config, &mut self.endpoints, &inputs)?;
+        self.serve_next(next)?;
+        self.inputs = inputs;
+        Ok(())
+    }
+
+    /// Opens ports that could not be opened before, as when another program has had them.
+    pub(crate) fn retry_listeners(&mut self) {
+        let Some(state) = self.applied.clone().filter(|_| self.listeners.could_open_more()) else {
+            return;
+        };
+        if let Err(why) = self.serve(state) {
+            tracing::error!(target: LOG_TARGET, "the configuration stays as it was: {why}");
+        }
+    }
+
+    /// Frees generations that no shard holds any more, some time after the last one has come.
+    pub(crate) fn collect(&self) {
+        let live = self.served.live();
+        if live > 1 {
+            self.served.collect();
+            if self.served.live() < live {
+                dataplane::trim::trim_heap();
+            }
+        }
+    }
+
+    /// Says what has changed. Sockets that are no more are closed when no shard holds the
+    /// generation before.
+    fn change_listeners(&mut self, next: Listeners) {
+        for opened in next.beyond(&self.listeners, "listening on") {
+            tracing::info!(target: LOG_TARGET, "{opened}");
+        }
+        let before = std::mem::replace(&mut self.listeners, next);
+        let closed = before.beyond(&self.listeners, "listening no more on");
+        drop(before);
+        if closed.is_empty() {
+            return;
+        }
+        let end = Instant::now() + PATIENCE;
+        while self.served.live() > 1 && Instant::now() < end {
+            std::thread::sleep(PAUSE);
+            self.served.collect();
+        }
+        for closed in closed {
+            if self.served.live() > 1 {
+                tracing::warn!(target: LOG_TARGET, "{closed}, but a busy shard may still do so");
+            } else {
+                tracing::info!(target: LOG_TARGET, "{closed}");
+            }
+        }
+    }
+
+    /// What documents say of the cache, where they say something else than before.
+    fn apply_keyspace(&mut self, keyspace: Keyspace) -> Result<(), String> {
+        let flagged = self.options.maxmemory.is_some();
+        let mut changes = changes(&self.keyspace, &keyspace);
+        if flagged && changes.maxmemory.take().is_some() {
+            tracing::warn!(target: LOG_TARGET, "Keyspace default: spec.maxmemory is left as --maxmemory says");
+        }
+        if changes.durability.take().is_some() && self.options.durability.is_none() {
+            tracing::warn!(target: LOG_TARGET, "Keyspace default: spec.durability holds from the next start on");
+        }
+        if changes != Keyspace::default() {
+            self.set(&changes)?;
+        }
+        self.keyspace = keyspace;
+        Ok(())
+    }
+
+    fn set(&self, changes: &Keyspace) -> Result<(), String> {
+        let changed = self.settings.update(|old| {
+            let mut new = old.clone();
+            apply_keyspace(changes, &mut new)?;
+            Ok::<_, &'static str>(new)
+        });
+        match changed {
+            Ok(_) => {}
+            Err(UpdateError::Change(why)) => return Err(format!("Keyspace default: {why}")),
+            Err(UpdateError::TooManyLive) => {
+                return Err("earlier settings have not reached all shards yet; try again".into());
+            }
+        }
+        self.wakers.iter().for_each(Waker::wake);
+        Ok(())
+    }
+}
+
+/// Where the documents are that are in force.
+pub(crate) fn source(
+    listed: Vec<ListedDocument>,
+    applied: Option<&Arc<ConfigState>>,
+) -> DocumentSource {
+    match applied {
+        Some(state) => DocumentSource::Applied(state.clone()),
+        None => DocumentSource::Files(listed.into()),
+    }
+}
+
+/// The fields that say something else than before.
+fn changes(before: &Keyspace, now: &Keyspace) -> Keyspace {
+    let Keyspace { maxmemory, eviction, durability } = now.clone();
+    Keyspace {
+        maxmemory: maxmemory.filter(|_| now.maxmemory != before.maxmemory),
+        eviction: eviction.filter(|_| now.eviction != before.eviction),
+        durability: durability.filter(|_| now.durability != before.durability),
+    }
+}

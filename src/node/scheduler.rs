@@ -1,0 +1,99 @@
+//! What the scheduler gets of its node: a folder, the node's HTTP port, and word of its end.
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use controlplane::admin::{AdminToken, TOKEN_FILE};
+use controlplane::jobs::{self, JobService, Offer, ServiceOptions};
+use dataplane::shard::{RunState, ShardHandle};
+
+use crate::cli::args::ServeOptions;
+use crate::node::data_dir;
+use crate::node::listeners::Listeners;
+use crate::node::serve::{random, random_hex};
+use crate::node::upstream_tls;
+
+/// Programs that run at a time.
+const COMMANDS: u32 = 256;
+/// The same where nothing is started.
+const COMMANDS_DRY: u32 = 100 * COMMANDS;
+/// Requests that are under way at a time.
+const REQUESTS: u32 = 1_024;
+
+/// What this node offers to jobs: all that the machine has, unless flags say otherwise.
+fn offer(options: &ServeOptions) -> Offer {
+    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
+    let machine = rustix::system::sysinfo();
+    // Its type depends on the processor.
+    let memory = (machine.totalram as u64).saturating_mul(u64::from(machine.mem_unit));
+    Offer {
+        commands: match (options.worker, options.worker_dry_run) {
+            (false, _) => 0,
+            (true, false) => COMMANDS,
+            (true, true) => COMMANDS_DRY,
+        },
+        requests: REQUESTS,
+        cpu: options.worker_cpu.unwrap_or(cores * 1_000),
+        memory: options.worker_memory.unwrap_or(memory),
+        labels: options.worker_label.iter().cloned().collect(),
+    }
+}
+
+/// The node's jobs, and when it began to end.
+pub(crate) struct Jobs {
+    pub(crate) service: Arc<JobService>,
+    /// What who writes to the admin port shows.
+    pub(crate) token: Option<AdminToken>,
+    node: Arc<[Arc<ShardHandle>]>,
+    /// How long runs may go on once the node is told to end, as for requests.
+    patience: Duration,
+    ending: Arc<OnceLock<Instant>>,
+}
+
+impl Jobs {
+    /// None yet. `directory` is the node's data directory, if it has one.
+    ///
+    /// # Errors
+    /// When there is no random number to be had.
+    pub(crate) fn new(
+        options: &ServeOptions,
+        directory: Option<&Path>,
+        listeners: &Listeners,
+        node: &Arc<[Arc<ShardHandle>]>,
+    ) -> Result<Self, String> {
+        let ending: Arc<OnceLock<Instant>> = Arc::default();
+        let (shards, since) = (node.clone(), ending.clone());
+        let is_ending = move || {
+            let is_ending = shards.iter().any(|shard| shard.run_state() != RunState::Run);
+            if is_ending {
+                since.get_or_init(Instant::now);
+            }
+            is_ending
+        };
+        let service = JobService::new(ServiceOptions {
+            directory: directory.map(|path| path.join(jobs::FOLDER)),
+            offer: offer(options),
+            own_http: listeners.for_names(),
+            trusted: upstream_tls::trusted(options.upstream_ca.clone()),
+            starts_nothing: options.worker_dry_run,
+            output_limit: options.worker_output,
+            random: u64::from_ne_bytes(random()?),
+            is_ending: Arc::new(is_ending),
+        });
+        let token = directory.map(|path| {
+            AdminToken::open(path, &random_hex()?)
+                .map_err(|error| data_dir::explained(path, &path.join(TOKEN_FILE), &error))
+        });
+        let token = token.transpose()?;
+        let patience = Duration::from_secs(options.drain_timeout.into());
+        Ok(Self { service: Arc::new(service), token, node: node.clone(), patience, ending })
+    }
+
+    /// The shards have ended: lets runs end, too, and then ends them.
+    pub(crate) fn close(self) {
+        let since = *self.ending.get_or_init(Instant::now);
+        let is_asked = || self.node.iter().all(|shard| shard.run_state() == RunState::Drain);
+        self.service.close(|| is_asked() && since.elapsed() < self.patience);
+    }
+}

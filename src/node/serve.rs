@@ -1,0 +1,347 @@
+//! `corelane serve`: binds, starts the threads, says what runs, waits for the end.
+//!
+//! ```text
+//! Prepared        what flags and files say, checked, and the sockets that they name
+//! NodeStorage     the data directory, if there is one
+//! ShardThreads    the shards; their clients are told to wait for the keys
+//! Control         the admin port, signals, and changes of the configuration
+//! ```
+
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use controlplane::admin::{self, Access, AdminListeners};
+use controlplane::configuration::ConfigState;
+use controlplane::jobs::Jobs as KnownJobs;
+use controlplane::names::{NameStats, Names};
+use controlplane::resources::model::Keyspace;
+use controlplane::{Compiler, ControlPlane, ListedDocument, Loaded, PeerOptions};
+use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, TraceSetup};
+use dataplane::publish::Publisher;
+use routing::config::CompiledConfig;
+use sd_notify::NotifyState;
+use shards::time::Nanos;
+
+use crate::cli::args::ServeOptions;
+use crate::cli::config;
+use crate::node::access_log::{self, LogThread};
+use crate::node::announce::Announcement;
+use crate::node::certificates::CertificateStore;
+use crate::node::cluster;
+use crate::node::control;
+use crate::node::cores;
+use crate::node::listeners::{Listeners, OnFault};
+use crate::node::logging::Log;
+use crate::node::metrics::NodeView;
+use crate::node::names;
+use crate::node::node_settings;
+use crate::node::proxy_setup::ProxySetups;
+use crate::node::reload::{self, ConfigStats, Reload};
+use crate::node::scheduler::Jobs;
+use crate::node::shard_threads::{ShardSetup, ShardThreads};
+use crate::node::signals::{self, EarlyHangup, OrderQueue, Orders};
+use crate::node::sockets::{self, Addresses, PortRegistry};
+use crate::node::storage::{NodeStorage, Wanted};
+use crate::node::traces;
+use crate::node::upstream_tls::UpstreamCertificates;
+
+const LOG_TARGET: &str = "corelane::serve";
+
+/// Runs a node until it is told to end.
+///
+/// # Errors
+/// One line that says what is wrong and what to do.
+pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Result<(), String> {
+    let Prepared { shards, mut control, routes, max_connections, addresses } =
+        Prepared::new(options)?;
+    let (cores, clients) = (shards.cores.clone(), shards.settings.maxclients);
+    let (access_log, log_senders) = access_log::start(options.access_log.as_deref(), cores.len())?;
+    let (traces, tracers) = traces::start(options.otlp.as_ref(), cores.len())?;
+    let percent = options.trace_percent;
+    let tracers = tracers.into_iter().map(|sender| TraceSetup { sender, percent }).collect();
+    let wanted = Wanted {
+        durability: shards.settings.durability,
+        is_explicit: options.durability.is_some() || control.keyspace.durability.is_some(),
+        has_configuration: control.applied.is_some(),
+    };
+    let mut storage = NodeStorage::open(options, wanted, addresses.resp, cores.len())?;
+    let jobs = Jobs::new(options, storage.path.as_deref(), &control.listeners, &shards.handles)?;
+    let proxies = ProxySetups::new(
+        &control.listeners,
+        (routes, &control.inputs),
+        &mut control.endpoints,
+        &shards.handles,
+        (log_senders, tracers),
+        // The seed of the keys stays with them: names of requests would repeat after each start.
+        (max_connections, u64::from_ne_bytes(random()?)),
+    )?;
+    let served = proxies.served.clone();
+    let mut shards = shards.start(proxies, &mut storage, log)?;
+    let node = Node { options, shards: &shards, served: &served, jobs: &jobs, storage: &storage };
+    let control = control.start(&node, access_log.as_ref(), early)?;
+    if let Some(why) = &addresses.no_cluster {
+        tracing::warn!(target: LOG_TARGET, "no cluster ports: {why}");
+    }
+    dataplane::trim::trim_heap(); // many times what stays of the documents
+    let journal = match storage.keys {
+        Some(keys) => keys.load(&shards.wakers, u64::from_ne_bytes(random()?), &storage.journal)?,
+        None => None,
+    };
+    // First: in a cluster, other nodes have their say about jobs.
+    control.plane.start()?;
+    jobs.service.begin(control.jobs, control.revision)?;
+    // Who reads `ready` finds all that was said about the start before it.
+    log.flush();
+    addresses.announce(&Announcement {
+        choice: &shards.driver,
+        shards: &cores,
+        clients,
+        password: options.requirepass_file.as_deref(),
+        format: options.log.format,
+        to_stderr: access_log::is_stdout(options.access_log.as_deref()),
+    });
+    // Without a service manager that waits for it, this does nothing.
+    if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
+        tracing::warn!(target: LOG_TARGET, %error, "the service manager cannot be told that the node is ready");
+    }
+    let outcome = shards.join();
+    jobs.close();
+    control.plane.close();
+    if let Some(journal) = journal {
+        journal.close();
+    }
+    // The last lines of the access log and spans, and then the lock of a directory without keys.
+    drop((access_log, traces, storage.without_keys));
+    outcome
+}
+
+/// What flags and files say, checked, and the sockets that they name.
+struct Prepared {
+    shards: ShardSetup,
+    control: ControlSetup,
+    routes: CompiledConfig,
+    /// Open files that are left for connections.
+    max_connections: u64,
+    addresses: Addresses,
+}
+
+/// What is for the control side.
+struct ControlSetup {
+    compiler: Arc<Compiler>,
+    admin: Option<TcpListener>,
+    admin_tls: Option<TcpListener>,
+    listeners: Listeners,
+    ports: PortRegistry,
+    certificates: CertificateStore,
+    upstream_certificates: UpstreamCertificates,
+    endpoints: EndpointRegistry,
+    names: Names,
+    inputs: ActiveInputs,
+    /// What changes the configuration, and who hears of it.
+    orders: (Orders, OrderQueue),
+    stats: Arc<ConfigStats>,
+    /// What commands have made, if the configuration comes from them.
+    applied: Option<Arc<ConfigState>>,
+    /// How many documents there are.
+    documents: usize,
+    listed: Vec<ListedDocument>,
+    keyspace: Keyspace,
+    jobs: KnownJobs,
+}
+
+impl Prepared {
+    fn new(options: &ServeOptions) -> Result<Self, String> {
+        let compiler = Arc::<Compiler>::default();
+        let (applied, loaded) = load(options, &compiler)?;
+        let mut settings = node_settings::settings(options, &loaded.keyspace)?;
+        sockets::require_password(options, &settings)?;
+        let mut certificates = CertificateStore::open(options)?;
+        let mut upstream_certificates = UpstreamCertificates::new(options);
+        let tls = upstream_certificates.of(&loaded.backend_tls)?;
+        let stats: Arc<ConfigStats> = Arc::default();
+        let orders = signals::orders(stats.clone());
+        let renamed = orders.0.clone();
+        let mut names = Names::new(options.dns.clone(), Box::new(move || renamed.follow_names()));
+        let cores = cores::choose(options)?;
+        let max_connections = node_settings::limit_clients(&mut settings, cores.len())?;
+        // What commands have made is served as far as that goes: nobody may be there to mend it.
+        let on_fault = if applied.is_some() { OnFault::LeaveOut } else { OnFault::Refuse };
+        let (sockets, addresses) = sockets::open(options, &loaded, cores.len() as u16, on_fault)?;
+        config::refuse_own(&loaded, &sockets.http)?;
+        let are_from_files = applied.is_none();
+        certificates.follow(sockets.http.secured_ports(), loaded.certificates, are_from_files)?;
+        let wanted = names::of(&loaded.config);
+        names.follow(&wanted, names::PATIENCE).map_err(|error| format!("names: {error}"))?;
+        let resolved = names::resolved(&loaded.config, &names.answers(), &sockets.http);
+        let trusted = options.trusted();
+        let inputs = ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings };
+        let cluster = cluster::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
+        // As in Valkey, port 0 is none.
+        settings.port = addresses.resp.map_or(0, |resp| resp.port());
+        settings.bind = addresses.resp.map_or_else(String::new, |resp| resp.ip().to_string());
+        settings.is_reachable = addresses.for_keys().any(|address| !address.ip().is_loopback());
+        let shards = ShardSetup {
+            driver: options.driver,
+            spin: Nanos(u64::from(options.spin) * 1_000),
+            handles: cores.iter().map(|_| Arc::default()).collect(),
+            info: node_settings::info(settings.port, cores.len() as u16, cluster)?,
+            resp: sockets.resp,
+            resp_tls: sockets.resp_tls,
+            cluster: sockets.cluster,
+            cluster_tls: sockets.cluster_tls,
+            certificates: certificates.published(),
+            cores,
+            settings,
+        };
+        upstream_certificates.follow(loaded.backend_tls);
+        let control = ControlSetup {
+            compiler,
+            admin: sockets.admin,
+            admin_tls: sockets.admin_tls,
+            listeners: sockets.http,
+            ports: sockets.ports,
+            certificates,
+            upstream_certificates,
+            endpoints: EndpointRegistry::new(shards.handles.len()),
+            names,
+            inputs,
+            orders,
+            stats,
+            applied,
+            documents: loaded.summary.documents,
+            listed: loaded.listed,
+            keyspace: loaded.keyspace,
+            jobs: loaded.jobs,
+        };
+        let routes = loaded.config;
+        Ok(Self { shards, control, routes, max_connections, addresses })
+    }
+}
+
+/// The configuration to begin with: the one that commands have made, or the one that flags name.
+fn load(
+    options: &ServeOptions,
+    compiler: &Compiler,
+) -> Result<(Option<Arc<ConfigState>>, Loaded), String> {
+    let applied = control::applied(options)?.map(Arc::new);
+    let loaded = match &applied {
+        Some(state) => {
+            compiler.trust_jobs(state);
+            config::load_applied(compiler, state, 1)?
+        }
+        None => config::load(compiler, options, 1, OnFault::LeaveOut)
+            .map_err(|faults| config::described(&faults))?,
+    };
+    Ok((applied, loaded))
+}
+
+/// A node whose shards run, as the control side needs it.
+struct Node<'a> {
+    options: &'a ServeOptions,
+    shards: &'a ShardThreads,
+    /// What their proxies serve.
+    served: &'a Publisher<ActiveConfig>,
+    jobs: &'a Jobs,
+    storage: &'a NodeStorage,
+}
+
+/// The control side of a node that runs.
+struct Control {
+    plane: Arc<ControlPlane>,
+    /// The jobs to begin with, and the revision of the configuration that they are from.
+    jobs: KnownJobs,
+    revision: u64,
+}
+
+impl ControlSetup {
+    /// Opens the admin port, and follows signals and changes of the configuration from here on.
+    fn start(
+        self,
+        node: &Node<'_>,
+        access_log: Option<&LogThread>,
+        early: &EarlyHangup,
+    ) -> Result<Control, String> {
+        let Node { options, shards, served, jobs, storage } = *node;
+        let stats = self.stats;
+        stats.load(1, reload::source(self.listed, self.applied.as_ref()));
+        stats.set_faults(&self.listeners, &self.certificates);
+        let (orders, queue) = self.orders;
+        let peer = PeerOptions { listen: options.peer, join: options.join.clone() };
+        let known = self.applied.clone().unwrap_or_default();
+        let revision = known.revision();
+        let home = control::home(options, storage.path.clone(), jobs.token.clone());
+        let plane = ControlPlane::new(
+            self.compiler.clone(),
+            home,
+            peer,
+            known,
+            Arc::new(orders),
+            jobs.service.clone(),
+        );
+        let plane = Arc::new(plane);
+        let ports = AdminListeners {
+            plain: self.admin,
+            secure: self.admin_tls.map(|listener| (listener, self.certificates.for_admin())),
+            access: Access::new(jobs.token.clone(), options.admin_access.clone())?,
+        };
+        let view = node.view(stats.clone(), self.names.stats());
+        admin::spawn(ports, Arc::new(view), plane.clone())
+            .map_err(|error| format!("cannot serve the admin port: {error}"))?;
+        let reload = Reload {
+            options: options.clone(),
+            compiler: self.compiler,
+            endpoints: self.endpoints,
+            served: served.clone(),
+            settings: shards.settings.clone(),
+            listeners: self.listeners,
+            names: self.names,
+            inputs: self.inputs,
+            taken: self.ports,
+            documents: self.documents,
+            keyspace: self.keyspace,
+            certificates: self.certificates,
+            upstream_certificates: self.upstream_certificates,
+            access_log: access_log.map(LogThread::handle),
+            stats,
+            wakers: shards.wakers.clone(),
+            applied: self.applied,
+            jobs: jobs.service.clone(),
+        };
+        let patience = Nanos(u64::from(options.drain_timeout) * 1_000_000_000);
+        shards.handles.iter().for_each(|shard| shard.limit_drain(patience));
+        signals::spawn(shards.handles.clone(), shards.wakers.clone(), reload, queue, early)?;
+        Ok(Control { plane, jobs: self.jobs, revision })
+    }
+}
+
+impl Node<'_> {
+    /// What the admin port shows.
+    fn view(&self, config: Arc<ConfigStats>, names: Arc<NameStats>) -> NodeView {
+        NodeView {
+            node: self.shards.handles.clone(),
+            wakers: self.shards.wakers.clone(),
+            driver: self.shards.driver.kind,
+            mesh: self.shards.mesh.clone(),
+            config,
+            served: self.served.clone(),
+            jobs: self.jobs.service.clone(),
+            token: self.jobs.token.clone(),
+            journal: self.storage.journal.clone(),
+            names,
+        }
+    }
+}
+
+/// Random bytes of the system's.
+pub(crate) fn random<const N: usize>() -> Result<[u8; N], String> {
+    let mut bytes = [0; N];
+    rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())
+        .map_err(|error| format!("the system gives no random numbers: {error}"))?;
+    Ok(bytes)
+}
+
+/// Forty hexadecimal digits.
+pub(crate) fn random_hex() -> Result<String, String> {
+    let id: [u8; 20] = random()?;
+    Ok(id.iter().map(|byte| format!("{byte:02x}")).collect())
+}

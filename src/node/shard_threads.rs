@@ -1,0 +1,242 @@
+//! The shards' threads: what each one begins with, which driver it runs on, and how it ends.
+
+use std::net::TcpListener;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+
+use dataplane::driver::select::{self, DriverPreference};
+use dataplane::driver::{DriverChoice, DriverKind, Waker};
+use dataplane::publish::{Publisher, publication};
+use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, MeshStats};
+use dataplane::shard::{
+    Listener, ProtocolSetup, Service, Setup, ShardHandle, ShardRunner, ShardStorage,
+};
+use dataplane::tls::{TlsConfigs, TlsProfile};
+use shards::command::NodeInfo;
+use shards::memory_budget::MemoryBudget;
+use shards::session::ServerMode;
+use shards::settings::Settings;
+use shards::time::Nanos;
+
+use crate::cli::args::DriverFlag;
+use crate::node::cores::Placement;
+use crate::node::logging::{self, Log, ShardLogs};
+use crate::node::proxy_setup::ProxySetups;
+use crate::node::storage::NodeStorage;
+
+const LOG_TARGET: &str = "corelane::shard_threads";
+
+/// What flags and files say of the shards of a node.
+pub(crate) struct ShardSetup {
+    /// Where each of them runs.
+    pub(crate) cores: Vec<Placement>,
+    pub(crate) driver: DriverFlag,
+    /// How long to look for work before sleeping.
+    pub(crate) spin: Nanos,
+    pub(crate) handles: Arc<[Arc<ShardHandle>]>,
+    pub(crate) info: NodeInfo,
+    pub(crate) settings: Settings,
+    /// Where Redis clients connect.
+    pub(crate) resp: Option<TcpListener>,
+    /// Where those connect that speak TLS.
+    pub(crate) resp_tls: Option<TcpListener>,
+    /// Where clients of a cluster connect: one a shard, or none.
+    pub(crate) cluster: Vec<TcpListener>,
+    /// The same for those that speak TLS.
+    pub(crate) cluster_tls: Vec<TcpListener>,
+    pub(crate) certificates: Publisher<TlsConfigs>,
+}
+
+/// The shards that run.
+pub(crate) struct ShardThreads {
+    threads: Vec<JoinHandle<Result<(), String>>>,
+    pub(crate) handles: Arc<[Arc<ShardHandle>]>,
+    pub(crate) wakers: Vec<Waker>,
+    /// The driver of the first, and why it was chosen.
+    pub(crate) driver: DriverChoice,
+    pub(crate) settings: Publisher<Settings>,
+    /// What they count of the links between them; empty where there is one alone.
+    pub(crate) mesh: Vec<Arc<MeshStats>>,
+    /// Takes the last lines when it is dropped.
+    _logs: ShardLogs,
+}
+
+/// What one shard's thread begins with.
+struct ThreadSetup {
+    shard: Setup,
+    certificates: Publisher<TlsConfigs>,
+    /// Where it accepts Redis clients that speak TLS, and as what it serves them.
+    tls_listeners: Vec<(OwnedFd, Listener)>,
+    storage: Option<ShardStorage>,
+}
+
+/// What a shard's thread says once it runs, or why it does not.
+type Started = Result<(Waker, DriverChoice), String>;
+
+impl ShardSetup {
+    /// Starts one thread a shard, one after the other. All run on the driver of the first unless the
+    /// kernel refuses it to them.
+    ///
+    /// # Errors
+    /// One line for the operator.
+    pub(crate) fn start(
+        self,
+        proxies: ProxySetups,
+        storage: &mut NodeStorage,
+        log: &Log,
+    ) -> Result<ShardThreads, String> {
+        let (cores, preferred) = (self.cores.clone(), preference(self.driver));
+        let (handles, durability) = (self.handles.clone(), storage.durability);
+        let settings = publication(Settings { durability, ..self.settings.clone() });
+        let (log_senders, logs) = log.shard_channels(cores.len())?;
+        let links = match self.info.shards {
+            1 => Vec::new(),
+            shards => MeshEndpoint::between(shards, BATCHES_PER_LINK),
+        };
+        let mesh = links.iter().map(|links| links.stats.clone()).collect();
+        let setups = self.threads(settings.clone(), links, proxies, storage);
+        let (mut threads, mut wakers) = (Vec::new(), Vec::new());
+        let mut first: Option<DriverChoice> = None;
+        let setups = setups.into_iter().zip(log_senders).zip(cores);
+        for (n, ((setup, log), placement)) in setups.enumerate() {
+            let wanted = first.as_ref().map_or(preferred, |first| like(first, preferred));
+            let (started, start) = mpsc::channel();
+            let thread = std::thread::Builder::new()
+                .name(format!("shard-{n}"))
+                .spawn(move || {
+                    logging::send_by(log);
+                    run_thread(wanted, setup, placement, &started)
+                })
+                .map_err(|error| format!("cannot start a thread: {error}"))?;
+            let (waker, choice) =
+                start.recv().map_err(|_| "a shard has ended before it began")??;
+            if wanted == DriverPreference::Auto && choice.kind == DriverKind::Epoll {
+                tracing::warn!(target: LOG_TARGET, "shard {n} runs on epoll: {}", choice.reason);
+            }
+            first.get_or_insert(choice);
+            threads.push(thread);
+            wakers.push(waker);
+        }
+        let driver = first.ok_or("no core to run on")?;
+        Ok(ShardThreads { threads, handles, wakers, driver, settings, mesh, _logs: logs })
+    }
+
+    /// What each thread begins with. The first shard gets the sockets that the node has one of.
+    fn threads(
+        self,
+        settings: Publisher<Settings>,
+        links: Vec<MeshEndpoint>,
+        mut proxies: ProxySetups,
+        storage: &mut NodeStorage,
+    ) -> Vec<ThreadSetup> {
+        let (seed, budget) = (storage.seed, Arc::new(MemoryBudget::new(self.info.shards)));
+        let (mut resp, mut resp_tls) = (self.resp, self.resp_tls);
+        let (mut cluster, mut links) = (self.cluster.into_iter(), links.into_iter());
+        let mut cluster_tls = self.cluster_tls.into_iter();
+        let mut storage = std::mem::take(&mut storage.shards).into_iter();
+        let secured = |mode| Listener { service: Service::Resp(mode), tls: Some(TlsProfile::Resp) };
+        let setup = |handle: &Arc<ShardHandle>| {
+            let standalone = resp.take().map(|socket| (socket, ServerMode::Standalone));
+            let cluster = cluster.next().map(|socket| (socket, ServerMode::Cluster));
+            let sockets = standalone.into_iter().chain(cluster);
+            let standalone_tls = resp_tls.take().map(|socket| (socket, ServerMode::Standalone));
+            let cluster_tls = cluster_tls.next().map(|socket| (socket, ServerMode::Cluster));
+            let sockets_tls = standalone_tls.into_iter().chain(cluster_tls);
+            let shard = Setup {
+                protocols: ProtocolSetup { proxy: proxies.next() },
+                listeners: sockets.map(|(it, mode)| (it.into(), Service::Resp(mode))).collect(),
+                open_listeners: Vec::new(),
+                mesh: links.next(),
+                budget: budget.clone(),
+                node: self.handles.clone(),
+                settings: settings.clone(),
+                seed,
+                facts: self.info.clone(),
+                control: handle.clone(),
+                spin: self.spin,
+            };
+            ThreadSetup {
+                shard,
+                certificates: self.certificates.clone(),
+                tls_listeners: sockets_tls
+                    .map(|(socket, mode)| (socket.into(), secured(mode)))
+                    .collect(),
+                storage: storage.next(),
+            }
+        };
+        self.handles.iter().map(setup).collect()
+    }
+}
+
+impl ShardThreads {
+    /// Waits until all have ended, and says what went wrong first, if anything did.
+    pub(crate) fn join(&mut self) -> Result<(), String> {
+        let mut outcome = Ok(());
+        for thread in self.threads.drain(..) {
+            let ended = thread.join().map_err(|_| "a shard's thread has panicked")?;
+            outcome = outcome.and(ended);
+        }
+        outcome
+    }
+}
+
+fn preference(flag: DriverFlag) -> DriverPreference {
+    match flag {
+        DriverFlag::Auto => DriverPreference::Auto,
+        DriverFlag::Epoll => DriverPreference::Only(DriverKind::Epoll),
+        DriverFlag::Uring => DriverPreference::Only(DriverKind::Uring),
+    }
+}
+
+/// What a further shard asks for: epoll where the first has that, or else what it can get.
+fn like(first: &DriverChoice, preferred: DriverPreference) -> DriverPreference {
+    match first.kind {
+        DriverKind::Epoll => DriverPreference::Only(DriverKind::Epoll),
+        _ => preferred,
+    }
+}
+
+/// A shard's thread, from its start to its end.
+fn run_thread(
+    preferred: DriverPreference,
+    mut setup: ThreadSetup,
+    placement: Placement,
+    started: &mpsc::Sender<Started>,
+) -> Result<(), String> {
+    if let Placement::Pinned(core) = placement
+        && !core_affinity::set_for_current(core)
+    {
+        tracing::warn!(target: LOG_TARGET, "the shard could not be pinned to core {}; it runs unpinned", core.id);
+    }
+    let (opened, choice) = match select::open(preferred) {
+        Ok(opened) => opened,
+        Err(why) => {
+            let text = match preferred {
+                DriverPreference::Only(kind) => format!("--driver {kind}: {why}"),
+                DriverPreference::Auto => why,
+            };
+            // The main thread waits for this; if it is gone, so is the process.
+            let _ = started.send(Err(text.clone()));
+            return Err(text);
+        }
+    };
+    setup.shard.facts.driver = choice.kind.name();
+    let opened = ShardRunner::new(opened, setup.shard).and_then(|mut server| {
+        server.with_tls(&setup.certificates, setup.tls_listeners)?;
+        Ok(server)
+    });
+    let mut server = match opened {
+        Ok(server) => server,
+        Err(error) => {
+            let text = format!("the driver could not be set up: {error}");
+            let _ = started.send(Err(text.clone()));
+            return Err(text);
+        }
+    };
+    if let Some(storage) = setup.storage {
+        server.with_storage(storage);
+    }
+    let _ = started.send(Ok((server.waker(), choice)));
+    server.run().map_err(|error| format!("the event loop has failed: {error}"))
+}

@@ -1,0 +1,216 @@
+//! SIGTERM and SIGINT: the first drains the node, the second ends it at once. SIGHUP, and
+//! configurations that commands have changed: see `reload`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+
+use controlplane::DataPath;
+use controlplane::admin::loaded::LoadedDocuments;
+use controlplane::configuration::ConfigState;
+use dataplane::driver::Waker;
+use dataplane::shard::{RunState, ShardHandle};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+
+use crate::node::reload::{ConfigStats, Reload};
+use crate::node::trim::{self, MemoryTrimmer};
+
+const LOG_TARGET: &str = "corelane::signals";
+
+/// The control thread's nice value, above that of shards. At 15 it got a fortieth of a core that others
+/// used, too, and a change among many routes took seconds.
+const CONTROL_NICE: i32 = 5;
+
+/// Orders that may wait for the control thread.
+const WAITING_ORDERS: usize = 16;
+
+/// Looks after a change, two seconds apart, at which free memory is given back: at once, and while the change goes
+/// from the log to a snapshot, which takes up to a minute.
+const TRIMS: [usize; 4] = [0, 15, 27, 40];
+
+/// What the control thread is asked for.
+enum Order {
+    /// SIGHUP.
+    ReadAnew,
+    /// A configuration that a command has changed; the answer says why it is not served.
+    Serve(Arc<ConfigState>, mpsc::SyncSender<Result<(), String>>),
+    /// The addresses of backends' host names have changed.
+    FollowNames,
+}
+
+/// Who asks the control thread for something.
+#[derive(Clone)]
+pub(crate) struct Orders {
+    to: mpsc::SyncSender<Order>,
+    /// Whether a reading is waiting already: it will do for several signals.
+    read_anew: Arc<AtomicBool>,
+    /// The same for names.
+    follow_names: Arc<AtomicBool>,
+    ending: Arc<AtomicBool>,
+    stats: Arc<ConfigStats>,
+}
+
+/// Their other end.
+pub(crate) struct OrderQueue(mpsc::Receiver<Order>, Orders);
+
+/// Both ends.
+pub(crate) fn orders(stats: Arc<ConfigStats>) -> (Orders, OrderQueue) {
+    let (to, queue) = mpsc::sync_channel(WAITING_ORDERS);
+    let (read_anew, follow_names, ending) = (Arc::default(), Arc::default(), Arc::default());
+    let orders = Orders { to, read_anew, follow_names, ending, stats };
+    (orders.clone(), OrderQueue(queue, orders))
+}
+
+impl Orders {
+    fn read_anew(&self) {
+        if !self.read_anew.swap(true, Ordering::AcqRel) {
+            // Commands wait for their answers, so that the queue has room again soon.
+            let _ = self.to.send(Order::ReadAnew);
+        }
+    }
+}
+
+impl Orders {
+    /// Has the endpoints changed that names stand for.
+    pub(crate) fn follow_names(&self) {
+        if !self.follow_names.swap(true, Ordering::AcqRel) {
+            let _ = self.to.send(Order::FollowNames);
+        }
+    }
+}
+
+impl DataPath for Orders {
+    fn publish(&self, state: Arc<ConfigState>) -> Result<(), String> {
+        let ending = || "the node is ending".to_owned();
+        if self.ending.load(Ordering::Acquire) {
+            return Err(ending());
+        }
+        let (answer, answered) = mpsc::sync_channel(1);
+        self.to.send(Order::Serve(state, answer)).map_err(|_| ending())?;
+        answered.recv().map_err(|_| ending())?
+    }
+
+    fn faults(&self) -> Vec<String> {
+        self.stats.faults()
+    }
+
+    fn documents(&self) -> LoadedDocuments {
+        self.stats.loaded()
+    }
+}
+
+/// Whether SIGHUP has come before the node could reload.
+pub(crate) struct EarlyHangup(Arc<AtomicBool>);
+
+/// From here on SIGHUP does not end the process.
+///
+/// # Errors
+/// In words, when signals cannot be caught.
+pub(crate) fn catch_hangup() -> Result<EarlyHangup, String> {
+    let early = Arc::new(AtomicBool::new(false));
+    signal_hook::flag::register(SIGHUP, early.clone())
+        .map_err(|error| format!("cannot catch signals: {error}"))?;
+    Ok(EarlyHangup(early))
+}
+
+/// Listens on a thread of its own, and carries out orders on another: reading anew may take its time,
+/// and nothing else is to wait for it.
+///
+/// # Errors
+/// In words, when signals cannot be caught.
+pub(crate) fn spawn(
+    node: Arc<[Arc<ShardHandle>]>,
+    wakers: Vec<Waker>,
+    reload: Reload,
+    OrderQueue(queue, orders): OrderQueue,
+    early: &EarlyHangup,
+) -> Result<(), String> {
+    let signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
+        .map_err(|error| format!("cannot catch signals: {error}"))?;
+    let (trimmer, own) = (MemoryTrimmer::new(node.clone()), orders.clone());
+    let patience = reload.options.drain_timeout;
+    thread("control", move || carry_out(&queue, &own, reload, trimmer))?;
+    if early.0.load(Ordering::Acquire) {
+        orders.read_anew(); // perhaps once more than it was asked for
+    }
+    let order = move |order: RunState| {
+        node.iter().zip(&wakers).for_each(|(control, waker)| control.order(order, waker));
+    };
+    thread("signals", move || follow_signals(signals, &orders, patience, order))
+}
+
+/// Carries out one order after the other. Signals that come meanwhile ask for one more reading, together.
+fn carry_out(
+    queue: &mpsc::Receiver<Order>,
+    orders: &Orders,
+    mut reload: Reload,
+    mut trimmer: MemoryTrimmer,
+) {
+    // What it does takes long, and shards that share its core are not to wait for it.
+    if let Err(error) = rustix::process::nice(CONTROL_NICE) {
+        tracing::warn!(target: LOG_TARGET, %error, "the control thread keeps its priority");
+    }
+    // Looks since the last change. Memory of former configurations may be free: several times what stays of
+    // them. It is given back once there is nothing else to do, since the next one would only take it again.
+    let mut idle_looks = usize::MAX;
+    loop {
+        match queue.recv_timeout(trim::INTERVAL) {
+            Ok(Order::ReadAnew) => {
+                orders.read_anew.store(false, Ordering::Release);
+                reload.reload();
+                idle_looks = 0;
+            }
+            Ok(Order::FollowNames) => {
+                orders.follow_names.store(false, Ordering::Release);
+                reload.follow_names();
+            }
+            Ok(Order::Serve(state, answer)) => {
+                // Who has asked may have gone.
+                let _ = answer.send(reload.serve(state));
+                idle_looks = 0;
+            }
+            Err(RecvTimeoutError::Timeout) => {
+                reload.collect();
+                reload.renew_certificates();
+                reload.retry_listeners();
+                trimmer.look();
+                if TRIMS.contains(&idle_looks) {
+                    dataplane::trim::trim_heap();
+                }
+                idle_looks = idle_looks.saturating_add(1);
+            }
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+    }
+}
+
+fn follow_signals(mut signals: Signals, orders: &Orders, patience: u16, order: impl Fn(RunState)) {
+    let mut ending = false;
+    for signal in signals.forever() {
+        if signal == SIGHUP && ending {
+            tracing::warn!(target: LOG_TARGET, "SIGHUP: the node is ending, and its configuration stays as it was");
+            continue;
+        }
+        if signal == SIGHUP {
+            orders.read_anew();
+            continue;
+        }
+        orders.ending.store(true, Ordering::Release);
+        if !std::mem::replace(&mut ending, true) {
+            tracing::info!(target: LOG_TARGET, "draining: no new connections; open requests have {patience} s");
+            order(RunState::Drain);
+        } else {
+            tracing::info!(target: LOG_TARGET, "ending at once");
+            order(RunState::Stop);
+        }
+    }
+}
+
+fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), String> {
+    std::thread::Builder::new()
+        .name(name.into())
+        .spawn(run)
+        .map(drop)
+        .map_err(|error| format!("cannot start a thread: {error}"))
+}

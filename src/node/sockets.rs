@@ -1,0 +1,223 @@
+//! The sockets of a node: bound before anything else is started.
+
+use std::net::{SocketAddr, TcpListener};
+
+use controlplane::{Loaded, Summary};
+use dataplane::net;
+use shards::settings::Settings;
+
+use crate::cli::args::{Listen, ServeOptions};
+use crate::node::cluster::{self, Cluster};
+use crate::node::listeners::{Listeners, OnFault};
+
+/// See the module's text.
+pub(crate) struct BoundSockets {
+    pub(crate) resp: Option<TcpListener>,
+    pub(crate) resp_tls: Option<TcpListener>,
+    /// One a shard, or none.
+    pub(crate) cluster: Vec<TcpListener>,
+    pub(crate) cluster_tls: Vec<TcpListener>,
+    pub(crate) http: Listeners,
+    pub(crate) admin: Option<TcpListener>,
+    pub(crate) admin_tls: Option<TcpListener>,
+    pub(crate) ports: PortRegistry,
+}
+
+/// Where they are, for who reads the first lines.
+pub(crate) struct Addresses {
+    pub(crate) resp: Option<SocketAddr>,
+    pub(crate) resp_tls: Option<SocketAddr>,
+    pub(crate) cluster: Vec<SocketAddr>,
+    pub(crate) cluster_tls: Vec<SocketAddr>,
+    /// Why there is none although nobody said so.
+    pub(crate) no_cluster: Option<String>,
+    /// A line for each listener of the proxies.
+    pub(crate) http: Vec<String>,
+    /// What is configured, and how that can be changed.
+    pub(crate) configured: Vec<String>,
+    /// A command that reaches a route.
+    pub(crate) request: Option<String>,
+    pub(crate) no_http: Option<String>,
+    pub(crate) admin: Option<SocketAddr>,
+    pub(crate) admin_tls: Option<SocketAddr>,
+}
+
+impl Addresses {
+    /// Where clients reach the keys.
+    pub(crate) fn for_keys(&self) -> impl Iterator<Item = &SocketAddr> {
+        let cluster = self.cluster.iter().chain(&self.cluster_tls);
+        self.resp.iter().chain(&self.resp_tls).chain(cluster)
+    }
+}
+
+/// Binds all of them.
+///
+/// # Errors
+/// One line that says what is wrong and what to do.
+pub(crate) fn open(
+    options: &ServeOptions,
+    loaded: &Loaded,
+    shards: u16,
+    on_fault: OnFault,
+) -> Result<(BoundSockets, Addresses), String> {
+    let mut taken = PortRegistry::default();
+    let resp = options
+        .resp
+        .address()
+        .map(|at| taken.listen("--resp", at).map_err(|why| format!("--resp: {why}")))
+        .transpose()?;
+    let resp_tls = options
+        .resp_tls_address()
+        .map(|at| taken.listen("--resp-tls", at).map_err(|why| format!("--resp-tls: {why}")))
+        .transpose()?;
+    let (http, no_http) =
+        Listeners::open(options.http, options.https_address(), loaded, &mut taken, on_fault)?;
+    let admin = match options.admin {
+        Listen::Off => None,
+        Listen::At(at) => {
+            Some(taken.listen("--admin", at).map_err(|why| format!("--admin: {why}"))?)
+        }
+    };
+    let listen = |at| taken.listen("--admin-tls", at).map_err(|why| format!("--admin-tls: {why}"));
+    let admin_tls = options.admin_tls.map(listen).transpose()?;
+    let cluster_tls = Cluster::open_tls(options.cluster_tls, shards, &mut taken)?;
+    // Last, so that the default ports of this are nobody's whom the user has named.
+    let cluster = Cluster::open(options.cluster_flag(), shards, &mut taken)?;
+    let example = loaded.example.as_ref();
+    let request = example.and_then(|it| {
+        let at = http.at(it.port)?;
+        Some(it.command(at, http.is_secured(at)))
+    });
+    let addresses = Addresses {
+        resp: resp.as_ref().map(address_of).transpose()?,
+        resp_tls: resp_tls.as_ref().map(address_of).transpose()?,
+        cluster: cluster.addresses,
+        cluster_tls: cluster_tls.addresses,
+        no_cluster: cluster.missing,
+        http: http.described(),
+        configured: configured(options, &loaded.summary),
+        request,
+        no_http,
+        admin: admin.as_ref().map(address_of).transpose()?,
+        admin_tls: admin_tls.as_ref().map(address_of).transpose()?,
+    };
+    let (cluster, cluster_tls) = (cluster.listeners, cluster_tls.listeners);
+    let ports = taken;
+    let sockets =
+        BoundSockets { resp, resp_tls, cluster, cluster_tls, http, admin, admin_tls, ports };
+    Ok((sockets, addresses))
+}
+
+/// How many routes and jobs there are, and how to get others.
+fn configured(options: &ServeOptions, summary: &Summary) -> Vec<String> {
+    let count = |n: usize, what: &str| format!("{n} {what}{}", if n == 1 { "" } else { "s" });
+    let mut lines = Vec::new();
+    if summary.routes > 0 {
+        let endpoints = count(summary.endpoints, "endpoint");
+        lines.push(format!("{} to {endpoints}", count(summary.routes, "route")));
+    }
+    if summary.jobs > 0 {
+        lines.push(format!("{}; `corelane job ls` lists them", count(summary.jobs, "job")));
+    }
+    let has_none = lines.is_empty() && options.http != Some(Listen::Off);
+    if !options.config.is_empty() {
+        if has_none {
+            lines.push("no routes in the configuration files".into());
+        }
+        lines.push(format!("to reload changed files: kill -HUP {}", std::process::id()));
+    } else if has_none {
+        let how = "no routes yet; add them with `corelane apply -f FILE`, or start with --proxy \
+                   http://ADDRESS:PORT";
+        lines.push(how.into());
+    }
+    lines
+}
+
+/// What this node listens on so far, and on whose behalf.
+#[derive(Clone, Default)]
+pub(crate) struct PortRegistry(Vec<(String, SocketAddr)>);
+
+impl PortRegistry {
+    /// Binds and listens for a flag, or whatever else `what` names.
+    ///
+    /// # Errors
+    /// One line for the operator; it says so when the port is taken by this node itself.
+    pub(crate) fn listen(&mut self, what: &str, at: SocketAddr) -> Result<TcpListener, String> {
+        let listener = net::listen_on(at).map_err(|why| match self.holder(at) {
+            Some((holder, address)) => {
+                format!("cannot listen on {at}: {holder} listens on {address}; choose another")
+            }
+            None => why,
+        })?;
+        self.0.push((what.to_owned(), address_of(&listener)?));
+        Ok(listener)
+    }
+
+    /// It listens there no more.
+    pub(crate) fn forget(&mut self, address: SocketAddr) {
+        self.0.retain(|(_, there)| *there != address);
+    }
+
+    /// Who has that port on that address, or on one that is both.
+    fn holder(&self, at: SocketAddr) -> Option<&(String, SocketAddr)> {
+        let both = |other: &SocketAddr| {
+            let any = other.ip().is_unspecified() || at.ip().is_unspecified();
+            other.port() == at.port() && (any || other.ip() == at.ip())
+        };
+        self.0.iter().find(|(_, address)| both(address))
+    }
+}
+
+/// Beyond loopback nobody gets in without a password, as in Redis' protected mode.
+pub(crate) fn require_password(options: &ServeOptions, settings: &Settings) -> Result<(), String> {
+    if let Listen::At(resp) = options.resp
+        && !resp.ip().is_loopback()
+        && settings.requirepass.is_empty()
+    {
+        return Err(format!(
+            "--resp {resp}: open to the network without a password; add --requirepass-file or listen \
+             on 127.0.0.1"
+        ));
+    }
+    if let Some(address) = options.resp_tls_address()
+        && !address.ip().is_loopback()
+        && settings.requirepass.is_empty()
+    {
+        return Err(format!(
+            "--resp-tls {address}: open to the network without a password; add \
+             --requirepass-file or listen on 127.0.0.1"
+        ));
+    }
+    let cluster = match options.cluster {
+        Some(Listen::At(address)) => address,
+        Some(Listen::Off) | None => cluster::DEFAULT,
+    };
+    if !cluster.ip().is_loopback() && settings.requirepass.is_empty() {
+        return Err(format!(
+            "--cluster {cluster}: open to the network without a password; add \
+             --requirepass-file or listen on 127.0.0.1"
+        ));
+    }
+    if let Some(address) = options.cluster_tls
+        && !address.ip().is_loopback()
+        && settings.requirepass.is_empty()
+    {
+        return Err(format!(
+            "--cluster-tls {address}: open to the network without a password; add \
+             --requirepass-file or listen on 127.0.0.1"
+        ));
+    }
+    if let Listen::At(admin) = options.admin
+        && !admin.ip().is_loopback()
+    {
+        return Err(format!(
+            "--admin {admin}: anybody could read there; listen on 127.0.0.1, and open --admin-tls to \
+             other machines"
+        ));
+    }
+    Ok(())
+}
+
+pub(crate) fn address_of(listener: &std::net::TcpListener) -> Result<SocketAddr, String> {
+    listener.local_addr().map_err(|error| format!("a listener has no address: {error}"))
+}

@@ -1,0 +1,236 @@
+//! Crashes at random moments under load, each restart with another number of shards. What was
+//! acknowledged with `always` is there, and no operation is half there.
+//!
+//! By hand, more of them, and power cuts on a file system of their own:
+//! `CORELANE_CRASHES=200 cargo test --test black_box crashes:: -- --include-ignored --nocapture`
+
+use std::collections::VecDeque;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+
+use super::durability::{Disk, start};
+use support::node::fresh_dir;
+use support::resp::request;
+use support::rng::Rng;
+use support::{Client, Value};
+
+/// Crashes of one run in `./test`.
+const CRASHES: usize = 4;
+const CLIENTS: usize = 4;
+/// Rounds of all clients before a crash, at most.
+const MOST_ROUNDS: usize = 250;
+/// What `everysec` may lose.
+const SECOND: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Each client counts and moves things from home to home. These slots are on the first and on the
+/// last shard, however many there are.
+const HOMES: [&str; 2] = ["{hello}", "{foo}"];
+
+fn key(home: i64, client: usize, what: &str) -> String {
+    format!("{}:{client}:{what}", HOMES[(home % 2) as usize])
+}
+
+/// What a client does to get from the number before to `n`: as one transaction, or one by one.
+fn round(client: usize, n: i64) -> Vec<Vec<String>> {
+    let (from, to) = (n + 1, n);
+    let (one, two) = (key(0, client, "number"), key(1, client, "number"));
+    let number = n.to_string();
+    let line = |words: &[&str]| words.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let place = |what| (key(from, client, what), key(to, client, what));
+    let (ball, set, list) = (place("ball"), place("set"), place("list"));
+    let work = [
+        line(&["MSET", &one, &number, &two, &number]),
+        line(&["RENAME", &ball.0, &ball.1]),
+        line(&["SMOVE", &set.0, &set.1, "member"]),
+        line(&["LMOVE", &list.0, &list.1, "LEFT", "RIGHT"]),
+    ];
+    if client.is_multiple_of(2) {
+        [&[line(&["MULTI"])][..], &work, &[line(&["EXEC"])]].concat()
+    } else {
+        work.to_vec()
+    }
+}
+
+/// How far a client has come.
+#[derive(Default)]
+struct Progress {
+    /// The number that it was told is stored, and the one that it has asked for.
+    told: i64,
+    asked: i64,
+    /// Where it began.
+    began: i64,
+    /// What it was told in the last seconds.
+    lately: VecDeque<(Instant, i64)>,
+}
+
+impl Progress {
+    /// What it had been told this long before.
+    fn told_before(&self, then: Instant) -> i64 {
+        self.lately.iter().rev().find(|(at, _)| *at <= then).map_or(self.began, |(_, n)| *n)
+    }
+}
+
+/// Counts on from a number until the node has gone.
+fn play(node: SocketAddr, client: usize, from: i64, rounds: &AtomicU64) -> Progress {
+    let mut progress = Progress { told: from, asked: from, began: from, ..Progress::default() };
+    let Ok(mut connection) = Client::try_connect(node) else { return progress };
+    let mut answers = |words: &[String]| {
+        connection.stream.write_all(&request(words)).is_ok()
+            && matches!(connection.try_reply(), Ok(Some(reply)) if !reply.is_error())
+    };
+    loop {
+        progress.asked = progress.told + 1;
+        if !round(client, progress.asked).iter().all(|words| answers(words)) {
+            return progress;
+        }
+        progress.told = progress.asked;
+        progress.lately.push_back((Instant::now(), progress.told));
+        if progress.lately.len() > 100_000 {
+            progress.lately.pop_front();
+        }
+        rounds.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// What a restart has left of a client's things; brings them to where the next round expects them.
+fn look(node: &mut Client, client: usize) -> i64 {
+    let numbers = [0, 1].map(|home| node.command(&["GET", &key(home, client, "number")]));
+    assert_eq!(numbers[0], numbers[1], "half an MSET of client {client}");
+    let number: i64 = numbers[0].text().parse().expect("a number");
+    for (what, count, back) in
+        [("ball", "EXISTS", "RENAME"), ("set", "SCARD", "SMOVE"), ("list", "LLEN", "LMOVE")]
+    {
+        let there = [0, 1].map(|home| node.command(&[count, &key(home, client, what)]).int());
+        assert_eq!(there[0] + there[1], 1, "half of what moves a {what} of client {client}");
+        if there[(number % 2) as usize] == 1 {
+            continue;
+        }
+        assert!(client % 2 == 1, "half a transaction of client {client}: {what} at {number}");
+        let (from, to) = (key(number + 1, client, what), key(number, client, what));
+        let more: &[&str] = match back {
+            "SMOVE" => &["member"],
+            "LMOVE" => &["LEFT", "RIGHT"],
+            _ => &[],
+        };
+        let moved = node.command(&[&[back, &from, &to], more].concat());
+        assert!(!moved.is_error(), "{moved:?}");
+    }
+    number
+}
+
+/// What ends a node.
+enum Crash<'a> {
+    Kill,
+    PowerCut(&'a mut Disk),
+}
+
+/// Crashes a node again and again. `times`: whether it is quiet enough here to judge by the clock.
+fn crash(driver: &str, durability: &str, how: &mut Crash<'_>, crashes: usize, times: bool) {
+    let folder = match how {
+        Crash::Kill => fresh_dir(),
+        Crash::PowerCut(disk) => disk.at.clone(),
+    };
+    let data = folder.join("data").display().to_string();
+    let mut rng = Rng::new(crashes as u64);
+    let mut before: Vec<Progress> = Vec::new();
+    let mut ended = Instant::now();
+    for number in 0..=crashes {
+        let mut node = start(driver, &data, durability, [2, 1, 3, 2, 4][number % 5]);
+        let mut client = node.client();
+        if before.is_empty() {
+            set_up(&mut client);
+            before.extend((0..CLIENTS).map(|_| Progress::default()));
+        }
+        let found: Vec<i64> = (0..CLIENTS).map(|n| look(&mut client, n)).collect();
+        for (n, (found, before)) in found.iter().zip(&before).enumerate() {
+            let least = match durability {
+                "always" => before.told,
+                _ if times => before.told_before(ended - SECOND),
+                _ => 0,
+            };
+            let range = least..=before.asked;
+            assert!(
+                range.contains(found),
+                "crash {number}: client {n} is at {found}, not {range:?}"
+            );
+        }
+        if number == crashes {
+            drop(node);
+            return std::fs::remove_dir_all(&data).expect("remove what it has stored");
+        }
+        let goal = rng.between(1, MOST_ROUNDS) as u64;
+        let rounds = Arc::new(AtomicU64::new(0));
+        let players: Vec<_> = (0..CLIENTS)
+            .map(|n| {
+                let (node, from, rounds) = (node.resp, found[n], rounds.clone());
+                std::thread::spawn(move || play(node, n, from, &rounds))
+            })
+            .collect();
+        if rng.chance(50) {
+            client.call("BGSAVE");
+        }
+        wait_for(&rounds, goal);
+        ended = Instant::now();
+        if let Crash::PowerCut(disk) = how {
+            disk.cut_power();
+        }
+        node.signal(Signal::KILL);
+        node.wait(TIMEOUT);
+        before = players.into_iter().map(|player| player.join().expect("a client")).collect();
+        drop(node);
+        if let Crash::PowerCut(disk) = how {
+            disk.mount_again();
+        }
+    }
+}
+
+fn set_up(client: &mut Client) {
+    for n in 0..CLIENTS {
+        let [number, ball, set, list] =
+            ["number", "ball", "set", "list"].map(|what| key(0, n, what));
+        let other = key(1, n, "number");
+        assert_eq!(client.command(&["MSET", &number, "0", &other, "0", &ball, "x"]), Value::ok());
+        assert_eq!(client.command(&["SADD", &set, "member"]), Value::Int(1));
+        assert_eq!(client.command(&["RPUSH", &list, "element"]), Value::Int(1));
+    }
+}
+
+fn wait_for(rounds: &AtomicU64, goal: u64) {
+    let end = Instant::now() + TIMEOUT;
+    while rounds.load(Ordering::Relaxed) < goal {
+        assert!(Instant::now() < end, "{} of {goal} rounds", rounds.load(Ordering::Relaxed));
+        std::thread::sleep(Duration::from_micros(200));
+    }
+}
+
+/// By hand there can be more of them, on a machine that does nothing else.
+fn asked() -> Option<usize> {
+    std::env::var("CORELANE_CRASHES").ok().map(|count| count.parse().expect("a number"))
+}
+
+fn nothing_acknowledged_is_lost_nor_half_there(driver: &str) {
+    crash(driver, "always", &mut Crash::Kill, asked().unwrap_or(CRASHES), false);
+}
+
+fn no_operation_is_half_there(driver: &str) {
+    let asked = asked();
+    crash(driver, "everysec", &mut Crash::Kill, asked.unwrap_or(CRASHES), asked.is_some());
+}
+
+on_each_driver!(nothing_acknowledged_is_lost_nor_half_there, no_operation_is_half_there);
+
+#[test]
+#[ignore = "takes long: see the module's text"]
+fn power_cuts() {
+    for durability in ["always", "everysec"] {
+        let mut disk = Disk::new(&fresh_dir());
+        let crashes = asked().unwrap_or(CRASHES);
+        crash("uring", durability, &mut Crash::PowerCut(&mut disk), crashes, true);
+    }
+}

@@ -1,0 +1,482 @@
+//! What a crash takes back: nothing that was acknowledged with `always`, and with the default
+//! nothing that is older than a second, whatever the number of shards is afterwards.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::cache::stalled_shard::key_of;
+use rustix::process::Signal;
+use support::node::fresh_dir;
+use support::peer::free_address;
+use support::small_disk::SmallDisk;
+use support::stall::Stall;
+use support::{Client, Node, Options, Value, eventually, resp, tools};
+
+/// Room for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) fn start(driver: &str, data: &str, durability: &str, shards: usize) -> Node {
+    let shards = shards.to_string();
+    let args = ["--data-dir", data, "--durability", durability, "--shards", &shards];
+    let args = args.map(String::from).to_vec();
+    Node::start_with(Options { args, ..Options::driver(driver) })
+}
+
+fn array(items: &[&str]) -> Value {
+    Value::Array(items.iter().map(|item| Value::Bulk(item.as_bytes().to_vec())).collect())
+}
+
+fn kill(mut node: Node) {
+    node.signal(Signal::KILL);
+    node.wait(TIMEOUT);
+}
+
+fn nothing_acknowledged_is_lost(driver: &str) {
+    let data = fresh_dir().join("data").display().to_string();
+    let mut next = 0;
+    for shards in [1, 3, 2, 1] {
+        let node = start(driver, &data, "always", shards);
+        let mut client = node.client();
+        for n in 0..next {
+            assert_eq!(client.command(&["GET", &format!("key{n}")]).text(), n.to_string());
+        }
+        let end = Instant::now() + Duration::from_millis(300);
+        while Instant::now() < end {
+            let set = client.command(&["SET", &format!("key{next}"), &next.to_string()]);
+            assert_eq!(set, Value::ok());
+            next += 1;
+        }
+        assert!(next > 0, "something was written");
+        kill(node);
+    }
+}
+
+/// Scripts of operators turn it on where they need it.
+fn appendfsync_changes_while_the_node_runs(driver: &str) {
+    let data = fresh_dir().join("data").display().to_string();
+    let mut next = 0;
+    for _ in 0..3 {
+        let node = start(driver, &data, "everysec", 2);
+        let (mut operator, mut client) = (node.client(), node.client());
+        assert_eq!(client.call("DBSIZE").int(), next);
+        assert_eq!(operator.call("CONFIG SET appendfsync always"), Value::ok());
+        for _ in 0..50 {
+            assert_eq!(client.command(&["SET", &format!("key{next}"), "value"]), Value::ok());
+            next += 1;
+        }
+        kill(node);
+    }
+    let node = start(driver, &data, "always", 1);
+    let mut client = node.client();
+    assert_eq!(client.call("DBSIZE").int(), next);
+    assert_eq!(client.call("CONFIG SET appendfsync everysec"), Value::ok());
+    assert_eq!(client.call("CONFIG GET appendfsync"), array(&["appendfsync", "everysec"]));
+    for refused in ["no", "sometimes"] {
+        let said = client.call(&format!("CONFIG SET appendfsync {refused}")).text();
+        assert!(said.contains("every second") || said.contains("one of the following"), "{said}");
+    }
+}
+
+/// A script that a crash ends in the middle has never been.
+fn half_a_script_is_not_kept(driver: &str) {
+    let data = fresh_dir().join("data").display().to_string();
+    for (shards, script) in [
+        (1, "redis.call('set', KEYS[1], 1) while true do end"),
+        (3, "redis.call('set', KEYS[1], 1) while true do end"),
+        (3, "for n = 1, 20 do redis.call('set', 'k' .. n, 1) end while true do end"),
+    ] {
+        let node = start(driver, &data, "always", shards);
+        let (mut client, mut other) = (node.client(), node.client());
+        assert_eq!(
+            client.command(&["EVAL", "return redis.call('incr', 'r' .. 'uns')", "0"]).int(),
+            1
+        );
+        client.send(&resp::request(&["EVAL", script, "1", "k1"]));
+        eventually("a script that has written", Duration::from_secs(10), || {
+            match other.call("SCRIPT KILL") {
+                Value::Error(why) => why.starts_with(b"UNKILLABLE"),
+                // It had not written yet, and has ended.
+                _ => {
+                    client.send(&resp::request(&["EVAL", script, "1", "k1"]));
+                    false
+                }
+            }
+        });
+        kill(node);
+        let node = start(driver, &data, "always", 2);
+        let mut client = node.client();
+        assert_eq!(client.call("DEL runs").int(), 1, "what had ended is there");
+        assert_eq!(client.call("DBSIZE").int(), 0, "{script}");
+        kill(node);
+    }
+}
+
+fn what_is_older_than_a_second_stays(driver: &str) {
+    let data = fresh_dir().join("data").display().to_string();
+    let node = start(driver, &data, "everysec", 2);
+    let mut client = node.client();
+    client.call("SET greeting hello");
+    client.call("SET gone x");
+    client.call("DEL gone");
+    client.call("SET part hello");
+    client.call("APPEND part !");
+    client.call("SET expiring x");
+    client.call("PEXPIRE expiring 1");
+    client.call("HSET hash a 1 b 2");
+    client.call("HDEL hash a");
+    client.call("RPUSH list 1 2 3");
+    client.call("LPOP list");
+    client.call("SADD set a b");
+    client.call("ZADD ranking 2 b 1 a");
+    client.call("SUNIONSTORE union set nothing");
+    client.call("RENAME ranking ranks");
+    client.call("SELECT 3");
+    client.call("SET other x");
+    client.call("SWAPDB 3 4");
+    std::thread::sleep(Duration::from_secs(2));
+    kill(node);
+    let node = start(driver, &data, "everysec", 3);
+    let mut client = node.client();
+    assert_eq!(client.call("GET greeting").text(), "hello");
+    assert_eq!(client.call("GET part").text(), "hello!");
+    assert_eq!(client.call("EXISTS gone expiring"), Value::Int(0));
+    assert_eq!(client.call("HGETALL hash"), array(&["b", "2"]));
+    assert_eq!(client.call("LRANGE list 0 -1"), array(&["2", "3"]));
+    assert_eq!(client.call("SCARD union"), Value::Int(2));
+    assert_eq!(client.call("ZRANGE ranks 0 -1"), array(&["a", "b"]));
+    client.call("SELECT 4");
+    assert_eq!(client.call("GET other").text(), "x");
+}
+
+fn a_directory_belongs_to_one_node(driver: &str) {
+    let data = fresh_dir().join("data").display().to_string();
+    let first = start(driver, &data, "everysec", 1);
+    let args = vec!["--data-dir".into(), data];
+    let refused = Node::try_start(Options { args, ..Options::driver(driver) });
+    let said = refused.err().expect("it is in use");
+    assert!(said.contains(&format!("({})", first.resp)), "it says whose it is: {said}");
+}
+
+/// A file system of the test's own, whose disk can be stopped.
+pub(crate) struct Disk {
+    pub(crate) at: PathBuf,
+    image: PathBuf,
+}
+
+impl Disk {
+    pub(crate) fn new(folder: &Path) -> Self {
+        let (image, at) = (folder.join("image"), folder.join("disk"));
+        fs::create_dir_all(&at).expect("a folder");
+        File::create(&image).and_then(|file| file.set_len(1 << 30)).expect("an image");
+        must(Command::new("mkfs.ext4").arg("-q").arg(&image));
+        let disk = Self { at, image };
+        disk.mount();
+        disk
+    }
+
+    fn mount(&self) {
+        must(Command::new("mount").args(["-o", "loop"]).args([&self.image, &self.at]));
+    }
+
+    /// As in a power cut: what was not synced is gone, and nothing is written any more.
+    pub(crate) fn cut_power(&self) {
+        // EXT4_IOC_SHUTDOWN; 2: the file system's own journal is not written out either.
+        let script = "import fcntl, os, struct, sys; folder = os.open(sys.argv[1], os.O_RDONLY); \
+                      fcntl.ioctl(folder, 0x8004587d, struct.pack('I', 2))";
+        must(Command::new("python3").args(["-c", script]).arg(&self.at));
+    }
+
+    /// The power is back. Nobody may use the disk.
+    pub(crate) fn mount_again(&mut self) {
+        must(Command::new("umount").arg(&self.at));
+        // A copy, since another namespace may still have the old one mounted, stopped as it is.
+        let copy =
+            self.image.with_extension(if self.image.extension().is_some() { "" } else { "b" });
+        must(Command::new("cp").arg("--sparse=always").args([&self.image, &copy]));
+        let _ = fs::remove_file(std::mem::replace(&mut self.image, copy));
+        self.mount();
+    }
+
+    /// Writes wait from now on.
+    fn stop(&self) -> StoppedDisk {
+        let script = "fsfreeze --freeze \"$1\" && echo; read _; fsfreeze --unfreeze \"$1\"";
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script, "sh"]).arg(&self.at);
+        let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("sh");
+        let said = shell.stdout.as_mut().expect("a pipe").read(&mut [0]).expect("an answer");
+        assert_eq!(said, 1, "the disk has been stopped");
+        StoppedDisk(shell)
+    }
+}
+
+/// Goes on when this is dropped, or when the test ends in whatever way: a node that waits for its
+/// disk cannot even be killed.
+struct StoppedDisk(Child);
+
+impl Drop for StoppedDisk {
+    fn drop(&mut self) {
+        drop(self.0.stdin.take());
+        let status = self.0.wait();
+        assert!(status.is_ok_and(|status| status.success()), "the disk goes on");
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        let status = Command::new("umount").arg("-l").arg(&self.at).status();
+        assert!(status.is_ok_and(|status| status.success()), "unmount {}", self.at.display());
+        let _ = fs::remove_file(&self.image);
+    }
+}
+
+fn must(command: &mut Command) {
+    tools::must(command, TIMEOUT);
+}
+
+/// While the disk does not keep up, who writes waits and who reads is served; memory has a bound.
+fn a_slow_disk_slows_writers_down(driver: &str) {
+    const VALUES: usize = 2_000;
+    let disk = Disk::new(&fresh_dir());
+    let node = start(driver, &disk.at.join("data").display().to_string(), "everysec", 2);
+    let mut reader = node.client();
+    assert_eq!(reader.call("SET before x"), Value::ok());
+    let stopped = disk.stop();
+    // 200 MB over the same ten keys, so that only what waits for the disk takes memory.
+    let mut writer = node.client();
+    let writes = std::thread::spawn(move || {
+        let value = "v".repeat(100_000);
+        (0..VALUES).all(|n| writer.command(&["SET", &format!("{}", n % 10), &value]) == Value::ok())
+    });
+    let end = Instant::now() + TIMEOUT;
+    while node.metric("corelane_journal_waiting_connections") == 0.0 {
+        assert!(Instant::now() < end && !writes.is_finished(), "the writer was never stopped");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    assert_eq!(reader.call("GET before").text(), "x");
+    assert!(!writes.is_finished(), "it waits for the disk");
+    let held = node.resident_bytes();
+    assert!(held < 180 << 20, "{held} bytes are held");
+    drop(stopped);
+    assert!(writes.join().expect("the writer"), "each write is acknowledged in the end");
+    assert!(node.metric("corelane_journal_waits_total") >= 1.0);
+}
+
+/// Redis' commands for snapshots, for the scripts that use them.
+fn snapshots_are_taken_when_asked_for(driver: &str) {
+    let data = fresh_dir().join("data").display().to_string();
+    let node = start(driver, &data, "everysec", 2);
+    let mut client = node.client();
+    (0..5).for_each(|n| assert_eq!(client.call(&format!("SET key{n} {n}")), Value::ok()));
+    assert_eq!(node.info("rdb_changes_since_last_save"), "5");
+    assert_eq!((node.info("rdb_saves"), node.info("aof_enabled")), ("0".into(), "1".into()));
+    assert_eq!(client.call("SAVE"), Value::ok());
+    assert_eq!(node.info("rdb_changes_since_last_save"), "0");
+    assert_eq!(node.info("rdb_last_bgsave_status"), "ok");
+    let saved = client.call("LASTSAVE");
+    assert_eq!(Value::Int(node.info("rdb_last_save_time").parse().expect("seconds")), saved);
+    client.send(b"BGSAVE\r\nBGSAVE SCHEDULE\r\nBGREWRITEAOF\r\n");
+    let rewriting = "Background append only file rewriting scheduled";
+    assert_eq!(client.reply().text(), "Background saving started");
+    assert_eq!(client.reply().text(), "ERR Background save already in progress");
+    assert_eq!(client.reply().text(), rewriting);
+    eventually("both are stored", TIMEOUT, || node.info("rdb_bgsave_in_progress") == "0");
+    assert_eq!(node.info("rdb_saves"), "3");
+    let rewriting = "Background append only file rewriting started";
+    assert_eq!(client.call("BGREWRITEAOF").text(), rewriting);
+    eventually("the journal is cut", TIMEOUT, || node.info("aof_rewrite_in_progress") == "0");
+    assert_eq!(client.call("BGSAVE now").text(), "ERR syntax error");
+    kill(node);
+    let node = start(driver, &data, "everysec", 1);
+    assert_eq!(node.client().call("GET key4").text(), "4");
+}
+
+/// Collections of several megabytes are written down in steps, and change between them.
+fn large_collections_change_while_they_are_saved(driver: &str) {
+    const ITEMS: usize = 20_000;
+    const AT_ONCE: usize = 500;
+    let data = fresh_dir().join("data").display().to_string();
+    let node = start(driver, &data, "always", 1);
+    let mut client = node.client();
+    let long = |n: usize| format!("{n:0150}");
+    let add = |client: &mut Client, from: usize| {
+        let numbers = || from..from + AT_ONCE;
+        let fields = numbers().flat_map(|n| [n.to_string(), long(n)]);
+        let hash: Vec<_> = ["HSET", "hash"].map(String::from).into_iter().chain(fields).collect();
+        let elements = numbers().map(long);
+        let list: Vec<_> =
+            ["LPUSH", "list"].map(String::from).into_iter().chain(elements).collect();
+        assert!(client.command(&hash).int() >= 0 && client.command(&list).int() > 0);
+    };
+    (0..ITEMS).step_by(AT_ONCE).for_each(|from| add(&mut client, from));
+    for round in 0..3 {
+        assert!(client.call("BGSAVE").text().contains("started"));
+        let mut number = 0;
+        while node.info("rdb_bgsave_in_progress") == "1" {
+            number += 1;
+            add(&mut client, ITEMS + number * AT_ONCE + round);
+            client.call(&format!("HDEL hash {} {}", number * 7, number * 11));
+            client.call(&format!("LTRIM list {} -{}", number % 9, 1 + number % 5));
+        }
+    }
+    let fields = |client: &mut Client| {
+        let all = client.call("HGETALL hash");
+        let mut pairs = all.items().chunks(2).map(<[_]>::to_vec).collect::<Vec<_>>();
+        pairs.sort_by_key(|pair| pair[0].text());
+        pairs
+    };
+    let (hash, list) = (fields(&mut client), client.call("LRANGE list 0 -1"));
+    kill(node);
+    let node = start(driver, &data, "always", 2);
+    let mut client = node.client();
+    assert!(fields(&mut client) == hash, "{} fields", hash.len());
+    assert!(client.call("LRANGE list 0 -1") == list, "{} elements", list.items().len());
+}
+
+fn config_says_what_holds(driver: &str) {
+    let folder = fresh_dir();
+    fs::create_dir_all(&folder).expect("a folder");
+    let (data, file) = (folder.join("data"), folder.join("keyspace.yaml"));
+    let document = "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {name: default}\n\
+                    spec: {durability: always}\n";
+    fs::write(&file, document).expect("a document");
+    let (data, file) = (data.display().to_string(), file.display().to_string());
+    let from_document = ["--data-dir", &data, "--config", &file].map(String::from).to_vec();
+    let flag = ["--durability", "everysec"].map(String::from);
+    let flagged = [&from_document[..], &flag].concat();
+    for (args, holds) in [(from_document, "always"), (flagged, "everysec")] {
+        let node = Node::start_with(Options { args, ..Options::driver(driver) });
+        let mut client = node.client();
+        let shown = client.call("CONFIG GET appendfsync");
+        assert_eq!(shown, array(&["appendfsync", holds]));
+        assert_eq!(client.call("CONFIG GET appendonly"), array(&["appendonly", "yes"]));
+        assert_eq!(client.call(&format!("CONFIG SET appendfsync {holds}")), Value::ok());
+        let refused = client.call("CONFIG SET appendonly no").text();
+        assert!(refused.contains("--durability"), "{refused}");
+    }
+    let args = ["--durability", "none"].map(String::from).to_vec();
+    let node = Node::start_with(Options { args, ..Options::driver(driver) });
+    let mut client = node.client();
+    assert_eq!(client.call("CONFIG GET appendonly"), array(&["appendonly", "no"]));
+    for command in ["BGSAVE", "SAVE", "BGREWRITEAOF"] {
+        let refused = client.call(command).text();
+        assert!(refused.contains("--durability none"), "{refused}");
+    }
+}
+
+/// Who waits for a disk that has failed is let go, and all others are served.
+fn a_disk_fails(driver: &str) {
+    let disk = Disk::new(&fresh_dir());
+    let mut node = start(driver, &disk.at.join("data").display().to_string(), "always", 2);
+    let (mut writer, mut idle) = (node.client(), node.client());
+    assert_eq!(writer.call("SET before x"), Value::ok());
+    disk.cut_power();
+    writer.send(b"SET lost y\r\n");
+    assert_eq!(writer.until_closed(), b"", "nobody knows what became of it");
+    for client in [&mut idle, &mut node.client()] {
+        assert_eq!(client.call("PING").text(), "PONG");
+        assert_eq!(client.call("GET before").text(), "x");
+        assert!(client.call("SET refused z").text().starts_with("MISCONF"));
+    }
+    node.signal(Signal::TERM);
+    assert_eq!(node.wait(TIMEOUT).code(), Some(0));
+}
+
+/// A shard that hears of it last makes nobody wait once the others serve.
+fn a_shard_stands_still_while_a_disk_fails(driver: &str) {
+    let disk = Disk::new(&fresh_dir());
+    let node = start(driver, &disk.at.join("data").display().to_string(), "always", 2);
+    let (mut writer, mut late) = (node.cluster_client(0), node.cluster_client(1));
+    assert_eq!(late.call("PING").text(), "PONG");
+    let stall = Stall::of(&node, "shard-1");
+    disk.cut_power();
+    writer.send(&resp::request(&["SET", &key_of(0, 0), "lost"]));
+    assert_eq!(writer.until_closed(), b"");
+    late.send(b"PING\r\n");
+    drop(stall);
+    assert_eq!(late.reply().text(), "PONG");
+}
+
+/// The same while a disk is full: all is well again once there is room.
+fn a_disk_is_full(driver: &str) {
+    let folder = fresh_dir();
+    let disk = SmallDisk::new(&folder, 200);
+    let node = start(driver, &folder.join("data").display().to_string(), "always", 2);
+    let mut other = node.client();
+    assert_eq!(other.call("SET before x"), Value::ok());
+    disk.fill();
+    let large = resp::request(&["SET", "large", &"v".repeat(9 << 20)]);
+    let mut writers = [node.client(), node.client(), node.client()];
+    writers.iter_mut().for_each(|writer| writer.send(&large));
+    eventually("writes are refused", TIMEOUT, || {
+        let mut client = node.client();
+        client.send(b"SET small y\r\n");
+        client
+            .try_reply()
+            .is_ok_and(|reply| reply.is_some_and(|it| it.text().starts_with("MISCONF")))
+    });
+    assert_eq!(node.client().call("GET before").text(), "x");
+    disk.free();
+    eventually("writes are taken", TIMEOUT, || node.client().call("SET small y") == Value::ok());
+}
+
+/// The journal may still write them.
+fn deleted_values_make_room(driver: &str) {
+    let data = fresh_dir().join("data").display().to_string();
+    let args = ["--data-dir", &data, "--maxmemory", "20mb"].map(String::from).to_vec();
+    let node = Node::start_with(Options { args, ..Options::driver(driver) });
+    let (mut client, value) = (node.client(), "x".repeat(1_000_000));
+    for round in 0..200 {
+        assert_eq!(client.command(&["SET", "page", &value]), Value::ok(), "round {round}");
+        assert_eq!(client.call("DEL page"), Value::Int(1));
+    }
+    eventually("their memory is given back", TIMEOUT, || {
+        let info = client.call("INFO memory").text();
+        let used = info.lines().find_map(|line| line.strip_prefix("used_memory:"));
+        used.expect("a line").parse::<u64>().expect("a number") < 2_000_000
+    });
+}
+
+/// Scripts wait for the port of a new node, and then send commands.
+fn clients_that_come_early_are_served(driver: &str) {
+    let data = fresh_dir().join("data").display().to_string();
+    for shards in ["1", "2", "1"] {
+        let address = free_address();
+        let early = std::thread::spawn(move || {
+            let mut client = loop {
+                match Client::try_connect(address) {
+                    Ok(client) => break client,
+                    Err(_) => std::thread::yield_now(),
+                }
+            };
+            [client.call("INCR starts"), client.call("INCR others")]
+        });
+        let resp = address.to_string();
+        let args = ["--resp", &resp, "--data-dir", &data, "--shards", shards];
+        let args = args.map(String::from).to_vec();
+        let node = Node::start_with(Options { args, ..Options::driver(driver) });
+        for reply in early.join().expect("a client") {
+            assert!(matches!(reply, Value::Int(_)), "{reply:?}");
+        }
+        drop(node);
+    }
+}
+
+on_each_driver!(
+    deleted_values_make_room,
+    clients_that_come_early_are_served,
+    a_disk_fails,
+    a_shard_stands_still_while_a_disk_fails,
+    a_disk_is_full,
+    snapshots_are_taken_when_asked_for,
+    large_collections_change_while_they_are_saved,
+    appendfsync_changes_while_the_node_runs,
+    config_says_what_holds,
+    a_slow_disk_slows_writers_down,
+    nothing_acknowledged_is_lost,
+    half_a_script_is_not_kept,
+    what_is_older_than_a_second_stays,
+    a_directory_belongs_to_one_node,
+);

@@ -1,0 +1,13 @@
+//! The cache: cluster ports, durability, memory limits, import and export.
+
+pub(crate) mod cluster;
+pub(crate) mod cluster_clients;
+pub(crate) mod cluster_differential;
+pub(crate) mod cluster_isolation;
+pub(crate) mod crashes;
+pub(crate) mod durability;
+pub(crate) mod memory_limit;
+pub(crate) mod shards;
+pub(crate) mod stalled_shard;
+pub(crate) mod throttle;
+pub(crate) mod transfer;

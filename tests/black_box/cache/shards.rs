@@ -1,0 +1,330 @@
+//! Several shards answer as one server: what spans them is atomic and isolated, nothing is lost
+//! when one is busy, and the node says how many it runs and where.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use support::resp::{self, Value};
+use support::rng::Rng;
+use support::{Client, Node, Options, eventually};
+
+const ACCOUNTS: usize = 16;
+const TOTAL: i64 = 1_600;
+/// Rounds of each who takes part.
+const ROUNDS: u64 = 500;
+
+fn start(driver: &str, shards: u16) -> Node {
+    Node::start_with(Options::driver(driver).arg("--shards").arg(shards.to_string()))
+}
+
+fn account(n: usize) -> String {
+    format!("account:{n}")
+}
+
+/// Moves money between accounts of any shards until `stop`; counts how often.
+fn transfer(client: &mut Client, seed: u64, stop: &AtomicBool, done: &AtomicU64) {
+    let mut rng = Rng::new(seed);
+    while !stop.load(Ordering::Relaxed) {
+        let (from, to) = (account(rng.below(ACCOUNTS)), account(rng.below(ACCOUNTS)));
+        let amount = (1 + rng.below(50)).to_string();
+        let mut script = resp::request(&["MULTI"]);
+        script.extend(resp::request(&["DECRBY", &from, &amount]));
+        script.extend(resp::request(&["INCRBY", &to, &amount]));
+        script.extend(resp::request(&["EXEC"]));
+        client.send(&script);
+        let replies = client.replies(4);
+        assert_eq!(replies[3].items().len(), 2, "{replies:?}");
+        done.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+fn sum(values: &[Value]) -> i64 {
+    values.iter().map(|value| value.text().parse::<i64>().expect("an amount")).sum()
+}
+
+/// What a reader sees at one moment adds up, by MGET and within a transaction.
+fn audit(client: &mut Client, stop: &AtomicBool, done: &AtomicU64) {
+    let mut names = vec!["MGET".to_string()];
+    names.extend((0..ACCOUNTS).map(account));
+    while !stop.load(Ordering::Relaxed) {
+        assert_eq!(sum(client.command(&names).items()), TOTAL, "money was made or lost");
+        let mut script = resp::request(&["MULTI"]);
+        (0..ACCOUNTS).for_each(|n| script.extend(resp::request(&["GET", &account(n)])));
+        script.extend(resp::request(&["EXEC"]));
+        client.send(&script);
+        let replies = client.replies(ACCOUNTS + 2);
+        assert_eq!(sum(replies[ACCOUNTS + 1].items()), TOTAL, "within a transaction");
+        done.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Two names of which one moves; both at once are set alike.
+fn twins(client: &mut Client, other: &mut Client, stop: &AtomicBool, done: &AtomicU64) {
+    while !stop.load(Ordering::Relaxed) {
+        let round = done.load(Ordering::Relaxed);
+        let value = round.to_string();
+        assert_eq!(client.command(&["MSET", "twin:a", &value, "twin:b", &value]), Value::ok());
+        let seen = other.call("MGET twin:a twin:b");
+        assert_eq!(seen.items()[0], seen.items()[1], "half of an MSET was seen");
+        let (from, to) =
+            if round.is_multiple_of(2) { ("here", "there") } else { ("there", "here") };
+        assert_eq!(client.command(&["RENAME", from, to]), Value::ok());
+        assert_eq!(other.call("EXISTS here there").int(), 1, "a moving value was seen twice");
+        done.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+fn what_spans_shards_is_atomic(driver: &str) {
+    for shards in [2, 3] {
+        let node = start(driver, shards);
+        let mut first = node.client();
+        for n in 0..ACCOUNTS {
+            let opening = (TOTAL / ACCOUNTS as i64).to_string();
+            assert_eq!(first.command(&["SET", &account(n), &opening]), Value::ok());
+        }
+        first.call("MSET twin:a 0 twin:b 0 here value");
+        let (stop, done) = (AtomicBool::new(false), [const { AtomicU64::new(0) }; 7]);
+        std::thread::scope(|scope| {
+            let mut workers = Vec::new();
+            for (n, done) in done.iter().enumerate() {
+                let (mut client, mut other, stop) = (node.client(), node.client(), &stop);
+                workers.push(scope.spawn(move || match n {
+                    0..4 => transfer(&mut client, n as u64 + 1, stop, done),
+                    4 | 5 => audit(&mut client, stop, done),
+                    _ => twins(&mut client, &mut other, stop, done),
+                }));
+            }
+            let enough = || done.iter().all(|done| done.load(Ordering::Relaxed) >= ROUNDS);
+            let end = Instant::now() + Duration::from_secs(60);
+            // One that has ended has found something, and panics below.
+            while !enough() && Instant::now() < end && !workers.iter().any(|w| w.is_finished()) {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            stop.store(true, Ordering::Relaxed);
+            workers.into_iter().for_each(|worker| worker.join().expect("a worker"));
+            assert!(enough(), "{shards} shards: rounds of each: {done:?}");
+        });
+        assert_eq!(first.call("DBSIZE").int(), ACCOUNTS as i64 + 3);
+    }
+}
+
+/// Counters kept by WATCH over two shards lose no update.
+fn watched_counters_lose_nothing(driver: &str) {
+    const EACH: usize = 100;
+    let node = start(driver, 2);
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            let mut client = node.client();
+            scope.spawn(move || (0..EACH).for_each(|_| increment_both(&mut client)));
+        }
+    });
+    let mut client = node.client();
+    let expect = Value::Bulk((4 * EACH).to_string().into_bytes());
+    assert_eq!(client.call("MGET counter:1 counter:2").items(), [expect.clone(), expect]);
+}
+
+/// Reads two counters of different shards and writes both one higher, until nobody interferes.
+fn increment_both(client: &mut Client) {
+    let end = Instant::now() + Duration::from_secs(20);
+    loop {
+        assert!(Instant::now() < end, "somebody gets through");
+        assert_eq!(client.call("WATCH counter:1 counter:2"), Value::ok());
+        let seen = client.call("MGET counter:1 counter:2");
+        let next = match &seen.items()[0] {
+            Value::Bulk(text) => String::from_utf8_lossy(text).parse::<u64>().expect("a count") + 1,
+            _ => 1,
+        };
+        client.call("MULTI");
+        client.command(&["MSET", "counter:1", &next.to_string(), "counter:2", &next.to_string()]);
+        if client.call("EXEC") != Value::NullArray {
+            return;
+        }
+    }
+}
+
+/// A key that transactions over shards hold at any time, since more of them are always in line,
+/// is read and written by single commands before too many others have their turn.
+fn single_commands_have_their_turn(driver: &str) {
+    const HOLDERS: usize = 6;
+    const PIPELINED: usize = 32;
+    /// Pipelines of a holder, after which a command that waited for all of them gets its reply.
+    const EACH: usize = 1_000;
+    /// Transactions that may go before two commands in a row. Mostly each holder has one.
+    const MOST: i64 = 10 * HOLDERS as i64;
+    let node = start(driver, 2);
+    let mut script = Vec::new();
+    for _ in 0..PIPELINED {
+        script.extend(resp::request(&["MULTI"]));
+        script.extend(resp::request(&["INCR", "hot"]));
+        script.extend(resp::request(&["SET", "single", "1"]));
+        (0..4).for_each(|n| script.extend(resp::request(&["SET", &account(n), "x"])));
+        script.extend(resp::request(&["EXEC"]));
+    }
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for _ in 0..HOLDERS {
+            let (mut client, stop, script) = (node.client(), &stop, &script);
+            scope.spawn(move || {
+                for _ in 0..EACH {
+                    if stop.load(Ordering::Relaxed) {
+                        return;
+                    }
+                    client.send(script);
+                    client.replies(8 * PIPELINED);
+                }
+            });
+        }
+        // On both shards, so that one of them is not at home with the key.
+        let mut others: Vec<Client> = (0..4).map(|_| node.client()).collect();
+        // The key counts the transactions. All three commands arrive at once, so that no time of this
+        // client's own lies between the first and the last.
+        let script = [["GET", "hot"], ["INCR", "single"], ["GET", "hot"]];
+        let script: Vec<u8> = script.iter().flat_map(|words| resp::request(words)).collect();
+        let count = |value: &Value| match value {
+            Value::Bulk(text) => String::from_utf8_lossy(text).parse::<i64>().expect("a count"),
+            _ => 0,
+        };
+        let waits = (0..100).map(|n| {
+            let client = &mut others[n % 4];
+            client.send(&script);
+            let replies = client.replies(3);
+            count(&replies[2]) - count(&replies[0])
+        });
+        let longest = waits.max().unwrap_or(0);
+        stop.store(true, Ordering::Relaxed);
+        assert!(longest <= MOST, "{longest} transactions went before two commands");
+    });
+    let at_rest = || node.metric("corelane_parked_commands") == 0.0;
+    eventually("nothing is parked", Duration::from_secs(2), at_rest);
+    let held = node.client().call("GET hot").text().parse::<usize>().expect("a number");
+    assert!(held > HOLDERS * PIPELINED, "only {held} transactions");
+}
+
+/// A client of one shard is seen, and closed, by one of another.
+fn clients_of_other_shards_are_known(driver: &str) {
+    let node = start(driver, 2);
+    let mut clients: Vec<Client> = (0..6).map(|_| node.client()).collect();
+    let ids: Vec<i64> = clients.iter_mut().map(|client| client.call("CLIENT ID").int()).collect();
+    let list = clients[0].call("CLIENT LIST").text();
+    for id in &ids {
+        assert!(list.lines().any(|line| line.starts_with(&format!("id={id} "))), "{id}:\n{list}");
+    }
+    let info = clients[1].call("INFO clients").text();
+    assert!(info.contains("connected_clients:6\r\n"), "{info}");
+    for (victim, id) in ids.iter().enumerate().skip(1).rev() {
+        assert_eq!(clients[0].call(&format!("CLIENT KILL ID {id}")).int(), 1);
+        assert_eq!(clients[victim].until_closed(), b"");
+    }
+}
+
+/// Settings reach all shards at once, and the limit of memory is the node's.
+fn settings_and_memory_are_the_nodes(driver: &str) {
+    let node = start(driver, 2);
+    let (mut one, mut two) = (node.client(), node.client());
+    one.call("CONFIG SET maxmemory-policy allkeys-lru");
+    one.call("CONFIG SET maxmemory 8mb");
+    assert_eq!(two.call("CONFIG GET maxmemory").items()[1].text(), "8388608");
+    let value = "v".repeat(10_000);
+    for n in 0..3_000 {
+        let client = if n % 2 == 0 { &mut one } else { &mut two };
+        assert_eq!(client.command(&["SET", &format!("key:{n}"), &value]), Value::ok());
+    }
+    let info = two.call("INFO memory").text();
+    let used = info.lines().find_map(|line| line.strip_prefix("used_memory:")).expect("a line");
+    let used: u64 = used.parse().expect("bytes");
+    // What is under way when the limit is reached may pass it by a little.
+    assert!((4 << 20..9 << 20).contains(&used), "{used} bytes under a limit of 8 MB");
+}
+
+/// `timeout` closes silent clients although nothing else wakes their shards.
+fn silent_clients_are_closed(driver: &str) {
+    for shards in [1, 2] {
+        let node = start(driver, shards);
+        let mut clients: Vec<Client> = (0..6).map(|_| node.client()).collect();
+        node.client().call("CONFIG SET timeout 2");
+        // Not yet silent for long enough when the shards look for the first time.
+        clients.iter_mut().for_each(|client| drop(client.call("PING")));
+        for client in &mut clients {
+            assert_eq!(client.until_closed(), b"");
+        }
+    }
+}
+
+/// Long values travel to a key's home and back unharmed.
+fn long_values_cross(driver: &str) {
+    let node = start(driver, 3);
+    let mut client = node.client();
+    for n in 0..12 {
+        let value: String =
+            (0..300_000 + n * 100_000).map(|i| char::from(b'a' + (i % 23) as u8)).collect();
+        let (name, copy, moved) = (format!("long:{n}"), format!("copy:{n}"), format!("moved:{n}"));
+        assert_eq!(client.command(&["SET", &name, &value]), Value::ok());
+        assert_eq!(client.command(&["COPY", &name, &copy]).int(), 1);
+        assert_eq!(client.command(&["RENAME", &copy, &moved]), Value::ok());
+        for key in [&name, &moved] {
+            assert!(client.command(&["GET", key]).text() == value, "{key} came back changed");
+        }
+        assert_eq!(client.command(&["EXISTS", &copy]).int(), 0);
+    }
+}
+
+/// Writes of one pipeline to keys of several homes go together, and are answered in order.
+fn pipelined_writes_go_together(driver: &str) {
+    for shards in [2, 3] {
+        let node = start(driver, shards);
+        let mut client = node.client();
+        let (mut bytes, mut expected) = (Vec::new(), Vec::new());
+        for n in 0..1_000 {
+            bytes.extend(resp::request(&["SET", &format!("key:{}", n % 50), &n.to_string()]));
+            bytes.extend(resp::request(&["INCR", &format!("count:{}", n % 7)]));
+            expected.extend([Value::ok(), Value::Int(n / 7 + 1)]);
+        }
+        client.send(&bytes);
+        assert_eq!(client.replies(expected.len()), expected);
+        let (runs, requests) =
+            (node.metric("corelane_runs_total"), node.metric("corelane_run_requests_total"));
+        assert!(runs > 0.0 && requests >= 2.0 * runs, "{requests} requests in {runs} runs");
+    }
+}
+
+/// More replies than one parcel takes: some come by themselves, all in their order.
+fn many_bytes_of_replies_cross(driver: &str) {
+    const KEYS: usize = 64;
+    for shards in [2, 3] {
+        let node = start(driver, shards);
+        let mut client = node.client();
+        let value = |n: usize| {
+            let len = if n.is_multiple_of(4) { 40_000 } else { 15_000 };
+            (0..len).map(|i| char::from(b'a' + ((i + n) % 23) as u8)).collect::<String>()
+        };
+        let values: Vec<String> = (0..KEYS).map(value).collect();
+        for (n, value) in values.iter().enumerate() {
+            assert_eq!(client.command(&["SET", &format!("key:{n}"), value]), Value::ok());
+        }
+        let mut bytes = Vec::new();
+        for n in (0..KEYS).cycle().take(1_000) {
+            bytes.extend(resp::request(&["GET", &format!("key:{n}")]));
+            let name = format!("key:{n}");
+            bytes.extend(resp::request(&["MGET", &name, &name]));
+        }
+        client.send(&bytes);
+        for (round, value) in values.iter().cycle().take(1_000).enumerate() {
+            assert!(client.reply().text() == *value, "GET {round}: another value");
+            let both = client.reply();
+            assert!(both.items().iter().all(|one| one.text() == *value), "MGET {round}");
+        }
+        assert!(node.metric("corelane_replies_apart_total") > 0.0, "some came by themselves");
+    }
+}
+
+on_each_driver!(
+    pipelined_writes_go_together,
+    many_bytes_of_replies_cross,
+    what_spans_shards_is_atomic,
+    watched_counters_lose_nothing,
+    single_commands_have_their_turn,
+    clients_of_other_shards_are_known,
+    settings_and_memory_are_the_nodes,
+    silent_clients_are_closed,
+    long_values_cross,
+);

@@ -1,0 +1,181 @@
+//! The admin port for other machines: who gets in, with what, and what each may do there.
+
+use std::fs;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use support::certificates::Authority;
+use support::http_node::{Folder, manifests};
+use support::node::binary;
+use support::{Node, Options, http, tools};
+
+/// A node whose `--admin-tls` is open, and where that is.
+fn start(authority: &Authority, folder: &Folder, access: &str) -> (Node, String) {
+    let file = folder.write("access", access).display().to_string();
+    let certificate = authority.issue("node", "node.test");
+    let mut options =
+        Options::default().arg("--data-dir").arg(folder.path("d").display().to_string());
+    for flag in certificate.flags() {
+        options = options.arg(flag);
+    }
+    let ca = authority.file().display().to_string();
+    for flag in ["--tls-client-ca", &ca, "--admin-tls", "127.0.0.1:0", "--admin-access", &file] {
+        options = options.arg(flag);
+    }
+    for flag in ["--https", "off", "--resp-tls", "off"] {
+        options = options.arg(flag);
+    }
+    let node = Node::start_with(options);
+    let output = node.output();
+    let line = output.lines().find_map(|line| line.strip_prefix("admin-tls listening on "));
+    (node, line.expect("it says where").to_owned())
+}
+
+/// Runs a command there; `more` are its credentials.
+fn run(authority: &Authority, server: &str, args: &[&str], more: &[&str]) -> Output {
+    let mut command = Command::new(binary());
+    command.args(args).args(["--server", server]).args(more);
+    command.arg("--ca").arg(authority.file()).env_remove("CORELANE_TOKEN");
+    tools::run(&mut command, Duration::from_secs(60))
+}
+
+#[track_caller]
+fn expect(output: &Output, good: bool, text: &str) {
+    let said = [&output.stdout[..], &output.stderr].concat();
+    let said = String::from_utf8_lossy(&said);
+    assert!(output.status.success() == good && said.contains(text), "{}: {said}", output.status);
+}
+
+fn sum(token: &str) -> String {
+    let mut command = Command::new("bash");
+    command.args(["-c", "printf %s \"$1\" | sha256sum", "-", token]);
+    let sum = tools::must(&mut command, Duration::from_secs(10));
+    sum.split(' ').next().expect("a sum").to_owned()
+}
+
+#[test]
+fn by_token_and_by_certificate_with_roles() {
+    let (authority, folder) = (Authority::new(), Folder::new());
+    let access = format!(
+        "# who    role   known by\nviewer read sha256:{}\ndeploy write sha256:{}\nalice.test admin \
+         certificate\n",
+        sum("looks"),
+        sum("deploys")
+    );
+    let (node, server) = start(&authority, &folder, &access);
+    let service =
+        "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n";
+    let file = folder.write("service.yaml", service).display().to_string();
+    let apply = ["apply", "-f", &file];
+
+    expect(&run(&authority, &server, &["status"], &[]), false, "--admin-access");
+    expect(&run(&authority, &server, &["status"], &["--token", "other"]), false, "--admin-access");
+    expect(&run(&authority, &server, &["status"], &["--token", "looks"]), true, "revision 0");
+    expect(&run(&authority, &server, &apply, &["--token", "looks"]), false, "the role Read");
+    expect(&run(&authority, &server, &apply, &["--token", "deploys"]), true, "revision 1");
+    // What changes nothing is for readers.
+    let changed = folder.write("changed.yaml", &service.replace("80", "81")).display().to_string();
+    let diff = ["diff", "-f", &changed];
+    expect(&run(&authority, &server, &diff, &["--token", "looks"]), true, "port: 81");
+    let dry = ["apply", "--dry-run", "-f", &changed];
+    expect(&run(&authority, &server, &dry, &["--token", "looks"]), true, "configured (dry run)");
+    let dry = ["delete", "service", "a", "--dry-run"];
+    expect(&run(&authority, &server, &dry, &["--token", "looks"]), true, "deleted (dry run)");
+    expect(&run(&authority, &server, &diff, &["--token", "other"]), false, "--admin-access");
+    let start = ["job", "run", "a"];
+    expect(&run(&authority, &server, &start, &["--token", "looks"]), false, "the role Read");
+    folder.write("access", &format!("somebody reads\n{access}"));
+    expect(&run(&authority, &server, &["status"], &["--token", "looks"]), true, "revision 1");
+    assert!(node.output().contains("line 1: expected NAME"), "{}", node.output());
+    let invite = ["cluster", "token"];
+    expect(&run(&authority, &server, &invite, &["--token", "deploys"]), false, "the role Write");
+
+    let alice = authority.issue("alice", "alice.test");
+    let both = folder.path("alice.pem");
+    let pem = [&alice.certificate, &alice.key].map(|file| fs::read(file).expect("read"));
+    fs::write(&both, pem.concat()).expect("write");
+    let shown = ["--cert", &both.display().to_string()].map(str::to_owned);
+    let shown = shown.each_ref().map(String::as_str);
+    expect(&run(&authority, &server, &["delete", "service", "a"], &shown), true, "deleted");
+    expect(&run(&authority, &server, &["cluster", "backup", &file], &shown), true, "revision 2");
+
+    // Who was it? And nobody else is let in after a change of the file.
+    let log = run(&authority, &server, &["audit", "-o", "json"], &["--token", "looks"]);
+    let log: Value = serde_json::from_slice(&log.stdout).expect("JSON");
+    let by = |n: usize| log["entries"][n]["by"].as_str().expect("a name").to_owned();
+    assert!(by(1).starts_with("alice.test") && by(2).starts_with("deploy"), "{log}");
+    assert_eq!(log["entries"][0]["what"], "cluster backup", "whoever has the secrets is known");
+    assert_eq!(log["entries"][0]["from"], "127.0.0.1");
+    assert!(node.output().contains("Service a deleted"), "the log has it, too: {}", node.output());
+    folder.write("access", "");
+    expect(&run(&authority, &server, &["status"], &["--token", "looks"]), false, "--admin-access");
+
+    // Health checks need nothing, figures do.
+    let curl = |path: &str| {
+        let mut command = Command::new("curl");
+        command.args(["-s", "-o", "/dev/null", "-w", "%{http_code}", "--cacert"]);
+        command.arg(authority.file()).arg(format!("{server}{path}"));
+        tools::must(&mut command, Duration::from_secs(20))
+    };
+    assert_eq!((&*curl("/healthz"), &*curl("/metrics")), ("200", "401"));
+    let (status, _, _) = http::get(node.admin, "/metrics");
+    assert_eq!(status, 200, "loopback is as it was");
+}
+
+/// What an answer lacks of what its schema calls required.
+fn missing(document: &Value, schema: &Value, answer: &Value, at: &str) -> Vec<String> {
+    if let Some(name) = schema["$ref"].as_str() {
+        let schema =
+            document.pointer(name.trim_start_matches('#')).expect("a schema of the document");
+        return missing(document, schema, answer, at);
+    }
+    let mut lacks = Vec::new();
+    for field in schema["required"].as_array().into_iter().flatten() {
+        let field = field.as_str().expect("a name");
+        if answer.get(field).is_none() {
+            lacks.push(format!("{at}.{field}"));
+        }
+    }
+    for (field, schema) in schema["properties"].as_object().into_iter().flatten() {
+        let inner = answer.get(field).filter(|inner| !inner.is_null());
+        lacks.extend(
+            inner.iter().flat_map(|it| missing(document, schema, it, &format!("{at}.{field}"))),
+        );
+    }
+    if let Some(first) = answer.get(0) {
+        lacks.extend(missing(document, &schema["items"], first, &format!("{at}[0]")));
+    }
+    lacks
+}
+
+#[test]
+fn the_api_is_as_its_document_says() {
+    let folder = Folder::new();
+    let data = folder.path("data").display().to_string();
+    let node = Node::start_with(Options::default().arg("--data-dir").arg(data));
+    let text = manifests(&["127.0.0.1:9".parse().expect("an address")], "", "");
+    support::commands::apply(node.admin, &text);
+    let (status, _, text) = http::get(node.admin, "/api/v1/openapi.json");
+    assert_eq!(status, 200);
+    let document: Value = serde_json::from_str(&text).expect("JSON");
+    let paths = document["paths"].as_object().expect("paths");
+    assert!(paths.len() >= 15, "{paths:?}");
+    for (path, operations) in paths {
+        let Some(get) = operations.get("get") else { continue };
+        let required = get["parameters"].as_array().into_iter().flatten();
+        if required.into_iter().any(|it| it["required"] == true) {
+            continue;
+        }
+        let (status, _, text) = http::get(node.admin, path);
+        if status == 404 && text.contains("this node has no jobs") {
+            continue;
+        }
+        assert_eq!(status, 200, "{path}: {text}");
+        let schema = &get["responses"]["200"]["content"]["application/json"]["schema"];
+        let answer: Value = serde_json::from_str(&text).expect("JSON");
+        let lacks = missing(&document, schema, &answer, path);
+        assert!(lacks.is_empty(), "{lacks:?} in {answer}");
+    }
+}

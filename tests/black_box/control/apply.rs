@@ -1,0 +1,218 @@
+//! A configuration that commands change: `apply` and its relatives on one node.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use support::commands::{apply, must, refused, run_with};
+use support::http_client::HttpClient;
+use support::http_load::Load;
+use support::http_node::{Folder, configured, manifests};
+use support::node::binary;
+use support::{Node, Options, eventually, http, http_peers, tools};
+
+fn options(folder: &Folder) -> Options {
+    Options::default().arg("--data-dir").arg(folder.path("data").display().to_string())
+}
+
+/// Two configurations in turn under load: no request fails. Then back by revision, and a restart.
+#[test]
+fn applied_without_a_failed_request_and_there_after_a_restart() {
+    let one = http_peers::node("one", 0, Duration::from_secs(5));
+    let two = http_peers::node("two", 0, Duration::from_secs(5));
+    let texts = [&one, &two].map(|server| manifests(&[server.addr], "", ""));
+    let folder = Folder::new();
+    let mut node = Node::start_with(options(&folder));
+    let said = apply(node.admin, &texts[0]);
+    assert!(said.contains("HTTPRoute test created\n") && said.ends_with("revision 1\n"), "{said}");
+    let load = Load::start(node.http[0], 4, &["/bytes/100", "/bytes/20000"], Duration::ZERO);
+    load.wait_for(20);
+    for n in 2..=20 {
+        let said = apply(node.admin, &texts[(n + 1) % 2]);
+        assert!(said.contains("EndpointSlice test-0 configured\n"), "{said}");
+        assert!(said.ends_with(&format!("revision {n}\n")), "{said}");
+    }
+    load.wait_for(20);
+    let done = load.stop();
+    done.expect_no_failures(100);
+    assert!(done.servers["one"] > 0 && done.servers["two"] > 0, "{:?}", done.servers);
+    let server = |node: &Node| {
+        let answer = HttpClient::connect(node.http[0]).get("/bytes/10");
+        answer.field("x-server").expect("the server's name").to_owned()
+    };
+    assert_eq!(server(&node), "two");
+    assert!(must(node.admin, &["rollback", "19"]).ends_with("revision 21\n"));
+    assert_eq!(server(&node), "one");
+    // SIGHUP has no files to read here, and changes nothing.
+    node.signal(Signal::HUP);
+    node.signal(Signal::TERM);
+    assert!(node.wait(Duration::from_secs(40)).success());
+    drop(node);
+    let node = Node::start_with(options(&folder));
+    assert_eq!(server(&node), "one");
+    let history = must(node.admin, &["history"]);
+    assert!(history.lines().nth(1).is_some_and(|line| line.starts_with("21 ")), "{history}");
+    assert!(must(node.admin, &["status"]).starts_with("revision 21\n"));
+}
+
+#[test]
+fn documents_are_shown_compared_and_deleted() {
+    let folder = Folder::new();
+    let node = Node::start_with(options(&folder));
+    let text = manifests(&["127.0.0.1:9".parse().expect("an address")], "", "");
+    apply(node.admin, &text);
+    assert!(apply(node.admin, &text).lines().all(|line| line.ends_with(" unchanged")));
+    let table = must(node.admin, &["get", "httproutes"]);
+    assert_eq!(table.lines().count(), 2, "{table}");
+    // What `get` prints is what `apply` takes, with what was seen.
+    let route = must(node.admin, &["get", "httproute", "test", "-o", "yaml"]);
+    let changed = route.replace("name: all", "name: every");
+    assert_ne!(route, changed);
+    let diff = run_with(node.admin, &["diff", "-f", "-"], &changed).out;
+    let lines: Vec<_> = diff.lines().filter(|line| line.contains("name: ")).collect();
+    assert!(lines.iter().any(|line| line.starts_with('-') && line.contains("all")), "{diff}");
+    assert!(lines.iter().any(|line| line.starts_with('+') && line.contains("every")), "{diff}");
+    let dry = run_with(node.admin, &["apply", "--dry-run", "-f", "-"], &changed);
+    assert_eq!(dry.out, "HTTPRoute test configured (dry run)\n");
+    apply(node.admin, &changed);
+    let late = run_with(node.admin, &["apply", "-f", "-"], &changed.replace("every", "none"));
+    assert!(!late.good && late.err.contains("has changed since, in revision 2"), "{late:?}");
+    // In use, and by whom.
+    let used = refused(node.admin, &["delete", "service", "test"]);
+    assert!(used.contains("HTTPRoute test: "), "{used}");
+    assert_eq!(used.matches("HTTPRoute test").count(), 1, "{used}");
+    must(node.admin, &["delete", "httproute", "test"]);
+    must(node.admin, &["delete", "endpointslice", "test-0"]);
+    must(node.admin, &["delete", "service", "test"]);
+    assert!(refused(node.admin, &["get", "service", "test"]).contains("there is no Service test"));
+    let all: serde_json::Value =
+        serde_json::from_str(&must(node.admin, &["get", "all", "-o", "json"])).expect("JSON");
+    assert_eq!(all["items"].as_array().map(Vec::len), Some(0), "{all}");
+}
+
+/// Scripts learn whether there are differences, and nobody learns a secret.
+#[test]
+fn differences_of_secrets_and_their_exit_status() {
+    let folder = Folder::new();
+    let node = Node::start_with(options(&folder));
+    let secret = |key: &str| {
+        format!(
+            "apiVersion: v1\nkind: Secret\nmetadata: {{name: s}}\nstringData: {{key: {key}, b: same}}\n"
+        )
+    };
+    apply(node.admin, &secret("hidden"));
+    let file = folder.write("secret.yaml", &secret("other")).display().to_string();
+    let diff = |more: &[&str]| {
+        let mut command = Command::new(binary());
+        command.args(["diff", &file, "--server", &node.admin.to_string()]).args(more);
+        let output = tools::run(&mut command, Duration::from_secs(20));
+        (output.status.code(), String::from_utf8(output.stdout).expect("text"))
+    };
+    let (status, said) = diff(&[]);
+    assert_eq!(status, Some(0), "{said}");
+    let changed = |sign: char| said.lines().filter(move |line| line.starts_with(sign)).skip(1);
+    assert!(changed('-').eq([r#"-  key: "*** (before)""#]), "{said}");
+    assert!(changed('+').eq([r#"+  key: "*** (after)""#]), "{said}");
+    assert_eq!(diff(&["--exit-code"]), (Some(1), said));
+    folder.write("secret.yaml", &secret("hidden"));
+    assert_eq!(diff(&["--exit-code"]), (Some(0), String::new()));
+    folder.write("secret.yaml", &secret("'*** (after)'"));
+    assert_eq!((diff(&[]).0, diff(&["--exit-code"]).0), (Some(1), Some(2)), "no secret");
+}
+
+/// As `validate` says it, and with nothing changed.
+#[test]
+fn errors_have_line_and_column() {
+    let folder = Folder::new();
+    let node = Node::start_with(options(&folder));
+    let file = folder.write(
+        "wrong.yaml",
+        "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {prots: []}\n",
+    );
+    let file = file.display().to_string();
+    let said = refused(node.admin, &["apply", "-f", &file]);
+    assert!(said.contains(&format!("{file}:4:8: ")), "{said}");
+    assert!(must(node.admin, &["status"]).starts_with("revision 0\n"));
+}
+
+#[test]
+fn writers_need_the_token() {
+    let folder = Folder::new();
+    let node = Node::start_with(options(&folder));
+    let token = folder.path("data").join("admin.token");
+    let mode = fs::metadata(&token).expect("the token").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+    let (status, _, _) = http::get(node.admin, "/api/v1/status");
+    assert_eq!(status, 200, "reading needs none");
+    fs::write(&token, "corelane-admin-wrong\n").expect("write");
+    let said = run_with(node.admin, &["apply", "-f", "-"], "");
+    assert!(!said.good && said.err.contains("admin.token"), "{said:?}");
+}
+
+#[test]
+fn a_node_with_files_says_how_to_move() {
+    let folder = Folder::new();
+    let node = Node::start_with(options(&folder).arg("--proxy").arg("http://127.0.0.1:9"));
+    let said = run_with(node.admin, &["apply", "-f", "-"], "");
+    let expected = "corelane serve --print --proxy ... | corelane apply -f -";
+    assert!(!said.good && said.err.contains(expected), "{said:?}");
+    let node = Node::start_with(Options::default());
+    let said = run_with(node.admin, &["apply", "-f", "-"], "");
+    assert!(!said.good && said.err.contains("--data-dir"), "{said:?}");
+}
+
+/// Flags replace what was applied before them: the log says so, and nothing is lost.
+#[test]
+fn flags_that_hide_an_applied_configuration_say_so() {
+    let server = http_peers::node("applied", 0, Duration::from_secs(5));
+    let folder = Folder::new();
+    let mut node = Node::start_with(options(&folder));
+    assert!(!node.output().contains("It is not served"), "{}", node.output());
+    apply(node.admin, &manifests(&[server.addr], "", ""));
+    node.signal(Signal::TERM);
+    assert!(node.wait(Duration::from_secs(40)).success());
+    drop(node);
+    let mut node = Node::start_with(options(&folder).arg("--proxy").arg("http://127.0.0.1:9"));
+    let said = node.output();
+    let expected = "3 documents from `corelane apply`. It is not served, since the node was started \
+                    with --proxy. Restart it without --proxy to serve it";
+    assert!(said.contains(expected), "{said}");
+    node.signal(Signal::TERM);
+    assert!(node.wait(Duration::from_secs(40)).success());
+    drop(node);
+    let node = Node::start_with(options(&folder));
+    let answer = HttpClient::connect(node.http[0]).get("/bytes/10");
+    assert_eq!(answer.field("x-server"), Some("applied"));
+}
+
+/// What to do without a route is for the operator to read, not for his visitors.
+#[test]
+fn visitors_are_told_no_flags() {
+    let node = Node::start_with(Options::default());
+    let answer = HttpClient::connect(node.http[0]).get("/");
+    let told = answer.text();
+    assert!(told.contains("urn:corelane:not_configured") && !told.contains("--"), "{told}");
+    eventually("the log tells the operator", Duration::from_secs(10), || {
+        let log = node.output();
+        log.lines().any(|line| line.contains("requests get 404") && line.contains("--proxy"))
+    });
+}
+
+/// Documents of files can be read as those of commands.
+#[test]
+fn documents_of_a_file() {
+    let folder = Folder::new();
+    let text =
+        "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec: {ports: [{port: 80}]}\n";
+    let file = folder.write("config.yaml", text);
+    let node = Node::start_with(configured(Options::default(), &file));
+    let table = must(node.admin, &["get", "all"]);
+    assert!(table.contains("Service") && table.contains("web"), "{table}");
+    assert!(must(node.admin, &["get", "service", "web", "-o", "yaml"]).contains("name: web"));
+    assert!(
+        refused(node.admin, &["get", "service", "other"]).contains("there is no Service other")
+    );
+}

@@ -1,0 +1,203 @@
+//! Several nodes with one configuration: joining, a leader that is killed, a majority that is gone.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use support::commands::{apply, must, refused, run_with};
+use support::http_client::HttpClient;
+use support::http_load::Load;
+use support::http_node::{Folder, manifests};
+use support::{Node, Options, eventually, http_peers, tell};
+
+pub(crate) const SOON: Duration = Duration::from_secs(20);
+
+/// A node with a data directory of its own in the folder; `more` are further flags.
+pub(crate) fn start(folder: &Folder, name: &str, more: &[&str]) -> Node {
+    let options = Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
+    let options = options.arg("--peer").arg("127.0.0.1:0");
+    Node::start_with(more.iter().fold(options, |options, flag| options.arg(*flag)))
+}
+
+/// What `--join` takes.
+pub(crate) fn token(node: &Node) -> String {
+    let line = must(node.admin, &["cluster", "token"]);
+    let join = line.trim_end().strip_prefix("corelane serve --join ");
+    join.unwrap_or_else(|| panic!("a line to paste: {line}")).to_owned()
+}
+
+pub(crate) fn status(node: &Node) -> Value {
+    serde_json::from_str(&must(node.admin, &["status", "-o", "json"])).expect("JSON")
+}
+
+/// The numbers of nodes in these roles.
+pub(crate) fn in_role(status: &Value, roles: &[&str]) -> Vec<String> {
+    let nodes = status["nodes"].as_array().expect("nodes").iter();
+    let wanted = nodes.filter(|node| roles.contains(&node["role"].as_str().expect("a role")));
+    wanted.map(|node| node["name"].as_str().expect("a name").to_owned()).collect()
+}
+
+/// Waits until three nodes vote and all serve the newest revision.
+#[track_caller]
+pub(crate) fn settled(node: &Node, members: usize) {
+    eventually("three vote, and all serve the newest revision", SOON, || {
+        let status = status(node);
+        let nodes = status["nodes"].as_array().expect("nodes");
+        let is_served =
+            |node: &Value| node["serves"] == status["revision"] && node["silent"].is_null();
+        in_role(&status, &["leader", "voter"]).len() == 3
+            && in_role(&status, &["leader"]).len() == 1
+            && nodes.len() == members
+            && nodes.iter().all(is_served)
+    });
+}
+
+pub(crate) fn server(node: SocketAddr) -> Option<String> {
+    let answer = HttpClient::try_connect(node).ok()?.try_get("/bytes/10").ok()?;
+    answer.field("x-server").map(str::to_owned)
+}
+
+#[test]
+fn three_nodes_lose_their_leader_and_then_their_majority() {
+    let one = http_peers::node("one", 0, Duration::from_secs(5));
+    let two = http_peers::node("two", 0, Duration::from_secs(5));
+    let texts = [&one, &two].map(|server| manifests(&[server.addr], "", ""));
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    apply(first.admin, &texts[0]);
+    let join = token(&first);
+    let second = start(&folder, "b", &["--join", &join]);
+    let third = start(&folder, "c", &["--join", &join]);
+    settled(&first, 3);
+    for node in [&first, &second, &third] {
+        assert_eq!(server(node.http[0]).as_deref(), Some("one"));
+    }
+    // A change on any node is everywhere.
+    apply(third.admin, &texts[1]);
+    settled(&second, 3);
+    for node in [&first, &second, &third] {
+        assert_eq!(server(node.http[0]).as_deref(), Some("two"));
+    }
+
+    // The leader is killed, and the others go on; it comes back without the line.
+    let load = Load::start(third.http[0], 2, &["/bytes/100"], Duration::from_millis(1));
+    must(second.admin, &["cluster", "transfer", "1"]);
+    eventually("node 1 leads", SOON, || in_role(&status(&second), &["leader"]) == ["1"]);
+    let mut first = first;
+    first.signal(Signal::KILL);
+    first.wait(SOON);
+    drop(first);
+    eventually("another one leads and writes", SOON, || {
+        run_with(second.admin, &["apply", "-f", "-"], &texts[0]).good
+    });
+    let first = start(&folder, "a", &[]);
+    settled(&first, 3);
+    assert_eq!(server(first.http[0]).as_deref(), Some("one"));
+
+    // Without a majority: requests go on, reading says that it may be old, writing says who is gone.
+    for mut node in [first, second] {
+        node.signal(Signal::KILL);
+        node.wait(SOON);
+    }
+    let said = run_with(third.admin, &["apply", "-f", "-"], &texts[1]);
+    assert!(!said.good && said.err.contains("no quorum: 2 of 3 voters"), "{said:?}");
+    assert!(said.err.contains("node 1 at ") && said.err.contains("node 2 at "), "{said:?}");
+    let said = run_with(third.admin, &["get", "all"], "");
+    assert!(said.good && said.err.contains("may be old"), "{said:?}");
+    let status = status(&third);
+    assert!(in_role(&status, &["leader"]).is_empty(), "{status}");
+    load.wait_for(20);
+    load.stop().expect_no_failures(50);
+    assert_eq!(server(third.http[0]).as_deref(), Some("one"));
+}
+
+#[test]
+fn members_come_and_go() {
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    assert!(refused(first.admin, &["cluster", "promote", "2"]).contains("this node is alone"));
+    let join = token(&first);
+    let others = ["b", "c", "d"].map(|name| start(&folder, name, &["--join", &join]));
+    settled(&first, 4);
+    let status = status(&first);
+    let fourth = in_role(&status, &["member"]);
+    assert_eq!(fourth, ["4"]);
+    assert!(refused(first.admin, &["cluster", "remove", "1"]).contains("cluster transfer"));
+    assert!(must(first.admin, &["cluster", "remove", "2"]).contains("node 2 is removed"));
+    // The fourth votes in its place.
+    settled(&first, 3);
+    assert_eq!(in_role(&self::status(&first), &["leader", "voter"]), ["1", "3", "4"]);
+    drop(others);
+}
+
+/// The others miss a member that a flag gives a configuration of its own.
+#[test]
+fn a_member_says_that_flags_keep_it_away() {
+    let folder = Folder::new();
+    let node = start(&folder, "a", &[]);
+    token(&node);
+    drop(node);
+    let node = start(&folder, "a", &["--proxy", "http://127.0.0.1:9"]);
+    let expected = "it takes no part in it, since it was started with --proxy";
+    assert!(node.output().contains(expected), "{}", node.output());
+}
+
+#[test]
+fn who_may_not_join_is_told_why() {
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    let join = token(&first);
+    let (token, address) = join.split_once('@').expect("a token and an address");
+    let data = folder.path("b").display().to_string();
+    let changed = format!("ffffffff{}@{address}", &token[8..]);
+    let refusal = |join: &str| {
+        let options = Options::default().arg("--data-dir").arg(&data);
+        Node::try_start(options.arg("--join").arg(join)).map(drop).expect_err("it may not join")
+    };
+    assert!(refusal(&changed).contains("the token is not of this cluster"));
+    let other = format!("{}{}@{address}", &token[..40], "0".repeat(64));
+    assert!(refusal(&other).contains("the token is not of this cluster"), "another authority");
+    assert!(refusal("x@y").contains("TOKEN@HOST:PORT"));
+}
+
+/// Each in a document of its own; one change among them is on all nodes.
+#[test]
+fn ten_thousand_routes() {
+    let one = http_peers::node("one", 0, Duration::from_secs(5));
+    let two = http_peers::node("two", 0, Duration::from_secs(5));
+    let route = |n: usize, service: &str| {
+        format!(
+            "---\napiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: r{n}}}\n\
+             spec:\n  hostnames: [h{n}.test]\n  rules: [{{backendRefs: [{{name: {service}, port: \
+             80}}]}}]\n"
+        )
+    };
+    let service = |name: &str, server: SocketAddr| {
+        manifests(&[server], "", "").split_once("---\n").expect("the rest").1.replace("test", name)
+    };
+    let mut text = service("one", one.addr) + "---\n" + &service("two", two.addr);
+    text.extend((0..10_000).map(|n| route(n, "one")));
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    let join = token(&first);
+    let others = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
+    settled(&first, 3);
+    let began = Instant::now();
+    apply(others[0].admin, &text);
+    settled(&first, 3);
+    tell(&format!("10,000 routes on three nodes after {:?}", began.elapsed()));
+    let ask = |node: &Node| {
+        let mut client = HttpClient::connect(node.http[0]);
+        client.send("GET /bytes/1 HTTP/1.1\r\nHost: h7000.test\r\n\r\n");
+        client.answer().field("x-server").map(str::to_owned)
+    };
+    let began = Instant::now();
+    apply(others[1].admin, &route(7_000, "two"));
+    eventually("all have the change", SOON, || {
+        [&first, &others[0], &others[1]].iter().all(|node| ask(node).as_deref() == Some("two"))
+    });
+    tell(&format!("a change among them on three nodes after {:?}", began.elapsed()));
+    assert!(must(first.admin, &["status"]).contains("revision 2\n"));
+}

@@ -1,0 +1,90 @@
+//! A job that is due every five seconds while the faults happen: no run is left out, and none comes twice
+//! unless its worker was lost.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use jiff::{SignedDuration, Timestamp};
+
+use super::{Cluster, NODES, SOON};
+use support::eventually;
+
+const INTERVAL: SignedDuration = SignedDuration::from_secs(5);
+const HOUR: SignedDuration = SignedDuration::from_hours(1);
+
+/// When each run was due, with the fencing tokens of its attempts.
+type Runs = BTreeMap<Timestamp, Vec<u64>>;
+
+impl Cluster {
+    /// Adds the job.
+    pub(super) fn schedule_job(&self) {
+        let file = self.folder.path("runs").display().to_string();
+        let text = format!(
+            "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: tick}}\nspec:\n  \
+             schedule: '@every 5s'\n  missedRuns: all\n  command: {{argv: [sh, -c, \
+             'echo $CORELANE_SCHEDULED $CORELANE_FENCING_TOKEN >> {file}']}}\n"
+        );
+        let api = self.api(0);
+        self.machines.on(0, || api.apply(&text)).expect("applied");
+        eventually("a run starts", SOON, || !self.runs().is_empty());
+    }
+
+    fn runs(&self) -> Runs {
+        let mut runs = Runs::new();
+        for line in fs::read_to_string(self.folder.path("runs")).unwrap_or_default().lines() {
+            let (due, token) = line.split_once(' ').expect("two words");
+            let due = due.parse().expect("an instant");
+            runs.entry(due).or_default().push(token.parse().expect("a number"));
+        }
+        runs
+    }
+
+    /// The machine of the node that schedules.
+    fn scheduler(&self) -> usize {
+        let schedules = |n: &usize| self.on(*n, |node| node.metric("corelane_jobs")) > 0.0;
+        let mut scheduler = None;
+        eventually("one schedules", SOON, || {
+            scheduler = (0..NODES).find(schedules);
+            scheduler.is_some()
+        });
+        scheduler.expect("one schedules")
+    }
+
+    /// Sets the clock of the node that schedules back by an hour and forward by an hour.
+    pub(super) fn set_clock_of_scheduler(&self) {
+        let scheduler = self.scheduler();
+        let set = |step: &str| fs::write(self.clock(scheduler), step).expect("write");
+        set("-3600\n");
+        eventually("the schedule waits", SOON, || {
+            let api = self.api(scheduler);
+            let jobs = self.machines.on(scheduler, || api.get("/api/v1/jobs?job=tick"));
+            let reason = jobs.ok().map(|jobs| jobs["jobs"][0]["reason"].clone());
+            reason.is_some_and(|it| it.as_str().is_some_and(|it| it.contains("was set back")))
+        });
+        set("+3600\n");
+        let later = Timestamp::now() + HOUR;
+        eventually("all runs of the next hour start", SOON, || {
+            self.runs().keys().next_back().is_some_and(|latest| *latest + INTERVAL >= later)
+        });
+        set("+0\n");
+    }
+
+    /// What was due until now has run.
+    pub(super) fn check_runs(&self, faults: usize) {
+        let now = Timestamp::now();
+        let mut runs = Runs::new();
+        let is_whole = |runs: &Runs| {
+            let due: Vec<_> = runs.keys().collect();
+            due.windows(2).all(|pair| pair[1].duration_since(*pair[0]) == INTERVAL)
+                && due.last().is_some_and(|latest| **latest + INTERVAL >= now)
+        };
+        eventually("what was due has run", SOON, || {
+            runs = self.runs();
+            is_whole(&runs)
+        });
+        let again: Vec<_> = runs.iter().filter(|(_, tokens)| tokens.len() > 1).collect();
+        assert!(again.len() <= faults, "{again:?}");
+        let grow = |tokens: &[u64]| tokens.windows(2).all(|pair| pair[0] < pair[1]);
+        assert!(again.iter().all(|(_, tokens)| grow(tokens)), "{again:?}");
+    }
+}

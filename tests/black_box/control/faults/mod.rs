@@ -1,0 +1,369 @@
+//! Five machines that are killed, paused, cut off, muted, set to another time, left without disk space,
+//! added and removed while all of them are written to: what was acknowledged is there, in one order, who
+//! watches misses nothing, and jobs run when they are due.
+//!
+//! Each fault waits until it has been seen to happen, so that a run without it fails.
+
+mod due_runs;
+mod history;
+
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use self::history::{History, Seen, service};
+use support::commands::must;
+use support::control_api::ControlApi;
+use support::http_node::Folder;
+use support::machines::{Machines, address};
+use support::rng::Rng;
+use support::small_disk::SmallDisk;
+use support::{Node, Options, eventually, tell};
+
+const SOON: Duration = Duration::from_secs(30);
+/// Nodes that vote at first, each on a machine of its own.
+const NODES: usize = 5;
+/// One that comes later.
+const LATER: usize = NODES;
+/// The node with a small disk.
+const SMALL: usize = NODES - 1;
+/// The library that gives a program another wall clock; the clock that never jumps stays.
+const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+
+/// All that is there. Nodes end before their disks and networks go.
+struct Cluster {
+    nodes: Vec<Option<Node>>,
+    disk: SmallDisk,
+    folder: Folder,
+    machines: Machines,
+}
+
+/// What can happen.
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    KillLeader,
+    Pause,
+    CutOff,
+    Mute,
+    Clock,
+    DiskFull,
+    Members,
+}
+
+const FAULTS: [Fault; 7] = [
+    Fault::KillLeader,
+    Fault::Pause,
+    Fault::CutOff,
+    Fault::Mute,
+    Fault::Clock,
+    Fault::DiskFull,
+    Fault::Members,
+];
+
+impl Cluster {
+    fn new() -> Self {
+        let (machines, folder) = (Machines::new(NODES + 1), Folder::new());
+        let disk = SmallDisk::new(&folder.path(&format!("node{SMALL}")), 64);
+        let nodes = (0..=NODES).map(|_| None).collect();
+        let mut cluster = Self { nodes, disk, folder, machines };
+        cluster.start(0, None);
+        let join = cluster.token();
+        (1..NODES).for_each(|n| cluster.start(n, Some(&join)));
+        let others = [4, 5].map(|node| node.to_string());
+        eventually("three vote", SOON, || cluster.in_role("voter") == 2);
+        for node in &others {
+            let promoted = || {
+                let args = ["cluster", "promote", node];
+                cluster.on(0, |node| support::commands::run_with(node.admin, &args, "").good)
+            };
+            eventually("it votes", SOON, promoted);
+        }
+        eventually("all vote", SOON, || cluster.in_role("voter") == NODES - 1);
+        cluster
+    }
+
+    fn data(&self, n: usize) -> PathBuf {
+        self.folder.path(&format!("node{n}"))
+    }
+
+    /// Where the clock of a node is written down, as in `+0`.
+    fn clock(&self, n: usize) -> PathBuf {
+        self.folder.path(&format!("clock{n}"))
+    }
+
+    fn start(&mut self, n: usize, join: Option<&str>) {
+        let mut options = Options::default();
+        for (flag, value) in [
+            ("--data-dir", self.data(n).display().to_string()),
+            ("--peer", format!("{}:7900", address(n))),
+            ("--durability", "none".into()),
+        ] {
+            options = options.arg(flag).arg(value);
+        }
+        options = options.arg("--worker");
+        if let Some(join) = join {
+            options = options.arg("--join").arg(join);
+        }
+        let clock = self.clock(n);
+        if !clock.exists() {
+            std::fs::write(&clock, "+0\n").expect("write");
+        }
+        options.env = [
+            ("LD_PRELOAD", FAKETIME),
+            ("FAKETIME_TIMESTAMP_FILE", &clock.display().to_string()),
+            ("FAKETIME_CACHE_DURATION", "1"),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .into();
+        self.nodes[n] = Some(self.machines.on(n, || Node::start_with(options)));
+    }
+
+    fn node(&self, n: usize) -> &Node {
+        self.nodes[n].as_ref().expect("it runs")
+    }
+
+    /// Does something on the machine of a node.
+    fn on<T: Send>(&self, n: usize, work: impl FnOnce(&Node) -> T + Send) -> T {
+        let node = self.node(n);
+        self.machines.on(n, || work(node))
+    }
+
+    fn api(&self, n: usize) -> ControlApi {
+        ControlApi::new(self.node(n).admin, &self.data(n))
+    }
+
+    /// What a node says of all.
+    fn status(&self, n: usize) -> Option<Value> {
+        let api = self.api(n);
+        self.machines.on(n, || api.get("/api/v1/status").ok())
+    }
+
+    fn token(&self) -> String {
+        let line = self.on(0, |node| must(node.admin, &["cluster", "token"]));
+        let join = line.trim_end().strip_prefix("corelane serve --join ");
+        join.expect("a line to paste").to_owned()
+    }
+
+    fn in_role(&self, role: &str) -> usize {
+        let status = self.status(0).unwrap_or_default();
+        let nodes = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
+        nodes.iter().filter(|node| node["role"] == role).count()
+    }
+
+    /// What others say of a node.
+    fn described(&self, n: usize) -> Option<Value> {
+        let running = (0..NODES).filter(|other| *other != n && self.nodes[*other].is_some());
+        running.filter_map(|other| self.status(other)).find_map(|status| {
+            let nodes = status["nodes"].as_array()?;
+            let own = format!("{}:", address(n));
+            let is_it =
+                |node: &&Value| node["address"].as_str().is_some_and(|it| it.starts_with(&own));
+            nodes.iter().find(is_it).filter(|_| status["stale"].is_null()).cloned()
+        })
+    }
+
+    /// The machine of the node that leads.
+    fn leader(&self) -> usize {
+        let mut leader = None;
+        eventually("one leads", SOON, || {
+            leader = (0..NODES).find(|n| {
+                self.nodes[*n].is_some()
+                    && self.described(*n).is_some_and(|node| node["role"] == "leader")
+            });
+            leader.is_some()
+        });
+        leader.expect("one leads")
+    }
+
+    /// The machine of another node; not the one with the small disk, which is in trouble at times.
+    fn follower(&self) -> usize {
+        let leader = self.leader();
+        (0..SMALL).rev().find(|n| *n != leader).expect("there are more")
+    }
+
+    /// Ends a node without a warning, and starts it again.
+    fn kill(&mut self, n: usize, history: &History) {
+        history.set_node(n, None);
+        let mut node = self.nodes[n].take().expect("it runs");
+        node.signal(Signal::KILL);
+        assert!(!node.wait(SOON).success(), "it was killed");
+        drop(node);
+        history.more_writes(5);
+        self.start(n, None);
+        history.set_node(n, Some(self.api(n)));
+    }
+
+    fn cause(&mut self, fault: Fault, history: &History) {
+        let began = Instant::now();
+        match fault {
+            Fault::KillLeader => {
+                let leader = self.leader();
+                self.kill(leader, history);
+            }
+            Fault::Pause => self.pause(history),
+            Fault::CutOff => {
+                let leader = self.leader();
+                self.machines.cut(leader);
+                self.is_alone(leader);
+                history.more_writes(5);
+                self.machines.heal(leader);
+            }
+            Fault::Mute => {
+                let muted = self.follower();
+                self.machines.mute(muted);
+                self.is_silent(muted);
+                history.more_writes(5);
+                self.machines.unmute(muted);
+            }
+            Fault::Clock => {
+                self.set_clocks(history);
+                self.set_clock_of_scheduler();
+            }
+            Fault::DiskFull => self.fill_disk(history),
+            Fault::Members => self.change_members(history),
+        }
+        history.more_writes(3);
+        tell(&format!("{fault:?} took {:.1?}", began.elapsed()));
+    }
+
+    /// Waits until a node knows that it may not know the newest.
+    fn is_alone(&self, n: usize) {
+        eventually("who is cut off says so", SOON, || {
+            self.status(n).is_some_and(|status| status["stale"].is_string())
+        });
+    }
+
+    /// Waits until the others miss a node.
+    fn is_silent(&self, n: usize) {
+        eventually("it is missed", SOON, || {
+            self.described(n).is_some_and(|node| node["silent"].is_string())
+        });
+    }
+
+    fn pause(&self, history: &History) {
+        let paused = self.follower();
+        self.node(paused).signal(Signal::STOP);
+        self.is_silent(paused);
+        history.more_writes(5);
+        self.node(paused).signal(Signal::CONT);
+    }
+
+    /// Puts the clock of the leader back, and that of another node forward.
+    fn set_clocks(&self, history: &History) {
+        let (leader, other) = (self.leader(), self.follower());
+        for (n, step) in [(leader, "-2400\n"), (other, "+2400\n")] {
+            std::fs::write(self.clock(n), step).expect("write");
+        }
+        let offset = |n: usize| self.described(n)?["clockOffsetMs"].as_i64();
+        eventually("the clocks differ", SOON, || offset(other).is_some_and(|ms| ms > 2_000_000));
+        history.more_writes(5);
+        for n in [leader, other] {
+            std::fs::write(self.clock(n), "+0\n").expect("write");
+        }
+        eventually("the clocks agree", SOON, || offset(other).is_none());
+    }
+
+    /// What cannot be stored is told, and the node goes on with what it has in its log.
+    fn fill_disk(&self, history: &History) {
+        let told = |cluster: &Self| {
+            cluster.node(SMALL).output().matches("cannot be stored: No space left").count()
+        };
+        let before = told(self);
+        self.disk.fill();
+        eventually("the disk is full", SOON, || told(self) > before);
+        history.more_writes(5);
+        self.disk.free();
+    }
+
+    /// A node comes, and goes again.
+    fn change_members(&mut self, history: &History) {
+        let join = self.token();
+        if self.data(LATER).exists() {
+            std::fs::remove_dir_all(self.data(LATER)).expect("remove");
+        }
+        self.start(LATER, Some(&join));
+        let serves = |cluster: &Self| cluster.described(LATER).map(|node| node["serves"].as_u64());
+        eventually("it serves what all do", SOON, || serves(self).flatten() > Some(0));
+        history.more_writes(3);
+        let node = self.described(LATER).expect("it is a member")["name"].clone();
+        let node = node.as_str().expect("a number").to_owned();
+        self.on(0, |first| must(first.admin, &["cluster", "remove", &node]));
+        eventually("it is none any more", SOON, || self.described(LATER).is_none());
+        self.nodes[LATER] = None;
+    }
+
+    /// Waits until all serve the newest revision; which one that is.
+    fn converge(&self) -> u64 {
+        let (began, mut newest) = (Instant::now(), 0);
+        eventually("all serve the same", SOON, || {
+            let status = self.status(0).unwrap_or_default();
+            newest = status["revision"].as_u64().unwrap_or_default();
+            let nodes = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
+            nodes.len() == NODES && nodes.iter().all(|node| node["serves"] == newest)
+        });
+        tell(&format!("all served the same {:.1?} after the last fault", began.elapsed()));
+        newest
+    }
+}
+
+/// Has these faults happen one after the other while clients write and watch at all nodes.
+fn play(faults: impl IntoIterator<Item = Fault>) {
+    let mut cluster = Cluster::new();
+    cluster.schedule_job();
+    let nodes = (0..NODES).map(|n| Some(cluster.api(n))).collect();
+    let history = &History::of(nodes);
+    std::thread::scope(|scope| {
+        let mut writers = Vec::new();
+        let mut watchers = Vec::new();
+        for n in 0..NODES {
+            let [of_writer, of_watcher] = [(); 2].map(|()| cluster.machines.network(n));
+            writers.push(scope.spawn(move || {
+                of_writer.enter();
+                history.write(n);
+            }));
+            watchers.push(scope.spawn(move || {
+                of_watcher.enter();
+                history.watch(n)
+            }));
+        }
+        history.more_writes(5);
+        let faults = faults.into_iter().map(|fault| cluster.cause(fault, history)).count();
+        history.is_written.store(true, Ordering::Relaxed);
+        writers.into_iter().for_each(|writer| writer.join().expect("a writer"));
+        let newest = cluster.converge();
+        cluster.check_runs(faults);
+        // Watchers wait for a change: this one ends them.
+        history.is_over.store(true, Ordering::Relaxed);
+        let api = cluster.api(0);
+        cluster.machines.on(0, || api.apply(&service("last", "last"))).expect("written");
+        let seen: Vec<Seen> =
+            watchers.into_iter().map(|it| it.join().expect("a watcher")).collect();
+        assert!(history.count() >= 30, "{} writes", history.count());
+        for seen in &seen {
+            assert!(seen.keys().next_back() >= Some(&newest), "all was seen");
+            history.check(seen);
+        }
+    });
+}
+
+/// Each fault once.
+#[test]
+fn each_fault_once() {
+    play(FAULTS);
+}
+
+/// In any order, for `CORELANE_MINUTES`, ten without; `CORELANE_SEED` chooses another order.
+#[test]
+#[ignore = "takes ten minutes"]
+fn many_faults() {
+    let number =
+        |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let minutes = number("CORELANE_MINUTES").unwrap_or(10);
+    let mut rng = Rng::new(number("CORELANE_SEED").unwrap_or(1));
+    let end = Instant::now() + Duration::from_secs(60 * minutes);
+    play(std::iter::from_fn(|| (Instant::now() < end).then(|| FAULTS[rng.below(FAULTS.len())])));
+}

@@ -1,0 +1,10 @@
+//! The control plane: documents, the admin API and clusters of nodes.
+
+pub(crate) mod admin_access;
+pub(crate) mod apply;
+pub(crate) mod configuration;
+pub(crate) mod control_plane;
+pub(crate) mod faults;
+pub(crate) mod loaded;
+pub(crate) mod recovery;
+pub(crate) mod workload_certificates;

@@ -1,0 +1,439 @@
+//! What the operator's page describes: all nodes lost, the majority lost, the authority replaced, one
+//! restart after the other; and parts of a configuration that a node cannot serve.
+
+use std::fs;
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::{MetadataExt, chown};
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use super::control_plane::{SOON, in_role, server, settled, start, status, token};
+use support::certificates::Authority;
+use support::commands::{apply, must, refused, run_with};
+use support::http_load::Load;
+use support::http_node::{Folder, configured, manifests};
+use support::{Node, Options, eventually, http_peers};
+
+/// A user and group as which a service may run: Debian's `nobody`.
+const SERVICE: u32 = 65_534;
+
+fn kill(mut node: Node) {
+    node.signal(Signal::KILL);
+    node.wait(SOON);
+}
+
+#[test]
+fn all_nodes_are_lost() {
+    let one = http_peers::node("one", 0, Duration::from_secs(5));
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    apply(first.admin, &manifests(&[one.addr], "", ""));
+    let secret = "apiVersion: v1\nkind: Secret\nmetadata: {name: s}\nstringData: {key: hidden}\n";
+    apply(first.admin, secret);
+    let join = token(&first);
+    let others = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
+    settled(&first, 3);
+    let backup = folder.path("backup").display().to_string();
+    let said = must(others[0].admin, &["cluster", "backup", &backup]);
+    assert!(said.starts_with("revision 2 with 4 documents is in "), "{said}");
+    assert!(fs::read_to_string(&backup).expect("read").contains("hidden"), "secrets are in it");
+    let audit = must(first.admin, &["audit"]);
+    assert!(audit.contains("cluster backup"), "whoever has taken them is known: {audit}");
+
+    kill(first);
+    others.into_iter().for_each(kill);
+    ["a", "b", "c"].iter().for_each(|name| fs::remove_dir_all(folder.path(name)).expect("remove"));
+
+    let first = start(&folder, "a", &[]);
+    assert!(refused(first.admin, &["cluster", "restore", "/dev/null"]).contains("damaged"));
+    let said = must(first.admin, &["cluster", "restore", &backup]);
+    assert!(said.ends_with("revision 2\n"), "{said}");
+    assert_eq!(server(first.http[0]).as_deref(), Some("one"));
+    let join = token(&first);
+    let second = start(&folder, "b", &["--join", &join]);
+    let _third = start(&folder, "c", &["--join", &join]);
+    settled(&second, 3);
+    assert_eq!(server(second.http[0]).as_deref(), Some("one"));
+    assert_eq!(must(second.admin, &["history"]).lines().count(), 3, "with its history");
+
+    // Into a configuration that has gone on it comes as a new revision.
+    must(second.admin, &["delete", "secret", "s"]);
+    let said = must(second.admin, &["cluster", "restore", &backup]);
+    assert_eq!(said, "Secret s created\nrevision 4\n");
+}
+
+const JOB: &str = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: note}\nspec:\n  \
+    schedule: '@yearly'\n  command: {argv: [sh, -c, 'echo token $CORELANE_FENCING_TOKEN']}\n";
+
+/// Starts the next run of [`JOB`]; the token that it has got.
+fn token_of_run(node: &Node, number: &str) -> u64 {
+    eventually("it starts", SOON, || {
+        let said = run_with(node.admin, &["job", "run", "note"], "");
+        assert!(!said.good || said.out == format!("run {number}\n"), "{said:?}");
+        said.good
+    });
+    let output = must(node.admin, &["job", "logs", "-f", number]);
+    let token = output.trim_end().strip_prefix("token ").expect("a token");
+    token.parse().expect("a number")
+}
+
+#[test]
+fn the_majority_is_lost() {
+    let one = http_peers::node("one", 0, Duration::from_secs(5));
+    let folder = Folder::new();
+    let first = start(&folder, "a", &["--worker"]);
+    let join = token(&first);
+    let second = start(&folder, "b", &["--worker", "--join", &join]);
+    let third = start(&folder, "c", &["--worker", "--join", &join]);
+    settled(&first, 3);
+    apply(first.admin, &manifests(&[one.addr], "", ""));
+    apply(first.admin, JOB);
+    settled(&third, 3);
+    assert_eq!(token_of_run(&third, "1"), 1);
+    kill(first);
+    kill(second);
+    let data = |name: &str| folder.path(name).display().to_string();
+    let leave = |name: &str, more: &[&str]| {
+        let directory = data(name);
+        let args = [&["cluster", "leave", &directory], more].concat();
+        let mut command = std::process::Command::new(support::node::binary());
+        let output = command.args(args).output().expect("run");
+        let text = [output.stdout, output.stderr].concat();
+        (output.status.success(), String::from_utf8(text).expect("text"))
+    };
+    let (good, said) = leave("c", &["--keep-configuration"]);
+    assert!(!good && said.contains("use"), "it runs: {said}");
+    kill(third);
+    // As the directory of a service, which runs as another user than who calls this.
+    chown(data("c"), Some(SERVICE), Some(SERVICE)).expect("give it away");
+    let (good, said) = leave("c", &["--keep-configuration"]);
+    assert!(good && said.contains("begins with revision 2"), "{said}");
+    let file = fs::metadata(folder.path("c").join("configuration")).expect("a file");
+    assert_eq!((file.uid(), file.gid()), (SERVICE, SERVICE));
+    let log = fs::metadata(folder.path("c").join("jobs/log")).expect("a file");
+    assert_eq!((log.uid(), log.gid()), (SERVICE, SERVICE));
+    let third = start(&folder, "c", &["--worker"]);
+    assert_eq!(server(third.http[0]).as_deref(), Some("one"));
+    assert_eq!(token_of_run(&third, "2"), 2, "no number comes twice");
+    let join = token(&third);
+    eventually("it runs jobs as a cluster of one", SOON, || {
+        run_with(third.admin, &["job", "run", "note"], "").good
+    });
+    let (good, said) = leave("b", &[]);
+    assert!(good && said.contains("no configuration"), "{said}");
+    let second = start(&folder, "b", &["--join", &join]);
+    let _fourth = start(&folder, "d", &["--join", &join]);
+    settled(&third, 3);
+    assert_eq!(server(second.http[0]).as_deref(), Some("one"));
+    assert!(must(second.admin, &["job", "runs"]).lines().any(|line| line.starts_with("1 ")));
+    assert!(!leave("d", &[]).0 && !leave("nothing", &[]).0);
+}
+
+/// A node that was in no cluster is the only one that has its configuration.
+#[test]
+fn leaving_no_cluster_loses_nothing() {
+    let folder = Folder::new();
+    let data = folder.path("a").display().to_string();
+    let start = || Node::start_with(Options::default().arg("--data-dir").arg(data.clone()));
+    let node = start();
+    apply(node.admin, &service("kept"));
+    kill(node);
+    let mut command = std::process::Command::new(support::node::binary());
+    let output = command.args(["cluster", "leave", &data]).output().expect("run");
+    let said = String::from_utf8(output.stdout).expect("text");
+    let mut words = said.split('`').nth(1).expect("a command").split(' ');
+    assert_eq!(words.next(), Some("mv"), "{said}");
+    let (old, new) = (words.next().expect("a file"), words.next().expect("a file"));
+    let node = start();
+    assert!(!run_with(node.admin, &["get", "services"], "").out.contains("kept"));
+    kill(node);
+    fs::rename(old, new).expect("as it says");
+    assert!(must(start().admin, &["get", "services"]).contains("kept"));
+}
+
+fn service(name: &str) -> String {
+    format!(
+        "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}}}\nspec: {{ports: [{{port: 80}}]}}\n"
+    )
+}
+
+/// A node with its old directory and another address. The port stays.
+fn move_to(folder: &Folder, name: &str, ip: &str, old: &str) -> Node {
+    let (_, port) = old.rsplit_once(':').expect("a port");
+    let options = Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
+    Node::start_with(options.arg("--peer").arg(format!("{ip}:{port}")))
+}
+
+fn address_of(node: &Node, number: usize) -> String {
+    status(node)["nodes"][number - 1]["address"].as_str().expect("an address").to_owned()
+}
+
+#[test]
+fn nodes_come_back_with_other_addresses() {
+    let folder = Folder::new();
+    // The first one has the only vote.
+    let first = start(&folder, "a", &[]);
+    let second = start(&folder, "b", &["--join", &token(&first)]);
+    let old = address_of(&first, 1);
+    kill(first);
+    let first = move_to(&folder, "a", "127.0.0.2", &old);
+    eventually("others know its address", SOON, || address_of(&first, 1).starts_with("127.0.0.2:"));
+    assert!(token(&first).contains("@127.0.0.2:"), "new nodes get it, too");
+    eventually("it is called there", SOON, || {
+        run_with(second.admin, &["apply", "-f", "-"], &service("a")).good
+    });
+
+    // Of three voters, one after the other moves, the leader too, while changes go on.
+    let third = start(&folder, "c", &["--join", &token(&first)]);
+    settled(&first, 3);
+    let mut nodes = [first, second, third];
+    for (n, name) in ["a", "b", "c"].iter().enumerate() {
+        let old = address_of(&nodes[n], n + 1);
+        nodes[n].signal(Signal::KILL);
+        nodes[n].wait(SOON);
+        let other = &nodes[(n + 1) % 3];
+        eventually("the others write", SOON, || {
+            run_with(other.admin, &["apply", "-f", "-"], &service(name)).good
+        });
+        let ip = format!("127.0.0.{}", 10 + n);
+        nodes[n] = move_to(&folder, name, &ip, &old);
+        settled(&nodes[n], 3);
+        eventually("it is written", SOON, || {
+            address_of(&nodes[(n + 1) % 3], n + 1).starts_with(&ip)
+        });
+        apply(nodes[n].admin, &service(&format!("from-{name}")));
+    }
+
+    // Two at a time: none of them knows where the other is now.
+    let old = [1, 2].map(|number| address_of(&nodes[2], number));
+    let [first, second, third] = nodes;
+    kill(first);
+    kill(second);
+    let first = move_to(&folder, "a", "127.0.0.20", &old[0]);
+    let second = move_to(&folder, "b", "127.0.0.21", &old[1]);
+    settled(&third, 3);
+    apply(second.admin, &service("last"));
+    settled(&first, 3);
+}
+
+#[test]
+fn a_member_of_another_cluster_does_not_join() {
+    let folder = Folder::new();
+    let (old, new) = (start(&folder, "a", &[]), start(&folder, "b", &[]));
+    let (join, other) = (token(&old), token(&new));
+    let member = start(&folder, "c", &["--join", &join]);
+    kill(member);
+    // The line stays in the flags of a service.
+    let member = start(&folder, "c", &["--join", &join]);
+    assert!(!member.output().contains("--join"), "{}", member.output());
+    kill(member);
+    kill(old);
+    let data = folder.path("c").display().to_string();
+    let options = Options::default().arg("--data-dir").arg(&data).arg("--join").arg(&other);
+    let why = Node::try_start(options).map(drop).expect_err("it belongs to the old one");
+    assert!(why.contains("belongs to another cluster"), "{why}");
+    assert!(why.contains(&format!("corelane cluster leave {data}")), "{why}");
+    kill(new);
+    // The token may be an old one of its own cluster: it serves.
+    let member = start(&folder, "c", &["--join", &other]);
+    assert!(member.output().contains("--join has no effect"), "{}", member.output());
+}
+
+/// What was refused for want of a majority does not happen when the others are back.
+#[test]
+fn a_refused_change_is_not_made_later() {
+    let service = |name: &str| {
+        format!(
+            "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}}}\nspec: {{ports: [{{port: 80}}]}}\n"
+        )
+    };
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    let join = token(&first);
+    let others = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
+    settled(&first, 3);
+    apply(first.admin, &service("accepted"));
+    assert_eq!(in_role(&status(&first), &["leader"]), ["1"], "the one that stays leads");
+    others.into_iter().for_each(kill);
+    let said = run_with(first.admin, &["apply", "-f", "-"], &service("refused"));
+    assert!(!said.good && said.err.contains("no quorum"), "{}{}", said.out, said.err);
+    let _others = ["b", "c"].map(|name| start(&folder, name, &[]));
+    settled(&first, 3);
+    // A change behind it would bring it along.
+    apply(first.admin, &service("next"));
+    let services = must(first.admin, &["get", "service"]);
+    assert!(services.contains("accepted") && services.contains("next"), "{services}");
+    assert!(!services.contains("refused"), "{services}");
+}
+
+#[test]
+fn the_authority_is_replaced() {
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    let old = token(&first);
+    let others = ["b", "c", "d"].map(|name| start(&folder, name, &["--join", &old]));
+    settled(&first, 4);
+    let said = |nodes: &[&Node], text: &str| nodes.iter().any(|node| node.output().contains(text));
+    let all = [&first, &others[0], &others[1], &others[2]];
+    // A node that is off holds it up, and is waited for.
+    others[2].signal(Signal::STOP);
+    must(others[0].admin, &["cluster", "rotate"]);
+    eventually("it waits for who is off", SOON, || {
+        let again = run_with(first.admin, &["cluster", "rotate"], "");
+        !again.good && again.err.contains("waits for node 4 at ")
+    });
+    others[2].signal(Signal::CONT);
+    eventually("the old one is gone", SOON, || {
+        said(&all, "the cluster's old authority is trusted no more")
+    });
+    for node in all {
+        assert!(node.output().contains("the certificate for other nodes is renewed"));
+    }
+    settled(&others[0], 4);
+    let service =
+        "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n";
+    apply(others[2].admin, service);
+    settled(&others[0], 4);
+    let data = folder.path("e").display().to_string();
+    let late = Options::default().arg("--data-dir").arg(data).arg("--join").arg(old);
+    let why = Node::try_start(late).map(drop).expect_err("a token of the old one is none any more");
+    assert!(why.contains("from before its CA was replaced: `corelane cluster token`"), "{why}");
+    let _fifth = start(&folder, "e", &["--join", &token(&first)]);
+    settled(&first, 5);
+}
+
+/// As for an upgrade: the others go on, and changes are possible all the time.
+#[test]
+fn one_restart_after_the_other() {
+    let one = http_peers::node("one", 0, Duration::from_secs(5));
+    let two = http_peers::node("two", 0, Duration::from_secs(5));
+    let texts = [&one, &two].map(|server| manifests(&[server.addr], "", ""));
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    apply(first.admin, &texts[0]);
+    let join = token(&first);
+    let mut nodes =
+        [first, start(&folder, "b", &["--join", &join]), start(&folder, "c", &["--join", &join])];
+    settled(&nodes[0], 3);
+    for n in 0..3 {
+        let other = (n + 1) % 3;
+        let load = Load::start(nodes[other].http[0], 2, &["/bytes/100"], Duration::from_millis(1));
+        if in_role(&status(&nodes[n]), &["leader"]) == [(n + 1).to_string()] {
+            must(nodes[other].admin, &["cluster", "transfer", &(other + 1).to_string()]);
+        }
+        nodes[n].signal(Signal::TERM);
+        assert!(nodes[n].wait(Duration::from_secs(40)).success());
+        let changed = run_with(nodes[other].admin, &["apply", "-f", "-"], &texts[(n + 1) % 2]);
+        assert!(changed.good, "{changed:?}");
+        nodes[n] = start(&folder, ["a", "b", "c"][n], &[]);
+        settled(&nodes[n], 3);
+        load.wait_for(20);
+        load.stop().expect_no_failures(50);
+        let expected = ["one", "two"][(n + 1) % 2];
+        assert_eq!(server(nodes[n].http[0]).as_deref(), Some(expected));
+    }
+}
+
+/// Nobody is left whose log would bring it.
+#[test]
+fn a_change_just_before_the_end_is_kept() {
+    let one = http_peers::node("one", 0, Duration::from_secs(5));
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    let join = token(&first);
+    let second = start(&folder, "b", &["--join", &join]);
+    let mut third = start(&folder, "c", &["--join", &join]);
+    settled(&first, 3);
+    apply(third.admin, &manifests(&[one.addr], "", ""));
+    third.signal(Signal::TERM);
+    third.wait(Duration::from_secs(40));
+    drop(third);
+    kill(first);
+    kill(second);
+    let third = start(&folder, "c", &[]);
+    assert_eq!(server(third.http[0]).as_deref(), Some("one"));
+}
+
+#[test]
+fn a_port_of_another_program() {
+    let one = http_peers::node("one", 0, Duration::from_secs(5));
+    let other = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let at = other.local_addr().expect("an address");
+    let folder = Folder::new();
+    let node = start(&folder, "a", &[]);
+    let gateway = format!(
+        "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: default}}\nspec:\n  \
+         listeners:\n  - {{name: a, port: {}, protocol: HTTP}}\n  - {{name: b, port: {}, protocol: \
+         HTTP}}\n",
+        node.http[0].port(),
+        at.port()
+    );
+    let text = manifests(&[one.addr], "", &gateway);
+    let said = run_with(node.admin, &["apply", "-f", "-"], &text);
+    let fault = format!("a Gateway's listener on port {}", at.port());
+    assert!(said.good && said.err.contains(&fault), "{said:?}");
+    assert_eq!(server(node.http[0]).as_deref(), Some("one"), "the rest is served");
+    assert!(must(node.admin, &["status"]).contains(&fault));
+    assert!(must(node.admin, &["get", "gateway", "default", "-o", "yaml"]).contains(&fault));
+    drop(other);
+    eventually("it listens as soon as it can", SOON, || server(at).as_deref() == Some("one"));
+    assert!(!must(node.admin, &["status"]).contains(&fault));
+
+    // A node starts with it, too.
+    kill(node);
+    let other = bind_again(at);
+    let node = start(&folder, "a", &[]);
+    assert!(node.output().contains(&fault), "{}", node.output());
+    assert!(must(node.admin, &["status"]).contains(&fault));
+    drop(other);
+    eventually("it listens as soon as it can", SOON, || server(at).as_deref() == Some("one"));
+}
+
+fn bind_again(at: SocketAddr) -> TcpListener {
+    let mut bound = None;
+    eventually("the port is free again", SOON, || {
+        bound = TcpListener::bind(at).ok();
+        bound.is_some()
+    });
+    bound.expect("bound")
+}
+
+#[test]
+fn an_expired_certificate_stops_no_start() {
+    let one = http_peers::node("one", 0, Duration::from_secs(5));
+    let (authority, folder) = (Authority::new(), Folder::new());
+    let taken = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("bind"));
+    let [plain, secure] = taken.each_ref().map(|it| it.local_addr().expect("an address"));
+    drop(taken);
+    let expired = authority.issue_expired("old");
+    let indented = |path: &std::path::Path| {
+        let text = fs::read_to_string(path).expect("read");
+        text.lines().map(|line| format!("    {line}\n")).collect::<String>()
+    };
+    let text = format!(
+        "{}---\napiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: default}}\nspec:\n  \
+         listeners:\n  - {{name: http, port: {}, protocol: HTTP}}\n  - {{name: a, port: {}, \
+         protocol: HTTPS, tls: {{certificateRefs: [{{name: old}}]}}}}\n\
+         ---\napiVersion: v1\nkind: Secret\nmetadata: {{name: old}}\ntype: kubernetes.io/tls\n\
+         stringData:\n  tls.crt: |\n{}  tls.key: |\n{}",
+        manifests(&[one.addr], "", ""),
+        plain.port(),
+        secure.port(),
+        indented(&expired.certificate),
+        indented(&expired.key)
+    );
+    let file = folder.write("config.yaml", &text);
+    let check = |node: &Node| {
+        assert_eq!(server(plain).as_deref(), Some("one"), "the rest is served");
+        let status = must(node.admin, &["status"]);
+        assert!(status.contains("the certificate has expired"), "{status}");
+        assert!(node.output().contains("the certificate has expired"), "{}", node.output());
+    };
+    check(&Node::start_with(configured(Options::default(), &file)));
+    let node = start(&folder, "a", &[]);
+    let said = run_with(node.admin, &["apply", "-f", "-"], &text);
+    assert!(said.good && said.err.contains("the certificate has expired"), "{said:?}");
+    kill(node);
+    check(&start(&folder, "a", &[]));
+}

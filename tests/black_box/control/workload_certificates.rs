@@ -1,0 +1,98 @@
+//! Certificates for programs from the authority of a cluster, looked at with OpenSSL.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use super::control_plane::{SOON, settled, start, token};
+use support::commands::{must, refused};
+use support::http_node::Folder;
+use support::node::binary;
+use support::{eventually, tools};
+
+fn openssl(folder: &Path, words: &str) -> String {
+    let mut command = Command::new("openssl");
+    command.args(words.split(' ')).current_dir(folder);
+    tools::must(&mut command, Duration::from_secs(10))
+}
+
+#[test]
+fn a_program_gets_a_name() {
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    let out = folder.path("shop");
+    let files = out.display().to_string();
+    let issue =
+        |name| ["certificate", "issue", "--name", name, "--out", &files, "--dns", "shop.test"];
+    let name = "spiffe://example.org/shop";
+    assert!(refused(first.admin, &issue(name)).contains("`corelane cluster token`"));
+    let join = token(&first);
+    let others = ["b", "c", "d"].map(|name| start(&folder, name, &["--join", &join]));
+    settled(&first, 4);
+    // The fourth has no vote, and so not the authority's key.
+    for node in [&first, &others[2]] {
+        let said = must(node.admin, &issue(name));
+        assert!(
+            said.starts_with("spiffe://example.org/shop in ") && said.contains("valid"),
+            "{said}"
+        );
+        let verified = openssl(&out, "verify -x509_strict -CAfile ca.crt tls.crt");
+        assert_eq!(verified, "tls.crt: OK\n");
+        let names = openssl(&out, "x509 -in tls.crt -noout -ext subjectAltName");
+        assert!(names.contains("URI:spiffe://example.org/shop") && names.contains("DNS:shop.test"));
+        let of_key = openssl(&out, "pkey -in tls.key -pubout");
+        assert_eq!(
+            openssl(&out, "x509 -in tls.crt -noout -pubkey"),
+            of_key,
+            "they belong together"
+        );
+        let mode = fs::metadata(out.join("tls.key")).expect("a key").permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+    }
+    assert!(refused(first.admin, &issue("spiffe://corelane/node/1")).contains("for nodes"));
+    assert!(must(first.admin, &["audit"]).contains("certificate issue spiffe://example.org/shop"));
+}
+
+/// A command that goes on until it is ended.
+struct Program(Child);
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// While the authority is replaced, a program first trusts both, and the cluster waits for that.
+#[test]
+fn a_program_follows_the_authority() {
+    let folder = Folder::new();
+    let node = start(&folder, "a", &[]);
+    token(&node); // it is a cluster from here on
+    let out = folder.path("shop");
+    let mut command = Command::new(binary());
+    command.args([
+        "certificate",
+        "issue",
+        "--renew",
+        "--name",
+        "spiffe://example.org/shop",
+        "--out",
+    ]);
+    command.arg(&out).args(["--server", &node.admin.to_string()]).stdout(Stdio::null());
+    let _program = Program(command.spawn().expect("run it"));
+    let trusted = || {
+        let text = fs::read_to_string(out.join("ca.crt")).unwrap_or_default();
+        text.matches("-----BEGIN CERTIFICATE-----").count()
+    };
+    eventually("it has a certificate", SOON, || out.join("tls.crt").exists());
+    let old = fs::read(out.join("tls.crt")).expect("read");
+    must(node.admin, &["cluster", "rotate"]);
+    eventually("it trusts both", SOON, || trusted() == 2);
+    assert!(!node.output().contains("trusted no more"), "the old one is needed for other programs");
+    eventually("it has another certificate", SOON, || {
+        fs::read(out.join("tls.crt")).expect("read") != old
+    });
+}

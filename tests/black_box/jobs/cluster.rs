@@ -1,0 +1,264 @@
+//! Jobs of several nodes: the one that schedules is killed, workers are lost and drained, and what one
+//! node knew alone goes over to all.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use support::commands::{apply, must, run_with};
+use support::http_node::Folder;
+use support::{Node, Options, eventually};
+
+const SOON: Duration = Duration::from_secs(90);
+
+fn start(folder: &Folder, name: &str, more: &[&str]) -> Node {
+    let options = Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
+    let options = options.arg("--peer").arg("127.0.0.1:0");
+    Node::start_with(more.iter().fold(options, |options, flag| options.arg(*flag)))
+}
+
+/// Three nodes that run commands and vote on jobs; the first one had these documents alone.
+fn cluster(folder: &Folder, first: Node) -> [Node; 3] {
+    let line = must(first.admin, &["cluster", "token"]);
+    let join = line.trim_end().strip_prefix("corelane serve --join ").expect("a line to paste");
+    let flags = |name| ["--join", join, "--worker", "--worker-label", name];
+    let second = start(folder, "b", &flags("name=b"));
+    let third = start(folder, "c", &flags("name=c"));
+    let nodes = [first, second, third];
+    eventually("all run jobs", SOON, || workers(&nodes[1]).len() == 3);
+    eventually("all vote", SOON, || {
+        let status = must(nodes[0].admin, &["status", "-o", "json"]);
+        let status: Value = serde_json::from_str(&status).expect("JSON");
+        let role = |node: &&Value| node["role"] == "voter" || node["role"] == "leader";
+        status["nodes"].as_array().expect("nodes").iter().filter(role).count() == 3
+    });
+    nodes
+}
+
+fn json(node: &Node, args: &[&str]) -> Vec<Value> {
+    let said = run_with(node.admin, &[&["job"], args, &["-o", "json"]].concat(), "");
+    // Nobody may schedule just now.
+    serde_json::from_str(&said.out).unwrap_or_default()
+}
+
+/// The numbers of nodes that run jobs.
+fn workers(node: &Node) -> Vec<u64> {
+    let workers = json(node, &["workers"]).into_iter().filter(|worker| worker["state"] == "Ready");
+    workers.filter_map(|worker| worker["node"].as_u64()).collect()
+}
+
+/// Runs of a job as `STATE`, the oldest first.
+fn states(node: &Node, job: &str) -> Vec<String> {
+    let runs = json(node, &["runs", job]).into_iter().rev();
+    runs.map(|run| run["state"].as_str().expect("a state").to_owned()).collect()
+}
+
+/// The node of the latest run of a job.
+fn place(node: &Node, job: &str) -> Option<u64> {
+    json(node, &["runs", job]).first()?["node"].as_u64()
+}
+
+/// Which of them schedules: its metrics know of jobs.
+fn scheduler(nodes: &[Node]) -> Option<usize> {
+    nodes.iter().position(|node| node.metric("corelane_jobs") > 0.0)
+}
+
+fn command(name: &str, more: &str, script: &str) -> String {
+    format!(
+        "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\nspec:\n  \
+         command: {{argv: [sh, -c, '{script}']}}\n  {more}\n"
+    )
+}
+
+/// Lines of a file that all nodes write to.
+fn lines(folder: &Folder, file: &str) -> Vec<String> {
+    let text = fs::read_to_string(folder.path(file)).unwrap_or_default();
+    text.lines().map(str::to_owned).collect()
+}
+
+/// Ends programs that killed nodes have left behind: there is no next start to do it. They have written
+/// their numbers to `processes`.
+struct Cleanup<'a>(&'a Folder);
+
+impl Drop for Cleanup<'_> {
+    fn drop(&mut self) {
+        for line in lines(self.0, "processes") {
+            let process = line.parse().ok().and_then(Pid::from_raw);
+            // Most are gone.
+            let _ = process.map(|process| kill_process(process, Signal::KILL));
+        }
+    }
+}
+
+fn kill(node: &mut Node) {
+    node.signal(Signal::KILL);
+    node.wait(SOON);
+}
+
+#[test]
+fn no_due_run_is_lost_with_who_schedules() {
+    let folder = Folder::new();
+    let first = start(&folder, "a", &["--worker"]);
+    let out = folder.path("ticks").display().to_string();
+    let more = "schedule: \"@every 1s\"\n  missedRuns: all\n  successfulJobsHistoryLimit: 1000";
+    let script = format!("echo $CORELANE_SCHEDULED $CORELANE_FENCING_TOKEN >> {out}");
+    apply(first.admin, &command("tick", more, &script));
+    let (mut nodes, mut names) = (Vec::from(cluster(&folder, first)), vec!["a", "b", "c"]);
+    for round in 0..2 {
+        let before = lines(&folder, "ticks").len();
+        eventually("jobs run", SOON, || lines(&folder, "ticks").len() > before + 3);
+        let at = scheduler(&nodes).expect("one schedules");
+        let (mut dead, name) = (nodes.remove(at), names.remove(at));
+        kill(&mut dead);
+        drop(dead);
+        let before = lines(&folder, "ticks").len();
+        eventually("another one goes on", SOON, || lines(&folder, "ticks").len() > before + 3);
+        nodes.push(start(&folder, name, &["--worker"]));
+        names.push(name);
+        eventually("it is back", SOON, || workers(&nodes[0]).len() == 3);
+        println!("round {round} is over");
+    }
+    must(nodes[0].admin, &["job", "pause", "tick"]);
+    eventually("all have ended", SOON, || {
+        let states = states(&nodes[2], "tick");
+        !states.is_empty() && states.iter().all(|state| state == "Succeeded")
+    });
+    let mut seen: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+    for line in lines(&folder, "ticks") {
+        let (instant, token) = line.split_once(' ').expect("two words");
+        seen.entry(instant.into()).or_default().push(token.parse().expect("a number"));
+    }
+    let instants: Vec<jiff::Timestamp> =
+        seen.keys().map(|instant| instant.parse().expect("an instant")).collect();
+    for pair in instants.windows(2) {
+        assert_eq!(
+            pair[1].duration_since(pair[0]).as_millis(),
+            1_000,
+            "none is left out: {pair:?}"
+        );
+    }
+    // At least once: what ran on a killed node may have run again, with a higher token.
+    let twice = seen.values().filter(|tokens| tokens.len() > 1).count();
+    assert!(twice <= 4, "{seen:?}");
+    assert!(seen.values().all(|tokens| tokens.is_sorted()), "{seen:?}");
+}
+
+/// A node that was alone has runs, and one is under way. It goes on, and all nodes know of both.
+#[test]
+fn what_one_node_knew_goes_over_to_all() {
+    let folder = Folder::new();
+    let first = start(&folder, "a", &["--worker"]);
+    let path = |name: &str| folder.path(name).display().to_string();
+    let yearly = "schedule: \"@yearly\"";
+    let script = format!(
+        "echo begun >> {}; while ! test -e {}; do sleep 0.1; done; echo over",
+        path("begun"),
+        path("end")
+    );
+    apply(
+        first.admin,
+        &(command("old", yearly, "echo old words") + &command("long", yearly, &script)),
+    );
+    must(first.admin, &["job", "run", "old"]);
+    eventually("it has run", SOON, || states(&first, "old") == ["Succeeded"]);
+    must(first.admin, &["job", "run", "long"]);
+    eventually("it runs", SOON, || lines(&folder, "begun").len() == 1);
+    let nodes = cluster(&folder, first);
+    for node in &nodes {
+        eventually("it knows of both", SOON, || {
+            states(node, "old") == ["Succeeded"] && states(node, "long") == ["Running"]
+        });
+        assert_eq!(must(node.admin, &["job", "logs", "old"]), "old words\n");
+    }
+    fs::write(folder.path("end"), "").expect("write");
+    eventually("it ends", SOON, || states(&nodes[2], "long") == ["Succeeded"]);
+    assert_eq!(must(nodes[1].admin, &["job", "logs", "long"]), "over\n");
+    assert_eq!(lines(&folder, "begun").len(), 1, "it went on, and did not start again");
+    assert_eq!(must(nodes[2].admin, &["job", "run", "old"]), "run 3\n");
+}
+
+#[test]
+fn delivery_holds_when_a_worker_is_lost_or_drained() {
+    let folder = Folder::new();
+    let _cleanup = Cleanup(&folder);
+    let first = start(&folder, "a", &["--worker"]);
+    let script = |file: &str| {
+        let [file, processes] =
+            [file, "processes"].map(|name| folder.path(name).display().to_string());
+        format!(
+            "echo $$ >> {processes}; echo words; echo $CORELANE_FENCING_TOKEN >> {file}; exec sleep 1000"
+        )
+    };
+    // They begin on the third node.
+    let on = "schedule: \"@yearly\"\n  nodeSelector: {name: c}";
+    let once = format!("{on}\n  delivery: atMostOnce");
+    apply(
+        first.admin,
+        &(command("often", on, &script("often")) + &command("once", &once, &script("once"))),
+    );
+    let [first, second, mut third] = cluster(&folder, first);
+    for job in ["often", "once"] {
+        must(first.admin, &["job", "run", job]);
+    }
+    let begun = || (lines(&folder, "often").len(), lines(&folder, "once").len());
+    eventually("both run", SOON, || begun() == (1, 1));
+    assert_eq!(place(&second, "often"), place(&second, "once"));
+    assert_eq!(must(second.admin, &["job", "logs", "often"]), "words\n", "from any node");
+    // Anybody may have it from here on.
+    let on = "schedule: \"@yearly\"";
+    let once = format!("{on}\n  delivery: atMostOnce");
+    apply(
+        first.admin,
+        &(command("often", on, &script("often")) + &command("once", &once, &script("once"))),
+    );
+    kill(&mut third);
+    eventually("one runs elsewhere", SOON, || begun() == (2, 1));
+    eventually("nobody knows of the other", SOON, || states(&first, "once") == ["Unknown"]);
+    eventually("it runs", SOON, || states(&second, "often") == ["Running"]);
+
+    let at = place(&second, "often").expect("a node");
+    must(second.admin, &["job", "drain", &at.to_string()]);
+    eventually("it is moved", SOON, || begun() == (3, 1));
+    eventually("to the other one", SOON, || {
+        place(&second, "often").is_some_and(|now| now != at)
+            && states(&second, "often") == ["Running"]
+    });
+    let tokens = lines(&folder, "often");
+    let tokens: Vec<u64> = tokens.iter().map(|token| token.parse().expect("a number")).collect();
+    assert!(tokens.is_sorted(), "{tokens:?}");
+    must(first.admin, &["job", "cancel", "1"]);
+    eventually("it ends", SOON, || states(&first, "often") == ["Cancelled"]);
+}
+
+/// It cannot report to anybody any more, and its runs go on elsewhere.
+#[test]
+fn a_removed_node_ends_its_runs() {
+    let folder = Folder::new();
+    let _cleanup = Cleanup(&folder);
+    let first = start(&folder, "a", &["--worker"]);
+    let processes = folder.path("processes").display().to_string();
+    let script = format!("echo $$ >> {processes}; exec sleep 1000");
+    let on = "schedule: \"@yearly\"\n  nodeSelector: {name: c}";
+    apply(first.admin, &command("long", on, &script));
+    let [first, second, third] = cluster(&folder, first);
+    must(first.admin, &["job", "run", "long"]);
+    eventually("it runs", SOON, || lines(&folder, "processes").len() == 1);
+    apply(first.admin, &command("long", "schedule: \"@yearly\"", &script));
+    let node = place(&second, "long").expect("a node").to_string();
+    let process = format!("/proc/{}", lines(&folder, "processes")[0]);
+    assert!(std::path::Path::new(&process).exists());
+    if run_with(first.admin, &["cluster", "remove", &node], "").err.contains("transfer") {
+        must(first.admin, &["cluster", "transfer", "1"]);
+        eventually("it is removed", SOON, || {
+            run_with(first.admin, &["cluster", "remove", &node], "").good
+        });
+    }
+    eventually("its run ends there", SOON, || !std::path::Path::new(&process).exists());
+    eventually("it runs elsewhere", SOON, || lines(&folder, "processes").len() == 2);
+    assert!(third.output().contains("removed from its cluster"), "{}", third.output());
+    let audit = must(second.admin, &["audit"]);
+    assert!(audit.contains("job run long"), "{audit}");
+}

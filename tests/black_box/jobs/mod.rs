@@ -1,0 +1,5 @@
+//! The job scheduler.
+
+pub(crate) mod cluster;
+pub(crate) mod schedules;
+pub(crate) mod single_node;

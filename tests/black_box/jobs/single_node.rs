@@ -1,0 +1,679 @@
+//! Scheduled jobs as users have them: documents, a node, and `corelane job`.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use support::certificates::Authority;
+use support::commands::{must, run_with};
+use support::http_node::Folder;
+use support::http_server::Upstream;
+use support::node::{binary, fresh_dir};
+use support::{Node, Options, eventually, root, tools};
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+/// A folder with documents, data and what jobs write, which outlives its nodes.
+struct Site(PathBuf);
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+impl Site {
+    fn new(documents: &str) -> Self {
+        let site = Self(fresh_dir());
+        site.write(documents);
+        site
+    }
+
+    /// `DIR` is the folder.
+    fn write(&self, documents: &str) {
+        let text = documents.replace("DIR", &self.0.display().to_string());
+        fs::write(self.0.join("jobs.yaml"), text).expect("write");
+    }
+
+    fn start(&self, flags: &[&str]) -> Node {
+        let path = |name: &str| self.0.join(name).display().to_string();
+        let (data, config) = (path("data"), path("jobs.yaml"));
+        let mut options =
+            Options::default().arg("--data-dir").arg(data).arg("--config").arg(config);
+        options.args.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        Node::start_with(options)
+    }
+
+    fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.0.join(file)).unwrap_or_default()
+    }
+
+    fn lines(&self, file: &str) -> usize {
+        self.read(file).lines().count()
+    }
+}
+
+fn said(node: &Node, args: &[&str]) -> Result<String, String> {
+    let mut command = Command::new(binary());
+    command.arg("job").args(args).args(["--server", &node.admin.to_string()]);
+    let output = tools::run(&mut command, LIMIT);
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+#[track_caller]
+fn job(node: &Node, args: &[&str]) -> String {
+    said(node, args).unwrap_or_else(|why| panic!("{args:?}: {why}"))
+}
+
+/// Runs as `JOB STATE`, the oldest first.
+#[track_caller]
+fn runs(node: &Node) -> Vec<String> {
+    let runs: Value = serde_json::from_str(&job(node, &["runs", "-o", "json"])).expect("JSON");
+    let word = |run: &Value, field: &str| run[field].as_str().expect("a text").to_owned();
+    let runs = runs.as_array().expect("an array").iter().rev();
+    runs.map(|run| format!("{} {}", word(run, "job"), word(run, "state"))).collect()
+}
+
+fn command(name: &str, more: &str, script: &str) -> String {
+    format!(
+        "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\nspec:\n  \
+         command: {{argv: [sh, -c, '{script}']}}\n{more}\n"
+    )
+}
+
+/// The page's own example, each second instead of each minute.
+#[test]
+fn the_example_runs() {
+    let page = root().join("docs/jobs.md");
+    let page = fs::read_to_string(page).expect("the page");
+    let example = page.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next());
+    let server = Upstream::start();
+    let example = example.expect("an example").replace("'* * * * *'", "'@every 1s'");
+    let site = Site::new(&example.replace("127.0.0.1:9000/", &format!("{}/bytes/3", server.addr)));
+    let node = site.start(&["--worker"]);
+    let succeeded = || runs(&node).iter().filter(|run| *run == "note Succeeded").count();
+    eventually("both run", LIMIT, || succeeded() >= 2 && server.requests() >= 2);
+    let output = job(&node, &["logs", "note"]);
+    assert!(output.starts_with("due at 20") && output.ends_with("Z\n"), "{output}");
+    assert!(node.metric("corelane_job_started_total") >= 4.0);
+    assert!(job(&node, &["logs", "ping"]).starts_with("HTTP/1.1 200 OK\n"));
+    site.write(&command("other", "  schedule: \"@daily\"", "true"));
+    node.signal(Signal::HUP);
+    eventually("the old ones are gone", LIMIT, || job(&node, &["ls"]).contains("other"));
+    assert!(!job(&node, &["ls"]).contains("ping"));
+}
+
+#[test]
+fn people_start_watch_and_end_runs() {
+    let daily = "  schedule: \"@yearly\"";
+    let site = Site::new(
+        &[
+            command("hello", daily, "echo $CORELANE_JOB $CORELANE_RUN $A; exit 3"),
+            command("long", daily, "echo begun; (setsid sleep 1000 &) ; sleep 1000"),
+            command("after", "  dependsOn: [hello]\n  triggerRule: all_failed", "echo followed"),
+        ]
+        .concat(),
+    );
+    let node = site.start(&["--worker"]);
+    assert_eq!(job(&node, &["run", "hello"]), "run 1\n");
+    assert_eq!(job(&node, &["logs", "-f", "1"]), "hello 1\n");
+    eventually("it is followed", LIMIT, || runs(&node) == ["hello Failed", "after Succeeded"]);
+    let table = job(&node, &["runs", "hello"]);
+    assert!(table.contains("exit status 3"), "{table}");
+
+    assert_eq!(job(&node, &["run", "long"]), "run 3\n");
+    eventually("it runs", LIMIT, || job(&node, &["logs", "long"]) == "begun\n");
+    assert!(job(&node, &["cancel", "3"]).contains("ending"));
+    eventually("it ends", LIMIT, || runs(&node).contains(&"long Cancelled".into()));
+    assert_eq!(processes_of(&site), 0, "with all that it has started");
+
+    assert!(job(&node, &["pause", "hello"]).contains("paused"));
+    assert!(job(&node, &["ls"]).contains("corelane job resume hello"));
+    let unknown = said(&node, &["run", "helo"]).expect_err("a wrong name");
+    assert_eq!(unknown, "corelane: there is no job 'helo'; did you mean hello?\n");
+    let token = site.0.join("data/admin.token");
+    fs::rename(&token, site.0.join("away")).expect("rename");
+    assert!(said(&node, &["run", "hello"]).is_err_and(|why| why.contains("admin.token")));
+}
+
+/// Runs `corelane job` to its end: exit status, standard output and standard error.
+fn ended(node: &Node, args: &[&str]) -> (Option<i32>, String, String) {
+    ended_at(node.admin, args)
+}
+
+fn ended_at(admin: SocketAddr, args: &[&str]) -> (Option<i32>, String, String) {
+    let mut command = Command::new(binary());
+    command.arg("job").args(args).args(["--server", &admin.to_string()]);
+    let output = tools::run(&mut command, LIMIT);
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    (output.status.code(), text(&output.stdout), text(&output.stderr))
+}
+
+/// A script learns the result by the exit status, also if the history keeps no run.
+#[test]
+fn a_script_waits_for_the_result() {
+    let none =
+        "  schedule: \"@yearly\"\n  successfulJobsHistoryLimit: 0\n  failedJobsHistoryLimit: 0";
+    let again = "  retries: {limit: 1, backoff: 1ms}";
+    let site = Site::new(
+        &[
+            command("good", none, "echo done"),
+            command("bad", &format!("{none}\n{again}"), "echo try $CORELANE_ATTEMPT; exit 3"),
+            command(
+                "items",
+                &format!("{none}\n  withItems: [x, y, z]"),
+                "echo $CORELANE_ITEM; test $CORELANE_ITEM = y",
+            ),
+            command(
+                "repeated",
+                "  schedule: \"@yearly\"",
+                "echo $CORELANE_ATTEMPT; test -e DIR/go",
+            ),
+        ]
+        .concat(),
+    );
+    let node = site.start(&["--worker"]);
+    let text = |text: &str| text.to_owned();
+    let good = ended(&node, &["run", "--wait", "good"]);
+    assert_eq!(good, (Some(0), text("done\n"), text("corelane: run 1\n")));
+    let (status, output, said) = ended(&node, &["run", "--wait", "bad"]);
+    assert_eq!((status, &output[..]), (Some(1), "try 1\ntry 2\n"));
+    assert!(said.ends_with("\ncorelane: run 2: Failed, exit status 3\n"), "{said}");
+    let (status, output, said) = ended(&node, &["run", "items", "--wait"]);
+    assert_eq!((status, &output[..]), (Some(1), "x\ny\nz\n"));
+    let last = "corelane: run 3: Failed, exit status 1\nrun 5: Failed, exit status 1\n";
+    assert!(said.ends_with(last), "{said}");
+
+    assert_eq!(ended(&node, &["run", "--wait", "repeated"]).0, Some(1));
+    fs::write(site.0.join("go"), "").expect("write");
+    let repeated = ended(&node, &["run", "--again", "6", "--wait"]);
+    assert_eq!(repeated, (Some(0), text("2\n"), text("corelane: run 6\n")));
+    eventually("the others are forgotten", LIMIT, || runs(&node) == ["repeated Succeeded"]);
+}
+
+/// A script can tell a run that has failed from one whose result nobody knows.
+#[test]
+fn a_script_learns_that_there_is_no_result() {
+    let site = Site::new(&command("bad", "  schedule: \"@yearly\"", "printf half; exit 3"));
+    let node = site.start(&["--worker"]);
+    let (admin, server) = (node.admin, node.admin.to_string());
+    assert_eq!(ended(&node, &["run", "--wait", "none"]).0, Some(125));
+    // With both streams at one place, as on a terminal.
+    let mut shell = Command::new("bash");
+    let script = "\"$0\" job run --wait bad --server \"$1\" 2>&1";
+    let output = tools::run(shell.args(["-c", script]).arg(binary()).arg(server), LIMIT);
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(text, "corelane: run 1\nhalf\ncorelane: run 1: Failed, exit status 3\n");
+    assert_eq!(output.status.code(), Some(1));
+    drop(node);
+    assert_eq!(ended_at(admin, &["run", "--wait", "bad"]).0, Some(125));
+}
+
+/// Whoever passes output on learns on standard error that some of it is missing.
+#[test]
+fn a_long_output_is_whole_or_said_not_to_be() {
+    let write = |bytes: &str| format!("yes | head -c {bytes}");
+    let yearly = "  schedule: \"@yearly\"";
+    let (whole, cut) = (write("160000"), write("300000"));
+    let site =
+        Site::new(&[command("whole", yearly, &whole), command("cut", yearly, &cut)].concat());
+    let node = site.start(&["--worker", "--worker-output", "100kb"]);
+    let (status, output, said) = ended(&node, &["run", "--wait", "whole"]);
+    assert_eq!((status, output.len(), &said[..]), (Some(0), 160_000, "corelane: run 1\n"));
+    let missing = 300_000 - (100 << 10) - (64 << 10);
+    let (inside, aside) = (
+        format!("\n[corelane: {missing} bytes are left out here]\n"),
+        format!("run 2 is not complete: {missing} bytes before its end are missing"),
+    );
+    for args in [&["run", "--wait", "cut"][..], &["logs", "cut"]] {
+        let (status, output, said) = ended(&node, args);
+        assert!(status == Some(0) && output.contains(&inside) && said.contains(&aside), "{said}");
+    }
+}
+
+/// The result of a run that a restart of the node interrupts is that of its next attempt.
+#[test]
+fn who_waits_for_a_run_outlives_the_node() {
+    let script = "echo try $CORELANE_ATTEMPT; test $CORELANE_ATTEMPT = 2 || sleep 1000";
+    let site = Site::new(&command("a", "  schedule: \"@yearly\"", script));
+    let node = site.start(&["--worker"]);
+    let admin = node.admin.to_string();
+    let mut wait = Command::new(binary());
+    wait.args(["job", "run", "--wait", "a", "--server", &admin]).stdout(Stdio::piped());
+    let mut wait = wait.spawn().expect("it starts");
+    let mut output = BufReader::new(wait.stdout.take().expect("its output"));
+    let (mut first, mut rest) = (String::new(), String::new());
+    output.read_line(&mut first).expect("a line");
+    drop(node); // killed
+    let _node = site.start(&["--worker", "--admin", &admin]);
+    output.read_to_string(&mut rest).expect("its end");
+    assert!(wait.wait().is_ok_and(|status| status.success()));
+    assert_eq!((first.as_str(), rest.as_str()), ("try 1\n", "try 2\n"));
+}
+
+/// Where people give the name of a job instead of the number of a run.
+#[test]
+fn a_job_stands_for_its_only_active_run() {
+    let site = Site::new(&command("long", "  schedule: \"@yearly\"", "sleep 1000"));
+    let node = site.start(&["--worker"]);
+    let refused = |args: &[&str]| said(&node, args).expect_err("no run is meant");
+    assert_eq!(refused(&["cancel", "long"]), "corelane: no run of long is active\n");
+    assert!(
+        refused(&["run", "--again", "long"]).contains("`corelane job run long` starts another")
+    );
+    assert!(refused(&["cancel", "lon"]).contains("did you mean long?"));
+    job(&node, &["run", "long"]);
+    job(&node, &["run", "long"]);
+    let which = refused(&["cancel", "long"]);
+    assert!(
+        which.contains("2 active runs") && which.contains("`corelane job cancel 2`"),
+        "{which}"
+    );
+    job(&node, &["cancel", "2"]);
+    eventually("one is left", LIMIT, || runs(&node)[1] == "long Cancelled");
+    assert_eq!(job(&node, &["cancel", "long"]), "run 1 is ending\n");
+    eventually("both end", LIMIT, || processes_of(&site) == 0);
+    let number = refused(&["run", "--again", "long"]);
+    assert!(number.contains("`corelane job run --again "), "{number}");
+}
+
+/// A folder with manifests, crontabs, and standard input.
+#[test]
+fn several_files_are_imported_together() {
+    let folder = Folder::new();
+    let cron_job = "apiVersion: batch/v1\nkind: CronJob\nmetadata: {name: backup}\nspec: {schedule: '@daily', \
+        jobTemplate: {spec: {template: {spec: {containers: [{command: [a]}]}}}}}\n";
+    fs::create_dir(folder.path("manifests")).expect("a folder");
+    fs::create_dir(folder.path("cron.d")).expect("a folder");
+    fs::write(folder.path("manifests/a.yaml"), cron_job).expect("write");
+    fs::write(folder.path("manifests/README"), "words").expect("write");
+    fs::write(folder.path("cron.d/sa"), "@daily root sa1\n").expect("write");
+    fs::write(folder.path("cron.d/sa.old"), "@daily root sa2\n").expect("write");
+    let script = "echo '@hourly backup' | \"$0\" job import manifests cron.d -";
+    let mut shell = Command::new("bash");
+    shell.args(["-c", script]).arg(binary()).current_dir(&folder.0);
+    let output = tools::run(&mut shell, LIMIT);
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{output:?}");
+    let names: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("  name: ")).collect();
+    assert_eq!(names, ["backup", "sa1", "backup-2"], "{text}");
+    let missing = said_by(&["import", "nowhere", "nobody"]);
+    assert!(missing.contains("nowhere: ") && missing.contains("\nnobody: "), "{missing}");
+}
+
+/// What it says that fails without a node.
+fn said_by(args: &[&str]) -> String {
+    let output = tools::run(Command::new(binary()).arg("job").args(args), LIMIT);
+    assert_eq!(output.status.code(), Some(1));
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[test]
+fn logs_say_why_there_are_none() {
+    let more = "  schedule: \"@yearly\"\n  concurrencyPolicy: Forbid";
+    let site = Site::new(&command("a", more, "sleep 1000"));
+    let node = site.start(&["--worker"]);
+    job(&node, &["run", "a"]);
+    job(&node, &["run", "a"]);
+    eventually("one runs", LIMIT, || runs(&node) == ["a Running", "a Waiting"]);
+    let mut follow = Command::new(binary());
+    follow.args(["job", "logs", "-f", "2", "--server", &node.admin.to_string()]);
+    let mut follow = follow.stderr(Stdio::piped()).spawn().expect("it starts");
+    let mut line = String::new();
+    let said = follow.stderr.take().expect("its standard error");
+    BufReader::new(said).read_line(&mut line).expect("a line");
+    follow.kill().and_then(|()| follow.wait()).expect("it ends");
+    assert_eq!(line, "corelane: run 2 waits: run 1 is active (concurrencyPolicy: Forbid)\n");
+    let none = said_of_attempt(&node, "9");
+    assert_eq!(none, Err("corelane: run 1 has no attempt 9; attempts so far: 1\n".into()));
+    assert_eq!(said_of_attempt(&node, "1"), Ok(String::new()));
+    // The later one first, or it would begin.
+    for run in ["2", "1"] {
+        job(&node, &["cancel", run]);
+    }
+    eventually("they end", LIMIT, || processes_of(&site) == 0);
+}
+
+fn said_of_attempt(node: &Node, attempt: &str) -> Result<String, String> {
+    said(node, &["logs", "1", "--attempt", attempt])
+}
+
+#[test]
+fn a_suspended_job_is_not_said_to_go_on() {
+    let yearly = "  schedule: \"@yearly\"";
+    let suspended = format!("{yearly}\n  suspend: true");
+    let site =
+        Site::new(&[command("a", yearly, "true"), command("b", &suspended, "true")].concat());
+    let node = site.start(&["--worker"]);
+    assert_eq!(job(&node, &["resume", "a"]), "a goes on\n");
+    for name in ["b", "default/b"] {
+        let said = job(&node, &["resume", name]);
+        assert!(
+            said.starts_with("b stays suspended: ") && said.contains("suspend: true"),
+            "{said}"
+        );
+    }
+}
+
+/// What the site's processes are marked with.
+fn identity(site: &Site) -> String {
+    let log = fs::read(site.0.join("data/jobs/log")).expect("the log");
+    let first = log.split(|byte| *byte == b'\n').next().expect("a line");
+    String::from_utf8_lossy(first).rsplit(' ').next().expect("a word").to_owned()
+}
+
+/// Processes that jobs of this site have started.
+fn processes_of(site: &Site) -> usize {
+    let mark = format!("CORELANE_PROCESS_TREE={}-", identity(site));
+    let is_ours = |process: &fs::DirEntry| {
+        let environment = fs::read(process.path().join("environ")).unwrap_or_default();
+        String::from_utf8_lossy(&environment).contains(&mark)
+    };
+    fs::read_dir("/proc").expect("/proc").flatten().filter(is_ours).count()
+}
+
+#[test]
+fn delivery_holds_through_kill() {
+    let yearly = "  schedule: \"@yearly\"";
+    let once = format!("{yearly}\n  delivery: atMostOnce");
+    let script = |file: &str| format!("echo $CORELANE_FENCING_TOKEN >> DIR/{file}; sleep 1000");
+    let site = Site::new(
+        &[command("often", yearly, &script("often")), command("once", &once, &script("once"))]
+            .concat(),
+    );
+    let mut node = site.start(&["--worker"]);
+    job(&node, &["run", "often"]);
+    job(&node, &["run", "once"]);
+    eventually("both run", LIMIT, || site.lines("often") + site.lines("once") == 2);
+    node.signal(Signal::KILL);
+    node.wait(LIMIT);
+    assert!(processes_of(&site) > 0, "they outlive the node");
+    let node = site.start(&["--worker"]);
+    eventually("one runs again", LIMIT, || site.lines("often") == 2);
+    assert_eq!(runs(&node), ["often Running", "once Unknown"]);
+    let tokens: Vec<u64> =
+        site.read("often").lines().map(|it| it.parse().expect("a number")).collect();
+    assert!(tokens[0] < tokens[1], "a later try has a higher token: {tokens:?}");
+    assert_eq!(site.lines("once"), 1);
+    drop(node);
+    // What a killed node leaves behind is for the next one, and this test has none.
+    let mut last = site.start(&["--worker"]);
+    eventually("it ends at once when it is asked again", LIMIT, || {
+        last.try_wait().is_some() || {
+            last.signal(Signal::TERM);
+            false
+        }
+    });
+    assert_eq!(processes_of(&site), 0, "a node that is told to end ends them");
+}
+
+#[test]
+fn commands_have_to_be_asked_for_and_runs_need_a_folder() {
+    let site = Site::new(&command("a", "  schedule: \"@every 1s\"", "echo x >> DIR/x"));
+    let node = site.start(&[]);
+    let table = job(&node, &["ls"]);
+    assert!(table.contains("--worker"), "{table}");
+    assert!(said(&node, &["run", "a"]).is_err_and(|why| why.contains("--worker")));
+    assert_eq!(site.lines("x"), 0);
+    drop(node);
+    let config = site.0.join("jobs.yaml").display().to_string();
+    let refused = Node::try_start(Options::default().arg("--config").arg(config));
+    assert!(refused.is_err_and(|why| why.contains("--data-dir DIR")));
+    let node = Node::start_with(Options::default());
+    let unknown = said(&node, &["ls", "a"]);
+    assert!(unknown.is_err(), "{unknown:?}");
+    assert_eq!(unknown, said(&node, &["runs", "a"]));
+}
+
+#[test]
+fn a_command_that_takes_too_long_is_ended_and_tried_again() {
+    let more = "  schedule: \"@yearly\"\n  timeout: 300ms\n  retries: {limit: 1, backoff: 10ms}";
+    let script = "echo try $CORELANE_ATTEMPT; test $CORELANE_ATTEMPT = 2 || sleep 1000";
+    let site = Site::new(&command("slow", more, script));
+    let node = site.start(&["--worker"]);
+    job(&node, &["run", "slow"]);
+    eventually("the second try ends", LIMIT, || !runs(&node)[0].ends_with("ing"));
+    assert_eq!(job(&node, &["logs", "1", "--attempt", "1"]), "try 1\n");
+    assert_eq!(job(&node, &["logs", "1"]), "try 2\n");
+    assert_eq!(processes_of(&site), 0);
+}
+
+/// `logs -f` of a job that has not run yet says when it does, and has the output then.
+#[test]
+fn following_waits_for_the_first_run() {
+    let site = Site::new(&command("a", "  schedule: \"@yearly\"", "echo at last"));
+    let node = site.start(&["--worker"]);
+    let none = said(&node, &["logs", "a"]).expect_err("it has not run");
+    assert!(none.starts_with("corelane: a has not run yet; with -f"), "{none}");
+    let mut follow = Command::new(binary());
+    follow.args(["job", "logs", "-f", "a", "--server", &node.admin.to_string()]);
+    let follow = follow.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut follow = follow.spawn().expect("it starts");
+    let mut line = String::new();
+    let errors = follow.stderr.take().expect("its standard error");
+    BufReader::new(errors).read_line(&mut line).expect("a line");
+    assert!(line.starts_with("corelane: waiting for a run of a: it is due at 20"), "{line}");
+    job(&node, &["run", "a"]);
+    let output = follow.wait_with_output().expect("its end");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "at last\n");
+    assert!(output.status.success());
+    let unknown = said(&node, &["logs", "-f", "aa"]).expect_err("a wrong name");
+    assert_eq!(unknown, "corelane: there is no job 'aa'; did you mean a?\n");
+    assert_eq!(said(&node, &["ls", "aa"]), Err(unknown));
+    assert!(job(&node, &["ls", "default/a"]).contains("@yearly"));
+}
+
+/// `logs -f JOB` ends with the run that it has shown, also if the history does not keep that one.
+#[test]
+fn following_does_not_go_on_with_another_run() {
+    let more = "  schedule: \"@yearly\"\n  successfulJobsHistoryLimit: 0";
+    let script = "echo begun; until test -e DIR/go; do sleep 0.02; done";
+    let site = Site::new(&command("a", more, script));
+    let node = site.start(&["--worker"]);
+    job(&node, &["run", "a"]);
+    let mut follow = Command::new(binary());
+    follow.args(["job", "logs", "-f", "a", "--server", &node.admin.to_string()]);
+    let mut follow = follow.stdout(Stdio::piped()).spawn().expect("it starts");
+    let mut line = String::new();
+    BufReader::new(follow.stdout.take().expect("its output")).read_line(&mut line).expect("a line");
+    assert_eq!(line, "begun\n");
+    fs::write(site.0.join("go"), "").expect("write");
+    eventually("it ends", LIMIT, || follow.try_wait().expect("its state").is_some());
+}
+
+/// `logs -f` goes on until the run ends, and not only its first attempt.
+#[test]
+fn following_goes_on_with_the_next_attempt() {
+    let more = "  schedule: \"@yearly\"\n  retries: {limit: 1, backoff: 1ms}";
+    let script = "echo try $CORELANE_ATTEMPT; test $CORELANE_ATTEMPT = 2 && exit; \
+        until test -e DIR/go; do sleep 0.02; done; exit 1";
+    let site = Site::new(&command("a", more, script));
+    let node = site.start(&["--worker"]);
+    job(&node, &["run", "a"]);
+    let mut follow = Command::new(binary());
+    follow.args(["job", "logs", "-f", "a", "--server", &node.admin.to_string()]);
+    let mut follow = follow.stdout(Stdio::piped()).spawn().expect("it starts");
+    let mut said = BufReader::new(follow.stdout.take().expect("its output"));
+    let (mut first, mut rest) = (String::new(), String::new());
+    said.read_line(&mut first).expect("a line");
+    fs::write(site.0.join("go"), "").expect("write");
+    said.read_to_string(&mut rest).expect("its end");
+    assert!(follow.wait().is_ok_and(|status| status.success()));
+    assert_eq!((first.as_str(), rest.as_str()), ("try 1\n", "try 2\n"));
+}
+
+#[test]
+fn a_job_with_items_has_the_results_of_all() {
+    let more = "  schedule: \"@yearly\"\n  withItems: [x, y]";
+    let site = Site::new(&command("a", more, "echo $CORELANE_ITEM; test $CORELANE_ITEM = y"));
+    let node = site.start(&["--worker"]);
+    assert_eq!(job(&node, &["run", "a"]), "2 runs, 1 to 2\n");
+    eventually("both end", LIMIT, || runs(&node) == ["a Failed", "a Succeeded"]);
+    let table = job(&node, &["ls"]);
+    assert!(table.contains("1 Failed, 1 Succeeded"), "{table}");
+    let said = run_with(node.admin, &["job", "logs", "a"], "");
+    assert!(said.good && said.err.contains("run 2 is that of y"), "{said:?}");
+}
+
+/// A shell ends at the first signal; what it has started may take its time.
+#[test]
+fn a_cancelled_command_may_put_things_in_order() {
+    let script =
+        "trap \"sleep 0.5; echo tidy; exit\" TERM; echo begun; while :; do sleep 0.02; done";
+    let site = Site::new(&command("a", "  schedule: \"@yearly\"", "sh DIR/inner; true"));
+    fs::write(site.0.join("inner"), script).expect("write");
+    let node = site.start(&["--worker"]);
+    job(&node, &["run", "a"]);
+    eventually("it runs", LIMIT, || job(&node, &["logs", "a"]) == "begun\n");
+    job(&node, &["cancel", "1"]);
+    eventually("it ends", LIMIT, || runs(&node) == ["a Cancelled"]);
+    let said = job(&node, &["logs", "a"]);
+    assert!(said.ends_with("tidy\n"), "{said}");
+    assert_eq!(processes_of(&site), 0);
+}
+
+/// A request with TLS trusts whom the proxy trusts, and nobody else.
+#[test]
+fn requests_with_tls() {
+    let (authority, stranger) = (Authority::new(), Authority::new());
+    let upstream = Upstream::start();
+    let front = |authority: &Authority| {
+        let flags = authority.issue("front", "localhost").flags();
+        let options =
+            Options::default().arg("--https").arg("127.0.0.1:0").arg("--resp-tls").arg("off");
+        let options = flags.into_iter().fold(options, Options::arg);
+        Node::start_with(options.arg("--proxy").arg(format!("http://{}", upstream.addr)))
+    };
+    let (good, foreign) = (front(&authority), front(&stranger));
+    let port = |node: &Node| {
+        let output = node.output();
+        let line =
+            output.lines().find_map(|line| line.split_once("https listening on ")).expect("it");
+        line.1.trim().rsplit(':').next().expect("a port").to_owned()
+    };
+    let request = |name: &str, node: &Node| {
+        format!(
+            "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\nspec:\n  \
+             schedule: \"@yearly\"\n  http: {{url: \"https://localhost:{}/bytes/3\"}}\n",
+            port(node)
+        )
+    };
+    let site = Site::new(&(request("good", &good) + &request("foreign", &foreign)));
+    let node = site.start(&["--upstream-ca", &authority.file().display().to_string()]);
+    for name in ["good", "foreign"] {
+        job(&node, &["run", name]);
+    }
+    eventually("both end", LIMIT, || runs(&node) == ["good Succeeded", "foreign Failed"]);
+    assert!(job(&node, &["logs", "good"]).starts_with("HTTP/1.1 200 OK\n"));
+    assert!(job(&node, &["runs", "foreign"]).contains("certificate"), "{}", job(&node, &["runs"]));
+    assert_eq!(upstream.requests(), 1);
+}
+
+/// Past the own routes, where the system knows the name. Most machines know their own.
+#[test]
+fn a_name_is_called_directly() {
+    let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
+    let names = hosts.lines().filter_map(|line| line.strip_prefix("127.0.0.1"));
+    let Some(name) = names.flat_map(str::split_whitespace).find(|name| *name != "localhost") else {
+        return println!("no other name than localhost for 127.0.0.1 in /etc/hosts");
+    };
+    let upstream = Upstream::start();
+    let url = format!("http://{name}:{}/bytes/3", upstream.addr.port());
+    let site = Site::new(&format!(
+        "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: a}}\nspec:\n  schedule: \"@yearly\"\n  \
+         http: {{url: \"{url}\", direct: true}}\n"
+    ));
+    let node = site.start(&[]);
+    job(&node, &["run", "a"]);
+    eventually("it ends", LIMIT, || runs(&node) == ["a Succeeded"]);
+    assert_eq!(upstream.requests(), 1);
+}
+
+/// Control groups of this site's jobs, of either version.
+fn control_groups(site: &Site) -> usize {
+    fn count(folder: &Path, mark: &str) -> usize {
+        let inner = fs::read_dir(folder).into_iter().flatten().flatten();
+        let folders = inner.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir()));
+        folders
+            .map(|it| {
+                usize::from(it.file_name().to_string_lossy().contains(mark))
+                    + count(&it.path(), mark)
+            })
+            .sum()
+    }
+    count(Path::new("/sys/fs/cgroup"), &format!("{}-", identity(site)))
+}
+
+#[test]
+fn what_a_killed_node_leaves_in_control_groups_is_removed() {
+    let spec = command("a", "  schedule: \"@yearly\"", "echo begun; sleep 1000");
+    let spec =
+        spec.replace("sleep 1000\']", "sleep 1000\'], limits: {memory: 30Mi, processes: 50}");
+    let site = Site::new(&spec);
+    let mut node = site.start(&["--worker"]);
+    job(&node, &["run", "a"]);
+    eventually("it runs", LIMIT, || job(&node, &["logs", "a"]).contains("begun"));
+    let said = job(&node, &["logs", "a"]);
+    let is_limited = !said.contains("[corelane: without limits: ");
+    assert_eq!(control_groups(&site) > 0, is_limited, "{said}");
+    job(&node, &["pause", "a"]);
+    node.signal(Signal::KILL);
+    node.wait(LIMIT);
+    assert_eq!(control_groups(&site) > 0, is_limited, "they outlive the node");
+    site.write(&command("other", "  schedule: \"@yearly\"", "true"));
+    let _node = site.start(&["--worker"]);
+    eventually("they are gone", LIMIT, || control_groups(&site) == 0 && processes_of(&site) == 0);
+}
+
+/// As another user, and with limits where the system has control groups.
+#[test]
+fn a_command_has_its_user_and_its_limits() {
+    // A shell keeps what a program says to it in memory.
+    let spec = r#"
+apiVersion: corelane.dev/v1
+kind: ScheduledJob
+metadata: {name: a}
+spec:
+  schedule: "@yearly"
+  command:
+    argv: [sh, -c, "id -un; id -G; x=$(head -c 200000000 /dev/zero | tr '\\0' a); echo ${#x}"]
+    directory: /
+    user: nobody
+    limits: {memory: 30Mi, processes: 50, cpu: 900m}
+"#;
+    let site = Site::new(spec);
+    let node = site.start(&["--worker"]);
+    job(&node, &["run", "a"]);
+    eventually("it ends", LIMIT, || !runs(&node)[0].ends_with("ing"));
+    let (said, table) = (job(&node, &["logs", "1"]), job(&node, &["runs"]));
+    assert!(said.contains("nobody\n65534\n"), "{said}{table}");
+    let is_limited = table.contains("no memory left (limits)");
+    assert!(is_limited || said.contains("[corelane: without limits: "), "{said}{table}");
+}
+
+/// A node that may not become that user says so, before the first run and after it.
+#[test]
+fn a_command_of_root_needs_a_node_of_root() {
+    const SERVICE: u32 = 65_534;
+    let folder = Folder::new();
+    let data = folder.path("data");
+    fs::create_dir(&data).expect("a folder");
+    std::os::unix::fs::chown(&data, Some(SERVICE), Some(SERVICE)).expect("give it away");
+    let options = Options { user: Some(SERVICE), ..Options::default() };
+    let options = options.arg("--worker").arg("--data-dir").arg(data.display().to_string());
+    let node = Node::start_with(options);
+    let text = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: a}\nspec:\n  schedule: \
+        '@yearly'\n  command: {argv: [id], user: root}\n";
+    let said = run_with(node.admin, &["apply", "-f", "-"], text);
+    let why = "only nodes that run as root can run commands as 'root'; this one runs as 'nobody'";
+    assert!(said.good && said.err.contains(&format!("ScheduledJob a: {why}")), "{said:?}");
+    must(node.admin, &["job", "run", "a"]);
+    eventually("it ends", LIMIT, || must(node.admin, &["job", "runs"]).contains(why));
+}

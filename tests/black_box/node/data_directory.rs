@@ -1,0 +1,300 @@
+//! Which data directory a node uses, what it says when it cannot, and what `corelane salvage` gives back
+//! of a damaged one.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileExt, PermissionsExt, chown};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use support::commands::apply;
+use support::node::{binary, fresh_dir, public_copy};
+use support::peer::free_address;
+use support::{Client, Node, Options, Value, tools};
+
+const SOON: Duration = Duration::from_secs(60);
+/// An unprivileged user and group: Debian's `nobody`.
+const NOBODY: u32 = 65_534;
+
+fn in_folder(folder: &Path, args: &[&str]) -> Options {
+    let args = args.iter().map(ToString::to_string).collect();
+    Options { folder: Some(folder.into()), args, ..Options::default() }
+}
+
+fn setting(node: &Node, name: &str) -> String {
+    node.client().call(&format!("CONFIG GET {name}")).items()[1].text()
+}
+
+/// A Keyspace that turns storage off is a document like any other: another one takes its place.
+#[test]
+fn durability_none_can_be_left_again() {
+    let (folder, resp) = (fresh_dir(), free_address().to_string());
+    let start = || Node::start_with(in_folder(&folder, &["--resp", &resp]));
+    let keyspace = |durability: &str| {
+        format!(
+            "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {{name: default}}\n\
+             spec: {{durability: {durability}}}\n"
+        )
+    };
+    let node = start();
+    assert_eq!(setting(&node, "appendfsync"), "everysec");
+    apply(node.admin, &keyspace("none"));
+    drop(node);
+    let node = start();
+    assert_eq!(setting(&node, "appendfsync"), "no");
+    apply(node.admin, &keyspace("always"));
+    drop(node);
+    assert_eq!(setting(&start(), "appendfsync"), "always");
+    fs::remove_dir_all(folder).expect("clean up");
+}
+
+/// The default directory follows the port. Whoever changes the port learns where the keys are.
+#[test]
+fn keys_of_another_port_are_named() {
+    let folder = fresh_dir();
+    let start = |resp: SocketAddr| {
+        let resp = resp.to_string();
+        Node::start_with(in_folder(&folder, &["--resp", &resp, "--durability", "always"]))
+    };
+    let [empty, full, new] = [(); 3].map(|()| free_address());
+    drop(start(empty));
+    let node = start(full);
+    assert!(!node.output().contains("has stored keys"), "{}", node.output());
+    assert_eq!(node.client().call("SET greeting hello"), Value::ok());
+    drop(node);
+    let node = start(new);
+    let said = node.output();
+    let way = format!("--data-dir corelane-data/{} selects them", full.port());
+    assert!(said.contains(&way) && said.matches("has stored keys").count() == 1, "{said}");
+    drop(node);
+    fs::remove_dir_all(folder).expect("clean up");
+}
+
+/// Where no keys are stored, a directory that cannot be used is no reason not to start.
+#[test]
+fn a_node_without_keys_needs_no_directory() {
+    let (folder, resp) = (fresh_dir(), free_address());
+    let start = |address: &str| {
+        Node::try_start(in_folder(&folder, &["--resp", address])).expect("it needs no directory")
+    };
+    let first = start(&resp.to_string());
+    apply(
+        first.admin,
+        "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {name: default}\n\
+         spec: {durability: none}\n",
+    );
+    // The same port of another address has the same directory.
+    let second = start(&format!("127.0.0.2:{}", resp.port()));
+    let said = second.output();
+    assert!(
+        said.contains("the configuration are not stored") && said.contains("is in use by"),
+        "{said}"
+    );
+    assert_eq!(setting(&second, "appendfsync"), "no");
+    drop((first, second));
+    fs::remove_dir_all(folder).expect("clean up");
+}
+
+/// Only the default is given up where nothing can be stored.
+#[test]
+fn a_promised_durability_is_kept_or_refused() {
+    let resp = free_address().to_string();
+    let start = |args: &[&str]| {
+        let args = [&["--resp", &resp[..]][..], args].concat();
+        Node::try_start(Options { user: Some(NOBODY), ..in_folder(Path::new("/"), &args) })
+    };
+    let node = start(&[]).expect("a node that stores nothing");
+    assert!(node.output().contains("keys are not stored"), "{}", node.output());
+    assert_eq!(setting(&node, "appendfsync"), "no");
+    drop(node);
+    for durability in ["everysec", "always"] {
+        let said = start(&["--durability", durability]).err().expect("it cannot be kept");
+        let need = format!("durability {durability} needs a data directory");
+        assert!(said.contains(&need) && said.contains("Permission denied"), "{said}");
+    }
+    let nowhere = Options::default().arg("--durability").arg("always");
+    let said = Node::try_start(nowhere).err().expect("port 0 has no directory");
+    assert!(said.contains("--data-dir DIR"), "{said}");
+}
+
+/// Gives a directory and all that is in it to a user.
+fn give(path: &Path, user: u32) {
+    chown(path, Some(user), Some(user)).expect("change its owner");
+    for entry in fs::read_dir(path).into_iter().flatten() {
+        give(&entry.expect("an entry").path(), user);
+    }
+}
+
+/// After a first start as root, nobody starts empty beside the keys: the error has the command that helps.
+#[test]
+fn the_keys_of_another_user() {
+    let (folder, resp) = (fresh_dir(), free_address());
+    let address = resp.to_string();
+    let flags = ["--resp", &address];
+    let start = |user| Node::try_start(Options { user, ..in_folder(&folder, &flags) });
+    let node = start(None).expect("a first start as root");
+    assert_eq!(node.client().call("SET greeting hello"), Value::ok());
+    apply(
+        node.admin,
+        "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n",
+    );
+    drop(node);
+    let all = folder.join("corelane-data");
+    let data = all.join(resp.port().to_string());
+    let open = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
+    let refused = |owned: &Path| {
+        let said = start(Some(NOBODY)).err().expect("it cannot use the keys");
+        let way = format!("chown -R {NOBODY} {}\n", owned.display());
+        assert!(said.contains("Permission denied") && said.contains(&way), "{said}");
+    };
+    refused(&all);
+    open(&all, 0o755).expect("let others in");
+    refused(&data);
+    open(&data, 0o755).expect("let others in");
+    refused(&data);
+    // Some files of its own are not enough.
+    for entry in fs::read_dir(&data).expect("its files") {
+        let entry = entry.expect("a file").path();
+        give(&all, NOBODY);
+        give(&entry, 0);
+        let kept = fs::metadata(&entry).expect("it is there").permissions();
+        open(&entry, 0o700).expect("for root alone");
+        refused(&data);
+        fs::set_permissions(&entry, kept).expect("as it was");
+    }
+    give(&all, NOBODY);
+    let node = start(Some(NOBODY)).expect("all is its own");
+    assert_eq!(node.client().call("GET greeting").text(), "hello");
+    let place = format!("keys are stored in {}:", data.display());
+    assert!(node.output().contains(&place), "{}", node.output());
+    drop(node);
+    fs::remove_dir_all(folder).expect("clean up");
+}
+
+/// Fills a node before and after a snapshot, and ends it.
+fn filled(data: &str) -> Vec<Value> {
+    let always = Options::default().arg("--durability").arg("always");
+    let node = Node::start_with(always.arg("--data-dir").arg(data));
+    let mut client = node.client();
+    for n in 0..2_000 {
+        assert_eq!(client.call(&format!("SET key:{n} {n}")), Value::ok());
+    }
+    client.call("RPUSH list a b c d");
+    client.call("RPUSH short a b");
+    client.call("HSET hash a 1 b 2");
+    assert_eq!(client.call("SAVE"), Value::ok());
+    client.call("LPOP list 2");
+    client.call("RPUSH list e");
+    client.call("LPOP short 2");
+    client.call("HDEL hash a");
+    client.call("DEL key:7");
+    client.call("SET later x");
+    content(&mut client)
+}
+
+fn content(client: &mut Client) -> Vec<Value> {
+    let questions = ["DBSIZE", "GET key:1999", "LRANGE list 0 -1", "HGETALL hash", "GET later"];
+    questions.map(|question| client.call(question)).into()
+}
+
+fn salvage(from: &str, to: &str) -> String {
+    salvage_with(Command::new(binary()), from, to)
+}
+
+fn salvage_with(mut command: Command, from: &str, to: &str) -> String {
+    let output = tools::run(command.args(["salvage", from, "--to", to]), SOON);
+    let said = [output.stdout, output.stderr].concat();
+    let said = String::from_utf8_lossy(&said).into_owned();
+    assert!(output.status.success(), "{said}");
+    said
+}
+
+/// Damages the files of a data directory.
+type Damage<'a> = &'a dyn Fn(&Path);
+
+/// Whatever has happened to the files that say whose the keys are, the keys are there.
+#[test]
+fn keys_come_back_without_the_headers_of_their_files() {
+    let overwrite = |file: &PathBuf| {
+        let file = fs::OpenOptions::new().write(true).open(file).expect("open it");
+        file.write_all_at(&[0xaa; 100], 0).expect("overwrite its beginning");
+    };
+    let all = |folder: PathBuf| {
+        let files = fs::read_dir(folder).expect("a folder");
+        files.map(|file| file.expect("a file").path()).collect::<Vec<_>>()
+    };
+    let without_identity = |data: &Path| fs::remove_file(data.join("node")).expect("remove it");
+    let without_headers = |data: &Path| {
+        let files = [all(data.join("journal")), all(data.join("snapshots"))].concat();
+        files.iter().for_each(overwrite);
+    };
+    let damages: [(&str, Damage<'_>); 3] = [
+        ("is missing", &without_identity),
+        ("is not a file of corelane's", &|data| overwrite(&data.join("node"))),
+        ("is damaged at byte 0", &without_headers),
+    ];
+    for (what, damage) in damages {
+        let folder = fresh_dir();
+        let [data, saved] = ["data", "saved"].map(|name| folder.join(name).display().to_string());
+        let before = filled(&data);
+        damage(Path::new(&data));
+        let start = |data: &str| Node::try_start(Options::default().arg("--data-dir").arg(data));
+        let said = start(&data).err().expect("nobody starts without an answer");
+        let way = format!("corelane salvage {data} --to NEW_DIR");
+        assert!(said.contains(what) && said.contains(&way), "{said}");
+        let said = salvage(&data, &saved);
+        assert!(said.contains("2002 keys saved"), "{said}");
+        let node = start(&saved).expect("a sound directory");
+        assert_eq!(content(&mut node.client()), before, "{what}");
+        let token = |data: &str| fs::read(Path::new(data).join("admin.token")).expect("a token");
+        assert_eq!(token(&data), token(&saved), "what is beside the keys comes along");
+        drop(node);
+        fs::remove_dir_all(folder).expect("clean up");
+    }
+}
+
+/// Once the keys are saved, whatever else fails is a warning.
+#[test]
+fn keys_are_saved_whatever_becomes_of_the_rest() {
+    let folder = fresh_dir();
+    let [data, saved] = ["data", "saved"].map(|name| folder.join(name));
+    let [from, to] = [&data, &saved].map(|path| path.display().to_string());
+    let before = filled(&from);
+    fs::create_dir_all(data.join("jobs/a")).expect("a folder");
+    for (file, mode) in [("jobs/a/secret", 0o600), ("jobs/a/text", 0o644)] {
+        fs::write(data.join(file), "x").expect("a file");
+        fs::set_permissions(data.join(file), fs::Permissions::from_mode(mode)).expect("set");
+    }
+    // All but that file is open to a user who may not give files to others.
+    open_to_all(&folder);
+    let programs = fresh_dir();
+    let mut command = Command::new(public_copy(&programs).expect("copy the binary"));
+    command.uid(NOBODY).gid(NOBODY);
+    let said = salvage_with(command, &from, &to);
+    let secret = format!("warning: {from}/jobs/a/secret is not copied: Permission denied");
+    let owner = format!("chown -R 0:0 {to}");
+    for part in ["2002 keys saved", &secret, &owner] {
+        assert!(said.contains(part), "{part}: {said}");
+    }
+    assert!(saved.join("jobs/a/text").exists() && !saved.join("jobs/a/secret").exists());
+    let node = Node::start_with(Options::default().arg("--data-dir").arg(&to));
+    assert_eq!(content(&mut node.client()), before);
+    drop(node);
+    for folder in [folder, programs] {
+        fs::remove_dir_all(folder).expect("clean up");
+    }
+}
+
+/// Lets all users change a folder and what is in it, but for files named `secret`.
+fn open_to_all(path: &Path) {
+    if path.ends_with("secret") {
+        return;
+    }
+    let mode = if path.is_dir() { 0o777 } else { 0o666 };
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("let others in");
+    for entry in fs::read_dir(path).into_iter().flatten() {
+        open_to_all(&entry.expect("an entry").path());
+    }
+}

@@ -1,0 +1,244 @@
+//! The manual: its commands work as they are written, its documents are valid, its links lead
+//! somewhere.
+//!
+//! Commands run in a network of their own, where the default ports are free.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use support::http_node::Folder;
+use support::node::binary;
+use support::{root, tools};
+
+#[track_caller]
+fn page(name: &str) -> String {
+    fs::read_to_string(root().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+}
+
+/// The blocks of a page in that language.
+fn blocks(page: &str, language: &str) -> Vec<String> {
+    let fence = format!("```{language}\n");
+    let blocks = page.split(&fence).skip(1);
+    blocks.map(|rest| rest.split("```").next().unwrap_or_default().to_owned()).collect()
+}
+
+/// Waits for a node. Who types takes as long as a node needs, and a script does not.
+const NODE: &str = "& until [ \"$(redis-cli exists x)\" = 0 ]; do sleep 0.1; done";
+
+/// The same for a subscriber, whom the node knows later than its own start.
+const SUBSCRIBER: &str = "& until redis-cli pubsub channels | grep -q .; do sleep 0.1; done";
+
+/// The examples themselves wait for the backends that they start: those may take longer than a node.
+fn patient(example: &str) -> String {
+    // The slowest backend that an example has to get along with.
+    let server = "python3 -m http.server";
+    let example = example.replace(server, &format!("sleep 2 && exec {server}"));
+    let example = example.replace("news & sleep 1\n", &format!("news {SUBSCRIBER}\n"));
+    example.replace("& sleep 1\n", &format!("{NODE}\n"))
+}
+
+/// Runs a script as somebody pastes it, in a folder with `corelane` in its path and in
+/// `target/release`.
+#[track_caller]
+fn paste(script: &str) -> Output {
+    let folder = Folder::new();
+    let release = folder.0.join("target/release");
+    fs::create_dir_all(&release).expect("make a folder");
+    symlink(binary(), release.join("corelane")).expect("link the program");
+    // What is left running ends with the first process of its process namespace.
+    let script = format!(
+        "ip link set lo up; cd {}; PATH=$PWD/target/release:$PATH\n{script}\nexit 0\n",
+        folder.0.display()
+    );
+    let mut command = Command::new("unshare");
+    command.args(["--net", "--pid", "--fork", "--kill-child", "bash", "-c"]).arg(script);
+    command.env("NODE_PATH", tools::node_modules());
+    tools::run(&mut command, Duration::from_secs(60))
+}
+
+#[track_caller]
+fn check(output: &Output, expect: &[&str]) {
+    let said = String::from_utf8_lossy(&output.stdout);
+    for text in expect {
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(said.contains(text), "no {text:?} in:\n{said}\n{errors}");
+    }
+}
+
+#[test]
+fn the_readme_line_by_line() {
+    let readme = page("README.md");
+    let commands = blocks(&readme, "sh").remove(0);
+    let (build, rest) = commands.split_once('\n').expect("several commands");
+    assert!(build.starts_with("cargo build --release"), "{build}");
+    let script = patient(rest) + LEFT;
+    check(&paste(&script), &["hello from the backend", "OK", "default/proxy-1:80", "left: 0\n"]);
+}
+
+/// Says how many of the processes that an example has started are still there.
+const LEFT: &str = "for n in $(seq 300); do [ -z \"$(jobs -pr)\" ] && break; sleep 0.1; done
+echo left: $(jobs -pr | wc -l)
+";
+
+/// All commands of a page, one after the other as they stand there, up to the last one, which ends what they
+/// have started.
+#[test]
+fn commands_do_what_their_pages_say() {
+    for (name, expect) in [
+        ("docs/collections.md", &["ada\n10\n", "urgent\nreport"][..]),
+        ("docs/control-plane.md", &["hello from the backend"]),
+        ("docs/durability.md", &["ready\nhello\n1 key saved", "ready\nhello\nleft"]),
+        ("docs/import-export.md", &["OK\n", "hello\n"]),
+        ("docs/jobs.md", &["\nrun ", "due at 20", "Succeeded"]),
+        ("docs/pubsub.md", &["subscribe\nnews\n1\n"]),
+        ("docs/proxy.md", &["hello from the backend"]),
+        ("docs/rate-limits.md", &["RateLimit: \"per-client\";r=4", "0\n5\n4\n-1\n"]),
+        ("docs/scripts.md", &["5\n"]),
+        ("docs/tcp-proxy.md", &["hello from the backend"]),
+        ("docs/tls.md", &["hello from the backend\nOK"]),
+    ] {
+        let text = page(name);
+        let mut script = String::new();
+        if let Some((_, rest)) = text.split_once("Save this example as `") {
+            let file = rest.split('`').next().unwrap_or_default();
+            script = format!("cat > {file} <<'END'\n{}END\n", blocks(rest, "yaml")[0]);
+        }
+        blocks(&text, "sh").iter().for_each(|block| script += &patient(block));
+        // Where later examples need the node, the page says how to end it.
+        if text.contains("`kill $(jobs -p)` ends it") {
+            script += "kill $(jobs -p)\n";
+        }
+        let output = paste(&(script + LEFT));
+        check(&output, expect);
+        check(&output, &["left: 0\n"]);
+    }
+}
+
+/// The page makes all that its Gateways need.
+#[test]
+fn certificates_of_gateways_and_a_redirect() {
+    let page = page("docs/tls.md");
+    let shell = blocks(&page, "sh");
+    let gateways = blocks(&page, "yaml").into_iter().filter(|block| block.contains("Gateway\n"));
+    let mut script = patient(&shell[0]) + &shell[1];
+    for (n, gateway) in gateways.enumerate() {
+        script += &format!("cat > {n}.yaml <<'END'\n{gateway}END\n");
+        script += &format!("corelane validate secrets.yaml {n}.yaml\n");
+    }
+    script += "corelane --config 1.yaml --config secrets.yaml & sleep 1\n\
+        curl -si --retry 9 --retry-connrefused http://127.0.0.1/a\nkill $!\n";
+    let output = paste(&script);
+    check(&output, &["HTTP/1.1 301", "Location: https://127.0.0.1/a"]);
+    assert_eq!(String::from_utf8_lossy(&output.stdout).matches("\nvalid: 2 files").count(), 2);
+}
+
+#[test]
+fn the_cache_from_a_shell_python_and_javascript() {
+    let page = page("docs/cache.md");
+    let python = tools::python();
+    let mut script = patient(&blocks(&page, "sh")[0]);
+    for (language, program) in [("python", python.to_str().expect("text")), ("js", "node")] {
+        for block in blocks(&page, language) {
+            script += &format!("{program} - <<'END' | sed 's/^/{language}: /'\n{block}END\n");
+        }
+    }
+    check(&paste(&script), &["OK\nhello", "python: hello", "js: hello"]);
+}
+
+#[test]
+fn two_sites_with_a_limit_for_each_client() {
+    let example = blocks(&page("docs/rate-limits.md"), "sh").remove(0);
+    // So that no token comes back meanwhile.
+    let example = patient(&example).replace("period: 1s", "period: 1h");
+    let more =
+        "for n in 1 2 3 4 5; do curl -s -H 'Host: api.example.com' http://127.0.0.1:8080/; done\n";
+    let said = paste(&example.replace("kill $(jobs -p)", &format!("{more}kill $(jobs -p)")));
+    check(
+        &said,
+        &["RateLimit: \"per-client\";r=4", "hello from the backend", "urn:corelane:limited"],
+    );
+}
+
+/// Pages whose documents make a configuration together.
+#[test]
+fn documents_are_valid() {
+    for pages in [&["docs/proxy.md", "docs/rate-limits.md"][..], &["docs/tcp-proxy.md"]] {
+        let documents = pages.iter().flat_map(|name| blocks(&page(name), "yaml")).map(whole);
+        validate(&documents.collect::<Vec<_>>().join("---\n"));
+    }
+    validate(&page("packaging/corelane.yaml"));
+}
+
+/// A document, also where the page shows the rules of an HTTPRoute alone.
+fn whole(example: String) -> String {
+    if !example.starts_with("rules:") {
+        return example;
+    }
+    let rules: String = example.lines().map(|line| format!("  {line}\n")).collect();
+    format!(
+        "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\n\
+         metadata: {{name: rules}}\nspec:\n{rules}"
+    )
+}
+
+#[track_caller]
+fn validate(documents: &str) {
+    let folder = Folder::new();
+    let file = folder.0.join("documents.yaml");
+    fs::write(&file, documents).expect("write the documents");
+    let said =
+        tools::run(Command::new(binary()).arg("validate").arg(&file), Duration::from_secs(10));
+    assert!(said.status.success(), "{}\n{documents}", String::from_utf8_lossy(&said.stderr));
+}
+
+/// The name that a heading has in links, as GitHub makes it.
+fn anchor(heading: &str) -> String {
+    let kept = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    kept.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
+}
+
+fn pages() -> Vec<PathBuf> {
+    let mut pages = Vec::new();
+    for folder in [".", "docs", "docs/internals", "docs/reference"] {
+        for entry in fs::read_dir(root().join(folder)).expect("a folder of pages") {
+            let path = entry.expect("an entry").path();
+            if path.extension().is_some_and(|ending| ending == "md") {
+                pages.push(path);
+            }
+        }
+    }
+    pages
+}
+
+#[test]
+fn links_lead_somewhere() {
+    let mut broken = BTreeSet::new();
+    for page in pages() {
+        let text = fs::read_to_string(&page).expect("a page");
+        for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+            if link.contains("://") {
+                continue;
+            }
+            let (file, name) = link.split_once('#').unwrap_or((link, ""));
+            let target = match file {
+                "" => page.clone(),
+                file => page.parent().expect("its folder").join(file),
+            };
+            let there = match fs::read_to_string(&target) {
+                Ok(text) => {
+                    let mut headings = text.lines().filter(|line| line.starts_with('#'));
+                    name.is_empty() || headings.any(|heading| anchor(heading) == name)
+                }
+                Err(_) => target.is_dir() && name.is_empty(),
+            };
+            if !there {
+                broken.insert(format!("{}: {link}", page.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}

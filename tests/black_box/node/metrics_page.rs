@@ -1,0 +1,106 @@
+//! docs/reference/metrics.md is what the admin port has. `CORELANE_UPDATE=1 cargo test -p corelane --test
+//! black_box metrics_page` writes it anew.
+
+use std::collections::BTreeSet;
+
+use support::{Node, Options, http, root};
+
+#[test]
+fn the_page_is_up_to_date() {
+    // Some metrics are there for several shards only.
+    let node = Node::start_with(Options::driver("epoll").arg("--shards").arg("2"));
+    let page = page_of(&http::get(node.admin, "/metrics").2);
+    let path = root().join("docs/reference/metrics.md");
+    if std::env::var_os("CORELANE_UPDATE").is_some() {
+        std::fs::write(&path, &page).expect("write the page");
+    }
+    let stored = std::fs::read_to_string(&path).unwrap_or_default();
+    assert!(
+        stored == page,
+        "docs/reference/metrics.md is stale; the first lines say how to write it anew"
+    );
+}
+
+#[test]
+fn the_dashboard_asks_for_metrics_that_exist() {
+    let root = root();
+    let read =
+        |path: &str| std::fs::read_to_string(root.join(path)).expect("a file of the project");
+    let (page, dashboard) = (read("docs/reference/metrics.md"), read("packaging/grafana.json"));
+    let is_part = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+    let names: BTreeSet<&str> = dashboard
+        .split(|letter| !is_part(letter))
+        .filter(|word| word.starts_with("corelane_"))
+        .collect();
+    assert!(names.len() > 10, "{names:?}");
+    for name in names {
+        let name = name.trim_end_matches("_bucket"); // of a histogram
+        assert!(page.contains(&format!("| `{name}` |")), "{name} is no metric");
+    }
+}
+
+/// Labels of families that have no sample as long as nothing has happened.
+const LATE_LABELS: [(&str, &str); 9] = [
+    ("corelane_http_errors_total", "`cause`, `status`: see [errors](errors.md)"),
+    ("corelane_command_calls_total", "`command`"),
+    ("corelane_command_failures_total", "`command`"),
+    ("corelane_stage_seconds", "`stage`, `quantile`"),
+    ("corelane_http_request_seconds", "`quantile`"),
+    ("corelane_route_requests_total", "`route`, `class`"),
+    ("corelane_route_request_seconds", "`route`, `le`"),
+    ("corelane_service_requests_total", "`service`, `class`"),
+    ("corelane_service_request_seconds", "`service`, `le`"),
+];
+
+/// The page, from what a node answers on which nothing has happened.
+fn page_of(sample: &str) -> String {
+    let mut page = String::from(
+        "# Metrics\n\n`http://127.0.0.1:9901/metrics` has these metrics in the Prometheus text format. The \
+         values of names that end in `_total`\nonly grow. Most metrics also have the label `shard`. \
+         [Alerts](../operations.md#alerts) lists the important ones.\n\nQuantiles cover the whole time since the \
+         node was started. This query has the mean duration of the last 5 minutes:\n\n```text\n\
+         rate(corelane_http_request_seconds_sum[5m]) / rate(corelane_http_request_seconds_count[5m])\n\
+         ```\n\n| metric | labels | meaning |\n| --- | --- | --- |\n",
+    );
+    let mut lines = sample.lines().peekable();
+    while let Some(line) = lines.next() {
+        let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|it| it.split_once(' '))
+        else {
+            continue;
+        };
+        let mut labels: Vec<(String, BTreeSet<String>)> = Vec::new();
+        while let Some(sample) = lines.next_if(|line| !line.starts_with("# HELP ")) {
+            for (label, value) in labels_of(sample) {
+                match labels.iter_mut().find(|(there, _)| there == label) {
+                    Some((_, values)) => drop(values.insert(value.to_owned())),
+                    None => labels.push((label.to_owned(), BTreeSet::from([value.to_owned()]))),
+                }
+            }
+        }
+        let late = LATE_LABELS.iter().find(|(there, _)| *there == name);
+        let shown = late.map_or_else(|| shown_labels(&labels), |(_, text)| (*text).to_owned());
+        page += &format!("| `{name}` | {shown} | {} |\n", help.replace('|', "\\|"));
+    }
+    page
+}
+
+/// As in `reason`: `idle`, `peer`. The version is another each time.
+fn shown_labels(labels: &[(String, BTreeSet<String>)]) -> String {
+    let shown = labels.iter().filter(|(label, _)| label != "shard").map(|(label, values)| {
+        let values: Vec<String> = values.iter().map(|value| format!("`{value}`")).collect();
+        match label.as_str() {
+            "version" | "driver" => format!("`{label}`"),
+            _ => format!("`{label}`: {}", values.join(", ")),
+        }
+    });
+    shown.collect::<Vec<_>>().join("; ")
+}
+
+/// Pairs of a sample `name{label="value",...} 1`; no value has a quote or a comma.
+fn labels_of(sample: &str) -> impl Iterator<Item = (&str, &str)> {
+    let inner = sample.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
+    let pairs = inner.map_or("", |(inner, _)| inner).split(',');
+    pairs
+        .filter_map(|pair| pair.split_once('='))
+        .map(|(label, value)| (label, value.trim_matches('"')))
+}

@@ -1,0 +1,9 @@
+//! The process as a whole: startup, logs, metrics, stored data and the manual.
+
+pub(crate) mod data_directory;
+pub(crate) mod driver_choice;
+pub(crate) mod logging;
+pub(crate) mod manual;
+pub(crate) mod metrics_page;
+pub(crate) mod released;
+pub(crate) mod startup;

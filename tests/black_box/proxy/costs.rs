@@ -1,0 +1,341 @@
+//! What clients cost that send and do not go on: memory within the limits, and back afterwards.
+
+use std::io::Write;
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use support::http_client::{HttpClient, content, difference};
+use support::http_load::Load;
+use support::http_node::{
+    allow_files, clear_stage, counter, errors, flags, open_files, proxy, stage,
+};
+use support::http_server::{Upstream, resume};
+use support::{Node, Options, eventually};
+
+/// A node and what is behind it, and files for many clients.
+fn staged(driver: &str) -> (Upstream, Node, usize) {
+    allow_files(20_000);
+    stage(driver)
+}
+
+/// A thousand clients begin a large upload and stall, again and again.
+fn stalled_uploads_cost_little(driver: &str) {
+    const CLIENTS: usize = 1_000;
+    let (upstream, node, files) = staged(driver);
+    let mut warm = HttpClient::connect(node.http[0]);
+    assert_eq!(warm.get("/bytes/1000").status, 200);
+    let before = node.resident_bytes();
+    let head = "POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000000\r\n\r\n";
+    let part = [head.as_bytes(), &content("part", 100_000)].concat();
+    for round in 1..=3 {
+        let mut clients: Vec<HttpClient> =
+            (0..CLIENTS).map(|_| HttpClient::connect(node.http[0])).collect();
+        clients.iter_mut().for_each(|web| web.send(&part));
+        eventually("all have reached the server", Duration::from_secs(10), || {
+            upstream.requests() > (CLIENTS * round) as u64
+        });
+        let each = node.resident_bytes().saturating_sub(before) / CLIENTS as u64;
+        println!("{driver}: {each} bytes for each of {CLIENTS} stalled uploads");
+        assert!(each <= 64 << 10, "{each} bytes for a stalled upload that is passed on");
+        assert_eq!(warm.get("/bytes/7").status, 200, "others are served");
+        drop(clients);
+        all_but(&node, 1, Duration::from_secs(10));
+        memory_comes_back(&node, before + NO_BURST);
+    }
+    drop(warm);
+    clear_stage(upstream, &node, files);
+}
+
+/// Buffers of up to 16 MiB are no burst and may stay, with what the allocator has between them.
+const NO_BURST: u64 = 20 << 20;
+
+/// What a burst has needed is given back: looked for every six seconds at the longest, by a
+/// thread that lets all others go first.
+#[track_caller]
+fn memory_comes_back(node: &Node, most: u64) {
+    let end = Instant::now() + Duration::from_secs(60);
+    while node.resident_bytes() > most {
+        let now = node.resident_bytes();
+        assert!(Instant::now() < end, "{now} bytes stay, not {most}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[track_caller]
+fn all_but(node: &Node, stay: u64, limit: Duration) {
+    eventually("all are gone", limit, || {
+        counter(node, "corelane_http_connections", &["side=\"client\""]) == stay
+    });
+}
+
+/// The driver's buffers, which are resident from the first burst on, and what the allocator has
+/// between them: up to 13.7 MB were seen.
+const DRIVERS: u64 = 16 << 20;
+
+/// What a server does not take is held up to the credit of each client, and no longer than the
+/// client is there: twenty kilobytes of each that stayed would show after the third time.
+fn a_server_that_does_not_read_costs_the_credit(driver: &str) {
+    let upstream = Upstream::with_small_buffers();
+    let node = proxy(driver, &[upstream.addr]);
+    let files = open_files(&node);
+    let mut warm = HttpClient::connect(node.http[0]);
+    assert_eq!(warm.get("/bytes/1000").status, 200);
+    let before = node.resident_bytes();
+    let mut held = [0; 3];
+    held[0] = held_while_paused(&node, &mut warm, before, 0);
+    memory_comes_back(&node, before + DRIVERS);
+    for (round, held) in held.iter_mut().enumerate().skip(1) {
+        *held = held_while_paused(&node, &mut warm, before, round);
+        memory_comes_back(&node, before + DRIVERS);
+        println!(
+            "{driver}: {} bytes stay after round {round}",
+            node.resident_bytes().saturating_sub(before)
+        );
+    }
+    // The credit, which may take twice its size: pieces that half fill a buffer keep it whole. Then
+    // two receives, and what waits behind it unread, which is stopped one receive late.
+    let most = CLIENTS * ((2 * 256 + 2 * 16 + 40 + 16) << 10) + DRIVERS;
+    held.sort_unstable();
+    assert!(
+        held[1] <= most && held[2] <= 2 * most,
+        "{held:?} bytes are held for {CLIENTS} clients"
+    );
+    drop(warm);
+    clear_stage(upstream, &node, files);
+}
+
+/// Clients that send what a paused server does not read.
+const CLIENTS: u64 = 200;
+
+/// Clients that send what the server does not take, until each is stopped, and then go. Their
+/// ends are resets: after an end in order, an answer might be wanted. Says what the node held.
+fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64, round: usize) -> u64 {
+    let pauses = || counter(node, "corelane_http_pauses_total", &["side=\"client\""]);
+    let paused = pauses();
+    let number = 10 * usize::from(node.http[0].port()) + round;
+    let head =
+        format!("POST /paused/{number} HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000000\r\n\r\n");
+    let mut clients: Vec<HttpClient> =
+        (0..CLIENTS).map(|_| HttpClient::connect(node.http[0])).collect();
+    clients.iter_mut().for_each(|web| web.send(&head));
+    let part = vec![b'x'; 64 << 10];
+    for web in &clients {
+        web.stream.set_nonblocking(true).expect("never to wait");
+    }
+    eventually("every client is stopped", Duration::from_secs(8), || {
+        for web in &mut clients {
+            while web.stream.write(&part).is_ok() {}
+        }
+        pauses() >= paused + CLIENTS
+    });
+    let held = node.resident_bytes().saturating_sub(before);
+    println!("{}: {held} bytes are held for {CLIENTS} clients", node.driver);
+    clients.iter().for_each(HttpClient::reset_on_drop);
+    assert_eq!(warm.get("/bytes/7").status, 200, "others are served");
+    drop(clients);
+    resume(number);
+    // Linux limits how often it asks back about a reset that does not fit (RFC 5961 section 5,
+    // tcp_invalid_ratelimit), and among packets that a full buffer dropped some resets do not
+    // fit and are lost. The floor of a content's speed ends those clients, when the server has
+    // taken what there was.
+    let mut lost = 0;
+    eventually("clients whose end has come are gone", Duration::from_secs(2), || {
+        lost = established(node.http[0]) - 1;
+        counter(node, "corelane_http_connections", &["side=\"client\""]) == 1 + lost
+    });
+    println!("{}: {lost} of {CLIENTS} resets were lost", node.driver);
+    assert!(lost <= CLIENTS / 2, "{lost} resets were lost");
+    all_but(node, 1, Duration::from_secs(45));
+    held
+}
+
+/// Connections that the kernel takes for whole on a node's port.
+fn established(node: SocketAddr) -> u64 {
+    let local = format!(":{:04X}", node.port());
+    let table = std::fs::read_to_string("/proc/net/tcp").expect("the kernel's table");
+    let whole = |line: &&str| {
+        let mut columns = line.split_whitespace();
+        let there = columns.nth(1).is_some_and(|address| address.ends_with(&local));
+        there && columns.nth(1) == Some("01")
+    };
+    table.lines().filter(whole).count() as u64
+}
+
+/// Waits until the kernel's buffers are full, and what comes is what slow sides ask for.
+#[track_caller]
+fn settled(node: &Node) {
+    let received = || counter(node, "corelane_http_received_bytes_total", &["side=\"upstream\""]);
+    let mut last = 0;
+    eventually("only slow ones are left", Duration::from_secs(10), || {
+        std::thread::sleep(Duration::from_millis(100));
+        let now = received();
+        now - std::mem::replace(&mut last, now) < 4 << 20
+    });
+}
+
+/// Long answers that nobody takes, or that are taken at a megabyte a second, and answers that
+/// come a byte at a time: they cost little, and the others are served.
+fn slow_sides_cost_little(driver: &str) {
+    let (upstream, node, files) = staged(driver);
+    let mut other = HttpClient::connect(node.http[0]);
+    for (what, path, reads) in [
+        ("who never reads", "/bytes/100000000", 0),
+        ("who reads slowly", "/bytes/100000000", 50_000),
+        ("who trickles", "/trickle/100000", 1_000),
+    ] {
+        let mut slow: Vec<HttpClient> =
+            (0..10).map(|_| HttpClient::connect(node.http[0])).collect();
+        for web in &mut slow {
+            web.send(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n"));
+            if reads > 0 {
+                read_slowly(web, reads);
+            }
+        }
+        settled(&node);
+        for _ in 0..100 {
+            assert_eq!(other.get("/bytes/1000").status, 200, "{what}: others are served");
+        }
+        let held = node.resident_bytes();
+        assert!(held < 128 << 20, "{what}: {held} bytes");
+        for web in slow {
+            web.stream.shutdown(Shutdown::Both).expect("close"); // its reader ends, too
+        }
+    }
+    drop(other);
+    clear_stage(upstream, &node, files);
+}
+
+/// Reads so many bytes every fifty milliseconds until the connection is closed.
+fn read_slowly(web: &HttpClient, bytes: usize) {
+    let mut stream = web.stream.try_clone().expect("a second handle");
+    std::thread::spawn(move || {
+        let mut part = vec![0; bytes];
+        while let Ok(1..) = std::io::Read::read(&mut stream, &mut part) {
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    });
+}
+
+/// A slow but steady reader has everything.
+fn a_slow_reader_has_all(driver: &str) {
+    let (upstream, node, files) = staged(driver);
+    for kind in ["bytes", "chunked"] {
+        let path = format!("/{kind}/20000000");
+        let mut web = HttpClient::connect(node.http[0]);
+        let before = node.resident_bytes();
+        web.send(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n"));
+        settled(&node);
+        let held = node.resident_bytes().saturating_sub(before);
+        assert!(held < 4 << 20, "{kind}: {held} bytes are held for one client");
+        let answer = web.answer();
+        assert_eq!(difference(&content(&path, 20_000_000), &answer.body), None, "{kind}");
+    }
+    clear_stage(upstream, &node, files);
+}
+
+/// Rounds of everything that ends well and badly: what the first has taken is enough for all.
+fn nothing_is_leaked(driver: &str) {
+    let (upstream, node, files) = staged(driver);
+    let paths = ["/bytes/100", "/chunked/70000", "/close/500", "/trailers/900", "/bytes/300000"];
+    let mut after = Vec::new();
+    for _ in 0..4 {
+        let load = Load::start(node.http[0], 6, &paths, Duration::ZERO);
+        load.wait_for(3_000);
+        load.stop().expect_no_failures(3_000);
+        for n in 0..600 {
+            let mut web = HttpClient::connect(node.http[0]);
+            match n % 4 {
+                0 => web.send("GET /stall/20000 HTTP/1.1\r\nHost: a\r\n\r\n"),
+                1 => web.send("BAD\r\n\r\n"),
+                2 => assert_eq!(web.get("/bytes/40").status, 200),
+                _ => web.send("POST /hold HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nab"),
+            }
+            if n % 8 < 4 {
+                web.reset_on_drop();
+            }
+        }
+        all_but(&node, 0, Duration::from_secs(10));
+        after.push(node.resident_bytes());
+    }
+    println!("{driver}: {after:?} bytes after each round");
+    assert!(after[3] <= after[0] + (4 << 20), "{after:?} bytes after each round");
+    clear_stage(upstream, &node, files);
+}
+
+/// A node that may open 128 files, and what is behind it.
+fn with_few_files(driver: &str) -> (Upstream, Node, usize) {
+    let upstream = Upstream::start();
+    let options = Options { ulimit: Some("-n 128".into()), ..Options::driver(driver) };
+    let node = Node::start_with(flags(options, &[upstream.addr]));
+    let files = open_files(&node);
+    (upstream, node, files)
+}
+
+/// Fewer open files than clients: those beyond the limit are told so, the others are served,
+/// and all is well again when some have gone.
+fn few_open_files(driver: &str) {
+    let (upstream, node, files) = with_few_files(driver);
+    let mut clients: Vec<HttpClient> =
+        (0..100).map(|_| HttpClient::connect(node.http[0])).collect();
+    let (mut served, mut refused, mut told) = (0, 0, None);
+    for web in &mut clients {
+        // Who is refused may be so before it has sent anything: a reset then takes the answer.
+        match web.try_get("/slow/1/100") {
+            Ok(answer) if answer.status == 200 => served += 1,
+            Ok(answer) if answer.status == 503 => {
+                refused += 1;
+                told = Some(answer);
+            }
+            Ok(answer) => panic!("{}", answer.head),
+            Err(_) => refused += 1,
+        }
+    }
+    assert!(served >= 40 && refused > 0 && served + refused == 100, "{served} {refused}");
+    assert_eq!(errors(&node, "too_many_clients"), refused);
+    let told = told.expect("an answer to one of those that were refused");
+    assert!(told.text().contains("urn:corelane:too_many_clients"), "{}{}", told.head, told.text());
+    assert!(told.text().contains("Try again"), "there is no request to report: {}", told.text());
+    drop(clients);
+    all_but(&node, 0, Duration::from_secs(5));
+    for _ in 0..50 {
+        assert_eq!(HttpClient::connect(node.http[0]).get("/bytes/7").status, 200);
+    }
+    clear_stage(upstream, &node, files);
+}
+
+/// When no descriptor is left, whoever took it, nothing ends: connections to servers that nobody
+/// uses make room, and the admin port goes on when it can.
+fn no_file_is_left(driver: &str) {
+    let (upstream, node, files) = with_few_files(driver);
+    let askers: Vec<TcpStream> =
+        (0..150).map(|_| TcpStream::connect(node.admin).expect("the kernel takes it")).collect();
+    let used = open_files(&node);
+    assert!((100..140).contains(&used), "{used} are in use, which is all");
+    drop(askers);
+    assert_eq!(support::http::get(node.admin, "/healthz").0, 200, "the admin port goes on");
+    // As many at a time as there is room for with a server's connection each, which then are idle.
+    let mut clients: Vec<HttpClient> = (0..52).map(|_| HttpClient::connect(node.http[0])).collect();
+    for web in &mut clients {
+        web.send("GET /slow/1000/10 HTTP/1.1\r\nHost: a\r\n\r\n");
+    }
+    assert!(clients.iter_mut().all(|web| web.answer().status == 200));
+    let idle = counter(&node, "corelane_http_idle_upstreams", &[]);
+    assert!(idle > 40, "{idle} connections to the server are idle");
+    let mut more: Vec<_> = (0..12).map(|_| node.client()).collect();
+    for client in &mut more {
+        assert_eq!(client.call("PING").text(), "PONG");
+    }
+    assert!(counter(&node, "corelane_http_idle_upstreams", &[]) < idle, "some have made room");
+    drop((clients, more));
+    clear_stage(upstream, &node, files);
+}
+
+on_each_driver!(
+    nothing_is_leaked,
+    few_open_files,
+    no_file_is_left,
+    stalled_uploads_cost_little,
+    a_server_that_does_not_read_costs_the_credit,
+    slow_sides_cost_little,
+    a_slow_reader_has_all,
+);

@@ -1,0 +1,252 @@
+//! Filters of HTTPRoutes, regular expressions and ReferenceGrants: the semantics of Gateway API's
+//! conformance tests, with a server that says what it was asked.
+
+use std::net::SocketAddr;
+
+use support::http_client::{Answer, HttpClient};
+use support::http_node::{Folder, configured};
+use support::http_server::{Asked, Line, Upstream};
+use support::peer::free_address;
+use support::{Node, Options};
+
+/// Answers with the head that has come.
+fn echo(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
+    let fields = "X-Server: a\r\nX-Secret: b\r\nAccess-Control-Allow-Origin: *\r\n";
+    line.head(&format!("{fields}Content-Length: {}\r\n", asked.head.len()))?;
+    line.write(&asked.head).map(|()| true)
+}
+
+fn documents(server: SocketAddr, rules: &str) -> String {
+    format!(
+        "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: a}}\nspec:\n  \
+         rules:\n{rules}---\n\
+         apiVersion: v1\nkind: Service\nmetadata: {{name: a, namespace: shop}}\n\
+         spec: {{ports: [{{port: 80}}]}}\n---\n\
+         apiVersion: gateway.networking.k8s.io/v1beta1\nkind: ReferenceGrant\n\
+         metadata: {{name: a, namespace: shop}}\nspec:\n  \
+         from: [{{group: gateway.networking.k8s.io, kind: HTTPRoute, namespace: default}}]\n  \
+         to: [{{group: '', kind: Service}}]\n---\n\
+         apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata:\n  name: a\n  \
+         namespace: shop\n  labels: {{kubernetes.io/service-name: a}}\naddressType: IPv4\n\
+         endpoints: [{{addresses: ['{}']}}]\nports: [{{port: {}}}]\n",
+        server.ip(),
+        server.port()
+    )
+}
+
+/// A rule to the server; `more` are its other fields.
+fn rule(path: &str, more: &str) -> String {
+    format!(
+        "  - backendRefs: [{{name: a, namespace: shop, port: 80}}]\n    \
+         matches: [{{path: {{value: {path}}}}}]\n    {more}\n"
+    )
+}
+
+struct Stage {
+    node: Node,
+    folder: Folder,
+    _server: Upstream,
+}
+
+impl Stage {
+    fn new(driver: &str, rules: &[String]) -> Self {
+        let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), echo);
+        let folder = Folder::new();
+        let file = folder.write("a.yaml", &documents(server.addr, &rules.concat()));
+        let node = Node::start_with(configured(Options::driver(driver), &file));
+        Self { node, folder, _server: server }
+    }
+
+    fn ask(&self, method: &str, path: &str, fields: &str) -> Answer {
+        ask(&self.node, 0, method, path, fields)
+    }
+}
+
+/// Asks at one of the node's listeners.
+fn ask(node: &Node, listener: usize, method: &str, path: &str, fields: &str) -> Answer {
+    let mut client = HttpClient::connect(node.http[listener]);
+    let fields = fields.replace('\n', "\r\n");
+    client.send(format!("{method} {path} HTTP/1.1\r\nHost: shop.test:81\r\n{fields}\r\n"));
+    client.answer()
+}
+
+fn headers_are_changed(driver: &str) {
+    let changes = "filters: [{type: RequestHeaderModifier, requestHeaderModifier: {set: [{name: X-Set, \
+                   value: new}], add: [{name: X-Add, value: more}], remove: [X-Remove]}}, {type: \
+                   ResponseHeaderModifier, responseHeaderModifier: {set: [{name: X-Server, value: c}], \
+                   add: [{name: X-More, value: d}], remove: [x-secret]}}]";
+    let stage = Stage::new(driver, &[rule("/", changes)]);
+    let fields = "x-set: old\nx-set: older\nX-Add: one\nX-Remove: gone\nOther: stays\n";
+    let answer = stage.ask("GET", "/", fields);
+    let (text, head) = (answer.text(), &answer.head);
+    for there in ["X-Set: new\r\n", "X-Add: one\r\n", "X-Add: more\r\n", "Other: stays\r\n"] {
+        assert!(text.contains(there), "{there}: {text}");
+    }
+    for gone in ["old", "X-Remove"] {
+        assert!(!text.contains(gone), "{gone}: {text}");
+    }
+    assert_eq!(
+        (answer.field("x-server"), answer.field("x-more")),
+        (Some("c"), Some("d")),
+        "{head}"
+    );
+    assert_eq!(answer.field("x-secret"), None, "{head}");
+}
+
+fn paths_and_hosts_are_rewritten(driver: &str) {
+    let rewrite = |what: &str| format!("filters: [{{type: URLRewrite, urlRewrite: {{{what}}}}}]");
+    let prefix = |to: &str| {
+        rewrite(&format!("path: {{type: ReplacePrefixMatch, replacePrefixMatch: {to}}}"))
+    };
+    let rules = [
+        rule("/prefix/one", &prefix("/one")),
+        rule("/strip", &prefix("/")),
+        rule("/full", &rewrite("path: {type: ReplaceFullPath, replaceFullPath: /all}")),
+        rule("/host", &rewrite("hostname: one.example.org")),
+    ];
+    let stage = Stage::new(driver, &rules);
+    for (path, expect) in [
+        ("/prefix/one/two?a=b", "GET /one/two?a=b HTTP/1.1\r\nHost: shop.test:81\r\n"),
+        ("/prefix/%6fne", "GET /one HTTP/1.1\r\n"),
+        ("/strip", "GET / HTTP/1.1\r\n"),
+        ("/strip/a//b", "GET /a//b HTTP/1.1\r\n"),
+        ("/full/x?q", "GET /all?q HTTP/1.1\r\n"),
+        ("/host/x", "GET /host/x HTTP/1.1\r\nHost: one.example.org\r\n"),
+    ] {
+        let text = stage.ask("GET", path, "").text();
+        assert!(text.starts_with(expect), "{path}: {text}");
+        assert!(text.contains("X-Forwarded-Host: shop.test:81\r\n"), "{path}: {text}");
+    }
+}
+
+fn redirects_reach_no_server(driver: &str) {
+    let redirect = |path: &str, what: &str| {
+        format!(
+            "  - matches: [{{path: {{value: {path}}}}}]\n    filters: [{{type: RequestRedirect, \
+             requestRedirect: {{{what}}}}}]\n"
+        )
+    };
+    let rules = [
+        redirect("/https", "scheme: https, statusCode: 301"),
+        redirect("/host", "hostname: example.org"),
+        redirect(
+            "/old",
+            "path: {type: ReplacePrefixMatch, replacePrefixMatch: /new}, statusCode: 308",
+        ),
+    ];
+    let stage = Stage::new(driver, &rules);
+    for (path, status, location) in [
+        ("/https/a?b=c", 301, "https://shop.test/https/a?b=c"),
+        ("/host", 302, "http://example.org:81/host"),
+        ("/old/x", 308, "http://shop.test:81/new/x"),
+    ] {
+        let answer = stage.ask("GET", path, "");
+        assert_eq!((answer.status, answer.field("location")), (status, Some(location)), "{path}");
+        assert!(answer.body.is_empty() && !answer.closes(), "{}", answer.head);
+    }
+    // Behind a proxy it is that one's port, by its own word or by the client's.
+    let options = |stage: &Stage| {
+        let trusted = Options::driver(driver).arg("--trusted-proxy").arg("127.0.0.1");
+        configured(trusted, &stage.folder.path("a.yaml"))
+    };
+    let node = Node::start_with(options(&stage));
+    for (fields, location) in [
+        ("X-Forwarded-Proto: https\n", "https://example.org:81/host"),
+        ("X-Forwarded-Proto: https\nX-Forwarded-Port: 443\n", "https://example.org/host"),
+        ("X-Forwarded-Port: 8443\n", "http://example.org:81/host"),
+    ] {
+        let answer = ask(&node, 0, "GET", "/host", fields);
+        assert_eq!(answer.field("location"), Some(location), "{fields}");
+    }
+    // Its content is read, so that the connection goes on.
+    let mut client = HttpClient::connect(stage.node.http[0]);
+    client.send("POST /old HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc");
+    assert_eq!(client.answer().status, 308);
+    assert_eq!(client.get("/host").status, 302);
+}
+
+/// A redirect that names no scheme leads to the port of its Gateway, whatever the client has named
+/// (HTTPRouteRedirectPortAndScheme).
+fn redirects_keep_the_port_of_the_gateway(driver: &str) {
+    let port = free_address().port();
+    let gateway = format!(
+        "---\napiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: default}}\n\
+         spec: {{listeners: [{{name: web, port: {port}, protocol: HTTP}}]}}\n"
+    );
+    let redirect = |path: &str, what: &str| {
+        format!(
+            "  - matches: [{{path: {{value: {path}}}}}]\n    filters: [{{type: RequestRedirect, \
+             requestRedirect: {{{what}}}}}]\n"
+        )
+    };
+    let rules =
+        [redirect("/nil", "hostname: example.org"), redirect("/http", "scheme: http")].concat();
+    let folder = Folder::new();
+    let server = SocketAddr::from(([127, 0, 0, 1], 9));
+    let file = folder.write("a.yaml", &(documents(server, &rules) + &gateway));
+    let node = Node::start_with(configured(Options::driver(driver), &file));
+    for (path, location) in [
+        ("/nil", format!("http://example.org:{port}/nil")),
+        ("/http", "http://shop.test/http".into()),
+    ] {
+        assert_eq!(ask(&node, 1, "GET", path, "").field("location"), Some(&*location));
+    }
+}
+
+fn pages_of_other_origins(driver: &str) {
+    let cors = "filters: [{type: CORS, cors: {allowOrigins: ['https://*.foo.com'], allowMethods: [GET, PUT], \
+                allowCredentials: true, maxAge: 60}}]";
+    let stage = Stage::new(driver, &[rule("/", cors)]);
+    let preflight = "Access-Control-Request-Method: PUT\n";
+    let allowed = stage.ask("OPTIONS", "/", &format!("Origin: https://a.foo.com\n{preflight}"));
+    assert_eq!((allowed.status, allowed.body.len()), (200, 0));
+    assert_eq!(allowed.field("access-control-allow-origin"), Some("https://a.foo.com"));
+    assert_eq!(allowed.field("access-control-allow-methods"), Some("GET, PUT"));
+    let refused = stage.ask("OPTIONS", "/", &format!("Origin: https://foo.org\n{preflight}"));
+    assert_eq!(refused.field("access-control-allow-origin"), None);
+    // What the server says of it itself does not count.
+    for (origin, expect) in
+        [("https://a.foo.com", Some("https://a.foo.com")), ("https://b.org", None)]
+    {
+        let answer = stage.ask("GET", "/", &format!("Origin: {origin}\n"));
+        assert_eq!(answer.field("access-control-allow-origin"), expect, "{}", answer.head);
+        assert_eq!(
+            answer.head.matches("ccess-Control-Allow-Origin").count(),
+            expect.iter().count()
+        );
+    }
+}
+
+fn regular_expressions(driver: &str) {
+    let pattern = |value: &str, name: &str| {
+        format!(
+            "  - backendRefs: [{{name: a, namespace: shop, port: 80}}]\n    matches: [{value}]\n    \
+             filters: [{{type: ResponseHeaderModifier, responseHeaderModifier: {{set: [{{name: rule, \
+             value: {name}}}]}}}}]\n"
+        )
+    };
+    let rules = [
+        pattern("{path: {type: RegularExpression, value: '/users/[0-9]+'}}", "user"),
+        pattern("{path: {value: /users}}", "users"),
+        pattern("{headers: [{type: RegularExpression, name: X-V, value: '2|3'}]}", "version"),
+    ];
+    let stage = Stage::new(driver, &rules);
+    for (path, fields, expect) in [
+        ("/users/12", "", Some("user")),
+        ("/users/%31", "", Some("user")),
+        ("/users/12/x", "", Some("users")),
+        ("/", "X-V: 3\n", Some("version")),
+        ("/", "X-V: 33\n", None),
+    ] {
+        assert_eq!(stage.ask("GET", path, fields).field("rule"), expect, "{path} {fields}");
+    }
+}
+
+on_each_driver!(
+    headers_are_changed,
+    paths_and_hosts_are_rewritten,
+    redirects_reach_no_server,
+    redirects_keep_the_port_of_the_gateway,
+    pages_of_other_origins,
+    regular_expressions,
+);

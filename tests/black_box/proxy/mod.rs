@@ -1,0 +1,20 @@
+//! The HTTP and TCP proxies, their policies and TLS.
+
+pub(crate) mod access;
+pub(crate) mod access_log;
+pub(crate) mod conversations;
+pub(crate) mod costs;
+pub(crate) mod failing_backend;
+pub(crate) mod faults;
+pub(crate) mod filters;
+pub(crate) mod limits;
+pub(crate) mod listeners;
+pub(crate) mod names;
+pub(crate) mod nginx;
+pub(crate) mod services;
+pub(crate) mod settings;
+pub(crate) mod smuggling;
+pub(crate) mod tls;
+pub(crate) mod tls_routes;
+pub(crate) mod traces;
+pub(crate) mod trusted_proxies;

@@ -1,0 +1,107 @@
+//! Traces: a traceparent for servers, and spans for a collector of the test's own.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use support::http_client::HttpClient;
+use support::http_node::{counter, flags};
+use support::http_server::{Asked, Line, Upstream};
+use support::{Node, Options};
+
+const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+
+/// Answers with the traceparent and the tracestate that have come.
+fn told(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
+    let field = |name| asked.field(name).unwrap_or("none").to_owned();
+    let text = format!("{} {}", field("traceparent"), field("tracestate"));
+    line.head(&format!("Content-Length: {}\r\n", text.len()))?;
+    line.write(text).map(|()| true)
+}
+
+/// Takes spans until the test ends.
+fn collector() -> (SocketAddr, Receiver<Value>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
+    let (address, (to, spans)) = (listener.local_addr().expect("an address"), mpsc::channel());
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let mut reader = BufReader::new(&stream);
+            let mut len = 0;
+            for line in
+                reader.by_ref().lines().map_while(Result::ok).take_while(|it| !it.is_empty())
+            {
+                if let Some(text) = line.strip_prefix("Content-Length: ") {
+                    len = text.parse().expect("a number");
+                }
+            }
+            let mut body = vec![0; len];
+            if reader.read_exact(&mut body).is_err() {
+                continue;
+            }
+            let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+            (&stream).write_all(answer).expect("an answer");
+            let body: Value = serde_json::from_slice(&body).expect("JSON");
+            let list = body["resourceSpans"][0]["scopeSpans"][0]["spans"].clone();
+            for span in list.as_array().into_iter().flatten() {
+                if to.send(span.clone()).is_err() {
+                    return;
+                }
+            }
+        }
+    });
+    (address, spans)
+}
+
+fn spans_follow_requests(driver: &str) {
+    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), told);
+    let (address, spans) = collector();
+    let options = Options::driver(driver).arg("--otlp").arg(format!("http://{address}"));
+    let node = Node::start_with(flags(options, &[server.addr]));
+    let mut client = HttpClient::connect(node.http[0]);
+    let mut ask = |fields: &str| {
+        client.send(format!("GET /shop?n=1 HTTP/1.1\r\nHost: a.test\r\n{fields}\r\n"));
+        client.answer().text()
+    };
+    let span = || spans.recv_timeout(Duration::from_secs(60)).expect("a span");
+
+    let parent = format!("traceparent: 00-{TRACE}-00f067aa0ba902b7-01\r\ntracestate: a=1\r\n");
+    let text = ask(&parent);
+    let seen = span();
+    let own = seen["spanId"].as_str().expect("its name").to_owned();
+    assert_eq!(text, format!("00-{TRACE}-{own}-01 a=1"));
+    assert_eq!(
+        (&seen["traceId"], &seen["parentSpanId"]),
+        (&TRACE.into(), &"00f067aa0ba902b7".into())
+    );
+    let attribute = |name: &str| {
+        let list = seen["attributes"].as_array().expect("a list");
+        let one = list.iter().find(|one| one["key"] == name).expect("an attribute");
+        one["value"].as_object().and_then(|it| it.values().next()?.as_str()).map(str::to_owned)
+    };
+    assert_eq!(attribute("http.response.status_code").as_deref(), Some("200"));
+    assert_eq!(attribute("url.path").as_deref(), Some("/shop"));
+    assert_eq!(attribute("upstream.address"), Some(server.addr.to_string()));
+
+    let unsampled = parent.replace("-01\r", "-00\r");
+    assert!(ask(&unsampled).ends_with("-00 a=1"), "the client has decided");
+    let text = ask("tracestate: a=1\r\n");
+    assert!(text.starts_with("00-") && text.ends_with("-01 none"), "a new trace: {text}");
+    assert_eq!(text[3..35], *span()["traceId"].as_str().expect("its name"));
+    assert_eq!(counter(&node, "corelane_trace_spans_total", &["fate=\"passed_on\""]), 2);
+}
+
+/// Without a collector nothing is made, and what a client sends goes on as it is.
+fn others_are_left_alone(driver: &str) {
+    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), told);
+    let node = Node::start_with(flags(Options::driver(driver), &[server.addr]));
+    let mut client = HttpClient::connect(node.http[0]);
+    assert_eq!(client.get("/").text(), "none none");
+    let parent = format!("00-{TRACE}-00f067aa0ba902b7-01");
+    client.send(format!("GET / HTTP/1.1\r\nHost: a\r\ntraceparent: {parent}\r\n\r\n"));
+    assert_eq!(client.answer().text(), format!("{parent} none"));
+}
+
+on_each_driver!(spans_follow_requests, others_are_left_alone);

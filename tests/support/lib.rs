@@ -1,0 +1,152 @@
+//! What the black-box tests share: a node on free ports, real servers to compare with, a
+//! small RESP client, the conversation format.
+//!
+//! Owns processes and sockets of the tests; never looks inside the node. Everything waits
+//! with a limit, and every process is ended by its own handle.
+
+#![allow(missing_docs)] // test helpers
+#![forbid(unsafe_code)]
+
+pub mod certificates;
+pub mod client;
+pub mod collections;
+pub mod commands;
+pub mod control_api;
+pub mod conversation;
+pub mod dns_server;
+pub mod format;
+pub mod held_port;
+pub mod http;
+pub mod http_client;
+pub mod http_load;
+pub mod http_node;
+pub mod http_peers;
+pub mod http_server;
+pub mod machines;
+pub mod node;
+pub mod peer;
+pub mod peer_cluster;
+pub mod proxy_script;
+pub mod refusal;
+pub mod resp;
+pub mod scripts;
+pub mod small_disk;
+pub mod stall;
+pub mod strict_http_reader;
+pub mod tcp_server;
+pub mod tools;
+
+pub use base::rng;
+pub use client::Client;
+pub use node::{Node, Options};
+pub use resp::Value;
+
+use std::io::Write;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use rustix::net::{AddressFamily, SocketType};
+
+/// The drivers that every black-box test runs on.
+pub const DRIVERS: [&str; 2] = ["uring", "epoll"];
+
+/// Makes `mod NAME { uring, epoll }`: one test per driver out of one function.
+#[macro_export]
+macro_rules! on_each_driver {
+    ($($name:ident),* $(,)?) => {$(
+        mod $name {
+            #[test]
+            fn uring() {
+                super::$name("uring");
+            }
+            #[test]
+            fn epoll() {
+                super::$name("epoll");
+            }
+        }
+    )*};
+}
+
+/// A test for each driver that runs `$body` in a network of its own ([`tools::alone`]), where it
+/// may take ports that are fixed: `$name` starts it, `in_a_network_of_its_own` is what it starts.
+#[macro_export]
+macro_rules! alone_on_each_driver {
+    ($name:ident, $body:ident) => {
+        fn $name(driver: &str) {
+            $crate::tools::alone(module_path!(), driver);
+        }
+
+        mod in_a_network_of_its_own {
+            #[test]
+            #[ignore = "takes fixed ports; another test runs it in a network of its own"]
+            fn uring() {
+                super::$body("uring");
+            }
+            #[test]
+            #[ignore = "takes fixed ports; another test runs it in a network of its own"]
+            fn epoll() {
+                super::$body("epoll");
+            }
+        }
+    };
+}
+
+/// A test gives a time limit as for an idle machine, so that a hanging test ends. On a busy one it waits
+/// this many times as long.
+pub const BUSY: u32 = 6;
+
+/// Asks again and again until `done` says yes, [`BUSY`] times `limit` at most.
+#[track_caller]
+pub fn eventually(what: &str, limit: Duration, done: impl FnMut() -> bool) {
+    assert!(comes_about(limit, done), "not within {:?}: {what}", limit * BUSY);
+}
+
+/// Asks again and again until `done` says yes; `false` if it has not after [`BUSY`] times `limit`.
+pub fn comes_about(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
+    let end = Instant::now() + limit * BUSY;
+    while !done() {
+        if Instant::now() >= end {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    true
+}
+
+/// The project's folder. Cargo starts a test in the folder of its package. The path is not compiled in,
+/// because another checkout may use the same target directory.
+pub fn root() -> PathBuf {
+    let start = std::env::current_dir().expect("a working directory");
+    let root = start.ancestors().find(|folder| folder.join("Cargo.lock").exists());
+    root.expect("tests run inside the workspace").to_owned()
+}
+
+/// A connection from another address of the machine's own network.
+pub fn connect_from(address: Ipv4Addr, to: SocketAddr) -> TcpStream {
+    let socket =
+        rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).expect("socket");
+    rustix::net::bind(&socket, &SocketAddr::new(address.into(), 0)).expect("bind");
+    rustix::net::connect(&socket, &to).expect("connect");
+    TcpStream::from(socket)
+}
+
+/// The `n`-th of very many connections. They come from several addresses, since the kernel looks
+/// longer and longer for a free port of a single one.
+pub fn connect_one_of_many(n: usize, to: SocketAddr) -> TcpStream {
+    connect_from(Ipv4Addr::new(127, 0, 1, 1 + (n / 2_000) as u8), to)
+}
+
+/// A figure that belongs to a test's result: it is shown when the test has passed, too.
+pub fn tell(line: &str) {
+    // Not println!, which is shown for tests that fail.
+    let _ = writeln!(std::io::stderr(), "{line}");
+}
+
+/// The value at `quantile` (0.99 and the like) of measured times.
+pub fn quantile(times: &mut [Duration], quantile: f64) -> Duration {
+    assert!(!times.is_empty(), "nothing was measured");
+    times.sort_unstable();
+    let rank = (times.len() as f64 * quantile).ceil() as usize;
+    times[rank.clamp(1, times.len()) - 1]
+}
