@@ -4,7 +4,6 @@
 //! them; only the talking is done here, over the simulated network. None is left out.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use dataplane::driver::sim::Read;
 use shards::time::Nanos;

@@ -7,7 +7,6 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::path::Path;
 
 use dataplane::driver::sim::Read;
 use dataplane::proxy::EndpointRegistry;

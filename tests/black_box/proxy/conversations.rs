@@ -2,7 +2,7 @@
 //!
 //! `proxy_conversations/*.http`, played against the binary on each driver with one and two
 //! shards, each message whole, and byte by byte with one. The simulator plays the same files
-//! (dataplane/tests/sim). `CORELANE_TALK=WORDS` plays the cases whose titles have these words.
+//! (tests/sim). `CORELANE_TALK=WORDS` plays the cases whose titles have these words.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -59,11 +59,11 @@ macro_rules! files {
         $(mod $name {
             #[test]
             fn uring() {
-                crate::hold(stringify!($name), crate::DRIVERS[0]);
+                super::hold(stringify!($name), support::DRIVERS[0]);
             }
             #[test]
             fn epoll() {
-                crate::hold(stringify!($name), crate::DRIVERS[1]);
+                super::hold(stringify!($name), support::DRIVERS[1]);
             }
         })*
     };

@@ -44,7 +44,7 @@ fn requests() -> Vec<Case> {
         ("{G}", "GET / HTTP/1.1\\r\\nHost: x.test\\r\\n"),
         ("{E}", EVIL),
     ];
-    cases(include_str!("../proxy_smuggling/requests.txt"), &short)
+    cases(include_str!("../../proxy_smuggling/requests.txt"), &short)
 }
 
 /// A request as it is told: method, target and content.
@@ -314,7 +314,7 @@ fn no_answer_is_smuggled(driver: &str) {
         ("{O}", "HTTP/1.1 200 OK\\r\\n"),
         ("{A}", "HTTP/1.1 200 OK\\r\\nContent-Length: 4\\r\\n\\r\\nevil"),
     ];
-    let cases = cases(include_str!("../proxy_smuggling/answers.txt"), &short);
+    let cases = cases(include_str!("../../proxy_smuggling/answers.txt"), &short);
     let next: Arc<Mutex<Vec<u8>>> = Arc::default();
     let first = Arc::clone(&next);
     let server = Server::start(
