@@ -29,7 +29,7 @@ pub use rustls::{RootCertStore, ServerConfig};
 use crate::driver::Security;
 pub use key_exchange::ServerConfigs;
 use names::dns_names;
-pub(crate) use names::has_name;
+pub(crate) use names::{has_name, identities};
 use servers::KnownServers;
 pub use servers::server_verifier;
 
@@ -393,8 +393,8 @@ impl UpstreamTls {
     }
 
     /// For HTTP with that address.
-    pub(crate) fn for_http(&self, peer: SocketAddr) -> Security {
-        self.security(&self.0.http, peer, Vec::new())
+    pub(crate) fn for_http(&self, peer: SocketAddr, preface: Vec<u8>) -> Security {
+        self.security(&self.0.http, peer, preface)
     }
 
     /// Whether TLS is also added to connections of TCP clients. Only a policy asks for that, which

@@ -100,6 +100,11 @@ impl Source for NodeView {
         let served = self.served.subscribe();
         show_requests(&mut page, "route", served.get().counted_routes());
         show_requests(&mut page, "service", served.get().counted_services());
+        let help = "1 while the circuit breaker of a service rejects requests, otherwise 0.";
+        family(&mut page, "service_circuit_breaker_open", false, help);
+        for (service, is_open) in served.get().circuits() {
+            page.sample("", &[("service", service)], u8::from(is_open));
+        }
         self.mesh_metrics(&mut page);
         show_stages(&mut page, &stages);
         page.finish()

@@ -276,7 +276,10 @@ def main():
     only = sys.argv[3:] or [""]
     for test in sorted((folder / "tests").glob("httproute-*.go")):
         if any(part in test.stem for part in only):
-            name = re.search(r'ShortName:\s+"(\w+)"', test.read_text())[1]
+            # Of several tests in a file, the one with the replayed manifest counts.
+            tests = test.read_text().split("ShortName:")[1:]
+            own = next((it for it in tests if f"/{test.stem}.yaml" in it), tests[0])
+            name = re.search(r'"(\w+)"', own)[1]
             print(f"{name}: {replay(corelane, folder, test)}", flush=True)
     os._exit(0)
 

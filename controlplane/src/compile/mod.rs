@@ -17,8 +17,9 @@ mod resolved;
 mod routes;
 mod traffic;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
+pub(crate) use access::unprotected_tcp_routes;
 pub use backend_tls::BackendTls;
 pub(crate) use backend_tls::backend_tls;
 pub use certificates::ListenerCertificate;
@@ -26,7 +27,7 @@ pub(crate) use certificates::certificates;
 pub(crate) use overlaps::{Overlap, overlaps};
 pub(crate) use resolved::ResolvedRoutes;
 
-use routing::config::input::{ConfigInput, Route};
+use routing::config::input::{Backend, ConfigInput, Route};
 use routing::config::{CompiledConfig, MAX_CANDIDATES};
 
 use crate::example::Example;
@@ -76,11 +77,13 @@ pub(crate) fn compile(
         resolved.forget();
         return Err(faults);
     }
+    let mut backends = backends.inputs;
+    keep_proxy_protocol_for(&tcp_routes, &mut backends);
     let input = ConfigInput {
         generation,
         listeners: listeners.inputs,
         routes: Vec::new(), // they may be kept, and are no copies
-        backends: backends.inputs,
+        backends,
         limits: limits.inputs,
     };
     let config = input.compile_with(&routes).map_err(|why| {
@@ -89,6 +92,15 @@ pub(crate) fn compile(
     })?;
     let example = Example::of(&input, &routes, &config);
     Ok((config, example))
+}
+
+/// Only backends of TCP routes get a PROXY header, so the health checks of others must send none.
+fn keep_proxy_protocol_for(tcp_routes: &[Route], backends: &mut [Backend]) {
+    let rules = tcp_routes.iter().flat_map(|route| &route.rules);
+    let used: HashSet<usize> = rules.flat_map(|rule| &rule.backends).filter_map(|(_, it)| *it).collect();
+    for (index, backend) in backends.iter_mut().enumerate() {
+        backend.announces = backend.announces.filter(|_| used.contains(&index));
+    }
 }
 
 /// Complains about the first route for which the tables have no room. `routes` are those of the

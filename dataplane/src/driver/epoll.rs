@@ -436,6 +436,10 @@ impl Driver for Epoll {
         bytes.unwrap_or(0) as usize
     }
 
+    fn unacknowledged(&self, key: ConnKey) -> usize {
+        self.descriptor(key).map_or(0, super::send_queue::unacknowledged)
+    }
+
     fn raw_fd(&self, key: ConnKey) -> Option<i32> {
         self.descriptor(key).map(|fd| fd.as_raw_fd())
     }

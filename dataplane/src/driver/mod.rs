@@ -18,6 +18,7 @@ mod heap_buffers;
 mod payload;
 mod retained;
 pub mod select;
+mod send_queue;
 pub mod sim;
 mod socket;
 pub mod tls;
@@ -246,6 +247,11 @@ pub trait Driver {
 
     /// Bytes of the payload in flight that have not left yet.
     fn send_pending(&self, conn: ConnKey) -> usize;
+
+    /// Bytes in the kernel's send queue, which [`Driver::reset`] would discard.
+    fn unacknowledged(&self, _conn: ConnKey) -> usize {
+        0
+    }
 
     /// Tells the peer that no more will be sent; receiving goes on.
     fn shutdown_write(&mut self, conn: ConnKey);

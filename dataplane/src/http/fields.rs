@@ -3,7 +3,7 @@
 //! Never holds bytes, and never grows: room for the limit of fields is there from the start.
 
 use super::HeadLimits;
-use super::h1::write::is_forwarded_as_received;
+
 use super::names::KnownHeader;
 
 /// A run of bytes of the slice that was scanned.
@@ -98,14 +98,13 @@ impl Fields {
         self.list.iter().filter(same).map(|field| field.value)
     }
 
-    /// The same, but those that no backend gets as they are
-    /// ([`super::h1::write::is_forwarded_as_received`]).
+    /// Like [`Fields::named`], without the lines that are not forwarded.
     pub fn forwarded(&self, bytes: &[u8], name: &[u8]) -> impl Iterator<Item = Span> {
         let same = move |field: &&Field| field.name.of(bytes).eq_ignore_ascii_case(name);
         self.list
             .iter()
             .filter(same)
-            .filter(|one| is_forwarded_as_received(one))
+            .filter(|one| !one.hop)
             .map(|field| field.value)
     }
 
@@ -128,6 +127,16 @@ impl Fields {
             }
         }
         count
+    }
+
+    /// Omits `Forwarded`, `X-Real-IP` and all `X-Forwarded-*` headers. Backends believe them, so
+    /// only a trusted proxy may send them.
+    #[inline]
+    pub fn omit_forwarding_headers(&mut self, bytes: &[u8]) {
+        for field in &mut self.list {
+            field.hop |= matches!(field.known, KnownHeader::Forwarded | KnownHeader::XRealIp)
+                || is_x_forwarded(field.name.of(bytes));
+        }
     }
 
     /// The same for a name that is known.
@@ -156,4 +165,13 @@ impl Fields {
         self.seen |= field.known.bit();
         self.list.push(field);
     }
+}
+
+/// Also accepts underscores, which CGI-style servers cannot tell from dashes.
+#[inline]
+pub(super) fn is_x_forwarded(name: &[u8]) -> bool {
+    matches!(
+        name.first_chunk::<12>(),
+        Some([b'x' | b'X', b'-' | b'_', word @ .., b'-' | b'_']) if word.eq_ignore_ascii_case(b"forwarded")
+    )
 }

@@ -31,6 +31,15 @@ pub(crate) enum Version {
     Binary,
 }
 
+impl From<routing::config::Announcement> for Version {
+    fn from(announcement: routing::config::Announcement) -> Self {
+        match announcement {
+            routing::config::Announcement::Text => Self::Text,
+            routing::config::Announcement::Binary => Self::Binary,
+        }
+    }
+}
+
 /// What bytes are no header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NoHeader;
@@ -121,6 +130,14 @@ fn text(bytes: &[u8]) -> Result<Option<(usize, Option<ForwardedAddresses>)>, NoH
         _ => return Err(NoHeader),
     };
     Ok(Some((end + 2, origin)))
+}
+
+/// Appends the header of a connection that the proxy opens for itself, such as a health check.
+pub(crate) fn write_local(out: &mut Vec<u8>, version: Version) {
+    match version {
+        Version::Text => out.extend_from_slice(b"PROXY UNKNOWN\r\n"),
+        Version::Binary => out.extend(SIGNATURE.iter().chain(&[0x20, 0, 0, 0])),
+    }
 }
 
 /// Appends the header for a client.

@@ -37,7 +37,7 @@ pub use registry::EndpointRegistry;
 /// The place of what is in no list.
 const NOT_LISTED: u32 = u32::MAX;
 
-/// An endpoint of this generation. Those of the configuration come first, by their numbers there.
+/// An endpoint of this generation.
 #[derive(Debug)]
 pub(super) struct Endpoint {
     pub(super) address: SocketAddr,
@@ -99,8 +99,8 @@ pub struct ActiveConfig {
     /// Where they are in that list, by their numbers on this node, which are dense.
     places: Box<[u32]>,
     pub(super) rule_plans: Vec<RulePlan>,
-    /// Whether any rule looks at names in clients' certificates.
-    pub(super) wants_identity: bool,
+    /// Whether any rule has an AccessPolicy.
+    pub(super) has_access_policies: bool,
     pub(super) patterns: Patterns,
     /// Of each limit.
     pub(super) rates: Vec<Rate>,

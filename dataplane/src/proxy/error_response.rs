@@ -14,6 +14,7 @@ use std::sync::LazyLock;
 
 use super::error::ProxyError;
 use super::observe::access_log::text;
+use super::policy::filters::HeadChanges;
 use crate::http::ParseError;
 use crate::http::write::decimal;
 
@@ -33,6 +34,8 @@ pub(super) struct ResponseContext<'a> {
     pub(super) old: bool,
     /// More fields, each with its CRLF.
     pub(super) extra: &'a [u8],
+    /// The ResponseHeaderModifier of the request's rule.
+    pub(super) changes: Option<&'a HeadChanges>,
     /// What was wrong with the answer of the server behind.
     pub(super) refusal: Option<ParseError>,
     pub(super) date: &'a [u8],
@@ -76,10 +79,15 @@ fn start(out: &mut Vec<u8>, status: u16, kind: &[u8], asked: &ResponseContext<'_
     put(out, b"\r\nDate: ");
     put(out, asked.date);
     put(out, b"\r\n");
+    let start = out.len();
     put(out, kind);
     put(out, b"X-Request-Id: ");
     put(out, asked.id);
     put(out, b"\r\n");
+    if let Some(changes) = asked.changes {
+        changes.remove_lines(out, start);
+        put(out, &changes.added);
+    }
     put(out, asked.extra);
     if asked.close {
         put(out, b"Connection: close\r\n");
@@ -161,6 +169,7 @@ pub(super) fn reason(status: u16) -> &'static [u8] {
         413 => b"Content Too Large",
         414 => b"URI Too Long",
         417 => b"Expectation Failed",
+        421 => b"Misdirected Request",
         429 => b"Too Many Requests",
         431 => b"Request Header Fields Too Large",
         500 => b"Internal Server Error",

@@ -122,6 +122,14 @@ pub(crate) struct Exchange {
     pub(crate) asked: u32,
     /// The rule that the request was found by, and the generation of the configuration that has it.
     pub(crate) matched: Option<(u64, RuleId)>,
+    /// Whether the log line and the span name the route.
+    pub(crate) route_is_recorded: bool,
+    /// Verdict on the latest attempt, for the circuit breaker. `None` if the backend is not to blame.
+    pub(crate) backend_failed: Option<bool>,
+    /// The AccessPolicy that denied the request, as an index into the plan's list.
+    pub(crate) denied_by: Option<(Arc<FilterPlan>, usize)>,
+    /// The first AccessPolicy with `dryRun` that would have denied the request.
+    pub(crate) dry_run_denied_by: Option<(Arc<FilterPlan>, usize)>,
 }
 
 impl Exchange {
@@ -182,6 +190,10 @@ impl Exchange {
             generation: 0,
             asked: 0,
             matched: None,
+            route_is_recorded: false,
+            backend_failed: None,
+            denied_by: None,
+            dry_run_denied_by: None,
         }
     }
 

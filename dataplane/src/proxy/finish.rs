@@ -73,6 +73,7 @@ impl HttpProxy {
             close: exchange.close,
             old: exchange.head.old,
             extra: &exchange.extra,
+            changes: exchange.filters.as_ref().map(|filters| &filters.response),
             refusal: exchange.refusal.filter(|_| cause == Some(ProxyError::BadResponse)),
             date: self.date.at(self.now.unix_seconds()),
         };
@@ -110,6 +111,7 @@ impl HttpProxy {
             close: true,
             old: false,
             extra: b"",
+            changes: None,
             refusal: None,
             date: self.date.at(self.now.unix_seconds()),
         };
@@ -209,6 +211,9 @@ impl HttpProxy {
             self.latency.record(now.since(exchange.started));
         }
         self.served.get().count_request(exchange, self.shard, now.since(exchange.started));
+        if let (Some(target), Some(failed)) = (&exchange.endpoint, exchange.backend_failed) {
+            self.served.get().note_outcome(target, failed, now);
+        }
         if exchange.trace.is_empty() && !self.log.is_on() {
             return;
         }
@@ -236,6 +241,14 @@ impl HttpProxy {
         }
         if !self.log.is_on() {
             return;
+        }
+        if let Some((plan, index)) = &exchange.denied_by {
+            let policy = plan.access[*index].policy.as_bytes();
+            access_log::text_field(&mut exchange.record, b",\"denied_by\":\"", policy);
+        }
+        if let Some((plan, index)) = &exchange.dry_run_denied_by {
+            let policy = plan.access[*index].policy.as_bytes();
+            access_log::text_field(&mut exchange.record, b",\"dry_run_denied_by\":\"", policy);
         }
         let became = ResponseFields {
             status: exchange.status,

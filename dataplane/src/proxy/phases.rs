@@ -12,13 +12,15 @@
 
 #![forbid(unsafe_code)]
 
-use routing::config::{BackendId, RuleId};
-use routing::route::{self, Headers, NoRoute};
+use routing::config::{BackendId, PortId, RuleId};
+use routing::route::{self, Headers, NoRoute, RouteMatch};
 use shards::command::Shard;
 
 use super::HttpProxy;
 use super::error::ProxyError;
 use super::h1::conns::{Client, Target};
+use super::observe::access_log;
+use super::observe::traces::Traces;
 use super::policy::filters::Asked;
 use super::policy::gate::Refusal;
 use super::policy::limit_headers::ThrottleReply;
@@ -53,10 +55,19 @@ pub(super) enum Next {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Resume {
     Nothing,
-    /// What the limit that was asked last has said.
-    LimitChecked(ThrottleReply),
+    /// The reply to the latest limit check; `None` if that shard has no free bucket.
+    LimitChecked(Option<ThrottleReply>),
     /// Where it goes, its limits having been asked.
     Target(Target),
+}
+
+/// The input of a route search.
+#[derive(Clone, Copy)]
+pub(super) struct RouteQuery<'a> {
+    pub(super) port: PortId,
+    pub(super) request: route::Request<'a>,
+    /// The request head that `HttpProxy::fields` points into.
+    pub(super) bytes: &'a [u8],
 }
 
 /// The fields of a head, for the matcher.
@@ -86,6 +97,7 @@ struct Matched<'a> {
     rule: RuleId,
     /// The path in the form that routes know.
     path: &'a [u8],
+    query: RouteQuery<'a>,
     /// Whether that is another one than the one received.
     rewritten: bool,
 }
@@ -99,13 +111,46 @@ impl HttpProxy {
         bytes: &[u8],
         head: &RequestHead,
         scratch: &mut Vec<u8>,
-        (heard, certificate): (Resume, Option<&[u8]>),
+        (heard, server_name): (Resume, Option<&str>),
     ) -> Result<Next, ProxyError> {
         self.admit(bytes, head)?;
-        let matched = self.match_rule(client, bytes, head, scratch)?;
-        let Matched { rule, rewritten, .. } = matched;
-        if let Some(exchange) = self.exchanges.get(client.exchange) {
-            exchange.matched = Some((self.served.get().config.generation(), rule));
+        if !client.is_trusted {
+            self.fields.omit_forwarding_headers(bytes);
+        }
+        let matched = self.match_rule(client, bytes, head, scratch, server_name)?;
+        let next = self.apply_rule(shard, client, (bytes, head), &matched, heard);
+        if next.is_err() {
+            self.add_rule_headers(client, &matched, head);
+        }
+        next
+    }
+
+    /// Gives an error response the CORS headers and header changes of its rule.
+    #[cold]
+    fn add_rule_headers(&mut self, client: &Client, matched: &Matched<'_>, head: &RequestHead) {
+        let (bytes, path) = (matched.query.bytes, matched.path);
+        let (scheme, port) = self.entrance(client, bytes, head);
+        if let Some(plan) = &self.served.get().rule_plans[matched.rule.0 as usize].filters
+            && let Some(exchange) = self.exchanges.get(client.exchange)
+            && exchange.filters.is_none()
+        {
+            let asked = Asked { bytes, head, fields: &self.fields, path, scheme, port };
+            plan.write_cors_headers(&asked, &mut exchange.extra);
+            exchange.filters = Some(plan.clone());
+        }
+    }
+
+    fn apply_rule(
+        &mut self,
+        shard: &mut Shard,
+        client: &mut Client,
+        (bytes, head): (&[u8], &RequestHead),
+        matched: &Matched<'_>,
+        heard: Resume,
+    ) -> Result<Next, ProxyError> {
+        let Matched { rule, rewritten, .. } = *matched;
+        if self.served.get().has_access_policies {
+            self.check_access(client, rule, &matched.query)?;
         }
         if matches!(head.body, Framing::Length(bytes) if bytes > self.settings.max_body_bytes) {
             return Err(ProxyError::BodyTooLarge);
@@ -124,8 +169,8 @@ impl HttpProxy {
                     shard,
                     client,
                     (bytes, head),
-                    &matched,
-                    (heard, certificate),
+                    matched,
+                    heard,
                 );
             }
         };
@@ -138,12 +183,9 @@ impl HttpProxy {
         shard: &mut Shard,
         client: &mut Client,
         (bytes, head): (&[u8], &RequestHead),
-        &Matched { rule, path, rewritten }: &Matched<'_>,
-        (heard, certificate): (Resume, Option<&[u8]>),
+        &Matched { rule, path, rewritten, .. }: &Matched<'_>,
+        heard: Resume,
     ) -> Result<Next, ProxyError> {
-        let is_first = matches!(heard, Resume::Nothing);
-        let method = head.name.of(bytes);
-        self.check_access(client, (rule, path), method, certificate, is_first)?;
         let target = match heard {
             Resume::Target(target) if self.leads_to(rule, &target) => target,
             _ => {
@@ -189,6 +231,7 @@ impl HttpProxy {
         bytes: &'a [u8],
         head: &RequestHead,
         scratch: &'a mut Vec<u8>,
+        server_name: Option<&str>,
     ) -> Result<Matched<'a>, ProxyError> {
         let received = head.target.path(bytes);
         let path = http::path::routable(received, scratch).map_err(ProxyError::Malformed)?;
@@ -203,16 +246,37 @@ impl HttpProxy {
             query: head.target.query.map_or(b"", |query| query.of(bytes)),
             method: head.name.of(bytes),
         };
-        let fields = Received { bytes, fields: &self.fields };
-        let patterns = &served.patterns;
-        let found = route::find_with(&served.config, patterns, port, &request, &fields);
-        let rule = found.map_err(|why| match why {
+        if let Some(name) = server_name
+            && route::is_misdirected(&served.config, port, name.as_bytes(), request.host)
+        {
+            return Err(ProxyError::Misdirected);
+        }
+        let query = RouteQuery { port, request, bytes };
+        let found = self.find_rule(&query).map_err(|why| match why {
             _ if served.config.rules() == 0 => ProxyError::NotConfigured,
             NoRoute::Host => ProxyError::NoHost,
             NoRoute::Path => ProxyError::NoPath,
             NoRoute::Match => ProxyError::NoMatch,
         })?;
-        Ok(Matched { rule, path, rewritten })
+        if let Some(exchange) = self.exchanges.get(client.exchange) {
+            exchange.matched = Some((served.config.generation(), found.rule));
+            if !exchange.record.is_empty() && !exchange.route_is_recorded {
+                let route = served.config.rule(found.rule).route_bytes();
+                access_log::text_field(&mut exchange.record, b",\"route\":\"", route);
+            }
+            if !exchange.trace.is_empty() && !exchange.route_is_recorded {
+                Traces::set_route(&mut exchange.trace, found.path(&served.config));
+            }
+            exchange.route_is_recorded = true;
+        }
+        Ok(Matched { rule: found.rule, path, query, rewritten })
+    }
+
+    #[inline]
+    pub(super) fn find_rule(&self, query: &RouteQuery<'_>) -> Result<RouteMatch, NoRoute> {
+        let served = self.served.get();
+        let fields = Received { bytes: query.bytes, fields: &self.fields };
+        route::find_match(&served.config, &served.patterns, query.port, &query.request, &fields)
     }
 
     /// Why a listener has no routes.
@@ -243,11 +307,11 @@ impl HttpProxy {
         client: &mut Client,
         (rule, path): (RuleId, &[u8]),
         bytes: &[u8],
-        said: Option<ThrottleReply>,
+        said: Option<Option<ThrottleReply>>,
     ) -> Result<LimitProgress, ProxyError> {
         let generation = self.served.get().config.generation();
         if let Some(said) = self.same_limits(client, generation, said) {
-            self.note_said(client, rule, said)?;
+            self.note_said(client, rule, said.ok_or(ProxyError::NoBucket)?)?;
         }
         self.ask_limits(buckets, client, rule, bytes, path)
     }
@@ -349,7 +413,7 @@ impl HttpProxy {
         if exchange.ticket.as_ref().is_some_and(|ticket| ticket.is_of(breaker)) {
             return Ok(true); // it has waited, and another configuration has come meanwhile
         }
-        breaker.add_retry_budget(served.config.backend(to.1).retry_budget_percent());
+        breaker.retry_budget.deposit(served.config.backend(to.1).retry_budget_percent(), now);
         exchange.ticket = None; // of another backend, under an earlier configuration
         match served.enter(to.1, now) {
             Ok(ticket) => exchange.ticket = ticket,

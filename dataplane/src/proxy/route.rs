@@ -73,13 +73,15 @@ impl HttpProxy {
         heard: Resume,
     ) {
         let bytes = &source.bytes(cx.driver)[at..];
+        if client.secured && client.identities.is_none() {
+            let certificate = cx.driver.certificate(client.key);
+            client.identities = Some(certificate.into_iter().flat_map(crate::tls::identities).collect());
+        }
         if client.exchange.is_none() {
             self.open(client, bytes, head);
         }
         let mut path = std::mem::take(&mut self.path);
-        let has_identity = client.secured && self.served.get().wants_identity;
-        let certificate = if has_identity { cx.driver.certificate(client.key) } else { None };
-        let heard = (heard, certificate);
+        let heard = (heard, if client.secured { cx.driver.server_name(client.key) } else { None });
         let plan = self.destination(cx.shard, client, bytes, head, &mut path, heard);
         self.path = path;
         let plan = match plan {
@@ -160,6 +162,7 @@ impl HttpProxy {
             if self.traces.samples(received, &mut self.random) {
                 let asked = SpanStart {
                     method: head.name.of(bytes),
+                    scheme: client.scheme().name(),
                     host: head.host.of(bytes),
                     path: head.target.path(bytes),
                     client: client.address.text(),
@@ -185,6 +188,13 @@ impl HttpProxy {
                 agent: agent.map_or(b"", |agent| agent.of(bytes)),
             };
             self.log.begin(&mut line, &asked);
+            let own_trace = self.traces.spans.is_on().then_some(&text[..]);
+            if let Some(id) = traces::received(&self.fields, bytes).map(traces::trace_id).or(own_trace) {
+                access_log::text_field(&mut line, b",\"trace_id\":\"", id);
+            }
+            if let Some(identity) = client.identities.as_deref().and_then(access_log::main_identity) {
+                access_log::text_field(&mut line, b",\"identity\":\"", identity.as_bytes());
+            }
             exchange.record = line;
         }
     }

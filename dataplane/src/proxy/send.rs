@@ -78,6 +78,9 @@ impl HttpProxy {
         if upstream.out.encoded() == 0 && std::mem::take(&mut upstream.finishing) {
             cx.driver.shutdown_write(key);
         }
+        if self.exchanges.is_check(upstream.exchange) {
+            return self.check_sent(cx, key);
+        }
         let (pending, ended) = (upstream.out.pending(), upstream.ended);
         if pending == 0
             && let Some(exchange) = self.exchanges.get(upstream.exchange)
@@ -150,12 +153,29 @@ impl HttpProxy {
         }
     }
 
+    /// Resets a client once the kernel has delivered the data before the error.
+    pub(super) fn reset_when_drained<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        mut client: Box<Client>,
+    ) {
+        let deadline = client.out.send.since().after(self.settings.send_timeout);
+        if deadline <= self.now.mono || cx.driver.unacknowledged(client.key) == 0 {
+            return self.drop_client(cx, client);
+        }
+        self.alarm_client(&mut client, timers::DRAIN_POLL_INTERVAL);
+        self.clients.put(client);
+    }
+
     /// The last answer is out: says so to the client and waits a moment for its end, since
     /// closing over unread bytes would take the answer back (RFC 9112 section 9.6). While the client
     /// still sends, that moment does not end: see [`timers::MAX_LINGER`].
     fn linger<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(mut client) = self.clients.take(key) else { return };
-        if client.ended || client.broken {
+        if client.broken {
+            return self.reset_when_drained(cx, client);
+        }
+        if client.ended {
             return self.drop_client(cx, client);
         }
         if client.out.send.linger(cx.driver, key) {

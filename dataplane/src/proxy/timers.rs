@@ -33,6 +33,8 @@ const LOOK_INTERVAL: Nanos = Nanos(10 * Nanos::SECOND.0);
 const BODY_FLOOR: u64 = 5_000;
 /// After this time without a part of its content a client is the reason that a server gives up.
 const TIMER_SLACK: Nanos = Nanos(Nanos::SECOND.0);
+/// How often the kernel's send queue is checked while a reset waits for it to drain.
+pub(super) const DRAIN_POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 /// Timers fired in one turn. Each may close a connection, which takes about 10 us.
 const PER_TURN: usize = 16;
 
@@ -132,6 +134,9 @@ impl HttpProxy {
         match client.stage {
             Stage::Head if client.input.is_empty() => return self.drop_client(cx, client),
             Stage::Head => self.refuse_client(&mut client, ProxyError::SlowHead),
+            Stage::Closing if client.broken && client.out.pending() == 0 => {
+                return self.reset_when_drained(cx, client);
+            }
             Stage::Closing if std::mem::take(&mut client.sends_on) && self.may_linger(&client) => {
                 self.await_end(&mut client);
             }
@@ -184,7 +189,7 @@ impl HttpProxy {
             && exchange.upstream.is_some()
             && let Some(target) = exchange.endpoint
         {
-            self.endpoint_failed(target, cause);
+            self.attempt_failed(client.exchange, target, cause);
         }
     }
 

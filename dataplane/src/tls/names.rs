@@ -47,6 +47,12 @@ pub(crate) fn has_name(certificate: &[u8], wanted: &[u8]) -> bool {
     })
 }
 
+/// The DNS names, URIs and mail addresses in a certificate.
+pub(crate) fn identities(certificate: &[u8]) -> impl Iterator<Item = Box<str>> {
+    let names = names(certificate).filter(|(tag, _)| matches!(*tag, DNS_NAME | URI | EMAIL));
+    names.filter_map(|(_, name)| std::str::from_utf8(name).ok().map(Box::from))
+}
+
 /// The DNS names in a certificate; those that begin with `*.` are for all names with one label more.
 pub(super) fn dns_names(certificate: &[u8]) -> impl Iterator<Item = &str> {
     let names = names(certificate).filter(|(tag, _)| *tag == DNS_NAME);

@@ -61,11 +61,22 @@ pub struct Health {
     ejected_until: AtomicU64,
     /// Whether its health checks fail: it gets no requests until they pass. Only its home writes it.
     is_down: AtomicBool,
+    /// Whether the first health check of the endpoint is outstanding.
+    is_unchecked: AtomicBool,
     /// Since when it gets requests; 0 where nothing is known before.
     since: AtomicU64,
 }
 
 impl Health {
+    /// The health of a new endpoint, which has to pass a check before it gets its share.
+    pub fn unchecked() -> Self {
+        Self { is_unchecked: true.into(), ..Self::default() }
+    }
+
+    /// Whether the first health check of the endpoint is outstanding.
+    pub fn is_unchecked(&self) -> bool {
+        self.is_unchecked.load(Ordering::Relaxed)
+    }
     /// It gets requests from here on, having got none before.
     pub fn begins(&self, now: Nanos) {
         self.since.store(now.0, Ordering::Relaxed);
@@ -96,9 +107,10 @@ impl Health {
         self.is_down.load(Ordering::Relaxed)
     }
 
-    /// What its health checks have come to; says whether that is new.
-    pub fn set_down(&self, is_down: bool) -> bool {
-        self.is_down.swap(is_down, Ordering::Relaxed) != is_down
+    /// Publishes the verdict of the health checks.
+    pub fn set_down(&self, is_down: bool) {
+        self.is_down.store(is_down, Ordering::Relaxed);
+        self.is_unchecked.store(false, Ordering::Relaxed);
     }
 
     /// Failures since the last success.
@@ -174,6 +186,34 @@ impl AnswerTime {
     }
 }
 
+/// Consecutive 5xx responses of an endpoint, as one shard sees them.
+///
+/// An endpoint that fails fast has few open requests and a low latency, so that balancing by load
+/// would prefer it. The penalty makes it lose such comparisons, except for one probe per second.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ErrorStreak {
+    count: u32,
+    latest: Nanos,
+}
+
+impl ErrorStreak {
+    const THRESHOLD: u32 = 3;
+    const PENALTY_DURATION: Nanos = Nanos::SECOND;
+
+    /// Records a response.
+    #[inline]
+    pub fn note(&mut self, is_error: bool, now: Nanos) {
+        self.count = if is_error { self.count.saturating_add(1) } else { 0 };
+        self.latest = now;
+    }
+
+    /// Load to add to the endpoint's own, which must be at most half of `u64::MAX`.
+    pub fn penalty(&self, now: Nanos) -> u64 {
+        let applies = self.count >= Self::THRESHOLD && now.since(self.latest) < Self::PENALTY_DURATION;
+        if applies { 1 << 63 } else { 0 }
+    }
+}
+
 /// What the checks of an endpoint have come to so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CheckStreak {
@@ -230,6 +270,10 @@ pub trait EndpointSet {
     fn is_ejected(&self, n: usize) -> bool;
     /// What one has to do: requests under way, or the time that they take.
     fn load(&self, n: usize) -> u64;
+    /// Preference among ejected endpoints when no other is left. The lowest rank wins.
+    fn fallback_rank(&self, _n: usize) -> u8 {
+        0
+    }
     /// Whether one that has just begun sits this choice out.
     fn rests(&self, _n: usize) -> bool {
         false
@@ -240,8 +284,8 @@ pub trait EndpointSet {
     }
 }
 
-/// Chooses one of the endpoints; `None` only when there is none. `turn` counts the choices of
-/// the backend so far, `random` is drawn anew for each. An endpoint that is ejected, or that
+/// Chooses one of the endpoints; `None` only when there is none. `turn` is where round
+/// robin continues, `random` is drawn anew for each. An endpoint that is ejected, or that
 /// has just failed (`not`), is chosen only when all are: some answer is likelier than none.
 pub fn choose(
     policy: Policy<'_>,
@@ -264,8 +308,8 @@ pub fn choose(
     // The neighbours of one that does not fit, in a ring.
     let ring = || (0..len).map(|step| (first + step) % len);
     let sound = || ring().find(|n| is_sound(*n));
-    let other = || ring().find(|n| Some(*n) != not);
-    ring().find(|n| fits(*n)).or_else(sound).or_else(other).or(Some(first))
+    let fallback = || ring().min_by_key(|n| (Some(*n) == not, all.fallback_rank(*n)));
+    ring().find(|n| fits(*n)).or_else(sound).or_else(fallback)
 }
 
 fn of_two(all: &impl EndpointSet, random: u64, fits: impl Fn(usize) -> bool) -> usize {
@@ -280,9 +324,19 @@ fn of_two(all: &impl EndpointSet, random: u64, fits: impl Fn(usize) -> bool) -> 
     match (fits(one), fits(two)) {
         (true, false) => one,
         (false, true) => two,
+        (false, false) if len > 2 => any_fitting(len, random, &fits).unwrap_or(one),
         _ if all.load(two) < all.load(one) => two,
         _ => one,
     }
+}
+
+/// A uniform choice among the endpoints that fit. The next one in the ring would inherit the
+/// whole share of the ejected endpoints before it.
+#[cold]
+fn any_fitting(len: usize, random: u64, fits: &impl Fn(usize) -> bool) -> Option<usize> {
+    let fitting = || (0..len).filter(|n| fits(*n));
+    let bits = random.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    fitting().nth(scaled(bits, fitting().count()))
 }
 
 /// 32 random bits, as a number below `len` (Lemire's multiplication).
@@ -339,6 +393,16 @@ mod tests {
             load[n] += 1;
         }
         assert!(load.iter().all(|n| (96..=104).contains(n)), "{load:?}");
+    }
+
+    #[test]
+    fn the_share_of_ejected_neighbours_is_spread_evenly() {
+        let table = Table { out: &[false, true, true, true, false, false], load: &[0; 6] };
+        let (mut chosen, mut seed) = ([0; 6], 1);
+        for _ in 0..9_000 {
+            chosen[choose(Policy::LeastLoad, &table, 0, random(&mut seed), None).unwrap()] += 1;
+        }
+        assert!([0, 4, 5].iter().all(|n| (2_800..3_200).contains(&chosen[*n])), "{chosen:?}");
     }
 
     #[test]

@@ -19,10 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use base::time::Nanos;
 
-/// A try, in the parts that requests add.
-const TRY: u32 = 100;
-/// Tries that can be saved up, and are there at first.
-const MOST_TRIES: u32 = 10;
+use crate::retry_budget::RetryBudget;
 
 /// Requests are counted for so long, and then anew.
 const SPAN: Nanos = Nanos(10_000_000_000);
@@ -54,15 +51,15 @@ pub enum Change {
 pub struct QueueNumber(u64);
 
 /// See the module's text.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Breaker {
     /// Requests that have come in or wait, and those of them that have left, since the beginning.
     entered: AtomicU64,
     left: AtomicU64,
     /// Those that wait and have not given up.
     pending: AtomicU32,
-    /// Further tries that may be made, in hundredths.
-    tries: AtomicU32,
+    /// Retries that the Service may still get.
+    pub retry_budget: RetryBudget,
     /// When the requests at hand began to be counted, and how many there are and have failed.
     counted_since: AtomicU64,
     outcomes: AtomicU64,
@@ -70,21 +67,6 @@ pub struct Breaker {
     open_until: AtomicU64,
     /// Whether one has been let in to see how the service is.
     is_probed: AtomicBool,
-}
-
-impl Default for Breaker {
-    fn default() -> Self {
-        Self {
-            entered: AtomicU64::new(0),
-            left: AtomicU64::new(0),
-            pending: AtomicU32::new(0),
-            tries: AtomicU32::new(MOST_TRIES * TRY),
-            counted_since: AtomicU64::new(0),
-            outcomes: AtomicU64::new(0),
-            open_until: AtomicU64::new(0),
-            is_probed: AtomicBool::new(false),
-        }
-    }
 }
 
 impl Breaker {
@@ -133,19 +115,9 @@ impl Breaker {
         debug_assert!(before < self.entered.load(Ordering::Relaxed), "who leaves has come in");
     }
 
-    /// A request has come: it adds so many hundredths of a try.
-    pub fn add_retry_budget(&self, percent: u32) {
-        let add = |there: u32| {
-            let sum = (there + percent).min(MOST_TRIES * TRY);
-            (sum != there).then_some(sum)
-        };
-        let _ = self.tries.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
-    }
-
-    /// Takes a try, if there is one.
-    pub fn take_try(&self) -> bool {
-        let less = |there: u32| there.checked_sub(TRY);
-        self.tries.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+    /// Whether the circuit is open or half-open.
+    pub fn is_open(&self) -> bool {
+        self.open_until.load(Ordering::Relaxed) != 0
     }
 
     /// Whether a request is refused since too many have failed. When the time is up, one is let in; should
@@ -273,14 +245,5 @@ mod tests {
         assert_eq!(breaker.note(&trip, true, Nanos(SPAN.0 + 2)), None);
     }
 
-    #[test]
-    fn tries_are_a_share_of_the_requests() {
-        let breaker = Breaker::default();
-        let take_all = || (0..100).filter(|_| breaker.take_try()).count();
-        assert_eq!(take_all(), 10, "there at first");
-        (0..25).for_each(|_| breaker.add_retry_budget(20));
-        assert_eq!(take_all(), 5);
-        (0..1_000).for_each(|_| breaker.add_retry_budget(20));
-        assert_eq!(take_all(), 10, "no more are saved up");
-    }
+    
 }

@@ -6,4 +6,5 @@
 pub mod balance;
 pub mod breaker;
 pub mod config;
+pub mod retry_budget;
 pub mod route;

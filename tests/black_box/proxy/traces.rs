@@ -82,6 +82,9 @@ fn spans_follow_requests(driver: &str) {
         one["value"].as_object().and_then(|it| it.values().next()?.as_str()).map(str::to_owned)
     };
     assert_eq!(attribute("http.response.status_code").as_deref(), Some("200"));
+    assert_eq!(seen["name"], "GET /");
+    assert_eq!(attribute("http.route").as_deref(), Some("/"));
+    assert_eq!(attribute("url.scheme").as_deref(), Some("http"));
     assert_eq!(attribute("url.path").as_deref(), Some("/shop"));
     assert_eq!(attribute("upstream.address"), Some(server.addr.to_string()));
 

@@ -34,8 +34,8 @@ static RULE: FieldType = FieldType::Object(&[
     optional(
         "identities",
         FieldType::List { of: &FieldType::Text(&IDENTITY), least: 1 },
-        "Names in the client's certificate: DNS names, URIs or addresses of mail. Needs \
-         frontendValidation of the Gateway, or --tls-client-ca.",
+        "Names in the client's certificate: DNS names, URIs or addresses of mail. * stands for any \
+         text. Needs spec.tls.frontend of the Gateway, or --tls-client-ca.",
     ),
     optional("methods", FieldType::List { of: &METHOD, least: 1 }, "Methods such as GET."),
     optional(
@@ -58,7 +58,7 @@ pub(super) static KIND: Kind = Kind {
             optional(
                 "targetRefs",
                 FieldType::List { of: &TARGET, least: 1 },
-                "Routes that use the policy; by default all routes of its namespace.",
+                "Routes that use the policy; by default all HTTPRoutes of its namespace.",
             ),
             optional(
                 "rules",

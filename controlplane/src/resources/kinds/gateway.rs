@@ -57,9 +57,45 @@ static TLS: &[Field] = &[
             FieldType::List { of: &AUTHORITY, least: 1 },
             "ConfigMap with the CA certificates of the clients in ca.crt. Exactly one.",
         )]),
-        "Requires certificates from clients. All listeners of a port need the same value.",
+        "Requires certificates from clients, and takes precedence over spec.tls.frontend. All \
+         listeners of a port need the same value.",
     ),
     unsupported("options", "remove it"),
+];
+
+static CLIENT_VALIDATION: &[Field] = &[optional(
+    "validation",
+    FieldType::Object(&[
+        required(
+            "caCertificateRefs",
+            FieldType::List { of: &AUTHORITY, least: 1 },
+            "ConfigMap with the CA certificates of the clients in ca.crt. Exactly one.",
+        ),
+        with_default(
+            "mode",
+            "AllowValidOnly",
+            FieldType::OneOf { supported: &["AllowValidOnly"], unsupported: &["AllowInsecureFallback"] },
+            "The handshake fails without a valid certificate.",
+        ),
+    ]),
+    "Requires certificates from clients.",
+)];
+
+static PORT_VALIDATION: FieldType = FieldType::Object(&[
+    required("port", PORT, "Port of HTTPS listeners."),
+    required("tls", FieldType::Object(CLIENT_VALIDATION), "Replaces the default for this port."),
+]);
+
+static GATEWAY_TLS: &[Field] = &[
+    optional(
+        "frontend",
+        FieldType::Object(&[
+            required("default", FieldType::Object(CLIENT_VALIDATION), "For all HTTPS listeners."),
+            optional("perPort", FieldType::List { of: &PORT_VALIDATION, least: 0 }, "Exceptions for single ports."),
+        ]),
+        "Client certificates for HTTPS listeners.",
+    ),
+    unsupported("backend", "remove it"),
 ];
 
 static AUTHORITY: FieldType = FieldType::Object(&[
@@ -139,7 +175,7 @@ pub(super) static KIND: Kind = Kind {
             unsupported("addresses", "use --http, which sets the host"),
             unsupported("infrastructure", "remove it"),
             not_yet_but("allowedListeners", &["None"], "list all listeners in the Gateway"),
-            unsupported("tls", "use tls in each listener"),
+            optional("tls", FieldType::Object(GATEWAY_TLS), "TLS settings of all listeners."),
             not_yet_but(
                 "defaultScope",
                 &["None"],

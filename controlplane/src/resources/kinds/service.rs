@@ -9,7 +9,7 @@ use crate::resources::schema::{
 const TCP: FieldType = FieldType::OneOf { supported: &["TCP"], unsupported: &["UDP", "SCTP"] };
 
 const HTTP: FieldType = FieldType::OneOf {
-    supported: &["http", "https"],
+    supported: &["http", "https", "HTTP", "HTTPS"],
     unsupported: &["kubernetes.io/h2c", "kubernetes.io/ws", "kubernetes.io/wss"],
 };
 

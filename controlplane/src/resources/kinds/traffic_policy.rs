@@ -72,7 +72,8 @@ static CIRCUIT_BREAKER: &[Field] = &[
     optional(
         "errorPercent",
         FieldType::Whole { least: 1, most: 100 },
-        "Percentage of failed requests within 10 s that opens the circuit breaker. All requests then \
+        "Percentage of failed requests within 10 s that opens the circuit breaker. A request fails \
+         if its last attempt ends with a status from 500 or an error of the backend. All requests then \
          get 503 at once. After openFor one request is forwarded. If it succeeds, the circuit breaker \
          closes.",
     ),
@@ -103,7 +104,8 @@ static RETRY: &[Field] = &[
         "20",
         FieldType::Whole { least: 1, most: 100 },
         "Maximum number of repeated requests for each 100 requests of the node to the port of \
-         the Service. Up to ten unused ones are saved.",
+         the Service, over the last 10 to 20 s. Ten more are saved for quiet times. The first retry \
+         after a broken connection is free.",
     ),
 ];
 
@@ -112,8 +114,7 @@ pub(super) static KIND: Kind = Kind {
     api: "corelane.dev/v1",
     older: &[],
     description: "Health checks, circuit breaker and retries for a Service. A Service can have \
-        one TrafficPolicy. If several Services have the same endpoint, the health check of the \
-        first one applies.",
+        one TrafficPolicy. Each Service checks its endpoints itself, even if another one has them, too.",
     fields: &[required(
         "spec",
         FieldType::Object(&[
@@ -125,8 +126,8 @@ pub(super) static KIND: Kind = Kind {
             optional(
                 "healthCheck",
                 FieldType::Object(HEALTH_CHECK),
-                "Regular checks of the endpoints. An endpoint that fails gets no requests, \
-                 unless all endpoints fail.",
+                "Regular checks of the endpoints. An endpoint gets no requests before its first check and \
+                 while it fails, unless no other endpoint works.",
             ),
             optional(
                 "circuitBreaker",
@@ -159,7 +160,7 @@ pub(super) static KIND: Kind = Kind {
                 "proxyProtocol",
                 one_of(&["v1", "v2"]),
                 "Version of the PROXY protocol that tells backends of TCP routes the client's address. \
-                 HTTP requests have X-Forwarded-For instead.",
+                 Their health checks also send it. HTTP requests have X-Forwarded-For instead.",
             ),
         ]),
         "The specification.",

@@ -80,14 +80,45 @@ fn certificate(n: usize, listener: &Node, reader: &mut Reader<'_>) -> Option<Cer
     Some(CertificateRef { path: format!("{path}.certificateRefs[0].name"), namespace, name })
 }
 
-/// The ConfigMap with those who vouch for the clients of a listener.
-fn clients(n: usize, listener: &Node, reader: &mut Reader<'_>) -> Option<Spanned<String>> {
-    let references = listener.get("tls")?.get("frontendValidation")?.get("caCertificateRefs")?;
+/// The name of the ConfigMap with the clients' CAs. `path` is the path of `validation`.
+fn client_authority(path: &str, validation: Option<&Node>, reader: &mut Reader<'_>) -> Option<Spanned<String>> {
+    let references = validation?.get("caCertificateRefs")?;
     if let [_, second, ..] = references.items() {
-        let path = format!("spec.listeners[{n}].tls.frontendValidation.caCertificateRefs[1]");
-        reader.error(second.at, format!("{path}: one ConfigMap, which may have several"));
+        let text = format!("{path}.caCertificateRefs[1]: one ConfigMap, which may have several");
+        reader.error(second.at, text);
     }
     reader.text(references.items().first()?, "name")
+}
+
+/// `spec.tls.frontend`: the ConfigMaps with the CAs of the clients of HTTPS listeners.
+#[derive(Default)]
+struct FrontendTls {
+    default: Option<Spanned<String>>,
+    per_port: Vec<(u16, Option<Spanned<String>>)>,
+}
+
+impl FrontendTls {
+    fn read(document: &Node, reader: &mut Reader<'_>) -> Option<Self> {
+        let frontend = document.get("spec")?.get("tls")?.get("frontend")?;
+        let validation = frontend.get("default").and_then(|it| it.get("validation"));
+        let default = client_authority("spec.tls.frontend.default.validation", validation, reader);
+        let items = frontend.get("perPort").map_or(&[][..], Node::items).iter().enumerate();
+        let numbers = items.clone().filter_map(|(n, it)| Some((n, it, it.get("port")?.whole()?.to_string())));
+        reader.ensure_unique("spec.tls.frontend.perPort", "port", numbers);
+        let per_port = items.filter_map(|(n, item)| {
+            let path = format!("spec.tls.frontend.perPort[{n}].tls.validation");
+            let authority = client_authority(&path, item.get("tls")?.get("validation"), reader);
+            Some((reader.port(item, "port")?.value, authority))
+        });
+        Some(Self { default, per_port: per_port.collect() })
+    }
+
+    fn of_listener(&self, listener: &Node, reader: &Reader<'_>) -> Option<Spanned<String>> {
+        listener.get("protocol")?.text().filter(|protocol| *protocol == "HTTPS")?;
+        let port = reader.port(listener, "port")?.value;
+        let own = self.per_port.iter().find(|(number, _)| *number == port);
+        own.map_or(&self.default, |(_, authority)| authority).clone()
+    }
 }
 
 fn protocol(listener: &Node) -> Protocol {
@@ -119,8 +150,12 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Gateway 
             reader.error(hostname.at, format!("spec.listeners[{n}].hostname: TCP has no names"));
         }
     }
+    let frontend = FrontendTls::read(document, reader).unwrap_or_default();
     let listeners = listeners.iter().enumerate().filter_map(|(n, node)| {
-        let (certificate, clients) = (certificate(n, node, reader), clients(n, node, reader));
+        let certificate = certificate(n, node, reader);
+        let path = format!("spec.listeners[{n}].tls.frontendValidation");
+        let validation = node.get("tls").and_then(|tls| tls.get("frontendValidation"));
+        let clients = client_authority(&path, validation, reader).or_else(|| frontend.of_listener(node, reader));
         Some(GatewayListener {
             certificate,
             clients,

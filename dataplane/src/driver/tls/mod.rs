@@ -408,6 +408,10 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.recv_pending(conn)
     }
 
+    fn unacknowledged(&self, conn: ConnKey) -> usize {
+        self.inner.unacknowledged(conn)
+    }
+
     fn raw_fd(&self, conn: ConnKey) -> Option<i32> {
         self.inner.raw_fd(conn)
     }

@@ -188,7 +188,8 @@ impl HeadSummary {
     fn note_connection(&mut self, value: &[u8]) -> Result<(), ParseError> {
         for option in bytes::members(value) {
             self.options += 1;
-            let is_token = bytes::all(option, bytes::TOKEN);
+            // Some clients put the parameters of Keep-Alive here: `Keep-Alive, timeout=5`.
+            let is_token = option.splitn(2, |byte| *byte == b'=').all(|it| bytes::all(it, bytes::TOKEN));
             if self.options > MAX_OPTIONS || !is_token && self.sender == Sender::Client {
                 return Err(ParseError::Connection);
             }

@@ -52,8 +52,8 @@ impl ActiveConfig {
             turns.resize(index + 1, 0);
         }
         let turn = turns[index];
-        turns[index] = turn.wrapping_add(1);
-        let of = |places: &[u32], policy| {
+        let mut next_turn = turn;
+        let mut of = |places: &[u32], policy: Policy<'_>| {
             let list = EndpointList {
                 places,
                 served: self,
@@ -69,12 +69,17 @@ impl ActiveConfig {
             }
             let not = not.and_then(|slot| places.iter().position(|at| self.slot_at(*at) == slot));
             let chosen = balance::choose(policy, &list, turn, random, not)?;
+            if matches!(policy, Policy::RoundRobin) {
+                // Continuing behind the chosen endpoint spreads the share of skipped ones evenly.
+                next_turn = chosen as u64 + 1;
+            }
             Some((places[chosen], Some(chosen) != not && !list.is_ejected(chosen)))
         };
         let (mut place, is_sound) = of(members.first, policy)?;
         if !is_sound && let Some((other, true)) = of(members.reserve, Policy::LeastLoad) {
             place = other;
         }
+        turns[index] = next_turn;
         Some(Target { key, is_timed, failed, ..self.target(place, rule, backend) })
     }
 
@@ -108,12 +113,23 @@ impl EndpointSet for EndpointList<'_> {
 
     fn is_ejected(&self, n: usize) -> bool {
         let one = self.at(n);
-        one.shared.health.is_out(self.now) || self.failed.contains(&Some(one.slot))
+        let health = &one.shared.health;
+        health.is_out(self.now) || health.is_unchecked() || self.failed.contains(&Some(one.slot))
+    }
+
+    fn fallback_rank(&self, n: usize) -> u8 {
+        let one = self.at(n);
+        let health = &one.shared.health;
+        u8::from(self.failed.contains(&Some(one.slot))) << 2
+            | u8::from(health.is_down()) << 1
+            | u8::from(health.is_out(self.now))
     }
 
     fn load(&self, n: usize) -> u64 {
         let slot = self.at(n).slot;
-        if self.is_timed { self.pool.time(slot, self.now) } else { self.pool.load(slot).into() }
+        let load = if self.is_timed { self.pool.time(slot, self.now) } else { self.pool.load(slot).into() };
+        // Halved, so that the penalty also outweighs an endpoint that has never responded.
+        load.min(u64::MAX / 2) + self.pool.error_penalty(slot, self.now)
     }
 
     fn rests(&self, n: usize) -> bool {

@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicBool;
 use routing::balance::{self, Health, Maglev};
 use routing::breaker::Breaker;
 use routing::config::{
-    BackendId, BackendView, Balance, CompiledConfig, EndpointId, LimitId, RuleId,
+    BackendId, BackendView, Balance, CompiledConfig, LimitId, RuleId,
 };
 use routing::route::Patterns;
 use shards::limit::{Policies, Rate, Tokens};
@@ -37,7 +37,7 @@ use crate::tls::{ServerIdentity, UpstreamTls};
 #[derive(Debug, Default)]
 pub struct EndpointRegistry {
     /// Who is spoken to in another way is another endpoint.
-    known: HashMap<(SocketAddr, Option<ServerIdentity>), KnownEndpoint>,
+    known: HashMap<(SocketAddr, Variant), KnownEndpoint>,
     /// Of backends with a policy, by their names.
     breakers: HashMap<String, Arc<Breaker>>,
     counts: CountRegistry,
@@ -49,6 +49,28 @@ pub struct EndpointRegistry {
     shards: usize,
     /// Whether there has been a generation: what comes later is new to its clients.
     is_warm: bool,
+}
+
+/// What makes endpoints with the same address distinct. They share no connections and no health.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Variant {
+    tls: Option<ServerIdentity>,
+    /// The name of the backend, if it has a health check.
+    checked_by: Option<String>,
+}
+
+/// How one backend reaches its endpoints.
+struct Transport<'a> {
+    variant: Variant,
+    tls: Option<&'a UpstreamTls>,
+}
+
+impl<'a> Transport<'a> {
+    fn of(backend: BackendView<'_>, inputs: &'a ActiveInputs) -> Self {
+        let tls = inputs.tls.get(backend.name());
+        let checked_by = backend.health_check().map(|_| backend.name().to_owned());
+        Self { variant: Variant { tls: tls.map(|tls| tls.identity().clone()), checked_by }, tls }
+    }
 }
 
 /// What stays of an endpoint from generation to generation.
@@ -90,14 +112,14 @@ impl EndpointRegistry {
     fn register(
         &mut self,
         address: SocketAddr,
-        tls: Option<&ServerIdentity>,
+        variant: &Variant,
     ) -> (u32, Arc<EndpointState>) {
         let (count, shards, free) =
             (self.known.len() + self.free.len(), self.shards, &mut self.free);
-        let shards = if tls.is_some() { 0 } else { shards };
+        let shards = if variant.tls.is_some() { 0 } else { shards };
         let is_warm = self.is_warm;
-        let known = self.known.entry((address, tls.cloned())).or_insert_with(|| {
-            let health = Health::default();
+        let known = self.known.entry((address, variant.clone())).or_insert_with(|| {
+            let health = if variant.checked_by.is_some() { Health::unchecked() } else { Health::default() };
             if is_warm {
                 health.begins(clock::monotonic());
             }
@@ -115,32 +137,8 @@ impl EndpointRegistry {
         (known.slot, known.shared.clone())
     }
 
-    fn endpoint(&mut self, address: SocketAddr, tls: Option<UpstreamTls>) -> Endpoint {
-        let (slot, shared) = self.register(address, tls.as_ref().map(UpstreamTls::identity));
-        Endpoint { address, text: AddressText::of(address), slot, shared, tls }
-    }
-
-    /// The place of an endpoint beyond those of the configuration, where it is added unless it is
-    /// there. `places` has them by their numbers on this node, once the first one has been looked up.
-    fn place(
-        &mut self,
-        address: SocketAddr,
-        tls: Option<&UpstreamTls>,
-        endpoints: &mut Vec<Endpoint>,
-        places: &mut HashMap<u32, u32>,
-    ) -> u32 {
-        if places.is_empty() {
-            places.extend(endpoints.iter().map(|endpoint| endpoint.slot).zip(0..));
-        }
-        let endpoint = self.endpoint(address, tls.cloned());
-        let place = *places.entry(endpoint.slot).or_insert(endpoints.len() as u32);
-        if place as usize == endpoints.len() {
-            endpoints.push(endpoint);
-        }
-        place
-    }
-
-    /// Which endpoints each backend has. What its names stand for is added to those of the configuration.
+    /// Lists the endpoints of each backend, including those that its names resolve to, and adds each
+    /// distinct endpoint to `endpoints`.
     fn members(
         &mut self,
         config: &CompiledConfig,
@@ -148,16 +146,18 @@ impl EndpointRegistry {
         endpoints: &mut Vec<Endpoint>,
     ) -> Members {
         let mut members = Members::default();
-        let mut places: HashMap<u32, u32> = HashMap::new();
+        let mut places: HashMap<u32, u32> = HashMap::with_capacity(config.endpoints() as usize);
         for view in (0..config.backends()).map(|n| config.backend(BackendId(n))) {
-            let tls = inputs.tls.get(view.name());
-            let own = view.endpoints().map(|endpoint| {
-                let Endpoint { address, tls: known, .. } = &endpoints[endpoint.0 as usize];
-                if known.as_ref().map(UpstreamTls::identity) == tls.map(UpstreamTls::identity) {
-                    return endpoint.0;
-                }
-                self.place(*address, tls, endpoints, &mut places)
-            });
+            let transport = Transport::of(view, inputs);
+            let mut place = |address: SocketAddr| {
+                let (slot, shared) = self.register(address, &transport.variant);
+                *places.entry(slot).or_insert_with(|| {
+                    let (text, tls) = (AddressText::of(address), transport.tls.cloned());
+                    endpoints.push(Endpoint { address, text, slot, shared, tls });
+                    endpoints.len() as u32 - 1
+                })
+            };
+            let own = view.endpoints().map(|endpoint| place(config.endpoint(endpoint)));
             if view.names().len() == 0 {
                 members.push(own, &[]);
                 continue;
@@ -170,7 +170,7 @@ impl EndpointRegistry {
                 for (list, addresses) in [(&mut first, &name.first), (&mut reserve, &name.reserve)]
                 {
                     for address in addresses {
-                        let place = self.place(*address, tls, endpoints, &mut places);
+                        let place = place(*address);
                         if !list.contains(&place) {
                             list.push(place);
                         }
@@ -240,17 +240,14 @@ impl EndpointRegistry {
         listeners: &[Option<u16>],
         inputs: &ActiveInputs,
     ) -> Result<ActiveConfig, String> {
-        let ways = ways(&config, &inputs.tls);
+        
         let (rates, policies) = limits(&config)?;
         let limits = (0..config.limits()).map(|n| config.limit(LimitId(n)));
         let constant_fields =
             limits.map(|it| limit_headers::constant_fields(it.name(), it.window())).collect();
         let ports = listeners.iter().map(|number| config.port(*number)).collect();
         self.forget_unused();
-        let mut endpoints: Vec<Endpoint> = (0..config.endpoints())
-            .zip(ways)
-            .map(|(n, tls)| self.endpoint(config.endpoint(EndpointId(n)), tls))
-            .collect();
+        let mut endpoints = Vec::with_capacity(config.endpoints() as usize);
         let members = self.members(&config, inputs, &mut endpoints);
         self.is_warm = true;
         let key_tables = self.key_tables(&config, &members, &endpoints);
@@ -266,9 +263,8 @@ impl EndpointRegistry {
             RulePlan::new(rule.timeouts(), inputs.settings.response_timeout, filters)
         });
         let rule_plans: Vec<RulePlan> = rule_plans.collect();
-        let filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());
-        let rules = filters.flat_map(|it| &it.access).flat_map(|it| &it.rules);
-        let wants_identity = rules.into_iter().any(|rule| !rule.identities.is_empty());
+        let mut filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());
+        let has_access_policies = filters.any(|filters| !filters.access.is_empty());
         let breakers = self.breakers(&config);
         let counts = self.counts.follow(&config, self.shards);
         let sockets = Vec::new();
@@ -288,7 +284,7 @@ impl EndpointRegistry {
             counts,
             places,
             rule_plans,
-            wants_identity,
+            has_access_policies,
             patterns,
             rates,
             constant_fields,
@@ -312,28 +308,12 @@ fn limits(config: &CompiledConfig) -> Result<(Vec<Rate>, Policies), String> {
     Ok((rates, policies))
 }
 
-/// How the first backend of each endpoint speaks to it, in their order. Where another one does it in
-/// another way, it gets an endpoint of its own.
-fn ways(
-    config: &CompiledConfig,
-    upstreams: &HashMap<String, UpstreamTls>,
-) -> Vec<Option<UpstreamTls>> {
-    let mut ways: Vec<Option<Option<&UpstreamTls>>> = vec![None; config.endpoints() as usize];
-    for backend in (0..config.backends()).map(|n| config.backend(BackendId(n))) {
-        let tls = upstreams.get(backend.name());
-        for endpoint in backend.endpoints() {
-            ways[endpoint.0 as usize].get_or_insert(tls);
-        }
-    }
-    ways.into_iter().map(|way| way.flatten().cloned()).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn know(endpoints: &mut EndpointRegistry, port: u16) -> (u32, Arc<EndpointState>) {
-        endpoints.register(SocketAddr::from(([127, 0, 0, 1], port)), None)
+        endpoints.register(SocketAddr::from(([127, 0, 0, 1], port)), &Variant::default())
     }
 
     /// A number means one address for as long as anybody holds on to it.

@@ -71,7 +71,7 @@ impl HttpProxy {
         failed: Target,
         cause: ProxyError,
     ) -> Option<Target> {
-        self.endpoint_failed(failed, cause);
+        self.attempt_failed(id, failed, cause);
         let exchange = self.exchanges.get(id)?;
         exchange.endpoint = Some(failed);
         if exchange.tries >= MAX_CONNECTS {
@@ -110,6 +110,7 @@ impl HttpProxy {
             exchange.tries = exchange.tries.saturating_add(1);
             exchange.backend_until = self.now.mono.after(exchange.backend);
             exchange.client_awaited = None;
+            exchange.backend_failed = None;
         }
     }
 
@@ -138,7 +139,18 @@ impl HttpProxy {
         exchange: Option<ExchangeId>,
         target: Target,
     ) -> Result<ConnKey, ProxyError> {
-        let security = |tls: &UpstreamTls, to| Some(tls.for_http(to));
+        self.open_connection_with(cx, exchange, target, Vec::new())
+    }
+
+    /// Opens a connection that sends `preface` in the clear before its TLS handshake.
+    pub(crate) fn open_connection_with<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        exchange: Option<ExchangeId>,
+        target: Target,
+        preface: Vec<u8>,
+    ) -> Result<ConnKey, ProxyError> {
+        let security = |tls: &UpstreamTls, to| Some(tls.for_http(to, preface));
         let key = dial(cx, self.served.get(), &target, Owner::Http, security);
         if key == Err(ProxyError::NoDescriptor) {
             self.make_room(cx);
@@ -211,7 +223,9 @@ impl HttpProxy {
         if !upstream.replayable || exchange.resent >= most {
             return false;
         }
-        if policy.as_ref().is_some_and(|(_, breaker)| !breaker.take_try()) {
+        // The retry that a Service gets without a policy is not charged to the budget.
+        let is_free = why == Again::Died && exchange.resent == 0;
+        if !is_free && policy.as_ref().is_some_and(|(_, it)| !it.retry_budget.withdraw()) {
             self.stats.retries_denied.add(1);
             return false;
         }
@@ -317,6 +331,14 @@ impl HttpProxy {
         }
     }
 
+    /// Blames the endpoint for the failure of an exchange's current attempt.
+    pub(crate) fn attempt_failed(&mut self, id: Option<ExchangeId>, target: Target, error: ProxyError) {
+        if let Some(exchange) = self.exchanges.get(id) {
+            exchange.backend_failed = Some(true);
+        }
+        self.endpoint_failed(target, error);
+    }
+
     /// An endpoint has failed; enough of that, and others get its requests for a while.
     pub(crate) fn endpoint_failed(&mut self, target: Target, failure: impl Into<Failure>) {
         let is_ejected = self.served.get().endpoint_failed(&target, failure.into(), self.now.mono);
@@ -325,6 +347,6 @@ impl HttpProxy {
 
     /// An endpoint has answered a request that had come by then.
     pub(crate) fn endpoint_succeeded(&self, target: &Target, asked: Nanos) {
-        self.served.get().endpoint_succeeded(target, asked, self.now.mono);
+        self.served.get().endpoint_succeeded(target, asked);
     }
 }

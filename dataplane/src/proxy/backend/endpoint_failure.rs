@@ -85,7 +85,7 @@ impl ActiveConfig {
     /// An endpoint has failed. Says whether that was once too often: then others get its requests for a
     /// while.
     pub(crate) fn endpoint_failed(&self, target: &Target, failure: Failure, now: Nanos) -> bool {
-        self.note_outcome(target, true, now);
+        
         let Some(endpoint) = self.find(target) else { return false };
         let (address, state) = (target.address, &endpoint.shared);
         state.failure.set(failure);
@@ -105,8 +105,7 @@ impl ActiveConfig {
     }
 
     /// An endpoint has answered, or accepted a connection, for a client that had come by then.
-    pub(crate) fn endpoint_succeeded(&self, target: &Target, asked: Nanos, now: Nanos) {
-        self.note_outcome(target, false, now);
+    pub(crate) fn endpoint_succeeded(&self, target: &Target, asked: Nanos) {
         if let Some(endpoint) = self.find(target) {
             endpoint.shared.health.succeeded(asked);
         }

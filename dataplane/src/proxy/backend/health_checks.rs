@@ -22,6 +22,7 @@ use shards::timer_wheel::TimerWheel;
 use super::endpoint_failure::Failure;
 use crate::driver::{ConnKey, Driver, RecvBuffer};
 use crate::http::{self, Method, RequestInfo};
+use crate::net::proxy_protocol;
 use crate::proxy::HttpProxy;
 use crate::proxy::active_config::{ActiveConfig, EndpointState};
 use crate::proxy::error::ProxyError;
@@ -85,9 +86,7 @@ impl HealthChecks {
                 });
             }
         }
-        // Of several backends with one address the first decides.
         self.list.sort_by_key(|check| check.target.slot);
-        self.list.dedup_by_key(|check| check.target.slot);
         for old in before.drain(..) {
             match self.position(old.target.slot) {
                 Some(at) if self.list[at].target.address == old.target.address => {
@@ -145,10 +144,15 @@ impl HttpProxy {
             return;
         }
         let mut request = self.buffers.take();
+        let mut preface = Vec::new();
+        if let Some(announcement) = self.served.get().config.backend(target.backend).announces() {
+            let out = if target.secured { &mut preface } else { &mut request };
+            proxy_protocol::write_local(out, announcement.into());
+        }
         write_request(&mut request, &view, self.served.get().address_text(&target).get());
         let shared = check.shared.clone();
         let exchange = self.exchanges.open(Origin::Check);
-        match self.open_connection(cx, Some(exchange), target) {
+        match self.open_connection_with(cx, Some(exchange), target, preface) {
             Ok(key) => {
                 self.pool.begin(target.slot);
                 self.pool.hold(target.slot, &shared, Some(cx.shard.id));
@@ -183,6 +187,18 @@ impl HttpProxy {
         }
         Self::make_dirty_upstream(&mut self.dirty, &mut upstream);
         self.upstreams.put(upstream);
+    }
+
+    /// The bytes of a check have been sent. A TCP check sends only a PROXY header and ends here.
+    pub(crate) fn check_sent<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(slot) = self.upstreams.peek(key).map(|it| it.target.slot) else { return };
+        let backend = self.checks.position(slot).map(|at| self.checks.list[at].target.backend);
+        let view = backend.and_then(|id| self.served.get().config.backend(id).health_check());
+        if view.is_some_and(|view| view.target.is_empty())
+            && let Some(upstream) = self.upstreams.take(key)
+        {
+            self.end_check(cx, upstream, Ok(()));
+        }
     }
 
     /// Bytes of the answer have come.
@@ -279,6 +295,7 @@ impl HttpProxy {
                 check.shared.health.succeeded(self.now.mono);
                 check.shared.health.begins(self.now.mono);
             }
+            None if check.shared.health.is_unchecked() => {}
             None => return,
         }
         check.shared.health.set_down(check.streak.is_down());

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use routing::balance::AnswerTime;
+use routing::balance::{AnswerTime, ErrorStreak};
 use shards::ids::ShardId;
 use shards::time::Nanos;
 
@@ -24,6 +24,7 @@ struct Entry {
     under_way: u32,
     /// How long it takes, where that counts.
     time: AnswerTime,
+    errors: ErrorStreak,
     /// Of an endpoint that has connections or requests: what all know of it, and the shard that says
     /// there how many are idle. As long as that is held, the endpoint's number means no other.
     held: Option<(Arc<EndpointState>, Option<ShardId>)>,
@@ -69,6 +70,17 @@ impl UpstreamPool {
     /// An endpoint has answered after so long.
     pub(crate) fn note_time(&mut self, slot: u32, span: Nanos, now: Nanos) {
         self.entry(slot).time.note(span, now);
+    }
+
+    /// Records the status of an endpoint's response.
+    #[inline]
+    pub(crate) fn note_status(&mut self, slot: u32, status: u16, now: Nanos) {
+        self.entry(slot).errors.note(status >= 500, now);
+    }
+
+    /// Extra load of an endpoint whose latest responses were server errors.
+    pub(crate) fn error_penalty(&self, slot: u32, now: Nanos) -> u64 {
+        self.entries.get(slot as usize).map_or(0, |entry| entry.errors.penalty(now))
     }
 
     /// A request goes to an endpoint.

@@ -72,6 +72,8 @@ pub(crate) struct Client {
     pub(crate) is_trusted: bool,
     /// Whether it speaks TLS.
     pub(crate) secured: bool,
+    /// Names in the client's certificate. Read at the first request over TLS.
+    pub(crate) identities: Option<Box<[Box<str>]>>,
     pub(crate) stage: Stage,
     /// Received and not used, behind the first `skip` bytes: part of a head, or of what follows
     /// the request at hand. Empty when nothing is left.

@@ -77,6 +77,7 @@ impl Client {
             peer: Address::of(ip),
             is_trusted: false,
             secured: false,
+            identities: None,
             stage: Stage::Head,
             input: Vec::new(),
             skip: 0,

@@ -116,12 +116,11 @@ impl HttpProxy {
         let over = client.ended && upstream.out.pending() == 0;
         self.upstreams.put(upstream);
         if !in_order {
-            // The client learns it as we have.
+            // The client gets the data that came before the reset, and then a reset.
             self.note_cause(&mut client, ProxyError::UpstreamReset);
-            cx.driver.reset(client.key);
-            return self.drop_client(cx, client);
+            client.broken = true;
         }
-        if over {
+        if over || !in_order {
             self.detach(cx, &mut client);
             self.finish_client(&mut client);
         } else if !client.ended {

@@ -77,6 +77,10 @@ impl HttpProxy {
                 self.connect_failed(cx, key, ProxyError::UpstreamTls);
             }
             UpstreamState::Connecting => self.connect_failed(cx, key, ProxyError::ConnectFailed),
+            // TLS delivers nothing after an invalid record or a missing close_notify.
+            _ if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) => {
+                self.server_ended(cx, key, ProxyError::UpstreamReset);
+            }
             // What has come before is still to be read, when the client has taken enough; it may
             // have just done so, in the same turn.
             UpstreamState::Busy
@@ -138,6 +142,7 @@ impl HttpProxy {
         let (mut at, mut progress) = self.read_response(&mut upstream, &mut client, &source, bytes);
         if let Progress::Again(status) = progress {
             if self.send_again(cx, &mut upstream, &mut client, Again::Status) {
+                self.pool.note_status(upstream.target.slot, status, self.now.mono);
                 if matches!(status, 502..=504) {
                     self.endpoint_failed(upstream.target, Failure::Status(status));
                 }
@@ -184,7 +189,7 @@ impl HttpProxy {
             Progress::Again(_) => unreachable!("an answer is put off once"),
             Progress::Bad(cause) => {
                 if cause != ProxyError::EarlySwitch {
-                    self.endpoint_failed(upstream.target, cause);
+                    self.attempt_failed(client.exchange, upstream.target, cause);
                 }
                 self.upstreams.put(upstream);
                 self.abandon(cx, &mut client, cause);
@@ -302,7 +307,9 @@ impl HttpProxy {
             }
         } else {
             exchange.answered = Some(self.now.mono);
-            if upstream.target.is_timed {
+            exchange.backend_failed = Some(head.status >= 500);
+            self.pool.note_status(upstream.target.slot, head.status, self.now.mono);
+            if upstream.target.is_timed && head.status < 500 {
                 let begun = Nanos(exchange.backend_until.0.saturating_sub(exchange.backend.0));
                 let (slot, now) = (upstream.target.slot, self.now.mono);
                 self.pool.note_time(slot, now.since(begun), now);
@@ -452,7 +459,7 @@ impl HttpProxy {
                 self.response_done(cx, upstream, &mut client, true);
             }
             (Some(_), _) => {
-                self.endpoint_failed(upstream.target, ProxyError::Truncated);
+                self.attempt_failed(client.exchange, upstream.target, ProxyError::Truncated);
                 self.upstreams.put(upstream);
                 self.abandon(cx, &mut client, ProxyError::Truncated);
             }
@@ -462,7 +469,7 @@ impl HttpProxy {
                 let exchange = self.exchanges.peek(client.exchange);
                 let late = exchange.is_some_and(|e| client.is_late(e, self.now.mono));
                 if (!upstream.reused || upstream.answering) && !late {
-                    self.endpoint_failed(upstream.target, why);
+                    self.attempt_failed(client.exchange, upstream.target, why);
                 }
                 let again = !upstream.answering
                     && self.send_again(cx, &mut upstream, &mut client, Again::Died);

@@ -174,6 +174,19 @@ pub(crate) struct ResponseFields<'a> {
     pub(crate) cause: &'a str,
 }
 
+/// Appends an optional field. `opening` is the comma, the name and the opening quote.
+#[inline]
+pub(crate) fn text_field<const N: usize>(line: &mut Vec<u8>, opening: &[u8; N], value: &[u8]) {
+    put(line, opening);
+    text(line, value);
+    line.push(b'"');
+}
+
+/// The name by which a client is logged: the first URI in its certificate, or else the first name.
+pub(crate) fn main_identity(identities: &[Box<str>]) -> Option<&str> {
+    identities.iter().find(|name| name.contains(':')).or(identities.first()).map(|name| &**name)
+}
+
 /// The second part of a line.
 fn finish(line: &mut Vec<u8>, became: &ResponseFields<'_>) {
     number(line, b",\"status\":", became.status.into());

@@ -29,6 +29,8 @@ const SPAN: std::ops::Range<usize> = 36..52;
 /// What a server gets: a whole field.
 const LINE: usize = NAME.len() + PARENT + 2;
 const NAME: &[u8] = b"traceparent: ";
+/// The text between a span's name and its first attribute.
+const ATTRIBUTES: &[u8] = b"\",\"attributes\":[";
 /// How long a span waits for others at the most: each batch takes a connection to the collector.
 const MAX_SPAN_AGE: Nanos = Nanos::SECOND;
 
@@ -52,6 +54,7 @@ pub(crate) struct Traces {
 /// What is known of a request when its head has come.
 pub(crate) struct SpanStart<'a> {
     pub(crate) method: &'a [u8],
+    pub(crate) scheme: &'a [u8],
     pub(crate) host: &'a [u8],
     pub(crate) path: &'a [u8],
     pub(crate) client: &'a [u8],
@@ -101,16 +104,30 @@ impl Traces {
         }
         out.extend_from_slice(b"\",\"kind\":2,\"name\":\"");
         text(out, asked.method);
-        out.extend_from_slice(b"\",\"attributes\":[");
+        out.extend_from_slice(ATTRIBUTES);
         attribute(out, "http.request.method", asked.method);
         for (name, value) in [
             ("server.address", asked.host),
+            ("url.scheme", asked.scheme),
             ("url.path", asked.path),
             ("client.address", asked.client),
         ] {
             out.push(b',');
             attribute(out, name, value);
         }
+    }
+
+    /// Adds `http.route` to a begun span, and extends the span's name to `METHOD ROUTE`.
+    pub(crate) fn set_route(span: &mut Vec<u8>, route: &[u8]) {
+        let name_end = span.windows(ATTRIBUTES.len()).position(|window| window == ATTRIBUTES);
+        let Some(name_end) = name_end else { return };
+        let old_len = span.len();
+        span.push(b' ');
+        text(span, route);
+        let added = span.len() - old_len;
+        span[name_end..].rotate_right(added);
+        span.push(b',');
+        attribute(span, "http.route", route);
     }
 
     /// A request that is sampled has come to its end: its span leaves.
@@ -150,6 +167,11 @@ pub(crate) fn received<'a>(fields: &Fields, bytes: &'a [u8]) -> Option<&'a [u8]>
     }
     let mut parents = fields.all(KnownHeader::TraceParent).map(|it| it.of(bytes));
     parents.next().filter(|one| parents.next().is_none() && is_parent(one))
+}
+
+/// The trace ID in a valid traceparent.
+pub(crate) fn trace_id(traceparent: &[u8]) -> &[u8] {
+    &traceparent[TRACE]
 }
 
 /// The field for a request's server.
@@ -221,7 +243,7 @@ mod tests {
     /// The span, and the field for the server.
     fn begun(percent: u64, received: Option<&str>) -> (Vec<u8>, String) {
         let traces = Traces { spans: AccessLog::default(), share: percent * (1 << 32) / 100 };
-        let asked = SpanStart { method: b"GET", host: b"a.example", path: b"/\"x", client: b"::1" };
+        let asked = SpanStart { method: b"GET", scheme: b"http", host: b"a.example", path: b"/\"x", client: b"::1" };
         let received = received.map(str::as_bytes);
         let mut random = Random::new(7);
         let (id, span, mut out) = (random.id(), random.next(), Vec::new());

@@ -1,40 +1,68 @@
-//! The phase `access`: what AccessPolicies let through.
+//! The `access` phase: enforces the AccessPolicies of a request's rule.
 //!
-//! Who may do what is `routing::config::access`'s to say.
+//! `routing::config::access` evaluates one policy. This module applies the policies to the path
+//! and to its aliases, which may belong to other rules.
 
 #![forbid(unsafe_code)]
 
 use routing::config::RuleId;
 use routing::config::access::Caller;
+use routing::route::{self, aliases::Alias};
 
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::h1::conns::Client;
-use crate::tls;
+use crate::proxy::phases::RouteQuery;
 
 const LOG_TARGET: &str = "dataplane::proxy::access";
 
 impl HttpProxy {
-    /// Refuses what a policy of the rule does. `is_first` says whether the request comes here for the first
-    /// time.
+    /// Rejects a request that a policy denies.
     pub(crate) fn check_access(
-        &self,
+        &mut self,
         client: &Client,
-        (rule, path): (RuleId, &[u8]),
-        method: &[u8],
-        certificate: Option<&[u8]>,
-        is_first: bool,
+        rule: RuleId,
+        query: &RouteQuery<'_>,
+    ) -> Result<(), ProxyError> {
+        self.enforce(client, rule, &query.request)?;
+        let mut path = std::mem::take(&mut self.scratch);
+        let verdict = Alias::of(query.request.path).iter().try_for_each(|alias| {
+            alias.write(query.request.path, &mut path);
+            let request = route::Request { path: &path, ..query.request };
+            self.enforce(client, rule, &request)?;
+            match self.find_rule(&RouteQuery { request, ..*query }) {
+                Ok(other) if other.rule != rule => self.enforce(client, other.rule, &request),
+                _ => Ok(()),
+            }
+        });
+        path.clear();
+        self.scratch = path;
+        verdict
+    }
+
+    fn enforce(
+        &mut self,
+        client: &Client,
+        rule: RuleId,
+        &route::Request { method, path, .. }: &route::Request<'_>,
     ) -> Result<(), ProxyError> {
         let plan = &self.served.get().rule_plans[rule.0 as usize];
-        let Some(plan) = &plan.filters else { return Ok(()) };
-        let has_identity =
-            |name: &str| certificate.is_some_and(|it| tls::has_name(it, name.as_bytes()));
-        let caller = Caller { ip: client.ip, has_identity, method, path };
-        for access in plan.access.iter().filter(|access| !access.allows(&caller)) {
+        let (Some(plan), Some(exchange)) = (&plan.filters, self.exchanges.get(client.exchange))
+        else {
+            return Ok(());
+        };
+        let identities = client.identities.as_deref().unwrap_or_default();
+        let caller = Caller { ip: client.ip, identities, method, path };
+        for (index, access) in plan.access.iter().enumerate() {
+            if access.allows(&caller) {
+                continue;
+            }
             if !access.is_dry_run {
+                exchange.denied_by = Some((plan.clone(), index));
                 return Err(ProxyError::Denied);
             }
-            if is_first {
+            if exchange.dry_run_denied_by.is_none() {
+                exchange.dry_run_denied_by = Some((plan.clone(), index));
                 self.stats.would_deny.add(1);
                 tracing::debug!(
                     target: LOG_TARGET, policy = access.policy,

@@ -69,6 +69,18 @@ impl HeadChanges {
         all
     }
 
+    /// Removes the omitted headers from the header lines in `out[start..]`.
+    pub(crate) fn remove_lines(&self, out: &mut Vec<u8>, mut start: usize) {
+        while let Some(end) = out[start..].iter().position(|byte| *byte == b'\n') {
+            let name = out[start..].split(|byte| *byte == b':').next().unwrap_or_default();
+            if self.omitted.iter().any(|omitted| omitted.eq_ignore_ascii_case(name)) {
+                out.drain(start..=start + end);
+            } else {
+                start += end + 1;
+            }
+        }
+    }
+
     /// Marks the lines of a head that do not go on.
     pub(crate) fn omit(&self, fields: &mut Fields, bytes: &[u8]) {
         for name in &self.omitted {
@@ -104,6 +116,13 @@ impl FilterPlan {
             acts,
             redirect: filters.redirect,
             cors: filters.cors.map(CorsPlan::of),
+        }
+    }
+
+    /// Appends the CORS headers for an error response to a request that the filters never saw.
+    pub(crate) fn write_cors_headers(&self, asked: &Asked<'_>, out: &mut Vec<u8>) {
+        if let Some(cors) = &self.cors {
+            cors.answer(asked, out);
         }
     }
 

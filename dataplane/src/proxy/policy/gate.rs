@@ -67,7 +67,15 @@ impl ActiveConfig {
         trip.is_some_and(|trip| breaker.refuses(&trip, now))
     }
 
-    /// Notes how a request went at an endpoint.
+    /// Whether the circuit is open, for each Service port that has `errorPercent`.
+    pub fn circuits(&self) -> impl Iterator<Item = (&str, bool)> {
+        (0..self.config.backends()).map(BackendId).filter_map(|id| {
+            let view = self.config.backend(id);
+            view.trip().and(self.breaker(id)).map(|breaker| (view.name(), breaker.is_open()))
+        })
+    }
+
+    /// Counts the outcome of a whole request, after all its attempts, for the circuit breaker.
     #[inline]
     pub(crate) fn note_outcome(&self, target: &Target, has_failed: bool, now: Nanos) {
         let Some((view, breaker)) = self.policy(target) else { return };

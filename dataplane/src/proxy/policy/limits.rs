@@ -204,14 +204,7 @@ impl HttpProxy {
     ) {
         let Some(exchange) = self.exchanges.get(client.exchange) else { return };
         let held = std::mem::take(&mut exchange.held);
-        match said {
-            None => {
-                let mut held = held;
-                self.buffers.put(&mut held);
-                self.answer(client, ProxyError::NoBucket);
-            }
-            Some(said) => self.resume_request(cx, client, held, Resume::LimitChecked(said)),
-        }
+        self.resume_request(cx, client, held, Resume::LimitChecked(said));
         // What came behind the head waits in the client's input.
         if !client.input.is_empty() {
             self.parse_input(cx, client);
@@ -224,14 +217,15 @@ impl HttpProxy {
         &mut self,
         client: &Client,
         generation: u64,
-        said: Option<ThrottleReply>,
-    ) -> Option<ThrottleReply> {
+        said: Option<Option<ThrottleReply>>,
+    ) -> Option<Option<ThrottleReply>> {
         let exchange = self.exchanges.get(client.exchange)?;
         if exchange.generation == generation {
             return said;
         }
         (exchange.generation, exchange.limits) = (generation, 0);
         exchange.extra.clear();
+        exchange.filters = None;
         None
     }
 

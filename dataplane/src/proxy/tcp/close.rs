@@ -8,6 +8,7 @@ use super::TcpProxy;
 use super::relay::{CloseReason, Relay, Side};
 use crate::driver::{ConnKey, Driver};
 use crate::proxy::observe::access_log;
+use crate::proxy::timers;
 use crate::shard::Context;
 
 impl TcpProxy {
@@ -73,7 +74,25 @@ impl TcpProxy {
         if to.out.pending() > 0 && !waits {
             return self.relays.put(relay);
         }
-        self.reset(cx, relay, side.reset());
+        self.reset_when_drained(cx, relay, side);
+    }
+
+    /// Passes on the reset of `broken` once the kernel has delivered the data before it.
+    pub(super) fn reset_when_drained<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        mut relay: Box<Relay>,
+        broken: Side,
+    ) {
+        let is_connected = relay.is_connected;
+        let (_, to) = relay.sides(broken);
+        let is_late = to.out.send.since().after(timers::HALF_TUNNEL) <= self.now.mono;
+        if !is_connected || is_late || to.broken || cx.driver.unacknowledged(to.key) == 0 {
+            return self.reset(cx, relay, broken.reset());
+        }
+        relay.pending_reset = Some(broken);
+        self.alarm(&mut relay, timers::DRAIN_POLL_INTERVAL);
+        self.relays.put(relay);
     }
 
     /// One side takes nothing any more. What it had sent before still comes, and then its end: a
@@ -97,6 +116,9 @@ impl TcpProxy {
 
     /// Neither side has sent anything for too long, or the endpoint has not accepted in time.
     pub(super) fn time_is_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, relay: Box<Relay>) {
+        if let Some(broken) = relay.pending_reset {
+            return self.reset_when_drained(cx, relay, broken);
+        }
         if relay.has_server && !relay.is_connected {
             return self.connect_failed(cx, relay, CloseReason::ConnectTimeout);
         }

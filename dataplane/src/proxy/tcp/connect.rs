@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use routing::balance;
-use routing::config::{Announcement, RuleId};
+use routing::config::RuleId;
 use routing::route;
 
 use super::TcpProxy;
@@ -106,11 +106,8 @@ impl TcpProxy {
 
     /// Tells a server that wants to know it who the client is, before the client's first byte.
     fn announce(&mut self, relay: &mut Relay, target: &Target, origin: ForwardedAddresses) {
-        let version = match self.served.get().config.backend(target.backend).announces() {
-            None => return,
-            Some(Announcement::Text) => Version::Text,
-            Some(Announcement::Binary) => Version::Binary,
-        };
+        let backend = self.served.get().config.backend(target.backend);
+        let Some(version) = backend.announces().map(Version::from) else { return };
         if target.secured {
             return proxy_protocol::write(&mut relay.preface, version, origin);
         }
@@ -213,10 +210,11 @@ impl TcpProxy {
         let now = self.now.mono;
         let is_ejected = self.served.get().endpoint_failed(&failed, failure.into(), now);
         self.stats.ejections.add(is_ejected.into());
-        if relay.tries >= DIALS {
-            return None;
+        let next = if relay.tries < DIALS { self.balancer().choose_again(failed) } else { None };
+        if next.is_none() {
+            self.served.get().note_outcome(&failed, true, now);
         }
-        self.balancer().choose_again(failed).map(|next| self.as_relayed(next))
+        next.map(|next| self.as_relayed(next))
     }
 
     /// An endpoint has accepted a connection: what the client has sent meanwhile goes there. Or the TLS
@@ -232,7 +230,8 @@ impl TcpProxy {
         let Some(mut relay) = self.relays.take(client) else { return };
         relay.is_connected = true;
         if let Some(target) = &relay.target {
-            self.served.get().endpoint_succeeded(target, relay.started, self.now.mono);
+            self.served.get().endpoint_succeeded(target, relay.started);
+            self.served.get().note_outcome(target, false, self.now.mono);
         }
         self.mark(&mut relay.server);
         self.await_bytes(&mut relay);

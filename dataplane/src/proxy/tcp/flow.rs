@@ -31,6 +31,9 @@ impl TcpProxy {
 
     /// The time that both sides may be silent.
     pub(super) fn await_bytes(&mut self, relay: &mut Relay) {
+        if relay.pending_reset.is_some() {
+            return;
+        }
         let half = [&relay.client, &relay.server].iter().any(|end| end.ended || end.send_failed);
         let timeout = self.served.get().settings.tunnel_timeout;
         self.alarm(relay, if half { timeout.min(timers::HALF_TUNNEL) } else { timeout });
@@ -139,7 +142,7 @@ impl TcpProxy {
             }
             if other.broken && other.ended {
                 let breaker = if side == Side::Client { Side::Server } else { Side::Client };
-                return self.reset(cx, relay, breaker.reset());
+                return self.reset_when_drained(cx, relay, breaker);
             }
             if relay.is_over() {
                 return self.close(cx, relay, CloseReason::Done);

@@ -49,6 +49,8 @@ pub(super) struct Relay {
     pub(super) preface: Vec<u8>,
     /// The client, until its TLS handshake is over: a server is chosen then.
     pub(super) accepted: Option<Box<AcceptedClient>>,
+    /// The side whose reset is passed on once the other side's send queue has drained.
+    pub(super) pending_reset: Option<Side>,
     pub(super) tries: u8,
     pub(super) started: Nanos,
     pub(super) alarm: Deadline,
@@ -177,7 +179,8 @@ impl Relay {
             ticket: None,
             preface: Vec::new(),
             accepted: None,
-            tries: 0,
+            pending_reset: None,
+tries: 0,
             started: now,
             alarm: Deadline::default(),
             record: Vec::new(),

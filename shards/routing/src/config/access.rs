@@ -9,6 +9,8 @@ use std::str::FromStr;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::route::aliases::escaped;
+
 /// A network: `10.0.0.0/8`, or one address.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Network {
@@ -37,7 +39,7 @@ pub struct AccessRule {
     pub allows: bool,
     /// Where they come from.
     pub addresses: Vec<Network>,
-    /// Names in the client's certificate.
+    /// Names in the client's certificate, in which `*` is a wildcard.
     pub identities: Vec<String>,
     /// As they are written.
     pub methods: Vec<String>,
@@ -46,11 +48,11 @@ pub struct AccessRule {
 }
 
 /// A request, as an [`AccessRule`] sees it.
-pub struct Caller<'a, I> {
+pub struct Caller<'a> {
     /// Who asks.
     pub ip: IpAddr,
-    /// Whether the client's certificate has a name.
-    pub has_identity: I,
+    /// The DNS names, URIs and mail addresses in the client's certificate.
+    pub identities: &'a [Box<str>],
     /// The method.
     pub method: &'a [u8],
     /// The path in normal form.
@@ -100,34 +102,97 @@ impl FromStr for Network {
 
 impl Access {
     /// Whether a request may pass.
-    pub fn allows(&self, caller: &Caller<'_, impl Fn(&str) -> bool>) -> bool {
+    pub fn allows(&self, caller: &Caller<'_>) -> bool {
         let rule = self.rules.iter().find(|rule| rule.fits(caller));
         rule.map_or(self.allows_others, |rule| rule.allows)
     }
 }
 
 impl AccessRule {
-    fn fits(&self, caller: &Caller<'_, impl Fn(&str) -> bool>) -> bool {
-        let is_below = |path: &String| {
-            // In normal form there is one slash at the end at the most.
-            let path = path.as_bytes();
-            let rest = caller.path.strip_prefix(path.strip_suffix(b"/").unwrap_or(path));
-            rest.is_some_and(|rest| rest.is_empty() || rest[0] == b'/')
-        };
+    fn fits(&self, caller: &Caller<'_>) -> bool {
+        let is_below = |prefix: &String| is_below(caller.path, prefix.as_bytes());
+        let has_identity =
+            |pattern: &String| caller.identities.iter().any(|name| identity_matches(pattern, name));
         let has = |list: usize, any: bool| list == 0 || any;
         has(self.addresses.len(), self.addresses.iter().any(|one| one.has(caller.ip)))
             && has(self.methods.len(), self.methods.iter().any(|it| it.as_bytes() == caller.method))
             && has(self.paths.len(), self.paths.iter().any(is_below))
-            && has(
-                self.identities.len(),
-                self.identities.iter().any(|it| (caller.has_identity)(it)),
-            )
+            && has(self.identities.len(), self.identities.iter().any(has_identity))
     }
+}
+
+/// Whether `path` is `prefix` or below it. A byte equals its percent escape, except for the slash.
+fn is_below(mut path: &[u8], prefix: &[u8]) -> bool {
+    fn next(text: &[u8]) -> Option<(u8, &[u8])> {
+        match escaped(text).filter(|byte| *byte != b'/') {
+            Some(byte) => Some((byte, &text[3..])),
+            None => text.split_first().map(|(byte, rest)| (*byte, rest)),
+        }
+    }
+    let mut prefix = prefix.strip_suffix(b"/").unwrap_or(prefix);
+    while let Some((expected, rest)) = next(prefix) {
+        match next(path) {
+            Some((byte, tail)) if byte == expected => (path, prefix) = (tail, rest),
+            _ => return false,
+        }
+    }
+    matches!(path, [] | [b'/', ..])
+}
+
+/// Whether a name from a certificate matches a pattern in which `*` stands for any text.
+///
+/// Both must be of the same kind, so that `*.example.com` matches no URI and no mail address.
+fn identity_matches(pattern: &str, name: &str) -> bool {
+    let kind = |text: &str| (text.contains(':'), text.contains('@') && !text.contains(':'));
+    if kind(pattern) != kind(name) {
+        return pattern == "*";
+    }
+    let is_dns_name = kind(name) == (false, false);
+    let same = |a: &[u8], b: &[u8]| if is_dns_name { a.eq_ignore_ascii_case(b) } else { a == b };
+    let mut parts = pattern.as_bytes().split(|byte| *byte == b'*');
+    let (first, name) = (parts.next().unwrap_or_default(), name.as_bytes());
+    let Some(last) = parts.next_back() else { return same(first, name) };
+    let Some(end) = name.len().checked_sub(last.len()).filter(|end| *end >= first.len()) else {
+        return false;
+    };
+    let mut middle = &name[first.len()..end];
+    same(first, &name[..first.len()])
+        && same(last, &name[end..])
+        && parts.filter(|part| !part.is_empty()).all(|part| {
+            let found = middle.windows(part.len()).position(|window| same(window, part));
+            found.inspect(|at| middle = &middle[at + part.len()..]).is_some()
+        })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wildcards_in_identities() {
+        for (pattern, name, expected) in [
+            ("spiffe://a.org/guest/*", "spiffe://a.org/guest/x/y", true),
+            ("spiffe://a.org/guest/*", "spiffe://a.org/guests", false),
+            ("spiffe://a.org/ns/*/sa/*", "spiffe://a.org/ns/x/sa/y", true),
+            ("spiffe://a.org/ns/*/sa/*", "spiffe://a.org/ns/x/y", false),
+            ("spiffe://a.org/web", "spiffe://a.org/Web", false),
+            ("*.a.org", "WEB.A.org", true),
+            ("*.a.org", "a.org", false),
+            ("*.a.org", "spiffe://b.org/x.a.org", false),
+            ("*.a.org", "x@y.a.org", false),
+            ("*@a.org", "x@a.org", true),
+            ("a*a", "a", false),
+            ("*", "spiffe://a.org/web", true),
+        ] {
+            assert_eq!(identity_matches(pattern, name), expected, "{pattern} {name}");
+        }
+    }
+
+    #[test]
+    fn escapes_do_not_hide_a_path() {
+        assert!(is_below(b"/a{b/c", b"/a%7Bb") && is_below(b"/a%3Ab", b"/a:b"));
+        assert!(!is_below(b"/a%2Fb", b"/a") && !is_below(b"/ab", b"/a"));
+    }
 
     fn words(list: &[&str]) -> Vec<String> {
         list.iter().map(|word| (*word).to_owned()).collect()
@@ -171,7 +236,7 @@ mod tests {
         ] {
             let caller = Caller {
                 ip: ip.parse().unwrap(),
-                has_identity: |wanted: &str| wanted == name,
+                identities: &[name.into()],
                 method: method.as_bytes(),
                 path: path.as_bytes(),
             };

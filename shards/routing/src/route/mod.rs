@@ -18,6 +18,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod aliases;
 pub mod path;
 mod patterns;
 mod query;
@@ -91,7 +92,7 @@ pub fn find<H: Headers + ?Sized>(
     request: &Request<'_>,
     headers: &H,
 ) -> Result<RuleId, NoRoute> {
-    search::find(config, &Patterns::default(), port, request, headers)
+    find_with(config, &Patterns::default(), port, request, headers)
 }
 
 /// The same with the expressions of the configuration.
@@ -105,7 +106,51 @@ pub fn find_with<H: Headers + ?Sized>(
     request: &Request<'_>,
     headers: &H,
 ) -> Result<RuleId, NoRoute> {
+    find_match(config, patterns, port, request, headers).map(|found| found.rule)
+}
+
+/// The result of a successful search.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RouteMatch {
+    /// The rule that handles the request.
+    pub rule: RuleId,
+    path_start: u32,
+    path_len: u32,
+}
+
+impl RouteMatch {
+    /// The configured path, prefix or expression that matched. `config` must be the searched one.
+    #[must_use]
+    pub fn path(self, config: &ArchivedConfig) -> &[u8] {
+        match &config.text[self.path_start as usize..][..self.path_len as usize] {
+            [] => b"/",
+            path => path,
+        }
+    }
+}
+
+/// Like [`find_with`], and also reports which path of the rule matched.
+///
+/// # Errors
+/// When no rule matches.
+#[inline]
+pub fn find_match<H: Headers + ?Sized>(
+    config: &ArchivedConfig,
+    patterns: &Patterns,
+    port: PortId,
+    request: &Request<'_>,
+    headers: &H,
+) -> Result<RouteMatch, NoRoute> {
     search::find(config, patterns, port, request, headers)
+}
+
+/// Whether `host` belongs to another listener of the port than the TLS server name does.
+#[must_use]
+pub fn is_misdirected(config: &ArchivedConfig, port: PortId, server_name: &[u8], host: &[u8]) -> bool {
+    let listener = |name: &[u8]| {
+        search::listener(config, port, name.strip_suffix(b".").unwrap_or(name)).map(|(row, _)| row)
+    };
+    listener(host).is_some_and(|row| listener(server_name) != Some(row))
 }
 
 /// The backend for a request under this rule: each has its weight's share of the random numbers.

@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use super::{Headers, NoRoute, Patterns, Request, host_hash, place_hash, query};
+use super::{Headers, NoRoute, Patterns, Request, RouteMatch, host_hash, place_hash, query};
 use crate::config::hash_table::{self, hash_exact};
 use crate::config::{
     ArchivedConfig, ArchivedHost, ArchivedHostKind, ArchivedListener, ArchivedPathEntry,
@@ -19,7 +19,7 @@ pub(super) fn find<H: Headers + ?Sized>(
     port: PortId,
     request: &Request<'_>,
     headers: &H,
-) -> Result<RuleId, NoRoute> {
+) -> Result<RouteMatch, NoRoute> {
     // The root may be named, and is part of all names: `example.com.` is `example.com`.
     let name = request.host.strip_suffix(b".").unwrap_or(request.host);
     if name.len() > LONGEST_HOST {
@@ -41,7 +41,7 @@ pub(super) fn find<H: Headers + ?Sized>(
 }
 
 /// The most specific listener of a port that takes the name.
-fn listener<'a>(
+pub(super) fn listener<'a>(
     config: &'a ArchivedConfig,
     port: PortId,
     host: &[u8],
@@ -96,11 +96,15 @@ fn at_host<H: Headers + ?Sized>(
     (number, host): (u32, &ArchivedHost),
     request: &Request<'_>,
     headers: &H,
-) -> Result<RuleId, NoRoute> {
+) -> Result<RouteMatch, NoRoute> {
     let holds = |place: &ArchivedPathEntry| {
         let mut matches = place.matches.of(&config.matches).iter();
         let found = matches.find(|one| meets(config, patterns, one, request, headers));
-        found.map(|route_match| RuleId(route_match.rule.to_native()))
+        found.map(|route_match| RouteMatch {
+    rule: RuleId(route_match.rule.to_native()),
+    path_start: place.path.start.to_native(),
+    path_len: place.path.len.to_native(),
+})
     };
     let mut failed = NoRoute::Path;
     if let Some(place) = exact(config, number, host, request.path) {

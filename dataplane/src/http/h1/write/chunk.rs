@@ -3,6 +3,7 @@
 use super::value;
 use crate::http::Sender;
 use crate::http::bytes;
+use crate::http::fields::is_x_forwarded;
 use crate::http::h1::scan::{self, Line};
 
 /// Appends one chunk. No data writes nothing, since a chunk of size 0 ends the body.
@@ -48,7 +49,7 @@ pub fn last_chunk(out: &mut Vec<u8>, trailers: &[u8], named: &[u8]) -> usize {
             Ok(Line::Field { field, next }) => {
                 let name = field.name.of(trailers);
                 let hop = bytes::members(named).any(|one| one.eq_ignore_ascii_case(name));
-                keeps = field.known.in_trailer() && !hop;
+                keeps = field.known.in_trailer() && !hop && !is_x_forwarded(name);
                 if keeps {
                     super::field(out, name, field.value.of(trailers));
                 } else {

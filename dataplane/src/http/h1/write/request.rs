@@ -1,7 +1,7 @@
 //! The head of a request to a backend.
 
 use super::{Address, decimal, end_to_end, field, framing, list, via};
-use crate::http::fields::{Field, Fields};
+use crate::http::fields::Fields;
 use crate::http::h1::request::{Method, RequestHead};
 use crate::http::names::KnownHeader;
 use crate::http::target::Form;
@@ -16,7 +16,8 @@ pub enum Scheme {
 }
 
 impl Scheme {
-    fn name(self) -> &'static [u8] {
+    /// The scheme as it appears in a URI.
+    pub fn name(self) -> &'static [u8] {
         match self {
             Self::Http => b"http",
             Self::Https => b"https",
@@ -81,19 +82,7 @@ const TRUSTED_ONLY: u64 = bits(&[
     KnownHeader::XRequestId,
 ]);
 
-/// Whether a backend gets a field as it was received from a client that is not believed: what
-/// requests are routed and limited by is nothing that the backend does not see.
-pub fn is_forwarded_as_received(field: &Field) -> bool {
-    const REPLACED: u64 = bits(&[
-        KnownHeader::XForwardedFor,
-        KnownHeader::XForwardedProto,
-        KnownHeader::XForwardedHost,
-        KnownHeader::XForwardedPort,
-        KnownHeader::XRealIp,
-        KnownHeader::Forwarded,
-    ]);
-    !field.hop && field.known.bit() & REPLACED == 0
-}
+
 
 /// Appends the head of `head` as it goes to a backend, in HTTP/1.1 and origin form; the body
 /// follows in the framing that `head` says. `bytes` and `fields` are those it was read from.

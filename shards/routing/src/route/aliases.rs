@@ -1,0 +1,80 @@
+//! Other paths that a backend may take a request's path for.
+//!
+//! The proxy forwards `//admin/x`, `/admin%2Fx` and `/admin;a=b/x` unchanged, but many servers
+//! resolve them to `/admin/x`. Access control therefore checks these aliases, too.
+
+#![forbid(unsafe_code)]
+
+/// How a backend interprets a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Alias {
+    /// Decodes delimiters and merges slashes, like nginx.
+    Decoded,
+    /// Also removes `;parameters` from each segment, like servlet containers.
+    WithoutParameters,
+}
+
+impl Alias {
+    /// The aliases that can differ from `path`, which is in normal form. Usually there are none.
+    pub fn of(path: &[u8]) -> &'static [Self] {
+        if path.contains(&b';') || path.windows(3).any(|three| three == b"%3B") {
+            &[Self::Decoded, Self::WithoutParameters]
+        } else if path.contains(&b'%') || path.windows(2).any(|two| two == b"//") {
+            &[Self::Decoded]
+        } else {
+            &[]
+        }
+    }
+
+    /// Replaces the content of `out` with this alias of `path`.
+    pub fn write(self, mut path: &[u8], out: &mut Vec<u8>) {
+        out.clear();
+        let mut in_parameters = false;
+        while let [first, ..] = path {
+            let (byte, len) = match escaped(path) {
+                Some(b'/' | b'\\') => (b'/', 3),
+                Some(byte) if b"!$&'()*+,;=:@".contains(&byte) => (byte, 3),
+                _ => (*first, 1),
+            };
+            path = &path[len..];
+            let starts_parameters = byte == b';' && self == Self::WithoutParameters;
+            in_parameters = byte != b'/' && (in_parameters || starts_parameters);
+            let repeats_slash = byte == b'/' && out.last() == Some(&b'/');
+            if !in_parameters && !repeats_slash {
+                out.push(byte);
+            }
+        }
+    }
+}
+
+/// The byte that a percent escape at the start of `path` stands for.
+pub(crate) fn escaped(path: &[u8]) -> Option<u8> {
+    let [b'%', high, low, ..] = path else { return None };
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    u8::try_from(digit(high)? << 4 | digit(low)?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aliases_of_paths() {
+        for (path, expected) in [
+            ("/admin/x", &[][..]),
+            ("//admin///x", &["/admin/x"]),
+            ("/admin%2Fx", &["/admin/x"]),
+            ("/%2Fadmin%5Cx", &["/admin/x"]),
+            ("/a%3Ab%20c", &["/a:b%20c"]),
+            ("/admin;a=b/x;", &["/admin;a=b/x;", "/admin/x"]),
+            ("/%3B/admin", &["/;/admin", "/admin"]),
+        ] {
+            let aliases = Alias::of(path.as_bytes()).iter().map(|alias| {
+                let mut out = Vec::new();
+                alias.write(path.as_bytes(), &mut out);
+                String::from_utf8(out).unwrap()
+            });
+            assert_eq!(aliases.collect::<Vec<_>>(), expected, "{path}");
+        }
+    }
+}
