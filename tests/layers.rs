@@ -3,23 +3,61 @@
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
 
 /// Crate, and which of ours it may import.
-const ALLOWED: [(&str, &[&str]); 7] = [
-    ("shards", &[]),
+const ALLOWED: [(&str, &[&str]); 12] = [
+    ("base", &[]),
+    ("routing", &["base"]),
+    ("shards", &["base"]),
     ("lock-free", &[]),
-    ("dataplane", &["shards", "lock-free"]),
-    ("controlplane", &["shards"]),
-    ("bench-harness", &["shards", "dataplane"]),
-    ("corelane", &["shards", "dataplane", "controlplane"]),
-    ("corelane-fuzz", &["shards", "dataplane", "controlplane"]),
+    ("dataplane", &["base", "routing", "shards", "lock-free"]),
+    ("raft", &["base"]),
+    ("controlplane", &["base", "routing", "raft"]),
+    ("bench-harness", &["base", "shards", "dataplane"]),
+    ("corelane", &["base", "routing", "shards", "dataplane", "controlplane"]),
+    ("corelane-fuzz", &["base", "routing", "shards", "dataplane", "controlplane", "raft"]),
+    ("corelane-tests", &["base"]),
+    ("corelane-sim", &["base", "routing", "shards", "dataplane", "controlplane", "corelane-tests"]),
 ];
 
+/// The top-level modules of `controlplane`, lowest first. A module may import only earlier ones.
+const CONTROL_PLANE_ORDER: &[&str] = &[
+    "encoding",
+    "packed_map",
+    "short_text",
+    "suggest",
+    "table",
+    "runtime",
+    "peer_services",
+    "names",
+    "schedule",
+    "resources",
+    "roster",
+    "example",
+    "proxy_flag",
+    "compile",
+    "load",
+    "configuration",
+    "compiler",
+    "plan",
+    "jobs",
+    "cluster",
+    "api",
+    "service",
+    "admin",
+    "measure",
+];
+
+/// Crates that do no I/O, and their folders.
+const SANS_IO: [(&str, &str); 3] =
+    [("base", "shards/base/src"), ("routing", "shards/routing/src"), ("shards", "shards/src")];
+
 /// What a sans-IO crate must not import, whoever wrote it.
-const NOT_IN_SHARDS: [&str; 6] = ["tokio", "io-uring", "mio", "socket2", "rand", "core_affinity"];
+const IO_CRATES: [&str; 6] = ["tokio", "io-uring", "mio", "socket2", "rand", "core_affinity"];
 
 fn packages() -> Vec<Value> {
     let output = Command::new(env!("CARGO"))
@@ -69,9 +107,13 @@ fn layers_run_one_way() {
     assert_eq!(found.len(), ALLOWED.len(), "all crates are looked at: {found:?}");
     let wrong = forbidden(&found, &ALLOWED);
     assert!(wrong.is_empty(), "edges against the direction: {wrong:?}");
-    for name in NOT_IN_SHARDS {
-        assert!(!found["shards"].contains(name), "shards decides, it does no I/O: {name}");
+    for (sans_io, _) in SANS_IO {
+        for name in IO_CRATES {
+            assert!(!found[sans_io].contains(name), "{sans_io} does no I/O, but imports {name}");
+        }
     }
+    let users: Vec<_> = found.keys().filter(|name| found[*name].contains("openraft")).collect();
+    assert_eq!(users, ["raft"], "only one crate knows openraft");
 }
 
 #[test]
@@ -84,9 +126,9 @@ fn an_edge_against_the_direction_is_seen() {
     assert_eq!(wrong.len(), 1, "a crate nobody placed is seen");
 }
 
-/// Files of `shards` name no socket, thread, clock or file.
+/// Files of the sans-IO crates name no socket, thread, clock or file.
 #[test]
-fn shards_reads_no_clock_and_opens_nothing() {
+fn sans_io_crates_read_no_clock_and_open_nothing() {
     const NEVER: [&str; 7] = [
         "std::net::TcpStream",
         "std::net::TcpListener",
@@ -96,23 +138,57 @@ fn shards_reads_no_clock_and_opens_nothing() {
         "std::fs",
         "thread_rng",
     ];
-    let mut seen = 0;
-    let mut folders = vec![std::path::PathBuf::from("shards/src")];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).expect("list") {
-            let path = entry.expect("an entry").path();
-            if path.is_dir() {
-                folders.extend(Some(path).filter(|path| !path.ends_with("tests")));
-            } else if path.extension().is_some_and(|ext| ext == "rs") {
-                seen += 1;
-                let text = std::fs::read_to_string(&path).expect("read");
-                let code = text.split("#[cfg(test)]").next().expect("the part before the tests");
-                let is_test = path.file_name().is_some_and(|name| name == "tests.rs");
-                for word in NEVER.iter().filter(|_| !is_test) {
-                    assert!(!code.contains(word), "{}: {word}", path.display());
-                }
+    for (_, folder) in SANS_IO {
+        let files = product_code(&support::root().join(folder));
+        assert!(files.len() > 5, "{folder} has the files");
+        for (path, code) in files {
+            for word in NEVER {
+                assert!(!code.contains(word), "{}: {word}", path.display());
             }
         }
     }
-    assert!(seen > 20, "the files are there");
+}
+
+#[test]
+fn control_plane_modules_import_only_lower_ones() {
+    let source = support::root().join("controlplane/src");
+    let rank = |module: &str| CONTROL_PLANE_ORDER.iter().position(|name| *name == module);
+    let mut imports = 0;
+    for (path, code) in product_code(&source) {
+        let relative = path.strip_prefix(&source).expect("a file of the crate").with_extension("");
+        let module = relative.iter().next().and_then(|name| name.to_str()).expect("a module");
+        if module == "lib" {
+            continue;
+        }
+        let own = rank(module).unwrap_or_else(|| panic!("add {module} to CONTROL_PLANE_ORDER"));
+        // Re-exports of the crate root have no rank, so they cannot hide an import.
+        for rest in code.split("crate::").skip(1) {
+            let imported = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+            let imported = imported.unwrap_or_default();
+            let is_lower = rank(imported).is_some_and(|other| other <= own);
+            assert!(is_lower, "{} imports crate::{imported}", path.display());
+            imports += 1;
+        }
+    }
+    assert!(imports > 100, "the imports were found");
+}
+
+/// The Rust files below a folder, without their tests and comment lines.
+fn product_code(folder: &Path) -> Vec<(PathBuf, String)> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(folder).expect("list") {
+        let path = entry.expect("an entry").path();
+        if path.file_stem().is_some_and(|name| name == "tests") {
+            continue;
+        }
+        if path.is_dir() {
+            files.extend(product_code(&path));
+        } else if path.extension().is_some_and(|ext| ext == "rs") {
+            let text = std::fs::read_to_string(&path).expect("read");
+            let code = text.split("#[cfg(test)]").next().expect("the part before the tests");
+            let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
+            files.push((path, lines.collect::<Vec<_>>().join("\n")));
+        }
+    }
+    files
 }

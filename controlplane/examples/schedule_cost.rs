@@ -8,8 +8,9 @@
 use std::time::Duration;
 
 use controlplane::Compiler;
-use controlplane::configuration::{Change, ConfigState, DocumentChange, Key};
+use controlplane::configuration::{Change, ConfigState, DocumentChange};
 use controlplane::jobs::{Effect, Ending, Offer, Presence, Scheduler, State, WorkerId};
+use controlplane::resources::Key;
 use jiff::{SignedDuration, Timestamp};
 use rustix::time::{ClockId, clock_gettime};
 

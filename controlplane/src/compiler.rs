@@ -6,9 +6,9 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::compile::{Overlap, ResolvedRoutes};
-use crate::configuration::{ConfigState, DocumentSet, JobDocuments};
+use crate::configuration::ConfigState;
 use crate::load::{Loaded, Rejected, Sources, finish, read_sources};
-use crate::resources::{Diagnostic, Documents, FileParts, StoredDocuments};
+use crate::resources::{Diagnostic, Documents, FileParts, StoredDocuments, DocumentSet, JobDocuments};
 
 /// See the module's text.
 #[derive(Debug, Default)]

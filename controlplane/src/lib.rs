@@ -19,13 +19,16 @@ mod load;
 pub mod measure;
 pub mod names;
 mod packed_map;
-mod peer;
+mod peer_services;
+pub mod plan;
 mod proxy_flag;
-mod raft;
 pub mod resources;
+mod roster;
+mod runtime;
+pub mod schedule;
 mod service;
 mod short_text;
-mod stored_file;
+pub mod suggest;
 pub mod table;
 
 pub use cluster::Join;
@@ -33,13 +36,14 @@ pub use compile::{BackendTls, ListenerCertificate};
 pub use compiler::Compiler;
 pub use example::Example;
 pub use load::{
-    EndpointLocations, Loaded, PROXY_FLAG, Rejected, STDIN, Sources, Summary, load, load_text,
-    read_secrets, read_text, read_texts,
+    EndpointLocations, Loaded, Rejected, STDIN, Sources, Summary, load, load_text, read_secrets,
+    read_text, read_texts,
 };
 pub use proxy_flag::{GRAMMAR, ProxyFlag};
+pub use raft::stored_file::FileError;
 pub use resources::listed::ListedDocument;
-pub use resources::{bytes, processors};
+pub use resources::{PROXY_FLAG, bytes, processors};
 pub use service::{
-    Backup, ControlPlane, DataPath, Home, LeaveOutcome, PeerOptions, last_served, leave_cluster,
+    Backup, ControlPlane, DataPath, DocumentSource, Home, LeaveOutcome, LoadedDocuments,
+    PeerOptions, last_served, leave_cluster,
 };
-pub use stored_file::FileError;

@@ -17,24 +17,17 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
-use crate::compile::{
-    BackendTls, ListenerCertificate, Overlap, ResolvedRoutes, backend_tls, certificates, compile,
-    jobs, overlaps,
-};
-use crate::configuration::SourceText;
+use crate::compile::{BackendTls, ListenerCertificate, Overlap, ResolvedRoutes, backend_tls, certificates, compile, jobs, overlaps};
 use crate::encoding::decode;
 use crate::example::Example;
-use crate::jobs::Jobs;
 use crate::proxy_flag::{ProxyFlag, manifests};
+use crate::resources::{SourceText, Diagnostic, Documents, MAX_FILE, PROXY_FLAG, SourceLocation};
 use crate::resources::listed::ListedDocument;
 use crate::resources::model::{EndpointSlice, Id, Keyspace, Secret};
-use crate::resources::{Diagnostic, Documents, MAX_FILE, SourceLocation};
+use crate::roster::Jobs;
 
 /// How long a pipe may take to give all that it has.
 const PIPE: Duration = Duration::from_secs(5);
-
-/// What documents that `--proxy` stands for have instead of a file's name.
-pub const PROXY_FLAG: &str = "--proxy";
 
 /// Standard input, among paths.
 pub const STDIN: &str = "-";
@@ -419,7 +412,7 @@ mod tests {
     #[test]
     fn a_flag_for_the_place_of_a_file() {
         let folder = std::env::temp_dir();
-        let path = folder.join(format!("corelane-load-{}.yaml", crate::cluster::random()));
+        let path = folder.join(format!("corelane-load-{}.yaml", crate::runtime::random()));
         let flag = |text: &str| text.parse::<ProxyFlag>().expect("a flag");
         let route = manifests(&[flag("a.test/x=http://10.0.0.1:80")], |_, _| false);
         fs::write(&path, route.replace("proxy-1", "shop")).expect("written");

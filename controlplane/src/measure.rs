@@ -6,11 +6,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raft::peer::{Authority, Endpoint, Identity, NodeKey, Service, Services, serve};
+use raft::{Group, Settings, StateMachine};
 use tokio::runtime::Handle;
 
-use crate::cluster::{random, start_runtime};
-use crate::peer::{Authority, Endpoint, Identity, NodeKey, Service, Services, serve};
-use crate::raft::{Group, Settings, StateMachine};
+use crate::runtime::{random, start_runtime};
 
 /// Its number among the services of a connection.
 const SERVICE: u8 = 1;

@@ -1,9 +1,8 @@
 //! `corelane job import`: what comes out of crontabs and CronJobs is accepted, and means the same.
 
-use controlplane::jobs::{
-    Action, ImportOptions, ImportSource, Imported, JobSpec, import, import_all,
-};
+use controlplane::jobs::{ImportOptions, ImportSource, Imported, import, import_all};
 use controlplane::load_text;
+use controlplane::schedule::{Action, JobSpec};
 use std::sync::Arc;
 
 /// The jobs as a node reads them.

@@ -1,6 +1,6 @@
 //! Schedules as people paste them: there are runs in order, or an error with its place.
 
-use controlplane::jobs::{Expression, Job, clock_warnings, zone};
+use controlplane::schedule::{Expression, Job, clock_warnings, zone};
 
 /// Clocks that are set by an hour, half an hour, at midnight, by a day, and never.
 const ZONES: [&str; 6] = [

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use controlplane::admin::AdminToken;
+use controlplane::api::AdminToken;
 use controlplane::configuration::ConfigState;
 use controlplane::{FileError, Home, last_served};
 

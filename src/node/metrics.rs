@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use controlplane::LoadedDocuments;
 use controlplane::admin::exposition::Page;
-use controlplane::admin::loaded::{LoadedDocuments, RouteList};
-use controlplane::admin::{AdminToken, Router, Source};
+use controlplane::admin::loaded::RouteList;
+use controlplane::admin::{Router, Source};
+use controlplane::api::AdminToken;
 use controlplane::jobs::{self, Ending, Figures, JobService, Lateness};
 use controlplane::names::NameStats;
 use dataplane::driver::{DriverKind, Waker};
@@ -61,7 +63,7 @@ pub(crate) struct NodeView {
 
 impl Source for NodeView {
     fn api(&self) -> Router {
-        jobs::router(&self.jobs, self.token.clone())
+        controlplane::admin::jobs_router(&self.jobs, self.token.clone())
     }
 
     fn ready(&self) -> bool {

@@ -8,12 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use controlplane::admin::loaded::{DocumentSource, LoadedDocuments};
 use controlplane::configuration::ConfigState;
 use controlplane::jobs::{JobService, Jobs};
 use controlplane::names::Names;
 use controlplane::resources::model::Keyspace;
-use controlplane::{BackendTls, Compiler, ListedDocument, ListenerCertificate, Loaded, Summary};
+use controlplane::{BackendTls, Compiler, ListedDocument, ListenerCertificate, Loaded, Summary, DocumentSource, LoadedDocuments};
 use dataplane::driver::Waker;
 use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogHandle};
 use dataplane::publish::{Publisher, UpdateError};

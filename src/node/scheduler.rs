@@ -4,15 +4,14 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use controlplane::admin::{AdminToken, TOKEN_FILE};
+use controlplane::api::{AdminToken, TOKEN_FILE};
 use controlplane::jobs::{self, JobService, Offer, ServiceOptions};
 use dataplane::shard::{RunState, ShardHandle};
 
 use crate::cli::args::ServeOptions;
-use crate::node::data_dir;
+use crate::node::{data_dir, upstream_tls};
 use crate::node::listeners::Listeners;
 use crate::node::serve::{random, random_hex};
-use crate::node::upstream_tls;
 
 /// Programs that run at a time.
 const COMMANDS: u32 = 256;

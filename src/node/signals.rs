@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 
-use controlplane::DataPath;
-use controlplane::admin::loaded::LoadedDocuments;
+use controlplane::{DataPath, LoadedDocuments};
 use controlplane::configuration::ConfigState;
 use dataplane::driver::Waker;
 use dataplane::shard::{RunState, ShardHandle};

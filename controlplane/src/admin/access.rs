@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use aws_lc_rs::digest::{SHA256, digest};
 
-use super::AdminToken;
+use crate::api::AdminToken;
 
 /// Before the sum of a token.
 const SUM: &str = "sha256:";

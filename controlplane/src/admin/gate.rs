@@ -12,11 +12,9 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::access::{Access, Role};
-use crate::api::Refusal;
+use crate::api::{Refusal, USER_HEADER};
 use crate::configuration::Writer;
 
-/// What the command line says of its user.
-pub(crate) const USER_HEADER: &str = "x-corelane-user";
 /// Letters of that which are believed.
 const USER_LENGTH: usize = 64;
 /// What load balancers and supervisors ask for.

@@ -4,11 +4,13 @@
 //! its threads but for a moment's copy of a histogram.
 
 mod access;
+mod api;
 pub mod exposition;
 mod gate;
+mod jobs;
 pub mod loaded;
+mod routes;
 mod secure;
-mod token;
 
 use std::io;
 use std::net::TcpListener;
@@ -22,15 +24,13 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 
 pub use access::{Access, Role};
-use gate::Remote;
-pub(crate) use gate::{USER_HEADER, Visitor};
-use loaded::{LoadedDocuments, RouteList};
+use gate::{Remote, Visitor};
+pub use jobs::router as jobs_router;
+use loaded::RouteList;
 use secure::SecureListener;
 pub use secure::TlsSource;
-pub use token::{AdminToken, TOKEN_FILE, read_token};
 
-use crate::api;
-use crate::service::ControlPlane;
+use crate::service::{ControlPlane, LoadedDocuments};
 
 /// What the admin port shows; the binary implements it over the data path.
 pub trait Source: Send + Sync + 'static {

@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::{Refusal, Status};
-use crate::admin::{USER_HEADER, read_token};
+use crate::api::{USER_HEADER, read_token};
 
 /// How long an answer may take: a large configuration is compiled meanwhile.
 const PATIENCE: Duration = Duration::from_secs(60);

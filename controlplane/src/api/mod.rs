@@ -3,21 +3,23 @@
 //! Owns the bodies of requests and answers. Who may send them is for `admin` to say.
 
 mod client;
-mod routes;
-mod server;
+pub mod jobs;
+mod token;
 
 pub use client::{CallError, Client, ServerAddress, tls_config};
-pub(crate) use server::router;
+pub use token::{AdminToken, TOKEN_FILE, read_token};
 
-pub use crate::cluster::{ASK_INTERVAL, Management};
-pub use crate::peer::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
+pub use crate::cluster::{ASK_INTERVAL, Management, NodeStatus};
+pub use crate::cluster::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use crate::configuration::AuditEntry;
-use crate::configuration::{Key, SourceText};
-use crate::resources::{Diagnostic, SourceLocation};
+use crate::resources::{Diagnostic, SourceLocation, Key, SourceText};
+
+/// The header in which the command line names its user, for the audit log.
+pub(crate) const USER_HEADER: &str = "x-corelane-user";
 
 /// `POST /api/v1/apply`
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -257,34 +259,4 @@ pub struct Status {
     pub stale: Option<String>,
     /// This node and the others.
     pub nodes: Vec<NodeStatus>,
-}
-
-/// What is known of one node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct NodeStatus {
-    /// Its name in the cluster; `this node` where it is alone or starts.
-    pub name: String,
-    /// Where other nodes reach it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub address: Option<String>,
-    /// `alone`, `leader`, `voter` or `member`; `starting` before a member has reached its cluster.
-    pub role: String,
-    /// The revision that it serves.
-    pub serves: u64,
-    /// The revision that it has refused, and why.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub refused: Option<(u64, String)>,
-    /// What of that revision it does not serve, and why.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub faults: Vec<String>,
-    /// For how long nothing was heard of it, if that is too long.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub silent: Option<String>,
-    /// How far its clock is ahead of the leader's, if that is much.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub clock_offset_ms: Option<i64>,
-    /// When its certificate ends, in milliseconds since 1970.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub certified_until_ms: Option<u64>,
 }

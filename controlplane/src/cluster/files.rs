@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use base::file::{FileHeader, FileKind};
 use serde::{Deserialize, Serialize};
 
-use crate::peer::{Authority, Identity};
-use crate::stored_file::{self, FileError};
+use raft::peer::{Authority, Identity};
+use raft::stored_file::{self, FileError};
 
 const FOLDER: &str = "cluster";
 const NODE: &str = "node";

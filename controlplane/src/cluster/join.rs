@@ -6,16 +6,14 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
+use raft::now_ms;
+use raft::peer::{Caller, Identity, JoinToken, NodeKey, call_before_joining, fingerprint, is_cluster_at};
 use serde::{Deserialize, Serialize};
 
 use super::NODES;
 use super::files::{Files, Saved};
 use super::machine::{Answer, Command};
 use super::member::{JOIN, Member, lock};
-use crate::peer::{
-    Caller, Identity, JoinToken, NodeKey, call_before_joining, fingerprint, is_cluster_at,
-};
-use crate::service::now_ms;
 
 /// How long the cluster may take to admit a node.
 const PATIENCE: Duration = Duration::from_secs(10);

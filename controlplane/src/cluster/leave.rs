@@ -4,12 +4,13 @@
 use std::io;
 use std::path::Path;
 
+use raft::replay;
+
 use super::files::{self, Files};
 use super::machine::ConfigMachine;
 use super::{CONFIG_FOLDER, JOBS_FOLDER, random};
 use crate::configuration::ConfigState;
 use crate::jobs::take_jobs_along;
-use crate::raft::replay;
 
 /// The newest configuration in the log of a member: the last change may not have been acknowledged.
 ///

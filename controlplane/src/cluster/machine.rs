@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use raft::{NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration, Stale};
-use crate::raft::{NodeId, StateMachine};
 
 /// What is proposed, as JSON.
 #[derive(Debug, Serialize, Deserialize)]
@@ -158,8 +158,9 @@ impl StateMachine for ConfigMachine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::configuration::{DocumentChange, Key};
-    use crate::stored_file::{PreparedFile, prepare};
+    use crate::configuration::DocumentChange;
+    use crate::resources::Key;
+    use raft::stored_file::{PreparedFile, prepare};
 
     fn change(base: u64, name: &str) -> Change {
         let key =
@@ -179,7 +180,7 @@ mod tests {
         configuration.write(change(0, "a")).expect("the next");
         let served = configuration.clone();
         let file =
-            std::env::temp_dir().join(format!("corelane-served-{}", crate::cluster::random()));
+            std::env::temp_dir().join(format!("corelane-served-{}", crate::runtime::random()));
         let stored = prepare(&file, "configuration", &served).and_then(PreparedFile::commit);
         stored.expect("written");
         configuration.record(AuditEntry { what: "later".into(), ..AuditEntry::default() });

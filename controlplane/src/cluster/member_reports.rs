@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raft::{GroupStatus, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::NodeStatus;
 use super::detector::Detector;
-use crate::api::NodeStatus;
-use crate::raft::{GroupStatus, NodeId};
 
 /// How often members report when nothing happens.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);

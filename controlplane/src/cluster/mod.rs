@@ -16,10 +16,12 @@ mod leave;
 mod machine;
 mod member;
 mod member_reports;
+mod node_status;
 mod relocation;
 mod renewing_programs;
 mod rotation;
 mod tasks;
+mod workload;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -28,16 +30,15 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use raft::peer::{Authority, Endpoint, Identity, NodeKey, Services, serve};
+use raft::{Group, NodeId, Settings};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration};
 use crate::jobs::{JobService, Membership};
-use crate::peer::{
-    Authority, CertificateRequest, Endpoint, Identity, IssuedCertificate, NodeKey, Services,
-    authorities, serve,
-};
-use crate::raft::{Group, NodeId, Settings};
+use crate::peer_services::{CONFIG, JOBS, NODES};
+use crate::runtime::{random, start_runtime};
 pub(crate) use address::own_address;
 pub(crate) use files::{Files, Saved};
 pub use join::Join;
@@ -48,18 +49,12 @@ pub(crate) use member::ClusterError;
 pub use member::Management;
 use member::{Member, lock};
 pub(crate) use member_reports::{OwnState, Report};
+pub use node_status::NodeStatus;
 pub use renewing_programs::ASK_INTERVAL;
+pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 
 /// The number of who has founded the cluster.
 const FIRST_NODE: NodeId = 1;
-/// Calls from node to node, among the services of a connection.
-const NODES: u8 = 0;
-/// The group that agrees on the configuration.
-const CONFIG: u8 = 1;
-/// The group that agrees on jobs.
-pub(crate) const JOBS: u8 = 2;
-/// Calls about jobs.
-pub(crate) const JOB_CALLS: u8 = 3;
 /// The groups' folders in the data directory.
 const JOBS_FOLDER: &str = "raft/jobs";
 const CONFIG_FOLDER: &str = "raft/config";
@@ -320,11 +315,11 @@ impl Cluster {
     /// The certificates of the authorities that nodes trust, in PEM, for a program that asks.
     pub(crate) fn authorities(&self) -> String {
         lock(&self.member.programs).note_request(Instant::now());
-        authorities(&self.member.trusted())
+        workload::authorities(&self.member.trusted())
     }
 
     /// All nodes as the leader sees them, or as this one does, and then why.
-    pub(crate) fn nodes(&self) -> (Vec<crate::api::NodeStatus>, Option<String>) {
+    pub(crate) fn nodes(&self) -> (Vec<NodeStatus>, Option<String>) {
         self.runtime.block_on(self.member.nodes())
     }
 }
@@ -355,19 +350,4 @@ async fn listen(
     if let Ok(listener) = opened {
         serve(listener, endpoint, Arc::new(services)).await;
     }
-}
-
-/// A thread that runs what is given to it.
-pub(crate) fn start_runtime(name: &str) -> io::Result<Handle> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let handle = runtime.handle().clone();
-    let run = move || runtime.block_on(std::future::pending::<()>());
-    std::thread::Builder::new().name(name.into()).spawn(run)?;
-    Ok(handle)
-}
-
-/// For checksums and numbers of changes, not for secrets.
-pub(crate) fn random() -> u64 {
-    use std::hash::{BuildHasher, Hasher, RandomState};
-    RandomState::new().build_hasher().finish()
 }

@@ -13,13 +13,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft::peer::{Caller, Peer};
+use raft::{GroupStatus, NodeId};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::member::{LOCATE, Member, PING, SHORT, lock};
 use super::{NODES, own_address};
-use crate::peer::{Caller, Peer};
-use crate::raft::{GroupStatus, NodeId};
 
 /// How long a member hears nothing before it looks for the others: well over an election.
 const SILENCE: Duration = Duration::from_secs(3);

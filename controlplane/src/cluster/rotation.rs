@@ -7,13 +7,13 @@
 //! The leader takes each step once all members have followed the last one, and the programs that renew
 //! their certificates there (see `renewing_programs`). A member that is off holds it up, and comes back in.
 
+use raft::{now_ms, GroupStatus, NodeId};
+use raft::peer::{Authority, NodeKey, VALID};
+
 use super::files::Saved;
 use super::machine::{Answer, Command, Trust};
 use super::member::{HOLD, Member, RENEW, SHORT, lock};
 use super::member_reports::named;
-use crate::peer::{Authority, NodeKey, VALID};
-use crate::raft::{GroupStatus, NodeId};
-use crate::service::now_ms;
 
 impl Trust {
     /// The next step; none when there is nothing to do.

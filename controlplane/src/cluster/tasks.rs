@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
+use raft::{now_ms, GroupStatus, NodeId};
+use raft::peer::{Authority, Peer, is_removed};
 use tokio::runtime::Handle;
 
 use super::member::{AUTHORITIES, Member, REPORT, SHORT, lock};
 use super::member_reports::{INTERVAL, voters_wanted};
 use super::relocation::look_for_silent;
 use super::{FIRST_NODE, NODES};
-use crate::peer::{Authority, Peer, is_removed};
-use crate::raft::{GroupStatus, NodeId};
-use crate::service::now_ms;
 
 /// Starts all of it.
 pub(super) fn start(runtime: &Handle, member: &Arc<Member>) {

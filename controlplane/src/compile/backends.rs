@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 
 use routing::config::input::Backend;
 
-use crate::resources::model::{
-    BackendRef, EndpointSlice, Id, Model, ReferenceGrant, Service, TrafficPolicy,
-};
-use crate::resources::{Diagnostic, Known, Spanned, hint};
+use crate::resources::model::{BackendRef, EndpointSlice, Id, Model, ReferenceGrant, Service, TrafficPolicy};
+use crate::resources::{Diagnostic, Known, Spanned};
+use crate::suggest::hint;
 
 /// Complains about Services that rely on somebody to find their pods, where nobody has.
 fn check_selectors(model: &Model, partial: &Model, known: &Known, faults: &mut Vec<Diagnostic>) {

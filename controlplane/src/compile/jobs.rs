@@ -3,10 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::configuration::job_name;
-use crate::jobs::{Dag, DagError, JobSpec, Node};
+use crate::resources::{job_name, Diagnostic, Known};
 use crate::resources::model::{Id, Model, ScheduledJob};
-use crate::resources::{Diagnostic, Known};
+use crate::schedule::{Dag, DagError, JobSpec, Node};
 
 /// All jobs, if those that they follow are right.
 pub(crate) fn resolve(

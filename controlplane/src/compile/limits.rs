@@ -5,7 +5,8 @@ use std::collections::{HashMap, HashSet};
 use routing::config::input::Limit;
 
 use crate::resources::model::{HttpRoute, Id, Model, RateLimitPolicy, TargetRef};
-use crate::resources::{Diagnostic, Known, SourceLocation, hint};
+use crate::resources::{Diagnostic, Known, SourceLocation};
+use crate::suggest::hint;
 
 /// Limits in the order of the files.
 pub(super) struct Limits {

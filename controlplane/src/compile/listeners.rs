@@ -6,7 +6,8 @@ use std::sync::Arc;
 use routing::config::input::{Listener, Protocol};
 
 use crate::resources::model::{Gateway, HttpRoute, Id, Model, ParentRef, TcpRoute};
-use crate::resources::{Diagnostic, Known, SourceLocation, Spanned, hint};
+use crate::resources::{Diagnostic, Known, SourceLocation, Spanned};
+use crate::suggest::hint;
 
 /// The Gateway that routes without a parent attach to.
 const DEFAULT: &str = "default";

@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use routing::config::{CompiledConfig, RouteRow, RuleView};
 
-use crate::PROXY_FLAG;
+use crate::resources::{PROXY_FLAG, Diagnostic, Known, SourceLocation};
 use crate::resources::model::Id;
-use crate::resources::{Diagnostic, Known, SourceLocation};
 
 const KIND: &str = "HTTPRoute";
 

@@ -5,8 +5,9 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use raft::stored_file;
+
 use super::state::ConfigState;
-use crate::stored_file;
 
 /// A configuration and the file that it was read from.
 #[derive(Debug)]

@@ -7,12 +7,9 @@ use std::fmt;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::document::Key;
-use super::job_documents::JOB;
-use super::serialized::{SerializedDocument, SerializedKey};
-use super::state::Stored;
 use crate::packed_map::{put_bytes, put_number, take_bytes, take_number};
-use crate::resources::ReadOnce;
+use crate::resources::{ReadOnce, Stored, Key, JOB};
+use crate::resources::set::serialized::{SerializedDocument, SerializedKey};
 use crate::short_text::{lengthen, shorten};
 
 /// What has become of one document.

@@ -9,10 +9,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::audit::{Audit, AuditEntry, Writer};
-use super::document::Key;
-use super::document_set::DocumentSet;
 use super::recorded::{Recorded, RecordedList};
-use crate::resources::ReadOnce;
+use crate::resources::{Key, DocumentSet, ReadOnce, Stored};
 
 /// Revisions that can be gone back to.
 const KEPT_REVISIONS: usize = 100;
@@ -27,20 +25,6 @@ pub struct ConfigState {
     history: VecDeque<Arc<Revision>>,
     #[serde(default)]
     audit: Audit,
-}
-
-/// A document and the revisions that made it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stored {
-    /// Canonical JSON.
-    pub text: Arc<str>,
-    /// When it came.
-    pub created: u64,
-    /// When it was last changed.
-    pub changed: u64,
-    /// What it was read as, if it was.
-    #[serde(skip)]
-    pub read: ReadOnce,
 }
 
 /// What is to be written, all or nothing.

@@ -1,9 +1,11 @@
 //! Changes, history and the file, each as a user would notice it.
 
+use raft::stored_file::{prepare, read};
+
 use super::*;
 use crate::Compiler;
-use crate::resources::Documents;
-use crate::stored_file::{prepare, read};
+use crate::plan::{Plan, PlanError, plan_apply, plan_delete, plan_rollback};
+use crate::resources::{Documents, Key, SourceText};
 
 const SERVICE: &str =
     "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec: {ports: [{port: 80}]}\n";

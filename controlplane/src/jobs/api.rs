@@ -1,26 +1,12 @@
-//! Jobs on the admin port, below `/api/v1/jobs`. Reading needs nothing, writing needs the token.
+//! Bodies of the requests and responses below `/api/v1/jobs`, and how the scheduler applies a request.
 
 use std::fmt;
-use std::sync::Arc;
 
-use axum::body::Bytes;
-use axum::extract::{Query, State};
-use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Extension, Router};
 use jiff::Timestamp;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::job_state::JobState;
-use super::protocol::{OutputWanted, Question, Refused, Tries};
 use super::scheduler::{JobStatus, RunStatus, Scheduler, WorkerStatus};
-use super::service::JobService;
 use super::state::{RunId, WorkerId};
-use super::worker::{self, OUTPUT_PART};
-use crate::admin::{AdminToken, Role, Visitor};
-use crate::service::ControlPlane;
 
 /// `GET /api/v1/jobs?job=NAME`
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -136,195 +122,6 @@ pub struct JobRefusal {
     pub message: String,
 }
 
-#[derive(Deserialize)]
-struct JobQuery {
-    job: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct OutputQuery {
-    run: u64,
-    attempt: Option<u32>,
-    #[serde(default)]
-    from: u64,
-}
-
-struct Api {
-    shared: Arc<JobState>,
-    token: Option<AdminToken>,
-}
-
-/// The routes; without a token nobody writes.
-pub fn router(jobs: &JobService, token: Option<AdminToken>) -> Router {
-    Router::new()
-        .route("/api/v1/jobs", get(list).post(write))
-        .route("/api/v1/jobs/runs", get(runs))
-        .route("/api/v1/jobs/workers", get(workers))
-        .route("/api/v1/jobs/output", get(output))
-        .with_state(Arc::new(Api { shared: jobs.shared.clone(), token }))
-}
-
-/// Asks whoever schedules.
-async fn ask<T: DeserializeOwned>(api: &Api, question: Question) -> Result<T, Refused> {
-    let value = api.shared.ask(question).await?;
-    serde_json::from_value(value).map_err(|error| Refused::unavailable(error.to_string()))
-}
-
-/// Jobs that are asked for at a time: who schedules does nothing else meanwhile.
-const PAGE: usize = 1_000;
-
-async fn list(State(api): State<Arc<Api>>, Query(query): Query<JobQuery>) -> Response {
-    let token_file = api.token.as_ref().map(|token| token.file().display().to_string());
-    let list = JobList { token_file, jobs: Vec::new() };
-    if let Some(job) = query.job {
-        return answered(one_job(&api, &job).await.map(|jobs| JobList { jobs, ..list }));
-    }
-    if let Err(refused) = api.shared.begun().await {
-        return answered(Err::<(), _>(refused));
-    }
-    if api.shared.has_none() {
-        return json(&list);
-    }
-    match all_jobs(&api, &list).await {
-        Ok(text) => ([(header::CONTENT_TYPE, "application/json")], text).into_response(),
-        Err(refused) => answered(Err::<(), _>(refused)),
-    }
-}
-
-/// A job, or a refusal that has the name which was probably meant.
-async fn one_job(api: &Api, name: &str) -> Result<Vec<JobStatus>, Refused> {
-    let name = name.strip_prefix("default/").unwrap_or(name);
-    let mut jobs: Vec<JobStatus> =
-        match ask(api, Question::JobsAfter(Some(just_before(name)), 1)).await {
-            Err(Refused { status: 501, .. }) => ask(api, Question::Jobs).await,
-            jobs => jobs,
-        }?;
-    jobs.retain(|job| job.name == name);
-    if jobs.is_empty() {
-        ask::<Vec<RunStatus>>(api, Question::Runs(Some(name.into()))).await?;
-    }
-    Ok(jobs)
-}
-
-/// A text between a name and all names before it: none has a letter after `z`.
-fn just_before(name: &str) -> String {
-    let mut letters = name.chars();
-    let last = letters.next_back().and_then(|last| char::from_u32(u32::from(last).wrapping_sub(1)));
-    letters.chain(last).chain(['~']).collect()
-}
-
-/// The list with all jobs, as JSON: a million of them take several times as much memory in any other form.
-async fn all_jobs(api: &Api, empty: &JobList) -> Result<String, Refused> {
-    const END: &str = "]}";
-    let written = |error: serde_json::Error| Refused::unavailable(error.to_string());
-    let mut text = serde_json::to_string(empty).map_err(written)?;
-    text.truncate(text.len() - END.len());
-    let mut last: Option<String> = None;
-    loop {
-        let page = ask::<Vec<JobStatus>>(api, Question::JobsAfter(last.clone(), PAGE)).await;
-        let (is_last, page) = match page {
-            Ok(page) => (page.len() < PAGE, page),
-            // Later, some would be there twice.
-            Err(Refused { status: 501, .. }) if last.is_none() => {
-                (true, ask(api, Question::Jobs).await?)
-            }
-            Err(refused) => return Err(refused),
-        };
-        for job in &page {
-            text += if last.is_some() { "," } else { "" };
-            text += &serde_json::to_string(job).map_err(written)?;
-            last = Some(job.name.clone());
-        }
-        if is_last {
-            return Ok(text + END + "\n");
-        }
-    }
-}
-
-async fn runs(State(api): State<Arc<Api>>, Query(query): Query<JobQuery>) -> Response {
-    answered(ask(&api, Question::Runs(query.job)).await.map(|runs| RunList { runs }))
-}
-
-async fn workers(State(api): State<Arc<Api>>) -> Response {
-    answered(ask(&api, Question::Workers).await.map(|workers| WorkerList { workers }))
-}
-
-async fn output(State(api): State<Arc<Api>>, Query(query): Query<OutputQuery>) -> Response {
-    answered(output_part(&api, &query).await)
-}
-
-async fn output_part(api: &Api, query: &OutputQuery) -> Result<OutputPart, Refused> {
-    let run = RunId(query.run);
-    // Asked first: what is written before a run has ended is there then.
-    let tries: Tries = ask(api, Question::Tries(run)).await?;
-    let attempt = query.attempt.unwrap_or(tries.count);
-    let is_over = attempt < tries.count || tries.is_over;
-    let read = async |from| match tries.workers.get(&attempt) {
-        Some(worker) => api.shared.output(*worker, OutputWanted { run, attempt, from }).await,
-        None => Ok(Vec::new()),
-    };
-    let mut bytes = read(query.from).await?;
-    let is_last = (bytes.len() as u64) < OUTPUT_PART;
-    let is_whole = is_last && is_over;
-    // A letter may have been cut in two.
-    if let Err(error) = std::str::from_utf8(&bytes)
-        && error.error_len().is_none()
-        && !is_whole
-    {
-        bytes.truncate(error.valid_up_to());
-    }
-    let (next, text) = (query.from + bytes.len() as u64, String::from_utf8_lossy(&bytes));
-    let left_out = match worker::note_place(next).filter(|_| is_whole) {
-        Some(place) => worker::left_out(&read(place).await?),
-        None => None,
-    };
-    Ok(OutputPart { attempt, text: text.into_owned(), next, is_whole, left_out })
-}
-
-async fn write(
-    State(api): State<Arc<Api>>,
-    Extension(control): Extension<Arc<ControlPlane>>,
-    Extension(visitor): Extension<Visitor>,
-    headers: HeaderMap,
-    body: Bytes,
-) -> Response {
-    let shown = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let shown = shown.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
-    if let Some(role) = visitor.role.filter(|role| *role < Role::Write) {
-        return refusal(StatusCode::FORBIDDEN, visitor.lacks(role, Role::Write));
-    }
-    if !api.token.as_ref().is_some_and(|token| token.admits(shown)) {
-        let text = "changes need the header `Authorization: Bearer TOKEN` with the token in the \
-            file admin.token of the node's data directory";
-        return refusal(StatusCode::UNAUTHORIZED, text.into());
-    }
-    let request: JobRequest = match serde_json::from_slice(&body) {
-        Ok(request) => request,
-        Err(error) => return refusal(StatusCode::BAD_REQUEST, format!("the body: {error}")),
-    };
-    let what = request.to_string();
-    let (shared, asked) = (api.shared.clone(), request.clone());
-    // On a task of its own: the request is recorded even if its client disconnects meanwhile.
-    let task = tokio::spawn(async move {
-        let runs = ask::<Vec<RunId>>(&api, Question::Act(request)).await?;
-        // It may wait for the disk, or for other nodes.
-        let record = move || control.record_request(&visitor.writer, &what);
-        let _ = tokio::task::spawn_blocking(record).await;
-        Ok(runs)
-    });
-    let runs = task.await.unwrap_or_else(|error| Err(Refused::unavailable(error.to_string())));
-    let runs = runs.map(|runs| runs.into_iter().map(|run| run.0).collect());
-    answered(runs.map(|runs| JobAnswer { runs, note: note(&shared, &asked) }))
-}
-
-fn note(shared: &JobState, request: &JobRequest) -> Option<String> {
-    let JobRequest::Resume(name) = request else { return None };
-    let name = name.strip_prefix("default/").unwrap_or(name);
-    let is_suspended = shared.documents().jobs.get(name).is_some_and(|job| job.suspended);
-    is_suspended
-        .then(|| format!("{name} stays suspended: change `suspend: true` in its document to false"))
-}
-
 pub(super) fn act(
     scheduler: &mut Scheduler,
     request: JobRequest,
@@ -350,26 +147,6 @@ pub(super) fn act(
         }
         JobRequest::Drain(node) => scheduler.drain(WorkerId(node), true).map(|()| Vec::new()),
         JobRequest::Undrain(node) => scheduler.drain(WorkerId(node), false).map(|()| Vec::new()),
-    }
-}
-
-fn answered(answer: Result<impl Serialize, Refused>) -> Response {
-    match answer {
-        Ok(value) => json(&value),
-        Err(Refused { status, message }) => {
-            refusal(StatusCode::from_u16(status).unwrap_or(StatusCode::CONFLICT), message)
-        }
-    }
-}
-
-fn refusal(status: StatusCode, message: String) -> Response {
-    (status, json(&JobRefusal { message })).into_response()
-}
-
-fn json(value: &impl Serialize) -> Response {
-    match serde_json::to_string(value) {
-        Ok(text) => ([(header::CONTENT_TYPE, "application/json")], text + "\n").into_response(),
-        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }
 

@@ -11,9 +11,9 @@ use jiff::{SignedDuration, Timestamp};
 use tokio::sync::oneshot;
 
 use super::job_state::{Figures, JobState};
-use super::listing::Listing;
-use super::log::{Log, LogError};
 use super::protocol::{Channel, Contact, Order, Question, Refused, Reply, Tries};
+use super::replication::log::{Log, LogError};
+use super::scheduler::listing::Listing;
 use super::scheduler::{Effect, Presence, Scheduler};
 use super::state::{RunId, WorkerId};
 

@@ -6,9 +6,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::finished_spans::{FinishedSpans, Span};
-use super::launch::Dropped;
 use super::state::{RunId, instant};
 use crate::packed_map::{put_number, take_number};
+use crate::schedule::Dropped;
 
 /// What is known of a job beside its document.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,25 +8,22 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use raft::peer::{Peer, is_removed};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::conductor::Input;
-use super::member::Member;
 use super::outbox::{Outboxes, WAIT};
-use super::protocol::{
-    ASK, CONTACT, Channel, Contact, FETCH, Fetch, OUTPUT, Orders, OutputWanted, Question, Refused,
-    Reply,
-};
-use super::roster::Jobs;
+use super::protocol::{ASK, CONTACT, Channel, Contact, FETCH, Fetch, OUTPUT, Orders, OutputWanted, Question, Refused, Reply};
+use super::replication::member::Member;
 use super::scheduler::Counts;
 use super::service::ServiceOptions;
 use super::state::WorkerId;
 use super::worker::read_output;
-use crate::cluster::JOB_CALLS;
-use crate::peer::{Peer, is_removed};
+use crate::peer_services::JOB_CALLS;
+use crate::roster::Jobs;
 
 /// How long somebody who asks waits for a scheduler: an election takes about a second.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::api::JobRequest;
 use super::scheduler::{Launch, Offer};
-use super::spec::{Action, JobName};
 use super::state::{Ending, FencingToken, Part, RunId, WorkerId, instant};
+use crate::schedule::{Action, JobName};
 
 /// Calls of one node to another. Numbers are part of the protocol.
 pub(super) const CONTACT: u8 = 1;
@@ -133,10 +133,10 @@ pub(super) struct Tries {
 
 /// Why there is no answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Refused {
+pub(crate) struct Refused {
     /// As HTTP has it.
-    pub(super) status: u16,
-    pub(super) message: String,
+    pub(crate) status: u16,
+    pub(crate) message: String,
 }
 
 impl Refused {
@@ -153,7 +153,7 @@ impl Refused {
         Self { status: 501, message }
     }
 
-    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
         Self { status: 503, message: message.into() }
     }
 }

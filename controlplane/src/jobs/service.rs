@@ -9,27 +9,27 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
-use std::sync::{Arc, Mutex};
+use std::sync::{mpsc, Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use raft::peer::{Endpoint, Service, Services};
+use raft::{Group, Settings};
 use jiff::Timestamp;
 
 use super::conductor::{Conductor, Input};
-use super::group::{GroupLog, JobsMachine, adopt};
 use super::job_state::{Documents, Figures, JobState, REST, lock};
-use super::log::LogError;
-use super::log_file::LogFile;
-use super::member::Member;
-use super::roster::Jobs;
+use super::replication::group::{GroupLog, JobsMachine, adopt};
+use super::replication::log::LogError;
+use super::replication::log_file::LogFile;
+use super::replication::member::Member;
+use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler};
-use super::standby::Standby;
 use super::state::State;
 use super::worker::{Place, Trusted, Worker};
-use crate::cluster::{JOB_CALLS, JOBS, start_runtime};
-use crate::peer::{Endpoint, Service, Services};
-use crate::raft::{Group, Settings};
+use crate::peer_services::{JOB_CALLS, JOBS};
+use crate::roster::Jobs;
+use crate::runtime::start_runtime;
 
 /// How long a node that leads may lack documents that the one before it had.
 const DOCUMENTS: Duration = Duration::from_secs(5);
@@ -318,7 +318,7 @@ fn take_over(
     let (mut log, state) = GroupLog::lead(member, ending.clone()).map_err(text)?;
     let Some(documents) = documents(shared, &state, ending) else {
         // Another one may be able to serve them.
-        super::log::Log::hand_over(&mut log);
+        super::replication::log::Log::hand_over(&mut log);
         let revision = state.documents();
         return Err(format!("it does not serve revision {revision} of the configuration"));
     };
@@ -367,7 +367,7 @@ mod tests {
     #[test]
     fn a_reload_before_the_node_is_ready_counts() {
         let directory =
-            std::env::temp_dir().join(format!("corelane-jobs-{}", crate::cluster::random()));
+            std::env::temp_dir().join(format!("corelane-jobs-{}", crate::runtime::random()));
         std::fs::create_dir_all(&directory).expect("a folder");
         let service = JobService::new(ServiceOptions {
             directory: Some(directory.clone()),

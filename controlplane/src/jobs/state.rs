@@ -18,9 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::finished_spans::{FinishedSpans, Span};
 pub use super::job_record::{DroppedRun, JobRecord, JobRuns};
-use super::spec::JobName;
-use super::trigger_rule::Outcome;
 use crate::packed_map::PackedMap;
+use crate::schedule::{JobName, Outcome};
 
 /// A run by its number, which people use, too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

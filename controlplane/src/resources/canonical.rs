@@ -146,8 +146,7 @@ mod tests {
     #[track_caller]
     fn check(text: &str, expect: &str) {
         let document = yaml::documents(text).whole.remove(0);
-        let json =
-            |node: &Node| crate::configuration::Document::new("", id(), node).text.to_string();
+        let json = |node: &Node| crate::resources::Document::new("", id(), node).text.to_string();
         assert_eq!(json(&canonical(Cow::Owned(document))), expect, "{text}");
     }
 

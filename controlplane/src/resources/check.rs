@@ -6,9 +6,9 @@
 use std::fmt;
 
 use super::advice::{advice, glued_field};
-use super::diagnostic::{nearest, part_of};
 use super::schema::{Field, FieldType, Kind, Presence, alternatives, supported};
 use super::tree::{Mark, Node, Value};
+use crate::suggest::{nearest, part_of};
 
 /// An error within a document.
 #[derive(Debug)]

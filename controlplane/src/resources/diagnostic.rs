@@ -3,6 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+/// The file name reported for documents that `--proxy` generates.
+pub const PROXY_FLAG: &str = "--proxy";
+
 /// A place in a file; lines and columns count from 1, and 0 is the file as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceLocation {
@@ -68,107 +71,5 @@ impl fmt::Display for SourceLocation {
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.location, self.text)
-    }
-}
-
-/// The candidate that is closest to the word, if any is close: one letter in three may differ.
-#[must_use]
-pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let word = word.to_lowercase();
-    let scored = candidates.into_iter().map(|one| (distance(&word, &one.to_lowercase()), one));
-    // The first of equals, so that the same words get the same answer.
-    let (distance, one) = scored.min_by_key(|(distance, _)| *distance)?;
-    (distance <= word.chars().count().max(3) / 3).then_some(one)
-}
-
-/// The only candidate that has the word in it, or is in it: `host` for hostnames, `servicePort` for port.
-pub(super) fn part_of<'a>(
-    word: &str,
-    candidates: impl IntoIterator<Item = &'a str>,
-) -> Option<&'a str> {
-    /// Shorter words are in too many others.
-    const LEAST: usize = 4;
-    let word = word.to_lowercase();
-    let is_near = |one: &&str| {
-        let one = one.to_lowercase();
-        one.len().min(word.len()) >= LEAST && (one.contains(&word) || word.contains(&one))
-    };
-    let mut near = candidates.into_iter().filter(is_near);
-    near.next().filter(|_| near.next().is_none())
-}
-
-/// `; did you mean X?`, or the list of what there is, or nothing.
-pub(crate) fn hint<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> String {
-    /// More than these are no help.
-    const LISTED: usize = 16;
-    let candidates: Vec<&str> = candidates.into_iter().collect();
-    match nearest(word, candidates.iter().copied()) {
-        Some(one) => format!("; did you mean {one}?"),
-        None if candidates.is_empty() || candidates.len() > LISTED => String::new(),
-        None => format!("; there is {}", candidates.join(", ")),
-    }
-}
-
-/// Letters to insert, delete, replace or swap with the next one (optimal string alignment).
-fn distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    let mut before = vec![0; b.len() + 1];
-    let mut last: Vec<usize> = (0..=b.len()).collect();
-    for i in 1..=a.len() {
-        let mut row = vec![i];
-        for j in 1..=b.len() {
-            let changed = last[j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            let mut best = changed.min(last[j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                best = best.min(before[j - 2] + 1);
-            }
-            row.push(best);
-        }
-        (before, last) = (last, row);
-    }
-    last[b.len()]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_was_probably_meant() {
-        let fields = ["name", "matches", "backendRefs", "timeouts"];
-        for (word, expect) in [
-            ("matchs", Some("matches")),
-            ("backendrefs", Some("backendRefs")),
-            ("backednRefs", Some("backendRefs")),
-            ("nmae", Some("name")),
-            ("x", None),
-            ("timeout", Some("timeouts")),
-            ("headers", None),
-        ] {
-            assert_eq!(nearest(word, fields), expect, "{word}");
-        }
-        assert_eq!(hint("zzz", ["a", "b"]), "; there is a, b");
-        assert_eq!(hint("zzz", []), "");
-    }
-
-    #[test]
-    fn words_within_others() {
-        let fields = ["hostnames", "name", "port", "parentRefs"];
-        for (word, expect) in [
-            ("host", Some("hostnames")),
-            ("servicePort", Some("port")),
-            ("nam", None),
-            ("names", None),
-            ("portname", None),
-        ] {
-            assert_eq!(part_of(word, fields), expect, "{word}");
-        }
-    }
-
-    #[test]
-    fn distances() {
-        for (a, b, expect) in [("", "abc", 3), ("ab", "ba", 1), ("kitten", "sitting", 3)] {
-            assert_eq!((distance(a, b), distance(b, a)), (expect, expect), "{a} {b}");
-        }
     }
 }

@@ -6,18 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::canonical::canonical;
-use super::check;
-use super::diagnostic::{Diagnostic, SourceLocation, hint, nearest};
+use super::{check, lookalikes, yaml};
+use super::diagnostic::{Diagnostic, SourceLocation};
 use super::kinds::{KINDS, kind};
 use super::listed::ListedDocument;
 use super::lists::{self, members};
-use super::lookalikes;
 use super::model::{self, Id, Model, Reader};
 use super::schema::Kind;
 use super::tree::{Entry, Mark, Node, Value};
-use super::yaml;
-use crate::PROXY_FLAG;
-use crate::configuration::{Document, JOB, JobDocuments, Key, job_name, split_name};
+use crate::resources::{PROXY_FLAG, Document, JOB, JobDocuments, Key, job_name, split_name};
+use crate::suggest::{hint, nearest};
 
 /// Kinds that the design has and this version lacks.
 const LATER: [&str; 4] = ["CachePolicy", "GRPCRoute", "TLSRoute", "UDPRoute"];

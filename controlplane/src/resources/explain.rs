@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
-use super::diagnostic::hint;
 use super::kinds::KINDS;
 use super::schema::{Field, FieldType, Kind, Presence, supported};
+use crate::suggest::hint;
 
 /// What `KIND[.field...]` is: type, whether it is needed, what is expected, its fields.
 ///

@@ -11,7 +11,7 @@ use super::SourceLocation;
 use super::canonical::canonical;
 use super::stored::node;
 use super::tree::{Node, Value};
-use crate::configuration::Key;
+use crate::resources::Key;
 
 /// What stands in the place of a secret.
 pub(crate) const MASK: &str = "***";

@@ -4,9 +4,9 @@
 use std::borrow::Cow;
 
 use super::check::FieldError;
-use super::diagnostic::nearest;
 use super::kinds::kind;
 use super::tree::{Entry, Node, Value};
+use crate::suggest::nearest;
 
 /// What is in a list of that kind: a kind, or an empty name where each item names its own.
 fn list_of(name: &str) -> Option<&str> {

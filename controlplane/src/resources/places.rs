@@ -5,7 +5,7 @@
 use super::diagnostic::SourceLocation;
 use super::documents::Documents;
 use super::tree::Node;
-use crate::configuration::{Key, SourceText};
+use crate::resources::{Key, SourceText};
 
 /// Words by which a node names a part of the configuration, and where that stands.
 #[derive(Debug, Default)]

@@ -15,7 +15,7 @@ use super::listed::ListedDocument;
 use super::model::Id;
 use super::tree::{Entry, Mark, Node, Value};
 use super::yaml::{self, MAX_VALUES};
-use crate::configuration::Key;
+use crate::resources::Key;
 
 /// Documents without errors, as they were read.
 #[derive(Debug)]

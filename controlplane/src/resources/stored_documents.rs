@@ -4,7 +4,7 @@
 //! gone through again.
 
 use super::documents::{Documents, KeptDocument};
-use crate::configuration::{DocumentSet, JobDocuments, Key, Stored};
+use crate::resources::{DocumentSet, JobDocuments, Key, Stored};
 
 /// Changes from which on it takes no longer to go through all documents: each looks for its place among them.
 const MOST_CHANGES: usize = 200;

@@ -10,8 +10,8 @@ use super::canonical::canonical;
 use super::documents::Documents;
 use super::model::{self, ScheduledJob};
 use super::stored::node;
-use crate::configuration::{JobDifference, JobDocuments, Key, job_key, job_name};
-use crate::jobs::{JobName, JobSpec};
+use crate::resources::{JobDifference, JobDocuments, Key, job_key, job_name};
+use crate::schedule::{JobName, JobSpec};
 
 impl Documents {
     /// Adds the jobs of a configuration. Those of `right` are known to have no errors together.

@@ -4,13 +4,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use raft::stored_file::{self, FileError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{ControlPlane, WriteError, now_ms};
 use crate::api::{Action, Outcome, Written};
-use crate::configuration::{AuditEntry, ConfigState, Key, PlanError, Writer, plan_documents};
-use crate::stored_file::{self, FileError};
+use crate::configuration::{AuditEntry, ConfigState, Writer};
+use crate::plan::{PlanError, plan_documents};
+use crate::resources::Key;
 
 /// What the file's first line says.
 const KIND: &str = "backup";

@@ -1,9 +1,8 @@
 //! Certificates for workloads, from the cluster's authority.
 
 use super::{ControlPlane, WriteError};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, AuthorityList, CertificateRequest, IssuedCertificate};
 use crate::configuration::Writer;
-use crate::peer::{AuthorityList, CertificateRequest, IssuedCertificate};
 
 impl ControlPlane {
     /// Signs a certificate for a workload.

@@ -4,11 +4,12 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
-use crate::admin::AdminToken;
+use raft::stored_file::{self, FileError, PreparedFile};
+
+use crate::api::AdminToken;
 use crate::cluster::{forget_cluster, keep_jobs, newest_in_log};
 use crate::configuration::ConfigState;
 use crate::jobs;
-use crate::stored_file::{self, FileError, PreparedFile};
 
 /// The configuration's file in the data directory.
 const FILE: &str = "configuration";

@@ -10,29 +10,29 @@
 mod backup;
 mod certificates;
 mod home;
+mod loaded;
 mod nodes;
 mod views;
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
 
+use raft::now_ms;
 use tokio::sync::watch;
 
-use crate::admin::loaded::LoadedDocuments;
 use crate::api::{Action, ApplyRequest, DeleteRequest, Fault, Outcome, RollbackRequest, Written};
-use crate::cluster::{Cluster, ClusterError, Files, Report, random};
+use crate::cluster::{Cluster, ClusterError, Files, Report};
 use crate::compiler::Compiler;
-use crate::configuration::{
-    AuditEntry, Change, ConfigState, DocumentChange, JOB, Plan, PlanError, Writer, plan_apply,
-    plan_delete, plan_rollback,
-};
+use crate::configuration::{AuditEntry, Change, ConfigState, DocumentChange, Writer};
 use crate::jobs::{self, JobService};
+use crate::plan::{Plan, PlanError, plan_apply, plan_delete, plan_rollback};
+use crate::resources::JOB;
+use crate::runtime::random;
 pub use backup::Backup;
 pub use home::{Home, LeaveOutcome, last_served, leave_cluster};
+pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
 
 /// How often a change is checked anew since others came first.
@@ -343,11 +343,6 @@ fn not_served(text: String) -> Fault {
     Fault { file: "this node".into(), line: 0, column: 0, text }
 }
 
-/// The clock that people read.
-pub(crate) fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
-}
-
 /// A thread that panicked has left nothing half done: values are replaced whole.
 fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -356,11 +351,11 @@ fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::AdminToken;
+    use crate::api::AdminToken;
     use crate::cluster::Saved;
-    use crate::configuration::SourceText;
     use crate::jobs::{Offer, ServiceOptions};
-    use crate::peer::Identity;
+    use crate::resources::SourceText;
+    use raft::peer::Identity;
 
     /// Serves nobody.
     struct Silent;

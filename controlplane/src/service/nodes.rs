@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raft::now_ms;
+use raft::stored_file::PreparedFile;
+
 use super::{ControlPlane, WriteError, home, lock, not_served};
 use crate::api::{Fault, Invitation, MembersRequest};
 use crate::cluster::{self, Cluster, Files, Join, Management, OwnState, Report, Start};
 use crate::configuration::{AuditEntry, ConfigState, LoadedConfiguration, Writer};
-use crate::service::now_ms;
-use crate::stored_file::PreparedFile;
 
 /// Where other nodes reach a node that is told nothing. All traffic there is authenticated, so that
 /// it may be open to the network.

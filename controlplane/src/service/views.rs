@@ -6,13 +6,11 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::ControlPlane;
-use crate::api::{
-    Action, AuditEntry, Changes, DocumentEvent, DocumentList, History, HistoryEntry, Item,
-    NodeStatus, Outcome, Status,
-};
+use crate::api::{Action, AuditEntry, Changes, DocumentEvent, DocumentList, History, HistoryEntry, Item, NodeStatus, Outcome, Status};
 use crate::cluster::Cluster;
-use crate::configuration::{ConfigState, DocumentAfter, DocumentChange, Key, Revision, Stored};
+use crate::configuration::{ConfigState, DocumentAfter, DocumentChange, Revision};
 use crate::resources::listed::{mask_change, mask_document};
+use crate::resources::{Key, Stored};
 
 impl ControlPlane {
     /// The documents that are wanted, as far as this node knows them.

@@ -7,10 +7,8 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use controlplane::jobs::{
-    Cause, Change, ConcurrencyPolicy, Delivery, Effect, Ending, FencingToken, HistoryLimits,
-    JobName, JobSpec, Launch, MissedRuns, Presence, RunId, Scheduler, State, WorkerId,
-};
+use controlplane::jobs::{Cause, Change, Effect, Ending, FencingToken, Launch, Presence, RunId, Scheduler, State, WorkerId};
+use controlplane::schedule::{ConcurrencyPolicy, Delivery, HistoryLimits, JobName, JobSpec, MissedRuns};
 use fastrand::Rng;
 use jiff::{SignedDuration, Timestamp};
 

@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use controlplane::jobs::{
-    ConcurrencyPolicy, Delivery, Effect, Ending, FencingToken, HistoryLimits, JobSpec, MissedRuns,
-    Presence, RunId, Scheduler, State, TriggerRule, WorkerId,
-};
+use controlplane::jobs::{Effect, Ending, FencingToken, Presence, RunId, Scheduler, State, WorkerId};
+use controlplane::schedule::{ConcurrencyPolicy, Delivery, HistoryLimits, JobSpec, MissedRuns, TriggerRule};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use controlplane::jobs::{Dag, DagError, DagRun, Node, NodeId, Outcome, TriggerRule};
+use controlplane::schedule::{Dag, DagError, DagRun, Node, NodeId, Outcome, TriggerRule};
 use fastrand::Rng;
 
 /// Jobs as `name: dependency dependency`, one a line or after a semicolon.

@@ -10,10 +10,8 @@ mod missed;
 mod places;
 mod trigger_rules;
 
-use controlplane::jobs::{
-    Action, CommandSpec, Delivery, Expression, HistoryLimits, Job, JobSpec, LaunchPolicy, Limits,
-    Offer, Placement, Retries, Schedule, TriggerRule, zone,
-};
+use controlplane::jobs::Offer;
+use controlplane::schedule::{Action, CommandSpec, Delivery, Expression, HistoryLimits, Job, JobSpec, LaunchPolicy, Limits, Placement, Retries, Schedule, TriggerRule, zone};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use controlplane::jobs::{
-    ConcurrencyPolicy, Ending, JobSpec, MissedRuns, Offer, Presence, RunId, WorkerId,
-};
+use controlplane::jobs::{Ending, Offer, Presence, RunId, WorkerId};
+use controlplane::schedule::{ConcurrencyPolicy, JobSpec, MissedRuns};
 use jiff::SignedDuration;
 
 use super::decisions::{Script, minutely};

@@ -1,9 +1,7 @@
 //! Where runs go, what happens when a worker is lost or drained, and jobs with several runs.
 
-use controlplane::jobs::{
-    Action, ConcurrencyPolicy, Delivery, Effect, Ending, FencingToken, JobSpec, Offer, Presence,
-    RunId, Scheduler, State, Strategy, TriggerRule, WorkerId,
-};
+use controlplane::jobs::{Effect, Ending, FencingToken, Offer, Presence, RunId, Scheduler, State, WorkerId};
+use controlplane::schedule::{Action, ConcurrencyPolicy, Delivery, JobSpec, Strategy, TriggerRule};
 
 use super::decisions::{Script, minutely};
 use super::{at, offer};

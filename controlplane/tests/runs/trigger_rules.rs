@@ -1,6 +1,6 @@
 //! Every combination of a rule and upstream outcomes.
 
-use controlplane::jobs::{Outcome, TriggerRule, Upstream, Verdict};
+use controlplane::schedule::{Outcome, TriggerRule, Upstream, Verdict};
 
 /// What Airflow's scheduler does, by its `trigger_rule_dep.py` of 2026: it runs (R), waits (.), is
 /// skipped (s) or has failed upstream (F). The last column says which outcomes there are among the

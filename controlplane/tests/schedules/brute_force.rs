@@ -1,6 +1,6 @@
 //! Runs against a scan of every minute, and of every day.
 
-use controlplane::jobs::{zone, zone_names};
+use controlplane::schedule::{zone, zone_names};
 use fastrand::Rng;
 use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use jiff::{SignedDuration, Timestamp, ToSpan};

@@ -1,6 +1,6 @@
 //! A table of schedules and their next runs, as somebody reads them off a calendar.
 
-use controlplane::jobs::zone;
+use controlplane::schedule::zone;
 use jiff::Timestamp;
 
 use super::{at, parse};
@@ -276,8 +276,8 @@ fn time_has_an_end() {
 fn the_jobs_name_decides_what_h_is() {
     let first = |name: &str, expression: &str| {
         let zone = zone("UTC").unwrap();
-        let job = controlplane::jobs::Job { name, zone: &zone, since: at(NEW_YEAR) };
-        let read = controlplane::jobs::Expression::parse(expression, job).unwrap();
+        let job = controlplane::schedule::Job { name, zone: &zone, since: at(NEW_YEAR) };
+        let read = controlplane::schedule::Expression::parse(expression, job).unwrap();
         assert!(read.uses_name);
         read.schedule.next(&zone, at(NEW_YEAR)).unwrap().to_string()
     };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use controlplane::jobs::{Schedule, zone, zone_names};
+use controlplane::schedule::{Schedule, zone, zone_names};
 use fastrand::Rng;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};

@@ -1,6 +1,6 @@
 //! What is said of expressions that cannot be read, or that are often not what was meant.
 
-use controlplane::jobs::{Expression, Job, clock_warnings, zone};
+use controlplane::schedule::{Expression, Job, clock_warnings, zone};
 
 use super::at;
 

@@ -10,7 +10,7 @@ mod differences;
 mod errors;
 mod sample;
 
-use controlplane::jobs::{Expression, Job, Schedule, zone};
+use controlplane::schedule::{Expression, Job, Schedule, zone};
 use jiff::Timestamp;
 
 /// The schedule of a job named `job`.

@@ -1,11 +1,8 @@
 //! Commands about the jobs of a running node, through its admin port.
 
 use clap::Args;
-use controlplane::api::Client;
-use controlplane::jobs::client;
-use controlplane::jobs::{
-    JobAnswer, JobList, JobRequest, JobStatus, RunList, RunStatus, WorkerList,
-};
+use controlplane::api::{Client, jobs as client};
+use controlplane::jobs::{JobAnswer, JobList, JobRequest, JobStatus, RunList, RunStatus, WorkerList};
 use controlplane::table::table;
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;

@@ -5,8 +5,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use controlplane::api::Client;
-use controlplane::jobs::client;
+use controlplane::api::{Client, jobs as client};
 use controlplane::jobs::{JobAnswer, JobRequest, JobStatus, OutputPart, RunStatus};
 
 use super::Failure;

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use controlplane::schedule;
 use controlplane::jobs::{self, ImportOptions, ImportSource};
 
 use crate::cli::config::say;
@@ -32,7 +33,7 @@ pub(super) fn import(paths: &[PathBuf], users: bool, tz: Option<String>) -> Resu
         .map_err(|faults| faults.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))?;
     warnings.iter().for_each(|warning| eprintln!("corelane: note: {warning}"));
     if let Some(zone) = &tz {
-        jobs::zone(zone).map_err(|error| format!("--tz: {error}"))?;
+        schedule::zone(zone).map_err(|error| format!("--tz: {error}"))?;
     }
     let time_zone = tz.or_else(own_zone);
     let sources = texts.into_iter().map(|text| {
@@ -55,5 +56,5 @@ fn own_zone() -> Option<String> {
     let linked = link.and_then(|to| Some(to.to_str()?.split_once("zoneinfo/")?.1.to_owned()));
     let name = linked.or_else(|| fs::read_to_string("/etc/timezone").ok())?;
     let name = name.trim().trim_start_matches("posix/");
-    jobs::zone(name).is_ok().then(|| name.to_owned())
+    schedule::zone(name).is_ok().then(|| name.to_owned())
 }

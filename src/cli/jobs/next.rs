@@ -4,7 +4,8 @@
 
 use std::io::{self, BufWriter, ErrorKind, Write};
 
-use controlplane::jobs::{self, Expression, ExpressionError, Job, Schedule};
+use controlplane::schedule;
+use controlplane::schedule::{Expression, ExpressionError, Job, Schedule};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
@@ -12,10 +13,10 @@ use crate::cli::args::{NextOptions, Output};
 
 /// `corelane job next`
 pub(crate) fn next(options: &NextOptions) -> Result<(), String> {
-    let zone = jobs::zone(&options.tz).map_err(|error| format!("--tz: {error}"))?;
+    let zone = schedule::zone(&options.tz).map_err(|error| format!("--tz: {error}"))?;
     let from = match &options.from {
         None => Timestamp::now(),
-        Some(text) => jobs::instant(text.trim(), &zone).ok_or_else(|| {
+        Some(text) => schedule::instant(text.trim(), &zone).ok_or_else(|| {
             let shown = text.escape_debug();
             format!("--from: expected an instant, as in 2027-01-01T00:00:00Z, not '{shown}'")
         })?,
@@ -45,7 +46,7 @@ fn warnings(
     from: Timestamp,
 ) -> Vec<String> {
     let mut warnings = read.warnings.clone();
-    warnings.extend(jobs::clock_warnings(&read.schedule, zone, from));
+    warnings.extend(schedule::clock_warnings(&read.schedule, zone, from));
     if let Schedule::At(at) = read.schedule
         && at <= from
     {

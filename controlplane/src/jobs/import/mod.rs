@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
-use super::expression::{Expression, Job};
+use crate::schedule::expression::{Expression, Job};
 
 /// A text, and how it is read.
 #[derive(Clone, Debug)]

@@ -7,11 +7,10 @@ use jiff::tz::TimeZone;
 
 use super::{BUDGET, Scheduler, kind};
 use crate::jobs::finished_spans::FinishedSpans;
-use crate::jobs::launch::{Decision, Dropped, Launches};
-use crate::jobs::roster::{Jobs, Outline};
-use crate::jobs::spec::JobName;
-use crate::jobs::spread::spread;
 use crate::jobs::state::{Change, JobRecord, State};
+use crate::roster::{Jobs, Outline};
+use crate::schedule::{Decision, Dropped, Launches, JobName};
+use crate::schedule::spread::spread;
 
 /// When to look at a job, and in which of the timetables: at once if nothing is known of it. None where it is
 /// never going to be due.

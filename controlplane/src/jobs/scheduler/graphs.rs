@@ -6,10 +6,8 @@ use std::sync::Arc;
 use jiff::Timestamp;
 
 use super::Scheduler;
-use crate::jobs::dag::{Dag, DagRun, Node, NodeId, Step};
-use crate::jobs::spec::{JobName, JobSpec};
 use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
-use crate::jobs::trigger_rule::{Outcome, Upstream};
+use crate::schedule::{Dag, DagRun, Node, NodeId, Step, JobName, JobSpec, Outcome, Upstream};
 
 /// A job with a schedule, and all that follow it.
 #[derive(Debug)]

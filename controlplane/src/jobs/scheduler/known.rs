@@ -7,9 +7,7 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 
 use super::Scheduler;
-use crate::jobs::expression::{Expression, Job};
-use crate::jobs::schedule::Schedule;
-use crate::jobs::spec::{JobName, JobSpec};
+use crate::schedule::{Expression, Job, Schedule, JobName, JobSpec};
 
 /// Those that were not asked for since the last two ends of this time are forgotten.
 const KEPT: SignedDuration = SignedDuration::from_secs(30);

@@ -7,9 +7,9 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::workers::kind;
 use super::{BUDGET, Scheduler};
-use crate::jobs::launch::{Dropped, MissedRuns, ON_TIME};
-use crate::jobs::spec::JobName;
 use crate::jobs::state::{Cause, Change, DroppedRun, Ending, Phase, Run, RunId};
+use crate::schedule::{Dropped, MissedRuns, JobName};
+use crate::schedule::launch::ON_TIME;
 
 /// Runs of a schedule that wait at a time where all of them are wanted. The others are created later.
 const MOST_WAITING: usize = 100;

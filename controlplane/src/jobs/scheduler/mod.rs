@@ -11,11 +11,14 @@
 mod due;
 mod graphs;
 mod known;
+pub(super) mod listing;
 mod missed;
 mod places;
 mod queue;
 mod reasons;
 mod requests;
+pub(super) mod standby;
+pub(super) mod timetable;
 mod watched;
 mod workers;
 
@@ -33,17 +36,13 @@ use self::queue::{Queue, Turn};
 pub use self::reasons::{JobStatus, RunStatus, WorkerStatus};
 use self::watched::Watched;
 pub use self::workers::Offer;
-pub(in crate::jobs) use self::workers::kind;
-use self::workers::{Need, Workers};
-use super::launch::{ConcurrencyPolicy, Decision};
-use super::roster::Jobs;
-use super::spec::{Delivery, JobName, JobSpec};
-use super::standby::Standby;
-use super::state::{
-    Cause, Change, DroppedRun, Ending, FencingToken, Part, Phase, Run, RunId, State, WorkerId,
-};
-use super::timetable::Timetable;
-use crate::configuration::JobDifference;
+use self::workers::{kind, Need, Workers};
+use super::scheduler::standby::Standby;
+use super::scheduler::timetable::Timetable;
+use super::state::{Cause, Change, DroppedRun, Ending, FencingToken, Part, Phase, Run, RunId, State, WorkerId};
+use crate::resources::JobDifference;
+use crate::roster::Jobs;
+use crate::schedule::{ConcurrencyPolicy, Decision, Delivery, JobName, JobSpec};
 
 /// Decisions of one call, so that others get their turn.
 const BUDGET: usize = 10_000;

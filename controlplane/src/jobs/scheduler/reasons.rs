@@ -9,9 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::Scheduler;
 use super::missed::is_new;
 use super::workers::{Need, Offer, kind};
-use crate::jobs::launch::{ConcurrencyPolicy, Dropped, MissedRuns};
-use crate::jobs::spec::JobSpec;
 use crate::jobs::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
+use crate::schedule::{ConcurrencyPolicy, Dropped, MissedRuns, JobSpec};
 
 /// A clock that goes back further is told of.
 const SET_BACK: SignedDuration = SignedDuration::from_secs(60);

@@ -8,12 +8,9 @@ use jiff::{SignedDuration, Timestamp};
 use super::graphs::Again;
 use super::workers::kind;
 use super::{RunStatus, Scheduler};
-use crate::jobs::expression::instant;
-use crate::jobs::launch::ConcurrencyPolicy;
-use crate::jobs::spec::{JobName, JobSpec};
 use crate::jobs::state::{Cause, Change, Ending, RunId};
-use crate::jobs::trigger_rule::Outcome;
-use crate::resources::hint;
+use crate::schedule::{instant, ConcurrencyPolicy, JobName, JobSpec, Outcome};
+use crate::suggest::hint;
 
 /// Runs that one backfill may ask for.
 const MOST_BACKFILLED: usize = 10_000;

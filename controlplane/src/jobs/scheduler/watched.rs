@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use jiff::{SignedDuration, Timestamp};
 
 use super::Scheduler;
-use crate::jobs::spec::JobName;
 use crate::jobs::state::RunId;
+use crate::schedule::JobName;
 
 /// How long after somebody has asked last.
 const KEPT: SignedDuration = SignedDuration::from_secs(10);

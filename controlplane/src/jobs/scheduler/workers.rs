@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::jobs::spec::{Action, JobSpec, Strategy};
 use crate::jobs::state::WorkerId;
+pub(super) use crate::roster::kind;
+use crate::schedule::spec::{Action, JobSpec, Strategy};
 
 /// What a worker offers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,14 +67,6 @@ impl Need {
             labels: spec.placement.labels.clone(),
             strategy: spec.placement.strategy,
         }
-    }
-}
-
-/// Which places a job takes: of programs, or of requests.
-pub(in crate::jobs) fn kind(spec: &JobSpec) -> usize {
-    match spec.action {
-        Action::Command(_) => 0,
-        Action::Http(_) => 1,
     }
 }
 

@@ -22,8 +22,8 @@ use super::launcher::LAUNCH;
 use super::output::Output;
 use super::{Place, process_tree};
 use crate::jobs::protocol::Task;
-use crate::jobs::spec::{CommandSpec, Limits};
 use crate::jobs::state::Ending;
+use crate::schedule::{CommandSpec, Limits};
 
 /// Between asking a command to end and ending it.
 const GRACE: Duration = Duration::from_secs(10);

@@ -3,12 +3,11 @@
 //!
 //! A command enters its groups before it becomes its program, so that all it starts is in them.
 
-use std::fs;
-use std::io;
+use std::{fs, io};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::jobs::spec::Limits;
+use crate::schedule::spec::Limits;
 
 /// What a share of processor time is measured in, in microseconds.
 const PERIOD: u64 = 100_000;
@@ -289,7 +288,7 @@ mod tests {
     /// Files as the system has them for a node that was started by systemd.
     #[test]
     fn groups_of_version_2() {
-        let name = format!("corelane-groups-{}", crate::cluster::random());
+        let name = format!("corelane-groups-{}", crate::runtime::random());
         let root = Folder(std::env::temp_dir().join(name));
         let service = root.0.join("system.slice/corelane.service");
         fs::create_dir_all(&service).unwrap();

@@ -29,8 +29,8 @@ pub(super) use self::output::{PART as OUTPUT_PART, left_out, note_place, read as
 pub use self::request::Trusted;
 use super::job_state::JobState;
 use super::protocol::{Channel, Order, Report, Task};
-use super::spec::Action;
 use super::state::{Ending, FencingToken, RunId};
+use crate::schedule::Action;
 pub(crate) use account::refused_user;
 pub use launcher::{LAUNCH, Preparation, become_command};
 
@@ -139,7 +139,7 @@ async fn work(
     let outputs = RefCell::new(outputs(&place.directory));
     let state = WorkerState {
         place: Arc::new(place),
-        session: crate::cluster::random().max(1),
+        session: crate::runtime::random().max(1),
         tries: RefCell::default(),
         ended: RefCell::default(),
         reports,

@@ -21,8 +21,8 @@ use tokio_rustls::TlsConnector;
 use super::Place;
 use super::output::Output;
 use crate::jobs::protocol::Task;
-use crate::jobs::spec::{HttpSpec, Target};
 use crate::jobs::state::Ending;
+use crate::schedule::{HttpSpec, Target};
 
 /// How long a server may take to accept a connection, all of its addresses together, and then to
 /// agree on TLS.

@@ -15,9 +15,9 @@ mod service;
 mod tcp_route;
 mod traffic_policy;
 
-use super::diagnostic::nearest;
 use super::formats::{NAME, NAMESPACE};
 use super::schema::{Field, FieldType, Kind, optional, required, with_default};
+use crate::suggest::nearest;
 
 /// All kinds, in the order in which they are explained.
 pub static KINDS: [&Kind; 15] = [

@@ -41,10 +41,11 @@ pub use traffic_policy::TrafficPolicy;
 
 use routing::config::ProxySettings;
 
-use super::diagnostic::{Diagnostic, SourceLocation, Spanned, nearest};
+use super::diagnostic::{Diagnostic, SourceLocation, Spanned};
 use super::tree::{Mark, Node, Value};
-use crate::configuration::Key;
-use crate::jobs::JobSpec;
+use crate::resources::Key;
+use crate::schedule::JobSpec;
+use crate::suggest::nearest;
 
 /// Who a document is, beside its kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -8,14 +8,11 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
 use super::{Id, Reader, SourceLocation, Spanned};
-use crate::configuration::job_name;
-use crate::jobs::{
-    self, Action, CommandSpec, ConcurrencyPolicy, Delivery, Expression, HistoryLimits, HttpSpec,
-    Job, JobName, JobSpec, LaunchPolicy, Limits, MissedRuns, Placement, Retries, Strategy,
-    TriggerRule, Url,
-};
 use crate::resources::formats::{bytes, duration, processors};
+use crate::resources::job_name;
 use crate::resources::tree::{Node, Value};
+use crate::schedule;
+use crate::schedule::{Action, CommandSpec, ConcurrencyPolicy, Delivery, Expression, HistoryLimits, HttpSpec, Job, JobName, JobSpec, LaunchPolicy, Limits, MissedRuns, Placement, Retries, Strategy, TriggerRule, Url};
 
 /// What runs at which times.
 #[derive(Clone, Debug)]
@@ -85,7 +82,7 @@ fn spec(
         // Nobody starts at the very instant, so that 0 would be never.
         deadline: deadline
             .map(|seconds| SignedDuration::from_secs(seconds.clamp(1, 1 << 40) as i64)),
-        delay: jobs::jitter(&name, jitter),
+        delay: schedule::jitter(&name, jitter),
     };
     let limit = |field: &str, default: usize| {
         let given = node.get(field).and_then(Node::whole).and_then(|n| usize::try_from(n).ok());
@@ -136,7 +133,7 @@ fn length(node: &Node, field: &str) -> Option<Duration> {
 /// The zone whose clock counts; none where it has been told to be wrong.
 fn zone(node: &Node, reader: &mut Reader<'_>) -> Option<TimeZone> {
     let Some(name) = node.get("timeZone") else { return Some(TimeZone::UTC) };
-    let read = jobs::zone(name.text()?);
+    let read = schedule::zone(name.text()?);
     read.map_err(|why| reader.error(name.at, format!("spec.timeZone: {why}"))).ok()
 }
 

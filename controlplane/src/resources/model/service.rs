@@ -3,8 +3,8 @@
 use routing::config::input::Balance;
 
 use super::{Id, Reader, SourceLocation, Spanned, named};
-use crate::resources::diagnostic::nearest;
 use crate::resources::tree::Node;
+use crate::suggest::nearest;
 
 /// The annotation that says how endpoints are chosen.
 pub(in crate::resources) const BALANCE: &str = "corelane.dev/balance";

@@ -1,0 +1,311 @@
+//! One replicated log with its state machine, as the rest of the control plane uses it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
+use openraft::{BasicNode, ChangeMembers, Config, Instant, ReadPolicy, SnapshotPolicy};
+
+use super::compaction::keep_short;
+use super::heartbeat::{self, Heard};
+use super::log_file::{self, Place};
+use super::log_store::LogStore;
+use super::machine::{self, Machine, StateMachine};
+use super::network::{Dialer, Raft, answer};
+use super::types::{Command, NodeId, TypeConfig};
+use crate::peer::{CallRefusal, Caller, Endpoint, Service};
+
+/// How long a call may take: well over the slowest sync. openraft's own clock, while it runs, sends heartbeats
+/// this often.
+const HEARTBEAT_MS: u64 = 200;
+/// Followers wait for a random time between both until they want to lead.
+pub(super) const ELECTION_MS: (u64, u64) = (300, 600);
+/// How long a change of members waits for another one, and how often it looks.
+const MEMBERS_PATIENCE: Duration = Duration::from_secs(5);
+const MEMBERS_REST: Duration = Duration::from_millis(20);
+/// A snapshot may be hundreds of megabytes.
+const SNAPSHOT_MS: u64 = 60_000;
+/// Entries from one snapshot to the next, and entries that stay for followers that are a little
+/// behind.
+const SNAPSHOT_ENTRIES: u64 = 5_000;
+const KEPT_ENTRIES: u64 = 500;
+
+/// What a group is started with.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// This node.
+    pub node: NodeId,
+    /// Where log and snapshot are; nobody else writes there.
+    pub folder: PathBuf,
+    /// Its number among a node's services, the same on all nodes.
+    pub service: u8,
+    /// The number of the data directory, which its files repeat.
+    pub directory: u64,
+    /// Random; for the checksums of new files.
+    pub salt: u64,
+}
+
+/// See the module's text.
+pub struct Group {
+    raft: Raft,
+    /// Told of each message of the leader.
+    heard: Arc<Heard>,
+}
+
+/// Why a command has no answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProposeError {
+    /// This one leads, and takes commands.
+    Elsewhere(NodeId, String),
+    /// Nobody leads just now. If the leader has changed meanwhile, the command may have been carried out.
+    NoLeader,
+    /// In words. The command may have been carried out all the same.
+    Failed(String),
+}
+
+impl fmt::Display for ProposeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Elsewhere(node, address) => write!(f, "node {node} at {address} leads"),
+            Self::NoLeader => f.write_str("nobody leads just now; try again"),
+            Self::Failed(why) => f.write_str(why),
+        }
+    }
+}
+
+/// Who belongs to a group and who leads it, as this node knows it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupStatus {
+    /// Who leads, if anybody does.
+    pub leader: Option<NodeId>,
+    /// Whose agreement counts.
+    pub voters: BTreeSet<NodeId>,
+    /// All, with their addresses.
+    pub members: BTreeMap<NodeId, String>,
+    /// How far each is behind the leader, in entries; the leader alone knows.
+    pub behind: BTreeMap<NodeId, u64>,
+    /// Since when the leader has not heard of a majority; the leader alone knows.
+    pub unconfirmed: Option<Duration>,
+    /// Why this node takes part no more.
+    pub failed: Option<String>,
+}
+
+impl Group {
+    /// Starts it on the current runtime, with what is on the disk.
+    ///
+    /// # Errors
+    /// In words, when the disk holds what cannot be read.
+    pub async fn start(
+        settings: Settings,
+        endpoint: Arc<Endpoint>,
+        machine: Box<dyn StateMachine>,
+    ) -> Result<Self, String> {
+        let Settings { node, folder, service, directory, salt } = settings;
+        let text = |error: std::io::Error| format!("{}: {error}", folder.display());
+        std::fs::create_dir_all(&folder).map_err(text)?;
+        let (journal, records, _) =
+            log_file::open(Place { folder: folder.clone(), directory, salt }).map_err(text)?;
+        let store = LogStore::new(Arc::new(journal), records).map_err(text)?;
+        let machine = Machine::open(&folder, machine).map_err(text)?;
+        let log = store.clone();
+        let config = Config {
+            heartbeat_interval: HEARTBEAT_MS,
+            election_timeout_min: ELECTION_MS.0,
+            election_timeout_max: ELECTION_MS.1,
+            install_snapshot_timeout: SNAPSHOT_MS,
+            enable_pre_vote: Some(true),
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
+            max_in_snapshot_log_to_keep: KEPT_ENTRIES,
+            ..Config::default()
+        };
+        let config = config.validate().map_err(|error| error.to_string())?;
+        let dialer = Dialer { endpoint, service };
+        let raft = Raft::new(node, Arc::new(config), dialer, store, machine).await;
+        let raft = raft.map_err(|error| error.to_string())?;
+        tokio::spawn(keep_short(raft.clone(), log, folder.join(machine::FILE)));
+        let heard: Arc<Heard> = Arc::default();
+        tokio::spawn(heartbeat::keep(raft.clone(), heard.clone()));
+        Ok(Self { raft, heard })
+    }
+
+    /// Makes this node the first member and the only voter; no change if there are members.
+    ///
+    /// # Errors
+    /// In words.
+    pub async fn found(&self, node: NodeId, address: &str) -> Result<(), String> {
+        if self.raft.is_initialized().await.map_err(|error| error.to_string())? {
+            return Ok(());
+        }
+        let members = BTreeMap::from([(node, BasicNode::new(address))]);
+        self.raft.initialize(members).await.map_err(|error| error.to_string())
+    }
+
+    /// Has a command carried out on all members; the state machine's answer. Waits for as long as
+    /// there is no majority: callers set a limit.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn propose(&self, command: Vec<u8>) -> Result<Vec<u8>, ProposeError> {
+        let written = self.raft.client_write(Command(command)).await;
+        written.map(|written| written.data.0).map_err(refused)
+    }
+
+    /// The same, once a majority has said that it is there: what is refused for want of one is not
+    /// carried out later, when the others are back.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn propose_to_majority(&self, command: Vec<u8>) -> Result<Vec<u8>, ProposeError> {
+        match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
+                Err(ProposeError::NoLeader)
+            }
+            // Who else leads, the proposal itself says.
+            _ => self.propose(command).await,
+        }
+    }
+
+    /// Adds a member without a vote, or changes its address.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn add(&self, node: NodeId, address: &str) -> Result<(), ProposeError> {
+        let nodes = BTreeMap::from([(node, BasicNode::new(address))]);
+        self.change_members(ChangeMembers::AddNodes(nodes), true).await
+    }
+
+    /// Changes where others reach a member.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn set_address(&self, node: NodeId, address: &str) -> Result<(), ProposeError> {
+        let change = ChangeMembers::SetNodes(BTreeMap::from([(node, BasicNode::new(address))]));
+        self.change_members(change, true).await
+    }
+
+    /// Gives votes to these members and takes them from all others, who stay members.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), ProposeError> {
+        self.change_members(ChangeMembers::ReplaceAllVoters(voters), true).await
+    }
+
+    /// Removes a member without a vote.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn remove(&self, node: NodeId) -> Result<(), ProposeError> {
+        let change = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
+        self.change_members(change, false).await
+    }
+
+    /// One change at a time: others wait for it, as when several nodes join at once.
+    async fn change_members(
+        &self,
+        change: ChangeMembers<NodeId, BasicNode>,
+        retain: bool,
+    ) -> Result<(), ProposeError> {
+        use openraft::errors::ChangeMembershipError::InProgress;
+        let end = std::time::Instant::now() + MEMBERS_PATIENCE;
+        loop {
+            match self.raft.change_membership(change.clone(), retain).await {
+                Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(InProgress(
+                    _,
+                )))) if std::time::Instant::now() < end => {
+                    tokio::time::sleep(MEMBERS_REST).await;
+                }
+                done => return done.map(drop).map_err(refused),
+            }
+        }
+    }
+
+    /// Asks a voter to lead. Nothing happens unless this node leads.
+    ///
+    /// # Errors
+    /// In words.
+    pub async fn transfer(&self, to: NodeId) -> Result<(), String> {
+        self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())
+    }
+
+    /// Since when no leader has sent anything to this node. Nobody sends to the leader itself.
+    pub fn silence(&self) -> Duration {
+        self.heard.silence()
+    }
+
+    /// What this node knows just now.
+    pub fn status(&self) -> GroupStatus {
+        use openraft::async_runtime::WatchReceiver;
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
+        let last = metrics.last_log_index.unwrap_or_default();
+        let behind = metrics.replication.iter().flatten().map(|(node, matching)| {
+            (*node, last.saturating_sub(matching.as_ref().map_or(0, |matching| matching.index)))
+        });
+        GroupStatus {
+            leader: metrics.current_leader,
+            voters: membership.voter_ids().collect(),
+            members: membership.nodes().map(|(id, node)| (*id, node.addr.clone())).collect(),
+            behind: behind.collect(),
+            unconfirmed: metrics.last_quorum_acked.map(|acked| acked.elapsed()),
+            failed: metrics.running_state.err().map(|error| error.to_string()),
+        }
+    }
+}
+
+/// Brings a machine to the state that snapshot and log of a stopped node give, all entries included
+/// that it has.
+///
+/// # Errors
+/// In words, when they cannot be read.
+pub fn replay(
+    folder: &Path,
+    directory: u64,
+    salt: u64,
+    machine: Box<dyn StateMachine>,
+) -> Result<(), String> {
+    let text = |error: std::io::Error| format!("{}: {error}", folder.display());
+    let place = Place { folder: folder.to_owned(), directory, salt };
+    let (journal, records, _) = log_file::open(place).map_err(text)?;
+    let store = LogStore::new(Arc::new(journal), records).map_err(text)?;
+    Machine::open(folder, machine).map_err(text)?.replay(store.entries());
+    Ok(())
+}
+
+impl Service for Group {
+    fn answer(
+        &self,
+        caller: Caller,
+        call: u8,
+        body: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>> {
+        async move {
+            if caller.node.is_none() {
+                return Err("only members of the cluster may ask for this".into());
+            }
+            Ok(answer(&self.raft, &self.heard, call, body).await?)
+        }
+        .boxed()
+    }
+}
+
+fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ProposeError {
+    match error {
+        RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader {
+            leader_id,
+            leader_node,
+            ..
+        })) => match leader_id.zip(leader_node) {
+            Some((id, node)) => ProposeError::Elsewhere(id, node.addr),
+            None => ProposeError::NoLeader,
+        },
+        // As when the answer of another leader was lost: it may have been carried out all the same.
+        RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => ProposeError::NoLeader,
+        error => ProposeError::Failed(error.to_string()),
+    }
+}

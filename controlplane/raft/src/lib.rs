@@ -1,0 +1,36 @@
+//! A replicated log under any state machine: what several nodes agree on, one after the other.
+//!
+//! ```text
+//! propose --> openraft --> log_store --> log_file (one sync a batch)
+//!               |  ^
+//!      peers <--+  +--> machine --> your StateMachine, snapshot file
+//! ```
+//! Owns all bytes that Raft stores and sends: no type of a library is serialised as it is. A group
+//! is one log with one state machine; groups share the connections between nodes.
+
+#![forbid(unsafe_code)]
+
+mod compaction;
+mod group;
+mod heartbeat;
+mod log_file;
+mod log_store;
+mod machine;
+mod network;
+pub mod peer;
+pub mod stored_file;
+mod types;
+mod wire;
+
+pub use group::{Group, GroupStatus, ProposeError, Settings, replay};
+pub use machine::StateMachine;
+pub use types::NodeId;
+
+/// Wall-clock time in milliseconds since 1970.
+pub fn now_ms() -> u64 {
+    let since_epoch = std::time::UNIX_EPOCH.elapsed();
+    since_epoch.unwrap_or_default().as_millis() as u64
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,419 @@
+//! The log on disk, written and synced by a thread of its own: one sync for all that came during
+//! the last one. Segments and frames are those of `base::file`; docs/storage-format.md draws
+//! them.
+//!
+//! ```text
+//! batch  u64 length | kind u8 | index u64 | body
+//! ```
+//! Each write begins a frame. What was not acknowledged may be torn at the end, and is left out.
+//! Damage before that means that acknowledged entries are gone: the node must not vote any more.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+
+use base::file::{BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId, Position, Salt, Scan, ScanEnd, Scanned};
+use base::time::UnixMs;
+
+use crate::now_ms;
+
+const LOG_TARGET: &str = "controlplane::raft::log_file";
+
+/// The size of a segment, unless one write needs more.
+const SEGMENT_BYTES: usize = 8 << 20;
+/// Bytes that are joined into one write.
+const WRITE_BYTES: usize = 1 << 20;
+/// The most that one frame carries.
+const PAYLOAD_BYTES: usize = MAX_FRAME_BYTES - FRAME_HEAD_BYTES;
+/// Length, kind and index.
+const BATCH_HEAD_BYTES: usize = 8 + 1 + 8;
+
+/// What a record is about. Numbers are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub(super) enum Kind {
+    /// An entry of the log at its index.
+    Entry = 1,
+    /// Whom this node has voted for.
+    Vote = 2,
+    /// Entries from this index on are gone.
+    Truncate = 3,
+    /// Entries up to this index are in a snapshot.
+    Purge = 4,
+    /// Entries up to this index are agreed on.
+    Committed = 5,
+}
+
+impl Kind {
+    fn of(number: u8) -> Option<Self> {
+        [Self::Entry, Self::Vote, Self::Truncate, Self::Purge, Self::Committed]
+            .into_iter()
+            .find(|kind| *kind as u8 == number)
+    }
+
+    /// Whether the newest one counts alone. It opens each segment, so that older ones can go.
+    fn is_latest_only(self) -> bool {
+        matches!(self, Self::Vote | Self::Purge | Self::Committed)
+    }
+}
+
+/// See [`Kind`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Record {
+    pub(super) kind: Kind,
+    pub(super) index: u64,
+    pub(super) body: Vec<u8>,
+}
+
+/// Called when records are on the disk, or cannot be.
+pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
+
+/// Where records go. They are kept in the order in which they were given.
+pub(super) trait Journal: Send + Sync + 'static {
+    /// Without `done` nobody waits: the records are written with the next ones.
+    fn append(&self, records: Vec<Record>, done: Option<Done>);
+}
+
+struct Order {
+    records: Vec<Record>,
+    done: Option<Done>,
+}
+
+/// The thread's other end. The thread ends when this is gone.
+pub(super) struct FileJournal(flume::Sender<Order>);
+
+impl Journal for FileJournal {
+    fn append(&self, records: Vec<Record>, done: Option<Done>) {
+        if let Err(flume::SendError(order)) = self.0.send(Order { records, done })
+            && let Some(done) = order.done
+        {
+            done(Err(io::ErrorKind::BrokenPipe.into()));
+        }
+    }
+}
+
+/// Where a log is, and whose.
+#[derive(Clone, Debug)]
+pub(super) struct Place {
+    pub(super) folder: PathBuf,
+    /// The number of the data directory.
+    pub(super) directory: u64,
+    /// Random; new segments have it in their checksums.
+    pub(super) salt: u64,
+}
+
+/// Opens a log, or makes it; also returns all records that are in it.
+///
+/// # Errors
+/// When it is damaged, or the system refuses.
+pub(super) fn open(place: Place) -> io::Result<(FileJournal, Vec<Record>, JoinHandle<()>)> {
+    let (segments, records) = Segments::open(place)?;
+    let (to, from) = flume::unbounded();
+    let thread = std::thread::Builder::new().name("raft-log".into());
+    let thread = thread.spawn(move || write_orders(segments, &from))?;
+    Ok((FileJournal(to), records, thread))
+}
+
+fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>) {
+    let (mut records, mut waiting) = (Vec::new(), Vec::new());
+    // After one failed write nobody knows what is on the disk: nothing is accepted any more.
+    let mut failed: Option<io::Error> = None;
+    while let Ok(first) = from.recv() {
+        let (mut next, mut bytes) = (Some(first), 0);
+        while let Some(order) = next {
+            bytes += order.records.iter().map(|record| record.body.len()).sum::<usize>();
+            records.extend(order.records);
+            waiting.extend(order.done);
+            next = if bytes < WRITE_BYTES { from.try_recv().ok() } else { None };
+        }
+        if waiting.is_empty() {
+            continue;
+        }
+        if failed.is_none()
+            && let Err(error) = segments.write(&records)
+        {
+            tracing::error!(target: LOG_TARGET, "Raft's log cannot be written, and this node votes no more: {error}");
+            failed = Some(error);
+        }
+        records.clear();
+        for done in waiting.drain(..) {
+            done(match &failed {
+                None => Ok(()),
+                Some(error) => Err(io::Error::new(error.kind(), error.to_string())),
+            });
+        }
+    }
+    if failed.is_none() && !records.is_empty() {
+        // Nobody waits for these; without them a restart has more to do.
+        let _ = segments.write(&records);
+    }
+}
+
+/// A segment that is written no more, and the highest index of an entry in it.
+#[derive(Debug)]
+struct Closed {
+    number: u64,
+    highest: u64,
+}
+
+/// The files, and where the next frame goes.
+struct Segments {
+    place: Place,
+    number: u64,
+    file: File,
+    at: usize,
+    length: usize,
+    frame: u64,
+    position: Position,
+    highest: u64,
+    closed: VecDeque<Closed>,
+    latest: BTreeMap<Kind, Record>,
+}
+
+impl Segments {
+    fn open(place: Place) -> io::Result<(Self, Vec<Record>)> {
+        let found = read(&place)?;
+        // Each start begins a segment: nothing is written behind a torn end.
+        let number = found.closed.back().map_or(1, |last| last.number + 1);
+        let file = create(&place, number, (found.frame, found.position), SEGMENT_BYTES)?;
+        let mut latest = BTreeMap::new();
+        for record in found.records.iter().filter(|record| record.kind.is_latest_only()) {
+            latest.insert(record.kind, record.clone());
+        }
+        let mut segments = Self {
+            place,
+            number,
+            file,
+            at: BLOCK_BYTES,
+            length: SEGMENT_BYTES,
+            frame: found.frame,
+            position: found.position,
+            highest: 0,
+            closed: found.closed,
+            latest,
+        };
+        segments.write(&[])?;
+        segments.remove_purged();
+        Ok((segments, found.records))
+    }
+
+    /// Writes records and waits until they are on the disk.
+    fn write(&mut self, records: &[Record]) -> io::Result<()> {
+        for record in records.iter().filter(|record| record.kind.is_latest_only()) {
+            self.latest.insert(record.kind, record.clone());
+        }
+        let mut batches = self.batches(records);
+        if self.at + written_bytes(&batches) > self.length {
+            self.closed.push_back(Closed { number: self.number, highest: self.highest });
+            (self.number, self.at, self.highest) = (self.number + 1, BLOCK_BYTES, 0);
+            batches = self.batches(records);
+            self.length = SEGMENT_BYTES.max(BLOCK_BYTES + written_bytes(&batches));
+            let first = (self.frame, self.position);
+            self.file = create(&self.place, self.number, first, self.length)?;
+        }
+        let frames = self.frames(&batches);
+        self.file.write_all_at(&frames, self.at as u64)?;
+        self.file.sync_data()?;
+        self.at += frames.len();
+        let entries = records.iter().filter(|record| record.kind == Kind::Entry);
+        self.highest = entries.map(|record| record.index).fold(self.highest, u64::max);
+        if records.iter().any(|record| record.kind == Kind::Purge) {
+            self.remove_purged();
+        }
+        Ok(())
+    }
+
+    /// The bytes of records, and where each begins.
+    fn batches(&self, records: &[Record]) -> (Vec<u8>, Vec<usize>) {
+        let is_first = self.at == BLOCK_BYTES;
+        let latest = self.latest.values().filter(|_| is_first);
+        let others = records.iter().filter(|record| !is_first || !record.kind.is_latest_only());
+        let (mut bytes, mut starts) = (Vec::new(), Vec::new());
+        for record in latest.chain(others) {
+            starts.push(bytes.len());
+            let length = BATCH_HEAD_BYTES - 8 + record.body.len();
+            bytes.extend_from_slice(&(length as u64).to_le_bytes());
+            bytes.push(record.kind as u8);
+            bytes.extend_from_slice(&record.index.to_le_bytes());
+            bytes.extend_from_slice(&record.body);
+        }
+        (bytes, starts)
+    }
+
+    /// The same in frames; they have their numbers from here on.
+    fn frames(&mut self, (bytes, starts): &(Vec<u8>, Vec<usize>)) -> Vec<u8> {
+        let (salt, synced) = (Salt::new(self.place.salt), self.frame - 1);
+        let (mut frames, mut starts) = (Vec::new(), starts.iter().peekable());
+        for (n, payload) in bytes.chunks(PAYLOAD_BYTES).enumerate() {
+            let from = n * PAYLOAD_BYTES;
+            let begins = starts.peek().map_or(payload.len(), |start| **start - from);
+            let head = FrameHead {
+                len: payload.len() as u32,
+                sequence: self.frame,
+                synced,
+                position: self.position,
+                batch_at: begins.min(payload.len()) as u32,
+            };
+            while starts.next_if(|start| **start < from + payload.len()).is_some() {
+                self.position = self.position.next();
+            }
+            let at = frames.len();
+            frames.resize(at + head.frame_bytes(), 0);
+            let frame = &mut frames[at..];
+            frame[FRAME_HEAD_BYTES..][..payload.len()].copy_from_slice(payload);
+            head.seal(frame, salt);
+            self.frame += 1;
+        }
+        frames
+    }
+
+    /// Removes old segments whose entries are all in a snapshot, from the front on.
+    fn remove_purged(&mut self) {
+        let purged = self.latest.get(&Kind::Purge).map_or(0, |record| record.index);
+        while let Some(oldest) = self.closed.front()
+            && oldest.highest <= purged
+            && std::fs::remove_file(path(&self.place, oldest.number)).is_ok()
+        {
+            self.closed.pop_front();
+        }
+    }
+}
+
+/// What the frames of some bytes take in a file, at most.
+fn written_bytes((bytes, _): &(Vec<u8>, Vec<usize>)) -> usize {
+    bytes.len().div_ceil(PAYLOAD_BYTES) * (FRAME_HEAD_BYTES + BLOCK_BYTES) + bytes.len()
+}
+
+/// What was there at the start.
+struct Found {
+    records: Vec<Record>,
+    closed: VecDeque<Closed>,
+    /// The next frame and batch.
+    frame: u64,
+    position: Position,
+}
+
+fn read(place: &Place) -> io::Result<Found> {
+    let mut numbers = Vec::new();
+    for entry in std::fs::read_dir(&place.folder)? {
+        numbers.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
+    }
+    numbers.sort_unstable();
+    let mut segments = Vec::new();
+    for number in numbers {
+        let bytes = std::fs::read(path(place, number))?;
+        let header = FileHeader::decode(&bytes, FileKind::Raft);
+        let header = header.map_err(|error| invalid(place, number, &error.to_string()))?;
+        if header.node != NodeId(place.directory) {
+            return Err(invalid(place, number, "is of another data directory"));
+        }
+        segments.push((number, header, bytes));
+    }
+    let mut found =
+        Found { records: Vec::new(), closed: VecDeque::new(), frame: 1, position: Position(1) };
+    // Segments that were removed count, too.
+    if let Some((_, first, _)) = segments.first() {
+        (found.frame, found.position) = (first.first_frame, first.first_position);
+    }
+    for (n, (number, header, bytes)) in segments.iter().enumerate() {
+        let end = segments.get(n + 1).map(|(_, next, _)| next.first_frame);
+        let frames = bytes.get(BLOCK_BYTES..).unwrap_or_default();
+        let before = found.records.len();
+        let mut scan = Scan::new(frames, Salt::new(header.salt), header.first_frame, end);
+        read_segment(&mut scan, &mut found).map_err(|why| invalid(place, *number, why))?;
+        let entries = found.records[before..].iter().filter(|record| record.kind == Kind::Entry);
+        let highest = entries.map(|record| record.index).max().unwrap_or_default();
+        found.closed.push_back(Closed { number: *number, highest });
+    }
+    Ok(found)
+}
+
+fn read_segment(scan: &mut Scan<'_>, found: &mut Found) -> Result<(), &'static str> {
+    let mut open: Vec<u8> = Vec::new();
+    loop {
+        match scan.step() {
+            Scanned::Frame(head, payload) => {
+                if head.batch_at == 0 {
+                    open.clear(); // a batch without its end was never acknowledged
+                }
+                open.extend_from_slice(payload);
+                let mut rest = &open[..];
+                while let Some(record) = next_record(&mut rest)? {
+                    found.records.push(record);
+                    found.position = found.position.next();
+                }
+                // A record may have many frames, and is not to be copied for each.
+                let read = open.len() - rest.len();
+                open.drain(..read);
+                found.frame = scan.next_frame();
+            }
+            Scanned::End(ScanEnd::End { torn, .. }) => {
+                if torn {
+                    tracing::warn!(target: LOG_TARGET, "Raft's log had a torn end, which was never acknowledged");
+                }
+                return Ok(());
+            }
+            Scanned::End(ScanEnd::Damaged { .. }) => {
+                return Err("is damaged, and this node may have forgotten what it has \
+                            acknowledged: remove it from its cluster, and let it join with an \
+                            empty data directory");
+            }
+        }
+    }
+}
+
+/// The next whole one.
+fn next_record(bytes: &mut &[u8]) -> Result<Option<Record>, &'static str> {
+    let newer = "was written by a newer release";
+    let Some((length, rest)) = bytes.split_first_chunk::<8>() else { return Ok(None) };
+    let length = usize::try_from(u64::from_le_bytes(*length)).map_err(|_| newer)?;
+    let Some((batch, rest)) = rest.split_at_checked(length) else { return Ok(None) };
+    let (kind, batch) = batch.split_first().ok_or(newer)?;
+    let (index, body) = batch.split_first_chunk::<8>().ok_or(newer)?;
+    let kind = Kind::of(*kind).ok_or(newer)?;
+    *bytes = rest;
+    Ok(Some(Record { kind, index: u64::from_le_bytes(*index), body: body.to_vec() }))
+}
+
+fn invalid(place: &Place, number: u64, why: &str) -> io::Error {
+    let text = format!("{} {why}", path(place, number).display());
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+fn path(place: &Place, number: u64) -> PathBuf {
+    place.folder.join(format!("{number:010}"))
+}
+
+/// A segment under its name has its header and all its zeros: appending to a file would cost more at
+/// each sync.
+fn create(
+    place: &Place,
+    number: u64,
+    (first_frame, first_position): (u64, Position),
+    length: usize,
+) -> io::Result<File> {
+    let path = path(place, number);
+    let new = path.with_extension("new");
+    let mut options = OpenOptions::new();
+    let file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    let zeros = vec![0; 1 << 20];
+    for at in (0..length).step_by(zeros.len()) {
+        file.write_all_at(&zeros[..zeros.len().min(length - at)], at as u64)?;
+    }
+    let header = FileHeader {
+        kind: FileKind::Raft,
+        node: NodeId(place.directory),
+        salt: place.salt,
+        first_frame,
+        first_position,
+        created: UnixMs(now_ms()),
+    };
+    file.write_all_at(&header.encode(), 0)?;
+    file.sync_all()?;
+    std::fs::rename(&new, &path)?;
+    File::open(&place.folder as &Path)?.sync_all()?;
+    Ok(file)
+}

@@ -1,0 +1,185 @@
+//! The state machine of a group as openraft drives it, and its snapshot on disk.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::{Stream, StreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+
+use super::types::{Answer, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use super::wire::Wire;
+use crate::stored_file;
+
+/// The snapshot's file in the group's folder.
+pub(super) const FILE: &str = "snapshot";
+/// Bytes of a command that is carried out on a thread of its own, so that heartbeats go on.
+const LONG_COMMAND: usize = 64 << 10;
+
+/// What a group agrees on. The same commands in the same order must give the same state and the
+/// same answers on each node: no clock, no randomness, no file.
+pub trait StateMachine: Send + 'static {
+    /// Carries out a command; the answer goes to who has proposed it.
+    fn apply(&mut self, command: &[u8]) -> Vec<u8>;
+
+    /// The state as it is now. What is returned writes it down later, on another thread.
+    fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send>;
+
+    /// Takes over a state that was written down.
+    ///
+    /// # Errors
+    /// When the bytes are none of this machine's.
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String>;
+}
+
+struct State {
+    meta: SnapshotMeta,
+    machine: Box<dyn StateMachine>,
+}
+
+/// See the module's text.
+#[derive(Clone)]
+pub(super) struct Machine {
+    state: Arc<Mutex<State>>,
+    file: PathBuf,
+}
+
+impl Machine {
+    /// A machine in the state of the last snapshot, if there is one.
+    ///
+    /// # Errors
+    /// When the snapshot cannot be read.
+    pub(super) fn open(folder: &Path, machine: Box<dyn StateMachine>) -> io::Result<Self> {
+        let state = State { meta: SnapshotMeta::default(), machine };
+        let opened = Self { state: Arc::new(Mutex::new(state)), file: folder.join(FILE) };
+        if let Some(snapshot) = opened.load()? {
+            opened.restore(&snapshot)?;
+        }
+        Ok(opened)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn load(&self) -> io::Result<Option<Snapshot>> {
+        let read = stored_file::read_bytes(&self.file, FILE);
+        let Some(mut bytes) = read.map_err(|error| invalid(error.to_string()))? else {
+            return Ok(None);
+        };
+        let mut rest = &bytes[..];
+        let meta = SnapshotMeta::take(&mut rest);
+        let meta = meta.ok_or_else(|| invalid(format!("{}: no head", self.file.display())))?;
+        let head = bytes.len() - rest.len();
+        bytes.drain(..head);
+        Ok(Some(Snapshot { meta, snapshot: bytes }))
+    }
+
+    fn save(&self, snapshot: &Snapshot) -> io::Result<()> {
+        let write = |to: &mut dyn io::Write| {
+            to.write_all(&snapshot.meta.to_bytes())?;
+            to.write_all(&snapshot.snapshot)
+        };
+        stored_file::prepare_with(&self.file, FILE, write)?.commit()
+    }
+
+    /// Carries out what comes after the snapshot.
+    pub(super) fn replay(&self, entries: Vec<Entry>) {
+        let last = self.state().meta.last_log_id.map_or(0, |last| last.index + 1);
+        for entry in entries.into_iter().filter(|entry| entry.log_id.index >= last) {
+            self.apply_one(entry);
+        }
+    }
+
+    fn apply_one(&self, entry: Entry) -> Answer {
+        let mut state = self.state();
+        state.meta.last_log_id = Some(entry.log_id);
+        match entry.payload {
+            EntryPayload::Blank => Answer::default(),
+            EntryPayload::Normal(command) => Answer(state.machine.apply(&command.0)),
+            EntryPayload::Membership(members) => {
+                state.meta.last_membership = StoredMembership::new(Some(entry.log_id), members);
+                Answer::default()
+            }
+        }
+    }
+
+    fn restore(&self, snapshot: &Snapshot) -> io::Result<()> {
+        let mut state = self.state();
+        state.machine.restore(&snapshot.snapshot).map_err(invalid)?;
+        state.meta = snapshot.meta.clone();
+        Ok(())
+    }
+}
+
+fn invalid(why: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why)
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for Machine {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let (meta, write) = {
+            let state = self.state();
+            (state.meta.clone(), state.machine.snapshot())
+        };
+        let machine = self.clone();
+        // Heartbeats go on meanwhile.
+        let built = tokio::task::spawn_blocking(move || {
+            let snapshot = Snapshot { meta, snapshot: write() };
+            machine.save(&snapshot)?;
+            io::Result::Ok(snapshot)
+        });
+        built.await?
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for Machine {
+    type SnapshotData = Vec<u8>;
+    type SnapshotBuilder = Self;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        let state = self.state();
+        Ok((state.meta.last_log_id, state.meta.last_membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
+    {
+        while let Some(entry) = entries.next().await {
+            let (entry, responder) = entry?;
+            let answer = match &entry.payload {
+                EntryPayload::Normal(command) if command.0.len() > LONG_COMMAND => {
+                    let machine = self.clone();
+                    tokio::task::spawn_blocking(move || machine.apply_one(entry)).await?
+                }
+                _ => self.apply_one(entry),
+            };
+            if let Some(responder) = responder {
+                responder.send(answer);
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Vec<u8>) -> io::Result<()> {
+        let snapshot = Snapshot { meta: meta.clone(), snapshot: data };
+        let machine = self.clone();
+        let installed = tokio::task::spawn_blocking(move || {
+            machine.save(&snapshot)?;
+            machine.restore(&snapshot)
+        });
+        installed.await?
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        self.load()
+    }
+}

@@ -1,0 +1,163 @@
+//! openraft's calls to other nodes, and theirs to this one.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
+use openraft::{BasicNode, OptionalSend, RaftNetworkV2};
+
+use super::heartbeat::Heard;
+use super::machine::Machine;
+use super::types::{NodeId, Snapshot, SnapshotMeta, TypeConfig, Vote};
+use super::wire::Wire;
+use crate::peer::{Endpoint, Peer};
+
+pub(super) type Raft = openraft::Raft<TypeConfig, Machine>;
+
+const APPEND: u8 = 1;
+const VOTE: u8 = 2;
+const PRE_VOTE: u8 = 3;
+const SNAPSHOT: u8 = 4;
+const TRANSFER: u8 = 5;
+
+/// Reaches the same group on other nodes.
+pub(super) struct Dialer {
+    pub(super) endpoint: Arc<Endpoint>,
+    /// The group's number among a node's services.
+    pub(super) service: u8,
+}
+
+impl RaftNetworkFactory<TypeConfig> for Dialer {
+    type Network = Member;
+
+    async fn new_client(&mut self, id: NodeId, node: &BasicNode) -> Member {
+        Member { peer: Peer::new(self.endpoint.clone(), id, &node.addr), service: self.service }
+    }
+}
+
+/// Another member of the group.
+pub(super) struct Member {
+    peer: Peer,
+    service: u8,
+}
+
+impl Member {
+    async fn call<A: Wire>(&mut self, call: u8, body: &[u8], limit: Duration) -> io::Result<A> {
+        let answer = self.peer.call(self.service, call, body, limit).await?;
+        let unknown = || io::Error::new(io::ErrorKind::InvalidData, "an answer does not decode");
+        A::from_bytes(&answer).ok_or_else(unknown)
+    }
+
+    async fn ask<A: Wire>(
+        &mut self,
+        call: u8,
+        request: &impl Wire,
+        option: &RPCOption,
+    ) -> Result<A, RPCError<TypeConfig>> {
+        let answer = self.call(call, &request.to_bytes(), option.soft_ttl()).await;
+        answer.map_err(|error| match error.kind() {
+            // After `Unreachable` nothing is sent for a while; a slow answer is waited for again.
+            io::ErrorKind::TimedOut => RPCError::Network(NetworkError::new(&error)),
+            _ => RPCError::Unreachable(Unreachable::new(&error)),
+        })
+    }
+}
+
+impl RaftNetworkV2<TypeConfig> for Member {
+    type SnapshotData = Vec<u8>;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask(APPEND, &request, &option).await
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask(VOTE, &request, &option).await
+    }
+
+    /// Without this a node that was cut off would depose a good leader when it comes back.
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask(PRE_VOTE, &request, &option).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let mut body = vote.to_bytes();
+        snapshot.meta.put(&mut body);
+        body.extend_from_slice(&snapshot.snapshot);
+        tokio::select! {
+            closed = cancel => Err(closed.into()),
+            answer = self.call(SNAPSHOT, &body, option.soft_ttl()) => {
+                answer.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))
+            }
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let body = request.to_bytes();
+        let answer = self.peer.call(self.service, TRANSFER, &body, option.soft_ttl()).await;
+        answer.map(|_| Ok(())).map_err(|error| Unreachable::new(&error).into())
+    }
+}
+
+/// Answers a call of another member. `heard` is told of those of the leader.
+pub(super) async fn answer(
+    raft: &Raft,
+    heard: &Heard,
+    call: u8,
+    body: Vec<u8>,
+) -> Result<Vec<u8>, String> {
+    fn decoded<A: Wire>(body: &[u8]) -> Result<A, String> {
+        A::from_bytes(body).ok_or_else(|| "the request does not decode".into())
+    }
+    fn text(error: impl std::fmt::Display) -> String {
+        error.to_string()
+    }
+    Ok(match call {
+        APPEND => {
+            let appended = raft.append_entries(decoded(&body)?).await.map_err(text)?;
+            if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
+                heard.receive();
+            }
+            appended.to_bytes()
+        }
+        VOTE => raft.vote(decoded(&body)?).await.map_err(text)?.to_bytes(),
+        PRE_VOTE => raft.pre_vote(decoded(&body)?).await.map_err(text)?.to_bytes(),
+        SNAPSHOT => {
+            let mut rest = &body[..];
+            let vote = Vote::take(&mut rest).ok_or("the request does not decode")?;
+            let meta = SnapshotMeta::take(&mut rest).ok_or("the request does not decode")?;
+            let snapshot = Snapshot { meta, snapshot: rest.to_vec() };
+            raft.install_full_snapshot(vote, snapshot).await.map_err(text)?.to_bytes()
+        }
+        TRANSFER => {
+            let answer = raft.handle_transfer_leader(decoded(&body)?).await.map_err(text)?;
+            answer.map_err(text)?;
+            Vec::new()
+        }
+        _ => return Err(format!("there is no call {call} in this version")),
+    })
+}

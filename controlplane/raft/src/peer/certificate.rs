@@ -1,0 +1,175 @@
+//! The cluster's certificate authority, and the certificates of its nodes.
+//!
+//! A node makes its key itself and sends the public half. Its certificate names it
+//! `spiffe://corelane/node/N`, for servers that check clients, and `node-N.corelane.internal`, for
+//! clients that check servers.
+
+use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SignatureAlgorithm};
+use rustls::pki_types::{CertificateDer, ServerName};
+use serde::{Deserialize, Serialize};
+use time::{Duration, OffsetDateTime};
+
+use crate::NodeId;
+
+/// What every node of a cluster is called: who joins does not know yet whom it talks to.
+pub const ANY_NODE: &str = "corelane.internal";
+/// Before a node's number in its certificate.
+pub const SPIFFE: &str = "spiffe://corelane/node/";
+
+/// How long a node's certificate holds. It is renewed at half of that, so that a day without the
+/// control plane harms nobody.
+pub const VALID: Duration = Duration::hours(72);
+/// Clocks may differ by this much: people set them to another time zone's time.
+const SKEW: Duration = Duration::hours(26);
+/// How long the authority's own certificate holds.
+const AUTHORITY_VALID: Duration = Duration::days(3_650);
+
+/// A text says what could not be done with a key or a certificate.
+fn text(error: rcgen::Error) -> String {
+    format!("a certificate cannot be made: {error}")
+}
+
+/// Who signs. The key never leaves the voters.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Authority {
+    /// DER.
+    certificate: Vec<u8>,
+    /// PKCS #8 in PEM.
+    key: String,
+}
+
+impl std::fmt::Debug for Authority {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Authority")
+    }
+}
+
+impl Authority {
+    /// A new one.
+    ///
+    /// # Errors
+    /// In words, when there is no randomness.
+    pub fn create() -> Result<Self, String> {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(text)?;
+        let certificate = authority_parameters().self_signed(&key).map_err(text)?;
+        Ok(Self { certificate: certificate.der().to_vec(), key: key.serialize_pem() })
+    }
+
+    /// Its own certificate, which every node trusts.
+    pub fn certificate(&self) -> CertificateDer<'static> {
+        self.certificate.clone().into()
+    }
+
+    /// What tokens are signed with.
+    pub(super) fn secret(&self) -> &[u8] {
+        self.key.as_bytes()
+    }
+
+    /// The certificate of a node with that public key, and when it ends, in milliseconds since 1970.
+    ///
+    /// # Errors
+    /// In words, when the key is none.
+    pub fn sign(&self, node: NodeId, public_key: &[u8]) -> Result<(Vec<u8>, u64), String> {
+        let names = [server_name(node), ANY_NODE.into()];
+        let title = format!("corelane node {node}");
+        self.sign_names((&format!("{SPIFFE}{node}"), &names), &title, public_key)
+    }
+
+    /// A certificate for a SPIFFE name and these DNS names.
+    ///
+    /// # Errors
+    /// In words, when the key is none.
+    pub fn sign_names(
+        &self,
+        (uri, dns): (&str, &[String]),
+        title: &str,
+        public_key: &[u8],
+    ) -> Result<(Vec<u8>, u64), String> {
+        let key = KeyPair::from_pem(&self.key).map_err(text)?;
+        let parameters = authority_parameters();
+        let issuer = Issuer::from_params(&parameters, &key);
+        let public_key = PublicKey(public_key);
+        if public_key.0.len() != 65 || public_key.0[0] != 4 {
+            return Err("expected the public key of a P-256 key pair".into());
+        }
+        let mut wanted = CertificateParams::new(dns).map_err(text)?;
+        wanted.subject_alt_names.push(SanType::URI(uri.try_into().map_err(text)?));
+        wanted.distinguished_name.push(DnType::CommonName, title);
+        let now = OffsetDateTime::now_utc();
+        (wanted.not_before, wanted.not_after) = (now - SKEW, now + VALID);
+        wanted.use_authority_key_identifier_extension = true;
+        wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        wanted.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let certificate = wanted.signed_by(&public_key, &issuer).map_err(text)?.der().to_vec();
+        let until_ms = wanted.not_after.unix_timestamp().unsigned_abs() * 1_000;
+        Ok((certificate, until_ms))
+    }
+}
+
+fn authority_parameters() -> CertificateParams {
+    let mut parameters = CertificateParams::default();
+    parameters.distinguished_name.push(DnType::CommonName, "corelane cluster");
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    let now = OffsetDateTime::now_utc();
+    (parameters.not_before, parameters.not_after) = (now - SKEW, now + AUTHORITY_VALID);
+    parameters
+}
+
+/// The key of a node, which never leaves it.
+pub struct NodeKey(KeyPair);
+
+impl NodeKey {
+    /// A new one.
+    ///
+    /// # Errors
+    /// In words, when there is no randomness.
+    pub fn create() -> Result<Self, String> {
+        KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(Self).map_err(text)
+    }
+
+    /// The half that others may see.
+    pub fn public(&self) -> Vec<u8> {
+        self.0.public_key_raw().to_vec()
+    }
+
+    /// PKCS #8.
+    pub fn to_der(&self) -> Vec<u8> {
+        self.0.serialize_der()
+    }
+
+    /// Both halves in PEM: the private one in PKCS #8, and the public one.
+    pub fn to_pem(&self) -> (String, String) {
+        (self.0.serialize_pem(), self.0.public_key_pem())
+    }
+}
+
+struct PublicKey<'a>(&'a [u8]);
+
+impl PublicKeyData for PublicKey<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+fn server_name(node: NodeId) -> String {
+    format!("node-{node}.{ANY_NODE}")
+}
+
+/// What a client expects of the certificate of a node, or of any.
+pub(super) fn expected_name(node: Option<NodeId>) -> ServerName<'static> {
+    let name = node.map_or_else(|| ANY_NODE.to_owned(), server_name);
+    // Letters, digits, dots and a hyphen.
+    ServerName::try_from(name).unwrap_or_else(|_| unreachable!("a valid name"))
+}
+
+/// The node that a certificate names. Its signature has been checked by TLS.
+pub(super) fn node_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
+    let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
+    certificate.valid_uri_names().find_map(|uri| uri.strip_prefix(SPIFFE)?.parse().ok())
+}

@@ -1,0 +1,163 @@
+//! The calling side of connections between nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use rustls::{CertificateError, ClientConfig};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use super::certificate::expected_name;
+use super::tls::{Endpoint, Fingerprint, pinned};
+use super::token::TokenError;
+use super::{LONGEST, receive, send};
+use crate::NodeId;
+
+/// Another node. It is dialled when there is something to say.
+#[derive(Debug)]
+pub struct Peer {
+    endpoint: Arc<Endpoint>,
+    node: NodeId,
+    address: String,
+    /// Whether it is dialled there whatever the endpoint knows.
+    is_fixed: bool,
+    connection: Option<TlsStream<TcpStream>>,
+}
+
+impl Peer {
+    /// A node that is dialled at `address`, unless the endpoint knows a newer one.
+    pub fn new(endpoint: Arc<Endpoint>, node: NodeId, address: &str) -> Self {
+        Self { endpoint, node, address: address.into(), is_fixed: false, connection: None }
+    }
+
+    /// The node at this address alone, to find out whether it is there.
+    pub fn at(endpoint: Arc<Endpoint>, node: NodeId, address: &str) -> Self {
+        Self { is_fixed: true, ..Self::new(endpoint, node, address) }
+    }
+
+    /// Asks a service of the node for something. `limit` is for a short request; a long one has
+    /// more time.
+    ///
+    /// # Errors
+    /// `TimedOut` when it takes too long, `Other` with its own words when the node refuses, which
+    /// [`is_removed`] looks into, and else whatever happened to the connection.
+    pub async fn call(
+        &mut self,
+        service: u8,
+        call: u8,
+        body: &[u8],
+        limit: Duration,
+    ) -> io::Result<Vec<u8>> {
+        // Callers may give up midway: the connection comes back only after a whole answer, or the
+        // next one would read the old answer.
+        let connection = self.connection.take();
+        let exchange = async {
+            if let Some(mut connection) = connection
+                && let Ok(answer) = exchange(&mut connection, service, call, body).await
+            {
+                return io::Result::Ok((connection, answer));
+            }
+            // The node may have been started anew since.
+            let client = self.endpoint.sides()?.client.clone();
+            let newer = self.endpoint.address_of(self.node).filter(|_| !self.is_fixed);
+            let address = newer.as_ref().unwrap_or(&self.address);
+            let mut connection = dial(address, client, Some(self.node)).await?;
+            let answer = exchange(&mut connection, service, call, body).await?;
+            Ok((connection, answer))
+        };
+        let limit = limit + time_for(body.len());
+        let (connection, answer) = tokio::time::timeout(limit, exchange).await??;
+        self.connection = Some(connection);
+        answer
+    }
+}
+
+/// Another node has refused a call since the caller was removed from the cluster; in its words.
+#[derive(Debug)]
+struct Removed(String);
+
+impl fmt::Display for Removed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Removed {}
+
+/// Whether a call was refused since this node was removed from the cluster.
+pub fn is_removed(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|why| why.is::<Removed>())
+}
+
+/// What so many bytes take on their way and on the other node's disk, where both are slow: 1 MiB a
+/// second.
+pub fn time_for(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 >> 10)
+}
+
+async fn dial(
+    address: &str,
+    client: Arc<ClientConfig>,
+    node: Option<NodeId>,
+) -> io::Result<TlsStream<TcpStream>> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    TlsConnector::from(client).connect(expected_name(node), stream).await
+}
+
+/// The answer, or the node's own words for its refusal.
+async fn exchange(
+    connection: &mut TlsStream<TcpStream>,
+    service: u8,
+    call: u8,
+    body: &[u8],
+) -> io::Result<io::Result<Vec<u8>>> {
+    send(connection, [service, call], body).await?;
+    let answer = receive::<1>(connection, LONGEST).await?;
+    let words = || String::from_utf8_lossy(&answer.body).into_owned();
+    Ok(match answer.head {
+        [0] => Ok(answer.body),
+        [2] => Err(io::Error::other(Removed(words()))),
+        _ => Err(io::Error::other(words())),
+    })
+}
+
+/// Whether the other end has no certificate of the authority that was expected.
+fn has_other_authority(error: &io::Error) -> bool {
+    let why = error.get_ref().and_then(|why| why.downcast_ref());
+    matches!(why, Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))
+}
+
+/// Whether a node answers there whose authority has that fingerprint.
+pub async fn is_cluster_at(address: &str, authority: Fingerprint, limit: Duration) -> bool {
+    let Ok(client) = pinned(authority) else { return false };
+    tokio::time::timeout(limit, dial(address, client, None))
+        .await
+        .is_ok_and(|dialled| dialled.is_ok())
+}
+
+/// One call of who has no certificate yet, to a node whose authority has that fingerprint.
+///
+/// # Errors
+/// As for [`Peer::call`]; the authority's fingerprint comes from a token, which is told if it is another one.
+pub async fn call_before_joining(
+    address: &str,
+    authority: Fingerprint,
+    (service, call): (u8, u8),
+    body: &[u8],
+    limit: Duration,
+) -> io::Result<Vec<u8>> {
+    let exchange = async {
+        let client = pinned(authority).map_err(io::Error::other)?;
+        let mut connection = match dial(address, client, None).await {
+            Err(error) if has_other_authority(&error) => {
+                return Err(io::Error::other(TokenError::Unknown.to_string()));
+            }
+            dialled => dialled?,
+        };
+        exchange(&mut connection, service, call, body).await
+    };
+    tokio::time::timeout(limit, exchange).await??
+}

@@ -1,0 +1,70 @@
+//! Connections between nodes: mutual TLS 1.3, with certificates from the cluster's own authority.
+//!
+//! ```text
+//! request  length u32, service u8, call u8, body      answer  length u32, outcome u8, body
+//! ```
+//! The outcome is 0, or 1 for a refusal in words, or 2 if the caller was removed from the cluster.
+//! One request at a time on a connection. Who has no certificate yet may ask for one thing, to join.
+//! What calls mean is the services' matter.
+
+mod certificate;
+mod dial;
+mod serve;
+mod tls;
+mod token;
+
+pub use certificate::{ANY_NODE, Authority, NodeKey, SPIFFE, VALID};
+pub use dial::{Peer, call_before_joining, is_cluster_at, is_removed, time_for};
+pub use serve::{CallRefusal, Caller, Service, Services, serve};
+pub use tls::{Endpoint, Fingerprint, Identity, fingerprint};
+pub use token::{JoinToken, TokenError};
+
+use std::io;
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+/// The longest message: a snapshot of a large configuration with its history fits.
+const LONGEST: u32 = 512 << 20;
+
+/// Two bytes, and a body.
+struct Message<const HEAD: usize> {
+    head: [u8; HEAD],
+    body: Vec<u8>,
+}
+
+async fn send<const HEAD: usize>(
+    stream: &mut (impl AsyncWrite + Unpin),
+    head: [u8; HEAD],
+    body: &[u8],
+) -> io::Result<()> {
+    let length = u32::try_from(body.len()).ok().filter(|length| *length <= LONGEST);
+    let length = length.ok_or(io::ErrorKind::InvalidInput)?;
+    let mut message = Vec::with_capacity(4 + HEAD + body.len());
+    message.extend_from_slice(&length.to_le_bytes());
+    message.extend_from_slice(&head);
+    message.extend_from_slice(body);
+    stream.write_all(&message).await?;
+    stream.flush().await
+}
+
+async fn receive<const HEAD: usize>(
+    stream: &mut (impl AsyncRead + Unpin),
+    longest: u32,
+) -> io::Result<Message<HEAD>> {
+    let length = stream.read_u32_le().await?;
+    if length > longest {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message is too long"));
+    }
+    let mut head = [0; HEAD];
+    stream.read_exact(&mut head).await?;
+    // Memory comes with the bytes.
+    let mut body = Vec::new();
+    stream.take(u64::from(length)).read_to_end(&mut body).await?;
+    if body.len() != length as usize {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(Message { head, body })
+}
+
+#[cfg(test)]
+mod tests;

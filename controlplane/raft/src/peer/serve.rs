@@ -1,0 +1,120 @@
+//! The answering side of connections between nodes.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio_rustls::TlsAcceptor;
+
+use super::certificate::node_of;
+use super::tls::Endpoint;
+use super::{LONGEST, receive, send};
+use crate::NodeId;
+
+const LOG_TARGET: &str = "controlplane::peer::serve";
+
+/// How long a handshake may take, and a stranger's request.
+const STRANGERS: Duration = Duration::from_secs(10);
+/// The longest request of a stranger.
+const STRANGERS_LONGEST: u32 = 4 << 10;
+/// Connections at a time. Each other node has a few.
+const MOST_CONNECTIONS: usize = 1_024;
+/// How long to rest when no connection can be accepted.
+const REST: Duration = Duration::from_millis(100);
+
+/// Who calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Caller {
+    /// Its number; none for who has no certificate of this cluster.
+    pub node: Option<NodeId>,
+    /// Where it calls from.
+    pub from: IpAddr,
+    /// The address of this node that it has used.
+    pub reached: IpAddr,
+}
+
+/// Why a call has no answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CallRefusal {
+    /// The caller was removed from the cluster. In words.
+    Removed(String),
+    /// In words.
+    Other(String),
+}
+
+impl<T: Into<String>> From<T> for CallRefusal {
+    fn from(why: T) -> Self {
+        Self::Other(why.into())
+    }
+}
+
+/// What answers calls of one number.
+pub trait Service: Send + Sync + 'static {
+    /// The answer, or why there is none.
+    fn answer(
+        &self,
+        caller: Caller,
+        call: u8,
+        body: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>>;
+}
+
+/// All that a node answers, by number.
+pub type Services = HashMap<u8, Arc<dyn Service>>;
+
+/// Accepts connections for as long as the runtime lives.
+pub async fn serve(listener: TcpListener, endpoint: Arc<Endpoint>, services: Arc<Services>) {
+    let room = Arc::new(Semaphore::new(MOST_CONNECTIONS));
+    loop {
+        let Ok(place) = room.clone().acquire_owned().await else { return };
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                tracing::warn!(target: LOG_TARGET, %error, "no connection of another node can be accepted");
+                tokio::time::sleep(REST).await;
+                continue;
+            }
+        };
+        let (endpoint, services) = (endpoint.clone(), services.clone());
+        tokio::spawn(async move {
+            if let Err(error) = converse(stream, &endpoint, &services).await {
+                tracing::debug!(target: LOG_TARGET, %error, "a connection of another node has ended");
+            }
+            drop(place);
+        });
+    }
+}
+
+async fn converse(stream: TcpStream, endpoint: &Endpoint, services: &Services) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let (from, reached) = (stream.peer_addr()?.ip(), stream.local_addr()?.ip());
+    let acceptor = TlsAcceptor::from(endpoint.sides()?.server.clone());
+    let mut stream = tokio::time::timeout(STRANGERS, acceptor.accept(stream)).await??;
+    let certificates = stream.get_ref().1.peer_certificates();
+    let node = certificates.and_then(|all| all.first()).and_then(node_of);
+    let caller = Caller { node, from, reached };
+    loop {
+        let request = match node {
+            Some(_) => receive::<2>(&mut stream, LONGEST).await?,
+            None => {
+                let request = receive::<2>(&mut stream, STRANGERS_LONGEST);
+                tokio::time::timeout(STRANGERS, request).await??
+            }
+        };
+        let [service, call] = request.head;
+        let answer = match services.get(&service) {
+            Some(service) => service.answer(caller, call, request.body).await,
+            None => Err(format!("there is no service {service} in this version").into()),
+        };
+        match answer {
+            Ok(body) => send(&mut stream, [0], &body).await?,
+            Err(CallRefusal::Other(why)) => send(&mut stream, [1], why.as_bytes()).await?,
+            Err(CallRefusal::Removed(why)) => send(&mut stream, [2], why.as_bytes()).await?,
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! What a new node shows to join: until when it may, signed by the authority, and the authority's
+//! fingerprint, by which the new node knows that it talks to the right cluster.
+//!
+//! Nobody stores tokens: every holder of the authority's key can check them.
+
+use std::fmt;
+use std::str::FromStr;
+
+use aws_lc_rs::hmac;
+
+use super::certificate::Authority;
+use super::tls::{Fingerprint, fingerprint};
+
+/// How long a token holds.
+const VALID_HOURS: u32 = 24;
+/// Bytes of the signature.
+const SIGNATURE: usize = 16;
+/// Bytes of all.
+const LENGTH: usize = 4 + SIGNATURE + 32;
+
+/// See the module's text.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct JoinToken {
+    /// Hours since 1970.
+    until: u32,
+    signature: [u8; SIGNATURE],
+    /// The fingerprint of the CA that signed the token.
+    pub authority: Fingerprint,
+}
+
+/// Why a token is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TokenError {
+    /// Its time is over.
+    Expired,
+    /// It is another cluster's or another authority's, or was changed.
+    Unknown,
+}
+
+impl fmt::Display for TokenError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Expired => {
+                "the token is older than a day: `corelane cluster token` makes a new one"
+            }
+            Self::Unknown => {
+                "the token is not of this cluster, or is from before its CA was replaced: `corelane \
+                 cluster token` makes a new one"
+            }
+        })
+    }
+}
+
+impl JoinToken {
+    /// One that holds for a day.
+    pub fn create(authority: &Authority, now_ms: u64) -> Self {
+        let until = hours(now_ms) + VALID_HOURS;
+        let fingerprint = fingerprint(&authority.certificate());
+        Self { until, signature: sign(authority, until), authority: fingerprint }
+    }
+
+    /// Whether who shows it may join.
+    ///
+    /// # Errors
+    /// Why not.
+    pub fn check(&self, authority: &Authority, now_ms: u64) -> Result<(), TokenError> {
+        let expected = sign(authority, self.until);
+        let differ = expected.iter().zip(&self.signature).fold(0, |sum, (a, b)| sum | (a ^ b));
+        match () {
+            () if differ != 0 => Err(TokenError::Unknown),
+            () if hours(now_ms) > self.until => Err(TokenError::Expired),
+            () => Ok(()),
+        }
+    }
+}
+
+fn hours(now_ms: u64) -> u32 {
+    u32::try_from(now_ms / 3_600_000).unwrap_or(u32::MAX - VALID_HOURS)
+}
+
+fn sign(authority: &Authority, until: u32) -> [u8; SIGNATURE] {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, authority.secret());
+    let message = [b"join until ", &until.to_le_bytes()[..]].concat();
+    let mut signature = [0; SIGNATURE];
+    signature.copy_from_slice(&hmac::sign(&key, &message).as_ref()[..SIGNATURE]);
+    signature
+}
+
+impl fmt::Display for JoinToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [&self.until.to_be_bytes()[..], &self.signature, &self.authority];
+        parts.iter().flat_map(|part| part.iter()).try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+/// A log never has a whole one.
+impl fmt::Debug for JoinToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "JoinToken until hour {}", self.until)
+    }
+}
+
+impl FromStr for JoinToken {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong = || "expected the token as `corelane cluster token` prints it".to_owned();
+        let digits = text.as_bytes();
+        if digits.len() != 2 * LENGTH || !digits.iter().all(u8::is_ascii_hexdigit) {
+            return Err(wrong());
+        }
+        let mut bytes = [0; LENGTH];
+        for (byte, pair) in bytes.iter_mut().zip(digits.chunks(2)) {
+            let pair = std::str::from_utf8(pair).map_err(|_| wrong())?;
+            *byte = u8::from_str_radix(pair, 16).map_err(|_| wrong())?;
+        }
+        let (until, rest) = bytes.split_at(4);
+        let (signature, authority) = rest.split_at(SIGNATURE);
+        let mut token = Self { until: 0, signature: [0; SIGNATURE], authority: [0; 32] };
+        token.until = until.iter().fold(0, |sum, byte| sum << 8 | u32::from(*byte));
+        token.signature.copy_from_slice(signature);
+        token.authority.copy_from_slice(authority);
+        Ok(token)
+    }
+}

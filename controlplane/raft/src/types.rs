@@ -1,0 +1,39 @@
+//! The types that openraft is told to use. Commands and answers are bytes: their meaning is the
+//! state machine's.
+
+use std::fmt;
+
+use openraft::type_config::alias;
+
+/// The number of a node in its cluster, from 1. It is never given twice.
+pub type NodeId = u64;
+
+/// What is proposed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Command(pub(crate) Vec<u8>);
+
+/// What the state machine says to it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Answer(pub(crate) Vec<u8>);
+
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
+openraft::declare_raft_types!(
+    /// See the module's text.
+    pub(crate) TypeConfig:
+        D = Command,
+        R = Answer,
+        // Plain Raft: an entry is named by term and index alone.
+        LeaderId = openraft::vote::leader_id_std::LeaderId<u64, u64>,
+);
+
+pub(super) type LogId = alias::LogIdOf<TypeConfig>;
+pub(super) type Vote = alias::VoteOf<TypeConfig>;
+pub(super) type Entry = alias::EntryOf<TypeConfig>;
+pub(super) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(super) type Snapshot = alias::SnapshotOf<TypeConfig, Vec<u8>>;
+pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;

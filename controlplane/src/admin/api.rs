@@ -1,0 +1,148 @@
+//! The routes below `/api/v1`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{DefaultBodyLimit, Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use axum::routing::get;
+
+use super::routes::{QueryPairs, Refused, Routes, answer, json_text, refusal};
+use crate::admin::Role;
+use crate::api::{ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, MembersRequest, RollbackRequest};
+use crate::jobs::{JobAnswer, JobList, JobRequest, OutputPart, RunList};
+use crate::resources::{MAX_FILE, kind_called, unknown_kind};
+use crate::service::ControlPlane;
+
+/// How long a request for changes waits for one.
+const WATCH: Duration = Duration::from_secs(30);
+const CHANGES: &str = "/api/v1/changes";
+
+/// All of them.
+pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
+    let parts = [
+        ("kind", "Of this kind, as in HTTPRoute.", false),
+        ("namespace", "Of this namespace.", false),
+        ("name", "Of this name.", false),
+    ];
+    let mut routes = Routes::new()
+        .read("/api/v1/status", "Which configuration nodes serve.", &[], |control, _| {
+            Ok(control.status())
+        })
+        .read("/api/v1/history", "The last revisions, the newest first.", &[], |control, _| {
+            Ok(control.history())
+        })
+        .read("/api/v1/audit", "Who has changed what, the newest first.", &[], |control, _| {
+            Ok(AuditLog { entries: control.audit() })
+        })
+        .read("/api/v1/documents", "Documents, without their secrets.", &parts, documents)
+        .change(
+            "/api/v1/apply",
+            "Add documents, or change them.",
+            |request: &ApplyRequest| request.dry_run,
+            |it, by, request| it.apply(by, request),
+        )
+        .change(
+            "/api/v1/delete",
+            "Delete a document.",
+            |request: &DeleteRequest| request.dry_run,
+            |it, by, request| it.delete(by, request),
+        )
+        .change(
+            "/api/v1/rollback",
+            "Go back to a revision.",
+            |request: &RollbackRequest| request.dry_run,
+            |it, by, request| it.rollback(by, request),
+        )
+        .read(
+            "/api/v1/certificates/authorities",
+            "The CA certificates of the cluster.",
+            &[],
+            |control, _| Ok(control.authorities()),
+        )
+        .write(
+            "/api/v1/certificates",
+            "Issue a certificate for a program.",
+            Role::Admin,
+            |it, by, request| it.issue(by, request),
+        )
+        .write("/api/v1/cluster/token", "Invite a node.", Role::Admin, |it, by, (): &()| {
+            it.invite(by)
+        })
+        .write(
+            "/api/v1/cluster/backup",
+            "All of the control state.",
+            Role::Admin,
+            |it, by, (): &()| Ok(it.backup(by)),
+        )
+        .write("/api/v1/cluster/restore", "Begin with a backup.", Role::Admin, |it, by, request| {
+            it.restore(by, request)
+        })
+        .write(
+            "/api/v1/cluster/members",
+            "Change who belongs to the cluster, and how.",
+            Role::Admin,
+            |control, by, request: &MembersRequest| control.manage(by, request),
+        );
+    let after = [("after", "The last revision that is known; 0 for none.", false)];
+    let summary =
+        "Changes since a revision, each once and in order; waits for one for half a minute.";
+    routes.describe::<(), Changes>(CHANGES, "get", summary, &after, Role::Read);
+    describe_jobs(&mut routes);
+    let routes = routes.finish("/api/v1/openapi.json").route(CHANGES, get(changes));
+    // A file in JSON is longer than by itself, and there may be several.
+    routes.layer(DefaultBodyLimit::max(2 * MAX_FILE as usize)).with_state(control)
+}
+
+/// Their handlers are in `jobs`.
+fn describe_jobs(routes: &mut Routes) {
+    let job = [("job", "Of this job alone.", false)];
+    let output = [
+        ("run", "Its number.", true),
+        ("attempt", "Which try of it; without, the latest.", false),
+        ("from", "The first byte.", false),
+    ];
+    let path = "/api/v1/jobs";
+    routes.describe::<(), JobList>(path, "get", "Jobs.", &job, Role::Read);
+    let summary = "Start and end runs, pause and resume jobs.";
+    routes.describe::<JobRequest, JobAnswer>(path, "post", summary, &[], Role::Write);
+    let path = "/api/v1/jobs/runs";
+    routes.describe::<(), RunList>(path, "get", "Runs, the newest first.", &job, Role::Read);
+    let (path, summary) = ("/api/v1/jobs/output", "What a run has written.");
+    routes.describe::<(), OutputPart>(path, "get", summary, &output, Role::Read);
+}
+
+fn documents(control: &Arc<ControlPlane>, query: &QueryPairs) -> Result<DocumentList, Refused> {
+    let kind = query.get("kind").map(|word| {
+        kind_called(word).ok_or_else(|| refusal(StatusCode::NOT_FOUND, unknown_kind(word)))
+    });
+    let kind = kind.transpose()?;
+    let is = |field: &str, value: &str| query.get(field).is_none_or(|wanted| wanted == value);
+    Ok(control.documents(|key| {
+        kind.is_none_or(|kind| key.kind == kind)
+            && is("namespace", &key.namespace)
+            && is("name", &key.name)
+    }))
+}
+
+async fn changes(
+    State(control): State<Arc<ControlPlane>>,
+    Query(query): Query<QueryPairs>,
+) -> Response {
+    let after = query.get("after").map_or(Ok(0), |text| text.parse::<u64>());
+    if let Ok(after) = after {
+        let mut known = control.watch_known();
+        // A node that was restarted or cut off may be behind what its client has seen elsewhere.
+        let newer = async { known.wait_for(|state| state.revision() > after).await.map(drop) };
+        // When none has come, the answer says so.
+        let _ = tokio::time::timeout(WATCH, newer).await;
+    }
+    answer(move || {
+        let wrong = |_| refusal(StatusCode::BAD_REQUEST, "after: expected a revision".into());
+        let changes = control.changes(after.map_err(wrong)?);
+        changes.map(|changes| json_text(&changes)).map_err(|why| refusal(StatusCode::GONE, why))
+    })
+    .await
+}

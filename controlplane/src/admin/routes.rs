@@ -1,0 +1,253 @@
+//! Routes and their OpenAPI document, from one list: the document says what the handlers take and
+//! give, since both have the same types.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use axum::body::Bytes;
+use axum::extract::{Query, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Router};
+use schemars::generate::{SchemaGenerator, SchemaSettings};
+use schemars::{JsonSchema, Schema};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+
+use crate::admin::{Role, Visitor};
+use crate::api::Refusal;
+use crate::configuration::Writer;
+use crate::plan::PlanError;
+use crate::service::{ControlPlane, WriteError};
+
+/// `?name=value`
+pub(crate) type QueryPairs = HashMap<String, String>;
+/// Why there is no answer.
+pub(crate) type Refused = (StatusCode, Refusal);
+type Control = State<Arc<ControlPlane>>;
+/// Answers a request that changes nothing.
+type Read<A> = fn(&Arc<ControlPlane>, &QueryPairs) -> Result<A, Refused>;
+/// Carries out one that does.
+type Write<R, A> = fn(&Arc<ControlPlane>, &Writer, &R) -> Result<A, WriteError>;
+
+/// See the module's text.
+pub(crate) struct Routes {
+    router: Router<Arc<ControlPlane>>,
+    paths: Map<String, Value>,
+    schemas: SchemaGenerator,
+}
+
+/// A parameter of a query, what it is, and whether it is needed.
+pub(crate) type Parameter = (&'static str, &'static str, bool);
+
+impl Routes {
+    pub(crate) fn new() -> Self {
+        let schemas = SchemaSettings::openapi3().into_generator();
+        Self { router: Router::new(), paths: Map::new(), schemas }
+    }
+
+    /// A route that only reads.
+    pub(crate) fn read<A: Serialize + JsonSchema + 'static>(
+        mut self,
+        path: &str,
+        summary: &str,
+        parameters: &[Parameter],
+        read: Read<A>,
+    ) -> Self {
+        self.describe::<(), A>(path, "get", summary, parameters, Role::Read);
+        let handler = get(move |State(control): Control, Query(query): Query<QueryPairs>| {
+            answer(move || read(&control, &query).map(|found| json_text(&found)))
+        });
+        self.router = self.router.route(path, handler);
+        self
+    }
+
+    /// One that changes something, for who has that role.
+    pub(crate) fn write<R, A>(
+        mut self,
+        path: &str,
+        summary: &str,
+        role: Role,
+        write: Write<R, A>,
+    ) -> Self
+    where
+        R: DeserializeOwned + JsonSchema + Send + 'static,
+        A: Serialize + JsonSchema + 'static,
+    {
+        self.describe::<R, A>(path, "post", summary, &[], role);
+        self.post(path, role, move |_| role, write)
+    }
+
+    /// One that changes documents, for who has the role `write`, or only says what would change, for readers.
+    pub(crate) fn change<R, A>(
+        mut self,
+        path: &str,
+        summary: &str,
+        is_dry_run: fn(&R) -> bool,
+        write: Write<R, A>,
+    ) -> Self
+    where
+        R: DeserializeOwned + JsonSchema + Send + 'static,
+        A: Serialize + JsonSchema + 'static,
+    {
+        self.describe::<R, A>(path, "post", summary, &[], Role::Write);
+        self.paths[path]["post"]["description"] =
+            "Needs the role `write`, and with `dryRun` the role `read`.".into();
+        let role = move |request: &R| if is_dry_run(request) { Role::Read } else { Role::Write };
+        self.post(path, Role::Read, role, write)
+    }
+
+    /// `least` is what every request needs, and `needed` what one needs.
+    fn post<R, A>(
+        mut self,
+        path: &str,
+        least: Role,
+        needed: impl Fn(&R) -> Role + Clone + Send + Sync + 'static,
+        write: Write<R, A>,
+    ) -> Self
+    where
+        R: DeserializeOwned + Send + 'static,
+        A: Serialize + 'static,
+    {
+        let handler =
+            move |State(control): Control, Extension(visitor): Extension<Visitor>, body: Bytes| {
+                answer(move || {
+                    check_writer(&control, &visitor, least)?;
+                    let request = serde_json::from_slice(&body).map_err(|error| {
+                        refusal(StatusCode::BAD_REQUEST, format!("the body: {error}"))
+                    })?;
+                    check_writer(&control, &visitor, needed(&request))?;
+                    let written = write(&control, &visitor.writer, &request).map_err(explained)?;
+                    Ok(json_text(&written))
+                })
+            };
+        self.router = self.router.route(path, post(handler));
+        self
+    }
+
+    /// Says what a route is that is served elsewhere.
+    pub(crate) fn describe<R: JsonSchema, A: JsonSchema>(
+        &mut self,
+        path: &str,
+        method: &str,
+        summary: &str,
+        parameters: &[Parameter],
+        role: Role,
+    ) {
+        let answer = content(self.schemas.subschema_for::<A>());
+        let refusal = content(self.schemas.subschema_for::<Refusal>());
+        let mut operation = json!({
+            "summary": summary,
+            "description": format!("Needs the role `{}`.", format!("{role:?}").to_lowercase()),
+            "responses": {
+                "200": {"description": "It is done.", "content": answer},
+                "default": {"description": "It is refused, and why.", "content": refusal},
+            },
+        });
+        if !parameters.is_empty() {
+            operation["parameters"] = parameters.iter().copied().map(described).collect();
+        }
+        if method == "post" {
+            let body = content(self.schemas.subschema_for::<R>());
+            operation["requestBody"] = json!({"required": true, "content": body});
+        }
+        let path = self.paths.entry(path).or_insert_with(|| json!({}));
+        path[method] = operation;
+    }
+
+    /// The router, which serves the document, too.
+    pub(crate) fn finish(mut self, document_path: &str) -> Router<Arc<ControlPlane>> {
+        let document = json!({
+            "openapi": "3.0.3",
+            "info": {
+                "title": "Corelane",
+                "version": env!("CARGO_PKG_VERSION"),
+                "description": "The admin port of a node. On loopback, reading needs no role.",
+            },
+            "paths": self.paths,
+            "security": [{"token": []}],
+            "components": {
+                "schemas": self.schemas.take_definitions(true),
+                "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+            },
+        });
+        let text: Arc<str> = format!("{document:#}\n").into();
+        self.router.route(document_path, get(async move || json_response(text.to_string())))
+    }
+}
+
+fn described((name, what, is_needed): Parameter) -> Value {
+    json!({
+        "name": name,
+        "in": "query",
+        "description": what,
+        "required": is_needed,
+        "schema": {"type": "string"},
+    })
+}
+
+fn content(schema: Schema) -> Value {
+    json!({"application/json": {"schema": schema}})
+}
+
+/// Compiling takes long, and so may other nodes: on a thread of its own, health checks and metrics
+/// go on meanwhile.
+pub(crate) async fn answer(
+    work: impl FnOnce() -> Result<String, Refused> + Send + 'static,
+) -> Response {
+    let refused = match tokio::task::spawn_blocking(work).await {
+        Ok(Ok(text)) => return json_response(text),
+        Ok(Err(refused)) => refused,
+        Err(_) => {
+            let text = "internal error; see the log of the node";
+            refusal(StatusCode::INTERNAL_SERVER_ERROR, text.into())
+        }
+    };
+    (refused.0, json_response(json_text(&refused.1))).into_response()
+}
+
+fn json_response(text: String) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], text).into_response()
+}
+
+pub(crate) fn json_text(value: &impl Serialize) -> String {
+    // Types of the API have no maps but with texts as keys.
+    serde_json::to_string(value).unwrap_or_default() + "\n"
+}
+
+/// Whether somebody may change something.
+fn check_writer(control: &ControlPlane, visitor: &Visitor, needed: Role) -> Result<(), Refused> {
+    if let Some(why) = control.read_only() {
+        return Err(refusal(StatusCode::CONFLICT, why.into()));
+    }
+    match visitor.role {
+        Some(role) if role >= needed => Ok(()),
+        Some(role) => Err(refusal(StatusCode::FORBIDDEN, visitor.lacks(role, needed))),
+        None => {
+            let text = "changes and dry runs need the header `Authorization: Bearer TOKEN` with the token in \
+                the file admin.token of the node's data directory, or a token from --admin-access";
+            Err(refusal(StatusCode::UNAUTHORIZED, text.into()))
+        }
+    }
+}
+
+fn explained(error: WriteError) -> Refused {
+    match error {
+        WriteError::Plan(PlanError::Wrong(errors)) => {
+            let errors = errors.iter().map(Into::into).collect();
+            (StatusCode::UNPROCESSABLE_ENTITY, Refusal { message: String::new(), errors })
+        }
+        WriteError::Plan(PlanError::Missing(why)) => refusal(StatusCode::NOT_FOUND, why),
+        WriteError::Plan(PlanError::Conflict(why)) | WriteError::Refused(why) => {
+            refusal(StatusCode::CONFLICT, why)
+        }
+        WriteError::Unavailable(why) => refusal(StatusCode::SERVICE_UNAVAILABLE, why),
+        error @ WriteError::Disk(_) => refusal(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
+    }
+}
+
+pub(crate) fn refusal(status: StatusCode, message: String) -> Refused {
+    (status, Refusal { message, errors: Vec::new() })
+}

@@ -1,0 +1,191 @@
+//! Certificates of workloads: programs that are no nodes, and show each other who they are.
+//!
+//! A workload makes its key itself and sends the public half. Its name is a SPIFFE ID
+//! (github.com/spiffe/spiffe, standards/SPIFFE-ID.md section 2).
+
+use raft::peer::{ANY_NODE, Authority, NodeKey, SPIFFE};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::resources::is_server_name;
+
+/// The longest SPIFFE ID.
+const LONGEST: usize = 2_048;
+/// What the public key of a P-256 pair begins with in DER (RFC 5480 section 2).
+const P256: [u8; 26] = [
+    0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
+    0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
+];
+
+/// `POST /api/v1/certificates`
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct CertificateRequest {
+    /// A SPIFFE ID, as in `spiffe://example.org/shop`.
+    pub name: String,
+    /// DNS names for clients that look for one.
+    #[serde(default)]
+    pub dns_names: Vec<String>,
+    /// The public half of a P-256 key pair in PEM, as `openssl ec -pubout` writes it.
+    pub public_key: String,
+}
+
+/// A certificate, and the CAs to trust.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct IssuedCertificate {
+    /// In PEM.
+    pub certificate: String,
+    /// The CA certificates that the cluster trusts, in PEM.
+    pub authorities: String,
+    /// When it expires, in milliseconds since 1970.
+    pub until_ms: u64,
+}
+
+/// `GET /api/v1/certificates/authorities`
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AuthorityList {
+    /// The CA certificates that the cluster trusts, in PEM.
+    pub authorities: String,
+}
+
+/// The key of a workload.
+#[derive(Clone)]
+pub struct WorkloadKey {
+    /// PKCS #8 in PEM.
+    pub private: String,
+    /// In PEM.
+    pub public: String,
+}
+
+impl std::fmt::Debug for WorkloadKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("WorkloadKey")
+    }
+}
+
+impl WorkloadKey {
+    /// A new one.
+    ///
+    /// # Errors
+    /// In words, when there is no randomness.
+    pub fn create() -> Result<Self, String> {
+        let (private, public) = NodeKey::create()?.to_pem();
+        Ok(Self { private, public })
+    }
+}
+
+impl CertificateRequest {
+    /// Signs what is asked for. `trusted` are the certificates of all authorities, DER.
+    ///
+    /// # Errors
+    /// What is wrong with the request.
+    pub(crate) fn sign(
+        &self,
+        authority: &Authority,
+        trusted: &[Vec<u8>],
+    ) -> Result<IssuedCertificate, String> {
+        let Self { name, dns_names, public_key } = self;
+        check_name(name).map_err(|why| format!("name: {why}, not '{}'", name.escape_debug()))?;
+        for dns in dns_names {
+            let is_nodes = dns.ends_with(ANY_NODE);
+            if !is_server_name(dns) || dns.ends_with('.') || is_nodes {
+                let text = "dnsNames: expected a name as in shop.example.org, not";
+                return Err(format!("{text} '{}'", dns.escape_debug()));
+            }
+        }
+        let key =
+            public_key_of(public_key).ok_or("publicKey: expected a P-256 public key in PEM")?;
+        let names = (name.as_str(), &dns_names[..]);
+        let (certificate, until_ms) = authority.sign_names(names, "corelane workload", &key)?;
+        let certificate = pem("CERTIFICATE", &certificate);
+        Ok(IssuedCertificate { certificate, authorities: authorities(trusted), until_ms })
+    }
+}
+
+/// Certificates in PEM.
+pub(super) fn authorities(trusted: &[Vec<u8>]) -> String {
+    trusted.iter().map(|certificate| pem("CERTIFICATE", certificate)).collect()
+}
+
+/// Whether a workload may have that name.
+fn check_name(name: &str) -> Result<(), String> {
+    let expected = "expected a SPIFFE ID, as in spiffe://example.org/shop";
+    let rest = name.strip_prefix("spiffe://").filter(|_| name.len() <= LONGEST).ok_or(expected)?;
+    let (domain, path) = rest.split_once('/').ok_or(expected)?;
+    let in_domain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-._".contains(c);
+    let in_path = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    let is_part = |part: &str| !matches!(part, "" | "." | "..") && part.chars().all(in_path);
+    if domain.is_empty() || !domain.chars().all(in_domain) || !path.split('/').all(is_part) {
+        return Err(expected.into());
+    }
+    if format!("{name}/").starts_with(SPIFFE) {
+        return Err(format!("expected an ID outside {SPIFFE}, which is for nodes"));
+    }
+    Ok(())
+}
+
+fn pem(label: &str, der: &[u8]) -> String {
+    let text = STANDARD.encode(der);
+    let lines = text.as_bytes().chunks(64).map(|line| String::from_utf8_lossy(line) + "\n");
+    format!("-----BEGIN {label}-----\n{}-----END {label}-----\n", lines.collect::<String>())
+}
+
+/// The point of a P-256 key, from its PEM.
+fn public_key_of(pem: &str) -> Option<Vec<u8>> {
+    let text = pem.trim().strip_prefix("-----BEGIN PUBLIC KEY-----")?;
+    let text = text.strip_suffix("-----END PUBLIC KEY-----")?;
+    let text: String = text.split_whitespace().collect();
+    let der = STANDARD.decode(text).ok()?;
+    der.strip_prefix(&P256).filter(|point| point.len() == 65).map(<[u8]>::to_vec)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_of_workloads() {
+        for (name, is_right) in [
+            ("spiffe://example.org/shop", true),
+            ("spiffe://corelane/ns/a/sa/b_C.1", true),
+            ("spiffe://corelane/nodes/1", true),
+            ("spiffe://corelane/node/1", false),
+            ("spiffe://corelane/node", false),
+            ("spiffe://example.org", false),
+            ("spiffe://example.org/", false),
+            ("spiffe://example.org/a/", false),
+            ("spiffe://example.org/a/../b", false),
+            ("spiffe://Example.org/a", false),
+            ("spiffe:///a", false),
+            ("spiffe://a:1/b", false),
+            ("spiffe://a/%41", false),
+            ("https://example.org/a", false),
+        ] {
+            assert_eq!(check_name(name).is_ok(), is_right, "{name}");
+        }
+    }
+
+    #[test]
+    fn what_is_signed() {
+        let authority = Authority::create().unwrap();
+        let trusted = [authority.certificate().to_vec()];
+        let public_key = WorkloadKey::create().unwrap().public;
+        let name = "spiffe://example.org/shop".to_owned();
+        let request = CertificateRequest { name, dns_names: vec!["shop.test".into()], public_key };
+        let issued = request.sign(&authority, &trusted).unwrap();
+        assert!(issued.certificate.starts_with("-----BEGIN CERTIFICATE-----\n"));
+        let refused = |change: fn(&mut CertificateRequest)| {
+            let mut request = request.clone();
+            change(&mut request);
+            request.sign(&authority, &trusted).unwrap_err()
+        };
+        assert!(
+            refused(|it| it.dns_names[0] = "node-1.corelane.internal".into()).contains("dnsNames")
+        );
+        assert!(refused(|it| it.public_key = "x".into()).contains("publicKey"));
+        assert!(refused(|it| it.name = "shop".into()).contains("SPIFFE"));
+    }
+}

@@ -1,0 +1,140 @@
+//! Queries and requests about jobs, forwarded to the node that schedules.
+
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+
+use super::api::{JobList, JobRequest, OutputPart};
+use super::job_state::JobState;
+use super::protocol::{OutputWanted, Question, Refused, Tries};
+use super::scheduler::{JobStatus, RunStatus, WorkerStatus};
+use super::service::JobService;
+use super::state::RunId;
+use super::worker::{self, OUTPUT_PART};
+
+/// Jobs that are asked for at a time: who schedules does nothing else meanwhile.
+const PAGE: usize = 1_000;
+
+/// The admin port's handle on the jobs of a node.
+#[derive(Clone)]
+pub(crate) struct JobQueries(Arc<JobState>);
+
+impl JobQueries {
+    pub(crate) fn new(jobs: &JobService) -> Self {
+        Self(jobs.shared.clone())
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, question: Question) -> Result<T, Refused> {
+        let value = self.0.ask(question).await?;
+        serde_json::from_value(value).map_err(|error| Refused::unavailable(error.to_string()))
+    }
+
+    pub(crate) async fn runs(&self, job: Option<String>) -> Result<Vec<RunStatus>, Refused> {
+        self.ask(Question::Runs(job)).await
+    }
+
+    pub(crate) async fn workers(&self) -> Result<Vec<WorkerStatus>, Refused> {
+        self.ask(Question::Workers).await
+    }
+
+    /// Applies a request, and returns the runs that it affects.
+    pub(crate) async fn act(&self, request: JobRequest) -> Result<Vec<RunId>, Refused> {
+        self.ask(Question::Act(request)).await
+    }
+
+    /// A job, or a refusal that has the name which was probably meant.
+    pub(crate) async fn one_job(&self, name: &str) -> Result<Vec<JobStatus>, Refused> {
+        let name = name.strip_prefix("default/").unwrap_or(name);
+        let mut jobs: Vec<JobStatus> =
+            match self.ask(Question::JobsAfter(Some(just_before(name)), 1)).await {
+                Err(Refused { status: 501, .. }) => self.ask(Question::Jobs).await,
+                jobs => jobs,
+            }?;
+        jobs.retain(|job| job.name == name);
+        if jobs.is_empty() {
+            self.ask::<Vec<RunStatus>>(Question::Runs(Some(name.into()))).await?;
+        }
+        Ok(jobs)
+    }
+
+    /// The list with all jobs, as JSON: a million of them take several times as much memory in any other form.
+    pub(crate) async fn all_jobs(&self, empty: &JobList) -> Result<String, Refused> {
+        const END: &str = "]}";
+        self.0.begun().await?;
+        let written = |error: serde_json::Error| Refused::unavailable(error.to_string());
+        let mut text = serde_json::to_string(empty).map_err(written)?;
+        if self.0.has_none() {
+            return Ok(text + "\n");
+        }
+        text.truncate(text.len() - END.len());
+        let mut last: Option<String> = None;
+        loop {
+            let page = self.ask::<Vec<JobStatus>>(Question::JobsAfter(last.clone(), PAGE)).await;
+            let (is_last, page) = match page {
+                Ok(page) => (page.len() < PAGE, page),
+                // Later, some would be there twice.
+                Err(Refused { status: 501, .. }) if last.is_none() => {
+                    (true, self.ask(Question::Jobs).await?)
+                }
+                Err(refused) => return Err(refused),
+            };
+            for job in &page {
+                text += if last.is_some() { "," } else { "" };
+                text += &serde_json::to_string(job).map_err(written)?;
+                last = Some(job.name.clone());
+            }
+            if is_last {
+                return Ok(text + END + "\n");
+            }
+        }
+    }
+
+    pub(crate) async fn output_part(
+        &self,
+        run: RunId,
+        attempt: Option<u32>,
+        from: u64,
+    ) -> Result<OutputPart, Refused> {
+        // Asked first: what is written before a run has ended is there then.
+        let tries: Tries = self.ask(Question::Tries(run)).await?;
+        let attempt = attempt.unwrap_or(tries.count);
+        let is_over = attempt < tries.count || tries.is_over;
+        let read = async |from| match tries.workers.get(&attempt) {
+            Some(worker) => self.0.output(*worker, OutputWanted { run, attempt, from }).await,
+            None => Ok(Vec::new()),
+        };
+        let mut bytes = read(from).await?;
+        let is_last = (bytes.len() as u64) < OUTPUT_PART;
+        let is_whole = is_last && is_over;
+        // A letter may have been cut in two.
+        if let Err(error) = std::str::from_utf8(&bytes)
+            && error.error_len().is_none()
+            && !is_whole
+        {
+            bytes.truncate(error.valid_up_to());
+        }
+        let (next, text) = (from + bytes.len() as u64, String::from_utf8_lossy(&bytes));
+        let left_out = match worker::note_place(next).filter(|_| is_whole) {
+            Some(place) => worker::left_out(&read(place).await?),
+            None => None,
+        };
+        Ok(OutputPart { attempt, text: text.into_owned(), next, is_whole, left_out })
+    }
+
+    /// Explains why a successful request will not have the intended effect.
+    pub(crate) fn note(&self, request: &JobRequest) -> Option<String> {
+        let JobRequest::Resume(name) = request else { return None };
+        let name = name.strip_prefix("default/").unwrap_or(name);
+        let is_suspended = self.0.documents().jobs.get(name).is_some_and(|job| job.suspended);
+        is_suspended.then(|| {
+            format!("{name} stays suspended: change `suspend: true` in its document to false")
+        })
+    }
+}
+
+/// A text between a name and all names before it: none has a letter after `z`.
+fn just_before(name: &str) -> String {
+    let mut letters = name.chars();
+    let last = letters.next_back().and_then(|last| char::from_u32(u32::from(last).wrapping_sub(1)));
+    letters.chain(last).chain(['~']).collect()
+}

@@ -1,0 +1,357 @@
+//! The group `jobs`: several nodes that agree on what happens to jobs and their runs.
+//!
+//! Who schedules takes the lead of an epoch first. Changes of an earlier epoch have no effect, so that
+//! a node that was cut off cannot launch anything.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use raft::{Group, NodeId, ProposeError, StateMachine};
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+
+use super::log::{Log, LogError};
+use super::member::Member;
+use crate::jobs::service::Ending;
+use crate::jobs::state::{Change, State, WorkerId};
+
+/// How often a change that is not agreed on yet looks whether this node still leads.
+const LOOK: Duration = Duration::from_millis(100);
+/// How long another node may take to take over.
+const HAND_OVER: Duration = Duration::from_secs(2);
+
+/// New jobs in one entry of the log.
+const MOST_NEW: usize = 10_000;
+
+/// What is proposed, as JSON.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Command {
+    /// This node schedules from here on.
+    Lead(NodeId),
+    /// What has become of jobs and runs.
+    Change {
+        /// As [`Answer::Epoch`] had it.
+        epoch: u64,
+        /// In their order.
+        changes: Vec<Change>,
+    },
+    /// The jobs of the first node, from before there was a cluster.
+    Adopt(Vec<Change>),
+}
+
+/// [`Command::Change`] with borrowed changes, to be written without a copy of them.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+enum CommandRef<'a> {
+    Change { epoch: u64, changes: &'a [Change] },
+}
+
+/// What the others say to it, as JSON.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Answer {
+    /// The number of the new epoch.
+    Epoch(u64),
+    /// It has happened.
+    Done,
+    /// Another node schedules.
+    Stale,
+    /// The command is none of this version's.
+    Unknown,
+}
+
+/// What was agreed on.
+#[derive(Clone, Debug, Default)]
+struct Agreed {
+    epoch: u64,
+    state: Arc<State>,
+}
+
+/// The same, as snapshots have it.
+#[derive(Debug, Serialize, Deserialize)]
+struct Written {
+    epoch: u64,
+    #[serde(rename = "changes", with = "as_changes")]
+    state: Arc<State>,
+}
+
+/// The changes that make a state, one after the other: all of them together take many times its memory.
+mod as_changes {
+    use std::fmt;
+    use std::sync::Arc;
+
+    use serde::de::{Deserializer, SeqAccess, Visitor};
+    use serde::ser::Serializer;
+
+    use crate::jobs::state::State;
+
+    pub(crate) fn serialize<S: Serializer>(state: &Arc<State>, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(state.snapshot())
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<State>, D::Error> {
+        from.deserialize_seq(Changes).map(Arc::new)
+    }
+
+    struct Changes;
+
+    impl<'de> Visitor<'de> for Changes {
+        type Value = State;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("changes")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut changes: A) -> Result<State, A::Error> {
+            let mut state = State::default();
+            while let Some(change) = changes.next_element()? {
+                state.apply(change);
+            }
+            Ok(state)
+        }
+    }
+}
+
+/// See the module's text.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct JobsMachine(Arc<Mutex<Agreed>>);
+
+impl JobsMachine {
+    fn agreed(&self) -> MutexGuard<'_, Agreed> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How often a node has taken the lead, as far as this one knows.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.agreed().epoch
+    }
+
+    /// What this node knows.
+    pub(crate) fn state(&self) -> Arc<State> {
+        self.agreed().state.clone()
+    }
+}
+
+impl Agreed {
+    fn run(&mut self, command: Command) -> Answer {
+        let changes = match command {
+            Command::Lead(_) => {
+                self.epoch += 1;
+                return Answer::Epoch(self.epoch);
+            }
+            Command::Change { epoch, .. } if epoch != self.epoch => return Answer::Stale,
+            Command::Change { changes, .. } => changes,
+            // Once: whoever founds the group may be interrupted, and does it again.
+            Command::Adopt(_) if self.epoch > 0 || *self.state != State::default() => {
+                return Answer::Stale;
+            }
+            Command::Adopt(changes) => changes,
+        };
+        let state = Arc::make_mut(&mut self.state);
+        changes.into_iter().for_each(|change| state.apply(change));
+        Answer::Done
+    }
+}
+
+impl StateMachine for JobsMachine {
+    fn apply(&mut self, command: &[u8]) -> Vec<u8> {
+        let answer = match serde_json::from_slice(command) {
+            Ok(command) => self.agreed().run(command),
+            Err(_) => Answer::Unknown,
+        };
+        serde_json::to_vec(&answer).unwrap_or_default()
+    }
+
+    fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
+        let Agreed { epoch, state } = self.agreed().clone();
+        Box::new(move || serde_json::to_vec(&Written { epoch, state }).unwrap_or_default())
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        let written = serde_json::from_slice(snapshot).map_err(|error| error.to_string())?;
+        let Written { epoch, state } = written;
+        *self.agreed() = Agreed { epoch, state };
+        Ok(())
+    }
+}
+
+/// The group as the log of the node that schedules.
+pub(crate) struct GroupLog {
+    group: Arc<Group>,
+    machine: JobsMachine,
+    runtime: Handle,
+    node: NodeId,
+    ending: Arc<Ending>,
+    epoch: u64,
+    has_tried: bool,
+}
+
+impl GroupLog {
+    /// Takes the lead; the state from which to go on.
+    ///
+    /// # Errors
+    /// When another node leads.
+    pub(crate) fn lead(member: &Member, ending: Arc<Ending>) -> Result<(Self, State), LogError> {
+        let Member { group, runtime, node, machine, .. } = member;
+        let (group, machine) = (group.clone(), machine.clone());
+        let (runtime, node, epoch) = (runtime.clone(), *node, 0);
+        let mut log = Self { group, machine, runtime, node, ending, epoch, has_tried: false };
+        match log.decide(&Command::Lead(node))? {
+            Answer::Epoch(epoch) => log.epoch = epoch,
+            other => return Err(LogError::Lost(format!("unexpected answer {other:?}"))),
+        }
+        // Nobody but this one changes it from here on.
+        let state = State::clone(&log.machine.state());
+        Ok((log, state))
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    fn decide(&self, command: &impl Serialize) -> Result<Answer, LogError> {
+        let gives_up = || self.ending.is_now();
+        self.runtime.block_on(decide(&self.group, self.node, command, gives_up))
+    }
+}
+
+impl Log for GroupLog {
+    fn propose(&mut self, changes: &[Change]) -> Result<(), LogError> {
+        // New jobs are right one by one, and a million of them are no message for others.
+        let is_new = |change: &&Change| matches!(change, Change::Schedule { .. });
+        let (new, others) = changes.split_at(changes.iter().take_while(is_new).count());
+        for changes in new.chunks(MOST_NEW).chain([others]).filter(|changes| !changes.is_empty()) {
+            match self.decide(&CommandRef::Change { epoch: self.epoch, changes })? {
+                Answer::Done => {}
+                other => {
+                    return Err(LogError::Lost(format!("another node schedules jobs: {other:?}")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn share(&mut self, state: &State, changes: &[Change]) {
+        let mut agreed = self.machine.agreed();
+        // Whoever writes a snapshot just now has the old one.
+        if agreed.epoch == self.epoch
+            && let Some(own) = Arc::get_mut(&mut agreed.state)
+        {
+            own.share(state, changes);
+        }
+    }
+
+    fn shorten(&mut self, _: &State) -> Result<(), LogError> {
+        Ok(()) // the group does that itself
+    }
+
+    fn hand_over(&mut self) -> bool {
+        let status = self.group.status();
+        let others = status.voters.iter().filter(|node| **node != self.node);
+        let behind = |node: &&NodeId| status.behind.get(*node).copied().unwrap_or(u64::MAX);
+        let Some(next) = others.min_by_key(behind) else { return false };
+        if std::mem::replace(&mut self.has_tried, true) {
+            return false;
+        }
+        let leads = || self.group.status().leader == Some(self.node);
+        self.runtime.block_on(async {
+            let end = Instant::now() + HAND_OVER;
+            if self.group.transfer(*next).await.is_ok() {
+                while leads() && Instant::now() < end {
+                    tokio::time::sleep(LOOK / 10).await;
+                }
+            }
+            !leads()
+        })
+    }
+}
+
+/// Has a command carried out, as long as this node leads.
+async fn decide(
+    group: &Group,
+    node: NodeId,
+    command: &impl Serialize,
+    gives_up: impl Fn() -> bool,
+) -> Result<Answer, LogError> {
+    let lost = |why: String| LogError::Lost(why);
+    let mut bytes = serde_json::to_vec(command).map_err(|error| lost(error.to_string()))?;
+    bytes.shrink_to_fit(); // the log keeps them
+    let mut proposal = std::pin::pin!(group.propose(bytes));
+    loop {
+        tokio::select! {
+            answer = &mut proposal => {
+                let answer = answer.map_err(|error: ProposeError| lost(error.to_string()))?;
+                return serde_json::from_slice(&answer).map_err(|error| lost(error.to_string()));
+            }
+            () = tokio::time::sleep(LOOK) => {
+                if group.status().leader != Some(node) || gives_up() {
+                    return Err(lost("this node leads no more".into()));
+                }
+            }
+        }
+    }
+}
+
+/// Hands the jobs of a node that was alone over to the group; whether that has none yet.
+///
+/// # Errors
+/// When this node does not lead.
+pub(crate) fn adopt(
+    group: &Group,
+    runtime: &Handle,
+    node: NodeId,
+    state: &State,
+) -> Result<bool, LogError> {
+    let changes = state.snapshot().map(|change| match change {
+        Change::Run(id, mut run) => {
+            let tries = run.tries.map_or(0, |tries| tries.count);
+            run.workers = (1..=tries).map(|_| WorkerId(node)).collect();
+            Change::Run(id, run)
+        }
+        change => change,
+    });
+    let command = Command::Adopt(changes.collect());
+    Ok(runtime.block_on(decide(group, node, &command, || false))? == Answer::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::jobs::state::{Cause, Ending as RunEnding, RunId};
+    use crate::schedule::JobName;
+
+    /// The scheduler's state and the group's are one as far as they are equal.
+    #[test]
+    fn records_are_in_memory_once() {
+        let mut machine = JobsMachine::default();
+        let (job, run, at): (JobName, _, _) = ("backup".into(), RunId(1), Timestamp::UNIX_EPOCH);
+        let begin = vec![
+            Change::Schedule { job: job.clone(), since: at, expression: 1 },
+            Change::Create {
+                run,
+                job: job.clone(),
+                scheduled: at,
+                cause: Cause::Request,
+                open: false,
+                part: None,
+                after: None,
+            },
+        ];
+        let end = vec![Change::End { run, ending: RunEnding::Failed, at, detail: "no".into() }];
+        let mut scheduler = State::default();
+        for changes in [begin, end] {
+            changes.iter().for_each(|change| scheduler.apply(change.clone()));
+            let command = CommandRef::Change { epoch: 0, changes: &changes };
+            let answer = machine.apply(&serde_json::to_vec(&command).expect("JSON"));
+            assert_eq!(answer, b"\"done\"");
+            let mut agreed = machine.agreed();
+            Arc::get_mut(&mut agreed.state).expect("nobody else's").share(&scheduler, &changes);
+            assert_eq!(*agreed.state, scheduler);
+            assert!(std::ptr::eq(agreed.state.run(run).unwrap(), scheduler.run(run).unwrap()));
+            assert!(std::ptr::eq(agreed.state.runs_of(&job), scheduler.runs_of(&job)));
+        }
+    }
+}

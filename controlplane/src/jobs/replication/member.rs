@@ -1,0 +1,190 @@
+//! The node's part in the group `jobs`: who belongs to it, and what other nodes ask about jobs.
+//!
+//! The group has the members and the voters of the cluster's other group. Its leader sees to that.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft::peer::{CallRefusal, Caller, Endpoint, Peer, Service};
+use raft::{Group, GroupStatus, NodeId, ProposeError};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
+
+use super::group::JobsMachine;
+use crate::jobs::job_state::{JobState, Lead, UNKNOWN};
+use crate::jobs::protocol::{ASK, CONTACT, FETCH, HAND_OVER, OUTPUT};
+use crate::jobs::state::WorkerId;
+use crate::jobs::worker::read_output;
+use crate::peer_services::JOB_CALLS;
+
+const LOG_TARGET: &str = "controlplane::jobs::member";
+
+/// How often members are compared.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Entries that a new voter may lack: it would hold up the others.
+const BEHIND: u64 = 100;
+
+/// See the module's text.
+pub(crate) struct Member {
+    pub(crate) node: NodeId,
+    /// The group of jobs.
+    pub(crate) group: Arc<Group>,
+    /// Its thread.
+    pub(crate) runtime: Handle,
+    pub(crate) machine: JobsMachine,
+    /// Who belongs to the cluster.
+    pub(crate) config: Arc<Group>,
+    pub(crate) endpoint: Arc<Endpoint>,
+}
+
+impl Member {
+    /// Who leads the group.
+    pub(crate) fn leader(&self) -> Option<Lead> {
+        let GroupStatus { leader, members, .. } = self.group.status();
+        let leader = leader.filter(|leader| *leader != self.node)?;
+        Some(Lead::There(leader, members.get(&leader)?.clone()))
+    }
+
+    /// Founds the group, if that is this node's part, and keeps its members as they should be.
+    pub(crate) async fn look_after(self: Arc<Self>, is_founder: impl Fn() -> bool + Send) {
+        loop {
+            let (own, cluster) = (self.group.status(), self.config.status());
+            if let Some(why) = &own.failed {
+                tracing::error!(target: LOG_TARGET, "this node knows nothing new of jobs any more: {why}");
+                return;
+            }
+            let done = match own.leader {
+                _ if own.members.is_empty() && is_founder() => self.found(&cluster).await,
+                // The jobs of the first node come first.
+                Some(leader) if leader == self.node && self.machine.epoch() == 0 => Ok(()),
+                Some(leader) if leader == self.node => self.match_members(&own, &cluster).await,
+                Some(leader) => self.replace(leader, &own, &cluster).await,
+                None => Ok(()),
+            };
+            if let Err(why) = &done {
+                tracing::debug!(target: LOG_TARGET, "the members of the group of jobs stay as they are: {why}");
+            }
+            let is_settled = done.is_ok() && own.members.len() == cluster.members.len();
+            tokio::time::sleep(if is_settled { INTERVAL } else { INTERVAL / 10 }).await;
+        }
+    }
+
+    async fn found(&self, cluster: &GroupStatus) -> Result<(), String> {
+        let address = cluster.members.get(&self.node).ok_or("the own address is not known yet")?;
+        self.group.found(self.node, address).await
+    }
+
+    async fn match_members(&self, own: &GroupStatus, all: &GroupStatus) -> Result<(), String> {
+        let text = |error: ProposeError| error.to_string();
+        if !all.members.contains_key(&self.node) {
+            return Ok(()); // it was removed, and others see to it
+        }
+        for (node, address) in &all.members {
+            match own.members.get(node) {
+                None => self.group.add(*node, address).await.map_err(text)?,
+                Some(known) if known != address => {
+                    self.group.set_address(*node, address).await.map_err(text)?;
+                }
+                Some(_) => {}
+            }
+        }
+        let is_ready = |node: &NodeId| {
+            own.voters.contains(node)
+                || own.behind.get(node).is_some_and(|behind| *behind <= BEHIND)
+        };
+        if own.voters != all.voters && all.voters.iter().all(is_ready) {
+            self.group.set_voters(all.voters.clone()).await.map_err(text)?;
+        } else {
+            // Who has left must not count, whoever is late.
+            let left: BTreeSet<NodeId> =
+                own.voters.iter().filter(|node| all.members.contains_key(node)).copied().collect();
+            if left != own.voters && !left.is_empty() {
+                self.group.set_voters(left).await.map_err(text)?;
+            }
+        }
+        let voters = self.group.status().voters;
+        let gone = own.members.keys().filter(|node| !all.members.contains_key(node));
+        for node in gone.filter(|node| !voters.contains(node)) {
+            self.group.remove(*node).await.map_err(text)?;
+        }
+        Ok(())
+    }
+
+    /// A leader that has left the cluster does not know it: it is asked to let this node lead.
+    async fn replace(
+        &self,
+        leader: NodeId,
+        own: &GroupStatus,
+        all: &GroupStatus,
+    ) -> Result<(), String> {
+        let is_next = own.voters.iter().find(|node| all.members.contains_key(node));
+        if all.members.contains_key(&leader) || is_next != Some(&self.node) {
+            return Ok(());
+        }
+        let address = own.members.get(&leader).ok_or("its address is not known")?;
+        let mut peer = Peer::new(self.endpoint.clone(), leader, address);
+        let asked = peer.call(JOB_CALLS, HAND_OVER, b"null", INTERVAL).await;
+        asked.map(drop).map_err(|error| error.to_string())
+    }
+}
+
+impl JobState {
+    async fn answer_call(
+        &self,
+        caller: Caller,
+        call: u8,
+        body: &[u8],
+    ) -> Result<Vec<u8>, CallRefusal> {
+        let node = caller.node.ok_or("only members of the cluster may ask for this")?;
+        let member = self.member.get().ok_or("this node is in no cluster")?;
+        if !member.config.status().members.contains_key(&node) {
+            // It ends its runs, which go on elsewhere.
+            return Err(CallRefusal::Removed(format!("node {node} is no member of the cluster")));
+        }
+        Ok(self.answer_member(member, node, call, body).await?)
+    }
+
+    async fn answer_member(
+        &self,
+        member: &Member,
+        node: NodeId,
+        call: u8,
+        body: &[u8],
+    ) -> Result<Vec<u8>, String> {
+        let worker = WorkerId(node);
+        match call {
+            CONTACT => written(&self.contact(worker, read(body)?).await?),
+            FETCH => written(&self.outboxes.fetch(worker, read(body)?).await?),
+            ASK => written(&self.answer_other(read(body)?).await?),
+            OUTPUT => {
+                let read = read_output(&self.output_folder(), read(body)?);
+                read.map_err(|error| error.to_string())
+            }
+            HAND_OVER => member.group.transfer(node).await.map(|()| Vec::new()),
+            _ => Err(format!("there is no call {call} in this version")),
+        }
+    }
+}
+
+impl Service for JobState {
+    fn answer(
+        &self,
+        caller: Caller,
+        call: u8,
+        body: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>> {
+        async move { self.answer_call(caller, call, &body).await }.boxed()
+    }
+}
+
+fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
+    serde_json::from_slice(body).map_err(|error| format!("{UNKNOWN}: {error}"))
+}
+
+fn written(answer: &impl Serialize) -> Result<Vec<u8>, String> {
+    serde_json::to_vec(answer).map_err(|error| error.to_string())
+}

@@ -1,0 +1,7 @@
+//! Durable storage of job state: a log file on a single node, a Raft group in a cluster.
+
+pub(super) mod group;
+pub(super) mod leave;
+pub(super) mod log;
+pub(super) mod log_file;
+pub(super) mod member;

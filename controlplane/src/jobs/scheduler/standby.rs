@@ -1,0 +1,163 @@
+//! What a node has ready in case it schedules next: when each job is due.
+//!
+//! To find that out for a million jobs takes seconds, in which nothing would start.
+
+use jiff::{SignedDuration, Timestamp};
+
+use super::next_look;
+use super::timetable::Timetable;
+use crate::jobs::job_state::Documents;
+use crate::jobs::state::State;
+use crate::resources::JobDifference;
+use crate::roster::Jobs;
+use crate::schedule::JobName;
+
+/// How long who schedules may take to decide about a job that is due.
+const DECIDED: SignedDuration = SignedDuration::from_secs(2);
+/// Jobs that are looked at in one call.
+const MOST: usize = 2_000;
+
+/// See the module's text.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Standby {
+    pub(crate) jobs: Jobs,
+    /// The revision of the configuration that has these jobs.
+    pub(crate) revision: u64,
+    /// As [`crate::jobs::Scheduler`] has them. What is in them may be too early, and never too late.
+    pub(crate) timetables: [Timetable; 2],
+}
+
+impl Standby {
+    /// Follows the documents.
+    pub(crate) fn follow_documents(&mut self, new: Documents, state: &State, now: Timestamp) {
+        let Documents { jobs, revision } = new;
+        let mut looks = [Vec::new(), Vec::new()];
+        jobs.compare(&self.jobs, |name, difference| {
+            let next = match difference {
+                JobDifference::Changed => next_look(&jobs, state, name, now),
+                JobDifference::Removed => None,
+            };
+            next.into_iter().for_each(|(kind, at)| looks[kind].push((at, name)));
+        });
+        let tables = self.timetables.iter_mut().zip(looks);
+        tables.for_each(|(table, looks)| table.insert_all(looks));
+        (self.jobs, self.revision) = (jobs, revision);
+    }
+
+    /// Follows what was decided about jobs that were due.
+    pub(crate) fn follow_state(&mut self, state: &State, now: Timestamp) {
+        let due = now.saturating_sub(DECIDED).unwrap_or(now);
+        for kind in [0, 1] {
+            let due = std::iter::from_fn(|| self.timetables[kind].pop(due)).take(MOST);
+            for job in due.collect::<Vec<JobName>>() {
+                let next = next_look(&self.jobs, state, &job, now);
+                // Who is not decided about yet, or is paused, is due for the next scheduler.
+                next.into_iter()
+                    .for_each(|(kind, at)| self.timetables[kind].insert(at.max(now), &job));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Compiler;
+    use crate::configuration::{Change, ConfigState};
+    use crate::jobs::{Change as JobChange, Effect, Ending, Offer, Presence, Scheduler, WorkerId};
+    use crate::plan::plan_apply;
+    use crate::resources::SourceText;
+
+    fn apply(state: &mut ConfigState, text: String) -> Documents {
+        let sources = [SourceText { name: "a.yaml".into(), text }];
+        let plan = plan_apply(&Compiler::default(), state, &sources).expect("right documents");
+        let (by, from, what) = (String::new(), String::new(), String::new());
+        let (base, documents) = (state.revision(), plan.changes);
+        state.write(Change { base, id: 0, at_ms: 0, by, from, what, documents }).expect("the next");
+        Documents { jobs: state.documents().jobs().clone().into(), revision: state.revision() }
+    }
+
+    fn job(n: usize, schedule: &str) -> String {
+        let more =
+            ["", "", "timeZone: Asia/Tokyo, ", "jitter: 5m, ", "concurrencyPolicy: Forbid, "];
+        let action = ["command: {argv: [a]}", "http: {url: 'http://10.0.0.7/'}"][n % 2];
+        format!(
+            "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: j{n}}}\n\
+             spec: {{schedule: '{schedule}', {}{action}}}\n",
+            more[n % 5]
+        )
+    }
+
+    fn join(scheduler: &mut Scheduler, now: Timestamp) {
+        let offer = Offer { commands: 100, requests: 100, ..Offer::default() };
+        scheduler.join(WorkerId(1), &Presence { offer, ..Presence::default() }, now);
+    }
+
+    /// One minute of a scheduler whose runs succeed, or stay: the changes.
+    fn minute(
+        scheduler: &mut Scheduler,
+        now: Timestamp,
+        rng: &mut fastrand::Rng,
+    ) -> Vec<JobChange> {
+        let mut all = Vec::new();
+        while !scheduler.advance(now) {}
+        let (changes, effects) = scheduler.take();
+        all.extend(changes);
+        for effect in effects {
+            if let Effect::Launch(_, launch) = effect
+                && rng.u8(..10) > 0
+            {
+                scheduler.report(launch.token, Ending::Succeeded, String::new(), now);
+            }
+        }
+        all.extend(scheduler.take().0);
+        all
+    }
+
+    /// Who was ready goes on as one does that looks at all jobs.
+    #[test]
+    fn whoever_takes_over_decides_the_same() {
+        let schedules = ["* * * * *", "*/7 * * * *", "H H * * *", "@every 90s", "0 0 30 2 *"];
+        for seed in 0..6 {
+            let rng = &mut fastrand::Rng::with_seed(seed);
+            let mut now: Timestamp = "2027-01-01T00:00:00Z".parse().expect("an instant");
+            let (mut configuration, mut agreed) = (ConfigState::default(), State::default());
+            let all = (0..50).map(|n| job(n, schedules[n % 5]));
+            let documents = apply(&mut configuration, all.collect());
+            let (mut ready, revision) = (Standby::default(), documents.revision);
+            ready.follow_documents(documents.clone(), &agreed, now);
+            let mut leader = Scheduler::new(State::default(), documents.jobs, revision, now);
+            join(&mut leader, now);
+            for _ in 0..rng.usize(1..300) {
+                now = now.saturating_add(SignedDuration::from_mins(1)).expect("a time");
+                if rng.u8(..20) == 0 {
+                    let text = job(rng.usize(..60), schedules[rng.usize(..5)]);
+                    let documents = apply(&mut configuration, text);
+                    ready.follow_documents(documents.clone(), &agreed, now);
+                    leader.set_jobs(documents.jobs, documents.revision, now);
+                }
+                if rng.u8(..10) == 0 {
+                    let name = format!("j{}", rng.usize(..50));
+                    leader.pause(&name, rng.bool()).expect("there is one");
+                }
+                let changes = minute(&mut leader, now, rng);
+                changes.into_iter().for_each(|change| agreed.apply(change));
+                ready.follow_state(&agreed, now);
+            }
+            let (jobs, revision) = (ready.jobs.clone(), ready.revision);
+            let mut anew = Scheduler::new(agreed.clone(), jobs, revision, now);
+            let mut next = Scheduler::take_over(agreed, ready, now);
+            [&mut anew, &mut next].into_iter().for_each(|scheduler| join(scheduler, now));
+            for _ in 0..200 {
+                let same = fastrand::Rng::with_seed(seed);
+                assert_eq!(
+                    minute(&mut next, now, &mut same.clone()),
+                    minute(&mut anew, now, &mut same.clone()),
+                    "seed {seed} at {now}"
+                );
+                assert_eq!(next.state(), anew.state());
+                now = now.saturating_add(SignedDuration::from_mins(1)).expect("a time");
+            }
+        }
+    }
+}

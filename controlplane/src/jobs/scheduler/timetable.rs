@@ -1,0 +1,101 @@
+//! When each job is to be looked at again.
+//!
+//! Owns an order of names by time, in a few bytes each: a million jobs may wait for their days, or for one
+//! minute. Knows no schedule: whoever calls decides what a job does, and when to look at it next. Looking too
+//! early, or twice, is no fault, so that nothing is ever taken out.
+
+use jiff::{SignedDuration, Timestamp};
+
+use crate::packed_map::PackedMap;
+use crate::schedule::JobName;
+
+/// Characters of a time in front of a name, seven bits each: enough for 17,000 years.
+const DIGITS: usize = 7;
+
+/// See the module's text.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Timetable(PackedMap);
+
+impl Timetable {
+    /// Looks at a job at this instant, or as soon as possible after it.
+    pub(crate) fn insert(&mut self, at: Timestamp, job: &str) {
+        self.0.insert(&entry(ms_after(at), job), &[]);
+    }
+
+    /// The same for many, which takes less time in their order.
+    pub(crate) fn insert_all(&mut self, mut jobs: Vec<(Timestamp, &str)>) {
+        jobs.sort_unstable();
+        jobs.into_iter().for_each(|(at, job)| self.insert(at, job));
+    }
+
+    fn first_entry(&self) -> Option<(u64, &str)> {
+        let (entry, _) = self.0.iter().next()?;
+        let (digits, job) = entry.split_at_checked(DIGITS)?;
+        Some((digits.bytes().fold(0, |ms, digit| ms << 7 | u64::from(digit)), job))
+    }
+
+    /// When the next job is to be looked at.
+    pub(crate) fn first(&self) -> Option<Timestamp> {
+        let (at_ms, _) = self.first_entry()?;
+        Some(Timestamp::from_millisecond(at_ms as i64).unwrap_or(Timestamp::MAX))
+    }
+
+    /// The next job that is to be looked at by now.
+    pub(crate) fn pop(&mut self, now: Timestamp) -> Option<JobName> {
+        let (at_ms, job) = self.first_entry().filter(|(at_ms, _)| *at_ms <= ms(now))?;
+        let job: JobName = job.into();
+        self.0.remove(&entry(at_ms, &job));
+        Some(job)
+    }
+}
+
+/// Texts that have the order of times, and then of names.
+fn entry(at_ms: u64, job: &str) -> String {
+    let mut entry = String::with_capacity(DIGITS + job.len());
+    entry.extend((0..DIGITS).rev().map(|digit| char::from((at_ms >> (7 * digit)) as u8 & 0x7f)));
+    entry + job
+}
+
+/// Milliseconds since 1970.
+fn ms(at: Timestamp) -> u64 {
+    u64::try_from(at.as_millisecond()).unwrap_or(0)
+}
+
+/// The same, but not before `at`.
+fn ms_after(at: Timestamp) -> u64 {
+    ms(at.saturating_add(SignedDuration::from_nanos(999_999)).unwrap_or(Timestamp::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// Nobody is looked at early, or forgotten, whatever the clock does.
+    #[test]
+    fn jobs_come_in_order_and_never_early() {
+        let mut rng = fastrand::Rng::with_seed(5);
+        let (mut table, mut model) = (Timetable::default(), BTreeSet::new());
+        let mut now_ms = 1_800_000_000_000_i64;
+        let at = |ms| Timestamp::from_millisecond(ms).expect("an instant");
+        for _ in 0..20_000 {
+            match rng.u8(..10) {
+                0..6 => {
+                    let name = format!("job-{}", rng.u8(..));
+                    let due = now_ms + rng.i64(-1_000..400_000);
+                    table.insert(at(due), &name);
+                    model.insert((due, name));
+                }
+                6 => now_ms -= rng.i64(0..300_000),
+                _ => now_ms += rng.i64(0..200_000),
+            }
+            assert_eq!(table.first(), model.first().map(|(due, _)| at(*due)));
+            while let Some(job) = table.pop(at(now_ms)) {
+                let (due, name) = model.pop_first().expect("there is one");
+                assert_eq!((&*job, due <= now_ms), (&*name, true));
+            }
+            assert!(model.first().is_none_or(|(due, _)| *due > now_ms));
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! One document as it is stored: canonical JSON, and the name it is known by.
+
+use std::fmt;
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value as Json};
+
+use crate::resources::ReadOnce;
+use crate::resources::model::Id;
+use crate::resources::tree::{Node, Value};
+
+/// Fields of `metadata` that a server sets. They say nothing of what is wanted.
+const SET_BY_SERVERS: [&str; 6] =
+    ["creationTimestamp", "generation", "managedFields", "resourceVersion", "selfLink", "uid"];
+
+/// An annotation in which kubectl keeps a second copy of the document.
+const KUBECTL_COPY: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+/// What a document is known by.
+#[derive(
+    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
+pub struct Key {
+    /// As in HTTPRoute.
+    pub kind: String,
+    /// `default` where the document names none.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &*self.namespace {
+            "default" => write!(f, "{} {}", self.kind, self.name),
+            namespace => write!(f, "{} {namespace}/{}", self.kind, self.name),
+        }
+    }
+}
+
+/// A text and the name that errors give it.
+#[derive(
+    Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema,
+)]
+pub struct SourceText {
+    /// As the user has named the file.
+    pub name: String,
+    /// YAML or JSON.
+    pub text: String,
+}
+
+/// A document and the revisions that made it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stored {
+    /// Canonical JSON.
+    pub text: Arc<str>,
+    /// When it came.
+    pub created: u64,
+    /// When it was last changed.
+    pub changed: u64,
+    /// What it was read as, if it was.
+    #[serde(skip)]
+    pub read: ReadOnce,
+}
+
+/// A document that was read from a text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Document {
+    /// What it is known by.
+    pub key: Key,
+    /// The revision that the writer has seen, if the document names one.
+    pub seen: Option<String>,
+    /// Keys in order, no spaces, nothing that servers set: equal documents are equal texts.
+    pub text: Arc<str>,
+}
+
+impl Document {
+    pub(crate) fn new(kind: &str, id: Id, node: &Node) -> Self {
+        let mut json = to_json(node);
+        let mut seen = None;
+        if let Json::Object(document) = &mut json {
+            document.remove("status");
+            if let Some(Json::Object(metadata)) = document.get_mut("metadata") {
+                seen = metadata.get("resourceVersion").and_then(Json::as_str).map(str::to_owned);
+                SET_BY_SERVERS.iter().for_each(|field| drop(metadata.remove(*field)));
+                if let Some(Json::Object(annotations)) = metadata.get_mut("annotations") {
+                    annotations.remove(KUBECTL_COPY);
+                    if annotations.is_empty() {
+                        metadata.remove("annotations");
+                    }
+                }
+            }
+        }
+        let key = Key { kind: kind.into(), namespace: id.namespace, name: id.name };
+        Self { key, seen, text: escaped(&json.to_string()).into() }
+    }
+}
+
+/// A null in a map counts as absent, as in Kubernetes.
+fn to_json(node: &Node) -> Json {
+    match &node.value {
+        Value::Null => Json::Null,
+        Value::Bool(value) => Json::Bool(*value),
+        // Numbers that JSON cannot write are in fields that nobody reads.
+        Value::Number(text) => match serde_json::from_str::<serde_json::Number>(text) {
+            Ok(number) => Json::Number(number),
+            Err(_) => Json::String(text.clone()),
+        },
+        Value::Text(text) => Json::String(text.clone()),
+        Value::List(items) => Json::Array(items.iter().map(to_json).collect()),
+        Value::Map(entries) => {
+            let present = entries.iter().filter(|entry| entry.present().is_some());
+            let pairs = present.map(|entry| (entry.key.clone(), to_json(&entry.value)));
+            Json::Object(pairs.collect::<Map<_, _>>())
+        }
+    }
+}
+
+/// The same JSON without characters that YAML forbids in a text. They can only be in strings.
+fn escaped(json: &str) -> String {
+    let mut text = String::with_capacity(json.len());
+    for letter in json.chars() {
+        match letter {
+            '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}' | '\u{feff}' => {
+                text.push_str(&format!("\\u{:04x}", u32::from(letter)));
+            }
+            _ => text.push(letter),
+        }
+    }
+    text
+}

@@ -1,0 +1,170 @@
+//! The documents of jobs: a million of them has to fit into the memory of each node.
+//!
+//! Owns their short form. Nobody reads one before it is needed.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::document::Key;
+use super::serialized::SerializedDocument;
+use crate::packed_map::{PackedMap, put_number, take_number};
+use crate::resources::{ReadOnce, Stored};
+use crate::schedule::JobName;
+use crate::short_text::{lengthen, long_length, shorten};
+
+/// The kind of these documents.
+pub(crate) const JOB: &str = "ScheduledJob";
+
+/// See the module's text. Copies share them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JobDocuments {
+    /// By the names that people call jobs by: when each came, when it was last changed, and its short text.
+    documents: PackedMap,
+    /// Jobs that depend on others.
+    dependent: Arc<BTreeSet<JobName>>,
+    /// Bytes of all texts.
+    bytes: usize,
+}
+
+/// What has become of a job since another configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum JobDifference {
+    /// It is new, or has another text.
+    Changed,
+    /// It is no more.
+    Removed,
+}
+
+/// The name that people call a job by: `backup`, or `ops/backup` in another namespace than `default`.
+pub(crate) fn job_name<'a>(namespace: &str, name: &'a str) -> Cow<'a, str> {
+    match namespace {
+        "default" => name.into(),
+        _ => format!("{namespace}/{name}").into(),
+    }
+}
+
+/// The namespace and the name of a job. Neither has a slash.
+pub(crate) fn split_name(name: &str) -> (&str, &str) {
+    name.split_once('/').unwrap_or(("default", name))
+}
+
+/// The document that has this name.
+pub(crate) fn job_key(name: &str) -> Key {
+    let (namespace, name) = split_name(name);
+    Key { kind: JOB.into(), namespace: namespace.into(), name: name.into() }
+}
+
+fn stored(mut packed: &[u8]) -> Stored {
+    let (created, changed) = (take_number(&mut packed), take_number(&mut packed));
+    Stored { text: lengthen(packed).into(), created, changed, read: ReadOnce::default() }
+}
+
+fn short_text(mut packed: &[u8]) -> &[u8] {
+    take_number(&mut packed);
+    take_number(&mut packed);
+    packed
+}
+
+impl JobDocuments {
+    /// How many there are.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.documents.len()
+    }
+
+    /// Whether there is none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.documents.is_empty()
+    }
+
+    /// Bytes of all of them.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<Stored> {
+        self.documents.get(name).map(stored)
+    }
+
+    /// The text of one.
+    pub(crate) fn text(&self, name: &str) -> Option<String> {
+        self.documents.get(name).map(|packed| lengthen(short_text(packed)))
+    }
+
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.documents.get(name).is_some()
+    }
+
+    /// The names of all.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.documents.iter().map(|(name, _)| name)
+    }
+
+    /// Those after this name.
+    pub(crate) fn names_after<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.documents.iter_after(name).map(|(name, _)| name)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, Stored)> {
+        self.documents.iter().map(|(name, packed)| (name, stored(packed)))
+    }
+
+    /// Jobs that depend on others.
+    pub(crate) fn dependent(&self) -> &BTreeSet<JobName> {
+        &self.dependent
+    }
+
+    pub(crate) fn insert(&mut self, name: &str, document: &Stored) {
+        self.add(name, &document.into());
+    }
+
+    pub(crate) fn add(&mut self, name: &str, document: &SerializedDocument<'_>) {
+        let mut packed = Vec::with_capacity(document.text.len() / 2);
+        put_number(document.created, &mut packed);
+        put_number(document.changed, &mut packed);
+        shorten(&document.text, &mut packed);
+        self.forget(name);
+        self.bytes += document.text.len();
+        self.documents.insert(name, &packed);
+        // Who has these words elsewhere depends on nobody, and is looked at for nothing.
+        if document.text.contains(r#""dependsOn":["#) {
+            Arc::make_mut(&mut self.dependent).insert(name.into());
+        }
+    }
+
+    pub(crate) fn remove(&mut self, name: &str) -> bool {
+        self.forget(name);
+        self.documents.remove(name)
+    }
+
+    fn forget(&mut self, name: &str) {
+        if let Some(packed) = self.documents.get(name) {
+            self.bytes -= long_length(short_text(packed));
+            if self.dependent.contains(name) {
+                Arc::make_mut(&mut self.dependent).remove(name);
+            }
+        }
+    }
+
+    /// Whether both have the same jobs, whenever these came.
+    pub(crate) fn has_texts_of(&self, other: &Self) -> bool {
+        let mut is_equal = true;
+        self.compare(other, |_, _| is_equal = false);
+        is_equal
+    }
+
+    /// Calls `see` with each job that is another one than before.
+    pub(crate) fn compare<'a>(
+        &'a self,
+        before: &'a Self,
+        mut see: impl FnMut(&'a str, JobDifference),
+    ) {
+        self.documents.compare(&before.documents, |name, now, then| match now {
+            None => see(name, JobDifference::Removed),
+            Some(_) if now.map(short_text) == then.map(short_text) => {}
+            Some(_) => see(name, JobDifference::Changed),
+        });
+    }
+}

@@ -1,0 +1,228 @@
+//! All jobs of a configuration, each read when it is needed.
+//!
+//! Those of files are in memory as they were read. Those that were applied may be a million, and are there as
+//! short documents.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use crate::resources::{JobDifference, JobDocuments, duration, read_spec};
+use crate::schedule::{Expression, Job, Schedule, Action, JobName, JobSpec, jitter, zone};
+
+/// Which places a job takes: of programs, or of requests.
+pub(crate) fn kind(spec: &JobSpec) -> usize {
+    match spec.action {
+        Action::Command(_) => 0,
+        Action::Http(_) => 1,
+    }
+}
+
+/// See the module's text. Copies share the jobs.
+#[derive(Clone, Debug)]
+pub struct Jobs(Source);
+
+#[derive(Clone, Debug)]
+enum Source {
+    /// In the order of the files.
+    Read(Arc<[Arc<JobSpec>]>, Arc<BTreeMap<JobName, usize>>),
+    Stored(JobDocuments),
+}
+
+impl Default for Jobs {
+    fn default() -> Self {
+        Vec::new().into()
+    }
+}
+
+impl From<Vec<Arc<JobSpec>>> for Jobs {
+    fn from(jobs: Vec<Arc<JobSpec>>) -> Self {
+        let names = jobs.iter().enumerate().map(|(at, job)| (job.name.clone(), at)).collect();
+        Self(Source::Read(jobs.into(), Arc::new(names)))
+    }
+}
+
+impl From<JobDocuments> for Jobs {
+    fn from(documents: JobDocuments) -> Self {
+        Self(Source::Stored(documents))
+    }
+}
+
+/// What of a job decides when it is due.
+#[derive(Clone, Debug)]
+pub(crate) struct Outline<'a> {
+    pub(crate) schedule: Option<Cow<'a, str>>,
+    pub(crate) zone: TimeZone,
+    pub(crate) is_suspended: bool,
+    /// After each instant of the schedule.
+    pub(crate) delay: SignedDuration,
+    /// Which places it takes.
+    pub(crate) kind: usize,
+}
+
+/// The parts of a stored document that an outline needs. It was checked before it was stored.
+#[derive(Deserialize)]
+struct StoredJob<'a> {
+    #[serde(borrow)]
+    spec: StoredSpec<'a>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StoredSpec<'a> {
+    #[serde(borrow)]
+    schedule: Option<Cow<'a, str>>,
+    #[serde(borrow)]
+    time_zone: Option<Cow<'a, str>>,
+    suspend: Option<bool>,
+    #[serde(borrow)]
+    jitter: Option<Cow<'a, str>>,
+    http: Option<IgnoredAny>,
+}
+
+impl Outline<'_> {
+    fn of_text(name: &str, text: &str) -> Option<Outline<'static>> {
+        let StoredJob { spec } = serde_json::from_str(text).ok()?;
+        let window = spec.jitter.and_then(|text| duration(&text)).map_or(0, |length| length.0);
+        let window = SignedDuration::from_nanos(i64::try_from(window).unwrap_or(i64::MAX));
+        Some(Outline {
+            schedule: spec.schedule.map(|text| Cow::Owned(text.into_owned())),
+            zone: spec.time_zone.map_or(Some(TimeZone::UTC), |name| zone(&name).ok())?,
+            is_suspended: spec.suspend == Some(true),
+            delay: jitter(name, window),
+            kind: usize::from(spec.http.is_some()),
+        })
+    }
+
+    /// The schedule of a job that has it since then.
+    pub(crate) fn read(&self, name: &str, since: Timestamp) -> Option<Schedule> {
+        let job = Job { name, zone: &self.zone, since };
+        Expression::parse(self.schedule.as_ref()?, job).ok().map(|read| read.schedule)
+    }
+}
+
+impl Jobs {
+    /// How many there are.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        match &self.0 {
+            Source::Read(jobs, _) => jobs.len(),
+            Source::Stored(documents) => documents.len(),
+        }
+    }
+
+    /// Whether there is none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// What a job asks for; none if there is no such job, or this version cannot read it.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<Arc<JobSpec>> {
+        match &self.0 {
+            Source::Read(jobs, names) => names.get(name).map(|at| jobs[*at].clone()),
+            Source::Stored(documents) => read_spec(name, &documents.text(name)?),
+        }
+    }
+
+    /// Whether there is such a job.
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        match &self.0 {
+            Source::Read(_, names) => names.contains_key(name),
+            Source::Stored(documents) => documents.contains(name),
+        }
+    }
+
+    /// The names of all, in no order.
+    pub(crate) fn names(&self) -> Box<dyn Iterator<Item = &str> + '_> {
+        match &self.0 {
+            Source::Read(jobs, _) => Box::new(jobs.iter().map(|job| &*job.name)),
+            Source::Stored(documents) => Box::new(documents.names()),
+        }
+    }
+
+    /// Those after this name, by name.
+    pub(crate) fn names_after<'a>(&'a self, name: &str) -> Box<dyn Iterator<Item = &'a str> + 'a> {
+        match &self.0 {
+            Source::Read(_, names) => {
+                let after = (Bound::Excluded(name), Bound::Unbounded);
+                Box::new(names.range::<str, _>(after).map(|(name, _)| &**name))
+            }
+            Source::Stored(documents) => Box::new(documents.names_after(name)),
+        }
+    }
+
+    /// What all of them ask for, in the order of the files.
+    pub fn iter(&self) -> impl Iterator<Item = Arc<JobSpec>> {
+        self.names().filter_map(|name| self.get(name))
+    }
+
+    /// What decides when a job is due. It takes a tenth of the time of [`Self::get`].
+    pub(crate) fn outline(&self, name: &str) -> Option<Outline<'_>> {
+        match &self.0 {
+            Source::Read(jobs, names) => {
+                let job = &jobs[*names.get(name)?];
+                Some(Outline {
+                    schedule: job.schedule.as_deref().map(Cow::Borrowed),
+                    zone: job.zone.clone(),
+                    is_suspended: job.suspended,
+                    delay: job.policy.delay,
+                    kind: kind(job),
+                })
+            }
+            Source::Stored(documents) => Outline::of_text(name, &documents.text(name)?),
+        }
+    }
+
+    /// Those that depend on others, and those that others depend on, the oldest first.
+    pub(crate) fn in_graphs(&self) -> Vec<Arc<JobSpec>> {
+        match &self.0 {
+            Source::Read(jobs, _) if jobs.iter().all(|job| job.depends_on.is_empty()) => Vec::new(),
+            Source::Read(jobs, _) => jobs.to_vec(),
+            Source::Stored(documents) => {
+                let mut found: HashMap<JobName, Arc<JobSpec>> = HashMap::new();
+                let mut open: Vec<JobName> = documents.dependent().iter().cloned().collect();
+                while let Some(name) = open.pop() {
+                    if found.contains_key(&name) {
+                        continue;
+                    }
+                    let Some(job) = self.get(&name) else { continue };
+                    open.extend(job.depends_on.iter().cloned());
+                    found.insert(name, job);
+                }
+                let age = |job: &Arc<JobSpec>| documents.get(&job.name).map(|it| it.created);
+                let mut jobs: Vec<_> = found.into_values().collect();
+                jobs.sort_by_cached_key(|job| (age(job), job.name.clone()));
+                jobs
+            }
+        }
+    }
+
+    /// Calls `see` with each job that is another one than before.
+    pub(crate) fn compare<'a>(
+        &'a self,
+        before: &'a Self,
+        mut see: impl FnMut(&'a str, JobDifference),
+    ) {
+        if let (Source::Stored(now), Source::Stored(before)) = (&self.0, &before.0) {
+            return now.compare(before, see);
+        }
+        let is_same = |name: &str| match (&self.0, &before.0) {
+            (Source::Read(jobs, names), Source::Read(others, known)) => names
+                .get(name)
+                .zip(known.get(name))
+                .is_some_and(|(at, other)| Arc::ptr_eq(&jobs[*at], &others[*other])),
+            _ => false,
+        };
+        self.names().filter(|name| !is_same(name)).for_each(|it| see(it, JobDifference::Changed));
+        let gone = before.names().filter(|name| !self.contains(name));
+        gone.for_each(|name| see(name, JobDifference::Removed));
+    }
+}

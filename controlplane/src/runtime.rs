@@ -1,0 +1,20 @@
+//! Runtime threads and random numbers for the background tasks of the control plane.
+
+use std::io;
+
+use tokio::runtime::Handle;
+
+/// A thread that runs what is given to it.
+pub(crate) fn start_runtime(name: &str) -> io::Result<Handle> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    let run = move || runtime.block_on(std::future::pending::<()>());
+    std::thread::Builder::new().name(name.into()).spawn(run)?;
+    Ok(handle)
+}
+
+/// For checksums and numbers of changes, not for secrets.
+pub(crate) fn random() -> u64 {
+    use std::hash::{BuildHasher, Hasher, RandomState};
+    RandomState::new().build_hasher().finish()
+}

@@ -1,0 +1,71 @@
+//! What the fields of a cron expression may have.
+
+/// What one field may have.
+pub(crate) struct Field {
+    pub(crate) name: &'static str,
+    pub(crate) expect: &'static str,
+    pub(crate) least: u8,
+    /// 7 for weekdays, which is Sunday again.
+    pub(crate) most: u8,
+    /// How many values there are: a range that passes the end goes on at the beginning.
+    pub(crate) around: u8,
+    /// Where `*` begins anew.
+    pub(crate) each: &'static str,
+    /// From `least` on.
+    pub(crate) names: &'static [&'static str],
+    /// The highest value that `H` stands for: every month has it.
+    pub(crate) most_hashed: u8,
+}
+
+pub(crate) const SECOND: Field = Field {
+    name: "seconds",
+    expect: "a second from 0 to 59",
+    least: 0,
+    most: 59,
+    around: 60,
+    each: "minute",
+    names: &[],
+    most_hashed: 59,
+};
+pub(crate) const MINUTE: Field =
+    Field { name: "minutes", expect: "a minute from 0 to 59", each: "hour", ..SECOND };
+pub(crate) const HOUR: Field = Field {
+    name: "hours",
+    expect: "an hour from 0 to 23",
+    most: 23,
+    around: 24,
+    each: "day",
+    most_hashed: 23,
+    ..SECOND
+};
+pub(crate) const DAY: Field = Field {
+    name: "day of month",
+    expect: "a day from 1 to 31, L (the last), L-3, 15W (the nearest workday) or LW",
+    least: 1,
+    most: 31,
+    around: 31,
+    each: "month",
+    names: &[],
+    most_hashed: 28,
+};
+pub(crate) const MONTH: Field = Field {
+    name: "month",
+    expect: "a month from 1 to 12 or JAN to DEC",
+    least: 1,
+    most: 12,
+    around: 12,
+    each: "year",
+    names: &["JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"],
+    most_hashed: 12,
+};
+pub(crate) const WEEKDAY: Field = Field {
+    name: "day of week",
+    expect: "a weekday from 0 (Sunday) to 7 (Sunday) or SUN to SAT, FRI#2 (the second) or FRIL \
+             (the last)",
+    least: 0,
+    most: 7,
+    around: 7,
+    each: "week",
+    names: &["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"],
+    most_hashed: 6,
+};

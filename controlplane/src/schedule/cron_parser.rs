@@ -1,0 +1,206 @@
+//! Reads the five or six fields of a cron expression.
+//!
+//! Owns their grammar. Nicknames such as `@daily` are `expression`'s.
+
+use super::cron::{Cron, LAST};
+use super::cron_fields::{DAY, Field, HOUR, MINUTE, MONTH, SECOND, WEEKDAY};
+use super::spread::spread;
+use super::text::{Fault, Piece};
+use super::warnings;
+
+const FIELDS: &str = "expected 5 fields (minute, hour, day of month, month, day of week), or 6 with \
+                      the seconds first";
+
+/// Fields being read, for a job of this name.
+pub(crate) struct Reader<'a> {
+    pub(crate) job: &'a str,
+    /// Whether the name decided something.
+    pub(crate) uses_name: bool,
+    pub(crate) warnings: Vec<String>,
+}
+
+impl Reader<'_> {
+    /// The schedule that the words of an expression stand for.
+    pub(crate) fn cron(&mut self, words: &[Piece<'_>], whole: Piece<'_>) -> Result<Cron, Fault> {
+        let (seconds, [minute, hour, day, month, weekday]) = match words {
+            [minute, hour, day, month, weekday] => (None, [minute, hour, day, month, weekday]),
+            [.., command] if words.len() == 6 && command.text.starts_with('/') => {
+                let text = "expected the fields alone, without the command of a crontab's line";
+                return Err(command.fault(text));
+            }
+            [second, minute, hour, day, month, weekday] => {
+                (Some(second), [minute, hour, day, month, weekday])
+            }
+            [] => return Err(whole.fault(FIELDS)),
+            [_, _, _, _, _, sixth, ..] => {
+                let text = "there are no fields for years or the command of a crontab's line";
+                let fault = format!("{FIELDS}, not {}; {text}", words.len());
+                return Err(whole.after(*sixth).fault(fault));
+            }
+            _ => return Err(whole.fault(format!("{FIELDS}, not {}", words.len()))),
+        };
+        let mut cron = Cron {
+            seconds: seconds.map_or(Ok(1), |seconds| self.values(&SECOND, *seconds))?,
+            minutes: self.values(&MINUTE, *minute)?,
+            hours: self.values(&HOUR, *hour)? as u32,
+            days: 0,
+            days_before_last: 0,
+            nearest_workdays: 0,
+            months: self.values(&MONTH, *month)? as u16,
+            weekdays: 0,
+            nth_weekdays: [0; 6],
+            // As cron has it: `*/2` is a star, too.
+            either_day: !is_star(*day) && !is_star(*weekday),
+            follows_clock: [minute, hour]
+                .iter()
+                .any(|text| is_star(**text) || is_hashed_step(**text)),
+        };
+        for item in day.split(',') {
+            if !day_item(item, &mut cron)? {
+                cron.days |= self.item(&DAY, item)? as u32;
+            }
+        }
+        for item in weekday.split(',') {
+            if !weekday_item(item, &mut cron)? {
+                cron.weekdays |= weekdays(self.item(&WEEKDAY, item)?);
+            }
+        }
+        warnings::fields(&cron, *day, *weekday, &mut self.warnings);
+        Ok(cron)
+    }
+
+    fn values(&mut self, field: &Field, text: Piece<'_>) -> Result<u64, Fault> {
+        text.split(',').try_fold(0, |values, item| Ok(values | self.item(field, item)?))
+    }
+
+    /// The values of one item of a list: bit n for value n.
+    fn item(&mut self, field: &Field, item: Piece<'_>) -> Result<u64, Fault> {
+        let (base, step) = match item.split_once('/') {
+            Some((base, step)) => (base, Some(step)),
+            None => (item, None),
+        };
+        let size = field.around;
+        let by = match step.map(|step| (step, number(step))) {
+            None => 1,
+            Some((_, Some(by))) if by > 0 => by,
+            Some((step, _)) => return Err(step.expected("a step from 1, as in */5")),
+        };
+        let any = matches!(base.text, "*" | "?");
+        let (first, last) = if any {
+            if base.text == "?" && !matches!(field.most, 7 | 31) {
+                return Err(item.fault(format!("? is for days; expected {} or *", field.expect)));
+            }
+            (field.least, field.least + size - 1)
+        } else if let Some(range) = after_h(base) {
+            self.hashed(field, range, step.is_some().then_some(by))?
+        } else if let Some((first, last)) = base.split_once('-') {
+            let (first, last) = (value(field, first)?, value(field, last)?);
+            (first, if last < first { last + size } else { last })
+        } else {
+            let first = value(field, base)?;
+            (first, if step.is_some() { field.most } else { first })
+        };
+        if any && !size.is_multiple_of(by) {
+            self.warnings.push(warnings::uneven(field, item, by));
+        }
+        let values = (first..=last).step_by(usize::from(by));
+        let bit = |value: u8| if value > field.most { value - size } else { value };
+        Ok(values.fold(0, |values, value| values | 1 << bit(value)))
+    }
+
+    /// `H`, `H(0-29)`, and both with a step: a value that the job's name decides, so that many
+    /// jobs are spread.
+    fn hashed(
+        &mut self,
+        field: &Field,
+        range: Piece<'_>,
+        step: Option<u8>,
+    ) -> Result<(u8, u8), Fault> {
+        let (first, last) = if range.text.is_empty() {
+            (field.least, field.most_hashed)
+        } else {
+            let inner = range.strip_start("(").and_then(|range| range.strip_end(")"));
+            let bounds = inner.and_then(|inner| inner.split_once('-'));
+            let (first, last) = bounds.ok_or_else(|| range.expected("H or H(FIRST-LAST)"))?;
+            let (first, last) = (value(field, first)?, value(field, last)?);
+            if first > last {
+                return Err(range.fault("expected the smaller value first"));
+            }
+            (first, last)
+        };
+        self.uses_name = true;
+        let choices = (last - first + 1).min(step.unwrap_or(u8::MAX));
+        let chosen = first + spread(self.job, field.name, choices.into()) as u8;
+        Ok((chosen, if step.is_some() { last } else { chosen }))
+    }
+}
+
+/// `L`, `L-3`, `15W` and `LW`; `false` when the item is none of them.
+fn day_item(item: Piece<'_>, cron: &mut Cron) -> Result<bool, Fault> {
+    if item.is("L") {
+        cron.days_before_last |= 1;
+    } else if item.is("LW") || item.is("WL") {
+        cron.nearest_workdays |= 1;
+    } else if let Some(before) = item.strip_start("L-") {
+        let before = number(before).filter(|before| (1..=30).contains(before));
+        cron.days_before_last |=
+            1 << before.ok_or_else(|| item.expected("L-1 to L-30, days before the last"))?;
+    } else if let Some(day) = item.strip_end("W") {
+        cron.nearest_workdays |= 1 << value(&DAY, day)?;
+    } else {
+        return Ok(false);
+    }
+    Ok(true)
+}
+
+/// `FRI#2`, `FRI#L` and `FRIL`; `false` when the item is none of them.
+fn weekday_item(item: Piece<'_>, cron: &mut Cron) -> Result<bool, Fault> {
+    let (weekday, nth) = if let Some((weekday, nth)) = item.split_once('#') {
+        let which = number(nth).filter(|nth| (1..=5).contains(nth));
+        let which = which.map(|nth| usize::from(nth) - 1).or(nth.is("L").then_some(LAST));
+        (weekday, which.ok_or_else(|| nth.expected("#1 to #5 or #L, as in FRI#2"))?)
+    } else if let Some(weekday) = item.strip_end("L") {
+        if weekday.text.is_empty() {
+            return Err(item.fault("expected a weekday before L, as in FRIL, the last Friday"));
+        }
+        (weekday, LAST)
+    } else {
+        return Ok(false);
+    };
+    cron.nth_weekdays[nth] |= weekdays(1 << value(&WEEKDAY, weekday)?);
+    Ok(true)
+}
+
+/// Bits of weekdays, with Sunday once.
+fn weekdays(values: u64) -> u8 {
+    ((values | values >> 7) & 0x7f) as u8
+}
+
+fn is_star(text: Piece<'_>) -> bool {
+    text.text.starts_with(['*', '?'])
+}
+
+/// `H/15`, which is `*/15` that begins elsewhere.
+fn is_hashed_step(text: Piece<'_>) -> bool {
+    text.strip_start("H/").is_some()
+}
+
+/// What follows an `H` that is no part of a name.
+fn after_h(text: Piece<'_>) -> Option<Piece<'_>> {
+    text.strip_start("H").filter(|rest| rest.text.is_empty() || rest.text.starts_with('('))
+}
+
+/// One value of a field, by number or name.
+fn value(field: &Field, text: Piece<'_>) -> Result<u8, Fault> {
+    let named = (field.least..).zip(field.names).find(|(_, name)| text.is(name));
+    let value = named.map(|(value, _)| value).or_else(|| number(text));
+    value
+        .filter(|value| (field.least..=field.most).contains(value))
+        .ok_or_else(|| text.expected(field.expect))
+}
+
+/// A number in digits alone; what is too large for any field is 255.
+fn number(text: Piece<'_>) -> Option<u8> {
+    let digits = !text.text.is_empty() && text.text.bytes().all(|byte| byte.is_ascii_digit());
+    digits.then(|| text.text.parse().unwrap_or(u8::MAX))
+}

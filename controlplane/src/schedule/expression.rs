@@ -1,0 +1,135 @@
+//! From the text of a schedule to the schedule: cron's fields, nicknames, `@every` and `@at`.
+
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+
+use super::cron_parser::Reader;
+use super::recurrence::{Interval, Schedule};
+use super::text::{ExpressionError, Fault, Piece, Tidy};
+use crate::suggest::nearest;
+
+/// What a schedule's text is read for.
+#[derive(Clone, Copy, Debug)]
+pub struct Job<'a> {
+    /// Its name, which decides what `H` is.
+    pub name: &'a str,
+    /// Its time zone, for an instant without an offset.
+    pub zone: &'a TimeZone,
+    /// When `@every` begins.
+    pub since: Timestamp,
+}
+
+/// A schedule that has been read.
+#[derive(Debug)]
+pub struct Expression {
+    /// When the job is due.
+    pub schedule: Schedule,
+    /// Whether it has an `H`, which the job's name decides.
+    pub uses_name: bool,
+    /// What is right and often not meant, a sentence each.
+    pub warnings: Vec<String>,
+}
+
+/// Nicknames, and the fields that they stand for.
+const NICKNAMES: [(&str, &str); 7] = [
+    ("@yearly", "0 0 1 1 *"),
+    ("@annually", "0 0 1 1 *"),
+    ("@monthly", "0 0 1 * *"),
+    ("@weekly", "0 0 * * 0"),
+    ("@daily", "0 0 * * *"),
+    ("@midnight", "0 0 * * *"),
+    ("@hourly", "0 * * * *"),
+];
+
+const EVERY: &str = "whole seconds, minutes, hours or days, as in @every 90s or @every 1h30m";
+const AT: &str = "an instant, as in @at 2027-01-01T00:00:00Z";
+
+/// Longest time between two runs, in seconds: 100 years.
+const LONGEST: u64 = 36_525 * 86_400;
+
+impl Expression {
+    /// Reads a schedule as it was pasted.
+    ///
+    /// # Errors
+    /// With its place, the first thing that cannot be read.
+    pub fn parse(text: &str, job: Job<'_>) -> Result<Self, ExpressionError> {
+        let tidy = Tidy::new(text);
+        let mut reader = Reader { job: job.name, uses_name: false, warnings: Vec::new() };
+        match read(tidy.whole(), job, &mut reader) {
+            Ok(schedule) => {
+                Ok(Self { schedule, uses_name: reader.uses_name, warnings: reader.warnings })
+            }
+            Err(fault) => Err(tidy.locate(fault)),
+        }
+    }
+}
+
+fn read(whole: Piece<'_>, job: Job<'_>, reader: &mut Reader<'_>) -> Result<Schedule, Fault> {
+    let words = whole.words();
+    let Some(first) = words.first().filter(|first| first.text.starts_with('@')) else {
+        if let Some(zone) = words.first().filter(|word| word.text.contains("TZ=")) {
+            return Err(zone.fault("the time zone is no part of the schedule: give it beside it"));
+        }
+        return cron(&words, whole, reader);
+    };
+    let rest = whole.after(*first);
+    if first.is("@every") {
+        let period = seconds(rest).filter(|period| (1..=LONGEST).contains(period));
+        let period = period.ok_or_else(|| rest.expected(EVERY))?;
+        return Ok(Schedule::Every(Interval { period, since: job.since.as_second() }));
+    }
+    if first.is("@at") {
+        return instant(rest.text, job.zone).map(Schedule::At).ok_or_else(|| rest.expected(AT));
+    }
+    if first.is("@reboot") {
+        return Err(first.fault("@reboot is no time; expected fields or a nickname as @daily"));
+    }
+    let Some((_, fields)) = NICKNAMES.iter().find(|(name, _)| first.is(name)) else {
+        let names = NICKNAMES.iter().map(|(name, _)| *name).chain(["@every", "@at"]);
+        let meant = nearest(first.text, names).map(|name| format!("; did you mean {name}?"));
+        let text = "expected @yearly, @monthly, @weekly, @daily, @hourly, @every or @at, not";
+        let meant = meant.unwrap_or_default();
+        return Err(first.fault(format!("{text} '{}'{meant}", first.text)));
+    };
+    if !rest.text.is_empty() {
+        return Err(rest.fault(format!("expected nothing after {}", first.text)));
+    }
+    let fields = Tidy::new(fields);
+    cron(&fields.whole().words(), fields.whole(), reader)
+}
+
+fn cron(words: &[Piece<'_>], whole: Piece<'_>, reader: &mut Reader<'_>) -> Result<Schedule, Fault> {
+    let cron = reader.cron(words, whole)?;
+    if cron.has_days() {
+        return Ok(Schedule::Cron(cron));
+    }
+    reader.warnings = vec!["it never runs, because none of its months has this day".into()];
+    Ok(Schedule::Never)
+}
+
+/// An RFC 3339 instant, or a time of the zone's clock: the first of two, and what follows a gap.
+pub fn instant(text: &str, zone: &TimeZone) -> Option<Timestamp> {
+    let with_offset = text.parse::<Timestamp>().ok();
+    with_offset.or_else(|| zone.to_timestamp(text.parse::<DateTime>().ok()?).ok())
+}
+
+/// `1h30m`: numbers with their units.
+fn seconds(text: Piece<'_>) -> Option<u64> {
+    let (mut rest, mut total) = (text.text, 0u64);
+    while !rest.is_empty() {
+        let digits = rest.find(|c: char| !c.is_ascii_digit())?;
+        let (number, after) = rest.split_at(digits);
+        let unit = after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len());
+        let unit_seconds = match after[..unit].trim() {
+            "s" | "S" => 1,
+            "m" | "M" => 60,
+            "h" | "H" => 3_600,
+            "d" | "D" => 86_400,
+            _ => return None,
+        };
+        total = total.checked_add(number.parse::<u64>().ok()?.checked_mul(unit_seconds)?)?;
+        rest = &after[unit..];
+    }
+    Some(total)
+}

@@ -1,0 +1,32 @@
+//! What a job asks for and when it is due: job specs, cron expressions, time zones and graphs.
+//!
+//! Plain values and computation. `resources` reads documents into these types, and `jobs` runs them.
+
+pub(crate) mod cron;
+pub(crate) mod cron_fields;
+pub(crate) mod cron_parser;
+pub(crate) mod dag;
+pub(crate) mod expression;
+pub(crate) mod launch;
+pub(crate) mod recurrence;
+pub(crate) mod spec;
+pub(crate) mod spread;
+pub(crate) mod text;
+pub(crate) mod trigger_rule;
+pub(crate) mod warnings;
+pub(crate) mod zone;
+
+pub use cron::Cron;
+pub use dag::{Dag, DagError, DagRun, Node, NodeId, Step};
+pub use expression::{Expression, Job, instant};
+pub use launch::{ConcurrencyPolicy, Decision, Dropped, LaunchPolicy, Launches, MissedRuns};
+pub use recurrence::{Interval, Schedule};
+pub use spec::{
+    Action, CommandSpec, Delivery, HistoryLimits, HttpSpec, JobName, JobSpec, Limits, Placement,
+    Retries, Strategy, Target, Url,
+};
+pub use spread::jitter;
+pub use text::ExpressionError;
+pub use trigger_rule::{Outcome, TriggerRule, Upstream, Verdict};
+pub use warnings::clock_warnings;
+pub use zone::{zone, zone_names};

@@ -1,0 +1,325 @@
+//! What a job asks for, as plain values: a ScheduledJob that has been read.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Uri;
+use hyper::http::uri::Scheme;
+use jiff::tz::TimeZone;
+use serde::{Deserialize, Serialize};
+
+use super::launch::LaunchPolicy;
+use super::spread::spread;
+use super::trigger_rule::TriggerRule;
+
+/// A job as people call it: `backup`, or `ops/backup` in another namespace than `default`.
+pub type JobName = Arc<str>;
+
+/// What a job asks for.
+#[derive(Clone, Debug, PartialEq)]
+pub struct JobSpec {
+    /// Who it is.
+    pub name: JobName,
+    /// When it is due; none where it follows other jobs.
+    pub schedule: Option<String>,
+    /// Whose clock counts.
+    pub zone: TimeZone,
+    /// Which of its runs start.
+    pub policy: LaunchPolicy,
+    /// Whether nothing is due for now.
+    pub suspended: bool,
+    /// What a run does.
+    pub action: Action,
+    /// What holds when a node dies during a run.
+    pub delivery: Delivery,
+    /// How long one try may take.
+    pub timeout: Option<Duration>,
+    /// What happens after a failure.
+    pub retries: Retries,
+    /// Jobs that it follows.
+    pub depends_on: Vec<JobName>,
+    /// How those must have ended.
+    pub rule: TriggerRule,
+    /// Runs that are remembered.
+    pub history: HistoryLimits,
+    /// One run for each of them, where there are some.
+    pub items: Vec<String>,
+    /// Where and when its tries get a place.
+    pub placement: Placement,
+}
+
+/// Where and when tries get a place.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Placement {
+    /// Labels that a worker must have.
+    pub labels: Vec<(String, String)>,
+    /// How one of several workers is chosen.
+    pub strategy: Strategy,
+    /// Who has more comes first where there is no place for all.
+    pub priority: i32,
+}
+
+/// How one of several workers is chosen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Strategy {
+    /// The one with the most room, so that the loss of one harms few.
+    #[default]
+    Spread,
+    /// The one with the least room that is enough, so that large jobs find a place, too.
+    Fit,
+}
+
+/// What a run does.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Action {
+    /// Runs a program.
+    Command(CommandSpec),
+    /// Sends a request.
+    Http(HttpSpec),
+}
+
+/// A program.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CommandSpec {
+    /// Itself and its arguments; at least one.
+    pub argv: Vec<String>,
+    /// Added to its environment.
+    pub env: Vec<(String, String)>,
+    /// Where it starts.
+    pub directory: Option<String>,
+    /// As whom it runs.
+    pub user: Option<String>,
+    /// What it may use, with all that it starts.
+    pub limits: Limits,
+}
+
+/// What a program may use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Limits {
+    /// Thousandths of a processor.
+    pub cpu: Option<u32>,
+    /// Bytes.
+    pub memory: Option<u64>,
+    /// Processes and threads at a time.
+    pub processes: Option<u32>,
+}
+
+/// A request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HttpSpec {
+    /// The method.
+    pub method: String,
+    /// Where it goes.
+    pub url: Url,
+    /// Header fields beside Host and Content-Length.
+    pub headers: Vec<(String, String)>,
+    /// The content.
+    pub body: String,
+}
+
+/// An `http://` or `https://` URL that can be called.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Url {
+    /// Whom to connect to.
+    pub target: Target,
+    /// Whether it speaks TLS.
+    pub is_secured: bool,
+    /// For the field Host.
+    pub authority: String,
+    /// Path and query.
+    pub path: String,
+}
+
+/// Whom to connect to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Target {
+    /// A server.
+    Address(SocketAddr),
+    /// A server whose address the system finds by its name.
+    Name(String, u16),
+    /// This node's own HTTP port, or one of its Gateways'.
+    OwnPort(Option<u16>),
+}
+
+/// What holds when a node dies during a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Delivery {
+    /// It runs again.
+    #[default]
+    AtLeastOnce,
+    /// It does not, and nobody knows how it ended.
+    AtMostOnce,
+}
+
+/// What happens after a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Retries {
+    /// How often it is tried again.
+    pub limit: u32,
+    /// The first wait.
+    pub backoff: Duration,
+    /// The longest.
+    pub max_backoff: Duration,
+}
+
+/// How many ended runs are remembered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistoryLimits {
+    /// Of those that have succeeded.
+    pub succeeded: usize,
+    /// Of all others.
+    pub failed: usize,
+}
+
+impl JobSpec {
+    /// What it takes in memory, about.
+    pub(crate) fn bytes(&self) -> usize {
+        /// Of a text without its letters, and of what the allocator adds.
+        const TEXT: usize = size_of::<String>() + 16;
+        let texts = |all: &[String]| all.iter().map(|text| TEXT + text.len()).sum::<usize>();
+        let pairs = |all: &[(String, String)]| -> usize {
+            all.iter().map(|(name, value)| 2 * TEXT + name.len() + value.len()).sum()
+        };
+        let action = match &self.action {
+            Action::Command(command) => texts(&command.argv) + pairs(&command.env),
+            Action::Http(http) => http.body.len() + http.url.path.len() + pairs(&http.headers),
+        };
+        let names: usize = self.depends_on.iter().map(|name| TEXT + name.len()).sum();
+        size_of::<Self>() + action + names + texts(&self.items) + pairs(&self.placement.labels)
+    }
+}
+
+impl Default for Retries {
+    fn default() -> Self {
+        let (backoff, max_backoff) = (Duration::from_secs(10), Duration::from_secs(360));
+        Self { limit: 0, backoff, max_backoff }
+    }
+}
+
+impl Default for HistoryLimits {
+    fn default() -> Self {
+        Self { succeeded: 3, failed: 1 }
+    }
+}
+
+impl Retries {
+    /// How long a run waits after its first, second and further failure. `salt` spreads many that
+    /// fail together.
+    #[must_use]
+    pub fn wait_after(&self, failures: u32, salt: &str) -> Duration {
+        let doubled = 1u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX);
+        let wait = self.backoff.saturating_mul(doubled).min(self.max_backoff);
+        let tenth = u64::try_from(wait.as_millis() / 10).unwrap_or(u64::MAX - 1);
+        wait + Duration::from_millis(spread(salt, "retry", tenth + 1))
+    }
+}
+
+impl Url {
+    /// Reads a URL. A name after `http://` is one of this node's own routes, unless it is to be
+    /// called directly.
+    ///
+    /// # Errors
+    /// What was expected instead.
+    pub fn parse(text: &str, direct: bool) -> Result<Self, String> {
+        let expected = || {
+            let shown = text.escape_debug();
+            format!("expected a URL, as in http://10.0.0.7:9000/tick, not '{shown}'")
+        };
+        let uri: Uri = text.parse().map_err(|_| expected())?;
+        let is_secured = match uri.scheme() {
+            Some(scheme) if *scheme == Scheme::HTTP => false,
+            Some(scheme) if *scheme == Scheme::HTTPS => true,
+            _ => return Err(expected()),
+        };
+        let authority = uri.authority().ok_or_else(expected)?;
+        if authority.as_str().contains('@') {
+            return Err(
+                "credentials in a URL are not sent; use headers: {Authorization: ...}".into()
+            );
+        }
+        let (host, port) = (authority.host(), authority.port_u16());
+        if port == Some(0) || port.is_none() && authority.as_str().len() != host.len() {
+            return Err(expected());
+        }
+        let usual = port.unwrap_or(if is_secured { 443 } else { 80 });
+        let host = host.trim_matches(['[', ']']);
+        let target = match host.parse::<IpAddr>() {
+            Ok(ip) => Target::Address(SocketAddr::new(ip, usual)),
+            // RFC 6761 section 6.3.
+            Err(_) if host.eq_ignore_ascii_case("localhost") => {
+                Target::Address(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), usual))
+            }
+            Err(_) if is_secured || direct => Target::Name(host.to_owned(), usual),
+            Err(_) => Target::OwnPort(port),
+        };
+        let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+        Ok(Self { target, is_secured, authority: authority.to_string(), path })
+    }
+
+    /// The host as a certificate names it.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        let host = match self.authority.rsplit_once(':') {
+            Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
+            _ => &self.authority,
+        };
+        host.trim_matches(['[', ']'])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn where_requests_go() {
+        let address = |text: &str| Target::Address(text.parse().unwrap());
+        let name = |text: &str, port| Target::Name(text.into(), port);
+        for (url, expect) in [
+            ("http://10.0.0.7", Some((address("10.0.0.7:80"), "/"))),
+            ("http://[::1]:81/a?b=c#d", Some((address("[::1]:81"), "/a?b=c"))),
+            ("http://localhost:9/x", Some((address("127.0.0.1:9"), "/x"))),
+            ("http://shop.example.com/x", Some((Target::OwnPort(None), "/x"))),
+            ("http://shop.example.com:8000/", Some((Target::OwnPort(Some(8000)), "/"))),
+            ("https://10.0.0.7/", Some((address("10.0.0.7:443"), "/"))),
+            ("https://shop.example.com/", Some((name("shop.example.com", 443), "/"))),
+            ("https://shop.example.com:8443/", Some((name("shop.example.com", 8443), "/"))),
+            ("ftp://10.0.0.7/", None),
+            ("http://u:p@10.0.0.7/", None),
+            ("http://10.0.0.7:0/", None),
+            ("http://10.0.0.7:99999/", None),
+            ("http://", None),
+            ("10.0.0.7/x", None),
+            ("/x", None),
+            ("", None),
+        ] {
+            let read = Url::parse(url, false);
+            let seen = read.as_ref().ok().map(|url| (url.target.clone(), url.path.as_str()));
+            assert_eq!(seen, expect, "{url}: {read:?}");
+        }
+        let direct = Url::parse("http://shop.example.com/x", true).unwrap();
+        assert_eq!(direct.target, name("shop.example.com", 80));
+        for (url, host) in
+            [("https://[::1]:81/", "::1"), ("https://[::1]/", "::1"), ("https://a.b:1/", "a.b")]
+        {
+            assert_eq!(Url::parse(url, false).unwrap().host(), host);
+        }
+    }
+
+    #[test]
+    fn waits_double_up_to_the_longest() {
+        let retries = Retries { limit: 9, ..Retries::default() };
+        let waits = [1, 2, 3, 6, 7, 40].map(|failures| retries.wait_after(failures, "a#1"));
+        for (wait, least) in waits.into_iter().zip([10, 20, 40, 320, 360, 360]) {
+            let least = Duration::from_secs(least);
+            assert!((least..=least + least / 10).contains(&wait), "{waits:?}");
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! An expression as people paste it: what is meant is read, and each character keeps its place.
+//!
+//! Owns blanks, quotes and look-alikes of ASCII characters. What the words mean is for others.
+
+use std::fmt;
+
+/// Why an expression cannot be read. Who wrote it is to blame, and the text says what was expected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExpressionError {
+    /// The first character that is wrong, counted from 1.
+    pub column: usize,
+    /// How many characters are wrong; at least 1.
+    pub width: usize,
+    /// What was expected there.
+    pub text: String,
+}
+
+impl fmt::Display for ExpressionError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "column {}: {}", self.column, self.text)
+    }
+}
+
+impl std::error::Error for ExpressionError {}
+
+/// An expression in ASCII as far as that was meant.
+#[derive(Debug)]
+pub(crate) struct Tidy {
+    text: String,
+    /// The column that each byte of the text comes from, and where the text ends.
+    columns: Vec<usize>,
+}
+
+/// A part of a tidy text that knows where it stands.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Piece<'a> {
+    pub(crate) text: &'a str,
+    at: usize,
+}
+
+/// What is wrong with a piece.
+#[derive(Debug)]
+pub(crate) struct Fault {
+    at: usize,
+    len: usize,
+    text: String,
+}
+
+impl Tidy {
+    pub(crate) fn new(expression: &str) -> Self {
+        let characters = expression.chars().count();
+        let mut read: Vec<(usize, char)> = Vec::new();
+        for (n, c) in expression.chars().enumerate() {
+            if let Some(c) = meant(c) {
+                read.push((n + 1, c));
+            }
+        }
+        // `\*` is how a star is written where stars mean something else.
+        let escapes =
+            |at: usize| read[at].1 == '\\' && read.get(at + 1).is_some_and(|n| n.1 == '*');
+        let kept: Vec<_> = (0..read.len()).filter(|at| !escapes(*at)).map(|at| read[at]).collect();
+        let (mut text, mut columns) = (String::new(), Vec::new());
+        for (column, c) in without_quotes(&kept) {
+            text.push(*c);
+            columns.resize(text.len(), *column);
+        }
+        columns.push(columns.last().map_or(characters.max(1), |last| last + 1));
+        Self { text, columns }
+    }
+
+    pub(crate) fn whole(&self) -> Piece<'_> {
+        Piece { text: &self.text, at: 0 }
+    }
+
+    /// The fault, with its place in what was pasted.
+    pub(crate) fn locate(&self, fault: Fault) -> ExpressionError {
+        let column = self.columns[fault.at.min(self.text.len())];
+        let last = fault.at + fault.len.max(1) - 1;
+        let width = self.columns[last.min(self.text.len())].saturating_sub(column) + 1;
+        // What was pasted may hold anything; the message stays one line that can be printed.
+        let shown = |c: char| match c.is_control() {
+            true => c.escape_default().to_string(),
+            false => c.to_string(),
+        };
+        ExpressionError { column, width, text: fault.text.chars().map(shown).collect() }
+    }
+}
+
+impl<'a> Piece<'a> {
+    pub(crate) fn words(self) -> Vec<Piece<'a>> {
+        self.split(' ').filter(|word| !word.text.is_empty()).collect()
+    }
+
+    pub(crate) fn split(self, separator: char) -> impl Iterator<Item = Piece<'a>> {
+        let mut at = self.at;
+        self.text.split(separator).map(move |text| {
+            let piece = Piece { text, at };
+            at += text.len() + separator.len_utf8();
+            piece
+        })
+    }
+
+    pub(crate) fn split_once(self, separator: char) -> Option<(Piece<'a>, Piece<'a>)> {
+        let (before, after) = self.text.split_once(separator)?;
+        let next = self.at + before.len() + separator.len_utf8();
+        Some((Piece { text: before, at: self.at }, Piece { text: after, at: next }))
+    }
+
+    /// What follows a word, without the blanks around it.
+    pub(crate) fn after(self, word: Piece<'_>) -> Piece<'a> {
+        let from = word.at + word.text.len() - self.at;
+        let rest = &self.text[from..];
+        let blanks = rest.len() - rest.trim_start().len();
+        Piece { text: rest.trim(), at: self.at + from + blanks }
+    }
+
+    /// Without this at its end, whatever its case.
+    pub(crate) fn strip_end(self, end: &str) -> Option<Piece<'a>> {
+        let cut = self.text.len().checked_sub(end.len())?;
+        let (text, tail) = self.text.split_at_checked(cut)?;
+        tail.eq_ignore_ascii_case(end).then_some(Piece { text, at: self.at })
+    }
+
+    /// Without this at its beginning, whatever its case.
+    pub(crate) fn strip_start(self, start: &str) -> Option<Piece<'a>> {
+        let (head, text) = self.text.split_at_checked(start.len())?;
+        head.eq_ignore_ascii_case(start).then_some(Piece { text, at: self.at + start.len() })
+    }
+
+    pub(crate) fn is(self, word: &str) -> bool {
+        self.text.eq_ignore_ascii_case(word)
+    }
+
+    pub(crate) fn fault(self, text: impl Into<String>) -> Fault {
+        Fault { at: self.at, len: self.text.len(), text: text.into() }
+    }
+
+    /// `expected this, not 'that'`.
+    pub(crate) fn expected(self, what: &str) -> Fault {
+        match self.text {
+            "" => self.fault(format!("expected {what}")),
+            text => self.fault(format!("expected {what}, not '{text}'")),
+        }
+    }
+}
+
+/// The ASCII character that somebody meant, or none where nothing can be seen.
+fn meant(c: char) -> Option<char> {
+    match c {
+        '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => None,
+        _ if c.is_whitespace() => Some(' '),
+        '\u{2010}'..='\u{2015}' | '\u{2212}' => Some('-'),
+        '\u{2217}' | '\u{204e}' | '\u{22c6}' => Some('*'),
+        // The full-width forms stand in the order of ASCII.
+        '\u{ff01}'..='\u{ff5e}' => char::from_u32(u32::from(c) - 0xfee0),
+        _ => Some(c),
+    }
+}
+
+/// Without blanks at the ends and the quotes around the whole.
+fn without_quotes(mut read: &[(usize, char)]) -> &[(usize, char)] {
+    const QUOTES: &str = "\"'`\u{2018}\u{2019}\u{201a}\u{201c}\u{201d}\u{201e}\u{ab}\u{bb}";
+    loop {
+        match read {
+            [(_, ' '), rest @ ..] | [rest @ .., (_, ' ')] => read = rest,
+            [(_, first), rest @ .., (_, last)]
+                if QUOTES.contains(*first) && QUOTES.contains(*last) =>
+            {
+                read = rest;
+            }
+            _ => return read,
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Time zones by name, from the database that the binary carries: the same on every node.
+
+use std::sync::OnceLock;
+
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+
+use crate::suggest::nearest;
+
+/// Abbreviations that people take for zones.
+const ABBREVIATIONS: [(&str, &str); 16] = [
+    ("AEDT", "Australia/Sydney"),
+    ("AEST", "Australia/Sydney"),
+    ("AKST", "America/Anchorage"),
+    ("BST", "Europe/London"),
+    ("CDT", "America/Chicago"),
+    ("CEST", "Europe/Berlin"),
+    ("CST", "America/Chicago or Asia/Shanghai"),
+    ("EDT", "America/New_York"),
+    ("EEST", "Europe/Athens"),
+    ("IST", "Asia/Kolkata, Europe/Dublin or Asia/Jerusalem"),
+    ("JST", "Asia/Tokyo"),
+    ("KST", "Asia/Seoul"),
+    ("MDT", "America/Denver"),
+    ("PDT", "America/Los_Angeles"),
+    ("PST", "America/Los_Angeles"),
+    ("SGT", "Asia/Singapore"),
+];
+
+fn database() -> &'static TimeZoneDatabase {
+    static DATABASE: OnceLock<TimeZoneDatabase> = OnceLock::new();
+    DATABASE.get_or_init(TimeZoneDatabase::bundled)
+}
+
+/// A time zone by its IANA name, whatever its case.
+///
+/// # Errors
+/// What was expected, with the name that was probably meant.
+pub fn zone(name: &str) -> Result<TimeZone, String> {
+    let name = name.trim();
+    database().get(name).map_err(|_| {
+        let hint = meant(name).map(|zone| format!("; did you mean {zone}?")).unwrap_or_default();
+        let shown = name.escape_debug();
+        format!("expected a time zone, as in Europe/Berlin or UTC, not '{shown}'{hint}")
+    })
+}
+
+/// All names, in their order.
+pub fn zone_names() -> Vec<String> {
+    let mut names: Vec<_> = database().available().map(|name| name.to_string()).collect();
+    names.sort_unstable();
+    names
+}
+
+fn meant(name: &str) -> Option<String> {
+    if let Some((_, zone)) =
+        ABBREVIATIONS.iter().find(|(short, _)| name.eq_ignore_ascii_case(short))
+    {
+        return Some((*zone).into());
+    }
+    let (name, names) = (name.replace(' ', "_"), zone_names());
+    // A city without its continent is not close to the whole name.
+    let city =
+        |zone: &str| zone.rsplit('/').next().is_some_and(|city| city.eq_ignore_ascii_case(&name));
+    let by_city = names.iter().find(|zone| city(zone)).cloned();
+    by_city.or_else(|| nearest(&name, names.iter().map(String::as_str)).map(str::to_owned))
+}
