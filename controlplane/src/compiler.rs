@@ -8,7 +8,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::compile::{Overlap, ResolvedRoutes};
 use crate::configuration::ConfigState;
 use crate::load::{Loaded, Rejected, Sources, finish, read_sources};
-use crate::resources::{Diagnostic, Documents, FileParts, StoredDocuments, DocumentSet, JobDocuments};
+use crate::resources::{
+    Diagnostic, DocumentSet, Documents, FileParts, JobDocuments, StoredDocuments,
+};
 
 /// See the module's text.
 #[derive(Debug, Default)]

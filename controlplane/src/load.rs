@@ -17,13 +17,16 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
-use crate::compile::{BackendTls, ListenerCertificate, Overlap, ResolvedRoutes, backend_tls, certificates, compile, jobs, overlaps};
+use crate::compile::{
+    BackendTls, ListenerCertificate, Overlap, ResolvedRoutes, backend_tls, certificates, compile,
+    jobs, overlaps,
+};
 use crate::encoding::decode;
 use crate::example::Example;
 use crate::proxy_flag::{ProxyFlag, manifests};
-use crate::resources::{SourceText, Diagnostic, Documents, MAX_FILE, PROXY_FLAG, SourceLocation};
 use crate::resources::listed::ListedDocument;
 use crate::resources::model::{EndpointSlice, Id, Keyspace, Secret};
+use crate::resources::{Diagnostic, Documents, MAX_FILE, PROXY_FLAG, SourceLocation, SourceText};
 use crate::roster::Jobs;
 
 /// How long a pipe may take to give all that it has.

@@ -10,7 +10,10 @@ use crate::compiler::Compiler;
 use crate::configuration::{ConfigState, DocumentChange};
 use crate::load::{Rejected, finish};
 use crate::resources::listed::{MASK, has_mask};
-use crate::resources::{Diagnostic, Document, DocumentSet, Documents, JOB, Key, SourceLocation, SourceText, Stored, job_name};
+use crate::resources::{
+    Diagnostic, Document, DocumentSet, Documents, JOB, Key, SourceLocation, SourceText, Stored,
+    job_name,
+};
 
 /// A change that is right.
 #[derive(Debug)]

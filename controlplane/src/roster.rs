@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::resources::{JobDifference, JobDocuments, duration, read_spec};
-use crate::schedule::{Expression, Job, Schedule, Action, JobName, JobSpec, jitter, zone};
+use crate::schedule::{Action, Expression, Job, JobName, JobSpec, Schedule, jitter, zone};
 
 /// Which places a job takes: of programs, or of requests.
 pub(crate) fn kind(spec: &JobSpec) -> usize {

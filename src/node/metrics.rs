@@ -9,7 +9,7 @@ use controlplane::admin::exposition::Page;
 use controlplane::admin::loaded::RouteList;
 use controlplane::admin::{Router, Source};
 use controlplane::api::AdminToken;
-use controlplane::jobs::{self, Ending, Figures, JobService, Lateness};
+use controlplane::jobs::{Ending, Figures, JobService, Lateness};
 use controlplane::names::NameStats;
 use dataplane::driver::{DriverKind, Waker};
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestFigures};

@@ -12,7 +12,10 @@ use controlplane::configuration::ConfigState;
 use controlplane::jobs::{JobService, Jobs};
 use controlplane::names::Names;
 use controlplane::resources::model::Keyspace;
-use controlplane::{BackendTls, Compiler, ListedDocument, ListenerCertificate, Loaded, Summary, DocumentSource, LoadedDocuments};
+use controlplane::{
+    BackendTls, Compiler, DocumentSource, ListedDocument, ListenerCertificate, Loaded,
+    LoadedDocuments, Summary,
+};
 use dataplane::driver::Waker;
 use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogHandle};
 use dataplane::publish::{Publisher, UpdateError};

@@ -9,9 +9,9 @@ use controlplane::jobs::{self, JobService, Offer, ServiceOptions};
 use dataplane::shard::{RunState, ShardHandle};
 
 use crate::cli::args::ServeOptions;
-use crate::node::{data_dir, upstream_tls};
 use crate::node::listeners::Listeners;
 use crate::node::serve::{random, random_hex};
+use crate::node::{data_dir, upstream_tls};
 
 /// Programs that run at a time.
 const COMMANDS: u32 = 256;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 
-use controlplane::{DataPath, LoadedDocuments};
 use controlplane::configuration::ConfigState;
+use controlplane::{DataPath, LoadedDocuments};
 use dataplane::driver::Waker;
 use dataplane::shard::{RunState, ShardHandle};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};

@@ -15,7 +15,10 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
-use base::file::{BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId, Position, Salt, Scan, ScanEnd, Scanned};
+use base::file::{
+    BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId,
+    Position, Salt, Scan, ScanEnd, Scanned,
+};
 use base::time::UnixMs;
 
 use crate::now_ms;

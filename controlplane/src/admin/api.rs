@@ -11,7 +11,9 @@ use axum::routing::get;
 
 use super::routes::{QueryPairs, Refused, Routes, answer, json_text, refusal};
 use crate::admin::Role;
-use crate::api::{ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, MembersRequest, RollbackRequest};
+use crate::api::{
+    ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, MembersRequest, RollbackRequest,
+};
 use crate::jobs::{JobAnswer, JobList, JobRequest, OutputPart, RunList};
 use crate::resources::{MAX_FILE, kind_called, unknown_kind};
 use crate::service::ControlPlane;

@@ -12,7 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Role, Visitor};
 use crate::api::AdminToken;
-use crate::jobs::{JobAnswer, JobList, JobQueries, JobRefusal, JobRequest, JobService, Refused, RunId, RunList, WorkerList};
+use crate::jobs::{
+    JobAnswer, JobList, JobQueries, JobRefusal, JobRequest, JobService, Refused, RunId, RunList,
+    WorkerList,
+};
 use crate::service::ControlPlane;
 
 #[derive(Deserialize)]

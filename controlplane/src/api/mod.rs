@@ -16,7 +16,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use crate::configuration::AuditEntry;
-use crate::resources::{Diagnostic, SourceLocation, Key, SourceText};
+use crate::resources::{Diagnostic, Key, SourceLocation, SourceText};
 
 /// The header in which the command line names its user, for the audit log.
 pub(crate) const USER_HEADER: &str = "x-corelane-user";

@@ -7,7 +7,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use raft::now_ms;
-use raft::peer::{Caller, Identity, JoinToken, NodeKey, call_before_joining, fingerprint, is_cluster_at};
+use raft::peer::{
+    Caller, Identity, JoinToken, NodeKey, call_before_joining, fingerprint, is_cluster_at,
+};
 use serde::{Deserialize, Serialize};
 
 use super::NODES;

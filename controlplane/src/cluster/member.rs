@@ -6,22 +6,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use raft::{now_ms, Group, GroupStatus, NodeId, ProposeError};
-use raft::peer::{Authority, CallRefusal, Caller, Endpoint, JoinToken, Peer, Service, is_removed, time_for};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
+use raft::peer::{
+    Authority, CallRefusal, Caller, Endpoint, JoinToken, Peer, Service, is_removed, time_for,
+};
+use raft::{Group, GroupStatus, NodeId, ProposeError, now_ms};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{NODES, NodeStatus};
 use super::files::{Files, Saved};
 use super::join::JoinRequest;
 use super::machine::{Answer, Command, Replicated};
 use super::member_reports::{MemberReports, OwnState, Report, named, plain};
 use super::renewing_programs::RenewingPrograms;
+use super::{NODES, NodeStatus};
 use crate::cluster::{CertificateRequest, IssuedCertificate};
 
 /// Calls of one node to another. Numbers are part of the protocol.

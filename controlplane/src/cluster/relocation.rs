@@ -13,9 +13,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use raft::peer::{Caller, Peer};
 use raft::{GroupStatus, NodeId};
-use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::member::{LOCATE, Member, PING, SHORT, lock};

@@ -7,8 +7,8 @@
 //! The leader takes each step once all members have followed the last one, and the programs that renew
 //! their certificates there (see `renewing_programs`). A member that is off holds it up, and comes back in.
 
-use raft::{now_ms, GroupStatus, NodeId};
 use raft::peer::{Authority, NodeKey, VALID};
+use raft::{GroupStatus, NodeId, now_ms};
 
 use super::files::Saved;
 use super::machine::{Answer, Command, Trust};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use raft::{now_ms, GroupStatus, NodeId};
 use raft::peer::{Authority, Peer, is_removed};
+use raft::{GroupStatus, NodeId, now_ms};
 use tokio::runtime::Handle;
 
 use super::member::{AUTHORITIES, Member, REPORT, SHORT, lock};

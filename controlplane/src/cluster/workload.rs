@@ -3,9 +3,9 @@
 //! A workload makes its key itself and sends the public half. Its name is a SPIFFE ID
 //! (github.com/spiffe/spiffe, standards/SPIFFE-ID.md section 2).
 
-use raft::peer::{ANY_NODE, Authority, NodeKey, SPIFFE};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use raft::peer::{ANY_NODE, Authority, NodeKey, SPIFFE};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

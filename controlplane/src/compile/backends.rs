@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 
 use routing::config::input::Backend;
 
-use crate::resources::model::{BackendRef, EndpointSlice, Id, Model, ReferenceGrant, Service, TrafficPolicy};
+use crate::resources::model::{
+    BackendRef, EndpointSlice, Id, Model, ReferenceGrant, Service, TrafficPolicy,
+};
 use crate::resources::{Diagnostic, Known, Spanned};
 use crate::suggest::hint;
 

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::resources::{job_name, Diagnostic, Known};
 use crate::resources::model::{Id, Model, ScheduledJob};
+use crate::resources::{Diagnostic, Known, job_name};
 use crate::schedule::{Dag, DagError, JobSpec, Node};
 
 /// All jobs, if those that they follow are right.

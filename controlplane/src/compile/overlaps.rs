@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use routing::config::{CompiledConfig, RouteRow, RuleView};
 
-use crate::resources::{PROXY_FLAG, Diagnostic, Known, SourceLocation};
 use crate::resources::model::Id;
+use crate::resources::{Diagnostic, Known, PROXY_FLAG, SourceLocation};
 
 const KIND: &str = "HTTPRoute";
 

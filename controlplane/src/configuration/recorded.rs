@@ -8,8 +8,8 @@ use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::packed_map::{put_bytes, put_number, take_bytes, take_number};
-use crate::resources::{ReadOnce, Stored, Key, JOB};
 use crate::resources::set::serialized::{SerializedDocument, SerializedKey};
+use crate::resources::{JOB, Key, ReadOnce, Stored};
 use crate::short_text::{lengthen, shorten};
 
 /// What has become of one document.

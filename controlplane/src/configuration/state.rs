@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::audit::{Audit, AuditEntry, Writer};
 use super::recorded::{Recorded, RecordedList};
-use crate::resources::{Key, DocumentSet, ReadOnce, Stored};
+use crate::resources::{DocumentSet, Key, ReadOnce, Stored};
 
 /// Revisions that can be gone back to.
 const KEPT_REVISIONS: usize = 100;

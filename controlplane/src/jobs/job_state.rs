@@ -16,7 +16,10 @@ use tokio::time::{Instant, sleep};
 
 use super::conductor::Input;
 use super::outbox::{Outboxes, WAIT};
-use super::protocol::{ASK, CONTACT, Channel, Contact, FETCH, Fetch, OUTPUT, Orders, OutputWanted, Question, Refused, Reply};
+use super::protocol::{
+    ASK, CONTACT, Channel, Contact, FETCH, Fetch, OUTPUT, Orders, OutputWanted, Question, Refused,
+    Reply,
+};
 use super::replication::member::Member;
 use super::scheduler::Counts;
 use super::service::ServiceOptions;

@@ -9,13 +9,13 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{mpsc, Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
 use raft::peer::{Endpoint, Service, Services};
 use raft::{Group, Settings};
-use jiff::Timestamp;
 
 use super::conductor::{Conductor, Input};
 use super::job_state::{Documents, Figures, JobState, REST, lock};

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::canonical::canonical;
-use super::{check, lookalikes, yaml};
 use super::diagnostic::{Diagnostic, SourceLocation};
 use super::kinds::{KINDS, kind};
 use super::listed::ListedDocument;
@@ -14,7 +13,8 @@ use super::lists::{self, members};
 use super::model::{self, Id, Model, Reader};
 use super::schema::Kind;
 use super::tree::{Entry, Mark, Node, Value};
-use crate::resources::{PROXY_FLAG, Document, JOB, JobDocuments, Key, job_name, split_name};
+use super::{check, lookalikes, yaml};
+use crate::resources::{Document, JOB, JobDocuments, Key, PROXY_FLAG, job_name, split_name};
 use crate::suggest::{hint, nearest};
 
 /// Kinds that the design has and this version lacks.

@@ -1,7 +1,7 @@
 //! Certificates for workloads, from the cluster's authority.
 
 use super::{ControlPlane, WriteError};
-use crate::cluster::{Cluster, AuthorityList, CertificateRequest, IssuedCertificate};
+use crate::cluster::{AuthorityList, CertificateRequest, Cluster, IssuedCertificate};
 use crate::configuration::Writer;
 
 impl ControlPlane {

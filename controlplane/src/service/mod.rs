@@ -14,10 +14,10 @@ mod loaded;
 mod nodes;
 mod views;
 
-use std::{fmt, io};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::{fmt, io};
 
 use raft::now_ms;
 use tokio::sync::watch;

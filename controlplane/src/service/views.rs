@@ -6,7 +6,10 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::ControlPlane;
-use crate::api::{Action, AuditEntry, Changes, DocumentEvent, DocumentList, History, HistoryEntry, Item, NodeStatus, Outcome, Status};
+use crate::api::{
+    Action, AuditEntry, Changes, DocumentEvent, DocumentList, History, HistoryEntry, Item,
+    NodeStatus, Outcome, Status,
+};
 use crate::cluster::Cluster;
 use crate::configuration::{ConfigState, DocumentAfter, DocumentChange, Revision};
 use crate::resources::listed::{mask_change, mask_document};

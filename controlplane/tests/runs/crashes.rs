@@ -7,8 +7,13 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use controlplane::jobs::{Cause, Change, Effect, Ending, FencingToken, Launch, Presence, RunId, Scheduler, State, WorkerId};
-use controlplane::schedule::{ConcurrencyPolicy, Delivery, HistoryLimits, JobName, JobSpec, MissedRuns};
+use controlplane::jobs::{
+    Cause, Change, Effect, Ending, FencingToken, Launch, Presence, RunId, Scheduler, State,
+    WorkerId,
+};
+use controlplane::schedule::{
+    ConcurrencyPolicy, Delivery, HistoryLimits, JobName, JobSpec, MissedRuns,
+};
 use fastrand::Rng;
 use jiff::{SignedDuration, Timestamp};
 

@@ -2,8 +2,12 @@
 
 use std::sync::Arc;
 
-use controlplane::jobs::{Effect, Ending, FencingToken, Presence, RunId, Scheduler, State, WorkerId};
-use controlplane::schedule::{ConcurrencyPolicy, Delivery, HistoryLimits, JobSpec, MissedRuns, TriggerRule};
+use controlplane::jobs::{
+    Effect, Ending, FencingToken, Presence, RunId, Scheduler, State, WorkerId,
+};
+use controlplane::schedule::{
+    ConcurrencyPolicy, Delivery, HistoryLimits, JobSpec, MissedRuns, TriggerRule,
+};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 

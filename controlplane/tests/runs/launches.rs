@@ -1,6 +1,8 @@
 //! One job: overlap, missed runs, deadlines, delays, and a clock that jumps.
 
-use controlplane::schedule::{ConcurrencyPolicy, Decision, Dropped, LaunchPolicy, Launches, MissedRuns, Schedule, jitter};
+use controlplane::schedule::{
+    ConcurrencyPolicy, Decision, Dropped, LaunchPolicy, Launches, MissedRuns, Schedule, jitter,
+};
 use fastrand::Rng;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};

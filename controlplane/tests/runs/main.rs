@@ -11,7 +11,10 @@ mod places;
 mod trigger_rules;
 
 use controlplane::jobs::Offer;
-use controlplane::schedule::{Action, CommandSpec, Delivery, Expression, HistoryLimits, Job, JobSpec, LaunchPolicy, Limits, Placement, Retries, Schedule, TriggerRule, zone};
+use controlplane::schedule::{
+    Action, CommandSpec, Delivery, Expression, HistoryLimits, Job, JobSpec, LaunchPolicy, Limits,
+    Placement, Retries, Schedule, TriggerRule, zone,
+};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 

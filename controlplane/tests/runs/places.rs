@@ -1,6 +1,8 @@
 //! Where runs go, what happens when a worker is lost or drained, and jobs with several runs.
 
-use controlplane::jobs::{Effect, Ending, FencingToken, Offer, Presence, RunId, Scheduler, State, WorkerId};
+use controlplane::jobs::{
+    Effect, Ending, FencingToken, Offer, Presence, RunId, Scheduler, State, WorkerId,
+};
 use controlplane::schedule::{Action, ConcurrencyPolicy, Delivery, JobSpec, Strategy, TriggerRule};
 
 use super::decisions::{Script, minutely};

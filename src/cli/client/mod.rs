@@ -11,8 +11,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use controlplane::api::{Action, ApplyRequest, CallError, DeleteRequest, DocumentList, Fault, History, RollbackRequest, Status, Written};
-use controlplane::resources::{Key, Diagnostic, Places, document_keys, kind_called, unknown_kind};
+use controlplane::api::{
+    Action, ApplyRequest, CallError, DeleteRequest, DocumentList, Fault, History, RollbackRequest,
+    Status, Written,
+};
+use controlplane::resources::{Diagnostic, Key, Places, document_keys, kind_called, unknown_kind};
 
 use crate::cli::config::{described, say};
 pub(crate) use audit::{AuditOptions, audit};

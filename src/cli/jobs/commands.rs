@@ -2,7 +2,9 @@
 
 use clap::Args;
 use controlplane::api::{Client, jobs as client};
-use controlplane::jobs::{JobAnswer, JobList, JobRequest, JobStatus, RunList, RunStatus, WorkerList};
+use controlplane::jobs::{
+    JobAnswer, JobList, JobRequest, JobStatus, RunList, RunStatus, WorkerList,
+};
 use controlplane::table::table;
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;

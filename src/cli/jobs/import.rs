@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use controlplane::schedule;
 use controlplane::jobs::{self, ImportOptions, ImportSource};
+use controlplane::schedule;
 
 use crate::cli::config::say;
 

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft::peer::{CallRefusal, Caller, Endpoint, Peer, Service};
-use raft::{Group, GroupStatus, NodeId, ProposeError};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use raft::peer::{CallRefusal, Caller, Endpoint, Peer, Service};
+use raft::{Group, GroupStatus, NodeId, ProposeError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;

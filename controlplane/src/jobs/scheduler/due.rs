@@ -9,8 +9,8 @@ use super::{BUDGET, Scheduler, kind};
 use crate::jobs::finished_spans::FinishedSpans;
 use crate::jobs::state::{Change, JobRecord, State};
 use crate::roster::{Jobs, Outline};
-use crate::schedule::{Decision, Dropped, Launches, JobName};
 use crate::schedule::spread::spread;
+use crate::schedule::{Decision, Dropped, JobName, Launches};
 
 /// When to look at a job, and in which of the timetables: at once if nothing is known of it. None where it is
 /// never going to be due.

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 
 use super::Scheduler;
 use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
-use crate::schedule::{Dag, DagRun, Node, NodeId, Step, JobName, JobSpec, Outcome, Upstream};
+use crate::schedule::{Dag, DagRun, JobName, JobSpec, Node, NodeId, Outcome, Step, Upstream};
 
 /// A job with a schedule, and all that follow it.
 #[derive(Debug)]

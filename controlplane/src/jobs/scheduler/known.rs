@@ -7,7 +7,7 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 
 use super::Scheduler;
-use crate::schedule::{Expression, Job, Schedule, JobName, JobSpec};
+use crate::schedule::{Expression, Job, JobName, JobSpec, Schedule};
 
 /// Those that were not asked for since the last two ends of this time are forgotten.
 const KEPT: SignedDuration = SignedDuration::from_secs(30);

@@ -8,8 +8,8 @@ use jiff::{SignedDuration, Timestamp};
 use super::workers::kind;
 use super::{BUDGET, Scheduler};
 use crate::jobs::state::{Cause, Change, DroppedRun, Ending, Phase, Run, RunId};
-use crate::schedule::{Dropped, MissedRuns, JobName};
 use crate::schedule::launch::ON_TIME;
+use crate::schedule::{Dropped, JobName, MissedRuns};
 
 /// Runs of a schedule that wait at a time where all of them are wanted. The others are created later.
 const MOST_WAITING: usize = 100;

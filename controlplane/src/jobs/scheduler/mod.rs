@@ -36,10 +36,12 @@ use self::queue::{Queue, Turn};
 pub use self::reasons::{JobStatus, RunStatus, WorkerStatus};
 use self::watched::Watched;
 pub use self::workers::Offer;
-use self::workers::{kind, Need, Workers};
+use self::workers::{Need, Workers, kind};
 use super::scheduler::standby::Standby;
 use super::scheduler::timetable::Timetable;
-use super::state::{Cause, Change, DroppedRun, Ending, FencingToken, Part, Phase, Run, RunId, State, WorkerId};
+use super::state::{
+    Cause, Change, DroppedRun, Ending, FencingToken, Part, Phase, Run, RunId, State, WorkerId,
+};
 use crate::resources::JobDifference;
 use crate::roster::Jobs;
 use crate::schedule::{ConcurrencyPolicy, Decision, Delivery, JobName, JobSpec};

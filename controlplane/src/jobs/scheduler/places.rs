@@ -9,7 +9,9 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::workers::{Need, Worker};
 use super::{Effect, LATE, Launch, Offer, Scheduler, Try};
-use crate::jobs::state::{Cause, Change, Destination, Ending, FencingToken, Phase, Run, RunId, WorkerId};
+use crate::jobs::state::{
+    Cause, Change, Destination, Ending, FencingToken, Phase, Run, RunId, WorkerId,
+};
 use crate::schedule::Delivery;
 
 /// What a worker says of itself.

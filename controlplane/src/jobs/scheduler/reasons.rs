@@ -10,7 +10,7 @@ use super::Scheduler;
 use super::missed::is_new;
 use super::workers::{Need, Offer, kind};
 use crate::jobs::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
-use crate::schedule::{ConcurrencyPolicy, Dropped, MissedRuns, JobSpec};
+use crate::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns};
 
 /// A clock that goes back further is told of.
 const SET_BACK: SignedDuration = SignedDuration::from_secs(60);

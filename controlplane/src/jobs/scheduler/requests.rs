@@ -9,7 +9,7 @@ use super::graphs::Again;
 use super::workers::kind;
 use super::{RunStatus, Scheduler};
 use crate::jobs::state::{Cause, Change, Ending, RunId};
-use crate::schedule::{instant, ConcurrencyPolicy, JobName, JobSpec, Outcome};
+use crate::schedule::{ConcurrencyPolicy, JobName, JobSpec, Outcome, instant};
 use crate::suggest::hint;
 
 /// Runs that one backfill may ask for.

@@ -3,9 +3,9 @@
 //!
 //! A command enters its groups before it becomes its program, so that all it starts is in them.
 
-use std::{fs, io};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use crate::schedule::spec::Limits;
 

@@ -12,7 +12,11 @@ use crate::resources::formats::{bytes, duration, processors};
 use crate::resources::job_name;
 use crate::resources::tree::{Node, Value};
 use crate::schedule;
-use crate::schedule::{Action, CommandSpec, ConcurrencyPolicy, Delivery, Expression, HistoryLimits, HttpSpec, Job, JobName, JobSpec, LaunchPolicy, Limits, MissedRuns, Placement, Retries, Strategy, TriggerRule, Url};
+use crate::schedule::{
+    Action, CommandSpec, ConcurrencyPolicy, Delivery, Expression, HistoryLimits, HttpSpec, Job,
+    JobName, JobSpec, LaunchPolicy, Limits, MissedRuns, Placement, Retries, Strategy, TriggerRule,
+    Url,
+};
 
 /// What runs at which times.
 #[derive(Clone, Debug)]
