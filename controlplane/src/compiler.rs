@@ -5,7 +5,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::compile::{Overlap, ResolvedRoutes};
+use crate::compile::{Conflict, ResolvedRoutes};
 use crate::configuration::ConfigState;
 use crate::load::{Loaded, Rejected, Sources, finish, read_sources};
 use crate::resources::{
@@ -93,13 +93,13 @@ impl Compiler {
     ///
     /// # Errors
     /// All that is wrong, by document.
-    pub(crate) fn check(&self, documents: &DocumentSet) -> Result<Vec<Overlap>, Vec<Diagnostic>> {
+    pub(crate) fn check(&self, documents: &DocumentSet) -> Result<Vec<Conflict>, Vec<Diagnostic>> {
         let kept = &mut *self.kept();
         kept.checked = None;
         let loaded = compile(documents, 0, kept)?;
-        let overlaps = loaded.overlaps.clone();
+        let conflicts = loaded.conflicts.clone();
         kept.checked = Some(Checked { documents: documents.clone(), loaded });
-        Ok(overlaps)
+        Ok(conflicts)
     }
 
     /// What was checked last is not going to be served.

@@ -18,8 +18,8 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::compile::{
-    BackendTls, ListenerCertificate, Overlap, ResolvedRoutes, backend_tls, certificates, compile,
-    jobs, overlaps,
+    BackendTls, ListenerCertificate, Conflict, ResolvedRoutes, backend_tls, certificates, compile,
+    jobs, conflicts,
 };
 use crate::encoding::decode;
 use crate::example::Example;
@@ -64,7 +64,7 @@ pub struct Loaded {
     /// What has no effect, and was probably meant to have one.
     pub warnings: Vec<Diagnostic>,
     /// Routes that ask for the same requests. `warnings` has them, too.
-    pub(crate) overlaps: Vec<Overlap>,
+    pub(crate) conflicts: Vec<Conflict>,
     /// The documents that `--proxy` stands for.
     pub proxy: String,
     /// What listeners with TLS offer. Whether it does is still to be checked.
@@ -245,8 +245,8 @@ pub(crate) fn finish(
             let proxy_settings = model.proxy_settings.unwrap_or_default();
             let keyspace = model.keyspace.clone().unwrap_or_default();
             let (locations, proxy) = (EndpointLocations(model.slices.clone()), String::new());
-            let overlaps = overlaps(&config);
-            warnings.extend(overlaps.iter().filter_map(|overlap| overlap.warning(known)));
+            let conflicts = conflicts(model, &config);
+            warnings.extend(conflicts.iter().filter_map(|conflict| conflict.warning(known)));
             Ok(Loaded {
                 config,
                 example,
@@ -256,7 +256,7 @@ pub(crate) fn finish(
                 summary,
                 locations,
                 warnings,
-                overlaps,
+                conflicts,
                 proxy,
                 certificates,
                 backend_tls,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::compile::Overlap;
+use crate::compile::Conflict;
 use crate::compiler::Compiler;
 use crate::configuration::{ConfigState, DocumentChange};
 use crate::load::{Rejected, finish};
@@ -66,9 +66,9 @@ pub fn plan_apply(
             _ => changes.push(DocumentChange::to(key.clone(), text.clone())),
         }
     }
-    let overlaps = check_result(compiler, state, &changes)
+    let conflicts = check_result(compiler, state, &changes)
         .map_err(|error| explain(state, &keys, sources, error))?;
-    warnings.extend(overlaps.iter().filter_map(|overlap| overlap.warning(&known)));
+    warnings.extend(conflicts.iter().filter_map(|conflict| conflict.warning(&known)));
     Ok(Plan { changes, unchanged, warnings })
 }
 
@@ -161,7 +161,7 @@ fn check_result(
     compiler: &Compiler,
     state: &ConfigState,
     changes: &[DocumentChange],
-) -> Result<Vec<Overlap>, PlanError> {
+) -> Result<Vec<Conflict>, PlanError> {
     let documents = documents_after(state, changes);
     let bytes = documents.others().map(|(_, document)| document.text.len()).sum();
     for (what, bytes, most) in [

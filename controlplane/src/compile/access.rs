@@ -58,15 +58,3 @@ impl<'m> AccessRules<'m> {
         list.into_iter().cloned().collect()
     }
 }
-
-/// Warns of each policy for a whole namespace that leaves TCPRoutes of that namespace open.
-pub(crate) fn unprotected_tcp_routes(model: &Model) -> impl Iterator<Item = Diagnostic> {
-    model.access.iter().filter(|policy| policy.targets.is_none()).filter_map(|policy| {
-        let route = model.tcp_routes.iter().find(|it| it.id.namespace == policy.id.namespace)?;
-        let text = format!(
-            "AccessPolicy {} applies to HTTPRoutes only; TCPRoute {} accepts all clients",
-            policy.id, route.id
-        );
-        Some(Diagnostic::new(&policy.location, text))
-    })
-}

@@ -16,15 +16,16 @@ mod overlaps;
 mod resolved;
 mod routes;
 mod traffic;
+mod warnings;
 
 use std::collections::{HashMap, HashSet};
 
-pub(crate) use access::unprotected_tcp_routes;
+
 pub use backend_tls::BackendTls;
 pub(crate) use backend_tls::backend_tls;
 pub use certificates::ListenerCertificate;
 pub(crate) use certificates::certificates;
-pub(crate) use overlaps::{Overlap, overlaps};
+pub(crate) use warnings::{Conflict, conflicts};
 pub(crate) use resolved::ResolvedRoutes;
 
 use routing::config::input::{Backend, ConfigInput, Route};

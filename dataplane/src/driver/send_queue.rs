@@ -1,5 +1,7 @@
 //! The length of a socket's send queue. Uses `unsafe` because rustix has no wrapper for SIOCOUTQ.
 
+#![allow(unsafe_code)]
+
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Bytes that the kernel has accepted and the peer has not acknowledged; 0 after a reset.

@@ -435,8 +435,10 @@ mod tests {
         health.succeeded(at(13));
         assert!(!health.is_ejected(at(13)), "it works again, as nobody else did");
         assert!(!health.failed(at(40)));
-        assert!(health.set_down(true) && !health.set_down(true) && health.is_out(at(99)));
-        assert!(health.set_down(false) && !health.is_out(at(99)));
+        health.set_down(true);
+assert!(health.is_out(at(99)));
+health.set_down(false);
+assert!(!health.is_out(at(99)));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 
 use serde_json::Value;
 
-use super::tls::{LIMIT, indented, secret};
+use super::tls::{LIMIT, indented, path, secret};
 use support::certificates::Authority;
 use support::http_client::HttpClient;
 use support::http_node::{Folder, configured, counter, manifests};
@@ -58,7 +58,7 @@ fn listeners_and_identities_of_a_gateway() {
     ];
     let file = authority.folder.write("a.yaml", &manifests(&[server.addr], "", &more.join("---\n")));
     let log = authority.folder.path("access.log");
-    let _node = Node::start_with(configured(Options::driver("epoll").arg("--access-log").arg(&log), &file));
+    let _node = Node::start_with(configured(Options::driver("epoll").arg("--access-log").arg(path(&log)), &file));
     let status = |name: &str, host: &str| {
         let own = authority.issue("client", name);
         let mut curl = Command::new("curl");
@@ -77,7 +77,7 @@ fn listeners_and_identities_of_a_gateway() {
         let mut lines = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         lines.find(|line| line["status"] == 403)
     };
-    eventually("the denied request is logged", || denied().is_some());
+    eventually("the denied request is logged", LIMIT, || denied().is_some());
     let line = denied().expect("a line");
     let fields = ["route", "trace_id", "identity", "denied_by", "dry_run_denied_by"];
     assert_eq!(
@@ -138,10 +138,19 @@ fn health_checks_begin_with_the_proxy_header() {
         let spec = format!("{{targetRefs: [{{name: test}}], proxyProtocol: v1, healthCheck: {{type: {check}, timeout: 1m}}}}");
         let more = [tcp_route(free_address().port()), document("TrafficPolicy", "p", &spec)];
         let folder = Folder::new();
-        let file = folder.write("a.yaml", &manifests(&[server.addr], "", &more.join("---\n")));
+        let file = folder.write("a.yaml", &manifests(&[server.at], "", &more.join("---\n")));
         let _node = Node::start_with(configured(Options::driver("epoll"), &file));
         assert_eq!(received.recv_timeout(LIMIT).expect("a check"), expected);
     }
+}
+
+#[test]
+fn a_warning_names_tcp_routes_that_a_policy_leaves_open() {
+    let (folder, more) = (Folder::new(), [tcp_route(1_234), document("AccessPolicy", "all", "{}")]);
+    let file = folder.write("a.yaml", &manifests(&[free_address()], "", &more.join("---\n")));
+    let output = tools::run(Command::new(support::node::binary()).arg("validate").arg(file), LIMIT);
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+    assert!(output.status.success() && text.contains("TCPRoute default/t accepts all clients"), "{text}");
 }
 
 /// Sends a megabyte over TLS and closes without close_notify, as Python's `ssl` module does.
@@ -172,7 +181,7 @@ fn data_before_a_missing_close_notify_arrives(driver: &str) {
                   spec: {targetRefs: [{group: '', kind: Service, name: test}], \
                   validation: {hostname: localhost, wellKnownCACertificates: System}}\n";
     let text = manifests(&[address], "", &format!("{}---\n{policy}", tcp_route(port)));
-    let options = Options::driver(driver).arg("--upstream-ca").arg(authority.file());
+    let options = Options::driver(driver).arg("--upstream-ca").arg(path(&authority.file()));
     let node = Node::start_with(configured(options, &authority.folder.write("a.yaml", &text)));
     for address in [SocketAddr::from(([127, 0, 0, 1], port)), node.http[0]] {
         let mut client = TcpStream::connect(address).expect("a connection");

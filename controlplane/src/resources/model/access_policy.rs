@@ -4,7 +4,7 @@ use routing::config::access::{Access, AccessRule};
 use routing::config::route_path;
 
 use super::policy::targets;
-use super::{Id, Reader, SourceLocation, TargetRef};
+use super::{Id, Reader, TargetRef};
 use crate::resources::tree::{Node, Value};
 
 /// Who may ask for what.
@@ -12,15 +12,13 @@ use crate::resources::tree::{Node, Value};
 pub struct AccessPolicy {
     /// Who it is.
     pub id: Id,
-    /// Where its name stands.
-    pub location: SourceLocation,
     /// Whose requests it is for; none for all of its namespace.
     pub targets: Option<Vec<TargetRef>>,
     /// What it says.
     pub access: Access,
 }
 
-pub(super) fn read(id: Id, location: SourceLocation, document: &Node, reader: &mut Reader<'_>) -> AccessPolicy {
+pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> AccessPolicy {
     let spec = document.get("spec");
     let part = |name: &str| spec.and_then(|spec| spec.get(name));
     let rules = part("rules").map_or(&[][..], Node::items).iter().map(rule).collect();
@@ -31,7 +29,7 @@ pub(super) fn read(id: Id, location: SourceLocation, document: &Node, reader: &m
         is_dry_run: matches!(part("dryRun").map(|node| &node.value), Some(Value::Bool(true))),
     };
     let targets = part("targetRefs").map(|node| targets(node.items(), reader));
-    AccessPolicy { id, location, targets, access }
+    AccessPolicy { id, targets, access }
 }
 
 fn rule(node: &Node) -> AccessRule {

@@ -198,7 +198,7 @@ pub(super) fn read(
         "Secret" => Document::Secret(secret::read(id, location, document, reader)?.into()),
         "ReferenceGrant" => Document::Grant(reference_grant::read(id, document, reader).into()),
         "RateLimitPolicy" => Document::Policy(policy::read(id, document, reader).into()),
-        "AccessPolicy" => Document::Access(access_policy::read(id, location, document, reader).into()),
+        "AccessPolicy" => Document::Access(access_policy::read(id, document, reader).into()),
         "TrafficPolicy" => Document::Traffic(traffic_policy::read(id, document, reader).into()),
         "ProxySettings" => {
             Document::ProxySettings(proxy_settings::read(&id, &location, document, reader)?)

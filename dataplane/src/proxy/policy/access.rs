@@ -18,7 +18,7 @@ const LOG_TARGET: &str = "dataplane::proxy::access";
 
 impl HttpProxy {
     /// Rejects a request that a policy denies.
-    pub(crate) fn check_access(
+    pub(in crate::proxy) fn check_access(
         &mut self,
         client: &Client,
         rule: RuleId,

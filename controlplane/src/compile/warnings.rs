@@ -1,0 +1,39 @@
+//! Warnings that concern two documents. `apply` shows them only if it changes one of the two.
+
+use routing::config::CompiledConfig;
+
+use super::overlaps::{Overlap, overlaps};
+use crate::resources::model::{Id, Model};
+use crate::resources::{Diagnostic, Known};
+
+#[derive(Clone, Debug)]
+pub(crate) enum Conflict {
+    Overlap(Overlap),
+    /// An AccessPolicy for a whole namespace does not apply to a TCPRoute of that namespace.
+    UnprotectedTcpRoute { policy: Id, route: Id },
+}
+
+pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict> {
+    let policies = model.access.iter().filter(|policy| policy.targets.is_none());
+    let unprotected = policies.flat_map(|policy| {
+        let routes = model.tcp_routes.iter().filter(|it| it.id.namespace == policy.id.namespace);
+        routes.map(|it| Conflict::UnprotectedTcpRoute { policy: policy.id.clone(), route: it.id.clone() })
+    });
+    overlaps(config).into_iter().map(Conflict::Overlap).chain(unprotected).collect()
+}
+
+impl Conflict {
+    /// The warning, if one of the two documents is among the `known` ones.
+    pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
+        match self {
+            Self::Overlap(overlap) => overlap.warning(known),
+            Self::UnprotectedTcpRoute { policy, route } => {
+                let location = known.place("AccessPolicy", policy).or(known.place("TCPRoute", route))?;
+                let text = format!(
+                    "AccessPolicy {policy} applies to HTTPRoutes only; TCPRoute {route} accepts all clients"
+                );
+                Some(Diagnostic::new(location, text))
+            }
+        }
+    }
+}
