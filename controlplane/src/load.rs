@@ -18,8 +18,8 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::compile::{
-    BackendTls, ListenerCertificate, Conflict, ResolvedRoutes, backend_tls, certificates, compile,
-    jobs, conflicts,
+    BackendTls, Conflict, ListenerCertificate, ResolvedRoutes, backend_tls, certificates, compile,
+    conflicts, jobs,
 };
 use crate::encoding::decode;
 use crate::example::Example;

@@ -20,13 +20,12 @@ mod warnings;
 
 use std::collections::{HashMap, HashSet};
 
-
 pub use backend_tls::BackendTls;
 pub(crate) use backend_tls::backend_tls;
 pub use certificates::ListenerCertificate;
 pub(crate) use certificates::certificates;
-pub(crate) use warnings::{Conflict, conflicts};
 pub(crate) use resolved::ResolvedRoutes;
+pub(crate) use warnings::{Conflict, conflicts};
 
 use routing::config::input::{Backend, ConfigInput, Route};
 use routing::config::{CompiledConfig, MAX_CANDIDATES};
@@ -98,7 +97,8 @@ pub(crate) fn compile(
 /// Only backends of TCP routes get a PROXY header, so the health checks of others must send none.
 fn keep_proxy_protocol_for(tcp_routes: &[Route], backends: &mut [Backend]) {
     let rules = tcp_routes.iter().flat_map(|route| &route.rules);
-    let used: HashSet<usize> = rules.flat_map(|rule| &rule.backends).filter_map(|(_, it)| *it).collect();
+    let used: HashSet<usize> =
+        rules.flat_map(|rule| &rule.backends).filter_map(|(_, it)| *it).collect();
     for (index, backend) in backends.iter_mut().enumerate() {
         backend.announces = backend.announces.filter(|_| used.contains(&index));
     }

@@ -10,14 +10,20 @@ use crate::resources::{Diagnostic, Known};
 pub(crate) enum Conflict {
     Overlap(Overlap),
     /// An AccessPolicy for a whole namespace does not apply to a TCPRoute of that namespace.
-    UnprotectedTcpRoute { policy: Id, route: Id },
+    UnprotectedTcpRoute {
+        policy: Id,
+        route: Id,
+    },
 }
 
 pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict> {
     let policies = model.access.iter().filter(|policy| policy.targets.is_none());
     let unprotected = policies.flat_map(|policy| {
         let routes = model.tcp_routes.iter().filter(|it| it.id.namespace == policy.id.namespace);
-        routes.map(|it| Conflict::UnprotectedTcpRoute { policy: policy.id.clone(), route: it.id.clone() })
+        routes.map(|it| Conflict::UnprotectedTcpRoute {
+            policy: policy.id.clone(),
+            route: it.id.clone(),
+        })
     });
     overlaps(config).into_iter().map(Conflict::Overlap).chain(unprotected).collect()
 }
@@ -28,7 +34,8 @@ impl Conflict {
         match self {
             Self::Overlap(overlap) => overlap.warning(known),
             Self::UnprotectedTcpRoute { policy, route } => {
-                let location = known.place("AccessPolicy", policy).or(known.place("TCPRoute", route))?;
+                let location =
+                    known.place("AccessPolicy", policy).or(known.place("TCPRoute", route))?;
                 let text = format!(
                     "AccessPolicy {policy} applies to HTTPRoutes only; TCPRoute {route} accepts all clients"
                 );

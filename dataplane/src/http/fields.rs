@@ -101,11 +101,7 @@ impl Fields {
     /// Like [`Fields::named`], without the lines that are not forwarded.
     pub fn forwarded(&self, bytes: &[u8], name: &[u8]) -> impl Iterator<Item = Span> {
         let same = move |field: &&Field| field.name.of(bytes).eq_ignore_ascii_case(name);
-        self.list
-            .iter()
-            .filter(same)
-            .filter(|one| !one.hop)
-            .map(|field| field.value)
+        self.list.iter().filter(same).filter(|one| !one.hop).map(|field| field.value)
     }
 
     /// What all lines of Connection name, as a list: for trailers, which come when the head has gone.

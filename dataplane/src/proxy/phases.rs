@@ -165,13 +165,7 @@ impl HttpProxy {
                     .ok_or_else(|| self.no_endpoint(backend))?,
             },
             None => {
-                return self.ask_phases(
-                    shard,
-                    client,
-                    (bytes, head),
-                    matched,
-                    heard,
-                );
+                return self.ask_phases(shard, client, (bytes, head), matched, heard);
             }
         };
         Ok(Next::Server(Destination { target, rewritten }))

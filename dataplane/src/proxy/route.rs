@@ -75,7 +75,8 @@ impl HttpProxy {
         let bytes = &source.bytes(cx.driver)[at..];
         if client.secured && client.identities.is_none() {
             let certificate = cx.driver.certificate(client.key);
-            client.identities = Some(certificate.into_iter().flat_map(crate::tls::identities).collect());
+            client.identities =
+                Some(certificate.into_iter().flat_map(crate::tls::identities).collect());
         }
         if client.exchange.is_none() {
             self.open(client, bytes, head);
@@ -189,10 +190,13 @@ impl HttpProxy {
             };
             self.log.begin(&mut line, &asked);
             let own_trace = self.traces.spans.is_on().then_some(&text[..]);
-            if let Some(id) = traces::received(&self.fields, bytes).map(traces::trace_id).or(own_trace) {
+            if let Some(id) =
+                traces::received(&self.fields, bytes).map(traces::trace_id).or(own_trace)
+            {
                 access_log::text_field(&mut line, b",\"trace_id\":\"", id);
             }
-            if let Some(identity) = client.identities.as_deref().and_then(access_log::main_identity) {
+            if let Some(identity) = client.identities.as_deref().and_then(access_log::main_identity)
+            {
                 access_log::text_field(&mut line, b",\"identity\":\"", identity.as_bytes());
             }
             exchange.record = line;

@@ -209,7 +209,8 @@ impl ErrorStreak {
 
     /// Load to add to the endpoint's own, which must be at most half of `u64::MAX`.
     pub fn penalty(&self, now: Nanos) -> u64 {
-        let applies = self.count >= Self::THRESHOLD && now.since(self.latest) < Self::PENALTY_DURATION;
+        let applies =
+            self.count >= Self::THRESHOLD && now.since(self.latest) < Self::PENALTY_DURATION;
         if applies { 1 << 63 } else { 0 }
     }
 }
@@ -436,9 +437,9 @@ mod tests {
         assert!(!health.is_ejected(at(13)), "it works again, as nobody else did");
         assert!(!health.failed(at(40)));
         health.set_down(true);
-assert!(health.is_out(at(99)));
-health.set_down(false);
-assert!(!health.is_out(at(99)));
+        assert!(health.is_out(at(99)));
+        health.set_down(false);
+        assert!(!health.is_out(at(99)));
     }
 
     #[test]

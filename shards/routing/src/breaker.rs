@@ -244,6 +244,4 @@ mod tests {
         (0..3).for_each(|_| assert_eq!(breaker.note(&trip, true, Nanos(1)), None));
         assert_eq!(breaker.note(&trip, true, Nanos(SPAN.0 + 2)), None);
     }
-
-    
 }

@@ -42,7 +42,9 @@ fn any_port() -> SocketAddr {
 fn listeners_and_identities_of_a_gateway() {
     let (authority, server, port) = (Authority::new(), Upstream::start(), free_address().port());
     let listener = |name| {
-        format!("{{name: {name}, hostname: {name}.test, port: {port}, protocol: HTTPS, tls: {{certificateRefs: [{{name: a}}]}}}}")
+        format!(
+            "{{name: {name}, hostname: {name}.test, port: {port}, protocol: HTTPS, tls: {{certificateRefs: [{{name: a}}]}}}}"
+        )
     };
     let clients = "{frontend: {default: {validation: {caCertificateRefs: [{name: clients}]}}}}";
     let gateway = format!("{{tls: {clients}, listeners: [{}, {}]}}", listener("a"), listener("b"));
@@ -56,16 +58,25 @@ fn listeners_and_identities_of_a_gateway() {
             indented(&authority.file())
         ),
     ];
-    let file = authority.folder.write("a.yaml", &manifests(&[server.addr], "", &more.join("---\n")));
+    let file =
+        authority.folder.write("a.yaml", &manifests(&[server.addr], "", &more.join("---\n")));
     let log = authority.folder.path("access.log");
-    let _node = Node::start_with(configured(Options::driver("epoll").arg("--access-log").arg(path(&log)), &file));
+    let _node = Node::start_with(configured(
+        Options::driver("epoll").arg("--access-log").arg(path(&log)),
+        &file,
+    ));
     let status = |name: &str, host: &str| {
         let own = authority.issue("client", name);
         let mut curl = Command::new("curl");
         curl.args(["-s", "-o/dev/null", "-w%{http_code}", "--cacert"]).arg(authority.file());
         curl.arg("--cert").arg(&own.certificate).arg("--key").arg(&own.key);
-        curl.arg(format!("-HHost: {host}")).arg(format!("-Htraceparent: 00-{TRACE}-00f067aa0ba902b7-01"));
-        curl.args(["--resolve", &format!("a.test:{port}:127.0.0.1"), &format!("https://a.test:{port}/bytes/0")]);
+        curl.arg(format!("-HHost: {host}"))
+            .arg(format!("-Htraceparent: 00-{TRACE}-00f067aa0ba902b7-01"));
+        curl.args([
+            "--resolve",
+            &format!("a.test:{port}:127.0.0.1"),
+            &format!("https://a.test:{port}/bytes/0"),
+        ]);
         String::from_utf8(tools::run(&mut curl, LIMIT).stdout).expect("a status")
     };
     assert_eq!(status("x.ops.example", "a.test"), "200");
@@ -91,7 +102,8 @@ fn routes_match_the_headers_of_trusted_proxies_only() {
     let (server, folder) = (Upstream::start(), Folder::new());
     let rule = "{rules: [{matches: [{headers: [{name: X-Forwarded-Proto, value: http}]}], \
                 filters: [{type: RequestRedirect, requestRedirect: {scheme: https}}]}]}";
-    let file = folder.write("a.yaml", &manifests(&[server.addr], "", &document("HTTPRoute", "up", rule)));
+    let file =
+        folder.write("a.yaml", &manifests(&[server.addr], "", &document("HTTPRoute", "up", rule)));
     for (trusted, expected) in [("127.0.0.1", 302), ("192.0.2.1", 200)] {
         let options = Options::driver("epoll").arg("--trusted-proxy").arg(trusted);
         let node = Node::start_with(configured(options, &file));
@@ -103,7 +115,8 @@ fn routes_match_the_headers_of_trusted_proxies_only() {
 
 #[test]
 fn fast_errors_attract_no_traffic() {
-    let (good, bad, folder) = (Upstream::start(), Upstream::with(any_port(), failing), Folder::new());
+    let (good, bad, folder) =
+        (Upstream::start(), Upstream::with(any_port(), failing), Folder::new());
     let node = Node::start_with(configured(
         Options::driver("epoll"),
         &folder.write("a.yaml", &manifests(&[good.addr, bad.addr], "", "")),
@@ -118,9 +131,12 @@ fn fast_errors_attract_no_traffic() {
 fn an_open_circuit_has_a_metric() {
     let (bad, folder) = (Upstream::with(any_port(), failing), Folder::new());
     let spec = "{targetRefs: [{name: test}], circuitBreaker: {errorPercent: 50, minRequests: 1}}";
-    let file = folder.write("a.yaml", &manifests(&[bad.addr], "", &document("TrafficPolicy", "p", spec)));
+    let file =
+        folder.write("a.yaml", &manifests(&[bad.addr], "", &document("TrafficPolicy", "p", spec)));
     let node = Node::start_with(configured(Options::driver("epoll"), &file));
-    let open = || counter(&node, "corelane_service_circuit_breaker_open", &["service=\"default/test:80\""]);
+    let open = || {
+        counter(&node, "corelane_service_circuit_breaker_open", &["service=\"default/test:80\""])
+    };
     assert_eq!(open(), 0);
     assert_eq!(HttpClient::connect(node.http[0]).get("/").status, 500);
     assert_eq!(open(), 1);
@@ -135,7 +151,9 @@ fn health_checks_begin_with_the_proxy_header() {
             let _ = stream.take(expected.len() as u64).read_to_string(&mut text);
             let _ = sender.send(text);
         });
-        let spec = format!("{{targetRefs: [{{name: test}}], proxyProtocol: v1, healthCheck: {{type: {check}, timeout: 1m}}}}");
+        let spec = format!(
+            "{{targetRefs: [{{name: test}}], proxyProtocol: v1, healthCheck: {{type: {check}, timeout: 1m}}}}"
+        );
         let more = [tcp_route(free_address().port()), document("TrafficPolicy", "p", &spec)];
         let folder = Folder::new();
         let file = folder.write("a.yaml", &manifests(&[server.at], "", &more.join("---\n")));
@@ -150,7 +168,10 @@ fn a_warning_names_tcp_routes_that_a_policy_leaves_open() {
     let file = folder.write("a.yaml", &manifests(&[free_address()], "", &more.join("---\n")));
     let output = tools::run(Command::new(support::node::binary()).arg("validate").arg(file), LIMIT);
     let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
-    assert!(output.status.success() && text.contains("TCPRoute default/t accepts all clients"), "{text}");
+    assert!(
+        output.status.success() && text.contains("TCPRoute default/t accepts all clients"),
+        "{text}"
+    );
 }
 
 /// Sends a megabyte over TLS and closes without close_notify, as Python's `ssl` module does.
@@ -190,7 +211,9 @@ fn data_before_a_missing_close_notify_arrives(driver: &str) {
         let (mut buffer, mut body_bytes) = ([0; 16 << 10], 0);
         let end = loop {
             match client.read(&mut buffer) {
-                Ok(len @ 1..) => body_bytes += buffer[..len].iter().filter(|it| **it == b'#').count(),
+                Ok(len @ 1..) => {
+                    body_bytes += buffer[..len].iter().filter(|it| **it == b'#').count()
+                }
                 end => break end.map_err(|error| error.kind()),
             }
             std::thread::sleep(std::time::Duration::from_millis(2)); // fills the kernel's queue

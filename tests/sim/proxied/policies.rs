@@ -39,7 +39,10 @@ impl Scenario {
     fn draw(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let mut endpoints = vec![Endpoint::Healthy; rng.between(1, 3)];
-        let faults = [*rng.pick(&[Endpoint::Closes, Endpoint::RefusesConnections]), Endpoint::RefusesConnections];
+        let faults = [
+            *rng.pick(&[Endpoint::Closes, Endpoint::RefusesConnections]),
+            Endpoint::RefusesConnections,
+        ];
         for fault in faults.into_iter().take(rng.between(1, 2)) {
             endpoints.insert(rng.below(endpoints.len() + 1), fault);
         }
@@ -99,7 +102,11 @@ impl Scenario {
 
 /// Plays the endpoints for one round. `connections` maps links to endpoints. Returns whether
 /// anything happened.
-fn serve(scene: &mut Scene, endpoints: &[Endpoint], connections: &mut BTreeMap<usize, usize>) -> bool {
+fn serve(
+    scene: &mut Scene,
+    endpoints: &[Endpoint],
+    connections: &mut BTreeMap<usize, usize>,
+) -> bool {
     let mut has_worked = false;
     while let Some((link, to)) = { scene.0.net.borrow_mut().next_connect() } {
         let index = usize::from(to.port() - FIRST_PORT);
@@ -118,7 +125,9 @@ fn serve(scene: &mut Scene, endpoints: &[Endpoint], connections: &mut BTreeMap<u
         has_worked |= !request.is_empty();
         match endpoints[*index] {
             _ if request.is_empty() || state != Read::Open => return state == Read::Open,
-            Endpoint::Healthy => scene.write(*link, b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"),
+            Endpoint::Healthy => {
+                scene.write(*link, b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+            }
             _ => scene.0.net.borrow_mut().finish(*link),
         }
         true
@@ -142,7 +151,8 @@ fn policies_lose_no_request_that_succeeds_without_them() {
         }
         compared += 1;
         for set in 1..1 << fields.len() {
-            let policy: String = (0..).zip(fields).filter(|(n, _)| set >> n & 1 == 1).map(|(_, it)| it).collect();
+            let policy: String =
+                (0..).zip(fields).filter(|(n, _)| set >> n & 1 == 1).map(|(_, it)| it).collect();
             assert_eq!(scenario.failures(&policy), [""; 0], "{policy}{scenario:?}");
         }
     }

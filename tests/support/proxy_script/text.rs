@@ -202,7 +202,7 @@ fn reason(status: &str) -> &'static str {
         "504" => "Gateway Timeout",
         "505" => "HTTP Version Not Supported",
         "508" => "Loop Detected",
-        403 => "Forbidden",
+        "403" => "Forbidden",
         other => panic!("no answer of our own has the status {other}"),
     }
 }

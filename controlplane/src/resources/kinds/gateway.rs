@@ -74,7 +74,10 @@ static CLIENT_VALIDATION: &[Field] = &[optional(
         with_default(
             "mode",
             "AllowValidOnly",
-            FieldType::OneOf { supported: &["AllowValidOnly"], unsupported: &["AllowInsecureFallback"] },
+            FieldType::OneOf {
+                supported: &["AllowValidOnly"],
+                unsupported: &["AllowInsecureFallback"],
+            },
             "The handshake fails without a valid certificate.",
         ),
     ]),
@@ -91,7 +94,11 @@ static GATEWAY_TLS: &[Field] = &[
         "frontend",
         FieldType::Object(&[
             required("default", FieldType::Object(CLIENT_VALIDATION), "For all HTTPS listeners."),
-            optional("perPort", FieldType::List { of: &PORT_VALIDATION, least: 0 }, "Exceptions for single ports."),
+            optional(
+                "perPort",
+                FieldType::List { of: &PORT_VALIDATION, least: 0 },
+                "Exceptions for single ports.",
+            ),
         ]),
         "Client certificates for HTTPS listeners.",
     ),

@@ -81,7 +81,11 @@ fn certificate(n: usize, listener: &Node, reader: &mut Reader<'_>) -> Option<Cer
 }
 
 /// The name of the ConfigMap with the clients' CAs. `path` is the path of `validation`.
-fn client_authority(path: &str, validation: Option<&Node>, reader: &mut Reader<'_>) -> Option<Spanned<String>> {
+fn client_authority(
+    path: &str,
+    validation: Option<&Node>,
+    reader: &mut Reader<'_>,
+) -> Option<Spanned<String>> {
     let references = validation?.get("caCertificateRefs")?;
     if let [_, second, ..] = references.items() {
         let text = format!("{path}.caCertificateRefs[1]: one ConfigMap, which may have several");
@@ -103,7 +107,8 @@ impl FrontendTls {
         let validation = frontend.get("default").and_then(|it| it.get("validation"));
         let default = client_authority("spec.tls.frontend.default.validation", validation, reader);
         let items = frontend.get("perPort").map_or(&[][..], Node::items).iter().enumerate();
-        let numbers = items.clone().filter_map(|(n, it)| Some((n, it, it.get("port")?.whole()?.to_string())));
+        let numbers =
+            items.clone().filter_map(|(n, it)| Some((n, it, it.get("port")?.whole()?.to_string())));
         reader.ensure_unique("spec.tls.frontend.perPort", "port", numbers);
         let per_port = items.filter_map(|(n, item)| {
             let path = format!("spec.tls.frontend.perPort[{n}].tls.validation");
@@ -155,7 +160,8 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Gateway 
         let certificate = certificate(n, node, reader);
         let path = format!("spec.listeners[{n}].tls.frontendValidation");
         let validation = node.get("tls").and_then(|tls| tls.get("frontendValidation"));
-        let clients = client_authority(&path, validation, reader).or_else(|| frontend.of_listener(node, reader));
+        let clients = client_authority(&path, validation, reader)
+            .or_else(|| frontend.of_listener(node, reader));
         Some(GatewayListener {
             certificate,
             clients,

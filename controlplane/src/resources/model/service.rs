@@ -72,7 +72,10 @@ pub(super) fn read(
         Some(ServicePort {
             name: reader.text(node, "name").map_or_else(String::new, |name| name.value),
             port: reader.port(node, "port")?.value,
-            is_https: matches!(node.get("appProtocol").and_then(Node::text), Some("https" | "HTTPS")),
+            is_https: matches!(
+                node.get("appProtocol").and_then(Node::text),
+                Some("https" | "HTTPS")
+            ),
             target: reader.port(node, "targetPort"),
         })
     });

@@ -189,7 +189,8 @@ impl HeadSummary {
         for option in bytes::members(value) {
             self.options += 1;
             // Some clients put the parameters of Keep-Alive here: `Keep-Alive, timeout=5`.
-            let is_token = option.splitn(2, |byte| *byte == b'=').all(|it| bytes::all(it, bytes::TOKEN));
+            let is_token =
+                option.splitn(2, |byte| *byte == b'=').all(|it| bytes::all(it, bytes::TOKEN));
             if self.options > MAX_OPTIONS || !is_token && self.sender == Sender::Client {
                 return Err(ParseError::Connection);
             }

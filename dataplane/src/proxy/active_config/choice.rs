@@ -127,7 +127,11 @@ impl EndpointSet for EndpointList<'_> {
 
     fn load(&self, n: usize) -> u64 {
         let slot = self.at(n).slot;
-        let load = if self.is_timed { self.pool.time(slot, self.now) } else { self.pool.load(slot).into() };
+        let load = if self.is_timed {
+            self.pool.time(slot, self.now)
+        } else {
+            self.pool.load(slot).into()
+        };
         // Halved, so that the penalty also outweighs an endpoint that has never responded.
         load.min(u64::MAX / 2) + self.pool.error_penalty(slot, self.now)
     }

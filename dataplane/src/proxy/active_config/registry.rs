@@ -12,9 +12,7 @@ use std::sync::atomic::AtomicBool;
 
 use routing::balance::{self, Health, Maglev};
 use routing::breaker::Breaker;
-use routing::config::{
-    BackendId, BackendView, Balance, CompiledConfig, LimitId, RuleId,
-};
+use routing::config::{BackendId, BackendView, Balance, CompiledConfig, LimitId, RuleId};
 use routing::route::Patterns;
 use shards::limit::{Policies, Rate, Tokens};
 
@@ -109,17 +107,14 @@ impl EndpointRegistry {
         known.shrink_to(2 * known.len());
     }
 
-    fn register(
-        &mut self,
-        address: SocketAddr,
-        variant: &Variant,
-    ) -> (u32, Arc<EndpointState>) {
+    fn register(&mut self, address: SocketAddr, variant: &Variant) -> (u32, Arc<EndpointState>) {
         let (count, shards, free) =
             (self.known.len() + self.free.len(), self.shards, &mut self.free);
         let shards = if variant.tls.is_some() { 0 } else { shards };
         let is_warm = self.is_warm;
         let known = self.known.entry((address, variant.clone())).or_insert_with(|| {
-            let health = if variant.checked_by.is_some() { Health::unchecked() } else { Health::default() };
+            let health =
+                if variant.checked_by.is_some() { Health::unchecked() } else { Health::default() };
             if is_warm {
                 health.begins(clock::monotonic());
             }
@@ -240,7 +235,6 @@ impl EndpointRegistry {
         listeners: &[Option<u16>],
         inputs: &ActiveInputs,
     ) -> Result<ActiveConfig, String> {
-        
         let (rates, policies) = limits(&config)?;
         let limits = (0..config.limits()).map(|n| config.limit(LimitId(n)));
         let constant_fields =

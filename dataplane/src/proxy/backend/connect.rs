@@ -332,7 +332,12 @@ impl HttpProxy {
     }
 
     /// Blames the endpoint for the failure of an exchange's current attempt.
-    pub(crate) fn attempt_failed(&mut self, id: Option<ExchangeId>, target: Target, error: ProxyError) {
+    pub(crate) fn attempt_failed(
+        &mut self,
+        id: Option<ExchangeId>,
+        target: Target,
+        error: ProxyError,
+    ) {
         if let Some(exchange) = self.exchanges.get(id) {
             exchange.backend_failed = Some(true);
         }

@@ -85,7 +85,6 @@ impl ActiveConfig {
     /// An endpoint has failed. Says whether that was once too often: then others get its requests for a
     /// while.
     pub(crate) fn endpoint_failed(&self, target: &Target, failure: Failure, now: Nanos) -> bool {
-        
         let Some(endpoint) = self.find(target) else { return false };
         let (address, state) = (target.address, &endpoint.shared);
         state.failure.set(failure);

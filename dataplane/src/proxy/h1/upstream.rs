@@ -78,7 +78,11 @@ impl HttpProxy {
             }
             UpstreamState::Connecting => self.connect_failed(cx, key, ProxyError::ConnectFailed),
             // TLS delivers nothing after an invalid record or a missing close_notify.
-            _ if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) => {
+            _ if matches!(
+                error.kind(),
+                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
+            ) =>
+            {
                 self.server_ended(cx, key, ProxyError::UpstreamReset);
             }
             // What has come before is still to be read, when the client has taken enough; it may

@@ -243,7 +243,13 @@ mod tests {
     /// The span, and the field for the server.
     fn begun(percent: u64, received: Option<&str>) -> (Vec<u8>, String) {
         let traces = Traces { spans: AccessLog::default(), share: percent * (1 << 32) / 100 };
-        let asked = SpanStart { method: b"GET", scheme: b"http", host: b"a.example", path: b"/\"x", client: b"::1" };
+        let asked = SpanStart {
+            method: b"GET",
+            scheme: b"http",
+            host: b"a.example",
+            path: b"/\"x",
+            client: b"::1",
+        };
         let received = received.map(str::as_bytes);
         let mut random = Random::new(7);
         let (id, span, mut out) = (random.id(), random.next(), Vec::new());

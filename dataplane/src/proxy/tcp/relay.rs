@@ -180,7 +180,7 @@ impl Relay {
             preface: Vec::new(),
             accepted: None,
             pending_reset: None,
-tries: 0,
+            tries: 0,
             started: now,
             alarm: Deadline::default(),
             record: Vec::new(),

@@ -146,7 +146,12 @@ pub fn find_match<H: Headers + ?Sized>(
 
 /// Whether `host` belongs to another listener of the port than the TLS server name does.
 #[must_use]
-pub fn is_misdirected(config: &ArchivedConfig, port: PortId, server_name: &[u8], host: &[u8]) -> bool {
+pub fn is_misdirected(
+    config: &ArchivedConfig,
+    port: PortId,
+    server_name: &[u8],
+    host: &[u8],
+) -> bool {
     let listener = |name: &[u8]| {
         search::listener(config, port, name.strip_suffix(b".").unwrap_or(name)).map(|(row, _)| row)
     };

@@ -101,10 +101,10 @@ fn at_host<H: Headers + ?Sized>(
         let mut matches = place.matches.of(&config.matches).iter();
         let found = matches.find(|one| meets(config, patterns, one, request, headers));
         found.map(|route_match| RouteMatch {
-    rule: RuleId(route_match.rule.to_native()),
-    path_start: place.path.start.to_native(),
-    path_len: place.path.len.to_native(),
-})
+            rule: RuleId(route_match.rule.to_native()),
+            path_start: place.path.start.to_native(),
+            path_len: place.path.len.to_native(),
+        })
     };
     let mut failed = NoRoute::Path;
     if let Some(place) = exact(config, number, host, request.path) {

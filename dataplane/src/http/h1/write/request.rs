@@ -82,8 +82,6 @@ const TRUSTED_ONLY: u64 = bits(&[
     KnownHeader::XRequestId,
 ]);
 
-
-
 /// Appends the head of `head` as it goes to a backend, in HTTP/1.1 and origin form; the body
 /// follows in the framing that `head` says. `bytes` and `fields` are those it was read from.
 /// CONNECT cannot be forwarded.
