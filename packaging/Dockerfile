@@ -5,7 +5,7 @@ FROM debian:12-slim
 ARG TARGETARCH=amd64
 ADD corelane-*-linux-${TARGETARCH}.tar.gz /opt/
 RUN mv /opt/corelane-* /opt/corelane \
-    && ln -s /opt/corelane/corelane /usr/bin/corelane \
+    && ln -s /opt/corelane/corelane /opt/corelane/corelane-bench /usr/bin/ \
     && install -d -o nobody -g nogroup -m 750 /data
 USER nobody
 WORKDIR /data

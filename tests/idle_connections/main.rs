@@ -2,7 +2,7 @@
 //! and that the node goes on.
 //!
 //! A program of its own, since a test here takes all open files that a process may have.
-//! `cargo test --test idle_connections -- --nocapture` shows the bytes of each.
+//! `./test quick --in idle_connections --nocapture` shows the bytes of each.
 
 #![forbid(unsafe_code)]
 

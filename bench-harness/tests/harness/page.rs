@@ -44,6 +44,7 @@ fn page(results: &Value) -> String {
 }
 
 #[test]
+#[ignore = "needs Chromium: ./test external"]
 fn runs_are_called_by_what_differs() {
     let url = "http://127.0.0.1/";
     let runs = [1_000.0, 2_000.0, 2_000.0].map(|rate| result(url, rate, 10_000.0));
@@ -65,6 +66,7 @@ fn runs_are_called_by_what_differs() {
 }
 
 #[test]
+#[ignore = "needs Chromium: ./test external"]
 fn a_disturbance_has_its_own_row() {
     let mut run = result("redis://127.0.0.1", 1_000.0, 100.0);
     run["disturbed"] = result("", 1_000.0, 5_000.0)["latency"].clone();

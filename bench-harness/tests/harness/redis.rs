@@ -57,6 +57,7 @@ impl Drop for Redis {
 }
 
 #[test]
+#[ignore = "needs Redis: ./test external"]
 fn every_value_is_the_one_that_was_set() {
     let redis = Redis::start();
     let directory =
@@ -91,6 +92,7 @@ fn every_value_is_the_one_that_was_set() {
 }
 
 #[test]
+#[ignore = "needs Redis: ./test external"]
 fn a_wrong_password_is_said() {
     let redis = Redis::start();
     let url = format!("redis://:no@127.0.0.1:{}", redis.port);
@@ -101,6 +103,7 @@ fn a_wrong_password_is_said() {
 }
 
 #[test]
+#[ignore = "needs Redis: ./test external"]
 fn histograms_are_read_by_others() {
     let redis = Redis::start();
     let directory = std::env::temp_dir().join(format!("corelane-bench-hdr-{}", std::process::id()));

@@ -78,6 +78,7 @@ fn read(line: &str) -> Answer {
 }
 
 #[test]
+#[ignore = "needs the Python package cronsim: ./test external"]
 fn cronsim_agrees_but_for_what_is_listed() {
     compare("cronsim", 2_000, answers);
 }

@@ -1,7 +1,7 @@
 //! What finding a route costs, in this process and without a network: nanoseconds a search,
 //! bytes of the compiled configuration, milliseconds to compile it.
 //!
-//! `cargo run --release -p shards --example route_cost [-- ROUTES]` (10,000 by default).
+//! `cargo run --release -p routing --example route_cost [-- ROUTES]` (10,000 by default).
 
 #![forbid(unsafe_code)]
 

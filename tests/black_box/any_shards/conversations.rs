@@ -3,7 +3,7 @@
 //! The replies in `conversations/*.resp` and, from a node of a cluster,
 //! `conversations_cluster/*.resp` come from the server named in each file's first line. Those in
 //! `conversations_extensions/*.resp` are of commands that it lacks; each file says whose they are.
-//! `CORELANE_RECORD=1 cargo test --test black_box any_shards::conversations` records them anew.
+//! `CORELANE_RECORD=1 ./test quick any_shards::conversations` records them anew.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -2,7 +2,7 @@
 //! acknowledged with `always` is there, and no operation is half there.
 //!
 //! By hand, more of them, and power cuts on a file system of their own:
-//! `CORELANE_CRASHES=200 cargo test --test black_box crashes:: -- --include-ignored --nocapture`
+//! `CORELANE_CRASHES=200 ./test quick crashes:: --include-ignored --nocapture`
 
 use std::collections::VecDeque;
 use std::io::Write;

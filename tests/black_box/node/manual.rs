@@ -72,11 +72,12 @@ fn check(output: &Output, expect: &[&str]) {
 #[test]
 fn the_readme_line_by_line() {
     let readme = page("README.md");
-    let commands = blocks(&readme, "sh").remove(0);
-    let (build, rest) = commands.split_once('\n').expect("several commands");
-    assert!(build.starts_with("cargo build --release"), "{build}");
-    let script = patient(rest) + LEFT;
-    check(&paste(&script), &["hello from the backend", "OK", "default/proxy-1:80", "left: 0\n"]);
+    let mut commands = blocks(&readme, "sh");
+    let start = commands.remove(0);
+    assert!(start.starts_with("cargo run --release "), "{start}");
+    let script = patient(&format!("corelane & sleep 1\n{}", commands.concat())) + LEFT;
+    let statuses = "HTTP/1.1 429";
+    check(&paste(&script), &["OK\n", "hello from the backend", statuses, "HTTP/1.0 200 OK", "left: 0\n"]);
 }
 
 /// Says how many of the processes that an example has started are still there.

@@ -1,5 +1,5 @@
-//! docs/reference/metrics.md is what the admin port has. `CORELANE_UPDATE=1 cargo test -p corelane --test
-//! black_box metrics_page` writes it anew.
+//! docs/reference/metrics.md is what the admin port has. `CORELANE_UPDATE=1 ./test quick
+//! metrics_page` writes it anew.
 
 use std::collections::BTreeSet;
 

@@ -13,7 +13,7 @@
 //! END
 //! chmod +x old
 //! CORELANE_BINARY=$PWD/old CORELANE_RELEASE=COMMIT \
-//!     cargo test --test black_box released::write_files -- --ignored --exact
+//!     ./test quick released::write_files --ignored --exact
 //! ```
 
 use std::fs;
