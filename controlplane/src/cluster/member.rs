@@ -8,25 +8,23 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
+use raft::peer::{
+    Authority, CallRefusal, Caller, Endpoint, JoinToken, Peer, Service, is_removed, time_for,
+};
+use raft::{Group, GroupStatus, NodeId, ProposeError, now_ms};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::NODES;
 use super::files::{Files, Saved};
 use super::join::JoinRequest;
 use super::machine::{Answer, Command, Replicated};
 use super::member_reports::{MemberReports, OwnState, Report, named, plain};
 use super::renewing_programs::RenewingPrograms;
-use crate::api::NodeStatus;
-use crate::peer::{
-    Authority, CallRefusal, Caller, CertificateRequest, Endpoint, IssuedCertificate, JoinToken,
-    Peer, Service, is_removed, time_for,
-};
-use crate::raft::{Group, GroupStatus, NodeId, ProposeError};
-use crate::service::now_ms;
+use super::{NODES, NodeStatus};
+use crate::cluster::{CertificateRequest, IssuedCertificate};
 
 /// Calls of one node to another. Numbers are part of the protocol.
 pub(super) const JOIN: u8 = 1;

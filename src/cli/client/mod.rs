@@ -15,8 +15,7 @@ use controlplane::api::{
     Action, ApplyRequest, CallError, DeleteRequest, DocumentList, Fault, History, RollbackRequest,
     Status, Written,
 };
-use controlplane::configuration::Key;
-use controlplane::resources::{Diagnostic, Places, document_keys, kind_called, unknown_kind};
+use controlplane::resources::{Diagnostic, Key, Places, document_keys, kind_called, unknown_kind};
 
 use crate::cli::config::{described, say};
 pub(crate) use audit::{AuditOptions, audit};

@@ -1,8 +1,7 @@
 //! Commands about the jobs of a running node, through its admin port.
 
 use clap::Args;
-use controlplane::api::Client;
-use controlplane::jobs::client;
+use controlplane::api::{Client, jobs as client};
 use controlplane::jobs::{
     JobAnswer, JobList, JobRequest, JobStatus, RunList, RunStatus, WorkerList,
 };
