@@ -33,6 +33,8 @@ const CONTROL_PLANE_ORDER: &[&str] = &[
     "table",
     "runtime",
     "peer_services",
+    "http_client",
+    "otlp",
     "names",
     "schedule",
     "resources",

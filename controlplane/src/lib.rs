@@ -13,11 +13,13 @@ mod compiler;
 pub mod configuration;
 mod encoding;
 mod example;
+mod http_client;
 pub mod jobs;
 mod load;
 #[doc(hidden)]
 pub mod measure;
 pub mod names;
+pub mod otlp;
 mod packed_map;
 mod peer_services;
 pub mod plan;

@@ -5,31 +5,32 @@
 
 #![forbid(unsafe_code)]
 
+mod certificate;
+mod identity;
 mod key_exchange;
 mod names;
+mod resumption;
 mod servers;
 
-use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::ClientConfig;
+use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::{
-    ClientHello, NoServerSessionStorage, ParsedCertificate, ProducesTickets, ResolvesServerCert,
-    WebPkiClientVerifier,
-};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{CertificateError, ClientConfig, Error};
+use rustls::pki_types::ServerName;
+use rustls::server::{NoServerSessionStorage, ProducesTickets, WebPkiClientVerifier};
+use rustls::sign::SingleCertAndKey;
 pub use rustls::{RootCertStore, ServerConfig};
 
 use crate::driver::Security;
+use certificate::certificates;
+pub use certificate::{Validity, normalize_pem};
+pub use identity::{Certificates, Identity, IdentityError};
 pub use key_exchange::ServerConfigs;
-use names::dns_names;
 pub(crate) use names::has_name;
+use resumption::ExpiringTickets;
 use servers::KnownServers;
 pub use servers::server_verifier;
 
@@ -61,25 +62,6 @@ impl TlsConfigs {
     }
 }
 
-/// A certificate with its chain and its key.
-#[derive(Clone, Debug)]
-pub struct Identity(Arc<CertifiedKey>);
-
-/// What is wrong with a certificate or its key, and which of the two it is.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct IdentityError {
-    /// Whether it is the key.
-    pub in_key: bool,
-    /// One line for the operator.
-    pub text: String,
-}
-
-impl fmt::Display for IdentityError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
 /// Early data that is passed over, so that the client sends it again after the handshake. It comes of
 /// clients whose session is from another server for the same name. None is ever accepted, since rustls
 /// does so only for sessions that the server stores. The limit is far above what clients send, because rustls
@@ -88,89 +70,6 @@ const MAX_SKIPPED_BYTES: u32 = 1 << 20;
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
-}
-
-impl Identity {
-    /// Reads a certificate, the server's own first and then those that vouch for it, and its key;
-    /// both in PEM.
-    ///
-    /// # Errors
-    /// When either cannot be read, they do not belong together, or the time is not the certificate's.
-    pub fn from_pem(certificate: &[u8], key: &[u8]) -> Result<Self, IdentityError> {
-        let in_certificate = |text: String| IdentityError { in_key: false, text };
-        let in_key = |text: &str| IdentityError { in_key: true, text: text.into() };
-        let chain = certificates(certificate).map_err(in_certificate)?;
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
-            let encrypted = b"ENCRYPTED";
-            in_key(match key.windows(encrypted.len()).any(|part| part == encrypted) {
-                true => "the key is encrypted; `openssl pkey -in FILE -out FILE` decrypts it",
-                false => "no private key in PEM in it (-----BEGIN PRIVATE KEY-----)",
-            })
-        })?;
-        check_time(&chain).map_err(in_certificate)?;
-        let identity =
-            CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match error {
-                Error::InconsistentKeys(_) => in_key("the key does not belong to the certificate"),
-                Error::InvalidCertificate(why) => {
-                    in_certificate(format!("no sound certificate: {why}"))
-                }
-                _ => {
-                    in_key("the key is of a kind that is not supported; RSA, ECDSA and Ed25519 are")
-                }
-            })?;
-        Ok(Self(Arc::new(identity)))
-    }
-
-    /// Whether the certificate has a DNS name, by which SNI can select it.
-    pub fn has_dns_name(&self) -> bool {
-        self.dns_names().next().is_some()
-    }
-
-    fn dns_names(&self) -> impl Iterator<Item = &str> {
-        self.0.cert.first().into_iter().flat_map(|own| dns_names(own))
-    }
-}
-
-/// The certificates of a file in PEM.
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(pem).collect();
-    let all = all.map_err(|error| format!("no sound PEM: {error}"))?;
-    if all.is_empty() {
-        return Err("no certificate in PEM in it (-----BEGIN CERTIFICATE-----)".into());
-    }
-    Ok(all)
-}
-
-/// Whether it is the time of a certificate.
-fn check_time(chain: &[CertificateDer<'_>]) -> Result<(), String> {
-    let parsed = chain.first().map(ParsedCertificate::try_from);
-    let parsed = match parsed {
-        Some(Ok(parsed)) => parsed,
-        // rustls has no name of its own for it.
-        Some(Err(error)) if format!("{error:?}").contains("UnsupportedCertVersion") => {
-            return Err("the certificate has X.509 version 1, and TLS needs version 3; \
-                        `openssl x509 -req` makes one with -extfile FILE"
-                .into());
-        }
-        _ => return Err("no sound certificate".into()),
-    };
-    let days = |from: UnixTime, to: UnixTime| to.as_secs().saturating_sub(from.as_secs()) / 86_400;
-    // Nobody vouches for it here; but its time is looked at before that.
-    let none = RootCertStore::empty();
-    let algorithms = provider().signature_verification_algorithms.all;
-    let now = UnixTime::now();
-    match verify_server_cert_signed_by_trust_anchor(&parsed, &none, &[], now, algorithms) {
-        Err(Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after })) => {
-            Err(format!("the certificate has expired, {} days ago", days(not_after, time)))
-        }
-        Err(Error::InvalidCertificate(CertificateError::NotValidYetContext {
-            time,
-            not_before,
-        })) => {
-            Err(format!("the certificate begins to be valid in {} days", days(time, not_before)))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Whose certificates clients have to have.
@@ -230,67 +129,6 @@ pub struct ServerOptions {
     pub tickets: Tickets,
 }
 
-/// Certificates by the hostnames of listeners.
-#[derive(Debug, Default)]
-pub struct Certificates {
-    by_name: HashMap<String, Arc<CertifiedKey>>,
-    /// By what follows `*.` in a certificate: a name that has one label more (RFC 9525 section 6.3).
-    by_parent: HashMap<String, Arc<CertifiedKey>>,
-    /// By what follows `*.` in a hostname.
-    by_suffix: HashMap<String, Arc<CertifiedKey>>,
-    /// For all other names, and for clients that name none.
-    other: Option<Arc<CertifiedKey>>,
-}
-
-impl Certificates {
-    /// Selects by the DNS names in the certificates. If several have the same name, the first one is used.
-    /// The very first one also serves all other names.
-    #[must_use]
-    pub fn by_own_names(identities: &[Identity]) -> Self {
-        let mut all = Self::default();
-        for identity in identities {
-            for name in identity.dns_names() {
-                let place = match name.strip_prefix("*.") {
-                    Some(parent) => all.by_parent.entry(parent.to_ascii_lowercase()),
-                    None => all.by_name.entry(name.to_ascii_lowercase()),
-                };
-                place.or_insert_with(|| identity.0.clone());
-            }
-            all.other.get_or_insert_with(|| identity.0.clone());
-        }
-        all
-    }
-
-    /// Adds that of a hostname, which may begin with `*.`; none stands for all others.
-    pub fn add(&mut self, hostname: Option<&str>, identity: &Identity) {
-        let identity = identity.0.clone();
-        match hostname.map(|name| (name, name.strip_prefix("*."))) {
-            None => self.other = Some(identity),
-            Some((_, Some(suffix))) => {
-                self.by_suffix.insert(suffix.to_ascii_lowercase(), identity);
-            }
-            Some((name, None)) => {
-                self.by_name.insert(name.to_ascii_lowercase(), identity);
-            }
-        }
-    }
-
-    fn find(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
-        let name = name.to_ascii_lowercase();
-        let parents = name.match_indices('.').map(|(at, _)| &name[at + 1..]);
-        let parent = || self.by_parent.get(name.split_once('.')?.1);
-        let wildcard = || parents.into_iter().find_map(|parent| self.by_suffix.get(parent));
-        self.by_name.get(&name).or_else(parent).or_else(wildcard)
-    }
-}
-
-impl ResolvesServerCert for Certificates {
-    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let named = hello.server_name().and_then(|name| self.find(name));
-        named.or(self.other.as_ref()).cloned()
-    }
-}
-
 /// Settings for TLS 1.2 and 1.3.
 ///
 /// # Errors
@@ -321,11 +159,14 @@ pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, Strin
         };
         let mut config = builder.with_cert_resolver(certificates.clone());
         if within == InnerProtocol::Http {
-            config.alpn_protocols = vec![b"http/1.1".to_vec()];
+            config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         }
         // Sessions are with the clients, so that all shards know them.
         config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.ticketer = tickets.0.clone();
+        config.ticketer = match clients {
+            Some(_) => Arc::new(ExpiringTickets(tickets.0.clone())),
+            None => tickets.0.clone(),
+        };
         config.send_tls13_tickets = 1;
         config.max_early_data_size = MAX_SKIPPED_BYTES;
         Ok(config)
@@ -375,13 +216,14 @@ impl UpstreamTls {
         let builder = builder.map_err(|error| format!("TLS cannot be set up: {error}"))?;
         let verifier =
             KnownServers::new(roots, identity.authorities.as_deref(), &identity.alternatives)?;
+        let sessions = verifier.sessions.clone();
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let tcp = match own {
-            Some(own) => {
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.0.clone())))
-            }
+        let mut tcp = match own {
+            Some(own) => builder
+                .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.certified.clone()))),
             None => builder.with_no_client_auth(),
         };
+        tcp.resumption = Resumption::store(sessions);
         let mut http = tcp.clone();
         http.alpn_protocols = vec![b"http/1.1".to_vec()];
         let (http, tcp) = (Arc::new(http), Arc::new(tcp));
@@ -412,27 +254,5 @@ impl UpstreamTls {
     fn security(&self, config: &Arc<ClientConfig>, peer: SocketAddr, preface: Vec<u8>) -> Security {
         let name = self.0.name.clone().unwrap_or_else(|| ServerName::IpAddress(peer.ip().into()));
         Security::Client { config: config.clone(), name, peer, preface }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_no_certificate_is_told_apart() {
-        let certificate = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-        let key = b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n";
-        let encrypted =
-            b"-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
-        let check = |certificate: &[u8], key: &[u8], in_key: bool, text: &str| {
-            let error = Identity::from_pem(certificate, key).unwrap_err();
-            assert!(error.in_key == in_key && error.text.contains(text), "{error:?}");
-        };
-        check(b"", key, false, "no certificate in PEM");
-        check(key, key, false, "no certificate in PEM");
-        check(certificate, certificate, true, "no private key in PEM");
-        check(certificate, encrypted, true, "encrypted");
-        check(certificate, key, false, "no sound certificate");
     }
 }

@@ -63,6 +63,11 @@ fn replay(name: &str, target: fn(&[u8])) {
 }
 
 #[test]
+fn proxy_header() {
+    replay("proxy_header", corelane_fuzz::proxy_header);
+}
+
+#[test]
 fn resp_parser() {
     replay("resp_parser", corelane_fuzz::resp_parser);
 }

@@ -17,7 +17,7 @@ use crate::cli::jobs::commands::{Server, Show};
 use crate::cli::log_options::LogOptions;
 use crate::cli::salvage::SalvageOptions;
 use crate::cli::transfer::{ExportOptions, ImportOptions};
-use crate::node::traces::Collector;
+use controlplane::otlp::Collector;
 
 /// An HTTP and TCP proxy, a Redis-compatible cache, a rate limiter and a job scheduler in one program.
 /// Several nodes can share one configuration.
@@ -321,7 +321,7 @@ pub(crate) struct ServeOptions {
     /// reopens it. `-`: standard output; the first lines of the node then go to standard error.
     #[arg(long, help_heading = LOG, value_name = "FILE")]
     pub(crate) access_log: Option<PathBuf>,
-    /// OpenTelemetry collector for traces (OTLP over HTTP), such as http://127.0.0.1:4318. It gets a span
+    /// OpenTelemetry collector for traces (OTLP over HTTP or HTTPS), such as http://127.0.0.1:4318. It gets a span
     /// for each sampled HTTP request, and backends get a traceparent header.
     #[arg(long, help_heading = LOG, value_name = "URL")]
     pub(crate) otlp: Option<Collector>,

@@ -11,7 +11,7 @@ use routing::config::{BackendId, EndpointId};
 
 use crate::cli::args::ServeOptions;
 use crate::node::certificates;
-use crate::node::listeners::{Listeners, OnFault};
+use crate::node::listeners::Listeners;
 
 const LOG_TARGET: &str = "corelane::config";
 
@@ -19,17 +19,12 @@ const LOG_TARGET: &str = "corelane::config";
 const SHOWN: usize = 100;
 
 /// The configuration of a node, from its files and flags; at start, and anew when it is told to.
-/// `on_fault` is for certificates that nobody could be offered, as when they have expired.
 pub(crate) fn load(
     compiler: &Compiler,
     options: &ServeOptions,
     generation: u64,
-    on_fault: OnFault,
 ) -> Result<Loaded, Vec<Diagnostic>> {
-    let mut read = sources(options).and_then(|sources| compiler.load(&sources, generation));
-    if on_fault == OnFault::Refuse {
-        read = read.and_then(with_certificates);
-    }
+    let read = sources(options).and_then(|sources| compiler.load(&sources, generation));
     warn(&read, |warning| tracing::warn!(target: LOG_TARGET, "{warning}"));
     read.map_err(|rejected| rejected.errors)
 }

@@ -65,8 +65,10 @@ impl LogFormat {
 
 /// A level for all modules, and others for some: the grammar that `RUST_LOG` has made known.
 fn levels(text: &str) -> Result<Targets, String> {
-    // Raft's library tells each step of its own; what a user has to know is logged by us.
-    let mut levels = Targets::new().with_target("openraft", LevelFilter::ERROR);
+    // The Raft and DNS libraries log each of their steps. We log what a user has to know.
+    let mut levels = ["openraft", "hickory_"]
+        .into_iter()
+        .fold(Targets::new(), |levels, library| levels.with_target(library, LevelFilter::ERROR));
     let mut has_default = false;
     for part in text.split(',').map(str::trim) {
         let (module, level) = part.split_once('=').unwrap_or(("", part));

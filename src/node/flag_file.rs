@@ -24,8 +24,13 @@ enum Outcome {
     InUse,
     /// For the first time.
     Doubtful,
-    Refused,
+    Refused {
+        looks: u64,
+    },
 }
+
+/// Refused files are tried again silently, because a certificate can become valid without a change.
+const RETRY_AFTER_LOOKS: u64 = 2;
 
 impl<C: PartialEq> WatchedFiles<C> {
     /// With what is in use.
@@ -41,6 +46,15 @@ impl<C: PartialEq> WatchedFiles<C> {
         take: impl FnOnce(&C) -> Result<(), String>,
     ) -> Option<Result<(), String>> {
         let has_changed = now != self.seen;
+        if !has_changed && let Outcome::Refused { looks } = &mut self.outcome {
+            *looks += 1;
+            if *looks % RETRY_AFTER_LOOKS != 0 {
+                return None;
+            }
+            take(now.as_ref().ok()?).ok()?;
+            self.outcome = Outcome::InUse;
+            return Some(Ok(()));
+        }
         if !has_changed && self.outcome != Outcome::Doubtful {
             return None;
         }
@@ -49,7 +63,7 @@ impl<C: PartialEq> WatchedFiles<C> {
         self.outcome = match &taken {
             Ok(()) => Outcome::InUse,
             Err(_) if has_changed => Outcome::Doubtful,
-            Err(_) => Outcome::Refused,
+            Err(_) => Outcome::Refused { looks: 0 },
         };
         Some(taken).filter(|_| self.outcome != Outcome::Doubtful)
     }
@@ -90,5 +104,15 @@ mod tests {
         assert_eq!(look(Err("gone".into())), Some(Err("gone".into())));
         assert_eq!(look(Err("gone".into())), None);
         assert_eq!(look(Ok(3)), Some(Ok(())));
+    }
+
+    #[test]
+    fn refused_files_are_taken_once_they_are_acceptable() {
+        let mut files = WatchedFiles::new(Ok(1));
+        let mut looks = |result: Result<(), String>| -> Vec<_> {
+            (0..8).filter_map(|_| files.look(Ok(2), |_| result.clone())).collect()
+        };
+        assert_eq!(looks(Err("too early".into())), [Err("too early".into())]);
+        assert_eq!(looks(Ok(())), [Ok(())]);
     }
 }

@@ -96,6 +96,11 @@ impl Source for NodeView {
         for (outcome, count) in outcomes {
             page.sample("", &[("outcome", outcome)], count.load(Ordering::Relaxed));
         }
+        let help = "When each certificate expires, in Unix time. 0 if it cannot be used.";
+        family(&mut page, "certificate_expiry_timestamp_seconds", false, help);
+        for (name, expiry) in self.config.certificate_expiries() {
+            page.sample("", &[("certificate", &name)], expiry);
+        }
         show_names(&mut page, &self.names);
         show_jobs(&mut page, &self.jobs.figures());
         self.counts(&mut page);
@@ -142,6 +147,15 @@ impl NodeView {
             for (shard, control) in self.shards() {
                 let labels = [("shard", shard.as_str())].into_iter().chain(metric.label);
                 page.sample("", &labels.collect::<Vec<_>>(), (metric.read)(of(control)));
+            }
+            // Prometheus wants seconds. The released names in nanoseconds stay beside them.
+            if let Some(name) = metric.name.strip_suffix("_ns") {
+                let help =
+                    metric.help.replace("Nanoseconds", "Seconds").replace("nanoseconds", "seconds");
+                family(page, &format!("{name}_seconds"), metric.counter, &help);
+                for (shard, control) in self.shards() {
+                    page.sample("", &[("shard", &shard)], (metric.read)(of(control)) as f64 / 1e9);
+                }
             }
         }
     }

@@ -4,6 +4,7 @@
 //! Owns what has to be remembered between two generations. What is wrong is told, each error with
 //! its place, and the node goes on with what it has.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -48,6 +49,8 @@ pub(crate) struct ConfigStats {
     loaded: Mutex<LoadedDocuments>,
     /// What of it is not served, and why.
     faults: Mutex<Vec<String>>,
+    /// The expiry of each certificate, in Unix seconds.
+    expiries: Mutex<BTreeMap<String, u64>>,
 }
 
 impl ConfigStats {
@@ -59,6 +62,19 @@ impl ConfigStats {
     /// What of the configuration in force is not served, and why.
     pub(crate) fn faults(&self) -> Vec<String> {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn certificate_expiries(&self) -> BTreeMap<String, u64> {
+        self.expiries.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_certificate_expiries(
+        &self,
+        own: &CertificateStore,
+        upstream: &UpstreamCertificates,
+    ) {
+        let all = own.expiries().into_iter().chain(upstream.expiry()).collect();
+        *self.expiries.lock().unwrap_or_else(PoisonError::into_inner) = all;
     }
 
     /// Says what is not served, if that has changed.
@@ -170,8 +186,12 @@ impl Reload {
             let loaded = config::load_applied(&self.compiler, &state, generation)?;
             return self.check(loaded, OnFault::LeaveOut, Some(&state));
         }
-        let loaded = config::load(&self.compiler, &self.options, generation, OnFault::Refuse);
+        let loaded = config::load(&self.compiler, &self.options, generation);
         let loaded = loaded.map_err(|faults| config::described(&faults))?;
+        let faults = self.certificates.reload_faults(&loaded.certificates);
+        if !faults.is_empty() {
+            return Err(config::described(&faults));
+        }
         if self.documents > 0 {
             config::refuse_empty(&loaded, &self.options.config)?;
         }
@@ -278,6 +298,7 @@ impl Reload {
         if self.certificates.renew() {
             self.stats.set_faults(&self.listeners, &self.certificates);
         }
+        self.stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
         let Some(tls) = self.upstream_certificates.renewed() else { return };
         let config = self.served.subscribe().get().config().clone();
         match self.serve_with(config, ActiveInputs { tls, ..self.inputs.clone() }) {

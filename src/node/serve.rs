@@ -56,7 +56,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         Prepared::new(options)?;
     let (cores, clients) = (shards.cores.clone(), shards.settings.maxclients);
     let (access_log, log_senders) = access_log::start(options.access_log.as_deref(), cores.len())?;
-    let (traces, tracers) = traces::start(options.otlp.as_ref(), cores.len())?;
+    let (traces, tracers) = traces::start(options, cores.len())?;
     let percent = options.trace_percent;
     let tracers = tracers.into_iter().map(|sender| TraceSetup { sender, percent }).collect();
     let wanted = Wanted {
@@ -229,8 +229,7 @@ fn load(
             compiler.trust_jobs(state);
             config::load_applied(compiler, state, 1)?
         }
-        None => config::load(compiler, options, 1, OnFault::LeaveOut)
-            .map_err(|faults| config::described(&faults))?,
+        None => config::load(compiler, options, 1).map_err(|faults| config::described(&faults))?,
     };
     Ok((applied, loaded))
 }
@@ -265,6 +264,7 @@ impl ControlSetup {
         let stats = self.stats;
         stats.load(1, reload::source(self.listed, self.applied.as_ref()));
         stats.set_faults(&self.listeners, &self.certificates);
+        stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
         let (orders, queue) = self.orders;
         let peer = PeerOptions { listen: options.peer, join: options.join.clone() };
         let known = self.applied.clone().unwrap_or_default();

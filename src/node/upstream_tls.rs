@@ -68,7 +68,7 @@ impl Files {
         let roots = with_system(authorities)?;
         let own = self.own.as_ref().zip(contents.own.as_ref());
         let own = own.map(|(paths, (certificate, key))| {
-            Identity::from_pem(certificate, key).map_err(|error| match error.in_key {
+            Identity::from_pem(certificate, key).map_err(|error| match error.in_key() {
                 true => format!("--upstream-key {}: {error}", paths.1.display()),
                 false => format!("--upstream-cert {}: {error}", paths.0.display()),
             })
@@ -98,6 +98,12 @@ impl UpstreamCertificates {
         let upstreams = trust.upstreams(backends)?;
         self.loaded = Some((WatchedFiles::new(Ok(contents)), trust));
         Ok(upstreams)
+    }
+
+    /// The path of `--upstream-cert` and its expiry in Unix seconds, if it is in use.
+    pub(crate) fn expiry(&self) -> Option<(String, u64)> {
+        let ((path, _), (_, trust)) = self.files.own.as_ref().zip(self.loaded.as_ref())?;
+        Some((path.display().to_string(), trust.own.as_ref()?.validity().not_after))
     }
 
     /// These are in use from here on.

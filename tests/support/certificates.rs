@@ -91,8 +91,24 @@ impl Authority {
 
     /// One for localhost that was valid in January 2020.
     pub fn issue_expired(&self, file: &str) -> Certificate {
+        self.issue_between(file, "localhost", "20200101000000Z", "20200201000000Z")
+    }
+
+    /// A self-signed RSA certificate for a name, with the subject `CN=rsa`.
+    pub fn issue_rsa(&self, file: &str, name: &str) -> Certificate {
         let (certificate, key) = (format!("{file}.crt"), format!("{file}.key"));
-        let subject = "/CN=localhost";
+        let args = format!(
+            "req -x509 -newkey rsa:2048 -nodes -keyout {key} -out {certificate} -subj /CN=rsa \
+             -addext subjectAltName=DNS:{name},IP:127.0.0.1"
+        );
+        openssl(&self.folder, &args.split(' ').collect::<Vec<_>>());
+        Certificate { certificate: self.folder.path(&certificate), key: self.folder.path(&key) }
+    }
+
+    /// One for localhost with the subject `CN=name`, valid between two times such as `20200101000000Z`.
+    pub fn issue_between(&self, file: &str, name: &str, from: &str, to: &str) -> Certificate {
+        let (certificate, key) = (format!("{file}.crt"), format!("{file}.key"));
+        let subject = &format!("/CN={name}");
         let request = ["req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"];
         let out = ["-nodes", "-keyout", &key, "-out", "request", "-subj", subject];
         openssl(&self.folder, &[&request[..], &out[..]].concat());
@@ -116,9 +132,9 @@ impl Authority {
                 "-out",
                 &certificate,
                 "-startdate",
-                "20200101000000Z",
+                from,
                 "-enddate",
-                "20200201000000Z",
+                to,
                 "-batch",
                 "-notext",
             ],

@@ -4,7 +4,7 @@
 //! Owns processes and sockets of the tests; never looks inside the node. Everything waits
 //! with a limit, and every process is ended by its own handle.
 
-#![allow(missing_docs)] // test helpers
+#![allow(missing_docs, clippy::new_without_default)] // test helpers
 #![forbid(unsafe_code)]
 
 pub mod certificates;

@@ -10,18 +10,15 @@ use std::time::Duration;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use super::{Refusal, Status};
 use crate::api::{USER_HEADER, read_token};
+use crate::http_client::{Connection, HttpError, tls_builder};
 
 /// How long an answer may take: a large configuration is compiled meanwhile.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -202,20 +199,23 @@ impl Client {
         request.body(Full::new(body)).map_err(|error| error.to_string())
     }
 
-    async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<(StatusCode, Bytes), String> {
-        let text = |error: std::io::Error| error.to_string();
-        match (&self.server, &self.tls) {
+    async fn exchange(
+        &self,
+        request: Request<Full<Bytes>>,
+    ) -> Result<(StatusCode, Bytes), HttpError> {
+        let response = match (&self.server, &self.tls) {
             (ServerAddress::Plain(address), _) => {
-                exchange(TcpStream::connect(address).await.map_err(text)?, request).await
+                Connection::open(address).await?.send(None, request).await?
             }
-            (ServerAddress::Secure(..), None) => Err("no certificates to trust".into()),
+            (ServerAddress::Secure(..), None) => {
+                return Err(std::io::Error::other("no certificates to trust").into());
+            }
             (ServerAddress::Secure(host, port), Some(tls)) => {
-                let stream = TcpStream::connect((&**host, *port)).await.map_err(text)?;
-                let name = ServerName::try_from(host.clone()).map_err(|error| error.to_string())?;
-                let connector = TlsConnector::from(tls.clone());
-                exchange(connector.connect(name, stream).await.map_err(text)?, request).await
+                let connection = Connection::open((&**host, *port)).await?;
+                connection.send(Some((tls.clone(), host)), request).await?
             }
-        }
+        };
+        Ok((response.status(), response.into_body().collect().await?.to_bytes()))
     }
 
     fn failed(&self, why: &dyn fmt::Display) -> CallError {
@@ -235,9 +235,7 @@ pub fn tls_config(
     trusted: Arc<RootCertStore>,
     shown: Option<&[u8]>,
 ) -> Result<Arc<ClientConfig>, String> {
-    let crypto = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(crypto).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| error.to_string())?.with_root_certificates(trusted);
+    let builder = tls_builder(trusted);
     let Some(pem) = shown else { return Ok(Arc::new(builder.with_no_client_auth())) };
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let chain = chain.map_err(|error| format!("--cert: {error}"))?;
@@ -248,19 +246,4 @@ pub fn tls_config(
 
 fn refused(message: String) -> CallError {
     CallError::Refused(Refusal { message, errors: Vec::new() })
-}
-
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: Request<Full<Bytes>>,
-) -> Result<(StatusCode, Bytes), String> {
-    let text = |error: hyper::Error| error.to_string();
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = handshake.map_err(text)?;
-    let driver = tokio::spawn(connection);
-    let answer = sender.send_request(request).await.map_err(text)?;
-    let status = answer.status();
-    let body = answer.into_body().collect().await.map_err(text)?.to_bytes();
-    driver.abort();
-    Ok((status, body))
 }

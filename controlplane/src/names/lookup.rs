@@ -1,102 +1,56 @@
-//! What a name stands for now: this machine's own words first, then DNS.
-//!
-//! Owns the order in which servers are asked, and which of the addresses are of use. Keeps nothing
-//! from one look-up to the next.
+//! Resolves one backend name to addresses: hosts file, search list, SRV targets, address families.
 
 #![forbid(unsafe_code)]
 
-use std::fmt;
-use std::fs;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket as BlockingSocket};
+use std::collections::{BTreeSet, HashMap};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
+use futures_util::future::join_all;
+use hickory_resolver::Hosts;
+use hickory_resolver::proto::rr::rdata::SRV;
+use hickory_resolver::proto::rr::{Name, RData, RecordType};
 
-use super::message::{self, Code, Data, Message, RecordType};
-use super::system::{self, Servers};
+use super::client::{DnsClient, LookupError, Records};
+use super::system::{ResolvConf, static_addresses};
 
-/// Bytes of a datagram that are looked at (RFC 1035 section 4.2.1 allows 512).
-const DATAGRAM: usize = 4_096;
-/// How long an answer is believed that says nothing of it, and what the system's own files say.
-const USUAL: Duration = Duration::from_secs(30);
-/// Names that one SRV record leads to which are looked up.
-const MOST_TARGETS: usize = 64;
-/// Addresses of one name that are used.
-const MOST_ADDRESSES: usize = 1_000;
+/// TTL of addresses that do not come from DNS.
+const STATIC_TTL: Duration = Duration::from_secs(30);
+/// Addresses of one name that are used, and SRV records that are resolved.
+const MAX_ADDRESSES: usize = 1_000;
+/// SRV targets that are resolved at once. Each takes two sockets.
+const CONCURRENT_TARGETS: usize = 16;
 
-/// Where a server is: with a port where DNS says that, too.
+/// An address of a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NamedAddress {
-    /// Its address.
+    /// The IP address.
     pub ip: IpAddr,
     /// The port of its SRV record.
     pub port: Option<u16>,
+    /// Its share of the requests, relative to the other addresses of the name. At least 1.
+    pub weight: u32,
 }
 
-/// What a name stands for.
+/// The addresses of a name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// Those that are used.
+    /// Addresses that get requests.
     pub first: Vec<NamedAddress>,
-    /// Those that are used while none of the others answers: addresses of IPv6 beside those of IPv4, and
-    /// SRV records of a lower priority.
+    /// Addresses that get requests only while none of `first` works: IPv6 beside IPv4, and SRV
+    /// records of a lower priority.
     pub reserve: Vec<NamedAddress>,
 }
 
-/// Why a name stands for nothing.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum LookupError {
-    NoSuchName,
-    /// It is there, and has no address.
-    NoAddress,
-    /// No server has helped; what the last one did.
-    Server(SocketAddr, String),
-}
-
-impl fmt::Display for LookupError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoSuchName => f.write_str("there is no such name"),
-            Self::NoAddress => f.write_str("the name has no address"),
-            Self::Server(at, what) => write!(f, "the DNS server {at} {what}"),
-        }
-    }
-}
-
-/// Addresses, and how long they are believed.
-type Found = (Vec<IpAddr>, Duration);
-
-/// Who looks names up.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Resolver {
-    /// Servers to ask instead of those of the system.
-    pub(super) servers: Vec<SocketAddr>,
-}
-
-impl Resolver {
-    /// What a name stands for, and for how long that is believed.
-    pub(super) async fn look_up(&self, name: &str) -> Result<(Answer, Duration), LookupError> {
-        let servers = self.servers();
-        let (answer, ttl) = if is_service(name) {
-            services(&servers, name).await?
-        } else {
-            let (addresses, ttl) = host(&servers, name).await?;
-            (by_family(addresses, None), ttl)
-        };
-        Ok((answer.sorted(), ttl))
-    }
-
-    /// The file may change at any time: a laptop moves, a container is connected to a network.
-    fn servers(&self) -> Servers {
-        let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        let servers = Servers::parse(&text);
-        match &self.servers[..] {
-            [] => servers,
-            own => Servers { addresses: own.to_vec(), ..servers },
-        }
-    }
+/// The repeated lookup of one name. It remembers enough to ride out partial failures of DNS.
+#[derive(Debug, Default)]
+pub(super) struct Lookup {
+    /// Servers to query instead of those in `resolv.conf`.
+    servers: Vec<SocketAddr>,
+    /// The entry of the search list that had the records last time.
+    resolved_as: Option<Name>,
+    /// The last addresses of each SRV target.
+    targets: HashMap<Name, Vec<IpAddr>>,
 }
 
 /// Whether a name is that of SRV records (RFC 2782): `_http._tcp.shop.internal`.
@@ -107,232 +61,189 @@ pub fn is_service(name: &str) -> bool {
     first && labels.next().is_some_and(|label| label.eq_ignore_ascii_case("_tcp"))
 }
 
+impl Lookup {
+    pub(super) fn new(servers: Vec<SocketAddr>) -> Self {
+        Self { servers, ..Self::default() }
+    }
+
+    /// Returns the current addresses of `name`, and their TTL.
+    pub(super) async fn resolve(&mut self, name: &str) -> Result<(Answer, Duration), LookupError> {
+        self.resolve_with(ResolvConf::read(), name).await
+    }
+
+    async fn resolve_with(
+        &mut self,
+        mut conf: ResolvConf,
+        text: &str,
+    ) -> Result<(Answer, Duration), LookupError> {
+        if !self.servers.is_empty() {
+            conf.servers.clone_from(&self.servers);
+        }
+        let (client, hosts) = (DnsClient { conf }, Hosts::from_system().unwrap_or_default());
+        let name = Name::from_ascii(text).map_err(|_| LookupError::NoSuchName)?;
+        let (answer, ttl) = if is_service(text) {
+            let records = self.search(&client, &name, true).await?;
+            self.resolve_targets(&client, &hosts, records).await?
+        } else {
+            let records = match local_records(&hosts, &name) {
+                Some(records) => records,
+                None => self.search(&client, &name, false).await?,
+            };
+            (by_family(&routable(&records), None, 1), records.ttl)
+        };
+        Ok((answer.sorted(), ttl))
+    }
+
+    /// Tries the search list as glibc does, with one exception: a server failure for the entry that
+    /// worked last ends the search. Otherwise requests would move to another host during an outage.
+    async fn search(
+        &mut self,
+        client: &DnsClient,
+        name: &Name,
+        is_service: bool,
+    ) -> Result<Records, LookupError> {
+        let mut failed = LookupError::NoSuchName;
+        for candidate in client.conf.candidates(name) {
+            let records = match is_service {
+                true => client.query(&candidate, RecordType::SRV).await,
+                false => address_records(client, &candidate).await,
+            };
+            match records {
+                Ok(records) => {
+                    self.resolved_as = Some(candidate);
+                    return Ok(records);
+                }
+                Err(error @ LookupError::Server { .. })
+                    if self.resolved_as.as_ref() == Some(&candidate) =>
+                {
+                    return Err(error);
+                }
+                Err(LookupError::NoSuchName) => {}
+                Err(error) => failed = error,
+            }
+        }
+        Err(failed)
+    }
+
+    /// Resolves the targets of SRV records. A target whose lookup fails keeps its last addresses.
+    async fn resolve_targets(
+        &mut self,
+        client: &DnsClient,
+        hosts: &Hosts,
+        Records { data, mut ttl }: Records,
+    ) -> Result<(Answer, Duration), LookupError> {
+        let service = |record| match record {
+            // A target of `.` says that the service is not available.
+            RData::SRV(srv) if !srv.target.is_root() && srv.port > 0 => Some(srv),
+            _ => None,
+        };
+        let mut services: Vec<SRV> = data.into_iter().filter_map(service).collect();
+        services.sort_by_key(|srv| (srv.priority, srv.target.clone(), srv.port));
+        services.truncate(MAX_ADDRESSES);
+        let names: BTreeSet<Name> = services.iter().map(|srv| srv.target.clone()).collect();
+        self.targets.retain(|name, _| names.contains(name));
+        let mut failed = LookupError::NoAddress;
+        for batch in Vec::from_iter(names).chunks(CONCURRENT_TARGETS) {
+            let lookups = batch.iter().map(|name| target_records(client, hosts, name));
+            for (name, records) in batch.iter().zip(join_all(lookups).await) {
+                match records {
+                    Ok(records) => {
+                        ttl = ttl.min(records.ttl);
+                        self.targets.insert(name.clone(), routable(&records));
+                    }
+                    Err(error) => failed = error,
+                }
+            }
+        }
+        services.retain(|srv| self.targets.contains_key(&srv.target));
+        let best = services.first().ok_or(failed)?.priority;
+        let mut answer = Answer::default();
+        for srv in services {
+            // Scaled so that weight 0 gets "a very small chance" (RFC 2782).
+            let weight = (u32::from(srv.weight) << 10).max(1);
+            let Answer { first, reserve } =
+                by_family(&self.targets[&srv.target], Some(srv.port), weight);
+            if srv.priority == best { &mut answer.first } else { &mut answer.reserve }
+                .extend(first);
+            answer.reserve.extend(reserve);
+        }
+        Ok((answer, ttl))
+    }
+}
+
 impl Answer {
-    /// The same however a server has mixed them.
+    /// Makes the answer independent of the order of the records.
     fn sorted(mut self) -> Self {
+        let endpoint = |address: &NamedAddress| (address.ip, address.port);
         for list in [&mut self.first, &mut self.reserve] {
             list.sort_unstable();
-            list.dedup();
-            list.truncate(MOST_ADDRESSES);
+            list.dedup_by_key(|address| endpoint(address));
+            list.truncate(MAX_ADDRESSES);
         }
-        let first = &self.first;
-        self.reserve.retain(|one| !first.contains(one));
+        let first: BTreeSet<_> = self.first.iter().map(endpoint).collect();
+        self.reserve.retain(|address| !first.contains(&endpoint(address)));
         self
     }
 }
 
-/// Addresses of IPv6 are in reserve where there are some of IPv4.
-fn by_family(addresses: Vec<IpAddr>, port: Option<u16>) -> Answer {
-    let addresses = addresses.into_iter().map(|ip| NamedAddress { ip, port });
-    let (v4, v6): (Vec<_>, Vec<_>) = addresses.partition(|one| one.ip.is_ipv4());
-    if v4.is_empty() {
-        Answer { first: v6, reserve: v4 }
-    } else {
-        Answer { first: v4, reserve: v6 }
-    }
+/// Puts IPv6 addresses in reserve if there are IPv4 addresses, and divides `weight` among the rest.
+fn by_family(addresses: &[IpAddr], port: Option<u16>, weight: u32) -> Answer {
+    let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = addresses.iter().partition(|ip| ip.is_ipv4());
+    let (first, reserve) = if v4.is_empty() { (v6, v4) } else { (v4, v6) };
+    let weight = (weight / first.len().max(1) as u32).max(1);
+    let named = |ips: Vec<IpAddr>| ips.into_iter().map(|ip| NamedAddress { ip, port, weight });
+    Answer { first: named(first).collect(), reserve: named(reserve).collect() }
 }
 
-/// The addresses of SRV records; those of the best priority are used.
-async fn services(servers: &Servers, name: &str) -> Result<(Answer, Duration), LookupError> {
-    let (records, mut ttl) = search(servers, name, RecordType::Srv).await?;
-    let mut targets: Vec<(u16, u16, String)> = records
-        .into_iter()
-        .filter_map(|record| match record {
-            // A target of `.` says that there is no such service.
-            Data::Service { priority, port, target } if !target.is_empty() && port > 0 => {
-                Some((priority, port, target))
-            }
-            _ => None,
-        })
-        .take(MOST_TARGETS)
-        .collect();
-    targets.sort();
-    let best = targets.first().map(|(priority, ..)| *priority);
-    let (mut answer, mut failed) = (Answer::default(), LookupError::NoAddress);
-    for (priority, port, target) in targets {
-        match host(servers, &format!("{target}.")).await {
-            Ok((addresses, its)) => {
-                ttl = ttl.min(its);
-                let Answer { first, reserve } = by_family(addresses, Some(port));
-                let is_best = best == Some(priority);
-                if is_best { &mut answer.first } else { &mut answer.reserve }.extend(first);
-                answer.reserve.extend(reserve);
-            }
-            Err(why) => failed = why,
-        }
-    }
-    if answer.first.is_empty() {
-        answer.first = std::mem::take(&mut answer.reserve);
-    }
-    if answer.first.is_empty() { Err(failed) } else { Ok((answer, ttl)) }
-}
-
-/// The addresses of a host.
-async fn host(servers: &Servers, name: &str) -> Result<Found, LookupError> {
-    let plain = name.strip_suffix('.').unwrap_or(name);
-    if plain == "localhost" || plain.ends_with(".localhost") {
-        // RFC 6761 section 6.3: whatever others say.
-        return Ok((vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()], USUAL));
-    }
-    let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
-    let known = system::hosts(&hosts, plain);
-    if !known.is_empty() {
-        return Ok((known, USUAL));
-    }
-    let (v4, v6) =
-        tokio::join!(search(servers, name, RecordType::A), search(servers, name, RecordType::Aaaa));
-    let address = |record| match record {
-        Data::Address(ip) => Some(ip),
-        Data::Service { .. } => None,
+/// The addresses of `localhost` (RFC 6761 section 6.3), and those in the hosts file.
+fn local_records(hosts: &Hosts, name: &Name) -> Option<Records> {
+    let addresses = match name.is_localhost() {
+        true => vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
+        false => static_addresses(hosts, name),
     };
-    let (mut all, mut ttl, mut failed) = (Vec::new(), Duration::MAX, None);
-    if let Err(why @ LookupError::Server(..)) = v4 {
-        return Err(why); // those of IPv6 alone are not what it stands for
-    }
-    for outcome in [v6, v4] {
-        match outcome {
-            Ok((records, its)) => {
-                all.extend(records.into_iter().filter_map(address));
-                ttl = ttl.min(its);
-            }
-            Err(why) => failed = Some(why),
-        }
-    }
-    // RFC 6724 section 5, rule 1: where no way leads to is of no use, unless it is all there is.
-    if all.iter().any(|ip| has_route(*ip)) {
-        all.retain(|ip| has_route(*ip));
-    }
-    match failed {
-        Some(why) if all.is_empty() => Err(why),
-        _ => Ok((all, ttl)),
+    let data: Vec<RData> = addresses.into_iter().map(RData::from).collect();
+    (!data.is_empty()).then_some(Records { data, ttl: STATIC_TTL })
+}
+
+async fn target_records(
+    client: &DnsClient,
+    hosts: &Hosts,
+    name: &Name,
+) -> Result<Records, LookupError> {
+    match local_records(hosts, name) {
+        Some(records) => Ok(records),
+        None => address_records(client, name).await,
     }
 }
 
-/// Whether this machine knows a way to an address. Nothing is sent.
+/// The A and AAAA records of a fully qualified name.
+async fn address_records(client: &DnsClient, name: &Name) -> Result<Records, LookupError> {
+    match tokio::join!(client.query(name, RecordType::A), client.query(name, RecordType::AAAA)) {
+        (Ok(v4), Ok(v6)) => {
+            Ok(Records { ttl: v4.ttl.min(v6.ttl), data: [v4.data, v6.data].concat() })
+        }
+        // The IPv6 addresses alone would move all requests.
+        (Err(error @ LookupError::Server { .. }), _) => Err(error),
+        (Ok(records), Err(_)) | (Err(_), Ok(records)) => Ok(records),
+        (Err(_), Err(error @ LookupError::Server { .. })) | (Err(error), Err(_)) => Err(error),
+    }
+}
+
+/// Drops addresses without a route, unless none has one (RFC 6724 section 5, rule 1).
+fn routable(records: &Records) -> Vec<IpAddr> {
+    let all = records.data.iter().filter_map(RData::ip_addr);
+    let (routable, others): (Vec<_>, Vec<_>) = all.partition(|ip| has_route(*ip));
+    if routable.is_empty() { others } else { routable }
+}
+
+/// Whether this host has a route to an address. No packet is sent.
 fn has_route(ip: IpAddr) -> bool {
     let any: SocketAddr = match ip {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    BlockingSocket::bind(any).and_then(|socket| socket.connect((ip, 9))).is_ok()
-}
-
-/// The records of the first of the names that one may mean.
-async fn search(
-    servers: &Servers,
-    name: &str,
-    kind: RecordType,
-) -> Result<(Vec<Data>, Duration), LookupError> {
-    let mut failed = LookupError::NoSuchName;
-    for candidate in servers.candidates(name) {
-        match ask_all(servers, &candidate, kind).await {
-            Ok(Message { records, ttl, .. }) if !records.is_empty() => {
-                return Ok((records, ttl.map_or(USUAL, |ttl| Duration::from_secs(ttl.into()))));
-            }
-            Ok(Message { code: Code::NoSuchName, .. }) => {}
-            // It is there: its other records are meant, if it has any.
-            Ok(_) => return Err(LookupError::NoAddress),
-            Err(why) => failed = why,
-        }
-    }
-    Err(failed)
-}
-
-/// The answer of the first server that has one.
-async fn ask_all(servers: &Servers, name: &str, kind: RecordType) -> Result<Message, LookupError> {
-    let mut failed = LookupError::NoSuchName;
-    for _ in 0..servers.attempts {
-        for server in &servers.addresses {
-            let asked = tokio::time::timeout(servers.timeout, ask(*server, name, kind)).await;
-            let why = match asked {
-                Ok(Ok(message)) => match message.code {
-                    Code::Done | Code::NoSuchName => return Ok(message),
-                    Code::Failed(2) => "cannot look it up (SERVFAIL)".to_owned(),
-                    Code::Failed(5) => "refuses to look it up (REFUSED)".to_owned(),
-                    Code::Failed(code) => format!("answers with the code {code}"),
-                },
-                Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
-                    return Err(LookupError::NoSuchName);
-                }
-                Ok(Err(error)) => format!("cannot be asked: {error}"),
-                Err(_) => format!("does not answer within {:?}", servers.timeout),
-            };
-            failed = LookupError::Server(*server, why);
-        }
-    }
-    Err(failed)
-}
-
-/// Asks one server: over UDP, and over TCP where a datagram has no room.
-async fn ask(server: SocketAddr, name: &str, kind: RecordType) -> io::Result<Message> {
-    // A stranger has to guess this and the port that the system has chosen.
-    let mut id = [0; 2];
-    rustix::rand::getrandom(&mut id, rustix::rand::GetRandomFlags::empty())?;
-    let question = message::question(u16::from_be_bytes(id), name, kind);
-    let question = question.ok_or(io::ErrorKind::InvalidInput)?;
-    let any = match server {
-        SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-        SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
-    };
-    let socket = UdpSocket::bind(any).await?;
-    socket.connect(server).await?;
-    socket.send(&question).await?;
-    let mut bytes = [0; DATAGRAM];
-    loop {
-        let len = socket.recv(&mut bytes).await?;
-        match message::answer(&bytes[..len], &question, kind) {
-            Some(message) if message.is_truncated => {
-                return ask_over_tcp(server, &question, kind).await;
-            }
-            Some(message) => return Ok(message),
-            None => {} // not the answer: it may still come
-        }
-    }
-}
-
-/// RFC 1035 section 4.2.2: two bytes of length before each message.
-async fn ask_over_tcp(
-    server: SocketAddr,
-    question: &[u8],
-    kind: RecordType,
-) -> io::Result<Message> {
-    let mut stream = TcpStream::connect(server).await?;
-    let mut framed = (question.len() as u16).to_be_bytes().to_vec();
-    framed.extend_from_slice(question);
-    stream.write_all(&framed).await?;
-    let len = stream.read_u16().await?;
-    let mut bytes = Vec::new();
-    stream.take(len.into()).read_to_end(&mut bytes).await?;
-    let message = message::answer(&bytes, question, kind);
-    message.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it sends no answer"))
+    UdpSocket::bind(any).and_then(|socket| socket.connect((ip, 9))).is_ok()
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_of_services() {
-        for (name, expect) in [
-            ("_http._tcp.shop.internal", true),
-            ("_http._TCP.shop", true),
-            ("_http.shop", false),
-            ("my_shop._tcp", false),
-            ("shop.internal", false),
-        ] {
-            assert_eq!(is_service(name), expect, "{name}");
-        }
-    }
-
-    #[test]
-    fn one_family_is_used_and_the_other_in_reserve() {
-        let ip = |text: &str| text.parse::<IpAddr>().expect("an address");
-        let list = |ips: &[&str]| -> Vec<NamedAddress> {
-            ips.iter().map(|text| NamedAddress { ip: ip(text), port: None }).collect()
-        };
-        let both = by_family(vec![ip("::1"), ip("10.0.0.2"), ip("10.0.0.1")], None).sorted();
-        assert_eq!((both.first, both.reserve), (list(&["10.0.0.1", "10.0.0.2"]), list(&["::1"])));
-        let one = by_family(vec![ip("fd00::1")], None).sorted();
-        assert_eq!((one.first, one.reserve), (list(&["fd00::1"]), list(&[])));
-    }
-}
+mod tests;

@@ -11,8 +11,8 @@
 
 #![forbid(unsafe_code)]
 
+mod client;
 mod lookup;
-mod message;
 mod system;
 
 use std::collections::{BTreeSet, HashMap};
@@ -25,8 +25,9 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Handle};
 use tokio::task::AbortHandle;
 
+use client::LookupError;
+use lookup::Lookup;
 pub use lookup::{Answer, NamedAddress, is_service};
-use lookup::{LookupError, Resolver};
 
 /// An answer is believed for so long at least, and at the most.
 const SHORTEST: Duration = Duration::from_secs(1);
@@ -67,7 +68,8 @@ struct Shared {
 
 /// See the module's text.
 pub struct Names {
-    resolver: Resolver,
+    /// DNS servers to query instead of those of the system.
+    servers: Vec<SocketAddr>,
     shared: Arc<Shared>,
     /// Of the thread, once there is one.
     runtime: Option<Handle>,
@@ -80,7 +82,7 @@ impl Names {
     pub fn new(servers: Vec<SocketAddr>, changed: Box<dyn Fn() + Send + Sync>) -> Self {
         let (names, tried, stats) = (Mutex::default(), Condvar::new(), Arc::default());
         let shared = Arc::new(Shared { names, tried, stats, changed });
-        Self { resolver: Resolver { servers }, shared, runtime: None }
+        Self { servers, shared, runtime: None }
     }
 
     /// What is counted.
@@ -106,7 +108,8 @@ impl Names {
         for name in wanted {
             let known = names.entry(name.clone()).or_default();
             if known.task.is_none() {
-                let task = follow(self.shared.clone(), self.resolver.clone(), name.clone());
+                let task =
+                    follow(self.shared.clone(), Lookup::new(self.servers.clone()), name.clone());
                 known.task = Some(runtime.spawn(task).abort_handle());
             }
         }
@@ -155,10 +158,10 @@ fn start() -> io::Result<Handle> {
 }
 
 /// Looks a name up for as long as it is wanted.
-async fn follow(shared: Arc<Shared>, resolver: Resolver, name: String) {
+async fn follow(shared: Arc<Shared>, mut lookup: Lookup, name: String) {
     let mut retry = FIRST_RETRY;
     loop {
-        let outcome = resolver.look_up(&name).await;
+        let outcome = lookup.resolve(&name).await;
         let pause = match &outcome {
             Ok((_, ttl)) => {
                 retry = FIRST_RETRY;
@@ -276,7 +279,11 @@ mod tests {
         let mut names = Names::new(vec![server(is_silent.clone())], Box::new(|| ()));
         let limit = Duration::from_secs(30);
         names.follow(&set(&["shop.test", "localhost"]), limit).expect("a thread");
-        let ip = |text: &str| NamedAddress { ip: text.parse().expect("an address"), port: None };
+        let ip = |text: &str| NamedAddress {
+            ip: text.parse().expect("an address"),
+            port: None,
+            weight: 1,
+        };
         let shop = Answer { first: vec![ip("10.0.0.7")], reserve: Vec::new() };
         let own = Answer { first: vec![ip("127.0.0.1")], reserve: vec![ip("::1")] };
         assert_eq!(names.answers()["shop.test"], shop);

@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-pub(crate) mod proxy_protocol;
+pub mod proxy_protocol;
 pub mod trusted;
 
 use std::io;

@@ -26,18 +26,20 @@ pub struct ForwardedAddresses {
 
 /// Which version is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Version {
+pub enum Version {
+    /// Version 1.
     Text,
+    /// Version 2.
     Binary,
 }
 
 /// What bytes are no header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NoHeader;
+pub struct NoHeader;
 
 /// Reads the header at the beginning of a connection: its length, and the client, unless the proxy speaks
 /// for itself. None while it is not whole.
-pub(crate) fn parse(bytes: &[u8]) -> Result<Option<(usize, Option<ForwardedAddresses>)>, NoHeader> {
+pub fn parse(bytes: &[u8]) -> Result<Option<(usize, Option<ForwardedAddresses>)>, NoHeader> {
     let known = bytes.len().min(SIGNATURE.len());
     if bytes[..known] == SIGNATURE[..known] {
         return if known < SIGNATURE.len() { Ok(None) } else { binary(bytes) };
@@ -124,7 +126,7 @@ fn text(bytes: &[u8]) -> Result<Option<(usize, Option<ForwardedAddresses>)>, NoH
 }
 
 /// Appends the header for a client.
-pub(crate) fn write(out: &mut Vec<u8>, version: Version, origin: ForwardedAddresses) {
+pub fn write(out: &mut Vec<u8>, version: Version, origin: ForwardedAddresses) {
     let client = (origin.client.ip().to_canonical(), origin.client.port());
     let server = (origin.server.ip().to_canonical(), origin.server.port());
     if version == Version::Text {

@@ -14,6 +14,7 @@ use rustls::{
     CertificateError, DigitallySignedStruct, Error, OtherError, RootCertStore, SignatureScheme,
 };
 
+use super::resumption::BackendSessions;
 use super::{certificates, has_name, provider};
 
 /// Takes a server whose certificate one of `roots` vouches for, or is itself in `own`, in PEM: what
@@ -36,6 +37,8 @@ pub(super) struct KnownServers {
     /// If there are any, a certificate has to be for one of them, and not for the server's name.
     alternatives: Vec<Alternative>,
     provider: Arc<CryptoProvider>,
+    /// Learns the expiry of each accepted certificate.
+    pub(super) sessions: Arc<BackendSessions>,
 }
 
 #[derive(Debug)]
@@ -70,7 +73,13 @@ impl KnownServers {
             Err(_) => Alternative::Uri(name.clone()),
         };
         let alternatives = alternatives.iter().map(alternative).collect();
-        Ok(Self { roots, own, alternatives, provider: provider() })
+        Ok(Self {
+            roots,
+            own,
+            alternatives,
+            provider: provider(),
+            sessions: Arc::new(BackendSessions::new()),
+        })
     }
 
     fn check_name(
@@ -135,6 +144,7 @@ impl ServerCertVerifier for KnownServers {
             return Err(why);
         }
         self.check_name(certificate, name)?;
+        self.sessions.track(certificate);
         Ok(ServerCertVerified::assertion())
     }
 

@@ -38,8 +38,9 @@ type Authorities = (Vec<u8>, Arc<tls::RootCertStore>);
 /// What the flags stand for.
 #[derive(Clone)]
 pub(super) struct NodeCertificate {
-    /// In the order of the flags; the first one is for names that none of them has.
-    identities: Vec<Identity>,
+    /// In the order of the flags; the first one is for names that none of them has. `None` for one that
+    /// has not been valid since the start.
+    identities: Vec<Option<Identity>>,
     /// Where clients need a certificate.
     clients: Option<Authorities>,
     /// A session says what has been checked of its client, so that these go with `clients`.
@@ -63,16 +64,33 @@ pub(super) fn open(
             keys.len()
         ));
     }
-    let (mut files, mut node) = (Vec::new(), None);
+    let (mut files, mut node, mut left_out) = (Vec::new(), None, Vec::new());
     for (place, (certificate, key)) in certificates.iter().zip(keys).enumerate() {
         let clients = options.tls_client_ca.clone().filter(|_| place == 0);
         let named = Files { certificate: certificate.clone(), key: key.clone(), clients };
         let contents = named.read()?;
-        node = Some(named.understand(&contents, place, node.as_ref())?);
-        let watched = WatchedFiles::new(Ok(contents));
+        let mut watched = WatchedFiles::new(Ok(contents.clone()));
+        let is_out_of_date = || {
+            Identity::from_pem(&contents.certificate, &contents.key)
+                .is_err_and(|error| error.is_about_time())
+        };
+        let identity = match named.identity(&contents, place) {
+            Ok(identity) => Some(identity),
+            Err(why) if is_out_of_date() => {
+                watched.try_again();
+                left_out.push(why);
+                None
+            }
+            Err(why) => return Err(why),
+        };
+        node = Some(named.with_identity(identity, &contents, place, node.as_ref())?);
         files.push(WatchedCertificate { files: named, watched });
     }
-    Ok((files, node))
+    // An expired certificate must not take the other names down. Its file is tried again and reported.
+    match left_out.first() {
+        Some(why) if left_out.len() == files.len() => Err(why.clone()),
+        _ => Ok((files, node)),
+    }
 }
 
 impl Files {
@@ -98,8 +116,12 @@ impl Files {
         place: usize,
         before: Option<&NodeCertificate>,
     ) -> Result<NodeCertificate, String> {
+        self.with_identity(Some(self.identity(contents, place)?), contents, place, before)
+    }
+
+    fn identity(&self, contents: &FileContents, place: usize) -> Result<Identity, String> {
         let identity = Identity::from_pem(&contents.certificate, &contents.key);
-        let identity = identity.map_err(|error| match error.in_key {
+        let identity = identity.map_err(|error| match error.in_key() {
             true => format!("--tls-key {}: {error}", self.key.display()),
             false => format!("--tls-cert {}: {error}", self.certificate.display()),
         })?;
@@ -110,6 +132,16 @@ impl Files {
                 self.certificate.display()
             ));
         }
+        Ok(identity)
+    }
+
+    fn with_identity(
+        &self,
+        identity: Option<Identity>,
+        contents: &FileContents,
+        place: usize,
+        before: Option<&NodeCertificate>,
+    ) -> Result<NodeCertificate, String> {
         let mut node = match before {
             Some(before) if place > 0 || before.has_clients(contents) => before.clone(),
             _ => NodeCertificate {
@@ -138,6 +170,11 @@ impl Files {
 }
 
 impl NodeCertificate {
+    /// When the certificate of the flag at `place` expires; 0 if it is not in use.
+    pub(super) fn expiry(&self, place: usize) -> u64 {
+        self.identities[place].as_ref().map_or(0, |identity| identity.validity().not_after)
+    }
+
     fn has_clients(&self, contents: &FileContents) -> bool {
         self.clients.as_ref().map(|(pem, _)| pem) == contents.clients.as_ref()
     }
@@ -165,7 +202,7 @@ impl NodeCertificate {
         clients_may_have_none: bool,
     ) -> Result<Arc<tls::ServerConfigs>, String> {
         tls::server_config(ServerOptions {
-            certificates: Certificates::by_own_names(&self.identities),
+            certificates: Certificates::by_own_names(self.identities.iter().flatten()),
             clients: self.clients.as_ref().map(|(_, roots)| roots.clone()),
             clients_may_have_none,
             within,

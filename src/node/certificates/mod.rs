@@ -40,6 +40,8 @@ pub(crate) struct CertificateStore {
     gateway_tickets: HashMap<Option<String>, Tickets>,
     /// The port of each listener that has TLS, by number.
     secured: Vec<Option<u16>>,
+    /// When the next certificate of `documents` becomes valid, in Unix seconds.
+    next_valid: Option<u64>,
     /// See [`Self::faults`].
     faults: Vec<String>,
     /// For the admin port, whose thread may wait for a lock.
@@ -50,9 +52,17 @@ pub(crate) struct CertificateStore {
 struct GatewayPort {
     within: InnerProtocol,
     /// Certificates, each for a hostname or all others.
-    identities: Vec<(Option<String>, Identity)>,
+    identities: Vec<OfferedIdentity>,
     /// Who vouches for clients, in PEM, where they need a certificate.
     clients: Option<String>,
+}
+
+/// The certificate of a Secret that a listener offers.
+#[derive(Clone)]
+struct OfferedIdentity {
+    hostname: Option<String>,
+    secret: String,
+    identity: Identity,
 }
 
 impl CertificateStore {
@@ -71,6 +81,7 @@ impl CertificateStore {
             gateways: BTreeMap::new(),
             gateway_tickets: HashMap::new(),
             secured: Vec::new(),
+            next_valid: None,
             faults: Vec::new(),
             admin: Arc::default(),
         })
@@ -106,7 +117,8 @@ impl CertificateStore {
 
     /// Publishes the certificates of documents as they are now.
     fn offer(&mut self) -> Result<(), String> {
-        self.gateways.clear();
+        let previous = std::mem::take(&mut self.gateways);
+        let mut future_starts = Vec::new();
         for one in &self.documents {
             let within = match one.protocol {
                 Protocol::Http => InnerProtocol::Http,
@@ -115,10 +127,20 @@ impl CertificateStore {
             let new = || GatewayPort { within, identities: Vec::new(), clients: None };
             let port = self.gateways.entry(one.port).or_insert_with(new);
             port.clients = one.clients.as_ref().map(|(pem, _)| pem.clone());
-            if let Ok(identity) = Identity::from_pem(&one.certificate, &one.key) {
-                port.identities.push((one.hostname.clone(), identity));
+            match Identity::from_pem(&one.certificate, &one.key) {
+                Ok(identity) => {
+                    let (hostname, secret) = (one.hostname.clone(), one.secret.to_string());
+                    port.identities.push(OfferedIdentity { hostname, secret, identity });
+                }
+                // The CA's clock is ahead of ours. The old certificate serves until the new one is valid.
+                Err(IdentityError::NotYetValid(start)) => {
+                    future_starts.push(start);
+                    port.identities.extend(offered(&previous, one).cloned());
+                }
+                Err(_) => {}
             }
         }
+        self.next_valid = future_starts.into_iter().min();
         // A session says what has been checked of its client.
         let used: HashSet<_> = self.gateways.values().map(|port| port.clients.clone()).collect();
         self.gateway_tickets.retain(|clients, _| used.contains(clients));
@@ -129,6 +151,39 @@ impl CertificateStore {
         }
         self.faults = faults(&self.documents).iter().map(Diagnostic::to_string).collect();
         self.publish()
+    }
+
+    /// The faults for which a reload of files is refused: a new certificate is malformed, or an expired
+    /// one would replace a valid one. Other faults leave only their listener out, as at the start.
+    pub(crate) fn reload_faults(&self, new: &[ListenerCertificate]) -> Vec<Diagnostic> {
+        let is_unchanged = |one: &ListenerCertificate| {
+            self.documents.iter().any(|old| {
+                (&old.certificate, &old.key, &old.clients)
+                    == (&one.certificate, &one.key, &one.clients)
+            })
+        };
+        let blocks =
+            |one: &&ListenerCertificate| match Identity::from_pem(&one.certificate, &one.key) {
+                _ if is_unchanged(one) => false,
+                Err(IdentityError::NotYetValid(_)) => false,
+                Err(IdentityError::Expired(_)) => offered(&self.gateways, one)
+                    .is_some_and(|old| old.identity.validity().not_after >= unix_now()),
+                _ => true,
+            };
+        faults(&new.iter().filter(blocks).cloned().collect::<Vec<_>>())
+    }
+
+    /// The name of each configured certificate with its expiry in Unix seconds; 0 if it is not offered.
+    pub(crate) fn expiries(&self) -> BTreeMap<String, u64> {
+        let flags = self.files.iter().enumerate().filter_map(|(place, watched)| {
+            Some((watched.files.path().display().to_string(), self.node.as_ref()?.expiry(place)))
+        });
+        let configured = self.documents.iter().map(|one| (one.secret.to_string(), 0));
+        let in_use = self.gateways.values().flat_map(|port| &port.identities);
+        let in_use = in_use.map(|one| (one.secret.clone(), one.identity.validity().not_after));
+        let mut expiries = BTreeMap::new();
+        expiries.extend(flags.chain(configured).chain(in_use));
+        expiries
     }
 
     /// Which certificates are not offered, and why.
@@ -147,7 +202,7 @@ impl CertificateStore {
         let mut gateways = BTreeMap::new();
         for (number, port) in &self.gateways {
             let mut certificates = Certificates::default();
-            for (hostname, identity) in &port.identities {
+            for OfferedIdentity { hostname, identity, .. } in &port.identities {
                 certificates.add(hostname.as_deref(), identity);
             }
             let tickets = self.gateway_tickets.get(&port.clients).cloned();
@@ -173,7 +228,12 @@ impl CertificateStore {
     /// others.
     pub(crate) fn renew(&mut self) -> bool {
         self.renew_own();
-        self.renew_secrets()
+        let has_become_valid = self.next_valid.is_some_and(|start| start <= unix_now());
+        if has_become_valid && let Err(why) = self.offer() {
+            tracing::error!(target: LOG_TARGET, "{why}");
+            self.next_valid = Some(0);
+        }
+        self.renew_secrets() || has_become_valid
     }
 
     fn renew_own(&mut self) {
@@ -185,12 +245,16 @@ impl CertificateStore {
                 self.publish().inspect_err(|_| self.node = before)
             });
             let path = files.path().display();
+            let consequence = match self.node.as_ref().map(|node| node.expiry(place)) {
+                Some(0) => "it is left out",
+                _ => "the old certificate stays in use",
+            };
             match outcome {
                 Some(Ok(())) => {
                     tracing::info!(target: LOG_TARGET, "--tls-cert {path}: new clients get the changed certificate");
                 }
                 Some(Err(why)) => {
-                    tracing::error!(target: LOG_TARGET, "{why}; the old certificate stays in use")
+                    tracing::error!(target: LOG_TARGET, "{why}; {consequence}")
                 }
                 None => {}
             }
@@ -224,6 +288,18 @@ impl CertificateStore {
     }
 }
 
+/// The certificate that the listener of `one` offers in `gateways`.
+fn offered<'a>(
+    gateways: &'a BTreeMap<u16, GatewayPort>,
+    one: &ListenerCertificate,
+) -> Option<&'a OfferedIdentity> {
+    gateways.get(&one.port)?.identities.iter().find(|offered| offered.hostname == one.hostname)
+}
+
+fn unix_now() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
+}
+
 /// What is wrong with the certificates of documents.
 pub(crate) fn faults(certificates: &[ListenerCertificate]) -> Vec<Diagnostic> {
     let mut faults: Vec<Diagnostic> = Vec::new();
@@ -247,6 +323,6 @@ pub(crate) fn faults(certificates: &[ListenerCertificate]) -> Vec<Diagnostic> {
 
 /// What is wrong with the certificate of a Secret.
 fn fault(secret: &SourceLocation, error: &IdentityError) -> Diagnostic {
-    let part = if error.in_key { "tls.key" } else { "tls.crt" };
+    let part = if error.in_key() { "tls.key" } else { "tls.crt" };
     Diagnostic::new(secret, format!("data.{part}: {error}"))
 }

@@ -77,7 +77,10 @@ fn the_readme_line_by_line() {
     assert!(start.starts_with("cargo run --release "), "{start}");
     let script = patient(&format!("corelane & sleep 1\n{}", commands.concat())) + LEFT;
     let statuses = "HTTP/1.1 429";
-    check(&paste(&script), &["OK\n", "hello from the backend", statuses, "HTTP/1.0 200 OK", "left: 0\n"]);
+    check(
+        &paste(&script),
+        &["OK\n", "hello from the backend", statuses, "HTTP/1.0 200 OK", "left: 0\n"],
+    );
 }
 
 /// Says how many of the processes that an example has started are still there.

@@ -40,7 +40,8 @@ fn the_dashboard_asks_for_metrics_that_exist() {
 }
 
 /// Labels of families that have no sample as long as nothing has happened.
-const LATE_LABELS: [(&str, &str); 9] = [
+const LATE_LABELS: &[(&str, &str)] = &[
+    ("corelane_certificate_expiry_timestamp_seconds", "`certificate`: a file or a Secret"),
     ("corelane_http_errors_total", "`cause`, `status`: see [errors](errors.md)"),
     ("corelane_command_calls_total", "`command`"),
     ("corelane_command_failures_total", "`command`"),

@@ -26,10 +26,10 @@ use tokio::task::AbortHandle;
 
 use self::output::Output;
 pub(super) use self::output::{PART as OUTPUT_PART, left_out, note_place, read as read_output};
-pub use self::request::Trusted;
 use super::job_state::JobState;
 use super::protocol::{Channel, Order, Report, Task};
 use super::state::{Ending, FencingToken, RunId};
+pub use crate::http_client::Trusted;
 use crate::schedule::Action;
 pub(crate) use account::refused_user;
 pub use launcher::{LAUNCH, Preparation, become_command};

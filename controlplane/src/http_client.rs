@@ -1,0 +1,87 @@
+//! The HTTP/1.1 client of the command line, of HTTP jobs and of the trace exporter.
+//!
+//! Each request has its own connection. Callers set their own timeout for the response.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+/// Timeout for connecting, over all addresses of a name, and again for the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the CAs that requests with TLS trust now, or why they cannot be read.
+pub type Trusted = Arc<dyn Fn() -> Result<Arc<RootCertStore>, String> + Send + Sync>;
+
+/// Why a request got no response.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HttpError {
+    #[error("no connection within {CONNECT_TIMEOUT:?}")]
+    ConnectTimeout,
+    #[error("no agreement on TLS within {CONNECT_TIMEOUT:?}")]
+    HandshakeTimeout,
+    #[error(transparent)]
+    ServerName(#[from] rustls::pki_types::InvalidDnsNameError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
+}
+
+/// TLS settings that trust `roots`. The caller adds a client certificate, or none.
+pub(crate) fn tls_builder(
+    roots: Arc<RootCertStore>,
+) -> ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
+    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("the default provider supports the default versions")
+        .with_root_certificates(roots)
+}
+
+/// A TCP connection that can carry one request.
+pub(crate) struct Connection(TcpStream);
+
+impl Connection {
+    pub(crate) async fn open(address: impl ToSocketAddrs) -> Result<Self, HttpError> {
+        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+        Ok(Self(connected.map_err(|_| HttpError::ConnectTimeout)??))
+    }
+
+    pub(crate) fn peer(&self) -> io::Result<SocketAddr> {
+        self.0.peer_addr()
+    }
+
+    /// Sends the request, over TLS if `tls` has settings and the server's name. The connection closes
+    /// when the response, or this future, is dropped.
+    pub(crate) async fn send(
+        self,
+        tls: Option<(Arc<ClientConfig>, &str)>,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<Incoming>, HttpError> {
+        let Some((config, host)) = tls else { return exchange(self.0, request).await };
+        let name = ServerName::try_from(host.to_owned())?;
+        let handshake = timeout(CONNECT_TIMEOUT, TlsConnector::from(config).connect(name, self.0));
+        exchange(handshake.await.map_err(|_| HttpError::HandshakeTimeout)??, request).await
+    }
+}
+
+async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Request<Full<Bytes>>,
+) -> Result<Response<Incoming>, HttpError> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    Ok(sender.send_request(request).await?)
+}

@@ -1,0 +1,248 @@
+//! Exports spans to an OpenTelemetry collector, as OTLP over HTTP in JSON.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Bytes;
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use hyper::{Request, StatusCode, Uri};
+use serde_json::{Value, json};
+
+use crate::http_client::{Connection, HttpError, Trusted, tls_builder};
+
+/// The port of collectors (IANA: otlp-http).
+const DEFAULT_PORT: u16 = 4318;
+/// Timeout of one attempt.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a batch is retried. Later spans queue meanwhile, and are dropped when their queue is full.
+const RETRY_WINDOW: Duration = Duration::from_secs(5);
+const FIRST_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+
+/// The URL of a collector.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Collector {
+    is_tls: bool,
+    /// An IPv6 address has its brackets.
+    host: String,
+    port: u16,
+    path: String,
+}
+
+/// Why spans cannot be exported.
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    /// The URL is malformed.
+    #[error("expected http://HOST:PORT or https://HOST:PORT, as in http://127.0.0.1:4318")]
+    Url,
+    /// An environment variable is malformed.
+    #[error("{0}: expected NAME=VALUE pairs, separated by commas")]
+    Variable(&'static str),
+    /// The exporter's runtime cannot be created.
+    #[error(transparent)]
+    Runtime(#[from] std::io::Error),
+    /// The request got no response.
+    #[error("{0}")]
+    Transport(String),
+    /// The collector rejected the spans.
+    #[error("the collector responds with {status}")]
+    Rejected {
+        /// The status of the response.
+        status: StatusCode,
+        /// Its `Retry-After`.
+        retry_after: Option<Duration>,
+    },
+}
+
+impl From<HttpError> for ExportError {
+    fn from(error: HttpError) -> Self {
+        Self::Transport(error.to_string())
+    }
+}
+
+impl FromStr for Collector {
+    type Err = ExportError;
+
+    fn from_str(url: &str) -> Result<Self, ExportError> {
+        let uri: Uri = url.parse().map_err(|_| ExportError::Url)?;
+        let (Some(scheme @ ("http" | "https")), Some(authority)) =
+            (uri.scheme_str(), uri.authority())
+        else {
+            return Err(ExportError::Url);
+        };
+        let (host, is_tls) = (authority.host().to_owned(), scheme == "https");
+        let port = match authority.as_str().strip_prefix(&host) {
+            Some("") if is_tls => Some(443),
+            Some("") => Some(DEFAULT_PORT),
+            Some(_) => authority.port_u16(),
+            None => None, // credentials belong into OTEL_EXPORTER_OTLP_HEADERS
+        };
+        let port = port.filter(|_| !host.is_empty()).ok_or(ExportError::Url)?;
+        let path = uri.path_and_query().map(|path| path.as_str()).filter(|path| path.len() > 1);
+        Ok(Self { is_tls, host, port, path: path.unwrap_or("/v1/traces").to_owned() })
+    }
+}
+
+impl fmt::Display for Collector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = if self.is_tls { "https" } else { "http" };
+        write!(f, "{scheme}://{}:{}{}", self.host, self.port, self.path)
+    }
+}
+
+/// Sends batches of spans, blocking its thread.
+pub struct Exporter {
+    collector: Collector,
+    headers: HeaderMap,
+    /// The JSON of the OTLP resource, which identifies this process.
+    resource: String,
+    trusted: Trusted,
+    runtime: tokio::runtime::Runtime,
+    /// Set while batches fail. They are not retried then, so that a dead collector cannot delay a shutdown.
+    is_failing: bool,
+}
+
+impl Exporter {
+    /// Reads the standard `OTEL_*` variables. `service` is the default of `service.name`.
+    ///
+    /// # Errors
+    /// When a variable is malformed.
+    pub fn new(collector: Collector, service: &str, trusted: Trusted) -> Result<Self, ExportError> {
+        let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        Ok(Self {
+            collector,
+            headers: headers(&env)?,
+            resource: resource(service, &env)?.to_string(),
+            trusted,
+            runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
+            is_failing: false,
+        })
+    }
+
+    /// The collector's URL.
+    pub fn collector(&self) -> &Collector {
+        &self.collector
+    }
+
+    /// Sends spans, given as one JSON object on each line, and retries as OTLP/HTTP specifies.
+    ///
+    /// # Errors
+    /// The failure of the last attempt.
+    pub fn export(&mut self, spans: &[u8]) -> Result<(), ExportError> {
+        let body = Bytes::from(body(&self.resource, spans));
+        let deadline = Instant::now() + RETRY_WINDOW;
+        let mut backoff = FIRST_BACKOFF;
+        loop {
+            let result = self.runtime.block_on(async {
+                let late =
+                    |_| ExportError::Transport(format!("no response within {REQUEST_TIMEOUT:?}"));
+                tokio::time::timeout(REQUEST_TIMEOUT, self.post(body.clone()))
+                    .await
+                    .map_err(late)?
+            });
+            let pause = match &result {
+                Err(ExportError::Transport(_)) => Some(backoff),
+                Err(ExportError::Rejected { status, retry_after })
+                    if matches!(status.as_u16(), 429 | 502..=504) =>
+                {
+                    Some(retry_after.map_or(backoff, |pause| pause.max(backoff)))
+                }
+                _ => None,
+            };
+            let left = deadline.saturating_duration_since(Instant::now());
+            let Some(pause) = pause.filter(|pause| !self.is_failing && *pause < left) else {
+                self.is_failing = result.is_err();
+                return result;
+            };
+            std::thread::sleep(pause);
+            backoff *= 2;
+        }
+    }
+
+    async fn post(&self, body: Bytes) -> Result<(), ExportError> {
+        let Collector { is_tls, host, port, path } = &self.collector;
+        let mut request = Request::post(path)
+            .header(header::HOST, format!("{host}:{port}"))
+            .header(header::USER_AGENT, concat!("corelane/", env!("CARGO_PKG_VERSION")))
+            .header(header::CONTENT_TYPE, "application/json")
+            .header(header::CONNECTION, "close")
+            .body(Full::new(body))
+            .map_err(|_| ExportError::Url)?;
+        request.headers_mut().extend(self.headers.clone());
+        let host = host.trim_matches(['[', ']']);
+        let roots = is_tls.then(&*self.trusted).transpose().map_err(ExportError::Transport)?;
+        let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), host));
+        let response = Connection::open((host, *port)).await?.send(tls, request).await?;
+        let status = response.status();
+        let retry_after = response.headers().get(header::RETRY_AFTER);
+        let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
+        // Some collectors log an error if the body is not read. Only the status matters here.
+        let _ = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        match status.is_success() {
+            true => Ok(()),
+            false => Err(ExportError::Rejected {
+                status,
+                retry_after: retry_after.map(Duration::from_secs),
+            }),
+        }
+    }
+}
+
+fn body(resource: &str, spans: &[u8]) -> Vec<u8> {
+    let head = format!(
+        r#"{{"resourceSpans":[{{"resource":{resource},"scopeSpans":[{{"scope":{{"name":"corelane"}},"spans":["#
+    );
+    let list = spans.trim_ascii_end().iter().map(|byte| if *byte == b'\n' { b',' } else { *byte });
+    head.bytes().chain(list).chain(*b"]}]}]}").collect()
+}
+
+type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// Parses a variable of the form `a=1,b=percent%20encoded`.
+fn pairs(name: &'static str, env: Environment<'_>) -> Result<Vec<(String, String)>, ExportError> {
+    let pair = |text: &str| {
+        let (key, value) = text.split_once('=').filter(|(key, _)| !key.trim().is_empty())?;
+        let value = percent_encoding::percent_decode_str(value.trim()).decode_utf8().ok()?;
+        Some((key.trim().to_owned(), value.into_owned()))
+    };
+    let text = env(name).unwrap_or_default();
+    let items = text.split(',').filter(|item| !item.trim().is_empty());
+    items.map(|item| pair(item).ok_or(ExportError::Variable(name))).collect()
+}
+
+fn headers(env: Environment<'_>) -> Result<HeaderMap, ExportError> {
+    let mut headers = HeaderMap::new();
+    for variable in ["OTEL_EXPORTER_OTLP_HEADERS", "OTEL_EXPORTER_OTLP_TRACES_HEADERS"] {
+        for (name, value) in pairs(variable, env)? {
+            let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
+            let (name, value) = header.ok_or(ExportError::Variable(variable))?;
+            headers.insert(name, value);
+        }
+    }
+    Ok(headers)
+}
+
+fn resource(service: &str, env: Environment<'_>) -> Result<Value, ExportError> {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let defaults = [
+        ("service.name", service.to_owned()),
+        ("service.version", env!("CARGO_PKG_VERSION").to_owned()),
+        ("service.instance.id", format!("{host}:{}", std::process::id())),
+        ("host.name", host),
+    ];
+    let mut attributes = defaults.map(|(key, value)| (key.to_owned(), value)).to_vec();
+    let named = env("OTEL_SERVICE_NAME").map(|name| ("service.name".to_owned(), name));
+    for (key, value) in pairs("OTEL_RESOURCE_ATTRIBUTES", env)?.into_iter().chain(named) {
+        match attributes.iter_mut().find(|(known, _)| *known == key) {
+            Some((_, old)) => *old = value,
+            None => attributes.push((key, value)),
+        }
+    }
+    let attribute = |(key, value)| json!({"key": key, "value": {"stringValue": value}});
+    Ok(json!({"attributes": Vec::from_iter(attributes.into_iter().map(attribute))}))
+}
+
+#[cfg(test)]
+mod tests;

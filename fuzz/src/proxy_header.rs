@@ -1,0 +1,24 @@
+//! Headers of the PROXY protocol, versions 1 and 2.
+
+use dataplane::net::proxy_protocol::{Version, parse, write};
+
+/// A header is parsed the same however its bytes arrive, and its addresses survive a round trip.
+pub fn proxy_header(data: &[u8]) {
+    let Ok(Some((len, addresses))) = parse(data) else { return };
+    assert_eq!(parse(&data[..len]), Ok(Some((len, addresses))), "later bytes change nothing");
+    for cut in 0..len {
+        assert_eq!(parse(&data[..cut]), Ok(None), "a prefix of {cut} bytes is incomplete");
+    }
+    let Some(addresses) = addresses else { return };
+    let canonical = |at: std::net::SocketAddr| (at.ip().to_canonical(), at.port());
+    for version in [Version::Text, Version::Binary] {
+        let mut header = Vec::new();
+        write(&mut header, version, addresses);
+        let Ok(Some((len, Some(again)))) = parse(&header) else {
+            panic!("our own header: {header:?}")
+        };
+        assert_eq!(len, header.len());
+        assert_eq!(canonical(again.client), canonical(addresses.client));
+        assert_eq!(canonical(again.server), canonical(addresses.server));
+    }
+}
