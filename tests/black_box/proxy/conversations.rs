@@ -70,6 +70,7 @@ macro_rules! files {
 }
 
 files!(
+    access,
     answers,
     bodiless,
     broken_off,
