@@ -285,8 +285,8 @@ pub trait EndpointSet {
     }
 }
 
-/// Chooses one of the endpoints; `None` only when there is none. `turn` is where round
-/// robin continues, `random` is drawn anew for each. An endpoint that is ejected, or that
+/// Chooses one of the endpoints; `None` only when there is none. `turn` counts the choices of
+/// the backend so far, `random` is drawn anew for each. An endpoint that is ejected, or that
 /// has just failed (`not`), is chosen only when all are: some answer is likelier than none.
 pub fn choose(
     policy: Policy<'_>,
@@ -302,7 +302,7 @@ pub fn choose(
     let is_sound = |n: usize| Some(n) != not && !all.is_ejected(n);
     let fits = |n: usize| is_sound(n) && !all.rests(n);
     let first = match policy {
-        Policy::RoundRobin => (turn % len as u64) as usize,
+        Policy::RoundRobin => in_turn(len, turn, fits),
         Policy::LeastLoad => of_two(all, random, fits),
         Policy::Key(table) => table.find(random, fits).min(len - 1),
     };
@@ -311,6 +311,19 @@ pub fn choose(
     let sound = || ring().find(|n| is_sound(*n));
     let fallback = || ring().min_by_key(|n| (Some(*n) == not, all.fallback_rank(*n)));
     ring().find(|n| fits(*n)).or_else(sound).or_else(fallback)
+}
+
+/// Round robin. The turns of skipped endpoints go round among the others, too.
+fn in_turn(len: usize, turn: u64, fits: impl Fn(usize) -> bool) -> usize {
+    let (round, own) = (turn / len as u64, (turn % len as u64) as usize);
+    if fits(own) {
+        return own;
+    }
+    let skipped_before = |end: usize| (0..end).filter(|n| !fits(*n)).count() as u64;
+    let skipped = skipped_before(len);
+    let skipped_turns = round.wrapping_mul(skipped).wrapping_add(skipped_before(own));
+    let nth = skipped_turns.checked_rem(len as u64 - skipped);
+    nth.and_then(|nth| (0..len).filter(|n| fits(*n)).nth(nth as usize)).unwrap_or(own)
 }
 
 fn of_two(all: &impl EndpointSet, random: u64, fits: impl Fn(usize) -> bool) -> usize {
@@ -378,7 +391,7 @@ mod tests {
         let table = Table { out: &[false, true, false], load: &[9, 0, 0] };
         let chosen: Vec<_> =
             (0..6).map(|turn| choose(Policy::RoundRobin, &table, turn, 0, None).unwrap()).collect();
-        assert_eq!(chosen, [0, 2, 2, 0, 2, 2]);
+        assert_eq!(chosen, [0, 0, 2, 0, 2, 2]);
         assert_eq!(choose(Policy::RoundRobin, &table, 0, 0, Some(0)), Some(2), "not this one");
     }
 

@@ -52,8 +52,8 @@ impl ActiveConfig {
             turns.resize(index + 1, 0);
         }
         let turn = turns[index];
-        let mut next_turn = turn;
-        let mut of = |places: &[u32], policy: Policy<'_>| {
+        turns[index] = turn.wrapping_add(1);
+        let of = |places: &[u32], policy| {
             let list = EndpointList {
                 places,
                 served: self,
@@ -69,17 +69,13 @@ impl ActiveConfig {
             }
             let not = not.and_then(|slot| places.iter().position(|at| self.slot_at(*at) == slot));
             let chosen = balance::choose(policy, &list, turn, random, not)?;
-            if matches!(policy, Policy::RoundRobin) {
-                // Continuing behind the chosen endpoint spreads the share of skipped ones evenly.
-                next_turn = chosen as u64 + 1;
-            }
             Some((places[chosen], Some(chosen) != not && !list.is_ejected(chosen)))
         };
         let (mut place, is_sound) = of(members.first, policy)?;
         if !is_sound && let Some((other, true)) = of(members.reserve, Policy::LeastLoad) {
             place = other;
         }
-        turns[index] = next_turn;
+        
         Some(Target { key, is_timed, failed, ..self.target(place, rule, backend) })
     }
 
