@@ -75,7 +75,7 @@ impl ActiveConfig {
         if !is_sound && let Some((other, true)) = of(members.reserve, Policy::LeastLoad) {
             place = other;
         }
-        
+
         Some(Target { key, is_timed, failed, ..self.target(place, rule, backend) })
     }
 
