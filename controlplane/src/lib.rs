@@ -31,7 +31,7 @@ mod short_text;
 pub mod suggest;
 pub mod table;
 
-pub use cluster::Join;
+pub use cluster::{ClusterState, DataPlane, Join, PeerAddress};
 pub use compile::{BackendTls, ListenerCertificate};
 pub use compiler::Compiler;
 pub use example::Example;
@@ -40,6 +40,7 @@ pub use load::{
     read_text, read_texts,
 };
 pub use proxy_flag::{GRAMMAR, ProxyFlag};
+pub use raft::peer::{LinkHandler, LinkTls};
 pub use raft::stored_file::FileError;
 pub use resources::listed::ListedDocument;
 pub use resources::{PROXY_FLAG, bytes, processors};

@@ -7,6 +7,7 @@ pub mod driver;
 pub mod http;
 pub mod net;
 pub mod offload;
+pub mod peer;
 pub mod proxy;
 pub mod rdb;
 pub mod resp;

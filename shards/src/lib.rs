@@ -31,4 +31,4 @@ pub mod stats;
 pub mod store;
 pub mod watch;
 
-pub use base::{ids, partition, rng, slot, swar, time, timer_wheel};
+pub use base::{ids, link, partition, replica_map, rng, slot, swar, time, timer_wheel};

@@ -13,6 +13,7 @@ pub(crate) mod logging;
 pub(crate) mod metrics;
 pub(crate) mod names;
 pub(crate) mod node_settings;
+pub(crate) mod peers;
 pub(crate) mod proxy_setup;
 pub(crate) mod reload;
 pub(crate) mod route_list;

@@ -16,6 +16,7 @@ use controlplane::jobs::Jobs as KnownJobs;
 use controlplane::names::{NameStats, Names};
 use controlplane::resources::model::Keyspace;
 use controlplane::{Compiler, ControlPlane, ListedDocument, Loaded, PeerOptions};
+use dataplane::peer::PeerLinks;
 use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, TraceSetup};
 use dataplane::publish::Publisher;
 use routing::config::CompiledConfig;
@@ -35,6 +36,7 @@ use crate::node::logging::Log;
 use crate::node::metrics::NodeView;
 use crate::node::names;
 use crate::node::node_settings;
+use crate::node::peers::ClusterBridge;
 use crate::node::proxy_setup::ProxySetups;
 use crate::node::reload::{self, ConfigStats, Reload};
 use crate::node::scheduler::Jobs;
@@ -127,6 +129,7 @@ struct Prepared {
 
 /// What is for the control side.
 struct ControlSetup {
+    links: PeerLinks,
     compiler: Arc<Compiler>,
     admin: Option<TcpListener>,
     admin_tls: Option<TcpListener>,
@@ -180,7 +183,9 @@ impl Prepared {
         settings.port = addresses.resp.map_or(0, |resp| resp.port());
         settings.bind = addresses.resp.map_or_else(String::new, |resp| resp.ip().to_string());
         settings.is_reachable = addresses.for_keys().any(|address| !address.ip().is_loopback());
+        let (links, peers) = PeerLinks::new(cores.len());
         let shards = ShardSetup {
+            peers,
             driver: options.driver,
             spin: Nanos(u64::from(options.spin) * 1_000),
             handles: cores.iter().map(|_| Arc::default()).collect(),
@@ -195,6 +200,7 @@ impl Prepared {
         };
         upstream_certificates.follow(loaded.backend_tls);
         let control = ControlSetup {
+            links,
             compiler,
             admin: sockets.admin,
             admin_tls: sockets.admin_tls,
@@ -266,7 +272,13 @@ impl ControlSetup {
         stats.load(1, reload::source(self.listed, self.applied.as_ref()));
         stats.set_faults(&self.listeners, &self.certificates);
         let (orders, queue) = self.orders;
-        let peer = PeerOptions { listen: options.peer, join: options.join.clone() };
+        self.links.wake_by(shards.wakers.clone());
+        let bridge = Arc::new(ClusterBridge { links: self.links });
+        let peer = PeerOptions {
+            listen: options.peer,
+            join: options.join.clone(),
+            data_plane: Some(bridge),
+        };
         let known = self.applied.clone().unwrap_or_default();
         let revision = known.revision();
         let home = control::home(options, storage.path.clone(), jobs.token.clone());

@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 
 use dataplane::driver::select::{self, DriverPreference};
 use dataplane::driver::{DriverChoice, DriverKind, Waker};
+use dataplane::peer::ShardPeers;
 use dataplane::publish::{Publisher, publication};
 use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, MeshStats};
 use dataplane::shard::{
@@ -46,6 +47,8 @@ pub(crate) struct ShardSetup {
     /// The same for those that speak TLS.
     pub(crate) cluster_tls: Vec<TcpListener>,
     pub(crate) certificates: Publisher<TlsConfigs>,
+    /// One for each shard.
+    pub(crate) peers: Vec<ShardPeers>,
 }
 
 /// The shards that run.
@@ -69,6 +72,7 @@ struct ThreadSetup {
     /// Where it accepts Redis clients that speak TLS, and as what it serves them.
     tls_listeners: Vec<(OwnedFd, Listener)>,
     storage: Option<ShardStorage>,
+    peers: Option<ShardPeers>,
 }
 
 /// What a shard's thread says once it runs, or why it does not.
@@ -134,6 +138,7 @@ impl ShardSetup {
         let (mut resp, mut resp_tls) = (self.resp, self.resp_tls);
         let (mut cluster, mut links) = (self.cluster.into_iter(), links.into_iter());
         let mut cluster_tls = self.cluster_tls.into_iter();
+        let mut peers = self.peers.into_iter();
         let mut storage = std::mem::take(&mut storage.shards).into_iter();
         let secured = |mode| Listener { service: Service::Resp(mode), tls: Some(TlsProfile::Resp) };
         let setup = |handle: &Arc<ShardHandle>| {
@@ -163,6 +168,7 @@ impl ShardSetup {
                     .map(|(socket, mode)| (socket.into(), secured(mode)))
                     .collect(),
                 storage: storage.next(),
+                peers: peers.next(),
             }
         };
         self.handles.iter().map(setup).collect()
@@ -234,6 +240,9 @@ fn run_thread(
             return Err(text);
         }
     };
+    if let Some(peers) = setup.peers {
+        server.with_peers(peers);
+    }
     if let Some(storage) = setup.storage {
         server.with_storage(storage);
     }

@@ -61,6 +61,9 @@ pub(super) struct JoinRequest {
     /// The address that others are to use; none for the one that it calls from.
     ip: Option<IpAddr>,
     port: u16,
+    /// Absent, and so 0, for releases from before feature levels.
+    #[serde(default)]
+    feature_level: u32,
 }
 
 /// What it is told.
@@ -102,6 +105,11 @@ impl Member {
                 .cloned()
                 .map(Admission::Ask)
                 .ok_or_else(|| "the cluster has no leader just now; try again".to_owned());
+        }
+        if request.feature_level < self.replicated.borrow().feature_level {
+            return Err(
+                "the cluster uses features that this version of Corelane lacks; upgrade it".into(),
+            );
         }
         if status.members.len() == 1 {
             self.take_address(caller.reached).await?;
@@ -181,6 +189,7 @@ pub(crate) fn join(directory: &Path, join: &Join, listener: &TcpListener) -> Res
         public_key: key.public(),
         ip: Some(listen.ip()).filter(|ip| !ip.is_unspecified()),
         port: listen.port(),
+        feature_level: super::features::LEVEL,
     };
     let body = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
     let runtime =

@@ -25,6 +25,8 @@ pub(super) enum Command {
     Record(AuditEntry),
     /// Whom members are to trust from here on; the next number, or it is refused.
     Trust(Trust),
+    /// Members must have at least this feature level from here on.
+    RaiseFeatureLevel(u32),
 }
 
 /// What the others say to it, as JSON.
@@ -53,6 +55,9 @@ pub(super) struct Replicated {
     pub(super) removed: BTreeSet<NodeId>,
     #[serde(default)]
     pub(super) trust: Trust,
+    /// The lowest feature level that a member may have.
+    #[serde(default)]
+    pub(super) feature_level: u32,
 }
 
 /// Whom members trust to sign certificates.
@@ -122,6 +127,10 @@ impl ConfigMachine {
                 Answer::Done
             }
             Command::Trust(_) => Answer::Stale,
+            Command::RaiseFeatureLevel(level) => {
+                state.feature_level = state.feature_level.max(level);
+                Answer::Done
+            }
             Command::Record(entry) => {
                 Arc::make_mut(&mut state.configuration).record(entry);
                 Answer::Done

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::features::{KnownLevels, LEVEL};
 use super::files::{Files, Saved};
 use super::join::JoinRequest;
 use super::machine::{Answer, Command, Replicated};
@@ -38,6 +39,7 @@ pub(super) const PING: u8 = 8;
 pub(super) const HOLD: u8 = 9;
 const ISSUE: u8 = 10;
 pub(super) const LOCATE: u8 = 11;
+pub(super) const FEATURE_LEVEL: u8 = 32;
 
 /// How long a write waits for a leader: an election takes about a second.
 const PATIENCE: Duration = Duration::from_secs(4);
@@ -99,6 +101,7 @@ pub(super) struct Member {
     pub(super) is_removed: AtomicBool,
     /// Those that renew their certificates here.
     pub(super) programs: Mutex<RenewingPrograms>,
+    pub(super) levels: KnownLevels,
 }
 
 /// Values are replaced whole, so that a panic elsewhere leaves nothing half done.
@@ -126,7 +129,14 @@ impl Member {
         let trust = lock(&self.programs).followed(trust, std::time::Instant::now());
         let faults = (self.own.faults)();
         let served = self.own.served.borrow().clone();
-        Report { clock_ms: now_ms(), certified_until_ms, faults, trust, ..served }
+        Report {
+            clock_ms: now_ms(),
+            certified_until_ms,
+            faults,
+            trust,
+            feature_level: LEVEL,
+            ..served
+        }
     }
 
     /// Asks another node.
@@ -263,7 +273,7 @@ impl Member {
         if !reports.is_here(self.id()) {
             reports.receive(self.id(), own, now_ms());
         }
-        reports.describe(status)
+        reports.describe(status, self.replicated.borrow().feature_level)
     }
 
     /// Learns from the outcome of a call whether this node was removed, and logs that once.
@@ -416,6 +426,7 @@ impl Member {
             HOLD => written(&self.hold(read(body)?)?),
             ISSUE => written(&self.issue(&read(body)?)?),
             PING => written(&()),
+            FEATURE_LEVEL => written(&LEVEL),
             _ => Err(format!("there is no call {call} in this version")),
         }
     }

@@ -34,12 +34,16 @@ pub(crate) struct Report {
     /// The last change of whom the cluster trusts that it has followed.
     #[serde(default)]
     pub(crate) trust: u64,
+    /// See [`super::features::LEVEL`].
+    #[serde(default)]
+    pub(crate) feature_level: u32,
 }
 
 /// Where a node finds what it says of itself.
 pub(crate) struct OwnState {
     pub(crate) served: watch::Receiver<Report>,
     pub(crate) faults: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    pub(crate) data_plane: Option<Arc<dyn super::DataPlane>>,
 }
 
 #[derive(Debug)]
@@ -91,7 +95,7 @@ impl MemberReports {
     }
 
     /// All members, for people.
-    pub(super) fn describe(&self, group: &GroupStatus) -> Vec<NodeStatus> {
+    pub(super) fn describe(&self, group: &GroupStatus, feature_level: u32) -> Vec<NodeStatus> {
         let now = self.began.elapsed();
         let describe = |(node, address): (&NodeId, &String)| {
             let mut status = plain(*node, address, group);
@@ -102,6 +106,9 @@ impl MemberReports {
             status.serves = heard.report.serves;
             status.refused = heard.report.refused.clone();
             status.faults = heard.report.faults.clone();
+            if heard.report.feature_level < feature_level {
+                status.faults.push("its version lacks features that the cluster uses".into());
+            }
             status.clock_offset_ms =
                 Some(heard.offset_ms).filter(|offset| offset.abs() >= NOTABLE_OFFSET_MS);
             status.certified_until_ms = Some(heard.report.certified_until_ms);

@@ -9,7 +9,9 @@
 //! data path of a node never waits for any of this.
 
 mod address;
+mod data_plane;
 mod detector;
+pub(crate) mod features;
 mod files;
 mod join;
 mod leave;
@@ -40,6 +42,7 @@ use crate::jobs::{JobService, Membership};
 use crate::peer_services::{CONFIG, JOBS, NODES};
 use crate::runtime::{random, start_runtime};
 pub(crate) use address::own_address;
+pub use data_plane::{ClusterState, DataPlane, PeerAddress};
 pub(crate) use files::{Files, Saved};
 pub use join::Join;
 pub(crate) use join::{check_join, join};
@@ -115,6 +118,9 @@ impl Cluster {
         cluster.runtime.block_on(async {
             let member = &cluster.member;
             member.group.found(FIRST_NODE, &saved.address).await?;
+            if let Some(feature) = features::used_by(&features::documents_of(state)) {
+                member.require_feature(feature).await.map_err(|error| error.to_string())?;
+            }
             let adopt = Command::Adopt(state.clone());
             member.decide_soon(&adopt).await.map(drop).map_err(|error| error.to_string())
         })?;
@@ -161,6 +167,7 @@ impl Cluster {
             saved: Mutex::new(saved.clone()),
             is_removed: AtomicBool::new(false),
             programs: Mutex::default(),
+            levels: features::KnownLevels::default(),
         });
         let own = saved.identity.node;
         let mut services = jobs.belong(Membership {

@@ -18,6 +18,11 @@ pub(super) fn start(runtime: &Handle, member: &Arc<Member>) {
     runtime.spawn(report(member.clone()));
     runtime.spawn(look_after(member.clone()));
     runtime.spawn(look_for_silent(member.clone()));
+    let poller = member.clone();
+    runtime.spawn(async move { poller.poll_levels().await });
+    if let Some(data_plane) = member.own.data_plane.clone() {
+        super::data_plane::start(runtime, member, data_plane);
+    }
 }
 
 /// Tells the leader what this node serves: at once when that changes, and else regularly.

@@ -23,6 +23,7 @@ use raft::now_ms;
 use tokio::sync::watch;
 
 use crate::api::{Action, ApplyRequest, DeleteRequest, Fault, Outcome, RollbackRequest, Written};
+use crate::cluster::features::{self, FeatureError};
 use crate::cluster::{Cluster, ClusterError, Files, Report};
 use crate::compiler::Compiler;
 use crate::configuration::{AuditEntry, Change, ConfigState, DocumentChange, Writer};
@@ -212,6 +213,7 @@ impl ControlPlane {
                 return Ok(self.written(revision, written));
             }
             let Plan { changes, unchanged, warnings } = plan(&state).map_err(WriteError::Plan)?;
+            self.require_features(&changes, dry_run)?;
             let outcome = |change| views::outcome(&state, change, dry_run);
             let mut documents: Vec<Outcome> = changes.iter().map(outcome).collect();
             let as_before =
@@ -244,6 +246,20 @@ impl ControlPlane {
             false => "this node does not get the changes of its cluster; its log has the reason",
         };
         Err(WriteError::Refused(why.into()))
+    }
+
+    /// Rejects documents that some member's version would not understand.
+    fn require_features(
+        &self,
+        changes: &[DocumentChange],
+        dry_run: bool,
+    ) -> Result<(), WriteError> {
+        let Some(feature) = features::used_by(changes) else { return Ok(()) };
+        let Some(cluster) = self.cluster()? else { return Ok(()) };
+        cluster.require_feature(feature, dry_run).map_err(|error| match error {
+            FeatureError::Cluster(error) => error.into(),
+            error => WriteError::Refused(error.to_string()),
+        })
     }
 
     /// The answer to a change that has made this revision.
@@ -279,6 +295,7 @@ impl ControlPlane {
     fn adopt(&self, state: &Arc<ConfigState>) -> Result<(), WriteError> {
         let _one_at_a_time = lock(&self.writing);
         if let Some(cluster) = self.cluster()? {
+            self.require_features(&features::documents_of(state), false)?;
             cluster.adopt(state)?;
             cluster.wait_for(state.revision());
             self.follow(cluster.newest());

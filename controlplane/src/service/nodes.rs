@@ -29,6 +29,8 @@ pub struct PeerOptions {
     pub listen: Option<SocketAddr>,
     /// `--join`
     pub join: Option<Join>,
+    /// Gets the member list and the data links.
+    pub data_plane: Option<Arc<dyn cluster::DataPlane>>,
 }
 
 impl ControlPlane {
@@ -85,7 +87,11 @@ impl ControlPlane {
     /// What this node says of itself to others.
     fn own_state(&self) -> OwnState {
         let data_path = self.data_path.clone();
-        OwnState { served: self.served.subscribe(), faults: Arc::new(move || data_path.faults()) }
+        OwnState {
+            served: self.served.subscribe(),
+            faults: Arc::new(move || data_path.faults()),
+            data_plane: self.peer.data_plane.clone(),
+        }
     }
 
     /// The line that a new node is started with. The first one makes a cluster of this node.

@@ -36,6 +36,7 @@ pub struct Context<'a, D> {
     pub(super) owners: &'a mut Owners,
     pub(super) settings: &'a mut Subscriber<Settings>,
     pub(super) commit: &'a mut Commit,
+    pub(super) peers: &'a Option<super::peers::Peers>,
     pub(super) tls: &'a mut Option<Subscriber<TlsConfigs>>,
 }
 
@@ -145,7 +146,7 @@ impl Owners {
         self.0.get(key.index as usize).copied().flatten()
     }
 
-    fn set(&mut self, key: ConnKey, owner: Owner) {
+    pub(super) fn set(&mut self, key: ConnKey, owner: Owner) {
         let index = key.index as usize;
         if self.0.len() <= index {
             make_room(&mut self.0, index + 1);

@@ -22,6 +22,7 @@ pub mod links;
 pub mod message;
 mod outstanding;
 mod park;
+mod peers;
 mod protocol;
 mod protocols;
 mod proxy_headers;
@@ -100,6 +101,7 @@ pub struct EventLoop<D> {
     protocols: Protocols,
     acceptor: Acceptor,
     commit: Commit,
+    peers: Option<peers::Peers>,
     /// Certificates for clients, where the node has some.
     tls: Option<Subscriber<TlsConfigs>>,
     handle: Arc<ShardHandle>,
@@ -165,6 +167,7 @@ impl<D: Driver> EventLoop<D> {
             protocols,
             acceptor,
             commit: Commit::default(),
+            peers: None,
             tls: None,
             handle,
             stats,

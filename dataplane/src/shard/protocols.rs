@@ -24,6 +24,7 @@ use super::resting::Resting;
 use super::{Context, Listener, Outstanding, Protocol, RemoteReply, ShardHandle};
 use crate::driver::{ConnKey, Driver, Event, RecvBuffer, Socket, Wait};
 use crate::net::trusted::TrustedProxies;
+use crate::peer::IncomingLink;
 use crate::proxy::{self, ErrorCounts, HttpProxy, TcpProxy, TcpSetup};
 use crate::publish::Publisher;
 use crate::resp_server::{self, RespServer};
@@ -262,6 +263,11 @@ impl Protocols {
             Owner::Http => with(&mut self.http, (), |http| http.adopt(cx, conn)),
             Owner::Tcp => with(&mut self.tcp, (), |tcp| tcp.adopt(cx, conn)),
         }
+    }
+
+    /// Another node has opened a data link. A kind or version that no protocol takes is closed.
+    pub(super) fn incoming_link<D: Driver>(&mut self, _: &mut Context<'_, D>, link: IncomingLink) {
+        tracing::debug!(preface = ?link.preface, "closed a data link of an unknown kind");
     }
 
     /// How many clients of a protocol a shard has, to which so many have been assigned.

@@ -11,6 +11,7 @@ use crate::driver::epoll::Epoll;
 use crate::driver::select::OpenDriver;
 use crate::driver::uring::Uring;
 use crate::driver::{Driver, Waker};
+use crate::peer::ShardPeers;
 use crate::publish::Publisher;
 use crate::tls::TlsConfigs;
 
@@ -66,6 +67,11 @@ impl ShardRunner {
         listeners: Vec<(OwnedFd, Listener)>,
     ) -> io::Result<()> {
         with_loop!(self, event_loop => event_loop.with_tls(configs, listeners))
+    }
+
+    /// See [`EventLoop::with_peers`].
+    pub fn with_peers(&mut self, peers: ShardPeers) {
+        with_loop!(self, event_loop => event_loop.with_peers(peers));
     }
 
     /// See [`EventLoop::with_storage`].

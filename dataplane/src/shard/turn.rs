@@ -24,6 +24,7 @@ impl<D: Driver> EventLoop<D> {
             owners,
             settings,
             commit,
+            peers,
             tls,
             protocols,
             acceptor,
@@ -32,7 +33,7 @@ impl<D: Driver> EventLoop<D> {
         } = self;
         let (mesh, now) = (mesh.as_mut(), *now);
         (
-            Context { driver, shard, mesh, node, now, owners, settings, commit, tls },
+            Context { driver, shard, mesh, node, now, owners, settings, commit, peers, tls },
             protocols,
             acceptor,
         )
@@ -44,6 +45,7 @@ impl<D: Driver> EventLoop<D> {
         let draining = self.draining.is_some();
         let mut events = std::mem::take(&mut self.events);
         self.begin_commit();
+        self.take_links();
         let loading = self.is_loading();
         let loads_soon = loading && self.now.mono < self.commit.loads_until();
         let snapshot = self.commit.snapshot_turn().map(|first| (first, self.driver.cpu_time()));

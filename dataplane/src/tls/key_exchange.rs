@@ -33,6 +33,11 @@ impl ServerConfigs {
         Ok(Self { quick: Arc::new(make(&quick)?), any: Arc::new(make(groups)?), is_relayed })
     }
 
+    /// The same settings for all clients.
+    pub(crate) fn single(config: Arc<ServerConfig>) -> Self {
+        Self { quick: config.clone(), any: config, is_relayed: false }
+    }
+
     /// For a client that has said this.
     pub(crate) fn choose(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
         let offered = hello.named_groups().unwrap_or_default();

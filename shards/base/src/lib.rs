@@ -5,8 +5,10 @@
 pub mod durability;
 pub mod file;
 pub mod ids;
+pub mod link;
 pub mod partition;
 pub mod rate;
+pub mod replica_map;
 pub mod rng;
 pub mod size;
 pub mod slot;

@@ -9,12 +9,14 @@
 
 mod certificate;
 mod dial;
+mod link;
 mod serve;
 mod tls;
 mod token;
 
 pub use certificate::{ANY_NODE, Authority, NodeKey, SPIFFE, VALID};
 pub use dial::{Peer, call_before_joining, is_cluster_at, is_removed, time_for};
+pub use link::{LinkHandler, LinkTls};
 pub use serve::{CallRefusal, Caller, Service, Services, serve};
 pub use tls::{Endpoint, Fingerprint, Identity, fingerprint};
 pub use token::{JoinToken, TokenError};

@@ -12,6 +12,7 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 
 use super::certificate::node_of;
+use super::link::read_preface;
 use super::tls::Endpoint;
 use super::{LONGEST, receive, send};
 use crate::NodeId;
@@ -90,8 +91,17 @@ pub async fn serve(listener: TcpListener, endpoint: Arc<Endpoint>, services: Arc
     }
 }
 
-async fn converse(stream: TcpStream, endpoint: &Endpoint, services: &Services) -> io::Result<()> {
+async fn converse(
+    mut stream: TcpStream,
+    endpoint: &Endpoint,
+    services: &Services,
+) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    if let Some(preface) = tokio::time::timeout(STRANGERS, read_preface(&mut stream)).await?? {
+        let handler = endpoint.link_handler.get().ok_or(io::ErrorKind::Unsupported)?;
+        handler.accept_link(preface, stream.into_std()?);
+        return Ok(());
+    }
     let (from, reached) = (stream.peer_addr()?.ip(), stream.local_addr()?.ip());
     let acceptor = TlsAcceptor::from(endpoint.sides()?.server.clone());
     let mut stream = tokio::time::timeout(STRANGERS, acceptor.accept(stream)).await??;

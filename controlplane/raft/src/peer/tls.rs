@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -14,6 +14,7 @@ use rustls::version::TLS13;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use serde::{Deserialize, Serialize};
 
+use super::{LinkHandler, LinkTls};
 use crate::NodeId;
 
 /// The SHA-256 of an authority's certificate.
@@ -47,6 +48,7 @@ pub struct Endpoint {
     sides: RwLock<Option<Arc<Sides>>>,
     /// Where other nodes are. A long-lived [`super::Peer`] may have been made with an older address.
     addresses: RwLock<HashMap<NodeId, String>>,
+    pub(super) link_handler: OnceLock<Arc<dyn LinkHandler>>,
 }
 
 #[derive(Debug)]
@@ -75,6 +77,17 @@ impl Endpoint {
     /// Where connections to a node go, if that was said.
     pub fn address_of(&self, node: NodeId) -> Option<String> {
         self.addresses.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
+    }
+
+    /// Sets who gets the data links of the peer port. Only the first call counts.
+    pub fn set_link_handler(&self, handler: Arc<dyn LinkHandler>) {
+        let _ = self.link_handler.set(handler);
+    }
+
+    /// The current settings for data links; `None` outside a cluster.
+    pub fn link_tls(&self) -> Option<LinkTls> {
+        let sides = self.sides().ok()?;
+        Some(LinkTls { client: sides.client.clone(), server: sides.server.clone() })
     }
 
     pub(super) fn sides(&self) -> io::Result<Arc<Sides>> {

@@ -1,0 +1,51 @@
+//! Data links: connections to the peer port that the data plane serves, including their TLS.
+
+use std::io;
+use std::sync::Arc;
+
+use base::link::Preface;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ServerConfig};
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+
+use super::certificate::{expected_name, node_of};
+use crate::NodeId;
+
+/// Takes over a data link after its preface. The peer is not authenticated yet.
+pub trait LinkHandler: std::fmt::Debug + Send + Sync {
+    /// Must not block. The socket is non-blocking.
+    fn accept_link(&self, preface: Preface, socket: std::net::TcpStream);
+}
+
+/// This node's current certificate and trusted authorities, for both ends of a data link.
+#[derive(Clone, Debug)]
+pub struct LinkTls {
+    /// For links that this node dials.
+    pub client: Arc<ClientConfig>,
+    /// For links that it accepts. It admits clients without a certificate, and programs with one
+    /// of the same authority, so [`LinkTls::node_of`] must check each client.
+    pub server: Arc<ServerConfig>,
+}
+
+impl LinkTls {
+    /// The name in a node's certificate.
+    pub fn server_name(node: NodeId) -> ServerName<'static> {
+        expected_name(Some(node))
+    }
+
+    /// The node that a verified certificate in DER names; `None` for a program's certificate.
+    pub fn node_of(certificate: &[u8]) -> Option<NodeId> {
+        node_of(&certificate.into())
+    }
+}
+
+/// Consumes the preface of a data link. A connection that begins otherwise is left untouched.
+pub(super) async fn read_preface(stream: &mut TcpStream) -> io::Result<Option<Preface>> {
+    let mut bytes = [0; Preface::BYTES];
+    if stream.peek(&mut bytes[..1]).await? == 0 || bytes[0] != Preface::MAGIC[0] {
+        return Ok(None);
+    }
+    stream.read_exact(&mut bytes).await?;
+    Preface::decode(bytes).map(Some).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}

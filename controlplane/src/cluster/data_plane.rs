@@ -1,0 +1,94 @@
+//! What the data plane learns about the cluster: its members, and how to open data links to them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use raft::NodeId;
+use raft::peer::{LinkHandler, LinkTls};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use super::member::Member;
+use super::member_reports::INTERVAL;
+
+/// The data plane's side of a cluster. The binary implements it, and no method may block.
+pub trait DataPlane: LinkHandler {
+    /// Called after each Raft command, and once a second.
+    fn update(&self, cluster: &ClusterState);
+}
+
+/// Where a member's peer port is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerAddress {
+    /// An IP address or a host name.
+    pub host: String,
+    /// `None` until the host name has been resolved.
+    pub socket: Option<SocketAddr>,
+}
+
+/// The cluster as this node knows it.
+#[derive(Clone, Debug)]
+pub struct ClusterState {
+    /// This node.
+    pub me: NodeId,
+    /// All current members, including this node.
+    pub members: BTreeMap<NodeId, PeerAddress>,
+    /// The settings for data links.
+    pub tls: LinkTls,
+}
+
+type Resolved = HashMap<String, SocketAddr>;
+
+pub(super) fn start(runtime: &Handle, member: &Arc<Member>, data_plane: Arc<dyn DataPlane>) {
+    member.endpoint.set_link_handler(data_plane.clone());
+    let (resolved, addresses) = watch::channel(Resolved::new());
+    runtime.spawn(resolve(member.clone(), resolved));
+    runtime.spawn(publish(member.clone(), data_plane, addresses));
+}
+
+/// The address of each member that has not been removed.
+fn addresses(member: &Member) -> impl Iterator<Item = (NodeId, String)> {
+    let removed = member.replicated.borrow().removed.clone();
+    let members = member.group.status().members.into_iter();
+    let current = members.filter(move |(node, _)| !removed.contains(node));
+    current.map(|(node, address)| (node, member.endpoint.address_of(node).unwrap_or(address)))
+}
+
+/// Resolves host names apart from [`publish`], which a slow name server must not delay.
+async fn resolve(member: Arc<Member>, resolved: watch::Sender<Resolved>) {
+    loop {
+        let names = addresses(&member).filter(|(_, name)| name.parse::<SocketAddr>().is_err());
+        for (_, name) in names.collect::<Vec<_>>() {
+            let found = tokio::net::lookup_host(name.clone()).await.ok();
+            // The peer port listens on IPv4 by default.
+            if let Some(socket) = found.and_then(|all| all.min_by_key(SocketAddr::is_ipv6)) {
+                resolved.send_modify(|resolved| _ = resolved.insert(name, socket));
+            }
+        }
+        tokio::time::sleep(2 * INTERVAL).await;
+    }
+}
+
+async fn publish(
+    member: Arc<Member>,
+    data_plane: Arc<dyn DataPlane>,
+    resolved: watch::Receiver<Resolved>,
+) {
+    let mut replicated = member.replicated.clone();
+    loop {
+        replicated.mark_unchanged();
+        let peer_address = |(node, address): (NodeId, String)| {
+            let socket = address.parse().ok().or_else(|| resolved.borrow().get(&address).copied());
+            let host = address.rsplit_once(':').map_or(&*address, |(host, _)| host);
+            (node, PeerAddress { host: host.trim_matches(['[', ']']).into(), socket })
+        };
+        if let Some(tls) = member.endpoint.link_tls() {
+            let members = addresses(&member).map(peer_address).collect();
+            data_plane.update(&ClusterState { me: member.id(), members, tls });
+        }
+        if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, replicated.changed()).await {
+            return;
+        }
+    }
+}

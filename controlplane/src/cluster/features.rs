@@ -1,0 +1,167 @@
+//! Feature levels, which keep a rolling upgrade safe.
+//!
+//! An old node skips Raft commands that it does not know, and refuses documents with new fields.
+//! So a feature may be used only once all members support it. From then on the cluster admits no
+//! older node.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raft::NodeId;
+use serde_json::Value;
+
+use super::machine::Command;
+use super::member::{FEATURE_LEVEL, Member, PING, SHORT, lock};
+use super::member_reports::named;
+use super::{Cluster, ClusterError};
+use crate::configuration::{ConfigState, DocumentChange};
+
+/// The level of this release. Each release with new features raises it by one. Releases from before
+/// feature levels have 0.
+pub(crate) const LEVEL: u32 = 1;
+
+/// How often members are asked whose level is unknown or lower than this node's.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Something that nodes below a level do not understand.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Feature {
+    /// The name in errors.
+    pub(crate) name: &'static str,
+    /// The level of the first release that has it.
+    pub(crate) level: u32,
+}
+
+/// A feature that documents of one kind can use.
+struct DocumentFeature {
+    feature: Feature,
+    kind: &'static str,
+    /// Whether a document, as canonical JSON, uses it. `|_| true` for a new kind.
+    is_used: fn(&Value) -> bool,
+}
+
+/// Every new kind, field and value needs a line here.
+const DOCUMENT_FEATURES: &[DocumentFeature] = &[DocumentFeature {
+    feature: Feature { name: "spec.cluster of a Keyspace", level: 1 },
+    kind: "Keyspace",
+    is_used: |document| document["spec"].get("cluster").is_some(),
+}];
+
+/// The feature with the highest level that changed documents use.
+pub(crate) fn used_by(changes: &[DocumentChange]) -> Option<Feature> {
+    let is_used = |entry: &&DocumentFeature| {
+        let of_kind = changes.iter().filter(|change| change.key.kind == entry.kind);
+        let mut documents =
+            of_kind.filter_map(|change| serde_json::from_str(change.text.as_ref()?).ok());
+        documents.any(|document| (entry.is_used)(&document))
+    };
+    let used = DOCUMENT_FEATURES.iter().filter(is_used).map(|entry| entry.feature);
+    used.max_by_key(|feature| feature.level)
+}
+
+/// The documents of a whole configuration that could use a feature, for [`used_by`].
+pub(crate) fn documents_of(state: &ConfigState) -> Vec<DocumentChange> {
+    let is_listed = |kind: &str| DOCUMENT_FEATURES.iter().any(|entry| entry.kind == kind);
+    let documents = state.documents().iter().filter(|(key, _)| is_listed(&key.kind));
+    documents.map(|(key, stored)| DocumentChange::to((*key).clone(), stored.text)).collect()
+}
+
+/// Why a feature cannot be used yet.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FeatureError {
+    #[error("{feature} needs a newer version of Corelane on {nodes}; upgrade all nodes first")]
+    OldNodes { feature: &'static str, nodes: String },
+    #[error(
+        "{feature} needs a new version of Corelane on all nodes, and the version of {nodes} is not \
+         known; start or remove what does not respond"
+    )]
+    UnknownNodes { feature: &'static str, nodes: String },
+    #[error("{0}")]
+    Cluster(ClusterError),
+}
+
+/// The last level heard from each member, so that a node that is down blocks no feature.
+#[derive(Debug, Default)]
+pub(super) struct KnownLevels(Mutex<BTreeMap<NodeId, u32>>);
+
+impl Member {
+    /// Asks a member for its level, and falls back on its last answer.
+    async fn level_of(&self, node: NodeId, address: &str) -> Option<u32> {
+        if node == self.id() {
+            return Some(LEVEL);
+        }
+        let ask = async || self.ask((node, address), FEATURE_LEVEL, &(), SHORT).await.ok();
+        let mut level = ask().await;
+        // An old node answers a ping but not this call. A new one may have been slow, or just started.
+        if level.is_none() && self.ask::<()>((node, address), PING, &(), SHORT).await.is_ok() {
+            level = Some(ask().await.unwrap_or(0));
+        }
+        let mut known = lock(&self.levels.0);
+        known.extend(level.map(|level| (node, level)));
+        known.get(&node).copied()
+    }
+
+    /// Learns the levels of the other members while they are reachable.
+    pub(super) async fn poll_levels(&self) {
+        loop {
+            for (node, address) in self.group.status().members {
+                if lock(&self.levels.0).get(&node).is_none_or(|level| *level < LEVEL) {
+                    self.level_of(node, &address).await;
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether all members support a feature. Changes nothing.
+    pub(super) async fn check_feature(&self, feature: Feature) -> Result<(), FeatureError> {
+        if self.replicated.borrow().feature_level >= feature.level {
+            return Ok(());
+        }
+        let members = self.group.status().members;
+        let ask = async |(node, address): (&NodeId, &String)| {
+            (*node, self.level_of(*node, address).await)
+        };
+        let levels = join_all(members.iter().map(ask)).await;
+        let names = |is_meant: &dyn Fn(Option<u32>) -> bool| {
+            let meant = levels.iter().filter(|(_, level)| is_meant(*level));
+            meant.map(|(node, _)| named(&members, *node)).collect::<Vec<_>>().join(", ")
+        };
+        let old = names(&|level| level.is_some_and(|level| level < feature.level));
+        let unknown = names(&|level| level.is_none());
+        if !old.is_empty() {
+            Err(FeatureError::OldNodes { feature: feature.name, nodes: old })
+        } else if !unknown.is_empty() {
+            Err(FeatureError::UnknownNodes { feature: feature.name, nodes: unknown })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Call this before a feature's first Raft command. It is free once the cluster has the level.
+    pub(super) async fn require_feature(&self, feature: Feature) -> Result<(), FeatureError> {
+        if self.replicated.borrow().feature_level >= feature.level {
+            return Ok(());
+        }
+        self.check_feature(feature).await?;
+        let raise = Command::RaiseFeatureLevel(feature.level);
+        self.decide_soon(&raise).await.map(drop).map_err(FeatureError::Cluster)
+    }
+}
+
+impl Cluster {
+    /// See [`Member::require_feature`]. A dry run only checks.
+    pub(crate) fn require_feature(
+        &self,
+        feature: Feature,
+        dry_run: bool,
+    ) -> Result<(), FeatureError> {
+        if dry_run {
+            self.runtime.block_on(self.member.check_feature(feature))
+        } else {
+            self.runtime.block_on(self.member.require_feature(feature))
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Passes incoming links and the member list from the control plane to shards and other threads.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use shards::link::{LinkKind, Preface};
+
+use super::PeerDirectory;
+use crate::driver::{Socket, Waker};
+use crate::mesh::ring::{Receiver, Sender, ring};
+use crate::publish::{Publisher, publication};
+
+/// Links that may wait for one shard. Further ones are closed, and their peers dial again.
+const WAITING_LINKS: usize = 1_024;
+
+/// A data link before its TLS handshake. Dropping it closes the link.
+#[derive(Debug)]
+pub struct IncomingLink {
+    /// The kind and version that the peer has announced.
+    pub preface: Preface,
+    /// For [`PeerDirectory::accept`].
+    pub socket: Socket,
+}
+
+/// One shard's end of [`PeerLinks`].
+pub struct ShardPeers {
+    pub(crate) directory: Publisher<PeerDirectory>,
+    pub(crate) incoming: Receiver<IncomingLink>,
+}
+
+type LinkConsumer = Box<dyn Fn(IncomingLink) + Send>;
+
+#[derive(Default)]
+struct Routes {
+    shards: Vec<Sender<IncomingLink>>,
+    wakers: Vec<Waker>,
+    next_shard: usize,
+    claimed: Vec<(LinkKind, LinkConsumer)>,
+}
+
+/// The control plane's end. Shards never take its lock.
+pub struct PeerLinks {
+    directory: Publisher<PeerDirectory>,
+    routes: Mutex<Routes>,
+}
+
+impl std::fmt::Debug for PeerLinks {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PeerLinks").finish_non_exhaustive()
+    }
+}
+
+impl PeerLinks {
+    /// Both ends for a node with so many shards.
+    pub fn new(shards: usize) -> (Self, Vec<ShardPeers>) {
+        let directory = publication(PeerDirectory::default());
+        let end = |_| {
+            let (sender, incoming) = ring(WAITING_LINKS);
+            (sender, ShardPeers { directory: directory.clone(), incoming })
+        };
+        let (shards, ends) = (0..shards).map(end).unzip();
+        (Self { directory, routes: Mutex::new(Routes { shards, ..Routes::default() }) }, ends)
+    }
+
+    fn routes(&self) -> MutexGuard<'_, Routes> {
+        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the wakers of the shards, once they run.
+    pub fn wake_by(&self, wakers: Vec<Waker>) {
+        self.routes().wakers = wakers;
+    }
+
+    /// Sends all links of one kind to `consumer`, which must not block, instead of to the shards.
+    pub fn claim(&self, kind: LinkKind, consumer: impl Fn(IncomingLink) + Send + 'static) {
+        self.routes().claimed.push((kind, Box::new(consumer)));
+    }
+
+    /// The member list, for threads other than shards.
+    pub fn directory(&self) -> &Publisher<PeerDirectory> {
+        &self.directory
+    }
+
+    /// Publishes the member list if it has changed. The caller repeats this regularly, because it
+    /// fails while a shard still holds several older lists.
+    pub fn publish(&self, directory: &PeerDirectory) {
+        let changed = |old: &PeerDirectory| (old != directory).then(|| directory.clone()).ok_or(());
+        if self.directory.update(changed).is_ok() {
+            self.routes().wakers.iter().for_each(Waker::wake);
+        }
+    }
+
+    /// Passes a link to the thread that has claimed its kind, or to the shards in turn.
+    pub fn route(&self, link: IncomingLink) {
+        let mut routes = self.routes();
+        if let Some((_, consumer)) =
+            routes.claimed.iter().find(|(kind, _)| *kind == link.preface.kind)
+        {
+            return consumer(link);
+        }
+        let shard = routes.next_shard;
+        routes.next_shard = (shard + 1) % routes.shards.len();
+        if routes.shards[shard].push(Box::new(link)).is_ok() {
+            routes.wakers.get(shard).into_iter().for_each(Waker::wake);
+        }
+    }
+}

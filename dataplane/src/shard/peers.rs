@@ -1,0 +1,82 @@
+//! A shard's access to the other nodes of its cluster.
+
+#![forbid(unsafe_code)]
+
+use std::io;
+
+use shards::link::{MemberId, Preface};
+
+use super::{Context, EventLoop, Owner};
+use crate::driver::{ConnKey, Driver};
+use crate::mesh::ring::Receiver;
+use crate::peer::{IncomingLink, PeerDirectory, ShardPeers};
+use crate::publish::Subscriber;
+
+/// Incoming links that a shard takes in one turn.
+const LINKS_PER_TURN: usize = 16;
+
+pub(super) struct Peers {
+    directory: Subscriber<PeerDirectory>,
+    incoming: Receiver<IncomingLink>,
+}
+
+impl<D: Driver> EventLoop<D> {
+    /// Connects the shard to the peer port. Call this before it runs.
+    pub fn with_peers(&mut self, ShardPeers { directory, incoming }: ShardPeers) {
+        self.peers = Some(Peers { directory: directory.subscribe(), incoming });
+    }
+
+    /// Refreshes the member list, and gives incoming links to their protocols.
+    #[inline]
+    pub(super) fn take_links(&mut self) {
+        let Some(peers) = &mut self.peers else { return };
+        peers.directory.refresh();
+        for _ in 0..LINKS_PER_TURN {
+            let Some(link) = self.peers.as_mut().and_then(|peers| peers.incoming.pop()) else {
+                return;
+            };
+            let (mut cx, protocols, _) = self.split();
+            protocols.incoming_link(&mut cx, *link);
+        }
+        self.driver.waker().wake(); // more may be waiting
+    }
+}
+
+impl<D: Driver> Context<'_, D> {
+    /// The current members of the cluster; `None` in a simulation.
+    pub fn peers(&self) -> Option<&PeerDirectory> {
+        self.peers.as_ref().map(|peers| peers.directory.get())
+    }
+
+    /// See [`PeerDirectory::dial`]. The link's events go to `owner`.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn dial_link(
+        &mut self,
+        to: MemberId,
+        preface: Preface,
+        owner: Owner,
+    ) -> io::Result<ConnKey> {
+        let peers = self.peers.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        let key = peers.directory.get().dial(self.driver, to, preface)?;
+        self.owners.set(key, owner);
+        Ok(key)
+    }
+
+    /// See [`PeerDirectory::accept`]. The link's events go to `owner`.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn accept_link(&mut self, link: IncomingLink, owner: Owner) -> io::Result<ConnKey> {
+        let peers = self.peers.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        let key = peers.directory.get().accept(self.driver, link.socket)?;
+        self.owners.set(key, owner);
+        Ok(key)
+    }
+
+    /// See [`PeerDirectory::authenticate`].
+    pub fn authenticate_link(&self, link: ConnKey) -> Option<MemberId> {
+        self.peers()?.authenticate(&*self.driver, link)
+    }
+}

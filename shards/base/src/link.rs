@@ -1,0 +1,43 @@
+//! The preface of a data link: four plain bytes on the peer port, before the TLS handshake.
+
+#![forbid(unsafe_code)]
+
+/// A node's number in its cluster, as `corelane status` prints it.
+pub type MemberId = u64;
+
+/// What a data link carries. The numbers are part of the wire protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkKind(pub u8);
+
+impl LinkKind {
+    /// The replication protocol of the cache.
+    pub const REPLICATION: Self = Self(1);
+    /// One Redis client, relayed to the primary.
+    pub const RELAY: Self = Self(2);
+}
+
+/// Tells the peer port who gets a connection, and which version of that protocol follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Preface {
+    /// What the link carries.
+    pub kind: LinkKind,
+    /// Version of the kind's protocol. A receiver closes a link whose version it does not know.
+    pub version: u8,
+}
+
+impl Preface {
+    /// Length of the encoded preface.
+    pub const BYTES: usize = 4;
+    /// The first two bytes. A control plane connection begins with a TLS record instead (0x16).
+    pub const MAGIC: [u8; 2] = *b"CL";
+
+    /// The bytes that the dialling node sends.
+    pub const fn encode(self) -> [u8; Self::BYTES] {
+        [Self::MAGIC[0], Self::MAGIC[1], self.kind.0, self.version]
+    }
+
+    /// Reads a preface; `None` if the bytes are something else.
+    pub fn decode([first, second, kind, version]: [u8; Self::BYTES]) -> Option<Self> {
+        ([first, second] == Self::MAGIC).then_some(Self { kind: LinkKind(kind), version })
+    }
+}
