@@ -130,7 +130,7 @@ impl Acceptor {
         }
         let addresses = cx.node[0].new_addresses.clone();
         for BindAddress { ip, is_optional } in wanted {
-            if self.resp.iter().any(|(open, _)| *open == ip) {
+            if self.resp.iter().any(|(open, _)| *open == ip) || addresses.is_skipped(ip) {
                 continue;
             }
             // There is none if the address was closed after the command had seen it open.

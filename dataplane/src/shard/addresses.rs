@@ -23,6 +23,8 @@ struct Sockets {
     new: Vec<(IpAddr, TcpListener)>,
     /// Where that shard accepts.
     open: Vec<IpAddr>,
+    /// Optional addresses that the last `CONFIG SET bind` could not bind.
+    skipped: Vec<IpAddr>,
 }
 
 /// Whether the system lets only one of them have a port. An address of `open` may be `::` for both kinds.
@@ -45,7 +47,7 @@ impl NewAddresses {
     /// Why one of the addresses cannot be had, if the settings do not call it optional.
     pub(crate) fn open(&self, settings: &Settings) -> Result<Vec<IpAddr>, String> {
         let mut sockets = self.sockets();
-        let mut added = Vec::new();
+        let (mut added, mut skipped) = (Vec::new(), Vec::new());
         for BindAddress { ip, is_optional } in settings.addresses() {
             if sockets.open.contains(&ip) || sockets.new.iter().chain(&added).any(|it| it.0 == ip) {
                 continue;
@@ -57,12 +59,13 @@ impl NewAddresses {
             }
             match net::listen_once(SocketAddr::new(ip, settings.port)) {
                 Ok(socket) => added.push((ip, socket)),
-                Err(_) if is_optional => {}
+                Err(_) if is_optional => skipped.push(ip),
                 Err(why) => return Err(why),
             }
         }
         let new = added.iter().map(|(ip, _)| *ip).collect();
         sockets.new.extend(added);
+        sockets.skipped = skipped;
         Ok(new)
     }
 
@@ -78,9 +81,17 @@ impl NewAddresses {
         Some(sockets.new.swap_remove(place).1)
     }
 
+    /// Whether the command has given up on this optional address. Its reply is final, so the address
+    /// must not be tried again.
+    pub(super) fn is_skipped(&self, ip: IpAddr) -> bool {
+        self.sockets().skipped.contains(&ip)
+    }
+
     /// The first shard accepts at these addresses, and wants no others that are there.
     pub(super) fn set_open(&self, open: Vec<IpAddr>) {
-        *self.sockets() = Sockets { new: Vec::new(), open };
+        let mut sockets = self.sockets();
+        sockets.new.clear();
+        sockets.open = open;
     }
 }
 
