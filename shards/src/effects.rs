@@ -40,8 +40,8 @@ pub struct Effects {
     pub blocked: Option<Box<BlockedCommand>>,
     /// Clients that watch nothing any more, and the shards that are to forget their watches.
     pub unwatch: Vec<(ShardId, ClientId)>,
-    /// Bytes that other shards are to evict; one entry a shard.
-    pub evict: Vec<(ShardId, u64)>,
+    /// Shards to wake because they should evict keys.
+    pub evict: Vec<ShardId>,
     /// Scripts that have come here first; all other shards are to know them.
     pub learnt: Vec<Arc<Script>>,
     /// What has taken long, on its way to the first shard's logs.
@@ -85,9 +85,9 @@ impl Effects {
     }
 
     /// Asks another shard to evict, unless it has been asked since the last turn's end.
-    pub(crate) fn ask_to_evict(&mut self, shard: ShardId, bytes: u64) {
-        if !self.evict.iter().any(|(asked, _)| *asked == shard) {
-            self.evict.push((shard, bytes));
+    pub(crate) fn ask_to_evict(&mut self, shard: ShardId) {
+        if !self.evict.contains(&shard) {
+            self.evict.push(shard);
         }
     }
 }

@@ -53,6 +53,16 @@ pub enum LockRequest {
     Slots(SlotSet),
 }
 
+impl LockRequest {
+    /// Whether the request covers `slot`.
+    pub fn contains(&self, slot: SlotId) -> bool {
+        match self {
+            Self::All => true,
+            Self::Slots(slots) => slots.0.binary_search(&slot).is_ok(),
+        }
+    }
+}
+
 /// Slots in ascending order, each once, at least one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotSet(Arc<[SlotId]>);

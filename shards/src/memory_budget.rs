@@ -1,112 +1,107 @@
-//! What the memory limit of a node means to one of its shards.
+//! The node's memory use, shared by its shards, and the choice of the shard that evicts next.
 //!
-//! Owns how much memory each shard uses: written by that shard alone, read by all, never locked.
-//! The limit is the node's, so a shard that wants to write looks at the sum. A shard that uses its
-//! share or more evicts keys itself; one that uses less asks the fullest shard to evict.
+//! Each shard publishes its memory use and its best eviction candidate. It is the only writer of
+//! these values, and all shards read them without locks. The shard with the coldest candidate evicts,
+//! so that the policy applies to the keys of the whole node.
 
 #![forbid(unsafe_code)]
 
 use crate::ids::ShardId;
 use crate::stats::Counter;
+use crate::store::EvictionPolicy;
+use crate::time::{Nanos, Now};
 
-/// The memory that one shard uses.
+/// How long a published candidate is trusted. After that, its shard is woken to sample again.
+const CANDIDATE_TTL: Nanos = Nanos::SECOND;
+
 #[derive(Debug, Default)]
 #[repr(align(128))] // a line of its own, and the neighbour that is fetched along with it
 struct Usage {
     bytes: Counter,
-    expiring: Counter,
+    keys: Counter,
+    expiring_keys: Counter,
+    /// Score of the best eviction candidate; 0 if sampling found none.
+    score: Counter,
+    score_valid_until: Counter,
 }
 
-/// See the module's text.
+impl Usage {
+    fn evictable_keys(&self, policy: EvictionPolicy) -> u64 {
+        match policy {
+            EvictionPolicy::NoEviction => 0,
+            policy if policy.is_volatile() => self.expiring_keys.get(),
+            _ => self.keys.get(),
+        }
+    }
+
+    /// An outdated score ranks highest, because the shard may have colder keys by now.
+    fn score(&self, now: Now) -> u64 {
+        if now.mono.0 < self.score_valid_until.get() { self.score.get() } else { u64::MAX }
+    }
+}
+
+/// What one shard holds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ShardUsage {
+    /// Bytes that count against `maxmemory`.
+    pub bytes: u64,
+    /// Keys of all databases.
+    pub keys: u64,
+    /// Keys with an expiry time.
+    pub expiring_keys: u64,
+}
+
+/// The memory use and eviction candidates of all shards of a node.
 #[derive(Debug)]
 pub struct MemoryBudget(Box<[Usage]>);
 
-/// Which shard has to evict keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MemoryPressure {
-    /// None: the limit holds.
-    None,
-    /// This shard.
-    Local,
-    /// Another one, so many bytes.
-    Remote(ShardId, u64),
-}
-
 impl MemoryBudget {
-    /// Of a node of so many shards.
+    /// The budget of a node with this many shards.
     pub fn new(shards: u16) -> Self {
         Self((0..shards).map(|_| Usage::default()).collect())
     }
 
-    /// Sets what a shard uses. Only its own thread may call this.
-    pub fn set_usage(&self, shard: ShardId, bytes: u64, expiring: u64) {
-        let usage = &self.0[usize::from(shard.0)];
-        usage.bytes.set(bytes);
-        usage.expiring.set(expiring);
+    /// Publishes what `shard` holds. Only the shard's own thread may call this.
+    pub fn set_usage(&self, shard: ShardId, usage: ShardUsage) {
+        let published = &self.0[usize::from(shard.0)];
+        published.bytes.set(usage.bytes);
+        published.keys.set(usage.keys);
+        published.expiring_keys.set(usage.expiring_keys);
     }
 
-    /// Bytes that all shards use, as last set.
+    /// Publishes the score of the best eviction candidate of `shard`. Only the shard's own thread may
+    /// call this.
+    pub(crate) fn set_candidate(&self, shard: ShardId, score: Option<u64>, now: Now) {
+        let published = &self.0[usize::from(shard.0)];
+        published.score.set(score.unwrap_or(0));
+        published.score_valid_until.set(now.mono.after(CANDIDATE_TTL).0);
+    }
+
+    /// Bytes that all shards use, as last published.
     pub fn total(&self) -> u64 {
         self.0.iter().map(|usage| usage.bytes.get()).sum()
     }
 
-    /// Whether any other shard has keys that expire, which a policy may want.
-    pub fn others_expire(&self, shard: ShardId) -> bool {
-        self.others(shard).any(|(_, usage)| usage.expiring.get() > 0)
+    /// Whether any shard has a key that `policy` may evict.
+    pub(crate) fn has_evictable_keys(&self, policy: EvictionPolicy) -> bool {
+        self.0.iter().any(|usage| usage.evictable_keys(policy) > 0)
     }
 
-    /// Which shard has to evict under a limit.
-    pub fn pressure(&self, shard: ShardId, limit: u64) -> MemoryPressure {
-        let total = self.total();
-        if total <= limit {
-            return MemoryPressure::None;
-        }
-        let own = self.0[usize::from(shard.0)].bytes.get();
-        let fullest = self.others(shard).max_by_key(|(_, usage)| usage.bytes.get());
-        match fullest {
-            Some((other, usage))
-                if own * self.0.len() as u64 <= total && usage.bytes.get() > own =>
-            {
-                MemoryPressure::Remote(other, total - limit)
-            }
-            _ => MemoryPressure::Local,
-        }
-    }
-
-    fn others(&self, shard: ShardId) -> impl Iterator<Item = (ShardId, &Usage)> {
-        let all = self.0.iter().enumerate().map(|(n, usage)| (ShardId(n as u16), usage));
-        all.filter(move |(other, _)| *other != shard)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[track_caller]
-    fn check(usage: &[u64], shard: u16, limit: u64, expect: MemoryPressure) {
-        let budget = MemoryBudget::new(usage.len() as u16);
-        for (n, bytes) in usage.iter().enumerate() {
-            budget.set_usage(ShardId(n as u16), *bytes, 0);
-        }
-        assert_eq!(budget.pressure(ShardId(shard), limit), expect, "{usage:?}");
-    }
-
-    #[test]
-    fn the_fullest_makes_room() {
-        check(&[10, 20], 0, 30, MemoryPressure::None);
-        check(&[10, 20], 0, 25, MemoryPressure::Remote(ShardId(1), 5));
-        check(&[10, 20], 1, 25, MemoryPressure::Local);
-        check(&[15, 15], 0, 25, MemoryPressure::Local);
-        check(&[0, 0, 90], 0, 60, MemoryPressure::Remote(ShardId(2), 30));
-        check(&[90], 0, 60, MemoryPressure::Local);
-    }
-
-    #[test]
-    fn others_that_expire() {
-        let budget = MemoryBudget::new(2);
-        assert!(!budget.others_expire(ShardId(0)));
-        budget.set_usage(ShardId(1), 0, 3);
-        assert!(budget.others_expire(ShardId(0)) && !budget.others_expire(ShardId(1)));
+    /// The shard that should evict next, as seen by the shard `me`; `None` if no shard can.
+    ///
+    /// Among equally cold candidates, the shard with the most keys wins. `me` is preferred if it comes
+    /// close in both respects, because handing over after every key would be slow.
+    pub(crate) fn evicting_shard(
+        &self,
+        me: ShardId,
+        policy: EvictionPolicy,
+        now: Now,
+    ) -> Option<ShardId> {
+        let rank = |usage: &Usage| (usage.score(now), usage.evictable_keys(policy));
+        let ranks = self.0.iter().map(rank).zip(0..);
+        let ((best_score, best_keys), best) = ranks.filter(|((_, keys), _)| *keys > 0).max()?;
+        let (score, keys) = rank(&self.0[usize::from(me.0)]);
+        let comes_close = 2 * keys >= best_keys && policy.is_nearly_as_cold(score, best_score, now);
+        Some(if comes_close { me } else { ShardId(best) })
     }
 }

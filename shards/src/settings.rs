@@ -96,6 +96,8 @@ pub struct Settings {
     pub notify: EventClasses,
     /// Milliseconds after which a script keeps nobody waiting any more; 0 for never.
     pub busy_reply_threshold: u64,
+    /// Bytes that a script may allocate, in addition to an allowance for stored data; 0 is no limit.
+    pub script_memory_limit: u64,
     /// Microseconds from which on a command is in the slow log; negative for never.
     pub slowlog_slower_than: i64,
     /// Commands that the slow log keeps.
@@ -152,6 +154,7 @@ impl Default for Settings {
             pubsub_limit: OutputLimit { hard: 32 << 20, soft: 8 << 20, soft_seconds: 60 },
             notify: EventClasses::default(),
             busy_reply_threshold: 5_000,
+            script_memory_limit: crate::script::DEFAULT_MEMORY_LIMIT as u64,
             slowlog_slower_than: 10_000,
             slowlog_max_len: 128,
             large_request: LogLimit { larger_than: 1 << 20, max_len: 128 },

@@ -117,6 +117,7 @@ shard_stats! {
     counter expired_keys: "Keys removed because they expired.";
     counter expired_fields: "Fields of hashes removed because they expired.";
     counter evicted_keys: "Keys evicted because maxmemory was reached.";
+    counter heap_trim_requests: "Requests to return free heap memory to the system.";
     counter errors: "Error replies.";
     counter refused_unknown: "Commands refused because their name is unknown.";
     counter refused_arity: "Commands refused because of a wrong number of arguments.";

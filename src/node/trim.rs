@@ -1,4 +1,4 @@
-//! Gives memory back to the system after bursts. Lives on the control side, since that takes its
+//! Gives memory back to the system after bursts and large deletions. Lives on the control side, since that takes its
 //! time.
 
 use std::sync::Arc;
@@ -29,7 +29,9 @@ impl MemoryTrimmer {
             return;
         }
         let of = |shard: &Arc<ShardHandle>| {
-            shard.protocols.http.bursts.get() + shard.loop_stats.large_operations.get()
+            shard.protocols.http.bursts.get()
+                + shard.loop_stats.large_operations.get()
+                + shard.shard_stats.heap_trim_requests.get()
         };
         let bursts = self.node.iter().map(of).sum();
         if std::mem::replace(&mut self.bursts, bursts) != bursts {

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use shards::command::{CommandSpec, OperationTimer, OwnedArgs};
 use shards::fault;
 use shards::ids::{ClientId, DbId, ShardId, SlotId};
-use shards::journal::Records;
+
 use shards::lock_table::{LockRequest, OpId};
 use shards::multi_shard::{
-    MultiShardOp, Participant, Pipeline, RunningTask, ShardTask, Step, SubReply,
+    MultiShardOp, Participant, Pipeline, RunningTask, ShardTask, Step, TaskAnswer,
 };
 use shards::reply::Reply;
 use shards::reply_queue::Seq;
@@ -53,7 +53,7 @@ pub(super) struct CrossShard {
     /// Tasks for others; they leave once no batch holds their arguments.
     pub(super) departing: Vec<(ShardId, ShardTask)>,
     /// Answers to own operations from this shard.
-    pub(super) own_answers: VecDeque<(u64, Vec<SubReply>, Records)>,
+    pub(super) own_answers: VecDeque<(u64, TaskAnswer)>,
     /// Tasks that take many steps.
     pub(super) running: VecDeque<RunningTask>,
     /// Batches of others with requests that have not all been answered.
@@ -66,8 +66,6 @@ pub(super) struct CrossShard {
     pub(super) busy: Vec<(OpId, LockRequest)>,
     /// By which number a snapshot has asked for the slot that it waits for.
     pub(super) snapshot: Option<OpId>,
-    /// Bytes that others want this shard to give up.
-    pub(super) wanted: u64,
     /// Connections that may go on with what waits behind their replies.
     pub(super) runnable: Vec<ConnKey>,
     /// Connections that wait for a batch to come back.
@@ -104,7 +102,7 @@ impl CrossShard {
             scripts: Vec::new(),
             busy: Vec::new(),
             snapshot: None,
-            wanted: 0,
+
             runnable: Vec::new(),
             needs_credit: Vec::new(),
             look_again: now.mono.after(CHECK_UNUSED_EVERY),
@@ -113,7 +111,7 @@ impl CrossShard {
 
     /// Whether there is work that does not wait for others.
     pub(super) fn is_busy(&self) -> bool {
-        self.wanted > 0 || !self.running.is_empty() || !self.runnable.is_empty()
+        !self.running.is_empty() || !self.runnable.is_empty()
     }
 
     /// Whether nothing is locked, waits, or is under way.
@@ -163,7 +161,7 @@ impl CrossShard {
             waiting: self.lock_queue.len(),
             remote_batches: self.remote_batches.len(),
             busy: own.busy + self.runnable.len() + self.needs_credit.len(),
-            wanted: self.wanted,
+
             ..own
         }
     }
@@ -189,10 +187,7 @@ impl CrossShard {
 
 /// Whether one of these locks has a slot.
 pub(super) fn is_busy_with(busy: &[(OpId, LockRequest)], slot: SlotId) -> bool {
-    busy.iter().any(|(_, held)| match held {
-        LockRequest::All => true,
-        LockRequest::Slots(slots) => slots.as_slice().binary_search(&slot).is_ok(),
-    })
+    busy.iter().any(|(_, held)| held.contains(slot))
 }
 
 /// An operation that began here.

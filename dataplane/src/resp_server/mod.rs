@@ -17,6 +17,7 @@ mod batch;
 mod blocked;
 mod blocked_across;
 mod conn;
+mod eviction;
 mod execute;
 mod in_flight;
 mod input_buffer;
@@ -43,9 +44,9 @@ use shards::blocking::AwaitedKeys;
 use shards::command::{CommandSpec, NodeInfo, lookup};
 use shards::effects::{Slow, Unsubscribed};
 use shards::ids::{ClientId, ShardId};
-use shards::journal::Records;
+
 use shards::lock_table::{LockRequest, OpId};
-use shards::multi_shard::{SendAnswer, SendTask};
+use shards::multi_shard::{SendAnswer, SendTask, TaskAnswer};
 use shards::pause::Pause;
 use shards::pubsub::Publication;
 use shards::reply_queue::Seq;
@@ -65,6 +66,7 @@ use batch::Batch;
 use blocked::BlockedClients;
 pub(crate) use blocked::WaitEnd;
 use conn::Conn;
+use eviction::EvictionProgress;
 use in_flight::CrossShard;
 use node_view::Node;
 use scripts::RunningScript;
@@ -115,7 +117,7 @@ pub(crate) struct RespServer {
     dirty: SendList,
     /// Connections with unread bytes that may be parsed.
     waiting: Vec<ConnKey>,
-    /// Connections that have written while the journal was behind.
+    /// Connections that have written while the journal or eviction was behind.
     awaiting_journal: Vec<ConnKey>,
     /// Connections with a long operation.
     long: VecDeque<ConnKey>,
@@ -124,8 +126,7 @@ pub(crate) struct RespServer {
     paused: usize,
     wheel: TimerWheel<Timer>,
     sweeping: bool,
-    /// Whether more is held than may be, and some of it may go.
-    over_memory: bool,
+    eviction: EvictionProgress,
     /// Clients of the node that wait for keys of this shard.
     blocked: BlockedClients,
     /// Scripts that take more than a turn.
@@ -151,11 +152,11 @@ pub enum Message {
     /// A part of an operation.
     Task(SendTask),
     /// What came of it, and what has changed.
-    Answer(OpId, Vec<SendAnswer>, Records),
+    Answer(OpId, TaskAnswer<SendAnswer>),
     /// A client watches nothing any more.
     ForgetClient(ClientId),
-    /// So many bytes are wanted for another shard's keys.
-    Evict(u64),
+    /// The node is above `maxmemory`, and the receiver has the best keys to evict.
+    Evict,
     /// The wait of a client's command has ended, unless it has been answered.
     EndWait(ConnKey, Seq, WaitEnd),
     /// A client of several homes waits for these keys.
@@ -204,7 +205,7 @@ impl RespServer {
             paused: 0,
             wheel: TimerWheel::new(now.mono.0),
             sweeping: false,
-            over_memory: false,
+            eviction: EvictionProgress::default(),
             blocked: BlockedClients::new(now),
             scripts: VecDeque::new(),
             pause: None,

@@ -7,9 +7,11 @@
 use shards::command::{ConnStats, count_operation, run_local};
 use shards::effects::{Effects, Slow};
 use shards::ids::{ShardId, SlotId};
-use shards::journal::Records;
+
 use shards::lock_table::{OpId, SlotSet};
-use shards::multi_shard::{Granted, MultiShardOp, Outcome, RunningTask, ShardTask, Step, SubReply};
+use shards::multi_shard::{
+    Granted, MultiShardOp, Outcome, RunningTask, ShardTask, Step, TaskAnswer,
+};
 use shards::reply::Reply;
 
 use super::RespServer;
@@ -23,9 +25,6 @@ use crate::shard::message::Message;
 
 /// Tasks of many steps that go on in one turn.
 const LONG_STEPS: usize = 8;
-/// Keys evicted for others in one turn: about 100 us.
-const EVICTIONS: usize = 64;
-
 /// Parts of an operation after which the allocator holds more than others soon want: megabytes.
 const MANY_PARTS: usize = 4_096;
 
@@ -45,9 +44,9 @@ impl RespServer {
                 self.take_step(cx, number, step);
             } else if let Some(task) = cross.own_tasks.pop_front() {
                 self.task_arrived(cx, task);
-            } else if let Some((number, replies, changes)) = cross.own_answers.pop_front() {
+            } else if let Some((number, answer)) = cross.own_answers.pop_front() {
                 let me = cx.shard.id;
-                self.answered(me, number, replies, changes);
+                self.answered(me, number, answer);
             } else if let Some(key) = cross.offers.pop_front() {
                 self.keys_offered(cx, key);
             } else {
@@ -81,16 +80,10 @@ impl RespServer {
     }
 
     /// A shard has done its part of an operation of ours.
-    pub(super) fn answered(
-        &mut self,
-        from: ShardId,
-        number: u64,
-        replies: Vec<SubReply>,
-        changes: Records,
-    ) {
+    pub(super) fn answered(&mut self, from: ShardId, number: u64, answer: TaskAnswer) {
         let Some(cross) = &mut self.cross else { return };
         let Some(begun) = cross.operations.get_mut(&number) else { return };
-        let step = begun.operation.answer(from, replies, changes);
+        let step = begun.operation.answer(from, answer);
         cross.steps.push_back((number, step));
     }
 
@@ -158,11 +151,11 @@ impl RespServer {
             cross.running.push_back(running);
             return None;
         }
-        let op = running.op;
+        let (op, release) = (running.op, running.release);
         if running.wants_answer {
-            self.answer_task(cx, op, running.replies, running.changes);
+            self.answer_task(cx, op, running.into_answer());
         }
-        running.release.then_some(op)
+        release.then_some(op)
     }
 
     /// Answers a task where its operation began.
@@ -170,16 +163,14 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
         op: OpId,
-        replies: Vec<SubReply>,
-        changes: Records,
+        answer: TaskAnswer,
     ) {
         let Some(cross) = &mut self.cross else { return };
         if op.shard == cx.shard.id {
-            cross.own_answers.push_back((op.number, replies, changes));
+            cross.own_answers.push_back((op.number, answer));
         } else if let Some(mesh) = &mut cx.mesh {
             let mut packer = mesh.packer();
-            let answers = replies.into_iter().map(|reply| packer.answer(reply)).collect();
-            let answer = resp_server::Message::Answer(op, answers, changes);
+            let answer = resp_server::Message::Answer(op, answer.map(|reply| packer.answer(reply)));
             mesh.post(op.shard, Message::Resp(answer));
         }
     }
@@ -279,26 +270,10 @@ impl RespServer {
             }
         };
         let mut view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
-        let (shard, now) = (&mut *cx.shard, cx.now);
+        let (shard, now) = (&mut *cx.shard, operation.clock(cx.now));
         operation.finish(&mut |spec, args, reply| {
             run_local(shard, session, &mut view, spec, args, now, reply)
         })
-    }
-
-    /// Gives up some of what others want.
-    pub(super) fn evict_for_others<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let Some(cross) = &mut self.cross else { return };
-        for _ in 0..EVICTIONS {
-            if cross.wanted == 0 {
-                return;
-            }
-            let before = cx.shard.store.memory_used();
-            if !cx.shard.evict_for_others(cx.now) {
-                cross.wanted = 0;
-            }
-            let freed = before.saturating_sub(cx.shard.store.memory_used());
-            cross.wanted = cross.wanted.saturating_sub(freed as u64);
-        }
     }
 
     /// Sends slow commands on: to the shard that knows their client, and then to the first one.
@@ -369,8 +344,8 @@ impl RespServer {
         for (shard, unsubscribed) in unsubscribe.drain(..) {
             post(shard, resp_server::Message::Unsubscribe(unsubscribed));
         }
-        for (shard, bytes) in evict.drain(..) {
-            post(shard, resp_server::Message::Evict(bytes));
+        for shard in evict.drain(..) {
+            post(shard, resp_server::Message::Evict);
         }
         for (shard, task) in cross.departing.drain(..) {
             let task = mesh.packer().task(task);

@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use shards::command::{Args, CommandSpec, Flags, Group, Shard, Span, large_request};
+use shards::command::{Args, CommandSpec, Flags, Group, RequestPolicy, Shard, Span, large_request};
 use shards::settings::Settings;
 use shards::store::{BlobSource, EntryHint, KeyHash};
 
@@ -226,7 +226,9 @@ impl RequestParser<'_> {
 
 /// Whether a command is one for the journal; rate limits are not stored.
 fn changes_keys(spec: &CommandSpec) -> bool {
-    spec.flags.has(Flags::WRITE) && spec.group != Group::Limits
+    let is_script =
+        spec.request_policy == RequestPolicy::Script && !spec.flags.has(Flags::READONLY);
+    is_script || spec.flags.has(Flags::WRITE) && spec.group != Group::Limits
 }
 
 /// A web page may make a browser send us a request whose body is commands; the head gives

@@ -24,7 +24,7 @@ impl RespServer {
     ) -> io::Result<()> {
         self.stats.receives.add(1);
         self.stats.received_bytes.add(loan.len() as u64);
-        let behind = cx.is_journal_behind();
+        let behind = cx.is_journal_behind() || self.eviction.is_behind();
         loop {
             let Some(conn) = self.conns.get(key) else { return Ok(()) };
             if conn.closing.is_some() {
@@ -113,7 +113,7 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         key: ConnKey,
     ) -> io::Result<()> {
-        let behind = cx.is_journal_behind();
+        let behind = cx.is_journal_behind() || self.eviction.is_behind();
         loop {
             let Some(conn) = self.conns.get(key) else { return Ok(()) };
             conn.waiting = false;

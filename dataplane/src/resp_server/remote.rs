@@ -222,13 +222,12 @@ impl RespServer {
                 let task = mesh.unpacker().task(task);
                 self.task_arrived(cx, task);
             }
-            Message::Answer(op, answers, changes) => {
+            Message::Answer(op, answer) => {
                 let unpacker = mesh.unpacker();
-                let answers = answers.into_iter().map(|answer| unpacker.answer(answer)).collect();
-                self.answered(from, op.number, answers, changes);
+                self.answered(from, op.number, answer.map(|reply| unpacker.answer(reply)));
             }
             Message::ForgetClient(client) => cx.shard.store.watches.unwatch(client),
-            Message::Evict(bytes) => cross.wanted = cross.wanted.max(bytes),
+            Message::Evict => {} // every turn evicts, so waking the shard is enough
             Message::EndWait(conn, seq, end) => {
                 self.blocked.ended(RemoteConn { shard: from, conn }, seq, end);
             }

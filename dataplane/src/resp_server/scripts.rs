@@ -15,13 +15,13 @@
 use shards::blocking::BlockedCommand;
 use shards::command::{BUSY, ConnStats, each_slot, needs_whole_shard, resume_script};
 use shards::ids::ClientId;
-use shards::journal::Records;
+
 use shards::lock_table::{LockRequest, OpId, SlotSet};
-use shards::multi_shard::SubReply;
+use shards::multi_shard::TaskAnswer;
 use shards::reply::Reply;
 use shards::script::ScriptRun;
 use shards::slow_log::{ShownArgs, SlowCommand};
-use shards::time::Nanos;
+use shards::time::Now;
 
 use super::in_flight::{CrossShard, is_busy_with};
 use super::lock_queue::RemoteConn;
@@ -40,7 +40,8 @@ pub(super) struct RunningScript {
     /// By which it holds its locks, if it has any.
     op: OpId,
     slots: Option<LockRequest>,
-    since: Nanos,
+    /// When the script began. Its commands see this wall clock in every turn.
+    since: Now,
     busy: bool,
 }
 
@@ -70,12 +71,13 @@ impl RespServer {
         };
         if let Some(slots) = slots.clone() {
             cross.home.seize(op, slots.clone());
+            cx.shard.store.pins.pin(op, slots.clone(), now.unix_ms());
             if let (Some(recorder), Some(mark)) = (&mut cx.shard.store.recorder, recorded) {
                 recorder.hold_since(mark, op, slots);
             }
         }
         self.stats.long_scripts.add(1);
-        let (since, busy) = (now.mono, false);
+        let (since, busy) = (now, false);
         let script = RunningScript { client, reply_to, command, run, op, slots, since, busy };
         self.scripts.push_back(script);
     }
@@ -95,7 +97,8 @@ impl RespServer {
             session.mode = command.mode;
             let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
             let began = cx.driver.monotonic();
-            let done = resume_script(cx.shard, session, &mut node, &mut script.run, cx.now);
+            let now = Now { mono: cx.now.mono, ..script.since };
+            let done = resume_script(cx.shard, session, &mut node, &mut script.run, now);
             script.command.spent.0 += cx.driver.monotonic().since(began).0;
             if done {
                 self.end_script(cx, script);
@@ -111,7 +114,7 @@ impl RespServer {
 
     fn note_busy<D: Driver>(&mut self, cx: &Context<'_, D>, script: &mut RunningScript) {
         let threshold = cx.shard.settings.busy_reply_threshold.saturating_mul(1_000_000);
-        let late = threshold > 0 && cx.now.mono.since(script.since).0 > threshold;
+        let late = threshold > 0 && cx.now.mono.since(script.since.mono).0 > threshold;
         if late && !std::mem::replace(&mut script.busy, true) {
             let slots = script.slots.clone().map(|slots| (script.op, slots));
             self.cross.iter_mut().for_each(|cross| cross.busy.extend(slots.clone()));
@@ -135,7 +138,7 @@ impl RespServer {
             && !busy.is_empty()
             && let Some((task, granted)) = home.refuse(|slot| is_busy_with(busy, slot))
         {
-            self.answer_task(cx, task.op, vec![SubReply::Busy], Records::default());
+            self.answer_task(cx, task.op, TaskAnswer::busy());
             self.run_granted(cx, granted.into_iter().rev().collect(), None);
         }
     }
@@ -184,6 +187,7 @@ impl RespServer {
         if let Some(recorder) = &mut cx.shard.store.recorder {
             recorder.release(op);
         }
+        cx.shard.store.pins.unpin(op);
         self.answer_blocked(cx, client, reply_to, reply);
         self.release_lock(cx, op);
     }

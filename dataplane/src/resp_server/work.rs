@@ -15,8 +15,6 @@ use crate::shard::message::{AcceptedConn, ReplyTo};
 use crate::shard::{Context, Listener, Outstanding, Protocol, RemoteReply};
 use crate::telemetry::StageTimes;
 
-/// Keys evicted in one turn while more is held than may be: about 100 us.
-const EXCESS_BUDGET: usize = 128;
 /// How often it is looked whether what a long operation waits for has come.
 const LOOK_AGAIN_NS: u64 = 1_000_000;
 
@@ -70,7 +68,9 @@ impl<D: Driver> Protocol<D> for RespServer {
 
     fn work(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
         self.send_durable(cx);
-        self.resume_writers(cx);
+        if !self.eviction.is_behind() {
+            self.resume_writers(cx);
+        }
         self.look_for_pause(cx);
         for key in std::mem::take(&mut self.waiting) {
             self.parse_unread(cx, key)?;
@@ -81,7 +81,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         self.step_scripts(cx);
         self.advance_cross_shard(cx);
         self.stage_ends = [parsed, self.stage_end(cx, parsed)];
-        self.over_memory = cx.shard.evict_excess(EXCESS_BUDGET, cx.now);
+        self.evict(cx);
         // Before all leaves: what they close may have something to say to other shards.
         self.fire_timers(cx);
         self.end_waits(cx);
@@ -97,7 +97,7 @@ impl<D: Driver> Protocol<D> for RespServer {
     }
 
     fn wait(&self, now: Now) -> Wait {
-        let busy = self.over_memory
+        let busy = self.eviction.has_work
             || !self.waiting.is_empty()
             || self.long.iter().any(|key| !self.only_waits(*key))
             || !self.dirty.is_empty()
@@ -109,7 +109,8 @@ impl<D: Driver> Protocol<D> for RespServer {
             Some(next) => Wait::AtMost(next.saturating_sub(now.mono.0)),
             None => Wait::Forever,
         };
-        if self.long.is_empty() { wait } else { wait.at_most(LOOK_AGAIN_NS) }
+        let awaits_eviction = self.eviction.is_behind() && !self.awaiting_journal.is_empty();
+        if self.long.is_empty() && !awaits_eviction { wait } else { wait.at_most(LOOK_AGAIN_NS) }
     }
 
     fn drain(&mut self, cx: &mut Context<'_, D>) {
@@ -123,6 +124,9 @@ impl<D: Driver> Protocol<D> for RespServer {
 
 /// Writes what scripts have to say into the node's log, as their levels say.
 fn write_log<D: Driver>(cx: &mut Context<'_, D>) {
+    while let Some(command) = cx.shard.scripts.next_unknown_command() {
+        tracing::warn!(target: "script", %command, "a script called an unknown command");
+    }
     for (level, line) in cx.shard.effects.log.drain(..) {
         let line = String::from_utf8_lossy(&line);
         match level {
@@ -163,7 +167,7 @@ impl RespServer {
             }
             self.advance(cx);
         }
-        self.evict_for_others(cx);
+
         cx.shard.publish_memory_usage();
         if cx.mesh.is_none() {
             self.end_locking(cx);
@@ -206,8 +210,8 @@ impl RespServer {
         let stats = &self.stats;
         stats.connections.set(self.clients as u64);
         // None goes on in the turn in which others begin to wait.
-        let (waited, wait) =
-            (stats.journal_waiting_connections.get(), self.awaiting_journal.len() as u64);
+        let waited = stats.journal_waiting_connections.get();
+        let wait = if self.eviction.is_behind() { 0 } else { self.awaiting_journal.len() as u64 };
         stats.journal_waits.add(wait.saturating_sub(waited));
         stats.journal_waiting_connections.set(wait);
         stats.paused_connections.set(self.paused as u64);

@@ -36,8 +36,6 @@ pub struct Outstanding {
     pub messages: usize,
     /// Long values that other shards read.
     pub exported: usize,
-    /// Bytes that others wait for.
-    pub wanted: u64,
 }
 
 impl<D: Driver> EventLoop<D> {

@@ -12,6 +12,7 @@ mod connection;
 mod docs;
 mod error;
 mod events;
+mod eviction;
 mod functions;
 mod incremental;
 mod lookup;
@@ -520,7 +521,7 @@ pub fn run_local(
 /// Why a transaction may not run for want of memory, if it may not.
 pub fn refuse_exec(shard: &mut Shard, session: &Session, now: Now) -> Option<CommandError> {
     let queue = session.transaction.iter().flat_map(|transaction| &transaction.queue);
-    transaction::refusal(shard, queue.map(|(spec, _)| *spec), now)
+    transaction::refusal(shard, queue.map(|(spec, _)| *spec), |shard| shard.has_room(now))
 }
 
 /// Counts an operation of several commands or shards, once it has its reply.

@@ -79,7 +79,7 @@ fn learn(shard: &mut Shard, text: &[u8], stays: bool) -> Result<Arc<Script>, Com
 pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
     let no_room = !shard.has_room(now);
     let no_writes = no_writes(shard);
-    ScriptContext { scripts: &shard.scripts, no_room, no_writes }
+    ScriptContext { scripts: &shard.scripts, no_room, no_writes, max_memory: max_memory(shard) }
 }
 
 impl Shard {
@@ -98,16 +98,24 @@ fn no_writes(shard: &Shard) -> Option<&'static str> {
     }
 }
 
+/// Bytes that a script may allocate. The limit grows with the data, because a script that runs out of
+/// memory between taking elements and storing them would lose them.
+fn max_memory(shard: &Shard) -> usize {
+    /// Short strings take several times as much memory in Lua as in the store.
+    const LUA_OVERHEAD: u64 = 4;
+    let limit = match shard.settings.script_memory_limit {
+        0 => u64::MAX,
+        base => base.saturating_add(shard.node_memory_estimate() * LUA_OVERHEAD),
+    };
+    limit.min(isize::MAX as u64) as usize
+}
+
 /// What holds for a script of this client.
-fn limits_of(
-    session: &Session,
-    spec: &CommandSpec,
-    no_room: bool,
-    no_writes: Option<&'static str>,
-) -> Limits {
+fn limits_of(shard: &Shard, session: &Session, spec: &CommandSpec, no_room: bool) -> Limits {
+    let (no_writes, max_memory) = (no_writes(shard), max_memory(shard));
     let Session { protocol, db, mode, .. } = *session;
     let read_only = spec.flags.has(Flags::READONLY);
-    Limits { protocol, db, mode, read_only, no_room, no_writes }
+    Limits { protocol, db, mode, read_only, no_room, no_writes, max_memory }
 }
 
 pub(super) fn eval(c: &mut Context<'_>) -> Done {
@@ -125,8 +133,9 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     };
     first.iter().for_each(|key| c.shard.store.prefetch_line(db, key.at));
     c.shard.scripts.touch(&script.sha);
-    let no_room = !c.shard.has_room(c.now);
-    let limits = limits_of(c.session, c.spec, no_room, no_writes(c.shard));
+    // Nothing is evicted between the commands of a transaction.
+    let has_room = if c.in_exec { c.shard.transaction_has_room } else { c.shard.has_room(c.now) };
+    let limits = limits_of(c.shard, c.session, c.spec, !has_room);
     let mut run = c.shard.scripts.begin(script, c.args, limits)?;
     let recorded = c.shard.store.recorder.as_mut().map(|recorder| recorder.mark());
     if let Some(key) = &mut first {

@@ -1,6 +1,6 @@
 //! One shard: its data, and what decides about it.
 //!
-//! Owns how it makes room for writes. What commands do to it is theirs.
+//! What commands do to it is theirs, and `eviction` makes room for writes.
 
 #![forbid(unsafe_code)]
 
@@ -13,7 +13,7 @@ use crate::effects::Effects;
 use crate::ids::{ClientId, DbId, ShardId};
 use crate::latency::Spikes;
 use crate::limit::Limiter;
-use crate::memory_budget::{MemoryBudget, MemoryPressure};
+use crate::memory_budget::MemoryBudget;
 use crate::partition::Partition;
 use crate::pause::SharedPause;
 use crate::persistence::Persistence;
@@ -23,11 +23,8 @@ use crate::script::Scripts;
 use crate::settings::Settings;
 use crate::slow_log::{CommandLog, SlowLog};
 use crate::stats::{Baseline, ShardStats};
-use crate::store::{Eviction, EvictionPolicy, Hasher, Store, StoreConfig, UseCounting};
+use crate::store::{Hasher, Store, StoreConfig, UseCounting};
 use crate::time::Now;
-
-/// Most keys evicted for one write; more wait for the next, so that no write stalls.
-const EVICTIONS_PER_WRITE: usize = 64;
 
 /// What a shard takes without any key.
 pub const STARTUP_BYTES: usize = size_of::<Shard>() + size_of::<ShardStats>();
@@ -75,8 +72,8 @@ pub struct Shard {
     pub(super) large: [usize; 2],
     /// What it measures from turn to turn.
     pub(super) measured: Measured,
-    /// Memory used here when another shard was last asked to evict.
-    pub(super) eviction_requested_at: u64,
+    /// Whether `maxmemory` admitted the running transaction. Its scripts use this decision.
+    pub(crate) transaction_has_room: bool,
     /// From where INFO counts.
     pub(super) baseline: Baseline,
     pub(super) hasher: Hasher,
@@ -111,7 +108,7 @@ impl Shard {
             timed_calls: 0,
             large: [usize::MAX; 2],
             measured: Measured::default(),
-            eviction_requested_at: 0,
+            transaction_has_room: true,
             baseline: Baseline::default(),
             hasher,
         };
@@ -178,29 +175,6 @@ impl Shard {
         STARTUP_BYTES + self.store.memory_used()
     }
 
-    /// Publishes how much memory this shard uses.
-    pub fn publish_memory_usage(&self) {
-        if let Some(budget) = &self.budget {
-            let all = (0..self.store.databases()).map(DbId);
-            let expiring = all.map(|db| self.store.expires(db) as u64).sum();
-            budget.set_usage(self.id, self.memory_for_limit(), expiring);
-        }
-    }
-
-    /// Bytes that count for `maxmemory`: not those of deleted values that the journal still writes, as
-    /// nobody could make room by deleting more.
-    fn memory_for_limit(&self) -> u64 {
-        let recorder = self.store.recorder.as_ref();
-        let abandoned = recorder.map_or(0, |recorder| recorder.abandoned_bytes());
-        self.memory_used().saturating_sub(abandoned) as u64
-    }
-
-    /// Evicts what another shard has asked for; `false` when it cannot, or has.
-    pub fn evict_for_others(&mut self, now: Now) -> bool {
-        let (policy, samples) = (self.settings.policy, self.settings.samples);
-        self.store.evict_one(policy, samples.into(), now) == Eviction::Done
-    }
-
     /// A client has gone whose watches had just been set.
     pub fn forget_watches(&mut self, client: ClientId, watched: &[(DbId, Box<[u8]>)]) {
         let slots = watched.iter().map(|(_, key)| crate::slot::slot_of(key));
@@ -222,94 +196,5 @@ impl Shard {
     /// The hasher of this shard's keys.
     pub fn hasher(&self) -> &Hasher {
         &self.hasher
-    }
-
-    /// Whether what needs memory may run: evicts until the limit holds, if there is one.
-    #[inline]
-    pub(super) fn has_room(&mut self, now: Now) -> bool {
-        self.settings.maxmemory == 0 || self.make_room(now)
-    }
-
-    /// Evicts until the limit holds; `false` when it does not and nothing may go.
-    fn make_room(&mut self, now: Now) -> bool {
-        for _ in 0..EVICTIONS_PER_WRITE {
-            match self.memory_pressure() {
-                MemoryPressure::None => return true,
-                MemoryPressure::Remote(..)
-                    if self.settings.policy == EvictionPolicy::NoEviction =>
-                {
-                    return false;
-                }
-                MemoryPressure::Remote(shard, bytes) => {
-                    self.effects.ask_to_evict(shard, bytes);
-                    return true;
-                }
-                MemoryPressure::Local => {}
-            }
-            let (policy, samples) = (self.settings.policy, self.settings.samples);
-            match self.store.evict_one(policy, samples.into(), now) {
-                Eviction::Done => {}
-                Eviction::NoneMet => return true,
-                Eviction::NoneLeft => {
-                    // Another shard may have what the policy lets go.
-                    let budget = self.budget.as_ref();
-                    return policy != EvictionPolicy::NoEviction
-                        && budget.is_some_and(|budget| budget.others_expire(self.id));
-                }
-            }
-        }
-        true
-    }
-
-    /// Evicts some of what is beyond the limit, which a write may leave and a new limit may make;
-    /// `true` while there is more that may go.
-    #[inline]
-    pub fn evict_excess(&mut self, most: usize, now: Now) -> bool {
-        self.settings.maxmemory > 0 && self.evict_some(most, now)
-    }
-
-    fn evict_some(&mut self, most: usize, now: Now) -> bool {
-        let (policy, samples) = (self.settings.policy, self.settings.samples);
-        // While keys are loaded a later record may need those before it.
-        let loading = self.availability == Availability::Loading;
-        if policy == EvictionPolicy::NoEviction || loading {
-            return false;
-        }
-        let mut some = false;
-        for _ in 0..most {
-            match self.memory_pressure() {
-                MemoryPressure::None => {
-                    self.eviction_requested_at = 0;
-                    return false;
-                }
-                MemoryPressure::Remote(shard, bytes) => {
-                    // Once for what has come here: it may have nothing that may go.
-                    let held = self.store.memory_used() as u64;
-                    if held > self.eviction_requested_at {
-                        self.eviction_requested_at = held;
-                        self.effects.ask_to_evict(shard, bytes);
-                    }
-                    return false;
-                }
-                MemoryPressure::Local => {}
-            }
-            match self.store.evict_one(policy, samples.into(), now) {
-                Eviction::Done => some = true,
-                Eviction::NoneMet => {}
-                Eviction::NoneLeft => return false,
-            }
-        }
-        some // where none is met for long, the next write looks again
-    }
-
-    /// Who is to make room, if there is none.
-    fn memory_pressure(&self) -> MemoryPressure {
-        let limit = self.settings.maxmemory;
-        let Some(budget) = &self.budget else {
-            let used = self.memory_for_limit();
-            return if used <= limit { MemoryPressure::None } else { MemoryPressure::Local };
-        };
-        self.publish_memory_usage();
-        budget.pressure(self.id, limit)
     }
 }

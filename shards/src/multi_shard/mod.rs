@@ -19,6 +19,7 @@
 
 #![forbid(unsafe_code)]
 
+mod isolation;
 mod merge;
 mod participant;
 mod pipeline;
@@ -51,6 +52,8 @@ use crate::reply::{Protocol, Reply};
 use crate::script::{Limits, Scripts};
 use crate::session::{Session, Topics};
 use crate::slot::slot_of;
+use crate::time::Now;
+use isolation::Isolation;
 use split::{OpCommand, Parts, Splitter};
 
 /// What one shard is asked: to lock, then to run commands in their order, then to release. It is
@@ -73,8 +76,35 @@ pub struct ShardTask {
     pub wants_answer: bool,
     /// Whether what changes goes with the answers, to be one batch of the journal.
     pub grouped: bool,
-    /// What was locked for such an operation, once it has been granted.
+    /// The lock that the task has asked for, once it has been submitted.
     held: Option<LockRequest>,
+    isolation: Isolation,
+}
+
+/// A shard's answer to a [`ShardTask`].
+#[derive(Debug)]
+pub struct TaskAnswer<R = SubReply> {
+    /// One reply for each command of the task.
+    pub replies: Vec<R>,
+    /// Journal records of the task's changes, if the operation writes them as one batch.
+    pub changes: Records,
+    /// The operation's wall clock after this task, in microseconds since 1970.
+    pub wall_us: u64,
+}
+
+impl<R> TaskAnswer<R> {
+    /// Converts the replies, to pass them between threads.
+    pub fn map<T>(self, convert: impl FnMut(R) -> T) -> TaskAnswer<T> {
+        let Self { replies, changes, wall_us } = self;
+        TaskAnswer { replies: replies.into_iter().map(convert).collect(), changes, wall_us }
+    }
+}
+
+impl TaskAnswer {
+    /// The answer to a task whose lock a busy script holds.
+    pub fn busy() -> Self {
+        Self { replies: vec![SubReply::Busy], changes: Records::default(), wall_us: 0 }
+    }
 }
 
 /// Tasks and whom each is for.
@@ -152,6 +182,7 @@ pub struct MultiShardOp {
     /// Whether its changes are one batch of the journal, and those that have come.
     grouped: bool,
     changes: Records,
+    isolation: Isolation,
 }
 
 /// What an operation needs to run scripts.
@@ -163,6 +194,8 @@ pub struct ScriptContext<'a> {
     pub no_room: bool,
     /// Why nothing may be written, if so.
     pub no_writes: Option<&'static str>,
+    /// Bytes that a script may allocate.
+    pub max_memory: usize,
 }
 
 /// Where an operation begins.
@@ -280,8 +313,14 @@ impl MultiShardOp {
     ) -> Self {
         let several = locks.len() > 1 || items.iter().any(OpCommand::is_script);
         let grouped = start.journaled && several && items.iter().any(OpCommand::may_change);
+        let isolation = Isolation {
+            is_atomic: !locks.is_empty() && !matches!(items[..], [OpCommand::Pipeline(..)]),
+            wall_us: 0,
+            no_room: start.scripts.is_some_and(|scripts| scripts.no_room),
+        };
         Self {
             id: start.id,
+            isolation,
             client: ClientInfo::of(session),
             grouped,
             changes: Records::default(),
@@ -331,8 +370,15 @@ impl MultiShardOp {
         self.pending.iter().map(|owed| owed.shard)
     }
 
-    /// A shard has answered its task, and has changed this.
-    pub fn answer(&mut self, shard: ShardId, replies: Vec<SubReply>, mut changes: Records) -> Step {
+    /// The time that the operation's commands see.
+    pub fn clock(&self, now: Now) -> Now {
+        self.isolation.clock(now)
+    }
+
+    /// A shard has answered its task.
+    pub fn answer(&mut self, shard: ShardId, answer: TaskAnswer) -> Step {
+        let TaskAnswer { replies, mut changes, wall_us } = answer;
+        self.isolation.wall_us = self.isolation.wall_us.max(wall_us);
         self.changes.append(&mut changes);
         let Some(at) = self.pending.iter().position(|owed| owed.shard == shard) else {
             debug_assert!(false, "an answer that nobody waits for");
@@ -532,6 +578,7 @@ impl MultiShardOp {
             wants_answer,
             grouped: self.grouped,
             held: None,
+            isolation: self.isolation,
         }
     }
 
@@ -598,9 +645,9 @@ fn topics_amid(session: &Session, queue: &[(&'static CommandSpec, OwnedArgs)]) -
 fn splitter<'a>(start: OpStart<'a>, session: &Session, topics: Option<&'a Topics>) -> Splitter<'a> {
     let (db, connection) = (session.db, session.connection);
     let scripts = start.scripts.map(|context| {
-        let ScriptContext { no_room, no_writes, .. } = context;
+        let ScriptContext { no_room, no_writes, max_memory, .. } = context;
         let Session { protocol, mode, .. } = *session;
-        (context, Limits { protocol, db, mode, read_only: false, no_room, no_writes })
+        (context, Limits { protocol, db, mode, read_only: false, no_room, no_writes, max_memory })
     });
     Splitter {
         partition: start.partition,

@@ -17,7 +17,8 @@ use crate::session::Session;
 use crate::store::EntryCopy;
 use crate::time::{Nanos, Now};
 
-use super::{ClientInfo, ShardTask, Started, SubCommand, SubReply, Work};
+use super::isolation::Isolation;
+use super::{ClientInfo, ShardTask, Started, SubCommand, SubReply, TaskAnswer, Work};
 
 /// See the module's text. At most one task waits for each operation under way in the node,
 /// and a client has one at a time.
@@ -58,9 +59,7 @@ impl Participant {
     /// A task has come; it is given back when it may run now.
     pub fn submit(&mut self, mut task: ShardTask) -> Option<ShardTask> {
         let Some(set) = task.lock.take() else { return Some(task) };
-        if task.grouped {
-            task.held = Some(set.clone());
-        }
+        task.held = Some(set.clone());
         if self.locks.request(task.op, set) {
             return Some(task);
         }
@@ -113,13 +112,14 @@ pub struct RunningTask {
     /// Whether an answer is awaited.
     pub wants_answer: bool,
     /// What was answered so far.
-    pub replies: Vec<SubReply>,
+    replies: Vec<SubReply>,
     /// What it has changed, once it is done, where that goes into the journal with the changes of
     /// other shards.
-    pub changes: Records,
+    changes: Records,
     grouped: bool,
     /// Slots that its operation holds from now on.
     held: Option<LockRequest>,
+    isolation: Isolation,
     client: ClientInfo,
     uninterrupted: bool,
     left: std::vec::IntoIter<SubCommand>,
@@ -170,6 +170,7 @@ impl From<ShardTask> for RunningTask {
             changes: Records::default(),
             grouped: task.grouped,
             held: task.held,
+            isolation: task.isolation,
             client: task.client,
             uninterrupted: task.uninterrupted,
             left: task.commands.into_iter(),
@@ -197,9 +198,32 @@ impl RunningTask {
         node: &mut dyn NodeApi,
         now: Now,
     ) -> bool {
-        if let (Some(slots), Some(recorder)) = (self.held.take(), &mut shard.store.recorder) {
-            recorder.hold(self.op, slots);
+        if let Some(slots) = self.held.take() {
+            self.isolation.enter(shard, self.op, &slots, now);
+            if let Some(recorder) = shard.store.recorder.as_mut().filter(|_| self.grouped) {
+                recorder.hold(self.op, slots);
+            }
         }
+        shard.transaction_has_room = !self.isolation.no_room;
+        let done = self.run_recorded(shard, session, node, self.isolation.clock(now));
+        if done && self.release && self.isolation.is_atomic {
+            shard.store.pins.unpin(self.op);
+        }
+        done
+    }
+
+    /// The answer of a task that is done.
+    pub fn into_answer(self) -> TaskAnswer {
+        TaskAnswer { replies: self.replies, changes: self.changes, wall_us: self.isolation.wall_us }
+    }
+
+    fn run_recorded(
+        &mut self,
+        shard: &mut Shard,
+        session: &mut Session,
+        node: &mut dyn NodeApi,
+        now: Now,
+    ) -> bool {
         if !self.grouped {
             return self.run(shard, session, node, now);
         }

@@ -18,6 +18,7 @@ use crate::store::{
 };
 use crate::time::UnixMs;
 
+use super::isolation::Isolation;
 use super::request_list::RequestList;
 use super::{ClientInfo, ShardTask, SubCommand, SubReply, Visitor, Work};
 
@@ -32,6 +33,7 @@ pub struct SendTask {
     uninterrupted: bool,
     wants_answer: bool,
     grouped: bool,
+    isolation: Isolation,
 }
 
 #[derive(Debug)]
@@ -161,6 +163,7 @@ impl ToThread<'_> {
             uninterrupted: task.uninterrupted,
             wants_answer: task.wants_answer,
             grouped: task.grouped,
+            isolation: task.isolation,
         }
     }
 
@@ -251,6 +254,7 @@ impl FromThread<'_> {
             uninterrupted: task.uninterrupted,
             wants_answer: task.wants_answer,
             grouped: task.grouped,
+            isolation: task.isolation,
             held: None,
         }
     }

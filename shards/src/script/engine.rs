@@ -29,8 +29,10 @@ use super::text::Script;
 use crate::command::{Args, CommandError, OwnedArgs};
 use crate::reply::{Protocol, Reply};
 
-/// Bytes that scripts of one state may use.
-pub(super) const MEMORY_MAX: usize = 128 << 20;
+/// Default of `script-memory-limit`, and the limit while a script is compiled.
+pub const DEFAULT_MEMORY_LIMIT: usize = 128 << 20;
+/// Longest string that a library function builds outside of Lua's memory.
+pub(super) const MAX_RESULT_BYTES: usize = 128 << 20;
 /// Addresses of a stack; memory is taken as it is used. Lua calls C up to 200 levels deep, and tables
 /// within tables are written one level of calls each.
 const STACK_BYTES: usize = 16 << 20;
@@ -64,6 +66,8 @@ pub(super) struct Exchange {
     pub(super) args: OwnedArgs,
     /// How many of them are keys.
     pub(super) keys: usize,
+    /// Bytes that the script may allocate.
+    pub(super) max_memory: usize,
     /// The command that it calls.
     pub(super) call: OwnedArgs,
     /// That command's reply; in the end, the script's own.
@@ -164,6 +168,7 @@ impl Engine {
             script: None,
             args: OwnedArgs::of(&[]),
             keys: 0,
+            max_memory: DEFAULT_MEMORY_LIMIT,
             call: OwnedArgs::of(&[]),
             reply: Reply::default(),
             protocol: Protocol::Resp2,
@@ -267,7 +272,9 @@ fn serve(yielder: &Yielder<(), Event>, exchange: *mut Exchange) {
                 unsafe { (*exchange).refused = refused };
             }
             (Request::Run, Some(script)) => {
-                if let Err(why) = state.run(&script) {
+                // SAFETY: as above.
+                let max_memory = unsafe { (*exchange).max_memory };
+                if let Err(why) = state.run(&script, max_memory) {
                     // SAFETY: as above.
                     let exchange = unsafe { &mut *exchange };
                     exchange.reply.clear();

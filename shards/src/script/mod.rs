@@ -26,6 +26,7 @@ mod run;
 mod sha1;
 mod state;
 mod text;
+mod unknown_commands;
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -33,6 +34,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::rc::Rc;
 use std::sync::Arc;
 
+pub use engine::DEFAULT_MEMORY_LIMIT;
 pub use reach::Reach;
 pub use run::{Asked, Limits, RunControl, ScriptRun, check_key_count};
 pub use sha1::{Sha, from_hex, hex};
@@ -41,6 +43,7 @@ pub use text::{Script, ScriptFlags};
 use crate::command::{Args, CommandError};
 use crate::rng::Rng;
 use engine::Engine;
+use unknown_commands::UnknownCommands;
 
 /// Scripts that EVAL has brought and that are kept; those of SCRIPT LOAD stay until they are flushed.
 pub const EVALUATED_MAX: usize = 500;
@@ -64,6 +67,7 @@ pub(crate) struct Pool {
     running: RefCell<Vec<Rc<RunControl>>>,
     /// Errors that nobody has counted yet.
     errors: RefCell<Vec<Vec<u8>>>,
+    unknown_commands: RefCell<UnknownCommands>,
     seed: Cell<u64>,
 }
 
@@ -239,6 +243,11 @@ impl Scripts {
         self.pool.errors.take()
     }
 
+    /// The name of an unknown command that a script has called. Each name is returned once.
+    pub fn next_unknown_command(&self) -> Option<String> {
+        self.pool.unknown_commands.borrow_mut().next_unreported()
+    }
+
     /// Ends a script that runs and has written nothing (SCRIPT KILL); `None` when none runs, `false`
     /// when it has written.
     pub fn kill(&self) -> Option<bool> {
@@ -253,5 +262,7 @@ impl Scripts {
     }
 }
 
+#[cfg(test)]
+mod hash_tests;
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::arguments::{Arguments, Failed, finish};
-use super::engine::MEMORY_MAX;
+use super::engine::MAX_RESULT_BYTES;
 
 /// Tables within tables that are written; deeper ones are null.
 const DEPTH_WRITTEN: u32 = 16;
@@ -66,7 +66,7 @@ fn write_number(out: &mut Vec<u8>, n: f64) {
 }
 
 fn write(out: &mut Vec<u8>, value: &Value, depth: u32) -> Result<(), Failed> {
-    if out.len() > MEMORY_MAX {
+    if out.len() > MAX_RESULT_BYTES {
         return Err("not enough memory".into());
     }
     match value {

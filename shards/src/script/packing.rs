@@ -156,7 +156,7 @@ fn pack(arguments: &Arguments<'_>) -> Result<Vec<u8>, Failed> {
             }
         }
         argument += usize::from(item.letter != b'x');
-        if out.len() > super::engine::MEMORY_MAX {
+        if out.len() > super::engine::MAX_RESULT_BYTES {
             return Err("not enough memory".into());
         }
     }

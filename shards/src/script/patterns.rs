@@ -150,7 +150,7 @@ fn put_template(
 }
 
 /// The longest text that a script can make this way.
-const LONGEST: usize = super::engine::MEMORY_MAX;
+const LONGEST: usize = super::engine::MAX_RESULT_BYTES;
 
 fn replace(lua: &Lua, arguments: &Arguments<'_>) -> Done {
     let (text, pattern) = (arguments.text(1)?, arguments.text(2)?);

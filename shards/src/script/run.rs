@@ -35,6 +35,8 @@ pub struct Limits {
     pub no_room: bool,
     /// Why nothing may be written, if so.
     pub no_writes: Option<&'static str>,
+    /// Bytes that the script may allocate.
+    pub max_memory: usize,
 }
 
 /// What others may see and do of a script that runs.
@@ -139,6 +141,7 @@ impl ScriptRun {
         let mut engine = pool.take()?;
         let (flags, sha) = (script.flags, script.sha);
         engine.begin(script, (args, 3, keys), limits.protocol);
+        engine.exchange().max_memory = limits.max_memory;
         let control = Rc::new(RunControl::default());
         pool.running.borrow_mut().push(control.clone());
         let (pool, db) = (pool.clone(), limits.db);
@@ -222,7 +225,11 @@ impl ScriptRun {
         let Some(engine) = &mut self.engine else { return Err("ERR no script runs".into()) };
         let args = engine.exchange().call.as_args();
         let spec = lookup(args.at(0)).map(|spec| resolve(spec, &args));
-        let Some(spec) = spec else { return Err("ERR Unknown command called from script".into()) };
+        let Some(spec) = spec else {
+            // Clients compare this reply with Valkey's, so only the log names the command.
+            self.pool.unknown_commands.borrow_mut().note(args.at(0));
+            return Err("ERR Unknown command called from script".into());
+        };
         if spec.flags.has(Flags::CONTAINER) && args.len() > 1 {
             return Err(unknown_subcommand(spec, args.at(1)));
         }

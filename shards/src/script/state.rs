@@ -12,7 +12,7 @@ use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Table, Value, ffi};
 
 use super::arguments::{Arguments, Failed, finish};
-use super::engine::{MEMORY_MAX, current};
+use super::engine::{DEFAULT_MEMORY_LIMIT, current};
 use super::sha1::Sha;
 use super::text::Script;
 use super::{FirstBytes, api, bits, json, msgpack, packing, patterns};
@@ -63,7 +63,7 @@ impl State {
         }?;
         // SAFETY: a function that expects another one as its argument.
         let runner = unsafe { lua.create_c_function(api::run) }?;
-        lua.set_memory_limit(MEMORY_MAX)?;
+        lua.set_memory_limit(DEFAULT_MEMORY_LIMIT)?;
         let compiled = HashMap::default();
         let registered = Registered { globals, describe };
         Ok((Self { lua, runner, environment, compiled, json }, registered))
@@ -84,14 +84,17 @@ impl State {
     }
 
     /// Runs a script, which finds its arguments in the exchange and leaves its reply there.
-    pub(super) fn run(&mut self, script: &Script) -> Result<(), String> {
+    pub(super) fn run(&mut self, script: &Script, max_memory: usize) -> Result<(), String> {
         let function = self.function(script)?;
         self.json.set(json::Options::default());
-        let done = self.runner.call::<()>(function);
+        let done =
+            self.lua.set_memory_limit(max_memory).and_then(|_| self.runner.call::<()>(function));
+
         if self.lua.used_memory() > KEPT_BYTES {
             // It cannot fail: no script defines what happens when a value goes.
             let _ = self.lua.gc_collect();
         }
+        let done = done.and(self.lua.set_memory_limit(DEFAULT_MEMORY_LIMIT).map(drop));
         done.map_err(|error| format!("ERR the script could not be run: {}", said(&error)))
     }
 }

@@ -7,6 +7,7 @@ use crate::reply::{Protocol, Reply};
 use crate::session::ServerMode;
 
 const LIMITS: Limits = Limits {
+    max_memory: DEFAULT_MEMORY_LIMIT,
     protocol: Protocol::Resp2,
     db: DbId(0),
     mode: ServerMode::Standalone,

@@ -210,7 +210,9 @@ fn list_size(value: &[u8]) -> Result<i32, Refusal> {
 
 /// All parameters, by name.
 pub const PARAMETERS: &[Parameter] = &[
+    unused!("active-defrag-ignore-bytes"),
     unused!("active-expire-effort"),
+    unused!("activedefrag"),
     unused!("activerehashing"),
     settable(
         "appendfsync",
@@ -509,6 +511,15 @@ pub const PARAMETERS: &[Parameter] = &[
         |s| s.save.clone().into(),
         set_save,
         "Accepted without an effect. The journal contains each change within a second, and the node writes a snapshot when the journal has grown. With durability `none`, only an empty value is accepted.",
+    ),
+    settable(
+        "script-memory-limit",
+        |s| s.script_memory_limit.to_string().into(),
+        |s, value| {
+            s.script_memory_limit = memory(value)?;
+            Ok(())
+        },
+        "Memory that a script may use, in addition to four times the memory of all keys. 0 is no limit.",
     ),
     packing!(
         "set-max-intset-entries",

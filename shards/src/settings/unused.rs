@@ -36,8 +36,10 @@ const fn switch(name: &'static str, default: bool) -> Unused {
 }
 
 /// All of them, by name.
-pub const UNUSED: [Unused; 19] = [
+pub const UNUSED: [Unused; 21] = [
+    bytes("active-defrag-ignore-bytes", 100 << 20),
     number("active-expire-effort", 1, 10),
+    switch("activedefrag", false),
     switch("activerehashing", true),
     bytes("auto-aof-rewrite-min-size", 64 << 20),
     number("auto-aof-rewrite-percentage", 100, i32::MAX as u32),

@@ -84,7 +84,8 @@ impl Store {
         let expiring = self.expire_step(now, budget);
         let releasing = self.release(STEP_BYTES);
         self.stats.memory_waiting_bytes.set(self.memory.waiting() as u64);
-        if releasing { NextTick::Soon } else { expiring }
+        let defragmenting = self.defragment(now, budget);
+        if releasing || defragmenting { NextTick::Soon } else { expiring }
     }
 
     fn expire_step(&mut self, now: Now, budget: usize) -> NextTick {
@@ -146,7 +147,9 @@ impl Store {
         now: Now,
         left: &mut usize,
     ) -> (SlotWalk, bool) {
-        let unix = now.unix_ms();
+        let pinned_at = self.pins.time_of(walk.slot);
+        let unix = pinned_at.map_or(now.unix_ms(), |time| time.min(now.unix_ms()));
+        let now = Now { wall_us: unix.0 * 1_000, ..now };
         let mut due = std::mem::take(&mut self.active_expiry.due);
         while !walk.from.is_end() && *left > 0 {
             let (mut visited, mut earliest) = (1, walk.earliest);

@@ -23,7 +23,9 @@ use super::object::{Kind, Object, WrongKind};
 use super::size_classes::{MAX_BYTES, SizeClass};
 use super::slab::{Slab, SlabPtr};
 use super::use_count::NEW_KEY;
-use super::{EntryHint, EntryInfo, Expiry, Hasher, Key, KeyHash, NewValue, OutOfMemory, Value};
+use super::{
+    EntryHint, EntryInfo, Expiry, Hasher, Key, KeyHash, NewValue, OutOfMemory, ScanCursor, Value,
+};
 
 /// See the module's text.
 pub(super) struct Db {
@@ -42,6 +44,8 @@ pub(super) struct Db {
     pub(super) names: FieldNames,
     /// Where values are put together before they are stored.
     pub(super) scratch: Vec<u8>,
+    /// Where the running compaction pass continues.
+    pub(super) compaction: Option<ScanCursor>,
 }
 
 impl Db {
@@ -58,6 +62,7 @@ impl Db {
             parts_expire: false,
             created: false,
             scratch: Vec::new(),
+            compaction: None,
         }
     }
 

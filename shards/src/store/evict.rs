@@ -7,8 +7,8 @@
 
 #![forbid(unsafe_code)]
 
-use crate::ids::{DbId, SLOTS, SlotId};
-use crate::time::Now;
+use crate::ids::{DbId, SlotId};
+use crate::time::{Nanos, Now};
 
 use super::entry::LastUse;
 use super::index::TagBound;
@@ -19,6 +19,8 @@ use super::{KeyHash, Store};
 /// Entries looked at for one eviction, in search of those that expire: about 30 us. Where they
 /// are rarer still, writes go on above the limit until one is met.
 const HUNT_ENTRIES: usize = 1_024;
+/// Lines drawn by key in search of keys that expire, before slots with timers are searched.
+const VOLATILE_DRAWS: usize = 8;
 /// Candidates kept between calls.
 const KEPT: usize = 16;
 
@@ -45,15 +47,38 @@ pub enum EvictionPolicy {
 }
 
 impl EvictionPolicy {
-    fn volatile(self) -> bool {
+    /// Whether the policy evicts only keys with an expiry time.
+    pub(crate) fn is_volatile(self) -> bool {
         use EvictionPolicy::{VolatileLfu, VolatileLru, VolatileRandom, VolatileTtl};
         matches!(self, VolatileLru | VolatileLfu | VolatileRandom | VolatileTtl)
+    }
+
+    /// Whether a candidate with `score` is nearly as good a victim as one with the score `best`.
+    pub(crate) fn is_nearly_as_cold(self, score: u64, best: u64, now: Now) -> bool {
+        match self {
+            _ if score == 0 || best == u64::MAX => false,
+            Self::VolatileTtl => {
+                let ttl = |score: u64| (u64::MAX - score).saturating_sub(now.unix_ms().0);
+                ttl(score) - ttl(score) / 16 <= ttl(best)
+            }
+            _ => {
+                let idle =
+                    |score: u64| u64::from(score as u32).saturating_sub(recency_score(0, now));
+                score >> 32 == best >> 32 && idle(score) >= idle(best) - idle(best) / 8
+            }
+        }
     }
 
     /// Whether it chooses by how often keys are used.
     pub fn counts_uses(self) -> bool {
         matches!(self, Self::AllKeysLfu | Self::VolatileLfu)
     }
+}
+
+/// A 32-bit score that is higher for an earlier last use. Unlike the idle time, it does not change while
+/// a key is unused, so scores from different moments and shards can be compared.
+fn recency_score(idle_seconds: u64, now: Now) -> u64 {
+    (1_u64 << 31).saturating_sub(now.mono.0 / Nanos::SECOND.0) + idle_seconds
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -109,42 +134,71 @@ impl Store {
         if policy == EvictionPolicy::NoEviction {
             return Eviction::NoneLeft;
         }
+        if self.find_candidate(policy, samples, now).is_some() && self.evict_candidate() {
+            return Eviction::Done;
+        }
+        let any = (0..self.databases()).any(|db| self.evictable_keys(DbId(db), policy) > 0);
+        if any { Eviction::NoneMet } else { Eviction::NoneLeft }
+    }
+
+    fn evictable_keys(&self, db: DbId, policy: EvictionPolicy) -> usize {
+        if policy.is_volatile() { self.expires(db) } else { self.len(db) }
+    }
+
+    /// Samples keys and returns the score of the best candidate, which is above 0. A higher score is a
+    /// better victim.
+    pub(crate) fn find_candidate(
+        &mut self,
+        policy: EvictionPolicy,
+        samples: usize,
+        now: Now,
+    ) -> Option<u64> {
+        if self.pins.contains_all() {
+            return None;
+        }
         if self.eviction_pool.policy != policy {
             self.eviction_pool = EvictionPool { kept: Vec::new(), policy };
         }
-        let mut none_left = true;
-        for number in 0..self.databases() {
-            let db = &self.dbs[usize::from(number)];
-            let any = if policy.volatile() { db.expires() } else { db.len() };
-            if any > 0 {
-                none_left = false;
-                if policy.volatile() {
-                    self.sample_expiring(DbId(number), samples, now);
-                } else {
-                    self.sample(DbId(number), samples, now);
-                }
+        self.drop_outdated_candidates();
+        for db in (0..self.databases()).map(DbId) {
+            match self.evictable_keys(db, policy) {
+                0 => {}
+                _ if policy.is_volatile() => self.sample_expiring(db, samples, now),
+                _ => self.sample(db, samples, now),
             }
         }
-        while let Some(best) = self.eviction_pool.kept.pop() {
-            if self.still_the_same(best) {
-                let name = self.name_at(best.db, best.at, best.ptr);
-                self.dbs[usize::from(best.db.0)].remove_at(best.at, best.ptr);
-                if let Some(name) = name {
-                    self.note_removed(best.db, self.hasher.key(&name));
-                    self.tell(best.db, self.hasher.key(&name), What::Evicted);
-                }
-                self.watches.touch(best.db, best.at);
-                self.stats.evicted_keys.add(1);
-                return Eviction::Done;
-            }
+        let is_random =
+            matches!(policy, EvictionPolicy::AllKeysRandom | EvictionPolicy::VolatileRandom);
+        self.eviction_pool.kept.last().map(|best| if is_random { 1 } else { best.score })
+    }
+
+    /// Drops candidates from the top of the pool until one is unchanged and not pinned.
+    fn drop_outdated_candidates(&mut self) {
+        while let Some(best) = self.eviction_pool.kept.last()
+            && (!self.still_the_same(*best) || self.pins.contains(best.at.slot))
+        {
+            self.eviction_pool.kept.pop();
         }
-        if none_left { Eviction::NoneLeft } else { Eviction::NoneMet }
+    }
+
+    /// Evicts the key that [`Store::find_candidate`] has just found; `false` if it found none.
+    pub(crate) fn evict_candidate(&mut self) -> bool {
+        let Some(best) = self.eviction_pool.kept.pop() else { return false };
+        let name = self.name_at(best.db, best.at, best.ptr);
+        self.dbs[usize::from(best.db.0)].remove_at(best.at, best.ptr);
+        if let Some(name) = name {
+            self.note_removed(best.db, self.hasher.key(&name));
+            self.tell(best.db, self.hasher.key(&name), What::Evicted);
+        }
+        self.watches.touch(best.db, best.at);
+        self.stats.evicted_keys.add(1);
+        true
     }
 
     fn still_the_same(&self, candidate: EvictionCandidate) -> bool {
         let mut same = false;
         let db = &self.dbs[usize::from(candidate.db.0)];
-        let volatile = self.eviction_pool.policy.volatile();
+        let volatile = self.eviction_pool.policy.is_volatile();
         db.look(candidate.at, candidate.ptr, |entry| {
             same = entry.header.last_use() == candidate.last_use
                 && entry.header.uses() == candidate.uses
@@ -173,6 +227,17 @@ impl Store {
     /// looked for where active expiry expects some, which is in every slot that has any.
     fn sample_expiring(&mut self, number: DbId, samples: usize, now: Now) {
         let (mut seen, mut left) = (0, HUNT_ENTRIES);
+        // Drawing by key first gives a slot with many keys, such as that of a hash tag, its due weight.
+        for _ in 0..VOLATILE_DRAWS.max(samples) {
+            let Some((slot, bound)) = self.random_line(number) else { return };
+            self.offer_line(number, slot, bound, now, |expires| {
+                seen += usize::from(expires);
+                expires
+            });
+            if seen >= samples {
+                return;
+            }
+        }
         while seen < samples && left > 0 {
             let noise = self.random();
             let Some(slot) = self.active_expiry.any(number, noise >> 32) else { return };
@@ -208,19 +273,20 @@ impl Store {
     ) -> TagBound {
         let noise = self.random();
         let (db, candidates) = (&self.dbs[usize::from(number.0)], &mut self.eviction_pool);
-        let counter = &self.memory.uses;
+        let (counter, is_pinned) = (&self.memory.uses, self.pins.contains(slot));
         db.walk(slot, bound, |found| {
             let expiry = found.entry.expiry();
-            if !takes(expiry.is_some()) {
+            if !takes(expiry.is_some()) || is_pinned {
                 return;
             }
             let header = found.entry.header;
             let (last_use, uses) = (header.last_use(), header.uses());
+            let recency = recency_score(last_use.idle(now), now);
             let score = match candidates.policy {
-                EvictionPolicy::AllKeysLru | EvictionPolicy::VolatileLru => last_use.idle(now),
+                EvictionPolicy::AllKeysLru | EvictionPolicy::VolatileLru => recency,
                 // Of those that are used as often, the least recently used.
                 EvictionPolicy::AllKeysLfu | EvictionPolicy::VolatileLfu => {
-                    u64::from(u8::MAX - counter.left(header, now)) << 32 | last_use.idle(now)
+                    u64::from(u8::MAX - counter.left(header, now)) << 32 | recency
                 }
                 EvictionPolicy::VolatileTtl => u64::MAX - expiry.map_or(u64::MAX, |at| at.0),
                 _ => noise ^ found.at.short().rotate_left(17),
@@ -230,21 +296,11 @@ impl Store {
         })
     }
 
-    /// A random home line that is likely to hold something: of a random slot with keys, or
-    /// where such slots are rare of the next one that has any.
+    /// A random home line. Slots are weighted by their number of keys.
     pub(super) fn random_line(&mut self, number: DbId) -> Option<(SlotId, TagBound)> {
-        const TRIES: usize = 32;
-        for _ in 0..TRIES {
-            let noise = self.random();
-            let slot = SlotId::of_crc((noise % u64::from(SLOTS)) as u16);
-            if self.db(number).slot_len(slot) > 0 {
-                return Some(self.line_in(number, slot, noise));
-            }
-        }
+        let rank = (self.random() as usize).checked_rem(self.len(number))?;
+        let slot = self.db(number).index.slot_at_rank(rank)?;
         let noise = self.random();
-        let slot = (0..SLOTS)
-            .map(|step| SlotId::of_crc((noise as u16 % SLOTS).wrapping_add(step)))
-            .find(|slot| self.db(number).slot_len(*slot) > 0)?;
         Some(self.line_in(number, slot, noise))
     }
 

@@ -23,6 +23,7 @@ use super::leaf::{self, EntryPos, IndexEntry, LINE_WORDS, MAX_LINES, TAG_BITS, T
 use super::memory::Memory;
 use super::size_classes::SizeClass;
 use super::slab::{self, Slab, SlabPtr};
+use super::slot_counts::SlotCounts;
 use super::{KeyHash, OutOfMemory};
 
 /// Tables of leaves stop growing here: 2^16 leaves hold 70 million words of one slot.
@@ -77,6 +78,7 @@ impl Table {
 pub(super) struct Index {
     heads: Option<Box<[LeafHead]>>,
     tables: Vec<Option<Table>>,
+    counts: SlotCounts,
     /// Bytes of heads and tables; leaves are the slab's.
     bytes: usize,
     memory: Rc<Memory>,
@@ -103,7 +105,7 @@ impl TagBound {
 
 impl Index {
     pub(super) fn new(memory: Rc<Memory>) -> Self {
-        Self { heads: None, tables: Vec::new(), bytes: 0, memory }
+        Self { heads: None, tables: Vec::new(), counts: SlotCounts::new(), bytes: 0, memory }
     }
 
     fn charge(&mut self, before: usize, after: usize) {
@@ -264,6 +266,7 @@ impl Index {
     }
 
     fn count(&mut self, slot: SlotId, change: isize) {
+        self.counts.add(slot, change);
         let Some(heads) = &self.heads else { return };
         let number = heads[usize::from(slot.get())].table;
         if number == 0 {
@@ -360,6 +363,20 @@ impl Index {
     /// Bytes of the directory and of tables of leaves; leaves are the slab's.
     pub(super) fn memory(&self) -> usize {
         self.bytes
+    }
+
+    /// The slot of the key at `rank`, counting keys in the order of their slots.
+    pub(super) fn slot_at_rank(&self, rank: usize) -> Option<SlotId> {
+        self.counts.slot_at_rank(rank, |slot| self.slot_len(slot))
+    }
+
+    /// Moves the leaf that holds `from` if its segment is being drained.
+    pub(super) fn relocate_leaf(&mut self, slab: &mut Slab, slot: SlotId, from: TagBound) {
+        let (head, bits) = self.head_mut(slot, Tag(from.0));
+        if head.lines != 0 && slab.is_draining(SlabPtr::from_bits(head.leaf)) {
+            // Without memory the leaf stays where it is.
+            let _ = rebuild(slab, head, bits, head.lines.into());
+        }
     }
 
     /// Words of one slot.

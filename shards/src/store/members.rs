@@ -6,7 +6,7 @@
 //! ```text
 //! number  = 16 * page + place in it
 //! member  = string of: u8 n | the first n bytes of the score | name      (ranking::Code)
-//! removed = string of: 255  | u32 number of the next removed one
+//! removed = an empty string, or nothing at the end of a page
 //! ```
 
 #![forbid(unsafe_code)]
@@ -19,30 +19,30 @@ const PAGE: u32 = 16;
 /// Pages that lie together, so that none is moved far as their number grows.
 const CHUNK: usize = 256;
 /// What a page costs beyond its bytes.
-const PAGE_COST: usize = 40;
-/// The first byte of one that was removed.
-const REMOVED: u8 = u8::MAX;
-/// No member has this number.
-const NONE: u32 = u32::MAX;
-
+const PAGE_COST: usize = size_of::<Vec<u8>>();
+/// What the allocator needs for a page that has members.
+const ALLOCATION_COST: usize = 16;
 /// See the module's text.
 #[derive(Clone, Debug)]
 pub(super) struct Members {
     chunks: Vec<Vec<Vec<u8>>>,
-    /// Numbers handed out so far.
-    numbers: u32,
-    /// The first removed one.
-    removed: u32,
+    pages: u32,
+    /// Pages with fewer than [`PAGE`] members.
+    open_pages: Vec<u32>,
     bytes: usize,
+}
+
+fn heap_bytes(page: &Vec<u8>) -> usize {
+    if page.capacity() == 0 { 0 } else { page.capacity() + ALLOCATION_COST }
 }
 
 impl Members {
     pub(super) fn new() -> Self {
-        Self { chunks: Vec::new(), numbers: 0, removed: NONE, bytes: 0 }
+        Self { chunks: Vec::new(), pages: 0, open_pages: Vec::new(), bytes: 0 }
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.open_pages.capacity() * size_of::<u32>()
     }
 
     fn page(&self, number: u32) -> &[u8] {
@@ -63,50 +63,78 @@ impl Members {
         decode(string(page, Self::start(page, number)).0)
     }
 
-    /// Writes what a number stands for; the next one fresh is new.
-    fn write(&mut self, number: u32, parts: [&[u8]; 2]) {
+    /// Changes the page of a member and accounts for its memory.
+    fn edit(&mut self, number: u32, change: impl FnOnce(&mut Vec<u8>)) {
         let page = (number / PAGE) as usize;
-        if page / CHUNK == self.chunks.len() {
-            self.chunks.push(Vec::new());
-        }
-        let chunk = &mut self.chunks[page / CHUNK];
-        if page % CHUNK == chunk.len() {
-            chunk.push(Vec::new());
-            self.bytes += PAGE_COST;
-        }
-        let page = &mut chunk[page % CHUNK];
+        let page = &mut self.chunks[page / CHUNK][page % CHUNK];
+        self.bytes -= heap_bytes(page);
+        change(page);
+        self.bytes += heap_bytes(page);
+    }
+
+    /// Writes the string of a number; empty parts mark it as unused.
+    fn write(page: &mut Vec<u8>, number: u32, parts: [&[u8]; 2]) {
         let start = Self::start(page, number);
         let end = if start == page.len() { start } else { string_end(page, start) };
         let length = Length::before(parts[0].len() + parts[1].len());
-        self.bytes -= page.capacity();
         splice(page, start..end, &[length.bytes(), parts[0], parts[1]]);
-        self.bytes += page.capacity();
+    }
+
+    /// The used places of the page of `number`, one bit each.
+    fn used_places(&self, number: u32) -> u16 {
+        let (page, mut at, mut place, mut used) = (self.page(number), 0, 0, 0);
+        while at < page.len() {
+            let (member, end) = string(page, at);
+            used |= u16::from(!member.is_empty()) << place;
+            (at, place) = (end, place + 1);
+        }
+        used
+    }
+
+    fn add_page(&mut self) -> u32 {
+        assert!(self.pages < u32::MAX / PAGE, "fewer than 2^32 members");
+        match self.chunks.last_mut() {
+            Some(chunk) if chunk.len() < CHUNK => chunk.push(Vec::new()),
+            _ => self.chunks.push(vec![Vec::new()]),
+        }
+        self.bytes += PAGE_COST;
+        self.pages += 1;
+        self.pages - 1
     }
 
     /// Adds a member and returns its number.
     pub(super) fn add(&mut self, score: f64, name: &[u8]) -> u32 {
-        let number = if self.removed == NONE {
-            assert!(self.numbers < NONE, "fewer than 2^32 members");
-            self.numbers += 1;
-            self.numbers - 1
-        } else {
-            let page = self.page(self.removed);
-            let next = string(page, Self::start(page, self.removed)).0[1..].try_into();
-            std::mem::replace(&mut self.removed, next.map_or(NONE, u32::from_le_bytes))
-        };
-        self.write(number, [Code::of(score).bytes(), name]);
+        let page = self.open_pages.pop().unwrap_or_else(|| self.add_page());
+        let used = self.used_places(page * PAGE);
+        if used.count_zeros() > 1 {
+            self.open_pages.push(page);
+        }
+        let number = page * PAGE + used.trailing_ones();
+        self.set_score(number, score, name);
         number
     }
 
     /// Gives a member another score.
     pub(super) fn set_score(&mut self, number: u32, score: f64, name: &[u8]) {
-        self.write(number, [Code::of(score).bytes(), name]);
+        self.edit(number, |page| Self::write(page, number, [Code::of(score).bytes(), name]));
     }
 
-    /// Lets go of a member.
+    /// Removes a member, and shrinks its page once half of it is unused.
     pub(super) fn remove(&mut self, number: u32) {
-        let next = std::mem::replace(&mut self.removed, number);
-        self.write(number, [&[REMOVED], &next.to_le_bytes()]);
+        let used = self.used_places(number);
+        if used == u16::MAX {
+            self.open_pages.push(number / PAGE);
+        }
+        self.edit(number, |page| {
+            if used.count_ones() == 1 {
+                *page = Vec::new();
+                return;
+            }
+            Self::write(page, number, [&[], &[]]);
+            if page.len() < page.capacity() / 2 {
+                page.shrink_to_fit();
+            }
+        });
     }
 
     /// Visits the members of about `count` numbers from a cursor on, and returns the next one;
@@ -117,13 +145,13 @@ impl Members {
         count: usize,
         mut visit: impl FnMut(&'a [u8], f64),
     ) -> u64 {
-        let pages = u64::from(self.numbers.div_ceil(PAGE));
+        let pages = u64::from(self.pages);
         let last = cursor.saturating_add(count.div_ceil(PAGE as usize) as u64);
         for page in cursor..last.min(pages) {
             let (page, mut at) = (self.page(page as u32 * PAGE), 0);
             while at < page.len() {
                 let (member, end) = string(page, at);
-                if member[0] != REMOVED {
+                if !member.is_empty() {
                     let (score, name) = decode(member);
                     visit(name, score);
                 }
@@ -137,7 +165,7 @@ impl Members {
     pub(super) fn free_step(&mut self) -> bool {
         while let Some(chunk) = self.chunks.last_mut() {
             if let Some(page) = chunk.pop() {
-                self.bytes -= page.capacity() + PAGE_COST;
+                self.bytes -= heap_bytes(&page) + PAGE_COST;
                 return true;
             }
             self.chunks.pop();

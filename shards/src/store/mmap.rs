@@ -11,11 +11,12 @@ use rustix::mm::{
     Advice, MapFlags, MremapFlags, ProtFlags, madvise, mmap_anonymous, mremap, munmap,
 };
 
+use rustix::param::page_size;
+
 use super::OutOfMemory;
 
-/// Memory given back in one step: 64 pages, about 20 us.
+/// Memory given back in one step: about 20 us. A multiple of every page size up to 64 KiB.
 pub(super) const STEP_BYTES: usize = 256 << 10;
-const PAGE_BYTES: usize = 4096;
 
 /// See the module's text.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ pub(super) struct Mapping {
 impl Mapping {
     /// At least that many bytes of address space.
     pub(super) fn new(bytes: usize) -> Result<Self, OutOfMemory> {
-        let bytes = bytes.max(1).next_multiple_of(PAGE_BYTES);
+        let bytes = bytes.max(1).next_multiple_of(page_size());
         // SAFETY: a fresh mapping at an address of the kernel's choice.
         let start = unsafe {
             mmap_anonymous(
@@ -83,12 +84,12 @@ impl Mapping {
 
     /// Gives back what lies behind the first `len` bytes, whose pages were never written.
     pub(super) fn trim(&mut self, len: usize) {
-        self.unmap_from(len.next_multiple_of(PAGE_BYTES));
+        self.unmap_from(len.next_multiple_of(page_size()));
     }
 
     /// Grows to at least that many bytes, which may move it; what is new is zero.
     pub(super) fn grow(&mut self, bytes: usize) -> Result<(), OutOfMemory> {
-        let bytes = bytes.next_multiple_of(PAGE_BYTES);
+        let bytes = bytes.next_multiple_of(page_size());
         if bytes <= self.bytes {
             return Ok(());
         }
@@ -129,8 +130,8 @@ mod tests {
     #[test]
     fn it_goes_back_in_steps_from_its_end() {
         let mut mapping = Mapping::new(2 * STEP_BYTES + 1).expect("memory");
-        assert_eq!(mapping.bytes(), 2 * STEP_BYTES + PAGE_BYTES);
-        assert_eq!(mapping.release_step(), PAGE_BYTES);
+        assert_eq!(mapping.bytes(), 2 * STEP_BYTES + page_size());
+        assert_eq!(mapping.release_step(), page_size());
         assert_eq!(mapping.release_step(), STEP_BYTES);
         assert_eq!(mapping.release_step(), STEP_BYTES);
         assert_eq!((mapping.bytes(), mapping.release_step()), (0, 0));
@@ -138,16 +139,16 @@ mod tests {
 
     #[test]
     fn growing_keeps_what_was_written() {
-        let mut mapping = Mapping::new(PAGE_BYTES).expect("memory");
+        let mut mapping = Mapping::new(page_size()).expect("memory");
         // SAFETY: the first byte of a mapping that nobody else knows.
         unsafe { mapping.start().write(7) };
-        mapping.grow(100 * PAGE_BYTES + 1).expect("memory");
-        assert_eq!(mapping.bytes(), 101 * PAGE_BYTES);
+        mapping.grow(100 * page_size() + 1).expect("memory");
+        assert_eq!(mapping.bytes(), 101 * page_size());
         // SAFETY: as above, and the last byte of it.
         let (first, last) =
-            unsafe { (mapping.start().read(), mapping.start().add(101 * PAGE_BYTES - 1).read()) };
+            unsafe { (mapping.start().read(), mapping.start().add(101 * page_size() - 1).read()) };
         assert_eq!((first, last), (7, 0));
         mapping.trim(1);
-        assert_eq!(mapping.bytes(), PAGE_BYTES);
+        assert_eq!(mapping.bytes(), page_size());
     }
 }

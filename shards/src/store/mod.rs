@@ -9,6 +9,7 @@ mod active_expiry;
 mod blob;
 mod collections;
 mod db;
+mod defrag;
 mod entry;
 mod evict;
 mod expiry_index;
@@ -30,6 +31,7 @@ mod moved;
 mod object;
 mod packed;
 mod partial_write;
+mod pins;
 mod ranking;
 mod recording;
 mod remote_blob;
@@ -38,6 +40,7 @@ mod sequence;
 mod set;
 mod size_classes;
 pub(crate) mod slab;
+mod slot_counts;
 mod sorted_set;
 #[cfg(test)]
 mod tests;
@@ -62,6 +65,7 @@ pub(crate) use moved::{Copied, Lift};
 pub use moved::{EntryCopy, MovedEntry, MovedValue};
 pub(crate) use object::Collection;
 pub use object::{Kind, Object, Packing, WrongKind};
+pub use pins::PinnedSlots;
 pub use remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
 pub use set::Set;
 pub(crate) use sorted_set::Edge;
@@ -77,6 +81,7 @@ use crate::time::{Now, UnixMs};
 use crate::watch::WatchTable;
 use active_expiry::ActiveExpiry;
 use db::{Db, Due};
+use defrag::DefragState;
 use evict::EvictionPool;
 use lazy_free::FreeingDb;
 use memory::Memory;
@@ -182,6 +187,9 @@ pub struct Store {
     stats: Arc<ShardStats>,
     /// Who wants to know of changed keys.
     pub watches: WatchTable,
+    /// Slots that expiry and eviction must leave alone.
+    pub pins: PinnedSlots,
+    defrag: DefragState,
     /// Where changes within collections are taken down, if anywhere.
     pub recorder: Option<Box<Recorder>>,
     /// Keys that have changed, while somebody is told of them.
@@ -213,6 +221,8 @@ impl Store {
             random: Rng::new(config.seed | 1),
             stats: config.stats,
             watches: WatchTable::default(),
+            pins: PinnedSlots::default(),
+            defrag: DefragState::default(),
             recorder: None,
             changes: None,
             parts: Vec::new(),

@@ -14,6 +14,8 @@
 //! borrows of the slab: a stale place can read stale bytes but never leave the segments.
 #![allow(unsafe_code)]
 
+mod drain;
+
 use std::collections::BTreeSet;
 use std::ptr::NonNull;
 use std::rc::Rc;
@@ -78,6 +80,8 @@ struct Segment {
     pages: [Page; PAGES],
     /// One bit a page.
     free: u16,
+    /// Whether compaction is emptying the segment. It serves no allocations meanwhile.
+    is_draining: bool,
 }
 
 /// See the module's text.
@@ -116,7 +120,7 @@ impl Slab {
         };
         Self {
             bases: vec![None],
-            segments: vec![Segment { pages: [page; PAGES], free: 0 }],
+            segments: vec![Segment { pages: [page; PAGES], free: 0, is_draining: false }],
             roomy: BTreeSet::new(),
             holes: Vec::new(),
             empty: BTreeSet::new(),
@@ -127,6 +131,11 @@ impl Slab {
             is_freeing: false,
             memory,
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn mapped(&self) -> usize {
+        self.mapped
     }
 
     /// Bytes of it that wait to be given back.
@@ -246,6 +255,12 @@ impl Slab {
         self.bytes_mut(ptr, 8).copy_from_slice(&u64::from(next_free).to_le_bytes());
         self.allocated -= class.bytes();
         self.memory.shrink(class.bytes());
+        if self.is_draining(ptr) {
+            if empty {
+                self.free_draining_page(number);
+            }
+            return;
+        }
         if was_full {
             self.link(number);
         }
@@ -352,7 +367,7 @@ impl Slab {
         self.mapped += SEGMENT_BYTES;
         let number = self.holes.pop().unwrap_or(self.bases.len() as u32);
         let page = *self.page(0);
-        let segment = Segment { pages: [page; PAGES], free: ALL_PAGES };
+        let segment = Segment { pages: [page; PAGES], free: ALL_PAGES, is_draining: false };
         if number as usize == self.bases.len() {
             self.bases.push(Some(base));
             self.segments.push(segment);

@@ -12,7 +12,7 @@ use crate::time::Now;
 
 use super::pubsub;
 use crate::command::{
-    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Shard, execute,
+    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard, execute,
 };
 
 type Done = Result<(), CommandError>;
@@ -99,8 +99,11 @@ pub(crate) fn discard(c: &mut Context<'_>) -> Done {
 pub(crate) fn watch(c: &mut Context<'_>) -> Done {
     for n in 1..c.args.len() {
         let (key, db) = (c.key(n), c.session.db);
-        // A key that has expired by now is watched as the missing one it is.
-        c.shard.store.entry(db, key, c.now);
+        // A key that has expired by now is watched as the missing one it is. WATCH takes no lock, so
+        // it must not remove a key that another client's script still sees.
+        if !c.shard.store.pins.contains(key.at.slot) {
+            c.shard.store.entry(db, key, c.now);
+        }
         if c.shard.store.watches.watch(c.session.id, db, key) {
             c.session.watched.push((db, key.bytes.into()));
         }
@@ -127,6 +130,11 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
     let Some(transaction) = c.session.transaction.take() else {
         return Err(CommandError::Text("ERR EXEC without MULTI"));
     };
+    // Evicting a watched key must break the watch, so eviction comes first.
+    let may_grow =
+        |spec: &CommandSpec| spec.flags.has(Flags::DENYOOM) || spec.group == Group::Scripting;
+    c.shard.transaction_has_room =
+        !transaction.queue.iter().any(|(spec, _)| may_grow(spec)) || c.shard.has_room(c.now);
     // Looking a watched key up removes it if it has expired, which breaks the watch.
     for (db, bytes) in &c.session.watched {
         let key = c.shard.hasher.key(bytes);
@@ -146,7 +154,7 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
     }
     // Whether there is memory is decided once, before any of it; nothing is evicted amid it.
     let specs = transaction.queue.iter().map(|(spec, _)| *spec);
-    if let Some(refusal) = refusal(c.shard, specs, c.now) {
+    if let Some(refusal) = refusal(c.shard, specs, |shard| shard.transaction_has_room) {
         return Err(refusal);
     }
     c.reply.array(transaction.queue.len());
@@ -168,7 +176,7 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
 pub(crate) fn refusal(
     shard: &mut Shard,
     specs: impl Iterator<Item = &'static CommandSpec> + Clone,
-    now: Now,
+    has_room: impl FnOnce(&mut Shard) -> bool,
 ) -> Option<CommandError> {
     if shard.availability != Availability::Open
         && let Some(why) = specs.clone().find_map(|spec| shard.availability.refusal(spec))
@@ -178,7 +186,7 @@ pub(crate) fn refusal(
         )));
     }
     let mut specs = specs;
-    if !specs.any(|spec| spec.flags.has(Flags::DENYOOM)) || shard.has_room(now) {
+    if !specs.any(|spec| spec.flags.has(Flags::DENYOOM)) || has_room(shard) {
         return None;
     }
     shard.stats.refused_out_of_memory.add(1);

@@ -127,8 +127,9 @@ pub(crate) fn malloc_stats(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// What nobody uses returns by itself: see [`crate::store::Store::tick`].
+/// Asks the control thread to trim the heap. Slab memory returns by itself.
 pub(crate) fn purge(c: &mut Context<'_>) -> Done {
+    c.shard.stats.heap_trim_requests.add(1);
     c.reply.ok();
     Ok(())
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::ids::ShardId;
 use crate::memory_budget::MemoryBudget;
 use crate::partition::Partition;
-use crate::store::{Expiry, NewValue};
+use crate::store::NextTick;
 
 #[test]
 fn memory_limits() {
@@ -71,25 +71,117 @@ fn what_is_beyond_the_limit_goes_in_steps() {
     assert_eq!(used(&client), before, "noeviction lets nothing go");
 }
 
-/// Who holds little asks the fullest, once for what it has written: the other may have nothing
-/// that may go, and would be asked for ever.
-#[test]
-fn the_fullest_is_asked_once() {
-    let mut client = limited(1, EvictionPolicy::VolatileLru);
+/// Two shards under one limit of `mib` MiB.
+fn two_shards(mib: u64, policy: EvictionPolicy) -> [Client; 2] {
     let budget = Arc::new(MemoryBudget::new(2));
-    budget.set_usage(ShardId(1), 8 << 20, 0);
-    client.shard = client.shard.in_node(ShardId(0), Partition::new(2).unwrap()).within(budget);
-    let pleas = |client: &mut Client| {
-        assert!(!client.shard.evict_excess(128, client.now));
-        std::mem::take(&mut client.shard.effects.evict).len()
-    };
-    assert_eq!(pleas(&mut client), 0, "nothing has come here");
-    for name in [&b"one"[..], b"two"] {
-        let (key, now) = (client.shard.hasher.key(name), client.now);
-        let value = NewValue::Bytes(&[7; 9_000]);
-        client.shard.store.set(DbId(0), key, value, Expiry::Never, now).unwrap();
-        assert_eq!([pleas(&mut client), pleas(&mut client), pleas(&mut client)], [1, 0, 0]);
+    [0, 1].map(|id| {
+        let mut client = limited(mib, policy);
+        client.shard =
+            client.shard.in_node(ShardId(id), Partition::new(2).unwrap()).within(budget.clone());
+        client
+    })
+}
+
+/// Runs a command on the first shard, and lets each shard that is woken evict.
+fn say_and_evict(shards: &mut [Client; 2], line: &str) -> String {
+    let reply = shards[0].say(line);
+    let now = shards[0].now;
+    for round in 0.. {
+        let Some(woken) = shards.iter_mut().find_map(|client| client.shard.effects.evict.pop())
+        else {
+            break;
+        };
+        while shards[usize::from(woken.0)].shard.evict_excess(128, now) {}
+        assert!(round < 1_000, "the shards wake each other without end");
     }
+    reply
+}
+
+#[test]
+fn the_coldest_keys_of_the_node_are_evicted_whichever_shard_is_fuller() {
+    let value = "v".repeat(1_000);
+    for policy in [EvictionPolicy::AllKeysLru, EvictionPolicy::AllKeysLfu] {
+        let mut shards = two_shards(4, policy);
+        (0..2_000).for_each(|n| drop(shards[1].say(&format!("SET idle:{n} {value}"))));
+        shards[0].now.mono.0 += 3_000_000_000;
+        for n in 1..=2_800 {
+            assert_eq!(say_and_evict(&mut shards, &format!("RPUSH hot {value}")), format!(":{n}"));
+        }
+        assert!(shards[1].shard.stats.evicted_keys.get() > 500);
+    }
+}
+
+#[test]
+fn writes_are_refused_once_no_shard_has_a_key_to_evict() {
+    let value = "v".repeat(1_000);
+    let mut shards = two_shards(2, EvictionPolicy::VolatileLru);
+    (0..200).for_each(|n| drop(shards[1].say(&format!("SET k{n} {value} EX 999"))));
+    let push = format!("RPUSH list {value}");
+    let accepted =
+        (0..5_000).take_while(|_| say_and_evict(&mut shards, &push).starts_with(':')).count();
+    assert!((500..2_100).contains(&accepted), "{accepted}");
+    assert_eq!(shards[1].shard.store.len(DbId(0)), 0);
+}
+
+#[test]
+fn idle_keys_with_one_hash_tag_are_evicted() {
+    let value = "v".repeat(1_000);
+    for policy in [EvictionPolicy::AllKeysLru, EvictionPolicy::VolatileLru] {
+        let mut client = limited(6, policy);
+        (0..4_500).for_each(|n| drop(client.say(&format!("SET {{old}}{n} {value} EX 999"))));
+        client.now.mono.0 += 3_000_000_000;
+        (0..3_000).for_each(|n| drop(client.say(&format!("SET new{n} {value} EX 999"))));
+        let kept = (0..3_000).filter(|n| client.say(&format!("EXISTS new{n}")) == ":1").count();
+        assert!(kept > 2_850, "{policy:?}: {kept}");
+    }
+}
+
+#[test]
+fn a_script_in_a_transaction_evicts_nothing() {
+    let mut client = limited(1, EvictionPolicy::AllKeysLru);
+    for line in
+        ["MULTI", "SETRANGE big 2000000 x", "EVAL return(redis.call('incr','n')) 0", "STRLEN big"]
+    {
+        client.say(line);
+    }
+    assert_eq!(client.say("EXEC"), "*3 :2000001 :1 :2000001");
+}
+
+#[test]
+fn the_memory_of_a_script_grows_with_the_data() {
+    let mut client = Client::new(Settings { script_memory_limit: 2 << 20, ..Settings::default() });
+    let reply = client.say("EVAL return#string.rep('x',2e7) 0");
+    assert!(reply.contains("not enough memory"), "{reply}");
+    client.say("SETRANGE big 19999999 x");
+    assert_eq!(client.say("EVAL return#redis.call('get','big') 0"), ":20000000");
+}
+
+#[test]
+fn a_sorted_set_shrinks_with_its_members() {
+    let mut client = Client::new(Settings::default());
+    (0..20_000).for_each(|n| drop(client.say(&format!("ZADD z {n} {n:020}"))));
+    let usage = |client: &mut Client| client.say("MEMORY USAGE z")[1..].parse::<usize>().unwrap();
+    let full = usage(&mut client);
+    (0..20_000).filter(|n| n % 100 != 0).for_each(|n| drop(client.say(&format!("ZREM z {n:020}"))));
+    assert!(usage(&mut client) < full / 10, "{} of {full}", usage(&mut client));
+    (0..20_000).for_each(|n| drop(client.say(&format!("ZADD z {n} {n:020}"))));
+    assert_eq!(client.say("ZCARD z"), ":20000");
+    assert!(usage(&mut client) < full * 5 / 4, "the places of removed members are used again");
+}
+
+#[test]
+fn freed_heap_memory_is_reported_for_trimming() {
+    let mut client = Client::new(Settings::default());
+    let settle = |client: &mut Client| {
+        while client.shard.store.tick(client.now, 256) == NextTick::Soon {}
+        client.shard.stats.heap_trim_requests.get()
+    };
+    (0..400).for_each(|n| drop(client.say(&format!("SETRANGE k{n} 50000 x"))));
+    assert_eq!(settle(&mut client), 0);
+    client.say("FLUSHALL");
+    assert_eq!(settle(&mut client), 1);
+    client.say("MEMORY PURGE");
+    assert_eq!(settle(&mut client), 2);
 }
 
 #[test]

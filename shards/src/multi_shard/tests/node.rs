@@ -238,11 +238,11 @@ impl Node {
                     self.run(at, RunningTask::from(task));
                 }
             }
-            Message::Answer(op, replies, changes) => {
+            Message::Answer(op, answer) => {
                 let unpacker = seat.unpacker();
-                let replies = replies.into_iter().map(|reply| unpacker.answer(reply)).collect();
+                let answer = answer.map(|reply| unpacker.answer(reply));
                 let begun = seat.operations.get_mut(&op.number).unwrap();
-                let step = begun.operation.answer(from, replies, changes);
+                let step = begun.operation.answer(from, answer);
                 self.advance(op, step);
             }
             Message::Single(single) => {
@@ -407,13 +407,13 @@ impl Node {
         if !running.step(&mut seat.shard, &mut seat.guest, &mut self.node, NOW) {
             return seat.running.push(running);
         }
-        let op = running.op;
+        let (op, release) = (running.op, running.release);
         if running.wants_answer {
             let mut packer = seat.packer();
-            let replies = running.replies.into_iter().map(|reply| packer.answer(reply)).collect();
-            self.send(at, op.shard, Message::Answer(op, replies, running.changes));
+            let answer = running.into_answer().map(|reply| packer.answer(reply));
+            self.send(at, op.shard, Message::Answer(op, answer));
         }
-        if running.release && self.holds {
+        if release && self.holds {
             let seat = &mut self.seats[usize::from(at.0)];
             let (ready, parked) = (seat.home.release(op), std::mem::take(&mut seat.parked));
             for granted in ready {

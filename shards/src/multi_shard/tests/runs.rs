@@ -128,7 +128,7 @@ fn each_request_of_a_refused_run_is_answered() {
     };
     let (mut operation, _) = MultiShardOp::from_pipeline(start, &session, pipeline);
     let asked = operation.awaits().next().unwrap();
-    let step = operation.answer(asked, vec![SubReply::Busy], Records::default());
+    let step = operation.answer(asked, crate::multi_shard::TaskAnswer::busy());
     assert!(matches!(step, Step::Done(..)));
     let reply = operation.finish(&mut |_, _, _| unreachable!("nothing runs")).reply;
     assert_eq!(reply.bytes, format!("-{BUSY}\r\n").repeat(3).into_bytes());

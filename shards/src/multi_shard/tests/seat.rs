@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::command::{CommandSpec, IncrementalOp, OwnedArgs, SendArgs, Shard, each_slot};
 use crate::ids::{ClientId, DbId, ShardId};
-use crate::journal::Records;
+
 use crate::lock_table::OpId;
 use crate::partition::Partition;
 use crate::reply::Reply;
@@ -101,7 +101,7 @@ impl<A> Single<A> {
 /// What is on its way.
 pub(super) enum Message {
     Task(SendTask),
-    Answer(OpId, Vec<SendAnswer>, Records),
+    Answer(OpId, crate::multi_shard::TaskAnswer<SendAnswer>),
     Single(Box<Single<SendArgs>>),
     Reply(ClientNo, SendReply),
     Unwatch(ClientId),

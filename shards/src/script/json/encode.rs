@@ -8,7 +8,7 @@ use mlua::{Table, Value};
 
 use super::{DEPTH_MAX, InvalidNumbers, Options};
 use crate::script::arguments::{Failed, type_name};
-use crate::script::engine::MEMORY_MAX;
+use crate::script::engine::MAX_RESULT_BYTES;
 
 /// Writes a value.
 pub(super) fn encode(value: &Value, options: Options) -> Result<Vec<u8>, Failed> {
@@ -28,7 +28,7 @@ fn refused(value: &Value, why: &str) -> Failed {
 
 impl Writer {
     fn value(&mut self, value: &Value, depth: u32) -> Result<(), Failed> {
-        if self.out.len() > MEMORY_MAX {
+        if self.out.len() > MAX_RESULT_BYTES {
             return Err("not enough memory".into());
         }
         match value {

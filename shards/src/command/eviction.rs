@@ -1,0 +1,145 @@
+//! How a shard keeps the node within `maxmemory`: it evicts its own keys, or wakes the shard that has
+//! colder ones.
+
+#![forbid(unsafe_code)]
+
+use super::{Availability, Shard};
+use crate::ids::DbId;
+use crate::memory_budget::ShardUsage;
+use crate::store::{Eviction, EvictionPolicy};
+use crate::time::Now;
+
+/// Most keys evicted for one write; more wait for the next, so that no write stalls.
+const EVICTIONS_PER_WRITE: usize = 64;
+/// Writers are slowed down once the node exceeds `maxmemory` by this fraction of it.
+const OVERSHOOT_DIVISOR: u64 = 16;
+
+/// The outcome of one attempt to evict a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// The node is within its limit.
+    Fits,
+    Evicted,
+    /// Sampling found no key that may be evicted now.
+    Missed,
+    /// Another shard has been asked, or all slots are pinned.
+    Postponed,
+    /// The node has no key that the policy may evict.
+    Exhausted,
+}
+
+impl Shard {
+    /// Publishes how much memory this shard uses.
+    pub fn publish_memory_usage(&self) {
+        if let Some(budget) = &self.budget {
+            budget.set_usage(self.id, self.usage());
+        }
+    }
+
+    fn usage(&self) -> ShardUsage {
+        let mut usage = ShardUsage { bytes: self.memory_for_limit(), ..ShardUsage::default() };
+        for db in (0..self.store.databases()).map(DbId) {
+            usage.keys += self.store.len(db) as u64;
+            usage.expiring_keys += self.store.expires(db) as u64;
+        }
+        usage
+    }
+
+    /// Bytes that count for `maxmemory`: not those of deleted values that the journal still writes, as
+    /// nobody could make room by deleting more.
+    fn memory_for_limit(&self) -> u64 {
+        let recorder = self.store.recorder.as_ref();
+        let abandoned = recorder.map_or(0, |recorder| recorder.abandoned_bytes());
+        self.memory_used().saturating_sub(abandoned) as u64
+    }
+
+    /// Bytes that the node uses. Changes of the current turn may be missing.
+    pub(super) fn node_memory_estimate(&self) -> u64 {
+        let own = self.memory_for_limit();
+        self.budget.as_ref().map_or(own, |budget| budget.total().max(own))
+    }
+
+    /// Whether a command that needs memory may run. Evicts until the limit holds, if there is one.
+    #[inline]
+    pub(super) fn has_room(&mut self, now: Now) -> bool {
+        self.settings.maxmemory == 0 || self.make_room(now)
+    }
+
+    fn make_room(&mut self, now: Now) -> bool {
+        for _ in 0..EVICTIONS_PER_WRITE {
+            match self.evict_step(now) {
+                Step::Evicted => {}
+                Step::Fits | Step::Missed | Step::Postponed => return true,
+                Step::Exhausted => return false,
+            }
+        }
+        true
+    }
+
+    /// Makes up to `attempts` attempts to evict a key while the node is above its limit. Returns `true`
+    /// if the caller should call again soon.
+    #[inline]
+    pub fn evict_excess(&mut self, attempts: usize, now: Now) -> bool {
+        // While keys are loaded a later record may need those before it.
+        if self.settings.maxmemory == 0 || self.availability == Availability::Loading {
+            return false;
+        }
+        let mut evicted = false;
+        for _ in 0..attempts {
+            match self.evict_step(now) {
+                Step::Evicted => evicted = true,
+                Step::Missed => {}
+                Step::Fits | Step::Postponed | Step::Exhausted => return false,
+            }
+        }
+        evicted // after a run of misses, the next write looks again
+    }
+
+    /// The node's memory use, if writes have outrun eviction and should wait for it.
+    pub fn eviction_backlog(&self) -> Option<u64> {
+        let (limit, policy) = (self.settings.maxmemory, self.settings.policy);
+        if limit == 0 || policy == EvictionPolicy::NoEviction {
+            return None;
+        }
+        let used = self.node_memory_estimate();
+        let can_evict = || match &self.budget {
+            Some(budget) => budget.has_evictable_keys(policy),
+            None if policy.is_volatile() => self.usage().expiring_keys > 0,
+            None => self.usage().keys > 0,
+        };
+        (used > limit.saturating_add(limit / OVERSHOOT_DIVISOR) && can_evict()).then_some(used)
+    }
+
+    fn evict_step(&mut self, now: Now) -> Step {
+        self.publish_memory_usage();
+        if self.node_memory_estimate() <= self.settings.maxmemory {
+            return Step::Fits;
+        }
+        let (policy, samples) = (self.settings.policy, usize::from(self.settings.samples));
+        let Some(budget) = &self.budget else {
+            return match self.store.evict_one(policy, samples, now) {
+                Eviction::Done => Step::Evicted,
+                Eviction::NoneMet => Step::Missed,
+                Eviction::NoneLeft => Step::Exhausted,
+            };
+        };
+        if !budget.has_evictable_keys(policy) {
+            return Step::Exhausted;
+        }
+        if self.store.pins.contains_all() {
+            // The last published candidate stays, so that other shards keep their warmer keys.
+            return Step::Postponed;
+        }
+        let score = self.store.find_candidate(policy, samples, now);
+        budget.set_candidate(self.id, score, now);
+        match budget.evicting_shard(self.id, policy, now) {
+            None => Step::Exhausted,
+            Some(other) if other != self.id => {
+                self.effects.ask_to_evict(other);
+                Step::Postponed
+            }
+            Some(_) if self.store.evict_candidate() => Step::Evicted,
+            Some(_) => Step::Missed,
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! What makes an operation look like one instant on all its shards: a stopped clock, pinned slots,
+//! and one decision about memory.
+//!
+//! Each lock moves the operation's clock forward to the time at which it is granted. After the last
+//! lock the clock stands still, so no key expires between two commands of the operation.
+
+#![forbid(unsafe_code)]
+
+use crate::command::Shard;
+use crate::lock_table::{LockRequest, OpId};
+use crate::time::Now;
+
+/// Keys evicted before an operation pins its slots.
+const MAX_EVICTIONS: usize = 64;
+
+/// The state that all tasks of one operation share.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Isolation {
+    /// False for pipelines, whose requests are independent, and for operations without locks.
+    pub(super) is_atomic: bool,
+    /// The operation's wall clock, in microseconds since 1970.
+    pub(super) wall_us: u64,
+    /// Whether `maxmemory` was exhausted when the operation began.
+    pub(super) no_room: bool,
+}
+
+impl Isolation {
+    /// Pins the slots of a lock that has just been granted.
+    pub(super) fn enter(&mut self, shard: &mut Shard, op: OpId, slots: &LockRequest, now: Now) {
+        if !self.is_atomic {
+            return;
+        }
+        // Operations can follow each other without a gap, so this may be the only chance to evict.
+        shard.evict_excess(MAX_EVICTIONS, now);
+        shard.tell_changes();
+        self.wall_us = self.wall_us.max(now.wall_us);
+        shard.store.pins.pin(op, slots.clone(), self.clock(now).unix_ms());
+    }
+
+    /// The time that the operation's commands see. The monotonic clock keeps running.
+    pub(super) fn clock(self, now: Now) -> Now {
+        if self.is_atomic && self.wall_us > 0 { Now { wall_us: self.wall_us, ..now } } else { now }
+    }
+}

@@ -1,0 +1,42 @@
+/*
+ * Makes Lua hash all bytes of a string. lua.h includes this file as LUA_USER_H.
+ *
+ * Lua 5.1 hashes at most 32 bytes. Names that differ only in the other bytes share one bucket of the
+ * string table, so creating n of them takes O(n^2) time.
+ */
+
+#if defined(lstring_c)
+
+/* lua.h declares these types after it has included this file. */
+typedef LUA_NUMBER lua_Number;
+typedef struct lua_Debug lua_Debug;
+typedef void (*lua_Hook)(lua_State *L, lua_Debug *ar);
+
+#include "lstring.h"
+
+static TString *newlstr(lua_State *L, const char *str, size_t l, unsigned int h);
+
+TString *luaS_newlstr(lua_State *L, const char *str, size_t len) {
+  /* Up to 31 bytes the result equals Lua's own, so tables keep their order of iteration. */
+  unsigned int hash = (unsigned int)len;
+  for (size_t i = len; i > 0; i--) {
+    hash ^= (hash << 5) + (hash >> 2) + (unsigned char)str[i - 1];
+  }
+  global_State *state = G(L);
+  GCObject *object = state->strt.hash[lmod(hash, state->strt.size)];
+  for (; object != NULL; object = object->gch.next) {
+    TString *known = rawgco2ts(object);
+    if (known->tsv.hash == hash && known->tsv.len == len && memcmp(str, getstr(known), len) == 0) {
+      if (isdead(state, object)) {
+        changewhite(object); /* The collector has not freed it yet, so it can be used again. */
+      }
+      return known;
+    }
+  }
+  return newlstr(L, str, len, hash);
+}
+
+/* Renames Lua's own definition, which follows in lstring.c. */
+#define luaS_newlstr luaS_newlstr_unused
+
+#endif

@@ -1,0 +1,86 @@
+//! Which segments of a slab compaction empties, and how they are kept from serving allocations.
+
+#![forbid(unsafe_code)]
+
+use super::{ALL_PAGES, GRANULE, PAGE_PLACES, PAGES, Page, SEGMENT_BYTES, Slab, SlabPtr};
+
+/// Unused memory that never starts a pass. Each size class can have one nearly empty page.
+const MIN_WASTE_BYTES: usize = 8 << 20;
+/// Only segments with less live data than this are drained.
+const SPARSE_BYTES: usize = SEGMENT_BYTES / 4 * 3;
+/// Bounds the time that the start of a pass takes.
+const MAX_SEGMENTS_PER_PASS: usize = 4_096;
+
+impl Page {
+    fn has_room(&self) -> bool {
+        self.free != 0 || usize::from(self.fresh) + self.class.bytes() / GRANULE <= PAGE_PLACES
+    }
+}
+
+impl Slab {
+    /// Whether a piece should move because its segment is being drained.
+    #[inline]
+    pub(in crate::store) fn is_draining(&self, ptr: SlabPtr) -> bool {
+        self.segments[ptr.segment()].is_draining
+    }
+
+    /// Marks the sparsest segments as draining, if enough memory is wasted. Returns whether it has.
+    pub(in crate::store) fn begin_draining(&mut self) -> bool {
+        let waste = (self.mapped - self.waiting()).saturating_sub(self.allocated);
+        if waste < MIN_WASTE_BYTES + self.allocated / 2 {
+            return false;
+        }
+        let mut sparse: Vec<(usize, usize)> = (1..self.segments.len())
+            .filter(|segment| self.bases[*segment].is_some())
+            .map(|segment| (self.live_bytes(segment), segment))
+            .filter(|(bytes, _)| (1..SPARSE_BYTES).contains(bytes))
+            .collect();
+        sparse.sort_unstable();
+        // The segments stay mapped until the pass ends, so the copies are additional memory.
+        let mut copy_budget = (self.allocated / 8).max(MIN_WASTE_BYTES / 2);
+        for (bytes, segment) in sparse.iter().copied().take(MAX_SEGMENTS_PER_PASS) {
+            let Some(left) = copy_budget.checked_sub(bytes) else { break };
+            copy_budget = left;
+            self.segments[segment].is_draining = true;
+            self.roomy.remove(&(segment as u32));
+            self.partial_pages(segment).for_each(|page| self.unlink(page));
+        }
+        !sparse.is_empty()
+    }
+
+    /// Returns segments that still hold pieces to normal use. Returns `true` if there were none.
+    pub(in crate::store) fn end_draining(&mut self) -> bool {
+        let mut all_emptied = true;
+        for segment in 0..self.segments.len() {
+            if std::mem::take(&mut self.segments[segment].is_draining) {
+                all_emptied = false;
+                self.partial_pages(segment).for_each(|page| self.link(page));
+                if self.segments[segment].free != 0 {
+                    self.roomy.insert(segment as u32);
+                }
+            }
+        }
+        all_emptied
+    }
+
+    /// Notes an empty page of a draining segment. The last one ends the draining.
+    pub(super) fn free_draining_page(&mut self, number: u32) {
+        let segment = &mut self.segments[number as usize / PAGES];
+        segment.free |= 1 << (number as usize % PAGES);
+        if segment.free == ALL_PAGES {
+            segment.is_draining = false;
+            self.give_page_back(number);
+        }
+    }
+
+    fn live_bytes(&self, segment: usize) -> usize {
+        let pages = self.segments[segment].pages.iter();
+        pages.map(|page| usize::from(page.used) * page.class.bytes()).sum()
+    }
+
+    /// Numbers of the pages of a segment that are in use and have room.
+    fn partial_pages(&self, segment: usize) -> impl Iterator<Item = u32> + use<> {
+        let pages = self.segments[segment].pages.into_iter().zip((segment * PAGES) as u32..);
+        pages.filter(|(page, _)| page.used > 0 && page.has_room()).map(|(_, number)| number)
+    }
+}

@@ -1,0 +1,44 @@
+//! Key counts by group of slots, to draw a slot in proportion to its keys.
+//!
+//! Two levels keep an insert at one increment, where a Fenwick tree would need fourteen.
+
+#![forbid(unsafe_code)]
+
+use crate::ids::{SLOTS, SlotId};
+
+const GROUP_SLOTS: u16 = 64;
+const GROUPS: usize = (SLOTS / GROUP_SLOTS) as usize;
+
+/// The number of keys in each group of consecutive slots of one database.
+pub(super) struct SlotCounts(Box<[usize; GROUPS]>);
+
+impl SlotCounts {
+    pub(super) fn new() -> Self {
+        Self(Box::new([0; GROUPS]))
+    }
+
+    #[inline]
+    pub(super) fn add(&mut self, slot: SlotId, change: isize) {
+        let count = &mut self.0[usize::from(slot.get() / GROUP_SLOTS)];
+        *count = count.wrapping_add_signed(change);
+    }
+
+    /// The slot of the key at `rank`, counting keys in the order of their slots.
+    pub(super) fn slot_at_rank(
+        &self,
+        mut rank: usize,
+        slot_len: impl Fn(SlotId) -> usize,
+    ) -> Option<SlotId> {
+        let mut holds_rank = |keys: usize| {
+            let is_within = rank < keys;
+            if !is_within {
+                rank -= keys;
+            }
+            is_within
+        };
+        let first = self.0.iter().position(|keys| holds_rank(*keys))? as u16 * GROUP_SLOTS;
+        (first..first + GROUP_SLOTS)
+            .filter_map(SlotId::new)
+            .find(|slot| holds_rank(slot_len(*slot)))
+    }
+}
