@@ -141,6 +141,16 @@ impl LockTable {
         self.locked.has(slot) || self.barrier.is_some_and(|barrier| barrier.granted)
     }
 
+    /// Whether `op` has asked for `slot` and holds its lock.
+    pub fn is_granted_to(&self, op: OpId, slot: SlotId) -> bool {
+        match self.numbers.get(&op) {
+            Some(number) => {
+                self.head(slot) == Some(*number) && self.numbered(*number).blocked_queues == 0
+            }
+            None => self.barrier.is_some_and(|barrier| barrier.op == op && barrier.granted),
+        }
+    }
+
     /// Requests that are granted.
     pub fn granted(&self) -> usize {
         self.granted

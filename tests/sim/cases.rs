@@ -269,3 +269,29 @@ fn subscriptions_of_a_transaction_are_told_in_their_order() {
         }
     }
 }
+
+/// A client that is blocked on keys of several homes needs some round trips to take its element. Commands
+/// behind the push once took it first, alone or in a pipeline with writes for other shards.
+#[test]
+fn a_blocked_client_is_served_before_the_next_command() {
+    for seed in 0..30 {
+        let mut trace = Trace::new(false);
+        let mut world = World::quiet(3, seed, &mut trace);
+        let keys = [0, 1, 2].map(|shard| keys_of(shard, 3, 2));
+        (0..3).for_each(|client| drop(say(&mut world, client, &["PING"])));
+        let (list, other) = (&keys[seed as usize % 3][0], &keys[(seed as usize + 1) % 3][1]);
+        let (push, pop, set) =
+            (format!("RPUSH {list} job"), format!("LPOP {list}"), format!("SET {other} v"));
+        let across = format!("BLPOP {} {} {} 0", keys[0][0], keys[1][0], keys[2][0]);
+        for wait in [across, format!("BLPOP {list} 0")] {
+            for requests in [&[&*push, &pop][..], &[&set, &push, &set, &pop]] {
+                let waiter = world.rng.below(3);
+                let served = ask(&mut world, waiter, &[&wait]);
+                world.settle();
+                let answers = say(&mut world, (waiter + 1) % 3, requests);
+                assert_eq!(answers.last().unwrap(), "$-1", "seed {seed}: {wait}, {requests:?}");
+                world.run(|_| served.borrow().len() == 1, false).unwrap();
+            }
+        }
+    }
+}

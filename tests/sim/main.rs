@@ -9,6 +9,7 @@
 mod cases;
 mod checks;
 mod client;
+mod combined;
 mod conversations;
 mod faults;
 mod linearizability;

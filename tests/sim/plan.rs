@@ -61,7 +61,7 @@ pub const FAULTS: [Fault; 15] = [
 ];
 
 /// What a shard needs for a database with one key.
-const DATABASE_BYTES: usize = 263_000;
+pub const DATABASE_BYTES: usize = 263_000;
 
 /// See the module's text.
 pub struct Plan {

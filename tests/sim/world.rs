@@ -79,7 +79,7 @@ impl<'a> World<'a> {
         Self::with(plan, rng, Some(served), trace)
     }
 
-    fn with(
+    pub fn with(
         plan: Plan,
         mut rng: Rng,
         served: Option<Publisher<ActiveConfig>>,

@@ -18,6 +18,7 @@ mod tests;
 mod write;
 
 pub use read::{RdbError, Reader};
+pub(crate) use write::Envelope;
 pub use write::Writer;
 
 use shards::time::UnixMs;
@@ -96,6 +97,11 @@ mod kind {
     /// Redis', with expiries relative to the first.
     pub(super) const HASH_EXPIRING_REDIS: u8 = 24;
     pub(super) const HASH_EXPIRING_LISTPACK: u8 = 25;
+    /// A stream with the state of idempotent producers (Redis 8.6).
+    pub(super) const STREAM_4: u8 = 26;
+    /// A stream whose groups list their released entries (XNACK, Redis 8.8).
+    pub(super) const STREAM_5: u8 = 27;
+    pub(super) const ARRAY: u8 = 28;
 }
 
 /// The checksum at the end of a file.

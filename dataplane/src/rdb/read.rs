@@ -1,4 +1,4 @@
-//! Reads RDB files: versions 1 to 13 of Redis', and Valkey's.
+//! Reads RDB files: versions 1 to 14 of Redis', and Valkey's.
 //!
 //! Owns what each type of value looks like. Reserves nothing for a length that a file claims: memory
 //! comes with the bytes.
@@ -14,7 +14,7 @@ use super::lzf::decompress;
 use super::{Digest, Entry, Field, SUM, Value, kind, mark, packed};
 
 /// The newest version of Redis' that is read.
-const REDIS: u32 = 13;
+const REDIS: u32 = 14;
 /// Valkey's own versions begin here.
 const VALKEY: u32 = 80;
 
@@ -90,6 +90,7 @@ pub struct Reader<R> {
     at: u64,
     version: u32,
     db: u32,
+    functions: u64,
 }
 
 impl<R: Read> Reader<R> {
@@ -98,8 +99,11 @@ impl<R: Read> Reader<R> {
     /// # Errors
     /// When it is none that can be read.
     pub fn new(input: R) -> Outcome<Self> {
-        let mut reader = Self { input, sum: SUM.digest(), at: 0, version: 0, db: 0 };
-        let head = reader.array::<9>().map_err(|_| RdbError::NotRdb)?;
+        let mut reader = Self { input, sum: SUM.digest(), at: 0, version: 0, db: 0, functions: 0 };
+        let head = reader.array::<9>().map_err(|error| match error {
+            RdbError::Io(error) if error.kind() != io::ErrorKind::UnexpectedEof => error.into(),
+            _ => RdbError::NotRdb,
+        })?;
         let version = head.strip_prefix(b"REDIS").or(head.strip_prefix(b"VALKEY"));
         let version = std::str::from_utf8(version.ok_or(RdbError::NotRdb)?);
         let version = version.map_err(|_| RdbError::NotRdb)?;
@@ -114,6 +118,16 @@ impl<R: Read> Reader<R> {
     /// Bytes read so far.
     pub fn position(&self) -> u64 {
         self.at
+    }
+
+    /// Libraries of functions that have been skipped so far.
+    pub fn skipped_functions(&self) -> u64 {
+        self.functions
+    }
+
+    /// The input, to read what follows the end of the file.
+    pub fn into_rest(self) -> R {
+        self.input
     }
 
     /// The next key; none at the end, when the checksum has been right.
@@ -132,7 +146,10 @@ impl<R: Read> Reader<R> {
                 mark::SLOT_INFO => self.skip_lengths(3)?,
                 mark::IDLE => self.skip_lengths(1)?,
                 mark::FREQUENCY => drop(self.byte()?),
-                mark::FUNCTION => drop(self.string()?),
+                mark::FUNCTION => {
+                    self.string()?;
+                    self.functions += 1;
+                }
                 mark::NOTE => drop((self.string()?, self.string()?)),
                 mark::MODULE_DATA => {
                     self.skip_lengths(3)?;
@@ -195,9 +212,13 @@ impl<R: Read> Reader<R> {
             kind::HASH_EXPIRING | kind::HASH_EXPIRING_REDIS | kind::HASH_EXPIRING_LISTPACK => {
                 Value::Hash(self.expiring_fields(kind)?)
             }
-            kind::STREAM | kind::STREAM_2 | kind::STREAM_3 => {
+            kind::STREAM | kind::STREAM_2 | kind::STREAM_3 | kind::STREAM_4 | kind::STREAM_5 => {
                 self.skip_stream(kind)?;
                 Value::Foreign("stream")
+            }
+            kind::ARRAY => {
+                self.skip_array()?;
+                Value::Foreign("array")
             }
             kind::MODULE => {
                 self.skip_lengths(1)?;
@@ -371,12 +392,45 @@ impl<R: Read> Reader<R> {
             for _ in 0..self.length()? {
                 self.string()?;
                 self.array::<8>()?;
-                if kind == kind::STREAM_3 {
+                if kind >= kind::STREAM_3 {
                     self.array::<8>()?;
                 }
                 for _ in 0..self.length()? {
                     self.array::<16>()?;
                 }
+            }
+            if kind >= kind::STREAM_5 {
+                for _ in 0..self.length()? {
+                    self.array::<16>()?;
+                }
+            }
+        }
+        if kind >= kind::STREAM_4 { self.skip_producers() } else { Ok(()) }
+    }
+
+    /// The settings, recent message IDs and counters of a stream's idempotent producers.
+    fn skip_producers(&mut self) -> Outcome<()> {
+        self.skip_lengths(2)?;
+        for _ in 0..self.length()? {
+            self.string()?;
+            for _ in 0..self.length()? {
+                self.string()?;
+                self.skip_lengths(2)?;
+            }
+        }
+        self.skip_lengths(2)
+    }
+
+    /// An optional insert position, and elements with their indexes.
+    fn skip_array(&mut self) -> Outcome<()> {
+        let (count, has_insert_position) = (self.length()?, self.length()? != 0);
+        self.skip_lengths(has_insert_position.into())?;
+        for _ in 0..count {
+            self.skip_lengths(1)?;
+            match self.length()? {
+                0 | 3 => drop(self.string()?),
+                1 | 2 => drop(self.array::<8>()?), // an integer or a double
+                _ => return Err(self.damaged()),
             }
         }
         Ok(())

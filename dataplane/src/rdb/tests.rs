@@ -4,6 +4,10 @@ use std::io::Cursor;
 
 use proptest::prelude::*;
 
+use shards::ids::{ClientId, DbId};
+use shards::store::{EvictionPolicy, Expiry, NewValue, Store, StoreConfig};
+use shards::time::Now;
+
 use super::*;
 
 fn string() -> impl Strategy<Value = Vec<u8>> {
@@ -65,4 +69,75 @@ fn compressed_strings() {
     for (bytes, len) in [(&b"\x01a"[..], 2), (b"\x20\x00", 3), (b"\x00ab", 1), (b"", 1)] {
         assert_eq!(lzf::decompress(bytes, len), None);
     }
+}
+
+/// The file was saved by Redis 8.8.0. Its stream has a released entry and an idempotent producer.
+#[test]
+fn reads_version_14_and_skips_its_new_types() {
+    let mut entries = read(include_bytes!("redis-8.8.rdb")).unwrap();
+    entries.sort_by(|a, b| a.key.cmp(&b.key));
+    let values: Vec<Value> = entries.into_iter().map(|entry| entry.value).collect();
+    let [
+        Value::Foreign("array"),
+        Value::Foreign("array"),
+        Value::Hash(fields),
+        Value::String(text),
+        Value::Foreign("stream"),
+    ] = &values[..]
+    else {
+        panic!("{values:?}");
+    };
+    assert!(fields[0].2.is_some() && text == b"v");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_dump_has_the_keys_of_its_start(changes in prop::collection::vec((0..200u8, 0..2u8, 0..900u16), 0..400)) {
+        check_dump(&changes);
+    }
+}
+
+/// Reads a dump of 1,200 keys while `changes` (action, database, key) are applied.
+fn check_dump(changes: &[(u8, u8, u16)]) {
+    let mut store = Store::new(StoreConfig { databases: 2, seed: 1, stats: Default::default() });
+    let (hasher, now, client) = (store.hasher(), Now::default(), ClientId(1));
+    let name = |n: u16| if n.is_multiple_of(2) { format!("{{tag}}{n}") } else { format!("k{n}") };
+    let mut expected = Vec::new();
+    for (db, n) in (0..2).flat_map(|db| (0..600).map(move |n| (db, n))) {
+        let (key, value) = (name(n).into_bytes(), vec![db; 300]);
+        store.set(DbId(db), hasher.key(&key), NewValue::Bytes(&value), Expiry::Never, now).unwrap();
+        expected.push(Entry { db: db.into(), key, expires: None, value: Value::String(value) });
+    }
+    store.begin_dump(client, now).unwrap();
+    let mut file = Vec::new();
+    let mut envelope = Envelope::begin(false, &mut file);
+    let mut batches = changes.chunks(10);
+    loop {
+        for (action, db, n) in batches.next().unwrap_or_default() {
+            let (db, name) = (DbId(*db), name(*n));
+            let key = hasher.key(name.as_bytes());
+            match action % 6 {
+                _ if *action == 0 => store.flush(db),
+                0 => store.swap(DbId(0), DbId(1)),
+                1 => store.set(db, key, NewValue::Bytes(&[9; 300]), Expiry::Never, now).unwrap(),
+                2 => drop(store.remove(db, key, now)),
+                3 => drop(store.write_at(db, key, 3, b"new", now)),
+                4 => drop(store.set_expiry(db, key, Some(UnixMs(99)), now)),
+                _ => drop(store.evict_one(EvictionPolicy::AllKeysRandom, 5, now)),
+            }
+        }
+        let chunk = store.read_dump(client).unwrap();
+        envelope.append(&chunk.bytes, &mut file);
+        if chunk.is_last {
+            break;
+        }
+    }
+    envelope.finish(&mut file);
+    let mut dumped = read(&file).unwrap();
+    for entries in [&mut dumped, &mut expected] {
+        entries.sort_by(|a, b| (a.db, &a.key).cmp(&(b.db, &b.key)));
+    }
+    assert!(dumped == expected, "{} keys of {}", dumped.len(), expected.len());
 }

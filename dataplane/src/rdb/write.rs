@@ -14,6 +14,30 @@ use super::{Digest, Entry, Field, SUM, Value, kind, mark};
 const REDIS_7: &[u8; 9] = b"REDIS0010";
 const VALKEY_9: &[u8; 9] = b"VALKEY080";
 
+/// The header and checksum around entries that have been encoded elsewhere.
+pub(crate) struct Envelope(Digest);
+
+impl Envelope {
+    /// Appends the header of a file to `out`.
+    pub(crate) fn begin(fields_expire: bool, out: &mut Vec<u8>) -> Self {
+        let mut envelope = Self(SUM.digest());
+        envelope.append(if fields_expire { VALKEY_9 } else { REDIS_7 }, out);
+        envelope
+    }
+
+    /// Appends encoded entries to `out`.
+    pub(crate) fn append(&mut self, entries: &[u8], out: &mut Vec<u8>) {
+        self.0.update(entries);
+        out.extend_from_slice(entries);
+    }
+
+    /// Appends the end of the file to `out`.
+    pub(crate) fn finish(mut self, out: &mut Vec<u8>) {
+        self.append(&[mark::END], out);
+        out.extend_from_slice(&self.0.finalize().to_le_bytes());
+    }
+}
+
 /// See the module's text.
 pub struct Writer<W: Write + Seek> {
     out: BufWriter<W>,

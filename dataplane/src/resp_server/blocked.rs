@@ -12,6 +12,8 @@ use std::collections::HashMap;
 use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue};
 use shards::command::{ConnStats, awaited_keys, awaited_kind, resume_blocked};
 use shards::ids::{ClientId, DbId};
+use shards::lock_table::{OpId, SlotSet};
+use shards::multi_shard::ReservationId;
 use shards::reply::{Protocol, Reply};
 use shards::reply_queue::{EncodedReply, Seq};
 use shards::session::Session;
@@ -60,7 +62,23 @@ enum Waiter {
     /// Runs here.
     Command { reply_to: ReplyTo, command: Box<BlockedCommand>, timer: Option<TimerId> },
     /// Runs at its client's shard, which is told when there may be something.
-    Elsewhere { awaited: AwaitedKeys, offered: bool },
+    Elsewhere {
+        awaited: AwaitedKeys,
+        offered: bool,
+        /// Whether its first operation has locked its keys here. Before that, the operation could itself
+        /// wait for a reservation, so none is made for it.
+        has_looked: bool,
+        reservation: Option<ReservationId>,
+    },
+}
+
+impl Waiter {
+    fn kind(&self) -> Kind {
+        match self {
+            Self::Command { command, .. } => awaited_kind(command.spec),
+            Self::Elsewhere { awaited, .. } => awaited.kind,
+        }
+    }
 }
 
 /// See the module's text.
@@ -91,6 +109,14 @@ impl BlockedClients {
     /// Whether some have ended that are still in line.
     pub(super) fn has_ended(&self) -> bool {
         !self.ends.is_empty()
+    }
+
+    /// An operation of `client` has been granted its lock on this shard.
+    pub(super) fn note_lock(&mut self, client: RemoteConn) {
+        let waiter = self.numbers.get(&client).and_then(|number| self.queue.get_mut(*number));
+        if let Some((_, Waiter::Elsewhere { has_looked, .. })) = waiter {
+            *has_looked = true;
+        }
     }
 
     /// Somebody has ended a wait.
@@ -142,7 +168,9 @@ impl RespServer {
         let hasher = *cx.shard.hasher();
         let keys = awaited.keys.iter().map(|key| hasher.key(key).at);
         let (db, keys) = (awaited.db, keys.collect());
-        self.enqueue(cx, client, db, keys, Waiter::Elsewhere { awaited, offered: false });
+        let waiter =
+            Waiter::Elsewhere { awaited, offered: false, has_looked: false, reservation: None };
+        self.enqueue(cx, client, db, keys, waiter);
     }
 
     fn enqueue<D: Driver>(
@@ -153,6 +181,7 @@ impl RespServer {
         keys: Vec<KeyHash>,
         waiter: Waiter,
     ) {
+        cx.node[usize::from(cx.shard.id.0)].waiters.add(waiter.kind(), 1);
         let number = self.blocked.queue.push(db, &keys, (client, waiter));
         for key in self.blocked.queue.keys_of(number) {
             cx.shard.store.watches.expect(*key);
@@ -171,13 +200,17 @@ impl RespServer {
         let number = self.blocked.numbers.remove(&client)?;
         let keys = self.blocked.queue.keys_of(number).to_vec();
         let ((_, waiter), unwanted) = self.blocked.queue.remove(number)?;
+        cx.node[usize::from(cx.shard.id.0)].waiters.add(waiter.kind(), -1);
         let watches = &mut cx.shard.store.watches;
         unwanted.iter().for_each(|key| watches.expect_no_more(*key));
         match waiter {
             Waiter::Command { timer: Some(timer), .. } => {
                 self.wheel.cancel(timer);
             }
-            Waiter::Elsewhere { offered: true, .. } => {
+            Waiter::Elsewhere { offered: true, reservation, .. } => {
+                self.cross
+                    .iter_mut()
+                    .for_each(|cross| cross.ended_reservations.extend(reservation));
                 keys.into_iter().for_each(|key| watches.make_ready(key));
             }
             _ => {}
@@ -185,13 +218,17 @@ impl RespServer {
         Some(waiter)
     }
 
-    /// Keys have changed for which somebody waits.
-    pub(super) fn serve_blocked<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    /// Keys have changed for which somebody waits. The lock of `holder` keeps no client waiting.
+    pub(super) fn serve_blocked<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        holder: Option<OpId>,
+    ) {
         let mut locked = Vec::new();
         while cx.shard.collect_effects()
             && let Some(key) = cx.shard.effects.ready.pop_first()
         {
-            if !self.serve_key(cx, key) {
+            if !self.serve_key(cx, key, holder) {
                 locked.push(key);
             }
         }
@@ -201,14 +238,19 @@ impl RespServer {
 
     /// Gives what a key has to those who wait for it, in the order of their arrival; `false` when
     /// an operation holds a slot that one of them needs.
-    fn serve_key<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: AwaitedKey) -> bool {
+    fn serve_key<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: AwaitedKey,
+        holder: Option<OpId>,
+    ) -> bool {
         for number in self.blocked.queue.of(key) {
             let Some((client, waiter)) = self.blocked.queue.get(number) else { continue };
             let client = *client;
             match waiter {
                 Waiter::Elsewhere { offered: true, .. } => return true, // those behind wait for it
                 Waiter::Elsewhere { awaited, .. } => {
-                    if awaited.keys.iter().any(|key| self.is_held(key)) {
+                    if awaited.keys.iter().any(|key| self.is_held(cx, key, holder)) {
                         return false;
                     }
                     if !has_any(cx, awaited.db, awaited.keys.iter().map(|key| &**key), awaited.kind)
@@ -220,7 +262,7 @@ impl RespServer {
                 }
                 Waiter::Command { command, .. } => {
                     let (spec, args) = (command.spec, command.args.as_args());
-                    if spec.keys.of(&args).any(|n| self.is_held(args.at(n))) {
+                    if spec.keys.of(&args).any(|n| self.is_held(cx, args.at(n), holder)) {
                         return false;
                     }
                     let keys = awaited_keys(spec, &args).map(|n| args.at(n));
@@ -234,9 +276,13 @@ impl RespServer {
     }
 
     /// Whether an operation holds the slot of a key.
-    fn is_held(&self, key: &[u8]) -> bool {
+    fn is_held<D: Driver>(&self, cx: &Context<'_, D>, key: &[u8], holder: Option<OpId>) -> bool {
         let home = self.cross.as_ref().map(|cross| &cross.home).filter(|home| !home.is_idle());
-        home.is_some_and(|home| home.is_locked(slot_of(key)))
+        // A script that has begun under the lock of `holder` has pinned its slots.
+        home.is_some_and(|home| {
+            let slot = slot_of(key);
+            home.is_locked_by_other(slot, holder) || cx.shard.store.pins.contains(slot)
+        })
     }
 
     fn run_again<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
@@ -273,8 +319,14 @@ impl RespServer {
 
     /// It is the turn of a client whose command runs at its own shard.
     fn offer<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
-        if let Some((_, Waiter::Elsewhere { offered, .. })) = self.blocked.queue.get_mut(number) {
+        if let Some((_, Waiter::Elsewhere { awaited, offered, has_looked, reservation })) =
+            self.blocked.queue.get_mut(number)
+        {
             *offered = true;
+            if *has_looked && let Some(cross) = &mut self.cross {
+                let slots = SlotSet::new(awaited.keys.iter().map(|key| slot_of(key)).collect());
+                *reservation = slots.map(|slots| cross.home.reserve(slots));
+            }
         }
         if client.shard == cx.shard.id {
             if let Some(cross) = &mut self.cross {
@@ -293,10 +345,12 @@ impl RespServer {
         client: RemoteConn,
     ) {
         let Some(number) = self.blocked.numbers.get(&client) else { return };
-        let Some((_, Waiter::Elsewhere { offered, .. })) = self.blocked.queue.get_mut(*number)
+        let Some((_, Waiter::Elsewhere { offered, reservation, .. })) =
+            self.blocked.queue.get_mut(*number)
         else {
             return;
         };
+        self.cross.iter_mut().for_each(|cross| cross.ended_reservations.extend(reservation.take()));
         if std::mem::take(offered) {
             for key in self.blocked.queue.keys_of(*number) {
                 cx.shard.store.watches.make_ready(*key);

@@ -17,7 +17,7 @@ use shards::blocking::AwaitedKeys;
 use shards::command::{self, CommandSpec, OwnedArgs, awaited_keys, awaited_kind};
 use shards::ids::ShardId;
 use shards::lock_table::OpId;
-use shards::multi_shard::{MultiShardOp, OpStart};
+use shards::multi_shard::{MultiShardOp, OpStart, Step};
 use shards::reply::Reply;
 use shards::slot::slot_of;
 use shards::time::Nanos;
@@ -137,7 +137,12 @@ impl RespServer {
             journaled: cx.shard.store.recorder.is_some(),
             scripts: None,
         };
-        let (operation, step) = MultiShardOp::from_command(start, &mut conn.session, spec, &args);
+        let (operation, mut step) =
+            MultiShardOp::from_command(start, &mut conn.session, spec, &args);
+        if let Step::Go(tasks) = &mut step {
+            // Slots are reserved for this operation.
+            tasks.iter_mut().for_each(|(_, task)| task.yields_to_waiters = false);
+        }
         let begun = StartedOperation {
             operation,
             client: conn.session.id,

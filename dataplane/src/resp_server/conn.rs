@@ -6,15 +6,17 @@
 
 use std::collections::VecDeque;
 
-use shards::command::IncrementalOp;
+use shards::command::{Flags, IncrementalOp};
 use shards::ids::ShardId;
 use shards::reply::Reply;
 use shards::reply_queue::{ReplyQueue, Seq};
 use shards::session::Session;
 use shards::timer_wheel::TimerId;
 
+use super::export::Export;
 use super::in_flight::{InFlight, QueuedRequest};
 use super::input_buffer::Input;
+use super::output::OutputStall;
 use crate::conn::{Keyed, SendState};
 use crate::driver::ConnKey;
 
@@ -92,6 +94,9 @@ pub(super) struct Conn {
     pub(super) send: SendState,
     /// Whether it has to take some of its replies before anything more is done for it.
     pub(super) over_output_limit: bool,
+    pub(super) stall: OutputStall,
+    /// Its running SYNC or CL.EXPORT.
+    pub(super) export: Option<Box<Export>>,
     /// Whether it has written while the journal was behind: its next commands wait.
     pub(super) awaits_journal: bool,
     /// Whether its next command waits until a pause is over (CLIENT PAUSE).
@@ -133,6 +138,8 @@ impl Conn {
             consumed: 0,
             send: SendState::default(),
             over_output_limit: false,
+            stall: OutputStall::default(),
+            export: None,
             awaits_journal: false,
             postponed: false,
             waiting: false,
@@ -197,9 +204,15 @@ impl Conn {
         if let Gate::Blocked(place) = self.gate { Some(place) } else { None }
     }
 
+    /// Whether BLPOP or a similar command waits, as opposed to a long script.
+    pub(super) fn is_blocked_on_key(&self) -> bool {
+        self.waits_at().is_some()
+            && self.session.last_command.is_some_and(|spec| spec.flags.has(Flags::BLOCKING))
+    }
+
     /// Puts it in line for parsing if it has unread bytes; `list` has it once.
     pub(super) fn parse_later(&mut self, list: &mut Vec<ConnKey>) {
-        if !self.waiting && (!self.input.unread.is_empty() || self.ended || self.paused) {
+        if !self.waiting && (self.input.buffered() > 0 || self.ended || self.paused) {
             self.waiting = true;
             list.push(self.key);
         }

@@ -283,6 +283,7 @@ impl RespServer {
                 self.long.push_back(conn.key);
             }
             Flow::Blocked => self.block(cx, conn),
+            Flow::Export(framing) => self.export(cx, conn, spec, framing),
             Flow::Paused => {
                 self.follow_pause(cx);
                 self.apply_flow(cx, conn, spec, Flow::Done);
@@ -338,7 +339,7 @@ impl RespServer {
         self.close_killed(cx);
         self.unblock_some(cx);
         self.send_publications(cx);
-        self.serve_blocked(cx);
+        self.serve_blocked(cx, None);
     }
 
     fn unblock_some<D: Driver>(&mut self, cx: &mut Context<'_, D>) {

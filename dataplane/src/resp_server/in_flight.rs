@@ -13,7 +13,7 @@ use shards::ids::{ClientId, DbId, ShardId, SlotId};
 
 use shards::lock_table::{LockRequest, OpId};
 use shards::multi_shard::{
-    MultiShardOp, Participant, Pipeline, RunningTask, ShardTask, Step, TaskAnswer,
+    MultiShardOp, Participant, Pipeline, ReservationId, RunningTask, ShardTask, Step, TaskAnswer,
 };
 use shards::reply::Reply;
 use shards::reply_queue::Seq;
@@ -45,6 +45,8 @@ pub(super) struct CrossShard {
     pub(super) waits: HashMap<ConnKey, WaitAcross>,
     /// Those of them for which a home has something.
     pub(super) offers: VecDeque<ConnKey>,
+    /// Reservations whose clients have been served or have gone.
+    pub(super) ended_reservations: Vec<ReservationId>,
     pub(super) next_operation: u64,
     /// What operations have come to, not yet looked at.
     pub(super) steps: VecDeque<(u64, Step)>,
@@ -91,6 +93,7 @@ impl CrossShard {
             spare_pipelines: Vec::new(),
             waits: HashMap::new(),
             offers: VecDeque::new(),
+            ended_reservations: Vec::new(),
             next_operation: 1,
             steps: VecDeque::new(),
             own_tasks: VecDeque::new(),
@@ -111,7 +114,7 @@ impl CrossShard {
 
     /// Whether there is work that does not wait for others.
     pub(super) fn is_busy(&self) -> bool {
-        !self.running.is_empty() || !self.runnable.is_empty()
+        !self.running.is_empty() || !self.runnable.is_empty() || !self.ended_reservations.is_empty()
     }
 
     /// Whether nothing is locked, waits, or is under way.

@@ -10,6 +10,7 @@
 use shards::command::Span;
 use shards::store::{Blob, BlobBuilder, BlobSource};
 
+use super::backlog::Backlog;
 use crate::conn::Pool;
 use crate::resp::Parser;
 
@@ -25,6 +26,8 @@ pub(super) struct Input {
     pub(super) blobs: Vec<(u32, Blob)>,
     /// The long bulk being collected.
     pub(super) large: Option<Box<Large>>,
+    /// Bytes behind all of the above.
+    pub(super) backlog: Backlog,
 }
 
 /// A long bulk on its way in.
@@ -82,7 +85,26 @@ impl Large {
 impl Input {
     /// Whether nothing is under way: the next byte begins a request.
     pub(super) fn is_empty(&self) -> bool {
-        self.unread.is_empty() && self.large.is_none()
+        self.unread.is_empty() && self.large.is_none() && self.backlog.is_empty()
+    }
+
+    /// Bytes that wait to be parsed or executed, without long bulks.
+    pub(super) fn buffered(&self) -> usize {
+        self.unread.len() + self.backlog.len()
+    }
+
+    /// Adds the next bytes of the stream. Returns `false` if all of them belong to a long bulk that is
+    /// still incomplete.
+    pub(super) fn append(&mut self, pool: &mut Pool, mut bytes: &[u8]) -> bool {
+        if let Some(large) = &mut self.large {
+            bytes = large.take(bytes);
+            if !large.is_whole() {
+                return false;
+            }
+            self.large_done();
+        }
+        self.keep(pool, bytes);
+        true
     }
 
     /// Keeps bytes that cannot be understood or executed yet.

@@ -8,6 +8,7 @@ use shards::session::{ServerMode, Session};
 use super::RespServer;
 use super::blocked::WaitEnd;
 use super::conn::{Conn, Gate, Reason};
+use super::export::end_dumps;
 use super::pubsub::number_of;
 use crate::driver::{ConnKey, Driver, Socket};
 use crate::shard::message::AcceptedConn;
@@ -87,9 +88,12 @@ impl RespServer {
     pub(super) fn put_back<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut conn: Box<Conn>) {
         let key = conn.key;
         let has_ended = conn.waits_at().is_some() && std::mem::take(&mut conn.ended);
+        let must_receive = conn.paused && conn.is_blocked_on_key();
         self.conns.put(conn);
         if has_ended {
             self.peer_ended(cx, key);
+        } else if must_receive {
+            self.limit_input(cx, key);
         }
     }
 
@@ -125,6 +129,10 @@ impl RespServer {
             self.wheel.cancel(timer);
         }
         self.unblock(cx, key, conn.waits_at(), WaitEnd::Gone);
+        if conn.export.is_some() {
+            end_dumps(cx, conn.session.id);
+        }
+        log_exceeded_limit(&conn, reason);
         shards::command::leave(cx.shard, &mut conn.session);
         self.pool.put(std::mem::take(&mut conn.input.unread));
         self.pool.put(std::mem::take(&mut conn.reply.bytes));
@@ -169,4 +177,18 @@ impl RespServer {
             }
         }
     }
+}
+
+fn log_exceeded_limit(conn: &Conn, reason: Reason) {
+    let setting = match reason {
+        Reason::Output => "client-output-buffer-limit",
+        Reason::Query => "client-query-buffer-limit",
+        _ => return,
+    };
+    let peer = conn.session.peer.map(tracing::field::display);
+    tracing::warn!(
+        client = conn.session.id.0,
+        peer,
+        "closed a Redis client that exceeded {setting}"
+    );
 }

@@ -21,6 +21,7 @@ use shards::lock_table::{OpId, SlotSet};
 use shards::multi_shard::{Granted, Participant};
 use shards::reply::Protocol;
 use shards::session::{ServerMode, Session};
+use shards::store::PinnedSlots;
 
 use crate::driver::ConnKey;
 use crate::shard::message::ReplyTo;
@@ -140,9 +141,12 @@ impl LockQueue {
         home: &Participant,
         client: RemoteConn,
         own: &[SlotId],
+        pins: &PinnedSlots,
     ) -> Option<WaitingCommand> {
         let line = self.lines.get_mut(&client)?;
-        let free = |slot: &SlotId| own.contains(slot) || !home.is_locked(*slot);
+        // An earlier command of the line may be a script that still runs, or have woken a blocked client.
+        let is_usable = |slot: SlotId| !pins.contains(slot) && !home.is_reserved(slot);
+        let free = |slot: &SlotId| own.contains(slot) && is_usable(*slot) || !home.is_locked(*slot);
         line.front().filter(|waiting| waiting.slots.iter().all(free))?;
         let waiting = line.pop_front()?;
         self.count -= 1;

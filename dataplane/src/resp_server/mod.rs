@@ -13,12 +13,14 @@
 
 #![forbid(unsafe_code)]
 
+mod backlog;
 mod batch;
 mod blocked;
 mod blocked_across;
 mod conn;
 mod eviction;
 mod execute;
+mod export;
 mod in_flight;
 mod input_buffer;
 mod lifecycle;
@@ -32,6 +34,7 @@ mod pipelines;
 mod pubsub;
 mod receive;
 mod remote;
+mod reservations;
 mod route;
 mod scripts;
 mod timers;
@@ -53,7 +56,7 @@ use shards::reply_queue::Seq;
 use shards::script::Script;
 use shards::settings::Settings;
 use shards::stats::ShardStats;
-use shards::store::BlobSource;
+use shards::store::{BlobSource, DumpChunk, DumpError};
 use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
 
@@ -69,6 +72,7 @@ use conn::Conn;
 use eviction::EvictionProgress;
 use in_flight::CrossShard;
 use node_view::Node;
+pub(crate) use reservations::WaiterCounts;
 use scripts::RunningScript;
 use timers::Timer;
 
@@ -121,6 +125,8 @@ pub(crate) struct RespServer {
     awaiting_journal: Vec<ConnKey>,
     /// Connections with a long operation.
     long: VecDeque<ConnKey>,
+    /// Connections whose export needs its next chunk.
+    exports: Vec<ConnKey>,
     pool: Pool,
     pending_output: usize,
     paused: usize,
@@ -155,6 +161,12 @@ pub enum Message {
     Answer(OpId, TaskAnswer<SendAnswer>),
     /// A client watches nothing any more.
     ForgetClient(ClientId),
+    /// Asks for the next chunk of a client's dump.
+    ReadDump(ConnKey, ClientId),
+    /// The answer to [`Message::ReadDump`].
+    DumpChunk(ConnKey, Result<DumpChunk, DumpError>),
+    /// A client has abandoned its dump.
+    EndDump(ClientId),
     /// The node is above `maxmemory`, and the receiver has the best keys to evict.
     Evict,
     /// The wait of a client's command has ended, unless it has been answered.
@@ -200,6 +212,7 @@ impl RespServer {
             waiting: Vec::new(),
             awaiting_journal: Vec::new(),
             long: VecDeque::new(),
+            exports: Vec::new(),
             pool: Pool::new(LONGEST_KEPT_BUFFER),
             pending_output: 0,
             paused: 0,

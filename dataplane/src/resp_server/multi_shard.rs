@@ -16,7 +16,9 @@ use shards::reply::Reply;
 
 use super::RespServer;
 use super::conn::{Conn, Reason};
+use super::export::is_export;
 use super::in_flight::StartedOperation;
+use super::lock_queue::RemoteConn;
 use super::pubsub::{key_of, number_of};
 use crate::driver::{ConnKey, Driver};
 use crate::resp_server;
@@ -49,6 +51,8 @@ impl RespServer {
                 self.answered(me, number, answer);
             } else if let Some(key) = cross.offers.pop_front() {
                 self.keys_offered(cx, key);
+            } else if let Some(reservation) = cross.ended_reservations.pop() {
+                self.end_reservation(cx, reservation);
             } else {
                 return;
             }
@@ -114,6 +118,9 @@ impl RespServer {
         mut ended: Option<OpId>,
     ) {
         loop {
+            if ended.is_some() {
+                self.serve_under_lock(cx, ended);
+            }
             if let (Some(op), Some(cross)) = (ended, &mut self.cross) {
                 // The first in line is popped first.
                 ready.extend(cross.home.release(op).into_iter().rev());
@@ -143,6 +150,10 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         mut running: RunningTask,
     ) -> Option<OpId> {
+        if let Some(connection) = running.locking_connection() {
+            self.blocked
+                .note_lock(RemoteConn { shard: running.op.shard, conn: key_of(connection) });
+        }
         let now = cx.now;
         let cross = self.cross.as_mut()?;
         let mut view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
@@ -208,8 +219,12 @@ impl RespServer {
         if operation.parts() >= MANY_PARTS {
             self.stats.large_operations.add(1);
         }
+        let is_dump = specs.is_empty() && operation.commands().next().is_some_and(is_export);
         let mut conn = self.conns.take_if(key, |conn| conn.closing.is_none());
         let mut outcome = self.outcome(cx, operation, key, conn.as_deref_mut());
+        if is_dump {
+            return self.dump_begun(cx, client, conn, outcome.reply);
+        }
         if let (Some(pipeline), Some(cross)) = (outcome.pipeline.take(), &mut self.cross) {
             cross.keep_pipeline(*pipeline);
         }
@@ -218,9 +233,12 @@ impl RespServer {
         {
             count_operation(cx.shard, &specs, &Reply::default());
             let ended = std::mem::take(&mut waits.ended);
+            let is_paused = waits.paused;
             self.conns.put(waits);
             if ended {
                 self.peer_ended(cx, key);
+            } else if is_paused {
+                self.limit_input(cx, key);
             }
             return;
         }

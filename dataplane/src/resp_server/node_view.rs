@@ -58,7 +58,7 @@ impl Node {
 
 pub(super) fn traffic(conn: &Conn, driver: &impl Driver) -> ConnStats {
     ConnStats {
-        unread: conn.input.unread.len(),
+        unread: conn.input.buffered(),
         unsent: conn.pending_output(),
         received: conn.received,
         sent: conn.sent,

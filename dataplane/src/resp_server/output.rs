@@ -17,6 +17,18 @@ const CROWDED_BYTES: usize = 128 << 20;
 /// Credit of a client then.
 const CROWDED_SOFT: usize = 256 << 10;
 
+/// A client above its output limit counts as stalled after reading nothing for this long.
+pub(super) const STALL_TIME: Nanos = Nanos(200 * Nanos::MILLISECOND.0);
+
+/// The state of a client that is above its output limit.
+#[derive(Debug, Default)]
+pub(super) struct OutputStall {
+    /// Whether the client reads nothing, perhaps because it is still sending its pipeline.
+    pub(super) is_stalled: bool,
+    /// When the limit was exceeded, or the client last sent a substantial part of its pipeline.
+    pub(super) last_progress: Nanos,
+}
+
 impl RespServer {
     /// Hands all new replies to the kernel: one send per connection.
     pub(super) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
@@ -138,6 +150,7 @@ impl RespServer {
         }
         if !conn.over_output_limit && pending > soft {
             conn.over_output_limit = true;
+            conn.stall.last_progress = cx.now.mono;
             self.pause(cx, key);
             self.watch_output(cx, key);
         } else if conn.over_output_limit && pending <= soft / 2 {
@@ -148,7 +161,7 @@ impl RespServer {
     /// A client has taken enough of its replies: it may go on.
     fn caught_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.conns.get(key) else { return };
-        conn.over_output_limit = false;
+        (conn.over_output_limit, conn.stall.is_stalled) = (false, false);
         if let Some(timer) = conn.timer.take() {
             self.wheel.cancel(timer);
         }
@@ -160,13 +173,15 @@ impl RespServer {
         self.resume(cx, key);
     }
 
-    /// Looks again after the time that a client may take nothing.
+    /// Schedules the next check of a client that is above its output limit.
     pub(super) fn watch_output<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let seconds = self.output_limit(cx, key).soft_seconds;
         let Some(conn) = self.conns.get(key) else { return };
         conn.send.look(cx.driver, key, cx.now.mono);
-        if seconds > 0 {
-            let at = cx.now.mono.after(Nanos(u64::from(seconds) * 1_000_000_000));
+        let allowed = Nanos(u64::from(seconds) * Nanos::SECOND.0);
+        let interval = if conn.session.is_subscriber() { allowed } else { STALL_TIME };
+        if interval.0 > 0 {
+            let at = cx.now.mono.after(interval);
             conn.timer = Some(self.wheel.insert(at.0, Timer::Output(key)));
         }
     }
@@ -181,16 +196,25 @@ impl RespServer {
         }
     }
 
-    pub(super) fn resume<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        let Some(mut conn) = self.conns.take(key) else { return };
+    pub(super) fn unpause<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
         if std::mem::take(&mut conn.paused) {
             self.paused -= 1;
             if !conn.ended {
                 cx.driver.resume(key);
             }
         }
-        self.parse_later(&mut conn);
-        self.conns.put(conn);
+    }
+
+    /// Continues parsing, and receiving unless a backlog has to be executed first.
+    pub(super) fn resume<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        if conn.input.backlog.is_empty() || conn.closing.is_some() {
+            self.unpause(cx, key);
+        }
+        if let Some(conn) = self.conns.get(key) {
+            conn.parse_later(&mut self.waiting);
+        }
     }
 
     /// The last reply is out: says so to the peer and waits a moment for its end.

@@ -15,8 +15,8 @@ use crate::resp::{ParserLimits, Step};
 
 /// Arguments from this length on are collected in the memory that will hold the value.
 const LARGE_BULK: u32 = 32 << 10;
-/// Most arguments of a request, as in Redis.
-const MAX_ARGS: u32 = 1 << 20;
+/// Most arguments of a request, as in Redis. `client-query-buffer-limit` bounds their memory.
+const MAX_ARGS: u32 = i32::MAX as u32;
 
 /// What parsing needs of the shard.
 pub(super) struct RequestParser<'a> {

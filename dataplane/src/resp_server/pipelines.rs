@@ -7,6 +7,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::sync::Arc;
+
 use shards::command::{
     CommandSpec, CommandTarget, Flags, RequestPolicy, Shard, command_target, home_of_one_key,
     resolve,
@@ -19,9 +21,10 @@ use super::RespServer;
 use super::batch::{BATCH_MAX, Batch, BatchEntry};
 use super::conn::{Conn, Gate};
 use super::in_flight::{QueuedRequest, StartedOperation};
+use super::reservations::may_overtake_waiter;
 use super::route::{Request, is_write, note_command, takes_no_reply};
 use crate::driver::Driver;
-use crate::shard::Context;
+use crate::shard::{Context, ShardHandle};
 
 /// What lies first among the requests that a connection has waiting.
 pub(super) enum Lookahead {
@@ -49,10 +52,14 @@ fn starts_pipeline(shard: &Shard, conn: &Conn, entries: &[BatchEntry]) -> bool {
 /// Where all of a request's keys are, if it needs nothing else.
 fn single_home(
     shard: &Shard,
+    node: &[Arc<ShardHandle>],
     conn: &Conn,
     spec: &'static CommandSpec,
     request: &Request<'_>,
 ) -> Option<ShardId> {
+    if may_overtake_waiter(spec, node) {
+        return None;
+    }
     let first = request.first.map(|at| at.slot);
     let (partition, args) = (shard.partition, request.args.len());
     if !spec.flags.has(Flags::BLOCKING)
@@ -72,7 +79,12 @@ fn single_home(
 }
 
 /// Looks at what a connection has waiting. During a pause, each request is looked at by itself.
-pub(super) fn look_ahead(shard: &Shard, conn: &Conn, paused: bool) -> Lookahead {
+pub(super) fn look_ahead(
+    shard: &Shard,
+    node: &[Arc<ShardHandle>],
+    conn: &Conn,
+    paused: bool,
+) -> Lookahead {
     if paused || !conn.in_flight.is_empty() {
         return Lookahead::Single(1);
     }
@@ -81,7 +93,7 @@ pub(super) fn look_ahead(shard: &Shard, conn: &Conn, paused: bool) -> Lookahead 
     for request in conn.queued.iter().take(BATCH_MAX) {
         let QueuedRequest::Request { spec: Some(spec), args, first } = request else { break };
         let request = Request { spec: Some(spec), args: args.as_args(), first: *first };
-        let Some(home) = single_home(shard, conn, spec, &request) else { break };
+        let Some(home) = single_home(shard, node, conn, spec, &request) else { break };
         if count == 0 && (home == shard.id || !spec.flags.has(Flags::WRITE)) {
             return Lookahead::Single(1);
         }
@@ -123,7 +135,7 @@ impl RespServer {
             let first = (entry.key != 0).then_some(entry.at);
             let request = Request { spec: entry.spec, args: batch.args(entry, bytes), first };
             let Some(spec) = entry.spec else { break };
-            let Some(home) = single_home(cx.shard, conn, spec, &request) else { break };
+            let Some(home) = single_home(cx.shard, cx.node, conn, spec, &request) else { break };
             note_command(&mut conn.session, spec, &request.args);
             let silent = takes_no_reply(&mut conn.session);
             pipeline.push(home, spec, &request.args, first, silent);

@@ -5,14 +5,12 @@
 use std::io;
 
 use super::RespServer;
+use super::backlog::UNREAD_CREDIT;
 use super::batch::{self, Fault, Source};
 use super::conn::Reason;
 use super::parse::{Parsed, RequestParser};
 use crate::driver::{ConnKey, Driver, RecvBuffer};
 use crate::shard::Context;
-
-/// Bytes that a client may have unread while it is blocked.
-const UNREAD_CREDIT: usize = 64 << 10;
 
 impl RespServer {
     /// Bytes of a client have come.
@@ -84,15 +82,19 @@ impl RespServer {
         loan: RecvBuffer,
     ) -> io::Result<()> {
         let Some(conn) = self.conns.get(key) else { return Ok(()) };
-        let mut bytes = cx.driver.bytes(loan);
-        if let Some(large) = &mut conn.input.large {
-            bytes = large.take(bytes);
-            if !large.is_whole() {
-                return Ok(());
+        let (bytes, input) = (cx.driver.bytes(loan), &conn.input);
+        let is_full =
+            !conn.is_open() && input.large.is_none() && input.unread.len() > UNREAD_CREDIT;
+        if is_full || !input.backlog.is_empty() {
+            if conn.input.backlog.push(bytes) {
+                conn.stall.last_progress = cx.now.mono;
             }
-            conn.input.large_done();
+            self.limit_input(cx, key);
+            return Ok(());
         }
-        conn.input.keep(&mut self.pool, bytes);
+        if !conn.input.append(&mut self.pool, bytes) {
+            return Ok(());
+        }
         if conn.is_open() && conn.input.held() as u64 > cx.shard.settings.client_query_buffer_limit
         {
             self.batch.refuse(conn, Fault::TooLong);
@@ -101,11 +103,24 @@ impl RespServer {
         if conn.is_open() {
             return self.parse_unread(cx, key);
         }
-        // Blocked: the client has to stop sending once it has used up its credit.
-        if conn.input.unread.len() > UNREAD_CREDIT {
-            self.pause(cx, key);
-        }
+        self.limit_input(cx, key);
         Ok(())
+    }
+
+    /// Moves one chunk of the backlog to the parser, which gets it in the next turn.
+    fn refill<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        // Set first, so that the connection does not end while the batch runs.
+        if let Some(conn) = self.conns.get(key) {
+            conn.parse_later(&mut self.waiting);
+        }
+        self.run_batch(cx);
+        let Some(conn) = self.conns.get(key).filter(|conn| conn.is_open()) else { return };
+        if let Some(chunk) = conn.input.backlog.pop() {
+            conn.input.append(&mut self.pool, &chunk);
+        }
+        if conn.input.held() as u64 > cx.shard.settings.client_query_buffer_limit {
+            self.batch.refuse(conn, Fault::TooLong);
+        }
     }
 
     pub(super) fn parse_unread<D: Driver>(
@@ -132,7 +147,9 @@ impl RespServer {
             // able to come, or, when the peer has ended, never will.
             let unfinished = conn.is_open() && (conn.paused || conn.ended);
             if parsed == Parsed::All {
-                if unfinished {
+                if conn.is_open() && !conn.input.backlog.is_empty() {
+                    self.refill(cx, key);
+                } else if unfinished {
                     self.run_batch(cx);
                     self.resume_receiving(cx, key);
                     self.end_if_done(cx, key);
@@ -145,12 +162,8 @@ impl RespServer {
 
     fn resume_receiving<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.conns.get(key) else { return };
-        if conn.paused && conn.is_open() && !conn.waiting {
-            conn.paused = false;
-            self.paused -= 1;
-            if !conn.ended {
-                cx.driver.resume(key);
-            }
+        if conn.is_open() && !conn.waiting {
+            self.unpause(cx, key);
         }
     }
 

@@ -227,6 +227,9 @@ impl RespServer {
                 self.answered(from, op.number, answer.map(|reply| unpacker.answer(reply)));
             }
             Message::ForgetClient(client) => cx.shard.store.watches.unwatch(client),
+            Message::ReadDump(conn, client) => self.send_dump_chunk(cx, from, conn, client),
+            Message::DumpChunk(conn, chunk) => self.dump_chunk_arrived(cx, conn, chunk),
+            Message::EndDump(client) => cx.shard.store.end_dump(client),
             Message::Evict => {} // every turn evicts, so waking the shard is enough
             Message::EndWait(conn, seq, end) => {
                 self.blocked.ended(RemoteConn { shard: from, conn }, seq, end);
@@ -247,7 +250,7 @@ impl RespServer {
     pub(super) fn run_waiting<D: Driver>(&mut self, cx: &mut Context<'_, D>, op: OpId) {
         let Some(cross) = &mut self.cross else { return };
         let Some((client, own)) = cross.lock_queue.granted(op) else { return };
-        self.run_line(cx, client, &own);
+        self.run_line(cx, client, Some(op), &own);
     }
 
     /// Runs what a client has waiting, as far as it wants nothing but these slots and free ones.
@@ -255,14 +258,17 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
         client: RemoteConn,
+        holder: Option<OpId>,
         own: &[SlotId],
     ) {
         while let Some(cross) = &mut self.cross
-            && let Some(waiting) = cross.lock_queue.next(&cross.home, client, own)
+            && let Some(waiting) =
+                cross.lock_queue.next(&cross.home, client, own, &cx.shard.store.pins)
         {
             if let Some(reply) = self.run_one_waiting(cx, client, &waiting) {
                 self.answer_blocked(cx, client, waiting.reply_to, reply);
             }
+            self.serve_under_lock(cx, holder);
         }
         if let Some(cross) = &mut self.cross
             && cross.lock_queue.has(client)

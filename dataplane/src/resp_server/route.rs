@@ -174,7 +174,7 @@ impl RespServer {
         let mut looked_at = 0;
         while !conn.gate.is_busy() && conn.may_go_on() {
             if looked_at == 0 {
-                match look_ahead(cx.shard, &conn, self.pause.is_some()) {
+                match look_ahead(cx.shard, cx.node, &conn, self.pause.is_some()) {
                     Lookahead::Pipeline(homes) => {
                         self.pipeline_waiting(cx, &mut conn, &homes);
                         break;

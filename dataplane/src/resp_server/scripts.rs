@@ -131,7 +131,7 @@ impl RespServer {
             let mut reply = Reply::new(waiting.protocol);
             reply.error(BUSY.as_bytes());
             self.answer_blocked(cx, client, waiting.reply_to, reply);
-            self.run_line(cx, client, &[]);
+            self.run_line(cx, client, None, &[]);
             self.run_granted(cx, granted.into_iter().rev().collect(), None);
         }
         while let Some(CrossShard { home, busy, .. }) = &mut self.cross

@@ -8,6 +8,7 @@ use super::RespServer;
 use super::blocked::WaitEnd;
 use super::conn::Reason;
 use super::lock_queue::RemoteConn;
+use super::output::STALL_TIME;
 use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 
@@ -80,11 +81,13 @@ impl RespServer {
         }
         // A subscriber gets more whether it takes anything or not.
         let moved = conn.send.look(cx.driver, key, cx.now.mono);
-        if conn.session.is_subscriber() || moved.after(span) <= cx.now.mono {
-            self.close(cx, key, Reason::Output);
-        } else {
-            self.watch_output(cx, key);
+        let is_overdue = moved.max(conn.stall.last_progress).after(span) <= cx.now.mono;
+        if seconds > 0 && (conn.session.is_subscriber() || is_overdue) {
+            return self.close(cx, key, Reason::Output);
         }
+        conn.stall.is_stalled = moved.after(STALL_TIME) <= cx.now.mono;
+        self.watch_output(cx, key);
+        self.limit_input(cx, key);
     }
 
     fn close_idle<D: Driver>(&mut self, cx: &mut Context<'_, D>) {

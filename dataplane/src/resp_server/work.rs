@@ -79,6 +79,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         self.run_batch(cx);
         self.step_long(cx);
         self.step_scripts(cx);
+        self.step_exports(cx);
         self.advance_cross_shard(cx);
         self.stage_ends = [parsed, self.stage_end(cx, parsed)];
         self.evict(cx);
@@ -103,6 +104,7 @@ impl<D: Driver> Protocol<D> for RespServer {
             || !self.dirty.is_empty()
             || self.blocked.has_ended()
             || !self.scripts.is_empty()
+            || self.can_export()
             || self.cross.as_ref().is_some_and(CrossShard::is_busy);
         let wait = match self.wheel.next_deadline() {
             _ if busy => Wait::Poll,

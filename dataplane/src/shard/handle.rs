@@ -75,6 +75,8 @@ pub struct ShardHandle {
     pub(super) pause: Arc<SharedPause>,
     /// Further addresses for Redis clients, where this is the first shard.
     pub(super) new_addresses: Arc<NewAddresses>,
+    /// Clients that are blocked on keys of this shard.
+    pub(crate) waiters: crate::resp_server::WaiterCounts,
     /// Counts of the loop.
     pub loop_stats: Arc<LoopStats>,
     /// Counts of the proxies.

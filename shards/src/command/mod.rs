@@ -55,6 +55,7 @@ pub use policy::{
 pub use redirect::ClusterNode;
 pub use scripting::{BUSY, learn_script, resume_script, script_context};
 pub(crate) use scripting::{reach_of, refused_script, script_of};
+pub use server::export::ExportFraming;
 pub(crate) use server::info::joined as joined_info;
 pub(crate) use server::memory::joined_memory;
 pub use shard::{STARTUP_BYTES, Shard};
@@ -192,6 +193,8 @@ pub enum Flow {
     Pending(IncrementalOp),
     /// There was nothing for it, and it waits: what it needs to run again is among the effects.
     Blocked,
+    /// The server sends an RDB file, or its next chunk.
+    Export(ExportFraming),
     /// It goes on, and clients are to wait from now on, or no more.
     Paused,
 }
@@ -489,7 +492,7 @@ pub(crate) fn run_sub_command(
         Flow::Done | Flow::Paused => Started::Done(SubReply::Reply(reply)),
         Flow::Close => Started::Done(SubReply::Closing(reply)),
         Flow::Pending(op) => Started::Incremental(op, reply),
-        Flow::Blocked => {
+        Flow::Blocked | Flow::Export(_) => {
             debug_assert!(false, "a part of an operation answers at once");
             Started::Done(SubReply::Reply(reply))
         }

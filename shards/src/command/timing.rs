@@ -187,7 +187,7 @@ pub(super) fn note_call(c: &mut Context<'_>, began: Nanos) {
         SlowCommand::new(c.session, ShownArgs::of(c.spec, c.args), spent, c.now.unix_seconds())
     };
     match c.flow {
-        Flow::Done | Flow::Close | Flow::Paused => {
+        Flow::Done | Flow::Close | Flow::Paused | Flow::Export(_) => {
             shard.stats.record_call(spec, spent, shard.settings.latency_tracking);
             if shard.is_slow(spent) {
                 let slow = shown(c);

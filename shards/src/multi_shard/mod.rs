@@ -24,6 +24,7 @@ mod merge;
 mod participant;
 mod pipeline;
 mod request_list;
+mod reservations;
 mod scan;
 mod script;
 mod split;
@@ -36,6 +37,7 @@ mod transfer;
 
 pub use participant::{Granted, Participant, RunningTask};
 pub use pipeline::Pipeline;
+pub use reservations::ReservationId;
 pub use sub_command::{ClientInfo, Started, SubCommand, SubReply, Visitor, Work};
 pub use transfer::{FromThread, SendAnswer, SendEntry, SendReply, SendTask, ToThread};
 
@@ -76,6 +78,8 @@ pub struct ShardTask {
     pub wants_answer: bool,
     /// Whether what changes goes with the answers, to be one batch of the journal.
     pub grouped: bool,
+    /// Whether the lock waits for reservations of blocked clients. Only an operation's first lock may.
+    pub yields_to_waiters: bool,
     /// The lock that the task has asked for, once it has been submitted.
     held: Option<LockRequest>,
     isolation: Isolation,
@@ -299,6 +303,22 @@ impl MultiShardOp {
         let spec = pipeline.first().expect("there is something to do");
         let locks = locks(start, false, pipeline.take_slots());
         let item = OpCommand::Pipeline(spec, session.db, Box::new(pipeline));
+        let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
+        let step = operation.next();
+        (operation, step)
+    }
+
+    /// Begins a dump on all shards at one point in time. The reply is the number of hashes with fields
+    /// that expire.
+    pub fn from_dump(
+        start: OpStart<'_>,
+        session: &Session,
+        spec: &'static CommandSpec,
+    ) -> (Self, Step) {
+        let locks = locks(start, true, Vec::new());
+        let parts =
+            locks.iter().map(|(shard, _)| (*shard, SubCommand::new(DbId(0), Work::BeginDump)));
+        let item = OpCommand::Split(spec, parts.collect(), split::Merge::Sum);
         let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
         let step = operation.next();
         (operation, step)
@@ -577,6 +597,7 @@ impl MultiShardOp {
             uninterrupted,
             wants_answer,
             grouped: self.grouped,
+            yields_to_waiters: self.granted == 0,
             held: None,
             isolation: self.isolation,
         }

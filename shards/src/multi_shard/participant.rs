@@ -18,6 +18,7 @@ use crate::store::EntryCopy;
 use crate::time::{Nanos, Now};
 
 use super::isolation::Isolation;
+use super::reservations::{ReservationId, Reservations};
 use super::{ClientInfo, ShardTask, Started, SubCommand, SubReply, TaskAnswer, Work};
 
 /// See the module's text. At most one task waits for each operation under way in the node,
@@ -25,6 +26,7 @@ use super::{ClientInfo, ShardTask, Started, SubCommand, SubReply, TaskAnswer, Wo
 #[derive(Debug, Default)]
 pub struct Participant {
     locks: LockTable,
+    reservations: Reservations,
     waiting: HashMap<OpId, ShardTask, rapidhash::fast::RandomState>,
     granted: Vec<OpId>,
 }
@@ -42,25 +44,55 @@ impl Participant {
     /// Whether nothing is locked: the one test on the path of a single key.
     #[inline]
     pub fn is_idle(&self) -> bool {
-        self.locks.is_idle()
+        self.locks.is_idle() && self.reservations.is_empty()
     }
 
-    /// Whether an operation has locked the slot, so that others have to wait.
+    /// Whether the slot is locked or reserved, so that commands have to wait.
     #[inline]
     pub fn is_locked(&self, slot: SlotId) -> bool {
-        self.locks.is_locked(slot)
+        self.locks.is_locked(slot) || self.is_reserved(slot)
+    }
+
+    /// Whether an operation other than `holder` has locked the slot. Reservations do not count.
+    pub fn is_locked_by_other(&self, slot: SlotId, holder: Option<OpId>) -> bool {
+        self.locks.is_locked(slot) && !holder.is_some_and(|op| self.locks.is_granted_to(op, slot))
+    }
+
+    /// Whether the slot is reserved for a blocked client.
+    pub fn is_reserved(&self, slot: SlotId) -> bool {
+        self.reservations.contains(slot)
+    }
+
+    /// Reserves slots for a blocked client, until [`Participant::end_reservation`].
+    pub fn reserve(&mut self, slots: SlotSet) -> ReservationId {
+        self.reservations.add(slots)
+    }
+
+    /// Ends a reservation. Returns what may run now, in order of arrival.
+    pub fn end_reservation(&mut self, id: ReservationId) -> Vec<Granted> {
+        for (op, slots) in self.reservations.remove(id) {
+            if self.locks.request(op, slots) {
+                self.granted.push(op);
+            }
+        }
+        self.take_granted()
+    }
+
+    fn request(&mut self, op: OpId, slots: LockRequest, may_defer: bool) -> bool {
+        let slots = if may_defer { self.reservations.defer(op, slots) } else { Some(slots) };
+        slots.is_some_and(|slots| self.locks.request(op, slots))
     }
 
     /// Operations and single commands that have locked something here, and those that wait.
     pub fn counts(&self) -> (usize, usize) {
-        (self.locks.granted(), self.locks.waiting())
+        (self.locks.granted() + self.reservations.len(), self.locks.waiting())
     }
 
     /// A task has come; it is given back when it may run now.
     pub fn submit(&mut self, mut task: ShardTask) -> Option<ShardTask> {
         let Some(set) = task.lock.take() else { return Some(task) };
         task.held = Some(set.clone());
-        if self.locks.request(task.op, set) {
+        if self.request(task.op, set, task.yields_to_waiters) {
             return Some(task);
         }
         self.waiting.insert(task.op, task);
@@ -71,7 +103,7 @@ impl Participant {
     /// when they are its own at once. It has no lock elsewhere and waits for nothing once they are,
     /// so nobody waits for it in turn.
     pub fn lock(&mut self, op: OpId, slots: SlotSet) -> bool {
-        self.locks.request(op, LockRequest::Slots(slots))
+        self.request(op, LockRequest::Slots(slots), true)
     }
 
     /// A command that has run for a while keeps its slots, or all of them, and goes on later; it
@@ -90,7 +122,12 @@ impl Participant {
 
     /// Releases a lock: what may run now, in the order of arrival.
     pub fn release(&mut self, op: OpId) -> Vec<Granted> {
+        self.reservations.withdraw(op);
         self.locks.release(op, &mut self.granted);
+        self.take_granted()
+    }
+
+    fn take_granted(&mut self) -> Vec<Granted> {
         let granted = std::mem::take(&mut self.granted);
         let ready = granted
             .iter()
@@ -180,6 +217,11 @@ impl From<ShardTask> for RunningTask {
 }
 
 impl RunningTask {
+    /// The connection of the operation's client, if the task has just been granted its lock.
+    pub fn locking_connection(&self) -> Option<u64> {
+        self.held.as_ref().map(|_| self.client.connection)
+    }
+
     /// Commands that it has still to begin.
     pub fn commands(&self) -> u64 {
         let of_part = |part: &SubCommand| match &part.work {

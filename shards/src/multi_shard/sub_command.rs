@@ -103,6 +103,8 @@ pub enum Work {
     },
     /// Whether no key that the client watches here has changed; forgets its watches.
     WatchesUnbroken,
+    /// Begins a dump for the client, and counts the hashes with fields that expire.
+    BeginDump,
     /// Nothing: an operation goes on in the next turn (`true`), or at once.
     Pause(bool),
     /// Somebody listens to these from now on, or no longer.
@@ -234,6 +236,14 @@ impl SubCommand {
             Work::Subscribe { listens, topic, names, subscriber } => {
                 shard.subscriptions.change(listens, topic, &names, subscriber);
                 SubReply::Flag(true)
+            }
+            Work::BeginDump => {
+                let mut reply = Reply::new(session.protocol);
+                match shard.store.begin_dump(session.id, now) {
+                    Ok(hashes) => reply.count(hashes),
+                    Err(error) => reply.error(format!("ERR {error}").as_bytes()),
+                }
+                SubReply::Reply(reply)
             }
             Work::Pause(true) => return Started::Pausing,
             Work::Pause(false) => SubReply::Flag(true),

@@ -33,6 +33,7 @@ pub struct SendTask {
     uninterrupted: bool,
     wants_answer: bool,
     grouped: bool,
+    yields_to_waiters: bool,
     isolation: Isolation,
 }
 
@@ -48,6 +49,7 @@ enum SendWork {
     Put(Box<[u8]>, Box<SendEntry>, Option<&'static str>),
     Return(Box<[u8]>, Box<SendEntry>),
     WatchesUnbroken,
+    BeginDump,
     Pause(bool),
     Subscribe(bool, Topic, Vec<Box<[u8]>>, Subscriber),
 }
@@ -147,6 +149,7 @@ impl ToThread<'_> {
                 Work::Put { key, entry, event } => SendWork::Put(key, self.entry(*entry), event),
                 Work::Return { key, entry } => SendWork::Return(key, self.entry(*entry)),
                 Work::WatchesUnbroken => SendWork::WatchesUnbroken,
+                Work::BeginDump => SendWork::BeginDump,
                 Work::Pause(turn) => SendWork::Pause(turn),
                 Work::Subscribe { listens, topic, names, subscriber } => {
                     SendWork::Subscribe(listens, topic, names, subscriber)
@@ -163,6 +166,7 @@ impl ToThread<'_> {
             uninterrupted: task.uninterrupted,
             wants_answer: task.wants_answer,
             grouped: task.grouped,
+            yields_to_waiters: task.yields_to_waiters,
             isolation: task.isolation,
         }
     }
@@ -238,6 +242,7 @@ impl FromThread<'_> {
                 }
                 SendWork::Return(key, entry) => Work::Return { key, entry: self.entry(*entry) },
                 SendWork::WatchesUnbroken => Work::WatchesUnbroken,
+                SendWork::BeginDump => Work::BeginDump,
                 SendWork::Pause(turn) => Work::Pause(turn),
                 SendWork::Subscribe(listens, topic, names, subscriber) => {
                     Work::Subscribe { listens, topic, names, subscriber }
@@ -254,6 +259,7 @@ impl FromThread<'_> {
             uninterrupted: task.uninterrupted,
             wants_answer: task.wants_answer,
             grouped: task.grouped,
+            yields_to_waiters: task.yields_to_waiters,
             isolation: task.isolation,
             held: None,
         }

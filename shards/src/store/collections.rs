@@ -107,6 +107,7 @@ impl Store {
         work: impl FnOnce(&mut Change<'_, T>) -> R,
     ) -> Result<R, Refused> {
         self.expire_if_due(db, key, now);
+        self.save_for_dumps(db, key);
         let mut parts = std::mem::take(&mut self.parts);
         parts.clear();
         let (slot, bytes) = (key.at.slot, key.bytes);

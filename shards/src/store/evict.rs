@@ -185,6 +185,9 @@ impl Store {
     pub(crate) fn evict_candidate(&mut self) -> bool {
         let Some(best) = self.eviction_pool.kept.pop() else { return false };
         let name = self.name_at(best.db, best.at, best.ptr);
+        if let Some(name) = &name {
+            self.save_for_dumps(best.db, self.hasher.key(name));
+        }
         self.dbs[usize::from(best.db.0)].remove_at(best.at, best.ptr);
         if let Some(name) = name {
             self.note_removed(best.db, self.hasher.key(&name));

@@ -10,6 +10,7 @@ mod blob;
 mod collections;
 mod db;
 mod defrag;
+mod dump;
 mod entry;
 mod evict;
 mod expiry_index;
@@ -33,6 +34,7 @@ mod packed;
 mod partial_write;
 mod pins;
 mod ranking;
+mod rdb;
 mod recording;
 mod remote_blob;
 mod scan;
@@ -53,6 +55,7 @@ use std::sync::Arc;
 
 pub use blob::{Blob, BlobBuilder, SendBlob};
 pub(crate) use collections::{Change, View};
+pub use dump::{DumpChunk, DumpError};
 pub use evict::{Eviction, EvictionPolicy};
 pub(crate) use export::StoredCollection;
 pub use export::StoredEntry;
@@ -190,6 +193,7 @@ pub struct Store {
     /// Slots that expiry and eviction must leave alone.
     pub pins: PinnedSlots,
     defrag: DefragState,
+    dumps: Vec<dump::Dump>,
     /// Where changes within collections are taken down, if anywhere.
     pub recorder: Option<Box<Recorder>>,
     /// Keys that have changed, while somebody is told of them.
@@ -223,6 +227,7 @@ impl Store {
             watches: WatchTable::default(),
             pins: PinnedSlots::default(),
             defrag: DefragState::default(),
+            dumps: Vec::new(),
             recorder: None,
             changes: None,
             parts: Vec::new(),
@@ -320,6 +325,7 @@ impl Store {
         expiry: Expiry,
         now: Now,
     ) -> Result<(), OutOfMemory> {
+        self.save_for_dumps(db, key);
         if expiry == Expiry::Keep {
             self.expire_if_due(db, key, now);
         }
@@ -368,6 +374,7 @@ impl Store {
         now: Now,
     ) -> Result<usize, Refused> {
         self.expire_if_due(db, key, now);
+        self.save_for_dumps(db, key);
         let len = self.db_mut(db).write_at(key, offset, bytes, now)?;
         self.watches.touch(db, key.at);
         self.note_written(db, key, offset, bytes);
@@ -396,6 +403,7 @@ impl Store {
         now: Now,
     ) -> Result<bool, OutOfMemory> {
         self.expire_if_due(db, key, now);
+        self.save_for_dumps(db, key);
         if expiry.is_some_and(|at| at <= now.unix_ms()) {
             let removed = self.remove(db, key, now);
             self.stats.expired_keys.add(u64::from(removed));
@@ -417,6 +425,7 @@ impl Store {
     /// Removes a key; `false` when there was none.
     pub fn remove(&mut self, db: DbId, key: Key<'_>, now: Now) -> bool {
         self.expire_if_due(db, key, now);
+        self.save_for_dumps(db, key);
         let removed = self.db_mut(db).remove(key);
         if removed {
             self.watches.touch(db, key.at);
@@ -462,11 +471,13 @@ impl Store {
         self.dbs.swap(a.0.into(), b.0.into());
         self.memory.note_move();
         self.active_expiry.swap(a, b);
+        self.swap_in_dumps(a, b);
         self.note_swapped(a, b);
     }
 
     /// Empties a database at once; its memory comes back by [`Store::tick`].
     pub fn flush(&mut self, db: DbId) {
+        self.save_database_for_dumps(db);
         let (old, hasher) = (&self.dbs[usize::from(db.0)], &self.hasher);
         if old.is_untouched() {
             return;
@@ -516,6 +527,7 @@ impl Store {
     /// Removes up to `budget` keys of a slot; `true` when none is left.
     pub fn drop_slot(&mut self, slot: SlotId, budget: usize) -> bool {
         self.note_slot_emptied(slot);
+        self.dumps.clear(); // their readers get an error
         let mut left = budget;
         for (number, db) in self.dbs.iter_mut().enumerate() {
             let watches = &mut self.watches;

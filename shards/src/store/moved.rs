@@ -97,6 +97,9 @@ impl Store {
         now: Now,
     ) -> Result<Option<MovedEntry>, OutOfMemory> {
         self.expire_if_due(db, key, now);
+        if lift == Lift::Take {
+            self.save_for_dumps(db, key);
+        }
         let content = self.db_mut(db);
         let Some(ptr) = content.locate(key) else { return Ok(None) };
         let entry = Entry::read(&content.slab, ptr);
@@ -209,6 +212,7 @@ impl Store {
         lifted: MovedEntry,
         now: Now,
     ) -> Result<(), Box<MovedEntry>> {
+        self.save_for_dumps(db, key);
         let MovedEntry { value, expiry, kind, marked } = lifted;
         let at = expiry.map_or(Expiry::Never, Expiry::At);
         let content = &mut self.dbs[usize::from(db.0)];

@@ -81,7 +81,7 @@ impl Store {
 
     /// The key of the entry at a place, where somebody will have to be told that it has gone.
     pub(super) fn name_at(&self, db: DbId, at: KeyHash, ptr: SlabPtr) -> Option<Box<[u8]>> {
-        if self.recorder.is_none() && self.changes.is_none() {
+        if self.recorder.is_none() && self.changes.is_none() && self.dumps.is_empty() {
             return None;
         }
         let (content, mut name) = (self.db(db), None);

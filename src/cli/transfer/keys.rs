@@ -16,6 +16,8 @@ use crate::node::storage::now;
 
 /// Keys that are read together.
 const KEYS_AT_ONCE: usize = 256;
+/// Fields in one HPTTL. Servers may limit the number of arguments.
+const FIELDS_AT_ONCE: usize = 10_000;
 /// How often a key that keeps changing its type is read.
 const MAX_READS: usize = 5;
 
@@ -34,26 +36,23 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    pub(super) fn new(mut server: Server) -> Result<Self, String> {
-        let mut info = redis::cmd("INFO");
-        info.arg("keyspace");
-        let info = string(server.ask_one(info)?).unwrap_or_default();
-        let info = String::from_utf8_lossy(&info);
+    /// The keys of the database `only`, or of all databases.
+    pub(super) fn new(mut server: Server, only: Option<u32>) -> Result<Self, String> {
+        if let Some(db) = only {
+            server.select(db)?; // reports a database that does not exist
+        }
+        let info = server.info("keyspace")?.0;
         // db0:keys=5,expires=1,avg_ttl=0
         let database = |line: &str| {
             let (db, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
             let keys: u64 = rest.split(',').next()?.parse().ok()?;
             Some((db.parse::<u32>().ok()?, keys))
         };
-        let found: Vec<_> = info.lines().filter_map(database).collect();
+        let mut found: Vec<_> = info.lines().filter_map(database).collect();
+        found.retain(|(db, _)| only.is_none_or(|only| only == *db));
         let total = found.iter().map(|(_, keys)| keys).sum();
         let databases = found.into_iter().rev().map(|(db, _)| db).collect();
-        let mut known = redis::cmd("COMMAND");
-        known.arg("INFO").arg("HPTTL");
-        let fields_expire = matches!(
-            server.ask_one(known)?,
-            Value::Array(found) if matches!(found.first(), Some(Value::Array(spec)) if !spec.is_empty())
-        );
+        let fields_expire = server.has_command("HPTTL")?;
         let (cursor, seen, hashers) = (b"0".to_vec(), HashSet::new(), Default::default());
         Ok(Self { server, databases, cursor, total, seen, hashers, fields_expire })
     }
@@ -61,6 +60,11 @@ impl Keys {
     /// How many there were at the beginning.
     pub(super) fn total(&self) -> u64 {
         self.total
+    }
+
+    /// Whether keys of several databases are left.
+    pub(super) fn has_several_databases(&self) -> bool {
+        self.databases.len() > 1
     }
 
     /// Some more keys, and how many have been looked at; none at the end.
@@ -150,9 +154,11 @@ impl Keys {
         let mut commands = Pipeline::new();
         for Entry { key, value, .. } in &*entries {
             let Held::Hash(fields) = value else { continue };
-            let command = commands.cmd("HPTTL").arg(&key[..]).arg("FIELDS").arg(fields.len());
-            for (field, ..) in fields {
-                command.arg(&field[..]);
+            for fields in fields.chunks(FIELDS_AT_ONCE) {
+                let command = commands.cmd("HPTTL").arg(&key[..]).arg("FIELDS").arg(fields.len());
+                for (field, ..) in fields {
+                    command.arg(&field[..]);
+                }
             }
         }
         let (replies, now) = (self.server.ask(&mut commands)?, now().0);
@@ -160,9 +166,14 @@ impl Keys {
             Held::Hash(fields) => Some(fields),
             _ => None,
         });
-        for (fields, reply) in hashes.zip(replies) {
+        for (fields, reply) in
+            hashes.flat_map(|fields| fields.chunks_mut(FIELDS_AT_ONCE)).zip(replies)
+        {
             // Of a key that has gone or changed there is no more to know.
-            let Value::Array(left) = reply else { continue };
+            if matches!(&reply, Value::ServerError(error) if error.code() == "WRONGTYPE") {
+                continue;
+            }
+            let Value::Array(left) = self.server.check(reply)? else { continue };
             for ((_, _, expires), left) in fields.iter_mut().zip(left) {
                 if let Value::Int(left @ 0..) = left {
                     *expires = Some(UnixMs(now + left as u64));

@@ -1,38 +1,35 @@
 //! `corelane import` and `corelane export`: keys on their way between servers and RDB files.
 //!
-//! Owns the order of the work and what is said of it. Talks to servers by ordinary commands only, so
-//! that any Redis or Valkey will do on either side.
+//! Owns the order of the work and what is said of it. An import uses ordinary commands only, so that
+//! any Redis or Valkey will do on either side.
 //!
 //! ```text
-//! redis://HOST:PORT --Keys--+--> Target --> node
-//! FILE.rdb ---------Reader--+                node --Keys--> Writer --> FILE.rdb
+//! redis://HOST:PORT --SCAN--+--> Target --> node
+//! FILE.rdb ---------Reader--+                node --CL.EXPORT--> Writer --> FILE.rdb
 //! ```
 
+mod address;
 mod keys;
 mod server;
+mod source;
 mod target;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, BufReader, IsTerminal, Seek};
-use std::os::fd::AsFd;
+use std::io::{self, IsTerminal, Seek};
+
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use clap::Args;
-use dataplane::rdb::{Entry, Reader, Value, Writer};
-use indicatif::{ProgressBar, ProgressStyle};
+use dataplane::rdb::{Entry, Value, Writer};
 
 use crate::cli::config::keys as counted;
 use crate::stdout::Stdout;
-use keys::Keys;
+use address::{Address, TlsFiles};
 use server::Server;
-use target::{OnExisting, Target};
-
-/// Keys of a file that are written together.
-const KEYS_AT_ONCE: usize = 512;
-/// Bytes of their values, about.
-const BYTES_AT_ONCE: usize = 1 << 20;
+use source::Scan;
+use target::{OnExisting, SEVERAL_DATABASES, Target};
 
 /// Standard input or output, instead of a file's name.
 const STANDARD: &str = "-";
@@ -44,6 +41,15 @@ pub(crate) struct Access {
     /// redis://:PASSWORD@HOST:PORT.
     #[arg(long, value_name = "FILE")]
     password_file: Option<std::path::PathBuf>,
+    #[command(flatten)]
+    tls: TlsFiles,
+}
+
+impl Access {
+    fn node(&self, address: &str) -> Result<Address, String> {
+        Address::parse(address, self.password_file.as_deref(), &self.tls)
+            .map_err(|error| error.to_string())
+    }
 }
 
 /// Flags of `corelane import`.
@@ -80,14 +86,18 @@ pub(crate) struct ExportOptions {
 
 /// Keys that could not be taken along, by what they hold.
 #[derive(Default)]
-struct LeftOut(BTreeMap<&'static str, u64>);
+struct LeftOut {
+    keys: BTreeMap<&'static str, u64>,
+    /// Libraries of FUNCTION LOAD.
+    functions: u64,
+}
 
 impl LeftOut {
     /// Takes out what the other side has no type for.
     fn remove_unsupported(&mut self, entries: &mut Vec<Entry>) {
         entries.retain(|entry| match entry.value {
             Value::Foreign(what) => {
-                *self.0.entry(what).or_default() += 1;
+                *self.keys.entry(what).or_default() += 1;
                 false
             }
             _ => true,
@@ -95,10 +105,16 @@ impl LeftOut {
     }
 
     fn result(&self) -> Result<(), String> {
-        if self.0.is_empty() {
-            return Ok(());
+        if self.keys.is_empty() {
+            return match self.functions {
+                0 => Ok(()),
+                count => Err(format!(
+                    "libraries of functions are not supported and were left out ({count})"
+                )),
+            };
         }
-        let each: Vec<_> = self.0.iter().map(|(what, count)| format!("{what}: {count}")).collect();
+        let each: Vec<_> =
+            self.keys.iter().map(|(what, count)| format!("{what}: {count}")).collect();
         Err(format!("keys of types that are not supported were left out ({})", each.join(", ")))
     }
 }
@@ -113,13 +129,15 @@ pub(crate) fn import(options: &ImportOptions) -> Result<(), String> {
         (_, true) => OnExisting::Skip,
         _ => OnExisting::Stop,
     };
-    let node = Server::connect(&options.to, options.access.password_file.as_deref())?;
-    let mut target = Target::new(node, on_existing);
+    let node = options.access.node(&options.to)?;
+    let mut target = Target::new(Server::connect(&node)?, node.db, on_existing)?;
     let mut left_out = LeftOut::default();
     let copied = if options.from.contains("://") {
-        import_server(&options.from, &mut target, &mut left_out)
+        import_server(options, &mut target, &mut left_out)
     } else {
-        import_file(Path::new(&options.from), &mut target, &mut left_out)
+        source::read_file(Path::new(&options.from), &mut left_out, &mut |entries| {
+            target.write(entries)
+        })
     };
     let (written, skipped, expired) = (target.written, target.skipped, target.expired);
     copied.map_err(|why| {
@@ -135,55 +153,23 @@ pub(crate) fn import(options: &ImportOptions) -> Result<(), String> {
     if expired > 0 {
         println!("{} had expired", counted(expired));
     }
-    left_out.result()
+    match (left_out.result(), target.check_evictions()) {
+        (Err(left_out), Err(evicted)) => Err(format!("{left_out}\n{evicted}")),
+        (left_out, evicted) => left_out.and(evicted),
+    }
 }
 
-fn import_server(url: &str, target: &mut Target, left_out: &mut LeftOut) -> Result<(), String> {
-    let mut keys = Keys::new(Server::connect(url, None)?)?;
-    let progress = progress(keys.total(), "keys");
-    while let Some((seen, mut entries)) = keys.next_batch()? {
-        progress.inc(seen);
-        left_out.remove_unsupported(&mut entries);
-        target.write(&entries)?;
+fn import_server(
+    options: &ImportOptions,
+    target: &mut Target,
+    left_out: &mut LeftOut,
+) -> Result<(), String> {
+    let address = Address::parse(&options.from, None, &options.access.tls);
+    let scan = Scan::begin(&address.map_err(|error| error.to_string())?)?;
+    if target.has_one_database() && scan.has_several_databases() {
+        return Err(SEVERAL_DATABASES.into());
     }
-    progress.finish_and_clear();
-    Ok(())
-}
-
-fn import_file(path: &Path, target: &mut Target, left_out: &mut LeftOut) -> Result<(), String> {
-    let is_stdin = path == Path::new(STANDARD);
-    let name = if is_stdin { "standard input".into() } else { path.display().to_string() };
-    let failed = |error: &dyn std::fmt::Display| format!("{name}: {error}");
-    let opened = match is_stdin {
-        true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
-        false => File::open(path),
-    };
-    let file = opened.map_err(|error| {
-        let is_address = path.to_str().is_some_and(|name| name.contains(':'));
-        let hint = format!("; for a server, write redis://{}", path.display());
-        failed(&error) + if is_address { &hint } else { "" }
-    })?;
-    let len = file.metadata().map_err(|error| failed(&error))?.len();
-    let mut reader = Reader::new(BufReader::with_capacity(1 << 20, file));
-    let reader = reader.as_mut().map_err(|error| failed(error))?;
-    let (progress, mut entries, mut bytes) = (progress(len, "bytes"), Vec::new(), 0);
-    loop {
-        let entry = reader.next_entry().map_err(|error| failed(&error))?;
-        let ended = entry.is_none();
-        bytes += entry.as_ref().map_or(0, size);
-        entries.extend(entry);
-        if ended || entries.len() >= KEYS_AT_ONCE || bytes >= BYTES_AT_ONCE {
-            left_out.remove_unsupported(&mut entries);
-            target.write(&entries)?;
-            entries.clear();
-            bytes = 0;
-            progress.set_position(reader.position());
-        }
-        if ended {
-            progress.finish_and_clear();
-            return Ok(());
-        }
-    }
+    scan.read(left_out, &mut |entries| target.write(entries))
 }
 
 /// Writes all keys of a node into a file.
@@ -196,13 +182,12 @@ pub(crate) fn export(options: &ExportOptions) -> Result<(), String> {
     if is_stdout && io::stdout().is_terminal() {
         return Err("standard output is a terminal: redirect it, or name a file".into());
     }
-    let node = Server::connect(&options.from, options.access.password_file.as_deref())?;
-    let mut keys = Keys::new(node)?;
+    let node = options.access.node(&options.from)?;
     let mut left_out = LeftOut::default();
     let (written, place) = if is_stdout {
-        (export_to_stdout(&mut keys, &mut left_out)?, "standard output".into())
+        (export_to_stdout(&node, &mut left_out)?, "standard output".into())
     } else {
-        (export_to_file(path, &mut keys, &mut left_out)?, path.display().to_string())
+        (export_to_file(path, &node, &mut left_out)?, path.display().to_string())
     };
     let text = format!("{} exported to {place}", counted(written));
     if is_stdout {
@@ -213,14 +198,14 @@ pub(crate) fn export(options: &ExportOptions) -> Result<(), String> {
     left_out.result()
 }
 
-fn export_to_file(path: &Path, keys: &mut Keys, left_out: &mut LeftOut) -> Result<u64, String> {
+fn export_to_file(path: &Path, node: &Address, left_out: &mut LeftOut) -> Result<u64, String> {
     let failed = |error: io::Error| format!("{}: {error}", path.display());
     let mut name = path.file_name().ok_or("name a file")?.to_owned();
     name.push(".new");
     let unfinished = path.with_file_name(name);
     let mut write = || {
         let file = File::create(&unfinished).map_err(failed)?;
-        let (count, file) = write_keys(file, keys, left_out, failed)?;
+        let (count, file) = write_keys(file, node, left_out, failed)?;
         file.sync_all().and_then(|()| fs::rename(&unfinished, path)).map_err(failed)?;
         Ok(count)
     };
@@ -234,14 +219,14 @@ fn export_to_file(path: &Path, keys: &mut Keys, left_out: &mut LeftOut) -> Resul
 
 /// The first bytes depend on the last keys, so that all of it is in a file before any of it leaves. That file
 /// has no name: it is gone with this process.
-fn export_to_stdout(keys: &mut Keys, left_out: &mut LeftOut) -> Result<u64, String> {
+fn export_to_stdout(node: &Address, left_out: &mut LeftOut) -> Result<u64, String> {
     let name = std::env::temp_dir().join(format!("corelane-export-{}", std::process::id()));
     let failed = |error: io::Error| format!("{}: {error}", name.display());
     let mut options = File::options();
     let options = options.read(true).write(true).create_new(true).mode(0o600);
     let file = options.open(&name).map_err(failed)?;
     fs::remove_file(&name).map_err(failed)?;
-    let (count, mut file) = write_keys(file, keys, left_out, failed)?;
+    let (count, mut file) = write_keys(file, node, left_out, failed)?;
     file.rewind().map_err(failed)?;
     let copied = Stdout::open().and_then(|mut stdout| io::copy(&mut file, &mut stdout));
     copied.map_err(|error| format!("standard output: {error}"))?;
@@ -251,44 +236,15 @@ fn export_to_stdout(keys: &mut Keys, left_out: &mut LeftOut) -> Result<u64, Stri
 /// Writes all keys to a file; how many, and the file.
 fn write_keys(
     file: File,
-    keys: &mut Keys,
+    node: &Address,
     left_out: &mut LeftOut,
     failed: impl Fn(io::Error) -> String,
 ) -> Result<(u64, File), String> {
     let mut writer = Writer::new(file).map_err(&failed)?;
-    let (progress, mut count) = (progress(keys.total(), "keys"), 0);
-    while let Some((seen, mut entries)) = keys.next_batch()? {
-        progress.inc(seen);
-        left_out.remove_unsupported(&mut entries);
+    let mut count = 0;
+    source::read_node(node, left_out, &mut |entries| {
         count += entries.len() as u64;
-        entries.iter().try_for_each(|entry| writer.add(entry)).map_err(&failed)?;
-    }
-    progress.finish_and_clear();
+        entries.iter().try_for_each(|entry| writer.add(entry)).map_err(&failed)
+    })?;
     Ok((count, writer.finish().map_err(&failed)?))
-}
-
-/// A bar on standard error, where that is a terminal.
-fn progress(total: u64, unit: &str) -> ProgressBar {
-    let bar = ProgressBar::new(total);
-    let template = match (unit, total) {
-        ("bytes", 0) => "{bytes}", // nobody knows how much comes out of a pipe
-        ("bytes", _) => "{bar:40} {bytes} of {total_bytes}, {eta} left",
-        _ => "{bar:40} {human_pos} of {human_len} keys, {eta} left",
-    };
-    if let Ok(style) = ProgressStyle::with_template(template) {
-        bar.set_style(style);
-    }
-    bar
-}
-
-/// Bytes of what a key holds, about.
-fn size(entry: &Entry) -> usize {
-    let value = match &entry.value {
-        Value::String(bytes) => bytes.len(),
-        Value::List(items) | Value::Set(items) => items.iter().map(Vec::len).sum(),
-        Value::SortedSet(members) => members.iter().map(|(_, member)| 8 + member.len()).sum(),
-        Value::Hash(fields) => fields.iter().map(|(f, value, _)| f.len() + value.len()).sum(),
-        Value::Foreign(_) => 0,
-    };
-    entry.key.len() + value
 }

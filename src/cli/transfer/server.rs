@@ -1,10 +1,10 @@
 //! A connection to a Redis server: many commands at a time, and errors that name the server.
 
-use std::path::Path;
+use std::collections::BTreeSet;
 
-use redis::{Connection, IntoConnectionInfo, Pipeline, Value};
+use redis::{Connection, Pipeline, Value};
 
-use crate::node::node_settings::first_line;
+use super::address::Address;
 
 /// See the module's text.
 pub(super) struct Server {
@@ -15,26 +15,40 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Connects to HOST:PORT or a URL; a password in a file wins.
-    pub(super) fn connect(address: &str, password_file: Option<&Path>) -> Result<Self, String> {
-        let url = match address.contains("://") {
-            true => address.to_owned(),
-            false => format!("redis://{address}"),
-        };
-        let name = url.rsplit(['@', '/']).next().unwrap_or_default().to_owned();
-        let expected = "expected HOST:PORT, or as in redis://:PASSWORD@HOST:PORT";
-        let mut info =
-            url.as_str().into_connection_info().map_err(|error| format!("{expected}: {error}"))?;
-        if let Some(path) = password_file {
-            let password = std::fs::read_to_string(path)
-                .map_err(|error| format!("{}: {error}", path.display()))?;
-            let settings = info.redis_settings().clone();
-            info = info.set_redis_settings(settings.set_password(first_line(&password)));
+    pub(super) fn connect(address: &Address) -> Result<Self, String> {
+        let name = address.name();
+        let connection = address.connect().map_err(|error| format!("{name}: {error}"))?;
+        Ok(Self { connection, name, db: 0 })
+    }
+
+    /// Connects to the server, or to all primaries of its cluster if it is part of one.
+    pub(super) fn connect_all(address: &Address) -> Result<Vec<Self>, String> {
+        let mut server = Self::connect(address)?;
+        if server.info("cluster")?.number("cluster_enabled") == 0 {
+            return Ok(vec![server]);
         }
-        let connection = redis::Client::open(info).and_then(|client| client.get_connection());
-        let connection = connection.map_err(|error| format!("{name}: {error}"))?;
-        // The URL may have selected another one.
-        Ok(Self { connection, name, db: u32::MAX })
+        let mut slots = redis::cmd("CLUSTER");
+        slots.arg("SLOTS");
+        let primaries = primaries(server.ask_one(slots)?).filter(|primaries| !primaries.is_empty());
+        let primaries =
+            primaries.ok_or_else(|| format!("{}: CLUSTER SLOTS names no primary", server.name))?;
+        primaries.iter().map(|(host, port)| Self::connect(&address.of_peer(host, *port))).collect()
+    }
+
+    /// One section of INFO.
+    pub(super) fn info(&mut self, section: &str) -> Result<Info, String> {
+        let mut info = redis::cmd("INFO");
+        info.arg(section);
+        let text = string(self.ask_one(info)?).unwrap_or_default();
+        Ok(Info(String::from_utf8_lossy(&text).into_owned()))
+    }
+
+    /// Whether the server knows a command.
+    pub(super) fn has_command(&mut self, name: &str) -> Result<bool, String> {
+        let mut info = redis::cmd("COMMAND");
+        info.arg("INFO").arg(name);
+        let Value::Array(found) = self.ask_one(info)? else { return Ok(false) };
+        Ok(matches!(found.first(), Some(Value::Array(spec)) if !spec.is_empty()))
     }
 
     /// Sends all commands and returns their replies; an error may be among them.
@@ -75,6 +89,29 @@ impl Server {
         }
         Ok(())
     }
+}
+
+/// The text of an INFO reply.
+pub(super) struct Info(pub(super) String);
+
+impl Info {
+    /// The value of a numeric field; 0 if it is missing.
+    pub(super) fn number(&self, field: &str) -> u64 {
+        let value = self.0.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        value.and_then(|value| value.parse().ok()).unwrap_or(0)
+    }
+}
+
+/// Hosts and ports of the primaries in a reply to CLUSTER SLOTS.
+fn primaries(reply: Value) -> Option<BTreeSet<(String, u16)>> {
+    let primary = |range: &Value| {
+        let [host, Value::Int(port), ..] = range.as_sequence()?.get(2)?.as_sequence()? else {
+            return None;
+        };
+        let host = String::from_utf8(string(host.clone()).unwrap_or_default()).ok()?;
+        Some((host, u16::try_from(*port).ok()?))
+    };
+    reply.as_sequence()?.iter().map(primary).collect()
 }
 
 fn refusal(reply: &Value) -> Option<String> {

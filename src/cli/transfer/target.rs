@@ -8,10 +8,15 @@ use redis::{Pipeline, Value};
 use shards::time::UnixMs;
 
 use super::server::Server;
+use crate::cli::config::keys as counted;
 use crate::node::storage::now;
 
 /// Items of a collection in one command.
 const ITEMS_AT_ONCE: usize = 1_000;
+
+/// Why an import stops if its source has several databases and its target URL names one.
+pub(super) const SEVERAL_DATABASES: &str = "the source has keys in several databases, and --to names one: remove the \
+     number from --to, or select one database of the source";
 
 /// What becomes of a key that exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +33,11 @@ pub(super) enum OnExisting {
 pub(super) struct Target {
     server: Server,
     on_existing: OnExisting,
+    /// The database that gets all keys, if the URL names one.
+    db: Option<u32>,
+    /// The source database of the first key.
+    source_db: Option<u32>,
+    evicted_before: u64,
     /// Keys written.
     pub(super) written: u64,
     /// Keys that existed and were left.
@@ -37,20 +47,64 @@ pub(super) struct Target {
 }
 
 impl Target {
-    pub(super) fn new(server: Server, on_existing: OnExisting) -> Self {
-        Self { server, on_existing, written: 0, skipped: 0, expired: 0 }
+    pub(super) fn new(
+        mut server: Server,
+        db: Option<u32>,
+        on_existing: OnExisting,
+    ) -> Result<Self, String> {
+        server.select(db.unwrap_or(0))?;
+        let evicted_before = server.info("stats")?.number("evicted_keys");
+        Ok(Self {
+            server,
+            on_existing,
+            db,
+            source_db: None,
+            evicted_before,
+            written: 0,
+            skipped: 0,
+            expired: 0,
+        })
+    }
+
+    /// Whether all keys go into one database.
+    pub(super) fn has_one_database(&self) -> bool {
+        self.db.is_some()
+    }
+
+    /// Fails if the node has evicted keys since the import began, or is about to.
+    pub(super) fn check_evictions(&mut self) -> Result<(), String> {
+        let memory = self.server.info("memory")?;
+        let evicts = !memory.0.contains("maxmemory_policy:noeviction");
+        let is_over_limit = (1..memory.number("used_memory")).contains(&memory.number("maxmemory"));
+        let advice = "so imported keys may be missing: raise maxmemory and import again";
+        match self.server.info("stats")?.number("evicted_keys").saturating_sub(self.evicted_before)
+        {
+            0 if evicts && is_over_limit => {
+                Err(format!("the node is above maxmemory and evicts keys, {advice}"))
+            }
+            0 => Ok(()),
+            evicted => Err(format!(
+                "the node has evicted {} during the import, {advice}",
+                counted(evicted)
+            )),
+        }
     }
 
     /// Writes some keys.
     pub(super) fn write(&mut self, entries: &[Entry]) -> Result<(), String> {
         for entries in entries.chunk_by(|a, b| a.db == b.db) {
-            self.server.select(entries[0].db)?;
-            self.write_to_selected(entries)?;
+            let source_db = entries[0].db;
+            if self.db.is_some() && *self.source_db.get_or_insert(source_db) != source_db {
+                return Err(SEVERAL_DATABASES.into());
+            }
+            let db = self.db.unwrap_or(source_db);
+            self.server.select(db)?;
+            self.write_to_selected(db, entries)?;
         }
         Ok(())
     }
 
-    fn write_to_selected(&mut self, entries: &[Entry]) -> Result<(), String> {
+    fn write_to_selected(&mut self, db: u32, entries: &[Entry]) -> Result<(), String> {
         let existing = self.existing(entries)?;
         let (mut commands, mut count, now) = (Pipeline::new(), 0, now());
         let mut in_the_way = None;
@@ -77,7 +131,7 @@ impl Target {
             "{} exists in database {}: use --replace to overwrite existing keys, or --skip to \
              keep them",
             String::from_utf8_lossy(key),
-            entries[0].db
+            db
         ))
     }
 

@@ -107,8 +107,9 @@ fn every_file_says_where_it_comes_from_and_reads_back() {
     }
 }
 
-/// Commands about files, which nodes in conversations have none of: `durability` tests them.
-const ABOUT_FILES: [&str; 4] = ["bgrewriteaof", "bgsave", "lastsave", "save"];
+/// Commands about files, which nodes in conversations have none of: `durability` and `transfer` test them.
+const ABOUT_FILES: [&str; 7] =
+    ["bgrewriteaof", "bgsave", "cl.export", "lastsave", "replconf", "save", "sync"];
 
 /// A command is listed only when a conversation shows that it answers as others do.
 #[test]

@@ -1,5 +1,6 @@
 //! The cache: cluster ports, durability, memory limits, import and export.
 
+pub(crate) mod backlog;
 pub(crate) mod cluster;
 pub(crate) mod cluster_clients;
 pub(crate) mod cluster_differential;
@@ -11,3 +12,4 @@ pub(crate) mod shards;
 pub(crate) mod stalled_shard;
 pub(crate) mod throttle;
 pub(crate) mod transfer;
+pub(crate) mod transfer_gaps;

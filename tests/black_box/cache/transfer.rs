@@ -14,12 +14,12 @@ const SOON: Duration = Duration::from_secs(60);
 /// Far away: 2100.
 const LATER: &str = "4102444800000";
 
-fn corelane(args: &[&str]) -> Output {
+pub(super) fn corelane(args: &[&str]) -> Output {
     tools::run(Command::new(binary()).args(args), SOON)
 }
 
 #[track_caller]
-fn must(args: &[&str]) -> String {
+pub(super) fn must(args: &[&str]) -> String {
     let output = corelane(args);
     let (out, err) = (&output.stdout, &output.stderr);
     let said = [&out[..], err].concat();
@@ -38,7 +38,7 @@ fn many(
 }
 
 /// Each type of value in each form in which servers write it.
-fn fill(client: &mut Client, fields_expire: bool) {
+pub(super) fn fill(client: &mut Client, fields_expire: bool) {
     let text = |n: i64| vec![format!("item {n}")];
     let pair = |n: i64| vec![format!("field {n}"), format!("value {n}")];
     let score = |n: i64| vec![format!("{}", n as f64 / 4.0), format!("member {n}")];
@@ -116,7 +116,7 @@ fn content(client: &mut Client) -> Vec<String> {
 }
 
 #[track_caller]
-fn alike(one: &mut Client, two: &mut Client) {
+pub(super) fn alike(one: &mut Client, two: &mut Client) {
     let (one, two) = (content(one), content(two));
     for (one, two) in one.iter().zip(&two) {
         let shown = |line: &str| line.chars().take(300).collect::<String>();
@@ -161,7 +161,7 @@ fn there_and_back(kind: Kind, shards: &str) {
     remove(&folder);
 }
 
-fn remove(folder: &Path) {
+pub(super) fn remove(folder: &Path) {
     std::fs::remove_dir_all(folder).expect("remove it");
 }
 

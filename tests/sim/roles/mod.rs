@@ -1,5 +1,6 @@
 //! What clients do, each with something that must never be seen.
 
+mod atomic;
 mod bank;
 mod blobs;
 mod expiry;
@@ -15,7 +16,9 @@ use super::linearizability::Seen;
 use super::resp::Value;
 use dataplane::driver::sim::Rng;
 
-pub use bank::preface;
+pub use atomic::Atomic;
+pub use bank::{Bank, preface};
+pub use queues::Queues;
 pub use script::Script;
 
 /// Which turn is whose.

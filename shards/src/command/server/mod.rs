@@ -2,6 +2,7 @@
 
 pub(super) mod cluster;
 pub(super) mod config;
+pub(super) mod export;
 pub(super) mod info;
 pub(super) mod introspect;
 pub(super) mod latency;

@@ -4,10 +4,11 @@
 
 use super::{SECOND_KEY, command};
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
-use crate::command::server::{config, info, introspect, latency, memory, saving, slow_log};
+use crate::command::server::{config, export, info, introspect, latency, memory, saving, slow_log};
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
 use crate::command::types::keys;
 
+const EXPORT: &[Flags] = &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI, Flags::INCREMENTAL];
 const LATENCY: &[Flags] = &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE];
 const LATENCY_TIPS: &[&str] =
     &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"];
@@ -20,6 +21,11 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("bgsave", -1, "[ SCHEDULE ]", saving::bgsave)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI], Keys::NONE)
         .doc("1.0.0", "O(1)", "Starts a snapshot of all keys."),
+    command("cl.export", 1, "", export::next_chunk)
+        .is(Group::Server, EXPORT, Keys::NONE)
+        .tips(&["nondeterministic_output"])
+        .doc("0.1.0", "O(N) in the size of the chunk", "Returns the next chunk of an RDB file, or null \
+            after the last one. The file has all keys as they were at the first call."),
     command("command", -1, "", introspect::command)
         .is(Group::Server, &[Flags::LOADING, Flags::STALE, Flags::CONTAINER], Keys::NONE)
         .tips(&["nondeterministic_output_order"])
@@ -202,6 +208,9 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT], Keys::NONE)
         .tips(&["nondeterministic_output_order"])
         .doc("4.0.0", "O(1)", "Returns an empty list, because there are no modules."),
+    command("replconf", -1, "[ <option> <value> ... ]", export::replconf)
+        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY], Keys::NONE)
+        .doc("3.0.0", "O(1)", "Accepts the options capa and rdb-only, which backup tools send before SYNC."),
     command("replicaof", 3, "NO ONE", config::replicaof)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE], Keys::NONE)
         .doc("5.0.0", "O(1)", "Accepts only NO ONE, because there are no replicas."),
@@ -245,6 +254,10 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Server, &[Flags::WRITE, Flags::FAST, Flags::DANGEROUS, Flags::KEYSPACE], Keys::NONE)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Done))
         .doc("4.0.0", "O(1), and O(N) in the number of keys watched", "Swaps two databases."),
+    command("sync", 1, "", export::sync)
+        .is(Group::Server, EXPORT, Keys::NONE)
+        .doc("1.0.0", "O(N) in the size of all keys", "Sends all keys of one point in time as an RDB \
+            file and closes the connection. No stream of changes follows."),
     command("time", 1, "", config::time)
         .is(Group::Server, &[Flags::LOADING, Flags::STALE, Flags::FAST], Keys::NONE)
         .tips(&["nondeterministic_output"])

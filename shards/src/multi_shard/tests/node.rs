@@ -287,7 +287,7 @@ impl Node {
         match dispatch(shard, session, node, spec, &args, NOW, &mut reply) {
             Flow::Pending(op) => seat.long.push((single.client, op, reply)),
             Flow::Done | Flow::Close | Flow::Paused => self.reply(at, single.client, reply),
-            Flow::Blocked => unreachable!("no script has a command that waits"),
+            Flow::Blocked | Flow::Export(_) => unreachable!("no script has a command that waits"),
         }
     }
 
@@ -304,7 +304,7 @@ impl Node {
                 self.say_farewell(at);
                 self.finish(number, &reply);
             }
-            Flow::Blocked => unreachable!("no script has a command that waits"),
+            Flow::Blocked | Flow::Export(_) => unreachable!("no script has a command that waits"),
         }
     }
 

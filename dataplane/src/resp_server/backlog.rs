@@ -1,0 +1,78 @@
+//! Input of a connection that cannot execute commands now, and how much of it is accepted.
+//!
+//! Normally a waiting connection gets backpressure after 64 KiB. In two cases receiving continues up to
+//! `client-query-buffer-limit`:
+//!
+//! - The client sends a whole pipeline before it reads, so backpressure would be a deadlock.
+//! - The client is blocked on a key. Its close arrives behind its input, and must be seen before an
+//!   element is popped for it.
+
+#![forbid(unsafe_code)]
+
+use std::collections::VecDeque;
+
+use super::RespServer;
+use super::conn::Reason;
+use crate::driver::{ConnKey, Driver};
+use crate::shard::Context;
+
+/// Unexecuted bytes after which a waiting connection gets backpressure.
+pub(super) const UNREAD_CREDIT: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// Received bytes that the parser has not seen. They are kept in chunks, so that executing the first
+/// requests does not move all others.
+#[derive(Default)]
+pub(super) struct Backlog {
+    chunks: VecDeque<Vec<u8>>,
+    len: usize,
+}
+
+impl Backlog {
+    pub(super) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Appends `bytes`. Returns whether they have begun a new chunk.
+    pub(super) fn push(&mut self, bytes: &[u8]) -> bool {
+        self.len += bytes.len();
+        if let Some(last) = self.chunks.back_mut().filter(|last| last.len() < CHUNK_BYTES) {
+            last.extend_from_slice(bytes);
+            return false;
+        }
+        self.chunks.push_back(bytes.to_vec());
+        true
+    }
+
+    pub(super) fn pop(&mut self) -> Option<Vec<u8>> {
+        let chunk = self.chunks.pop_front()?;
+        self.len -= chunk.len();
+        if self.chunks.is_empty() {
+            self.chunks = VecDeque::new();
+        }
+        Some(chunk)
+    }
+}
+
+impl RespServer {
+    /// Stops or continues receiving from a connection whose input has to wait.
+    pub(super) fn limit_input<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        let (is_blocked, buffered) = (conn.is_blocked_on_key(), conn.input.buffered());
+        if !is_blocked && !conn.stall.is_stalled {
+            if buffered > UNREAD_CREDIT {
+                self.pause(cx, key);
+            }
+        } else if buffered as u64 <= cx.shard.settings.client_query_buffer_limit {
+            self.unpause(cx, key);
+        } else if is_blocked {
+            self.close(cx, key, Reason::Query);
+        } else {
+            self.pause(cx, key); // until the client reads, or its time for reading is up
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! SYNC, REPLCONF and CL.EXPORT: commands that read all keys as an RDB file.
+//!
+//! They only check their arguments. The server does the transfer, because it involves all shards.
+
+#![forbid(unsafe_code)]
+
+use crate::command::{CommandError, Context, Flow};
+use crate::session::ReplyMode;
+
+type Done = Result<(), CommandError>;
+
+/// How an RDB file is sent to a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExportFraming {
+    /// SYNC: the whole file between two copies of a random mark, as in diskless replication.
+    Stream,
+    /// CL.EXPORT: one bulk string for each call, and a null after the last one.
+    Chunks,
+}
+
+fn begin(c: &mut Context<'_>, framing: ExportFraming) -> Done {
+    if c.session.replies == ReplyMode::On {
+        c.flow = Flow::Export(framing);
+    }
+    Ok(())
+}
+
+pub(crate) fn sync(c: &mut Context<'_>) -> Done {
+    begin(c, ExportFraming::Stream)
+}
+
+pub(crate) fn next_chunk(c: &mut Context<'_>) -> Done {
+    begin(c, ExportFraming::Chunks)
+}
+
+/// Accepts what backup tools send before SYNC. The options of replicas are refused.
+pub(crate) fn replconf(c: &mut Context<'_>) -> Done {
+    if c.args.len().is_multiple_of(2) {
+        return Err(CommandError::Syntax);
+    }
+    let is_known =
+        |name: &[u8]| name.eq_ignore_ascii_case(b"capa") || name.eq_ignore_ascii_case(b"rdb-only");
+    if let Some(name) = c.args.from(1).step_by(2).find(|name| !is_known(name)) {
+        let name = String::from_utf8_lossy(&name[..name.len().min(128)]);
+        return Err(CommandError::Other(format!("ERR Unrecognized REPLCONF option: {name}")));
+    }
+    c.reply.ok();
+    Ok(())
+}

@@ -1,0 +1,81 @@
+//! Slots reserved for a blocked client whose keys have several homes.
+//!
+//! Such a client takes its element with an operation, which needs a few round trips. Requests that
+//! arrive meanwhile wait here, outside of the lock table. Only requests that hold no lock anywhere are
+//! deferred, so the client's operation never waits for one of them.
+
+#![forbid(unsafe_code)]
+
+use crate::ids::SlotId;
+use crate::lock_table::{LockRequest, OpId, SlotSet};
+
+/// Identifies a reservation on one shard. Later reservations have higher numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReservationId(u64);
+
+#[derive(Debug)]
+struct Deferred {
+    op: OpId,
+    slots: LockRequest,
+    /// The request waits only for reservations up to this one, so that it cannot starve.
+    behind: ReservationId,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Reservations {
+    active: Vec<(ReservationId, SlotSet)>,
+    deferred: Vec<Deferred>,
+    last: ReservationId,
+}
+
+impl Reservations {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.active.is_empty()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.active.len()
+    }
+
+    pub(super) fn contains(&self, slot: SlotId) -> bool {
+        self.active.iter().any(|(_, slots)| slots.as_slice().contains(&slot))
+    }
+
+    pub(super) fn add(&mut self, slots: SlotSet) -> ReservationId {
+        self.last.0 += 1;
+        self.active.push((self.last, slots));
+        self.last
+    }
+
+    /// Ends a reservation. Returns the requests that may enter the lock table now, in order of arrival.
+    pub(super) fn remove(&mut self, id: ReservationId) -> Vec<(OpId, LockRequest)> {
+        self.active.retain(|(other, _)| *other != id);
+        let is_free =
+            |request: &mut Deferred| !overlaps(&self.active, &request.slots, request.behind);
+        self.deferred.extract_if(.., is_free).map(|request| (request.op, request.slots)).collect()
+    }
+
+    /// Keeps a request that wants a reserved slot, and returns any other.
+    pub(super) fn defer(&mut self, op: OpId, slots: LockRequest) -> Option<LockRequest> {
+        if !overlaps(&self.active, &slots, self.last) {
+            return Some(slots);
+        }
+        self.deferred.push(Deferred { op, slots, behind: self.last });
+        None
+    }
+
+    /// Forgets a deferred request.
+    pub(super) fn withdraw(&mut self, op: OpId) {
+        self.deferred.retain(|request| request.op != op);
+    }
+}
+
+fn overlaps(
+    active: &[(ReservationId, SlotSet)],
+    request: &LockRequest,
+    up_to: ReservationId,
+) -> bool {
+    let earlier = active.iter().filter(|(id, _)| *id <= up_to);
+    earlier.flat_map(|(_, slots)| slots.as_slice()).any(|slot| request.contains(*slot))
+}

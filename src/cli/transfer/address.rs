@@ -1,0 +1,137 @@
+//! Where a server is and how to log in: URLs, the database that they select, passwords and TLS files.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::Args;
+use redis::{
+    ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisError,
+    TlsCertificates,
+};
+
+use crate::node::node_settings::first_line;
+
+/// Flags for `rediss://` URLs.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct TlsFiles {
+    /// PEM file with the CAs that may sign the certificates of rediss:// servers. Default: those of the system.
+    #[arg(long, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+    /// PEM file with a client certificate for rediss:// servers.
+    #[arg(long, value_name = "FILE", requires = "key")]
+    cert: Option<PathBuf>,
+    /// PEM file with the private key of --cert.
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AddressError {
+    #[error("expected HOST:PORT, or as in redis://:PASSWORD@HOST:PORT: {0}")]
+    Url(RedisError),
+    #[error("the database of a URL must be a number, as in redis://HOST:PORT/2")]
+    Database,
+    #[error("{}: {error}", path.display())]
+    File { path: PathBuf, error: io::Error },
+}
+
+/// A server, and everything needed to connect to it.
+#[derive(Clone)]
+pub(super) struct Address {
+    info: ConnectionInfo,
+    certificates: TlsCertificates,
+    /// The database that the URL names, if it does.
+    pub(super) db: Option<u32>,
+}
+
+impl Address {
+    /// Parses HOST:PORT or a URL. A password in a file wins over one in the URL.
+    pub(super) fn parse(
+        text: &str,
+        password_file: Option<&Path>,
+        tls: &TlsFiles,
+    ) -> Result<Self, AddressError> {
+        let url = if text.contains("://") { text.to_owned() } else { format!("redis://{text}") };
+        let db = database_of(&url)?;
+        let info = url.as_str().into_connection_info().map_err(AddressError::Url)?;
+        let mut settings = info.redis_settings().clone().set_db(0);
+        if let Some(path) = password_file {
+            settings = settings.set_password(first_line(&String::from_utf8_lossy(&read(path)?)));
+        }
+        let client_tls = match (&tls.cert, &tls.key) {
+            (Some(cert), Some(key)) => {
+                Some(ClientTlsConfig { client_cert: read(cert)?, client_key: read(key)? })
+            }
+            _ => None,
+        };
+        let root_cert = tls.cacert.as_deref().map(read).transpose()?;
+        let certificates = TlsCertificates { client_tls, root_cert };
+        Ok(Self { info: info.set_redis_settings(settings), certificates, db })
+    }
+
+    /// Another node of the same cluster. An empty `host` is the host of this address.
+    pub(super) fn of_peer(&self, host: &str, port: u16) -> Self {
+        let mut addr = self.info.addr().clone();
+        match &mut addr {
+            ConnectionAddr::Tcp(own_host, own_port)
+            | ConnectionAddr::TcpTls { host: own_host, port: own_port, .. } => {
+                *own_port = port;
+                if !host.is_empty() {
+                    host.clone_into(own_host);
+                }
+            }
+            other => *other = ConnectionAddr::Tcp(host.to_owned(), port),
+        }
+        Self { info: self.info.clone().set_addr(addr), ..self.clone() }
+    }
+
+    /// HOST:PORT, for messages.
+    pub(super) fn name(&self) -> String {
+        self.info.addr().to_string()
+    }
+
+    pub(super) fn connect(&self) -> Result<redis::Connection, RedisError> {
+        let info = self.info.clone();
+        let client = match info.addr() {
+            ConnectionAddr::TcpTls { .. } => {
+                redis::Client::build_with_tls(info, self.certificates.clone())
+            }
+            _ => redis::Client::open(info),
+        };
+        client?.get_connection()
+    }
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, AddressError> {
+    fs::read(path).map_err(|error| AddressError::File { path: path.to_owned(), error })
+}
+
+/// The database in the path of a URL, or in its parameter `db`.
+fn database_of(url: &str) -> Result<Option<u32>, AddressError> {
+    let Some(url) = redis::parse_redis_url(url) else { return Ok(None) };
+    let parameter = url.query_pairs().find(|(name, _)| name == "db").map(|(_, db)| db);
+    let path = if url.scheme().contains("unix") { "" } else { url.path().trim_matches('/') };
+    let text = if path.is_empty() { parameter.as_deref() } else { Some(path) };
+    text.map(|db| db.parse().map_err(|_| AddressError::Database)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_names_a_database_only_if_it_has_a_number() {
+        for (url, db) in [
+            ("redis://host:1", None),
+            ("redis://host:1/", None),
+            ("redis://:pass%2F3@host:1/0", Some(0)),
+            ("rediss://host/2", Some(2)),
+            ("redis://host?db=3", Some(3)),
+            ("redis+unix:///run/redis.sock", None),
+            ("redis+unix:///run/redis.sock?db=4", Some(4)),
+        ] {
+            assert_eq!(database_of(url).unwrap(), db, "{url}");
+        }
+        assert!(database_of("redis://host/-1").is_err());
+    }
+}

@@ -1,0 +1,190 @@
+//! Where keys come from: an RDB file, a point-in-time export of a node, or a scan of any server.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, Cursor, Read};
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use dataplane::rdb::{Entry, Reader, Value};
+use indicatif::{ProgressBar, ProgressStyle};
+
+use super::address::Address;
+use super::keys::Keys;
+use super::server::{Server, string};
+use super::{LeftOut, STANDARD};
+
+/// Keys of a file that are passed on together.
+const KEYS_AT_ONCE: usize = 512;
+/// Bytes of their values, about.
+const BYTES_AT_ONCE: usize = 1 << 20;
+/// Length of the mark that `redis-cli --rdb -` leaves behind a file.
+const EOF_MARK_BYTES: usize = 40;
+
+/// Receives the keys of a source, batch by batch.
+pub(super) type Sink<'a> = &'a mut dyn FnMut(&[Entry]) -> Result<(), String>;
+
+/// The keys of a server, or of all primaries of its cluster, read with SCAN.
+pub(super) struct Scan(Vec<Keys>);
+
+impl Scan {
+    pub(super) fn begin(address: &Address) -> Result<Self, String> {
+        let servers = Server::connect_all(address)?.into_iter();
+        Ok(Self(servers.map(|server| Keys::new(server, address.db)).collect::<Result<_, _>>()?))
+    }
+
+    pub(super) fn has_several_databases(&self) -> bool {
+        self.0.iter().any(Keys::has_several_databases)
+    }
+
+    pub(super) fn read(self, left_out: &mut LeftOut, sink: Sink<'_>) -> Result<(), String> {
+        let progress = progress(self.0.iter().map(Keys::total).sum(), "keys");
+        for mut keys in self.0 {
+            while let Some((seen, mut entries)) = keys.next_batch()? {
+                progress.inc(seen);
+                left_out.remove_unsupported(&mut entries);
+                sink(&entries)?;
+            }
+        }
+        progress.finish_and_clear();
+        Ok(())
+    }
+}
+
+/// Reads the keys of a node at one point in time. Other servers and older nodes are scanned.
+pub(super) fn read_node(
+    address: &Address,
+    left_out: &mut LeftOut,
+    sink: Sink<'_>,
+) -> Result<(), String> {
+    let mut server = Server::connect(address)?;
+    if !server.has_command("CL.EXPORT")? {
+        eprintln!(
+            "warning: {} cannot export one point in time: keys that change meanwhile may be inconsistent",
+            address.name()
+        );
+        return Scan::begin(address)?.read(left_out, sink);
+    }
+    server.select(address.db.unwrap_or(0))?; // reports a database that does not exist
+    let chunks = ExportChunks { server, chunk: Cursor::default() };
+    let mut filter = |entries: &[Entry]| {
+        let mut runs = entries.chunk_by(|a, b| a.db == b.db);
+        runs.try_for_each(|run| {
+            if address.db.is_none_or(|db| db == run[0].db) { sink(run) } else { Ok(()) }
+        })
+    };
+    read_rdb(chunks, ("export", 0), left_out, &mut filter).map(drop)
+}
+
+/// The bytes that CL.EXPORT returns.
+struct ExportChunks {
+    server: Server,
+    chunk: Cursor<Vec<u8>>,
+}
+
+impl Read for ExportChunks {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.chunk.position() == self.chunk.get_ref().len() as u64 {
+            let reply = self.server.ask_one(redis::cmd("CL.EXPORT")).map_err(io::Error::other)?;
+            self.chunk = Cursor::new(string(reply).ok_or(io::ErrorKind::UnexpectedEof)?);
+        }
+        self.chunk.read(buffer)
+    }
+}
+
+/// Reads an RDB file. Fails after its last key if it is only the first part of an append-only file.
+pub(super) fn read_file(path: &Path, left_out: &mut LeftOut, sink: Sink<'_>) -> Result<(), String> {
+    let is_stdin = path == Path::new(STANDARD);
+    let name = if is_stdin { "standard input".into() } else { path.display().to_string() };
+    let failed = |error: io::Error| format!("{name}: {error}");
+    let opened = match is_stdin {
+        true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
+        false => File::open(path),
+    };
+    let file = opened.map_err(|error| {
+        let is_address = path.to_str().is_some_and(|name| name.contains(':'));
+        let hint = format!("; for a server, write redis://{}", path.display());
+        failed(error) + if is_address { &hint } else { "" }
+    })?;
+    let len = file.metadata().map_err(failed)?.len();
+    let rest = read_rdb(BufReader::with_capacity(1 << 20, file), (&name, len), left_out, sink)?;
+
+    let mut trailer = Vec::new();
+    rest.take(EOF_MARK_BYTES as u64 + 1).read_to_end(&mut trailer).map_err(failed)?;
+    let is_eof_mark = trailer.len() == EOF_MARK_BYTES && trailer.iter().all(u8::is_ascii_hexdigit);
+    let missing = match incremental_file(path) {
+        _ if !trailer.is_empty() && !is_eof_mark => "the commands behind the RDB data".to_owned(),
+        Some(file) => format!("the commands in {file}"),
+        None => return Ok(()),
+    };
+    Err(format!(
+        "{name}: {missing} were not imported. Load the append-only file into Redis and import from there, as in redis://HOST:PORT"
+    ))
+}
+
+/// A file with later commands, if `path` is the base of a multi-part append-only file (Redis 7).
+fn incremental_file(path: &Path) -> Option<String> {
+    let (prefix, _sequence) =
+        path.file_name()?.to_str()?.strip_suffix(".base.rdb")?.rsplit_once('.')?;
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    fs::read_dir(folder.unwrap_or(Path::new("."))).ok()?.flatten().find_map(|file| {
+        let name = file.file_name().into_string().ok()?;
+        let is_part = name.starts_with(prefix) && name.ends_with(".incr.aof");
+        (is_part && file.metadata().ok()?.len() > 0).then_some(name)
+    })
+}
+
+/// Reads RDB data with this name and length (0 if unknown), and returns the input behind it.
+fn read_rdb<R: Read>(
+    input: R,
+    (name, len): (&str, u64),
+    left_out: &mut LeftOut,
+    sink: Sink<'_>,
+) -> Result<R, String> {
+    let failed = |error| format!("{name}: {error}");
+    let mut reader = Reader::new(input).map_err(failed)?;
+    let (progress, mut entries, mut bytes) = (progress(len, "bytes"), Vec::new(), 0);
+    loop {
+        let entry = reader.next_entry().map_err(failed)?;
+        let ended = entry.is_none();
+        bytes += entry.as_ref().map_or(0, size);
+        entries.extend(entry);
+        if ended || entries.len() >= KEYS_AT_ONCE || bytes >= BYTES_AT_ONCE {
+            left_out.remove_unsupported(&mut entries);
+            sink(&entries)?;
+            entries.clear();
+            bytes = 0;
+            progress.set_position(reader.position());
+        }
+        if ended {
+            progress.finish_and_clear();
+            left_out.functions += reader.skipped_functions();
+            return Ok(reader.into_rest());
+        }
+    }
+}
+
+/// A bar on standard error, where that is a terminal.
+fn progress(total: u64, unit: &str) -> ProgressBar {
+    let bar = ProgressBar::new(total);
+    let template = match (unit, total) {
+        ("bytes", 0) => "{bytes}", // nobody knows how much comes out of a pipe
+        ("bytes", _) => "{bar:40} {bytes} of {total_bytes}, {eta} left",
+        _ => "{bar:40} {human_pos} of {human_len} keys, {eta} left",
+    };
+    if let Ok(style) = ProgressStyle::with_template(template) {
+        bar.set_style(style);
+    }
+    bar
+}
+
+/// Bytes of what a key holds, about.
+fn size(entry: &Entry) -> usize {
+    let value = match &entry.value {
+        Value::String(bytes) => bytes.len(),
+        Value::List(items) | Value::Set(items) => items.iter().map(Vec::len).sum(),
+        Value::SortedSet(members) => members.iter().map(|(_, member)| 8 + member.len()).sum(),
+        Value::Hash(fields) => fields.iter().map(|(f, value, _)| f.len() + value.len()).sum(),
+        Value::Foreign(_) => 0,
+    };
+    entry.key.len() + value
+}

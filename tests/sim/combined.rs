@@ -1,0 +1,89 @@
+//! Scripts, transactions, blocking commands, short expiry times and `maxmemory` on several shards, all in
+//! one run. The roles check atomicity, and the run checks the memory bound after every step.
+
+use std::cell::Cell;
+use std::ops::Range;
+
+use dataplane::driver::sim::Rng;
+use shards::command::STARTUP_BYTES;
+use shards::store::EvictionPolicy;
+
+use super::client::{Client, Role};
+use super::plan::{DATABASE_BYTES, Fault, Plan};
+use super::roles::{self, Atomic, Bank, Queues};
+use super::trace::Trace;
+use super::world::World;
+use super::{seeds, teardown};
+
+const SEEDS: Range<u64> = 0..40;
+const CLIENTS: usize = 7;
+const DEPTH: usize = 4;
+/// The most that one request adds, rounded up.
+const REQUEST_BYTES: usize = 16 << 10;
+/// Evicted keys and refused writes after which a run ends.
+const PRESSURE: u64 = 250;
+
+const POLICIES: [EvictionPolicy; 6] = [
+    EvictionPolicy::AllKeysLru,
+    EvictionPolicy::AllKeysLfu,
+    EvictionPolicy::AllKeysRandom,
+    EvictionPolicy::VolatileLru,
+    EvictionPolicy::VolatileRandom,
+    EvictionPolicy::VolatileTtl,
+];
+
+#[test]
+fn combined_seeds() {
+    for seed in seeds::wanted(SEEDS) {
+        seeds::check(seed, "combined::combined_seeds", run);
+    }
+}
+
+fn run(seed: u64, trace: &mut Trace) -> Result<(), String> {
+    let mut rng = Rng::new(seed);
+    let shards = *rng.pick(&[1, 2, 3, 3, 4]);
+    let mut plan = Plan::quiet(shards, &mut rng);
+    let policy = rng.below(POLICIES.len());
+    let limit =
+        usize::from(shards) * (STARTUP_BYTES + DATABASE_BYTES) + rng.between(50_000, 200_000);
+    (plan.settings.policy, plan.settings.maxmemory) = (POLICIES[policy], limit as u64);
+    plan.faults = vec![Fault::Stall, Fault::Delay, Fault::Reset];
+    let mut world = World::with(plan, rng, None, trace);
+    teardown::converse(&mut world, roles::preface())?;
+    add_clients(&mut world, policy >= 3);
+
+    let used = |world: &World<'_>| {
+        world.node.memory_used().iter().map(|bytes| bytes + STARTUP_BYTES).sum::<usize>()
+    };
+    let peak = Cell::new(0);
+    world.plan_faults(world.trace.steps);
+    let is_done = |world: &World<'_>| {
+        peak.set(peak.get().max(used(world)));
+        world.node.short_of_memory() >= PRESSURE
+    };
+    world.run(is_done, true)?;
+    world.heal()?;
+    world.settle();
+
+    // Writers wait from a sixteenth above the limit on. Requests that are under way come on top.
+    let bound = limit + limit / 16 + CLIENTS * DEPTH * REQUEST_BYTES / 2;
+    if peak.get() > bound || used(&world) > limit + REQUEST_BYTES {
+        return Err(format!("maxmemory {limit}: peak {}, at rest {}", peak.get(), used(&world)));
+    }
+    teardown::leave_nothing(&mut world)
+}
+
+/// The bank's accounts have no expiry time, so it takes part only if such keys are never evicted.
+fn add_clients(world: &mut World<'_>, is_volatile: bool) {
+    for n in 0..CLIENTS {
+        let number = world.clients.len();
+        let role: Box<dyn Role> = match n {
+            0 | 1 => Box::new(Queues::new(number)),
+            2 if is_volatile => Box::new(Bank::new(number)),
+            _ => Box::new(Atomic::new(number)),
+        };
+        let mut client = Client::new(number, role, &mut world.rng);
+        client.depth = DEPTH;
+        world.clients.push(client);
+    }
+}
