@@ -10,7 +10,7 @@ use support::resp::request;
 use support::{Node, Options, Value, tools};
 
 use super::transfer::{alike, corelane, fill, must, remove};
-use crate::proxy::tls_routes::port;
+use crate::proxy::tls::port;
 
 fn node(shards: &str) -> Node {
     Node::start_with(Options::default().arg("--shards").arg(shards))
@@ -138,9 +138,9 @@ fn a_source_that_requires_tls_is_read() {
     options.args.extend(authority.issue("source", "localhost").flags());
     let (source, target) = (Node::start_with(options), node("1"));
     source.client().call("SET k v");
-    let address = port(&source, "resp-tls");
+    let tls_port = port(&source, "resp-tls");
     let import =
-        ["import", &format!("rediss://localhost:{}", address.port()), "--to", &url(&target, "")];
+        ["import", &format!("rediss://localhost:{tls_port}"), "--to", &url(&target, "")];
     must_fail(&import, "certificate");
     must(&[&import[..], &["--cacert", &authority.file().display().to_string()]].concat());
     assert_eq!(target.client().call("GET k").text(), "v");
