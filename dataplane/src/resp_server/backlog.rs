@@ -61,13 +61,19 @@ impl Backlog {
 impl RespServer {
     /// Stops or continues receiving from a connection whose input has to wait.
     pub(super) fn limit_input<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let hard_limit = self.output_limit(cx, key).hard;
         let Some(conn) = self.conns.get(key) else { return };
         let (is_blocked, buffered) = (conn.is_blocked_on_key(), conn.input.buffered());
+        let mut max_bytes = cx.shard.settings.client_query_buffer_limit;
+        if hard_limit > 0 && !is_blocked {
+            // A hard limit bounds what a client that does not read may cost, so its input counts, too.
+            max_bytes = max_bytes.min(hard_limit.saturating_sub(conn.pending_output() as u64));
+        }
         if !is_blocked && !conn.stall.is_stalled {
             if buffered > UNREAD_CREDIT {
                 self.pause(cx, key);
             }
-        } else if buffered as u64 <= cx.shard.settings.client_query_buffer_limit {
+        } else if buffered as u64 <= max_bytes {
             self.unpause(cx, key);
         } else if is_blocked {
             self.close(cx, key, Reason::Query);

@@ -12,12 +12,13 @@ use std::sync::Arc;
 use crate::ids::{DbId, SlotId};
 use crate::snapshot::Positions;
 use crate::store::{
-    Expiry, Key, MAX_VALUE_BYTES, MovedEntry, NewValue, OutOfMemory, Refused, ScanCursor, Store,
+    Expiry, Key, Lift, MAX_VALUE_BYTES, MovedEntry, NewValue, OutOfMemory, Refused, ScanCursor,
+    Store,
 };
 use crate::time::Now;
 
 use super::part::{self, Fit, Unfit};
-use super::record::{SlotRange, SlotRuns, WRITTEN};
+use super::record::{RENAMED, SlotRange, SlotRuns, WRITTEN};
 use super::{Part, Position, Record, RecordError};
 
 /// Records that are looked at together: as many as the processor can wait for at a time, about.
@@ -325,6 +326,13 @@ fn change_key(
             store.set(db, key, NewValue::Bytes(value), expiry, now)?;
             if *modified {
                 store.mark_modified(db, key);
+            }
+        }
+        Record::Renamed { from, .. } => {
+            let from = store.hasher().key(from);
+            let is_valid = from.at.slot == key.at.slot && from.bytes != key.bytes;
+            if !is_valid || !store.transfer((db, from), (db, key), Lift::Take, now)? {
+                return Err(RecordError::Malformed { kind: RENAMED }.into());
             }
         }
         Record::Expiry { expires, .. } => {

@@ -38,5 +38,5 @@ pub use part::Part;
 pub(crate) use part::{PartLog, put_string};
 pub(crate) use portion::{Progress, encode_change, encode_portion};
 pub use record::{Record, RecordError, SlotRange, split_records};
-pub use recorder::Recorder;
+pub use recorder::{Recorder, WholeValues};
 pub use replay::{Gap, Replay};

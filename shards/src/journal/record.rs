@@ -97,6 +97,17 @@ pub enum Record<'a> {
         /// The key.
         key: &'a [u8],
     },
+    /// A key has the value and expiry of another key of its slot, which has gone.
+    Renamed {
+        /// Where.
+        db: DbId,
+        /// The slot of both keys.
+        slot: SlotId,
+        /// The new name.
+        key: &'a [u8],
+        /// The old name.
+        from: &'a [u8],
+    },
     /// A key expires at another time, or no more.
     Expiry {
         /// Where.
@@ -170,10 +181,13 @@ mod kind {
     pub(super) const REMOVED: u8 = 17;
     pub(super) const EXPIRY: u8 = 18;
     pub(super) const WRITTEN: u8 = 19;
+    pub(super) const RENAMED: u8 = 20;
 }
 
 /// The kind of [`Record::Written`].
 pub(super) const WRITTEN: u8 = kind::WRITTEN;
+/// The kind of [`Record::Renamed`].
+pub(super) const RENAMED: u8 = kind::RENAMED;
 
 const TYPE_STRING: u8 = 0;
 /// Types of collections, by their numbers in files.
@@ -302,6 +316,12 @@ impl<'a> Record<'a> {
                 head(out, kind::REMOVED, *db, *slot, key.len());
                 out.extend_from_slice(key);
             }
+            Self::Renamed { db, slot, key, from } => {
+                head(out, kind::RENAMED, *db, *slot, 4 + key.len() + from.len());
+                out.extend_from_slice(&(key.len() as u32).to_le_bytes());
+                out.extend_from_slice(key);
+                out.extend_from_slice(from);
+            }
             Self::Expiry { db, slot, key, expires } => {
                 head(out, kind::EXPIRY, *db, *slot, 8 + key.len());
                 out.extend_from_slice(&expires.map_or(0, |at| at.0.max(1)).to_le_bytes());
@@ -350,6 +370,7 @@ impl<'a> Record<'a> {
             | Self::Collection { db, slot, key, .. }
             | Self::Part { db, slot, key, .. }
             | Self::Removed { db, slot, key }
+            | Self::Renamed { db, slot, key, .. }
             | Self::Expiry { db, slot, key, .. }
             | Self::Written { db, slot, key, .. } => Some((*db, *slot, key)),
         }
@@ -363,6 +384,7 @@ impl<'a> Record<'a> {
             | Self::Collection { slot, .. }
             | Self::Part { slot, .. }
             | Self::Removed { slot, .. }
+            | Self::Renamed { slot, .. }
             | Self::Expiry { slot, .. }
             | Self::Written { slot, .. } => *slot..=*slot,
         }
@@ -418,6 +440,10 @@ fn decode(kind: u8, db: DbId, slot: SlotId, body: &[u8]) -> Result<Record<'_>, R
         }),
         kind::SET => return set(db, slot, body),
         kind::REMOVED => return Ok(Record::Removed { db, slot, key: body.0 }),
+        kind::RENAMED => body
+            .u32()
+            .and_then(|key_len| body.take(key_len as usize))
+            .map(|key| Record::Renamed { db, slot, key, from: std::mem::take(&mut body.0) }),
         kind::EXPIRY => body.u64().map(|at| {
             let expires = (at != 0).then_some(UnixMs(at));
             Record::Expiry { db, slot, key: std::mem::take(&mut body.0), expires }

@@ -7,6 +7,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::sync::Arc;
+
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::lock_table::{LockRequest, OpId};
 use crate::persistence::{Changes, Persistence};
@@ -29,7 +31,15 @@ pub struct Recorder {
     changes: Changes,
     /// Collections that a snapshot is writing down.
     followed: Option<Box<FollowedKeys>>,
+    whole_values: WholeValues,
 }
+
+/// While this guard exists, RENAME journals the whole value instead of a [`Record::Renamed`].
+///
+/// That record can only be loaded if the snapshot has both keys from the same side of it. A guard is
+/// therefore needed whenever a snapshot of any node that loads these records may be within a slot.
+#[derive(Clone, Debug, Default)]
+pub struct WholeValues(Arc<()>);
 
 impl Recorder {
     /// The recorder of a shard.
@@ -41,6 +51,7 @@ impl Recorder {
             lender: BlobExports::new(shard),
             changes: Changes::default(),
             followed: None,
+            whole_values: WholeValues::default(),
         }
     }
 
@@ -137,6 +148,16 @@ impl Recorder {
     /// The snapshot has all of them.
     pub(crate) fn unfollow(&mut self) {
         self.followed = None;
+    }
+
+    /// Makes RENAME journal whole values until the guard is dropped.
+    pub fn require_whole_values(&self) -> WholeValues {
+        self.whole_values.clone()
+    }
+
+    /// Whether a [`Record::Renamed`] may be written.
+    pub(crate) fn accepts_renames(&self) -> bool {
+        Arc::strong_count(&self.whole_values.0) == 1
     }
 
     /// How much of this turn has been written down.

@@ -61,7 +61,9 @@ fn long_commands_are_those_that_walk_over_keys_or_wait() {
         "bzpopmin",
         "keys",
         "scan",
+        "cl.export",
         "save",
+        "sync",
         "cluster"
     ]));
 }

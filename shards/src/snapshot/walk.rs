@@ -9,7 +9,7 @@
 use std::ops::RangeInclusive;
 
 use crate::ids::SlotId;
-use crate::journal::{Position, Recorder};
+use crate::journal::{Position, Recorder, WholeValues};
 use crate::store::{ScanCursor, Store};
 
 use super::large::LargePlace;
@@ -39,6 +39,8 @@ pub struct Walk {
     weights: Vec<(ScanCursor, usize, bool)>,
     /// Large collections that are under way.
     large: Option<LargePlace>,
+    /// Held while only a part of a slot has been taken.
+    within_slot: Option<WholeValues>,
 }
 
 impl Walk {
@@ -52,6 +54,7 @@ impl Walk {
             entries: STEP_ENTRIES,
             weights: Vec::new(),
             large: None,
+            within_slot: None,
         }
     }
 
@@ -67,6 +70,21 @@ impl Walk {
     /// The next slot, when an operation over several shards holds it: what has changed there is not
     /// in the journal yet, and values may be away.
     pub fn step(
+        &mut self,
+        store: &Store,
+        recorder: &mut Recorder,
+        now_at: Position,
+        chunk: &mut Chunk,
+    ) -> Result<(), SlotId> {
+        let outcome = self.take_chunk(store, recorder, now_at, chunk);
+        let is_between_slots =
+            self.next.slot().is_none_or(|slot| self.next == ScanCursor::within(slot, 0, 1));
+        self.within_slot =
+            (self.large.is_some() || !is_between_slots).then(|| recorder.require_whole_values());
+        outcome
+    }
+
+    fn take_chunk(
         &mut self,
         store: &Store,
         recorder: &mut Recorder,

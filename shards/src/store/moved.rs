@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::DbId;
+use crate::journal::Record;
 use crate::time::{Now, UnixMs};
 
 use super::entry::Entry;
@@ -15,6 +16,9 @@ use super::large_values::HeldValue;
 use super::object::Object;
 use super::{BlobSource, Expiry, Key, Kind, OutOfMemory, Store};
 use crate::store::{Blob, BlobBuilder};
+
+/// Values from this size on are not journaled again when they are renamed within their slot.
+const RENAME_RECORD_BYTES: usize = if cfg!(test) { 2 << 10 } else { 1 << 20 };
 
 /// What a key held: enough to put it elsewhere.
 #[derive(Debug)]
@@ -259,16 +263,41 @@ impl Store {
         now: Now,
     ) -> Result<bool, OutOfMemory> {
         let Some(lifted) = self.lift_here(db, from, lift, now)? else { return Ok(false) };
-        if let Err(lifted) = self.put_lifted(to_db, to, lifted, now) {
-            if lift == Lift::Take {
-                self.put_back(db, from, *lifted);
+        let is_rename = lift == Lift::Take && (db, from.at.slot) == (to_db, to.at.slot);
+        let slot = to.at.slot;
+        let by_name = is_rename
+            && lifted.value.bytes() >= RENAME_RECORD_BYTES
+            && self.recorder_of(slot).is_some_and(|recorder| recorder.accepts_renames());
+        let suspended = self.recorder.take_if(|_| by_name);
+        let outcome = self.put_lifted(to_db, to, lifted, now);
+        if outcome.is_ok() && lift == Lift::Take && self.remove(db, from, now) {
+            self.note_moved(from.at.slot, slot);
+        }
+        if let Some(mut recorder) = suspended {
+            if outcome.is_ok() {
+                recorder.record(&Record::Renamed { db, slot, key: to.bytes, from: from.bytes });
             }
-            return Err(OutOfMemory);
+            self.recorder = Some(recorder);
         }
-        if lift == Lift::Take && self.remove(db, from, now) {
-            self.note_moved(from.at.slot, to.at.slot);
+        match outcome {
+            Ok(()) => Ok(true),
+            Err(lifted) => {
+                if lift == Lift::Take {
+                    self.put_back(db, from, *lifted);
+                }
+                Err(OutOfMemory)
+            }
         }
-        Ok(true)
+    }
+}
+
+impl MovedValue {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Bytes(bytes) => bytes.len(),
+            Self::Blob(blob) => blob.len(),
+            Self::Object(object) => object.bytes(),
+        }
     }
 }
 

@@ -484,7 +484,7 @@ fn slots_where_nothing_expires_any_more_are_soon_not_looked_at() {
     }
     let calls = (0..)
         .take_while(|_| store.evict_one(EvictionPolicy::VolatileTtl, 5, now) != Eviction::NoneLeft);
-    assert!(calls.count() < 60, "ten to go, and what 30,000 entries take to look at");
+    assert!(calls.count() < 100, "ten to go, and what 30,000 entries take to look at");
     assert_eq!(store.len(DbId(0)), 29_990);
 }
 

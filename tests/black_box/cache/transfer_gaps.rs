@@ -139,8 +139,7 @@ fn a_source_that_requires_tls_is_read() {
     let (source, target) = (Node::start_with(options), node("1"));
     source.client().call("SET k v");
     let tls_port = port(&source, "resp-tls");
-    let import =
-        ["import", &format!("rediss://localhost:{tls_port}"), "--to", &url(&target, "")];
+    let import = ["import", &format!("rediss://localhost:{tls_port}"), "--to", &url(&target, "")];
     must_fail(&import, "certificate");
     must(&[&import[..], &["--cacert", &authority.file().display().to_string()]].concat());
     assert_eq!(target.client().call("GET k").text(), "v");

@@ -70,7 +70,7 @@ impl Role for Atomic {
     }
 
     fn next(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
-        let [one, two] = ["a", "b"].map(|name| format!("{name}:{}", cx.rng.below(3)));
+        let [one, two] = ["a", "b"].map(|name| format!("short:{name}{}", cx.rng.below(3)));
         match cx.rng.below(12) {
             0 => {
                 let body = format!(

@@ -120,6 +120,11 @@ fn change(store: &mut Store, (what, db, n): (u8, u8, usize)) {
         }
         17 if n.is_multiple_of(4) => store.swap(DbId(0), DbId(1)),
         18 if n.is_multiple_of(8) => store.flush(db),
+        19.. => {
+            let twin = store.hasher().key(b"{key}twin");
+            let (from, to) = if n.is_multiple_of(2) { (key, twin) } else { (twin, key) };
+            store.transfer((db, from), (db, to), crate::store::Lift::Take, NOW).unwrap();
+        }
         _ => {}
     }
 }
@@ -185,7 +190,7 @@ proptest! {
     #[test]
     fn a_restart_finds_collections_as_they_were(
         before in prop::collection::vec((0..14u8, 0..2u8, 0..1000usize), 0..40),
-        during in prop::collection::vec((0..19u8, 0..2u8, 0..1000usize), 0..60),
+        during in prop::collection::vec((0..22u8, 0..2u8, 0..1000usize), 0..60),
         pace in 1..4usize,
     ) {
         let mut shard = Shard::new();
@@ -244,5 +249,20 @@ fn what_changes_while_the_disk_stalls_is_no_long_step() {
         shard.snapshot_step();
     }
     assert!(shard.longest < 64 << 10, "{} bytes in a step", shard.longest);
+    assert_eq!(content(&shard.restart()), content(&shard.store));
+}
+
+#[test]
+fn renaming_a_large_value_journals_only_the_names() {
+    let mut shard = Shard::new();
+    (0..50).for_each(|n| change(&mut shard.store, (12, 0, n * 40)));
+    change(&mut shard.store, (14, 0, 2));
+    shard.end_turn();
+    while !shard.walk.is_done() {
+        shard.snapshot_step();
+    }
+    change(&mut shard.store, (19, 0, 0));
+    shard.end_turn();
+    assert!(shard.journal[1].1.len() < 64, "{} bytes", shard.journal[1].1.len());
     assert_eq!(content(&shard.restart()), content(&shard.store));
 }
