@@ -78,7 +78,9 @@ impl<D: Driver> EventLoop<D> {
         cx.flush_mesh();
         let tick = if loading { NextTick::Idle } else { cx.tick() };
         cx.shard.tell_changes();
-        cx.shard.publish_memory_usage(); // expiry may have made room for other shards
+        if cx.shard.settings.maxmemory > 0 {
+            cx.shard.publish_memory_usage(); // expiry may have made room for other shards
+        }
         cx.shard.measure(cx.now, traffic);
         // What has expired is a change like any other.
         let step = snapshot.map(|_| cx.driver.cpu_time());

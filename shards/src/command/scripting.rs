@@ -79,7 +79,8 @@ fn learn(shard: &mut Shard, text: &[u8], stays: bool) -> Result<Arc<Script>, Com
 pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
     let no_room = !shard.has_room(now);
     let no_writes = no_writes(shard);
-    ScriptContext { scripts: &shard.scripts, no_room, no_writes, max_memory: max_memory(shard) }
+    let max_memory = max_memory(shard, shard.node_memory_estimate());
+    ScriptContext { scripts: &shard.scripts, no_room, no_writes, max_memory }
 }
 
 impl Shard {
@@ -98,21 +99,21 @@ fn no_writes(shard: &Shard) -> Option<&'static str> {
     }
 }
 
-/// Bytes that a script may allocate. The limit grows with the data, because a script that runs out of
-/// memory between taking elements and storing them would lose them.
-fn max_memory(shard: &Shard) -> usize {
+/// Bytes that a script may allocate if its shards store `data_bytes`. The limit grows with the data,
+/// because running out of memory between taking elements and storing them would lose them.
+fn max_memory(shard: &Shard, data_bytes: u64) -> usize {
     /// Short strings take several times as much memory in Lua as in the store.
     const LUA_OVERHEAD: u64 = 4;
     let limit = match shard.settings.script_memory_limit {
         0 => u64::MAX,
-        base => base.saturating_add(shard.node_memory_estimate() * LUA_OVERHEAD),
+        base => base.saturating_add(data_bytes * LUA_OVERHEAD),
     };
     limit.min(isize::MAX as u64) as usize
 }
 
 /// What holds for a script of this client.
 fn limits_of(shard: &Shard, session: &Session, spec: &CommandSpec, no_room: bool) -> Limits {
-    let (no_writes, max_memory) = (no_writes(shard), max_memory(shard));
+    let (no_writes, max_memory) = (no_writes(shard), max_memory(shard, shard.memory_used() as u64));
     let Session { protocol, db, mode, .. } = *session;
     let read_only = spec.flags.has(Flags::READONLY);
     Limits { protocol, db, mode, read_only, no_room, no_writes, max_memory }

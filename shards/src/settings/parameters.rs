@@ -519,7 +519,7 @@ pub const PARAMETERS: &[Parameter] = &[
             s.script_memory_limit = memory(value)?;
             Ok(())
         },
-        "Memory that a script may use, in addition to four times the memory of all keys. 0 is no limit.",
+        "Memory that a script may use, in addition to four times the memory of the keys on its shards. 0 is no limit.",
     ),
     packing!(
         "set-max-intset-entries",
