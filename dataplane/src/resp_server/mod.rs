@@ -13,11 +13,14 @@
 
 #![forbid(unsafe_code)]
 
+mod backlog;
 mod batch;
 mod blocked;
 mod blocked_across;
 mod conn;
+mod eviction;
 mod execute;
+mod export;
 mod in_flight;
 mod input_buffer;
 mod lifecycle;
@@ -31,6 +34,7 @@ mod pipelines;
 mod pubsub;
 mod receive;
 mod remote;
+mod reservations;
 mod route;
 mod scripts;
 mod timers;
@@ -43,16 +47,16 @@ use shards::blocking::AwaitedKeys;
 use shards::command::{CommandSpec, NodeInfo, lookup};
 use shards::effects::{Slow, Unsubscribed};
 use shards::ids::{ClientId, ShardId};
-use shards::journal::Records;
+
 use shards::lock_table::{LockRequest, OpId};
-use shards::multi_shard::{SendAnswer, SendTask};
+use shards::multi_shard::{SendAnswer, SendTask, TaskAnswer};
 use shards::pause::Pause;
 use shards::pubsub::Publication;
 use shards::reply_queue::Seq;
 use shards::script::Script;
 use shards::settings::Settings;
 use shards::stats::ShardStats;
-use shards::store::BlobSource;
+use shards::store::{BlobSource, DumpChunk, DumpError};
 use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
 
@@ -65,8 +69,10 @@ use batch::Batch;
 use blocked::BlockedClients;
 pub(crate) use blocked::WaitEnd;
 use conn::Conn;
+use eviction::EvictionProgress;
 use in_flight::CrossShard;
 use node_view::Node;
+pub(crate) use reservations::WaiterCounts;
 use scripts::RunningScript;
 use timers::Timer;
 
@@ -115,17 +121,18 @@ pub(crate) struct RespServer {
     dirty: SendList,
     /// Connections with unread bytes that may be parsed.
     waiting: Vec<ConnKey>,
-    /// Connections that have written while the journal was behind.
+    /// Connections that have written while the journal or eviction was behind.
     awaiting_journal: Vec<ConnKey>,
     /// Connections with a long operation.
     long: VecDeque<ConnKey>,
+    /// Connections whose export needs its next chunk.
+    exports: Vec<ConnKey>,
     pool: Pool,
     pending_output: usize,
     paused: usize,
     wheel: TimerWheel<Timer>,
     sweeping: bool,
-    /// Whether more is held than may be, and some of it may go.
-    over_memory: bool,
+    eviction: EvictionProgress,
     /// Clients of the node that wait for keys of this shard.
     blocked: BlockedClients,
     /// Scripts that take more than a turn.
@@ -151,11 +158,17 @@ pub enum Message {
     /// A part of an operation.
     Task(SendTask),
     /// What came of it, and what has changed.
-    Answer(OpId, Vec<SendAnswer>, Records),
+    Answer(OpId, TaskAnswer<SendAnswer>),
     /// A client watches nothing any more.
     ForgetClient(ClientId),
-    /// So many bytes are wanted for another shard's keys.
-    Evict(u64),
+    /// Asks for the next chunk of a client's dump.
+    ReadDump(ConnKey, ClientId),
+    /// The answer to [`Message::ReadDump`].
+    DumpChunk(ConnKey, Result<DumpChunk, DumpError>),
+    /// A client has abandoned its dump.
+    EndDump(ClientId),
+    /// The node is above `maxmemory`, and the receiver has the best keys to evict.
+    Evict,
     /// The wait of a client's command has ended, unless it has been answered.
     EndWait(ConnKey, Seq, WaitEnd),
     /// A client of several homes waits for these keys.
@@ -199,12 +212,13 @@ impl RespServer {
             waiting: Vec::new(),
             awaiting_journal: Vec::new(),
             long: VecDeque::new(),
+            exports: Vec::new(),
             pool: Pool::new(LONGEST_KEPT_BUFFER),
             pending_output: 0,
             paused: 0,
             wheel: TimerWheel::new(now.mono.0),
             sweeping: false,
-            over_memory: false,
+            eviction: EvictionProgress::default(),
             blocked: BlockedClients::new(now),
             scripts: VecDeque::new(),
             pause: None,
