@@ -33,6 +33,7 @@ const CONTROL_PLANE_ORDER: &[&str] = &[
     "table",
     "runtime",
     "peer_services",
+    "instance_guard",
     "names",
     "schedule",
     "resources",

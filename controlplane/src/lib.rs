@@ -13,6 +13,7 @@ mod compiler;
 pub mod configuration;
 mod encoding;
 mod example;
+mod instance_guard;
 pub mod jobs;
 mod load;
 #[doc(hidden)]
@@ -31,7 +32,7 @@ mod short_text;
 pub mod suggest;
 pub mod table;
 
-pub use cluster::Join;
+pub use cluster::{Join, PeerAddress};
 pub use compile::{BackendTls, ListenerCertificate};
 pub use compiler::Compiler;
 pub use example::Example;

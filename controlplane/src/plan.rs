@@ -85,6 +85,21 @@ pub fn plan_delete(compiler: &Compiler, state: &ConfigState, key: &Key) -> Resul
     Ok(Plan { changes, unchanged: Vec::new(), warnings: Vec::new() })
 }
 
+/// Plans the deletion of those of `keys` that exist.
+///
+/// # Errors
+/// When a remaining document refers to one of them.
+pub fn plan_delete_all<'k>(
+    compiler: &Compiler,
+    state: &ConfigState,
+    keys: impl Iterator<Item = &'k Key>,
+) -> Result<Plan, PlanError> {
+    let existing: BTreeSet<&Key> = keys.filter(|key| state.documents().contains(key)).collect();
+    let changes: Vec<_> = existing.into_iter().cloned().map(DocumentChange::delete).collect();
+    check_result(compiler, state, &changes)?;
+    Ok(Plan { changes, unchanged: Vec::new(), warnings: Vec::new() })
+}
+
 /// What it takes to have the documents of an earlier revision, and no others.
 ///
 /// # Errors

@@ -8,6 +8,7 @@
 mod commands;
 mod http1;
 mod manifests;
+mod raft_wire;
 mod rdb;
 mod resp_parser;
 mod schedules;
@@ -16,6 +17,7 @@ mod stored;
 pub use commands::commands;
 pub use http1::{http1_chunked, http1_request, http1_response};
 pub use manifests::manifests;
+pub use raft_wire::raft_wire;
 pub use rdb::rdb_files;
 pub use resp_parser::{requests, resp_parser};
 pub use schedules::schedules;

@@ -93,6 +93,15 @@ fn http1_chunked() {
 }
 
 #[test]
+fn raft_wire() {
+    assert!(
+        corpus("raft_wire").iter().all(|seed| raft::check_round_trips(seed) > 0),
+        "the seeds decode"
+    );
+    replay("raft_wire", corelane_fuzz::raft_wire);
+}
+
+#[test]
 fn schedules() {
     replay("schedules", corelane_fuzz::schedules);
 }

@@ -374,12 +374,15 @@ pub(crate) struct ServeOptions {
     /// sha256: with the hash of a token, or `certificate`. Changes apply at once.
     #[arg(long, help_heading = CONTROL, value_name = "FILE")]
     pub(crate) admin_access: Option<PathBuf>,
-    /// Address for the other nodes of a cluster. Default in a cluster: 0.0.0.0:7900.
-    #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", value_parser = address_as_in("10.0.0.1:7900"))]
-    pub(crate) peer: Option<SocketAddr>,
+    /// IP address or host name, and port, for the other nodes of a cluster. Default in a cluster: 0.0.0.0:7900.
+    #[arg(long, help_heading = CONTROL, value_name = "ADDRESS")]
+    pub(crate) peer: Option<controlplane::PeerAddress>,
     /// Join a cluster with a token from `corelane cluster token`. Later starts of the node do not need it.
     #[arg(long, help_heading = CONTROL, value_name = "TOKEN@HOST:PORT")]
     pub(crate) join: Option<Join>,
+    /// File with the output of `corelane cluster token`. Unlike --join, it hides the token from other users.
+    #[arg(long, help_heading = CONTROL, value_name = "FILE", conflicts_with = "join", value_parser = join_file)]
+    pub(crate) join_file: Option<Join>,
     /// Kernel interface for network I/O.
     #[arg(long, help_heading = CPU, value_enum, default_value_t = DriverFlag::Auto)]
     pub(crate) driver: DriverFlag,
@@ -554,6 +557,11 @@ fn address_as_in(
     move |text| {
         text.parse().map_err(|_| format!("expected an IP address and a port, as in {example}"))
     }
+}
+
+fn join_file(path: &str) -> Result<Join, String> {
+    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    text.trim_start_matches('\u{feff}').split_whitespace().last().unwrap_or_default().parse()
 }
 
 fn dns_server(text: &str) -> Result<SocketAddr, String> {

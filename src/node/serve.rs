@@ -266,7 +266,8 @@ impl ControlSetup {
         stats.load(1, reload::source(self.listed, self.applied.as_ref()));
         stats.set_faults(&self.listeners, &self.certificates);
         let (orders, queue) = self.orders;
-        let peer = PeerOptions { listen: options.peer, join: options.join.clone() };
+        let join = options.join.clone().or_else(|| options.join_file.clone());
+        let peer = PeerOptions { address: options.peer.clone(), join };
         let known = self.applied.clone().unwrap_or_default();
         let revision = known.revision();
         let home = control::home(options, storage.path.clone(), jobs.token.clone());
@@ -278,7 +279,8 @@ impl ControlSetup {
             Arc::new(orders),
             jobs.service.clone(),
         );
-        let plane = Arc::new(plane);
+        let journal = storage.journal.clone();
+        let plane = Arc::new(plane.with_journal(Arc::new(move || journal.failure())));
         let ports = AdminListeners {
             plain: self.admin,
             secure: self.admin_tls.map(|listener| (listener, self.certificates.for_admin())),

@@ -95,6 +95,11 @@ impl JournalView {
         Self { stored, journal: OnceLock::new() }
     }
 
+    /// Why the journal refuses writes, once the keys are loaded.
+    pub(crate) fn failure(&self) -> Option<&'static str> {
+        self.journal.get().and_then(|_| self.fault())
+    }
+
     /// Why it takes none, if it does not.
     pub(crate) fn fault(&self) -> Option<&'static str> {
         match self.journal.get().map(JournalHandle::state) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -16,13 +16,16 @@ use super::heartbeat::{self, Heard};
 use super::log_file::{self, Place};
 use super::log_store::LogStore;
 use super::machine::{self, Machine, StateMachine};
-use super::network::{Dialer, Raft, answer};
+use super::network::{APPEND, Dialer, Raft, SNAPSHOT, answer};
 use super::types::{Command, NodeId, TypeConfig};
 use crate::peer::{CallRefusal, Caller, Endpoint, Service};
+use crate::storage_health::StorageHealth;
 
-/// How long a call may take: well over the slowest sync. openraft's own clock, while it runs, sends heartbeats
-/// this often.
-const HEARTBEAT_MS: u64 = 200;
+/// How long openraft waits for the response to a heartbeat, which limits the round trip between voters.
+/// It must be below the election timeout.
+const HEARTBEAT_MS: u64 = 290;
+/// Timeout for handling a call other than a snapshot, so that a stalled disk does not collect connections.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Followers wait for a random time between both until they want to lead.
 pub(super) const ELECTION_MS: (u64, u64) = (300, 600);
 /// How long a change of members waits for another one, and how often it looks.
@@ -55,7 +58,13 @@ pub struct Group {
     raft: Raft,
     /// Told of each message of the leader.
     heard: Arc<Heard>,
+    log_health: StorageHealth,
+    snapshot_health: StorageHealth,
+    is_removed: OnceLock<IsRemoved>,
 }
+
+/// Tells whether a node was removed from the cluster.
+pub type IsRemoved = Arc<dyn Fn(NodeId) -> bool + Send + Sync>;
 
 /// Why a command has no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,9 +119,10 @@ impl Group {
         std::fs::create_dir_all(&folder).map_err(text)?;
         let (journal, records, _) =
             log_file::open(Place { folder: folder.clone(), directory, salt }).map_err(text)?;
+        let log_health = journal.1.clone();
         let store = LogStore::new(Arc::new(journal), records).map_err(text)?;
         let machine = Machine::open(&folder, machine).map_err(text)?;
-        let log = store.clone();
+        let (log, snapshot_health) = (store.clone(), machine.health.clone());
         let config = Config {
             heartbeat_interval: HEARTBEAT_MS,
             election_timeout_min: ELECTION_MS.0,
@@ -124,13 +134,39 @@ impl Group {
             ..Config::default()
         };
         let config = config.validate().map_err(|error| error.to_string())?;
-        let dialer = Dialer { endpoint, service };
+        let dialer = Dialer { endpoint, service, pools: Default::default() };
         let raft = Raft::new(node, Arc::new(config), dialer, store, machine).await;
         let raft = raft.map_err(|error| error.to_string())?;
         tokio::spawn(keep_short(raft.clone(), log, folder.join(machine::FILE)));
         let heard: Arc<Heard> = Arc::default();
         tokio::spawn(heartbeat::keep(raft.clone(), heard.clone()));
-        Ok(Self { raft, heard })
+        Ok(Self { raft, heard, log_health, snapshot_health, is_removed: OnceLock::new() })
+    }
+
+    /// Rejects the calls of removed nodes, once they have left this group. Only the first call has an effect.
+    pub fn reject_removed(&self, is_removed: IsRemoved) {
+        self.is_removed.get_or_init(|| is_removed);
+    }
+
+    /// Why this node cannot take its full part: the group has stopped, or a write is being retried.
+    pub fn failure(&self) -> Option<String> {
+        let stopped = self.status().failed.map(|why| format!("{why}; restart the node"));
+        stopped.or_else(|| self.log_health.error()).or_else(|| self.snapshot_health.error())
+    }
+
+    /// How long ago this node last knew of a working leader: on the leader since a majority responded,
+    /// elsewhere since the leader's last message.
+    pub fn leaderless_for(&self) -> Duration {
+        use openraft::async_runtime::WatchReceiver;
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        if !metrics.state.is_leader() || metrics.running_state.is_err() {
+            return self.silence();
+        }
+        if metrics.membership_config.membership().voter_ids().all(|voter| voter == metrics.id) {
+            return Duration::ZERO;
+        }
+        metrics.last_quorum_acked.map_or_else(|| self.silence(), |acked| acked.elapsed())
     }
 
     /// Makes this node the first member and the only voter; no change if there are members.
@@ -285,10 +321,26 @@ impl Service for Group {
         body: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>> {
         async move {
-            if caller.node.is_none() {
-                return Err("only members of the cluster may ask for this".into());
+            let node = caller.node.ok_or("only members of the cluster may ask for this")?;
+            // While it is a member of this group, its vote may be needed to remove it.
+            let is_removed = self.is_removed.get().is_some_and(|is_removed| is_removed(node));
+            if is_removed && !self.status().members.contains_key(&node) {
+                return Err(CallRefusal::Removed(format!(
+                    "node {node} was removed from the cluster"
+                )));
             }
-            Ok(answer(&self.raft, &self.heard, call, body).await?)
+            if let Some(error) = self.log_health.error() {
+                if call == APPEND {
+                    self.heard.receive();
+                }
+                return Err(error.into());
+            }
+            let timeout =
+                if call == SNAPSHOT { Duration::from_millis(SNAPSHOT_MS) } else { HANDLER_TIMEOUT };
+            let timeout = timeout + crate::peer::time_for(body.len());
+            let response =
+                tokio::time::timeout(timeout, answer(&self.raft, &self.heard, call, body));
+            Ok(response.await.map_err(|_| "the Raft group does not respond")??)
         }
         .boxed()
     }

@@ -42,8 +42,12 @@ impl Default for Heard {
 impl Heard {
     /// The leader has sent something.
     pub(super) fn receive(&self) {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        self.reset();
         self.message.notify_one();
+    }
+
+    fn reset(&self) {
+        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
     /// Since when it has sent nothing, or since the start.
@@ -65,6 +69,7 @@ pub(super) async fn keep(raft: Raft, heard: Arc<Heard>) {
                 let state = server.borrow_watched().state;
                 if state.is_leader() != leads {
                     leads = !leads;
+                    heard.reset();
                     until = Instant::now() + if leads { Duration::ZERO } else { SILENCE };
                 }
             }

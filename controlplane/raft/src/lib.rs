@@ -18,13 +18,17 @@ mod log_store;
 mod machine;
 mod network;
 pub mod peer;
+mod pool;
+mod storage_health;
 pub mod stored_file;
 mod types;
 mod wire;
 
-pub use group::{Group, GroupStatus, ProposeError, Settings, replay};
+pub use group::{Group, GroupStatus, IsRemoved, ProposeError, Settings, replay};
 pub use machine::StateMachine;
 pub use types::NodeId;
+#[doc(hidden)]
+pub use wire::check_round_trips;
 
 /// Wall-clock time in milliseconds since 1970.
 pub fn now_ms() -> u64 {

@@ -22,6 +22,7 @@ use base::file::{
 use base::time::UnixMs;
 
 use crate::now_ms;
+use crate::storage_health::StorageHealth;
 
 const LOG_TARGET: &str = "controlplane::raft::log_file";
 
@@ -86,7 +87,7 @@ struct Order {
 }
 
 /// The thread's other end. The thread ends when this is gone.
-pub(super) struct FileJournal(flume::Sender<Order>);
+pub(super) struct FileJournal(flume::Sender<Order>, pub(super) StorageHealth);
 
 impl Journal for FileJournal {
     fn append(&self, records: Vec<Record>, done: Option<Done>) {
@@ -116,14 +117,15 @@ pub(super) fn open(place: Place) -> io::Result<(FileJournal, Vec<Record>, JoinHa
     let (segments, records) = Segments::open(place)?;
     let (to, from) = flume::unbounded();
     let thread = std::thread::Builder::new().name("raft-log".into());
-    let thread = thread.spawn(move || write_orders(segments, &from))?;
-    Ok((FileJournal(to), records, thread))
+    let health = StorageHealth::default();
+    let journal = FileJournal(to, health.clone());
+    let thread = thread.spawn(move || write_orders(segments, &from, &health))?;
+    Ok((journal, records, thread))
 }
 
-fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>) {
+fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>, health: &StorageHealth) {
     let (mut records, mut waiting) = (Vec::new(), Vec::new());
-    // After one failed write nobody knows what is on the disk: nothing is accepted any more.
-    let mut failed: Option<io::Error> = None;
+    let name = format!("the Raft log in {}", segments.place.folder.display());
     while let Ok(first) = from.recv() {
         let (mut next, mut bytes) = (Some(first), 0);
         while let Some(order) = next {
@@ -135,21 +137,11 @@ fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>) {
         if waiting.is_empty() {
             continue;
         }
-        if failed.is_none()
-            && let Err(error) = segments.write(&records)
-        {
-            tracing::error!(target: LOG_TARGET, "Raft's log cannot be written, and this node votes no more: {error}");
-            failed = Some(error);
-        }
+        health.retry(&name, || segments.write(&records));
         records.clear();
-        for done in waiting.drain(..) {
-            done(match &failed {
-                None => Ok(()),
-                Some(error) => Err(io::Error::new(error.kind(), error.to_string())),
-            });
-        }
+        waiting.drain(..).for_each(|done| done(Ok(())));
     }
-    if failed.is_none() && !records.is_empty() {
+    if !records.is_empty() {
         // Nobody waits for these; without them a restart has more to do.
         let _ = segments.write(&records);
     }
@@ -172,6 +164,8 @@ struct Segments {
     frame: u64,
     position: Position,
     highest: u64,
+    /// Whether a write to this segment has failed, so that its end is unknown.
+    is_torn: bool,
     closed: VecDeque<Closed>,
     latest: BTreeMap<Kind, Record>,
 }
@@ -195,6 +189,7 @@ impl Segments {
             frame: found.frame,
             position: found.position,
             highest: 0,
+            is_torn: false,
             closed: found.closed,
             latest,
         };
@@ -203,23 +198,26 @@ impl Segments {
         Ok((segments, found.records))
     }
 
-    /// Writes records and waits until they are on the disk.
+    /// Writes records and waits until they are on the disk. After an error it can be called again.
     fn write(&mut self, records: &[Record]) -> io::Result<()> {
         for record in records.iter().filter(|record| record.kind.is_latest_only()) {
             self.latest.insert(record.kind, record.clone());
         }
-        let mut batches = self.batches(records);
-        if self.at + written_bytes(&batches) > self.length {
-            self.closed.push_back(Closed { number: self.number, highest: self.highest });
-            (self.number, self.at, self.highest) = (self.number + 1, BLOCK_BYTES, 0);
-            batches = self.batches(records);
-            self.length = SEGMENT_BYTES.max(BLOCK_BYTES + written_bytes(&batches));
-            let first = (self.frame, self.position);
-            self.file = create(&self.place, self.number, first, self.length)?;
+        let mut batches = self.batches(records, self.at == BLOCK_BYTES);
+        if self.is_torn || self.at + written_bytes(&batches) > self.length {
+            batches = self.batches(records, true);
+            self.rotate(written_bytes(&batches))?;
         }
+        let first = (self.frame, self.position);
         let frames = self.frames(&batches);
-        self.file.write_all_at(&frames, self.at as u64)?;
-        self.file.sync_data()?;
+        let written = self.file.write_all_at(&frames, self.at as u64);
+        if let Err(error) = written.and_then(|()| self.file.sync_data()) {
+            // A second sync would prove nothing. The next segment reuses the frame numbers, which
+            // voids whatever reached this one.
+            (self.frame, self.position) = first;
+            self.is_torn = true;
+            return Err(error);
+        }
         self.at += frames.len();
         let entries = records.iter().filter(|record| record.kind == Kind::Entry);
         self.highest = entries.map(|record| record.index).fold(self.highest, u64::max);
@@ -229,9 +227,22 @@ impl Segments {
         Ok(())
     }
 
-    /// The bytes of records, and where each begins.
-    fn batches(&self, records: &[Record]) -> (Vec<u8>, Vec<usize>) {
-        let is_first = self.at == BLOCK_BYTES;
+    /// Begins a segment with room for `bytes`. An empty segment is replaced, so that retries do not pile up.
+    fn rotate(&mut self, bytes: usize) -> io::Result<()> {
+        let is_empty = self.at == BLOCK_BYTES;
+        let number = self.number + u64::from(!is_empty);
+        let length = SEGMENT_BYTES.max(BLOCK_BYTES + bytes);
+        self.file = create(&self.place, number, (self.frame, self.position), length)?;
+        if !is_empty {
+            self.closed.push_back(Closed { number: self.number, highest: self.highest });
+        }
+        (self.number, self.at, self.length) = (number, BLOCK_BYTES, length);
+        (self.highest, self.is_torn) = (0, false);
+        Ok(())
+    }
+
+    /// The bytes of records, and where each begins. The first write of a segment repeats the latest vote.
+    fn batches(&self, records: &[Record], is_first: bool) -> (Vec<u8>, Vec<usize>) {
         let latest = self.latest.values().filter(|_| is_first);
         let others = records.iter().filter(|record| !is_first || !record.kind.is_latest_only());
         let (mut bytes, mut starts) = (Vec::new(), Vec::new());
@@ -403,9 +414,11 @@ fn create(
     let mut options = OpenOptions::new();
     let file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     let zeros = vec![0; 1 << 20];
-    for at in (0..length).step_by(zeros.len()) {
-        file.write_all_at(&zeros[..zeros.len().min(length - at)], at as u64)?;
-    }
+    let mut offsets = (0..length).step_by(zeros.len());
+    let filled = offsets
+        .try_for_each(|at| file.write_all_at(&zeros[..zeros.len().min(length - at)], at as u64));
+    // A partial file would hold the last free space of a full disk.
+    filled.inspect_err(|_| drop(std::fs::remove_file(&new)))?;
     let header = FileHeader {
         kind: FileKind::Raft,
         node: NodeId(place.directory),

@@ -10,6 +10,7 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
 use super::types::{Answer, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire::Wire;
+use crate::storage_health::StorageHealth;
 use crate::stored_file;
 
 /// The snapshot's file in the group's folder.
@@ -43,6 +44,10 @@ struct State {
 pub(super) struct Machine {
     state: Arc<Mutex<State>>,
     file: PathBuf,
+    /// The last entry of the snapshot in `file`. Locked while the file is written, because openraft
+    /// builds and installs snapshots concurrently.
+    saved: Arc<Mutex<Option<LogId>>>,
+    pub(super) health: StorageHealth,
 }
 
 impl Machine {
@@ -52,7 +57,12 @@ impl Machine {
     /// When the snapshot cannot be read.
     pub(super) fn open(folder: &Path, machine: Box<dyn StateMachine>) -> io::Result<Self> {
         let state = State { meta: SnapshotMeta::default(), machine };
-        let opened = Self { state: Arc::new(Mutex::new(state)), file: folder.join(FILE) };
+        let opened = Self {
+            state: Arc::new(Mutex::new(state)),
+            file: folder.join(FILE),
+            saved: Arc::default(),
+            health: StorageHealth::default(),
+        };
         if let Some(snapshot) = opened.load()? {
             opened.restore(&snapshot)?;
         }
@@ -63,7 +73,7 @@ impl Machine {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn load(&self) -> io::Result<Option<Snapshot>> {
+    pub(super) fn load(&self) -> io::Result<Option<Snapshot>> {
         let read = stored_file::read_bytes(&self.file, FILE);
         let Some(mut bytes) = read.map_err(|error| invalid(error.to_string()))? else {
             return Ok(None);
@@ -76,12 +86,20 @@ impl Machine {
         Ok(Some(Snapshot { meta, snapshot: bytes }))
     }
 
-    fn save(&self, snapshot: &Snapshot) -> io::Result<()> {
+    /// Stores a snapshot unless a newer one is stored. Blocks until the disk accepts it.
+    pub(super) fn save(&self, snapshot: &Snapshot) {
         let write = |to: &mut dyn io::Write| {
             to.write_all(&snapshot.meta.to_bytes())?;
             to.write_all(&snapshot.snapshot)
         };
-        stored_file::prepare_with(&self.file, FILE, write)?.commit()
+        self.health.retry(&self.file.display().to_string(), || {
+            let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+            if *saved <= snapshot.meta.last_log_id {
+                stored_file::prepare_with(&self.file, FILE, write)?.commit()?;
+                *saved = snapshot.meta.last_log_id;
+            }
+            Ok(())
+        });
     }
 
     /// Carries out what comes after the snapshot.
@@ -129,7 +147,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
         // Heartbeats go on meanwhile.
         let built = tokio::task::spawn_blocking(move || {
             let snapshot = Snapshot { meta, snapshot: write() };
-            machine.save(&snapshot)?;
+            machine.save(&snapshot);
             io::Result::Ok(snapshot)
         });
         built.await?
@@ -173,7 +191,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let snapshot = Snapshot { meta: meta.clone(), snapshot: data };
         let machine = self.clone();
         let installed = tokio::task::spawn_blocking(move || {
-            machine.save(&snapshot)?;
+            machine.save(&snapshot);
             machine.restore(&snapshot)
         });
         installed.await?

@@ -1,8 +1,8 @@
 //! openraft's calls to other nodes, and theirs to this one.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory};
@@ -16,14 +16,15 @@ use super::heartbeat::Heard;
 use super::machine::Machine;
 use super::types::{NodeId, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use super::wire::Wire;
-use crate::peer::{Endpoint, Peer};
+use crate::peer::Endpoint;
+use crate::pool::Pool;
 
 pub(super) type Raft = openraft::Raft<TypeConfig, Machine>;
 
-const APPEND: u8 = 1;
+pub(super) const APPEND: u8 = 1;
 const VOTE: u8 = 2;
 const PRE_VOTE: u8 = 3;
-const SNAPSHOT: u8 = 4;
+pub(super) const SNAPSHOT: u8 = 4;
 const TRANSFER: u8 = 5;
 
 /// Reaches the same group on other nodes.
@@ -31,36 +32,37 @@ pub(super) struct Dialer {
     pub(super) endpoint: Arc<Endpoint>,
     /// The group's number among a node's services.
     pub(super) service: u8,
+    pub(super) pools: HashMap<NodeId, Arc<Pool>>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Dialer {
     type Network = Member;
 
     async fn new_client(&mut self, id: NodeId, node: &BasicNode) -> Member {
-        Member { peer: Peer::new(self.endpoint.clone(), id, &node.addr), service: self.service }
+        let pool = self.pools.remove(&id).filter(|pool| pool.address == node.addr);
+        let pool = pool.unwrap_or_else(|| {
+            Arc::new(Pool::new(self.endpoint.clone(), id, &node.addr, self.service))
+        });
+        self.pools.insert(id, pool.clone());
+        Member(pool)
     }
 }
 
 /// Another member of the group.
-pub(super) struct Member {
-    peer: Peer,
-    service: u8,
+pub(super) struct Member(Arc<Pool>);
+
+fn decode_response<A: Wire>(response: io::Result<Vec<u8>>) -> io::Result<A> {
+    let unknown = || io::Error::new(io::ErrorKind::InvalidData, "an answer does not decode");
+    A::from_bytes(&response?).ok_or_else(unknown)
 }
 
 impl Member {
-    async fn call<A: Wire>(&mut self, call: u8, body: &[u8], limit: Duration) -> io::Result<A> {
-        let answer = self.peer.call(self.service, call, body, limit).await?;
-        let unknown = || io::Error::new(io::ErrorKind::InvalidData, "an answer does not decode");
-        A::from_bytes(&answer).ok_or_else(unknown)
-    }
-
     async fn ask<A: Wire>(
         &mut self,
         call: u8,
         request: &impl Wire,
-        option: &RPCOption,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let answer = self.call(call, &request.to_bytes(), option.soft_ttl()).await;
+        let answer = decode_response(self.0.call(call, request.to_bytes()).await);
         answer.map_err(|error| match error.kind() {
             // After `Unreachable` nothing is sent for a while; a slow answer is waited for again.
             io::ErrorKind::TimedOut => RPCError::Network(NetworkError::new(&error)),
@@ -75,26 +77,26 @@ impl RaftNetworkV2<TypeConfig> for Member {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(APPEND, &request, &option).await
+        self.ask(APPEND, &request).await
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(VOTE, &request, &option).await
+        self.ask(VOTE, &request).await
     }
 
     /// Without this a node that was cut off would depose a good leader when it comes back.
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(PRE_VOTE, &request, &option).await
+        self.ask(PRE_VOTE, &request).await
     }
 
     async fn full_snapshot(
@@ -109,8 +111,8 @@ impl RaftNetworkV2<TypeConfig> for Member {
         body.extend_from_slice(&snapshot.snapshot);
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            answer = self.call(SNAPSHOT, &body, option.soft_ttl()) => {
-                answer.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))
+            answer = self.0.call_within(SNAPSHOT, &body, option.soft_ttl()) => {
+                decode_response(answer).map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))
             }
         }
     }
@@ -118,10 +120,9 @@ impl RaftNetworkV2<TypeConfig> for Member {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let body = request.to_bytes();
-        let answer = self.peer.call(self.service, TRANSFER, &body, option.soft_ttl()).await;
+        let answer = self.0.call(TRANSFER, request.to_bytes()).await;
         answer.map(|_| Ok(())).map_err(|error| Unreachable::new(&error).into())
     }
 }

@@ -83,8 +83,10 @@ pub fn prepare_with(
     (&file).write_all(head(0, 0).as_bytes())?;
     // JSON comes in pieces of some bytes, and a checksum of each would take longer than the JSON.
     let mut body = BufWriter::with_capacity(BUFFER, Body { to: &file, sum: 0, length: 0 });
-    write(&mut body)?;
-    body.flush()?;
+    // A partial file would hold the last free space of a full disk.
+    write(&mut body)
+        .and_then(|()| body.flush())
+        .inspect_err(|_| drop(std::fs::remove_file(&new)))?;
     let Body { sum, length, .. } = *body.get_ref();
     file.write_all_at(head(sum, length).as_bytes(), 0)?;
     file.sync_all()?;

@@ -148,3 +148,50 @@ fn old_segments_go_and_the_newest_vote_stays() {
     assert_eq!(segments(), 1);
     assert!(read(&folder.0).unwrap().contains(&vote));
 }
+
+#[test]
+fn a_failed_write_is_reported_and_retried() {
+    let folder = Folder::new();
+    let (journal, _, thread) = log_file::open(place(&folder.0)).unwrap();
+    // The entry needs a new segment, which cannot be created while a directory has its name.
+    let obstacle = folder.0.join("0000000001.new");
+    std::fs::create_dir(&obstacle).unwrap();
+    let large = Record { body: vec![1; 9 << 20], ..entry(1) };
+    let (tell, told) = std::sync::mpsc::channel();
+    let done = Box::new(move |written| tell.send(written).unwrap());
+    log_file::Journal::append(&journal, vec![large.clone()], Some(done));
+    while journal.1.error().is_none() {
+        assert!(told.try_recv().is_err(), "the entry is not acknowledged");
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
+    std::fs::remove_dir(obstacle).unwrap();
+    told.recv().unwrap().unwrap();
+    assert_eq!(journal.1.error(), None);
+    drop(journal);
+    thread.join().unwrap();
+    assert_eq!(read(&folder.0).unwrap(), [large]);
+}
+
+#[test]
+fn an_older_snapshot_never_replaces_a_newer_one() {
+    use openraft::vote::leader_id_std::CommittedLeaderId;
+
+    use super::types::{LogId, Snapshot, SnapshotMeta};
+    let folder = Folder::new();
+    let machine = Machine::open(&folder.0, Box::new(Memory::default())).unwrap();
+    let snapshot = |index: u64| {
+        let last_log_id = Some(LogId { leader_id: CommittedLeaderId { term: 1 }, index });
+        Snapshot {
+            meta: SnapshotMeta { last_log_id, ..SnapshotMeta::default() },
+            snapshot: vec![index as u8; 1 << 20],
+        }
+    };
+    std::thread::scope(|scope| {
+        for index in [9, 3, 7, 1] {
+            let (machine, snapshot) = (&machine, snapshot(index));
+            scope.spawn(move || machine.save(&snapshot));
+        }
+    });
+    machine.save(&snapshot(5));
+    assert!(machine.load().unwrap().unwrap().snapshot == snapshot(9).snapshot);
+}

@@ -220,3 +220,28 @@ impl Wire for TransferLeaderRequest<TypeConfig> {
         Some(Self::new(Wire::take(bytes)?, Wire::take(bytes)?, Wire::take(bytes)?))
     }
 }
+
+/// For fuzzing: decodes `bytes` as every message and record, and returns how many types accept them.
+///
+/// # Panics
+/// When a decoded value does not survive encoding and decoding.
+pub fn check_round_trips(bytes: &[u8]) -> usize {
+    fn check<T: Wire>(bytes: &[u8]) -> bool {
+        let Some(value) = T::take(&mut &*bytes) else { return false };
+        let encoded = value.to_bytes();
+        assert!(encoded.len() <= bytes.len(), "decoding must not invent data");
+        assert_eq!(T::from_bytes(&encoded).map(|again| again.to_bytes()), Some(encoded));
+        true
+    }
+    let checks = [
+        check::<AppendEntriesRequest<TypeConfig>>,
+        check::<AppendEntriesResponse<TypeConfig>>,
+        check::<VoteRequest<TypeConfig>>,
+        check::<VoteResponse<TypeConfig>>,
+        check::<SnapshotResponse<TypeConfig>>,
+        check::<TransferLeaderRequest<TypeConfig>>,
+        check::<SnapshotMeta>,
+        check::<Entry>,
+    ];
+    checks.iter().filter(|check| check(bytes)).count()
+}

@@ -3,13 +3,17 @@
 //! On the plain port, which is on loopback, reading is free. On the one with TLS everything but health
 //! checks needs a role. What a request needs beside that is for its handler to say.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, Request, State};
+use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use axum::serve::IncomingStream;
+use tokio::net::TcpListener;
 
 use super::access::{Access, Role};
 use crate::api::{Refusal, USER_HEADER};
@@ -26,6 +30,12 @@ pub(crate) struct Remote {
     pub(super) address: SocketAddr,
     /// Names in the certificate that was shown; none where TLS is not spoken.
     pub(super) names: Option<Arc<[String]>>,
+}
+
+impl Connected<IncomingStream<'_, TcpListener>> for Remote {
+    fn connect_info(stream: IncomingStream<'_, TcpListener>) -> Self {
+        Self { address: *stream.remote_addr(), names: None }
+    }
 }
 
 /// Who has sent a request.
@@ -51,13 +61,10 @@ pub(super) async fn admit(
     next: Next,
 ) -> Response {
     let visitor = identify(&access, &remote, request.headers());
-    let is_open = remote.names.is_none() || HEALTH.contains(&request.uri().path());
-    if visitor.role.is_none() && !is_open {
-        let message = "this port needs a client certificate or the header `Authorization: Bearer \
-            TOKEN` of a user in the file of --admin-access";
-        let refusal = Refusal { message: message.into(), errors: Vec::new() };
-        return (StatusCode::UNAUTHORIZED, axum_json(&refusal)).into_response();
-    }
+    let (is_anonymous, is_remote) = (visitor.role.is_none(), remote.names.is_some());
+    let rejection = Some(&request)
+        .filter(|_| is_anonymous)
+        .and_then(|request| reject_anonymous(request, is_remote));
     // Handlers of jobs know the node's own token alone.
     if visitor.role >= Some(Role::Write)
         && let Some(own) = access.own()
@@ -66,7 +73,42 @@ pub(super) async fn admit(
         request.headers_mut().insert(header::AUTHORIZATION, value);
     }
     request.extensions_mut().insert(visitor);
-    next.run(request).await
+    let mut response = match rejection {
+        Some((status, message)) => {
+            (status, axum_json(&Refusal { message: message.into(), errors: Vec::new() }))
+                .into_response()
+        }
+        None => next.run(request).await,
+    };
+    if is_anonymous && is_remote {
+        // Strangers must not hold the limited connections.
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
+}
+
+/// Why a request without credentials is rejected, if it is.
+fn reject_anonymous(request: &Request, is_remote: bool) -> Option<(StatusCode, &'static str)> {
+    if HEALTH.contains(&request.uri().path()) {
+        return None;
+    }
+    if is_remote {
+        let message = "this port needs a client certificate or the header `Authorization: Bearer \
+            TOKEN` of a user in the file of --admin-access";
+        return Some((StatusCode::UNAUTHORIZED, message));
+    }
+    let message = "without a token, the header Host must be localhost or an IP address";
+    let mut hosts = request.headers().get_all(header::HOST).iter();
+    (!hosts.all(|host| is_safe_host(host.as_bytes()))).then_some((StatusCode::FORBIDDEN, message))
+}
+
+/// Whether a web page cannot point this `Host` at loopback by DNS rebinding (RFC 9110, section 7.4).
+fn is_safe_host(host: &[u8]) -> bool {
+    let Ok(authority) = Authority::try_from(host) else { return false };
+    let host = authority.host().trim_end_matches('.').to_ascii_lowercase();
+    host == "localhost"
+        || host.ends_with(".localhost")
+        || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
 fn axum_json(refusal: &Refusal) -> ([(header::HeaderName, &'static str); 1], String) {
@@ -85,4 +127,26 @@ fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
         name += &format!(" ({user})");
     }
     Visitor { writer: Writer { name, from: remote.address.ip().to_string() }, role }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn anonymous_requests_need_a_host_that_cannot_be_rebound() {
+        let status = |path: &str, host: &str| {
+            let request = Request::get(path).header("host", host).body(axum::body::Body::empty());
+            reject_anonymous(&request.unwrap(), false).map(|(status, _)| status.as_u16())
+        };
+        for host in ["127.0.0.1:9901", "LocalHost:9901", "localhost.", "[::1]:9901", "a.localhost"]
+        {
+            assert_eq!(status("/config", host), None, "{host}");
+        }
+        for host in ["other.example", "localhost.example:9901", "127.0.0.1.example", "mylocalhost"]
+        {
+            assert_eq!(status("/config", host), Some(403), "{host}");
+            assert_eq!(status("/readyz", host), None, "{host}");
+        }
+    }
 }

@@ -48,9 +48,13 @@ pub fn router(jobs: &JobService, token: Option<AdminToken>) -> Router {
 
 async fn list(State(api): State<Arc<Api>>, Query(query): Query<JobQuery>) -> Response {
     let token_file = api.token.as_ref().map(|token| token.file().display().to_string());
-    let list = JobList { token_file, jobs: Vec::new() };
+    let list = JobList { token_file, stale: None, jobs: Vec::new() };
     if let Some(job) = query.job {
-        return answered(api.jobs.one_job(&job).await.map(|jobs| JobList { jobs, ..list }));
+        return answered(api.jobs.one_job(&job).await.map(|jobs| JobList {
+            jobs,
+            stale: api.jobs.staleness(),
+            ..list
+        }));
     }
     match api.jobs.all_jobs(&list).await {
         Ok(text) => ([(header::CONTENT_TYPE, "application/json")], text).into_response(),
@@ -59,7 +63,9 @@ async fn list(State(api): State<Arc<Api>>, Query(query): Query<JobQuery>) -> Res
 }
 
 async fn runs(State(api): State<Arc<Api>>, Query(query): Query<JobQuery>) -> Response {
-    answered(api.jobs.runs(query.job).await.map(|runs| RunList { runs }))
+    answered(
+        api.jobs.runs(query.job).await.map(|runs| RunList { runs, stale: api.jobs.staleness() }),
+    )
 }
 
 async fn workers(State(api): State<Arc<Api>>) -> Response {

@@ -5,6 +5,7 @@
 
 mod access;
 mod api;
+mod control_metrics;
 pub mod exposition;
 mod gate;
 mod jobs;
@@ -27,7 +28,6 @@ pub use access::{Access, Role};
 use gate::{Remote, Visitor};
 pub use jobs::router as jobs_router;
 use loaded::RouteList;
-use secure::SecureListener;
 pub use secure::TlsSource;
 
 use crate::service::{ControlPlane, LoadedDocuments};
@@ -81,17 +81,21 @@ pub fn spawn(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new().name("admin".into()).spawn(move || {
         let api = source.api().layer(Extension(control.clone()));
-        let all = router(source.clone()).merge(api).merge(api::router(control));
+        let all = router(source.clone(), control.clone()).merge(api).merge(api::router(control));
         let all = all.layer(from_fn_with_state(Arc::new(access), gate::admit));
-        let all = all.into_make_service_with_connect_info::<Remote>();
         let open = tokio::net::TcpListener::from_std;
         let served = runtime.block_on(async {
             if let Some((listener, tls)) = secure {
-                let listener = SecureListener::new(open(listener)?, tls)?;
-                tokio::spawn(axum::serve(listener, all.clone()).into_future());
+                tokio::spawn(secure::serve(open(listener)?, tls, all.clone()));
             }
             match plain {
-                Some(listener) => axum::serve(open(listener)?, all).await,
+                Some(listener) => {
+                    axum::serve(
+                        open(listener)?,
+                        all.into_make_service_with_connect_info::<Remote>(),
+                    )
+                    .await
+                }
                 None => std::future::pending().await,
             }
         });
@@ -100,7 +104,7 @@ pub fn spawn(
     Ok(())
 }
 
-fn router(source: Arc<dyn Source>) -> Router {
+fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
     let (ready, cache, loaded) = (source.clone(), source.clone(), source.clone());
     Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
@@ -128,7 +132,7 @@ fn router(source: Arc<dyn Source>) -> Router {
             "/metrics",
             get(move || async move {
                 let kind = [(header::CONTENT_TYPE, exposition::CONTENT_TYPE)];
-                (kind, source.metrics()).into_response()
+                (kind, source.metrics() + &control_metrics::render(&control)).into_response()
             }),
         )
         .merge(loaded::router(loaded))

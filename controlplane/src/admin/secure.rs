@@ -1,77 +1,73 @@
 //! The admin port with TLS, for other machines.
 //!
-//! Owns how many strangers may be connected at a time, and how long a handshake may take.
+//! Limits the number of connections, and how long one may stay open without sending a request.
 
 use std::io;
-use std::pin::Pin;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::extract::connect_info::Connected;
-use axum::serve::{IncomingStream, Listener};
+use axum::extract::ConnectInfo;
+use axum::{Extension, Router};
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::gate::Remote;
 
-/// Connections at a time, those included that have not shown who they are.
-const MOST_CONNECTIONS: usize = 256;
-/// How long a handshake may take.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// How long to rest when no connection can be accepted.
-const REST: Duration = Duration::from_millis(100);
+/// Open connections, including unauthenticated ones.
+const MAX_CONNECTIONS: usize = 256;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for the whole head of the next request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// What clients are offered now; none while there is no certificate.
 pub type TlsSource = Arc<dyn Fn() -> Option<Arc<ServerConfig>> + Send + Sync>;
 
-/// A connection that has its place among all.
-pub(super) struct Secured {
-    stream: TlsStream<TcpStream>,
-    _place: OwnedSemaphorePermit,
-}
-
-/// Connections whose handshakes are done, in that order.
-pub(super) struct SecureListener {
-    done: mpsc::Receiver<(Secured, Remote)>,
-    address: Remote,
-}
-
-impl SecureListener {
-    /// Accepts on the current runtime for as long as that lives.
-    pub(super) fn new(listener: TcpListener, tls: TlsSource) -> io::Result<Self> {
-        let address = Remote { address: listener.local_addr()?, names: None };
-        let (tell, done) = mpsc::channel(1);
-        tokio::spawn(accept(listener, tls, tell));
-        Ok(Self { done, address })
-    }
-}
-
-async fn accept(listener: TcpListener, tls: TlsSource, tell: mpsc::Sender<(Secured, Remote)>) {
-    let room = Arc::new(Semaphore::new(MOST_CONNECTIONS));
+/// Serves `router` for as long as the runtime lives.
+pub(super) async fn serve(listener: TcpListener, tls: TlsSource, router: Router) {
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        let Ok(place) = room.clone().acquire_owned().await else { return };
+        let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let (stream, address) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "the admin port accepts no connection");
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
-        let (tell, config) = (tell.clone(), tls());
+        let Some(config) = tls() else { continue };
+        let router = router.clone();
         tokio::spawn(async move {
-            let Some(config) = config else { return };
-            let shaken = tokio::time::timeout(PATIENCE, TlsAcceptor::from(config).accept(stream));
-            let Ok(Ok(stream)) = shaken.await else { return };
-            let names = Some(names(&stream).into());
-            let _ = tell.send((Secured { stream, _place: place }, Remote { address, names })).await;
+            if let Err(error) = serve_connection(stream, address, config, router).await {
+                tracing::debug!(%error, %address, "a connection to the admin port has ended");
+            }
+            drop(permit);
         });
     }
+}
+
+async fn serve_connection(
+    stream: TcpStream,
+    address: SocketAddr,
+    config: Arc<ServerConfig>,
+    router: Router,
+) -> io::Result<()> {
+    raft::peer::enable_keepalive(&stream)?;
+    let handshake = TlsAcceptor::from(config).accept(stream);
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+    let remote = Remote { address, names: Some(names(&stream).into()) };
+    let service = TowerToHyperService::new(router.layer(Extension(ConnectInfo(remote))));
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
+    http.serve_connection(TokioIo::new(stream), service).await.map_err(io::Error::other)
 }
 
 /// Names of the client's certificate, if it has shown one.
@@ -83,60 +79,4 @@ fn names(stream: &TlsStream<TcpStream>) -> Vec<String> {
     };
     let names = certificate.valid_dns_names().chain(certificate.valid_uri_names());
     names.map(str::to_owned).collect()
-}
-
-impl Listener for SecureListener {
-    type Io = Secured;
-    type Addr = Remote;
-
-    async fn accept(&mut self) -> (Secured, Remote) {
-        match self.done.recv().await {
-            Some(accepted) => accepted,
-            None => std::future::pending().await, // the runtime ends
-        }
-    }
-
-    fn local_addr(&self) -> io::Result<Remote> {
-        Ok(self.address.clone())
-    }
-}
-
-impl Connected<IncomingStream<'_, SecureListener>> for Remote {
-    fn connect_info(stream: IncomingStream<'_, SecureListener>) -> Self {
-        stream.remote_addr().clone()
-    }
-}
-
-impl Connected<IncomingStream<'_, TcpListener>> for Remote {
-    fn connect_info(stream: IncomingStream<'_, TcpListener>) -> Self {
-        Self { address: *stream.remote_addr(), names: None }
-    }
-}
-
-impl AsyncRead for Secured {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Secured {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
-    }
 }

@@ -39,6 +39,9 @@ pub struct DeleteRequest {
     /// Which document.
     #[serde(flatten)]
     pub key: Key,
+    /// More documents to delete in the same revision. Of several documents, missing ones are skipped.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<Key>,
     /// Only say whether it could be.
     #[serde(default)]
     pub dry_run: bool,
@@ -259,4 +262,16 @@ pub struct Status {
     pub stale: Option<String>,
     /// This node and the others.
     pub nodes: Vec<NodeStatus>,
+    /// The Raft group of jobs; none without a cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scheduler: Option<SchedulerStatus>,
+}
+
+/// The Raft group of jobs. Its leader schedules.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SchedulerStatus {
+    /// The leader; none without a quorum.
+    pub node: Option<u64>,
+    /// The voters of the group.
+    pub voters: Vec<u64>,
 }

@@ -27,6 +27,9 @@ pub(crate) struct Saved {
     /// The last change of whom the cluster trusts that it has followed.
     #[serde(default)]
     pub(crate) trust: u64,
+    /// The host name in `--peer`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) host: Option<String>,
 }
 
 /// See the module's text.

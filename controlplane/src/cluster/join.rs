@@ -1,7 +1,7 @@
 //! How a node comes to a cluster: it shows a token, and gets a number and a certificate.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, TcpListener};
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
@@ -13,9 +13,11 @@ use raft::peer::{
 use serde::{Deserialize, Serialize};
 
 use super::NODES;
+use super::advertised;
 use super::files::{Files, Saved};
 use super::machine::{Answer, Command};
 use super::member::{JOIN, Member, lock};
+use crate::configuration::{AuditEntry, Writer};
 
 /// How long the cluster may take to admit a node.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -29,6 +31,13 @@ const HOPS: usize = 4;
 pub struct Join {
     token: JoinToken,
     address: String,
+}
+
+impl Join {
+    /// The address of the node that printed the token.
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
 }
 
 /// A log never has the token.
@@ -61,6 +70,9 @@ pub(super) struct JoinRequest {
     /// The address that others are to use; none for the one that it calls from.
     ip: Option<IpAddr>,
     port: u16,
+    /// The name that others are to use instead of an IP address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    host: Option<String>,
 }
 
 /// What it is told.
@@ -111,9 +123,16 @@ impl Member {
         let Answer::Node(node) = answer else { return Err("the cluster gives no number".into()) };
         let (certificate, until_ms) = self.certify(node, &request.public_key)?;
         let ip = request.ip.unwrap_or(caller.from);
-        let address = SocketAddr::new(ip, request.port).to_string();
+        let address = advertised(request.host.as_deref(), ip, request.port);
         self.group.add(node, &address).await.map_err(|error| error.to_string())?;
         tracing::info!("node {node} at {address} joins the cluster");
+        let writer = Writer { name: "join token".into(), from: caller.from.to_string() };
+        let entry =
+            AuditEntry::new(&writer, now_ms(), format!("cluster join {node} at {address}"));
+        // It is a member already, so it gets its certificate in any case.
+        if let Err(error) = self.decide_soon(&Command::Record(entry)).await {
+            tracing::warn!("cannot write the join of node {node} to the audit log: {error}");
+        }
         let (authorities, trust) = {
             let saved = lock(&self.saved);
             (saved.identity.authorities.clone(), saved.trust)
@@ -125,7 +144,7 @@ impl Member {
     pub(super) async fn take_address(&self, ip: IpAddr) -> Result<(), String> {
         let saved = {
             let mut saved = lock(&self.saved);
-            let address = SocketAddr::new(ip, saved.listen.port()).to_string();
+            let address = advertised(saved.host.as_deref(), ip, saved.listen.port());
             if saved.address == address {
                 return Ok(());
             }
@@ -172,7 +191,12 @@ pub(crate) fn check_join(directory: &Path, join: &Join, saved: &Saved) -> Result
 ///
 /// # Errors
 /// In words.
-pub(crate) fn join(directory: &Path, join: &Join, listener: &TcpListener) -> Result<Saved, String> {
+pub(crate) fn join(
+    directory: &Path,
+    join: &Join,
+    listener: &TcpListener,
+    host: Option<String>,
+) -> Result<Saved, String> {
     let text = |error: std::io::Error| error.to_string();
     let listen = listener.local_addr().map_err(text)?;
     let key = NodeKey::create()?;
@@ -181,6 +205,7 @@ pub(crate) fn join(directory: &Path, join: &Join, listener: &TcpListener) -> Res
         public_key: key.public(),
         ip: Some(listen.ip()).filter(|ip| !ip.is_unspecified()),
         port: listen.port(),
+        host: host.clone(),
     };
     let body = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
     let runtime =
@@ -195,7 +220,7 @@ pub(crate) fn join(directory: &Path, join: &Join, listener: &TcpListener) -> Res
             Admission::Admitted { node, authorities, certificate, until_ms, address, trust } => {
                 let key = key.to_der();
                 let identity = Identity { node, authorities, certificate, until_ms, key };
-                let saved = Saved { identity, listen, address, trust };
+                let saved = Saved { identity, listen, address, trust, host };
                 Files::new(directory).and_then(|files| files.save(&saved)).map_err(text)?;
                 return Ok(saved);
             }

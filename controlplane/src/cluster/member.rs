@@ -99,6 +99,8 @@ pub(super) struct Member {
     pub(super) is_removed: AtomicBool,
     /// Those that renew their certificates here.
     pub(super) programs: Mutex<RenewingPrograms>,
+    /// A random number of this process.
+    pub(super) instance: u64,
 }
 
 /// Values are replaced whole, so that a panic elsewhere leaves nothing half done.
@@ -119,14 +121,26 @@ impl Member {
 
     /// What this node says of itself.
     pub(super) fn report(&self) -> Report {
-        let (certified_until_ms, trust) = {
+        let (certified_until_ms, trust, host_address) = {
             let saved = lock(&self.saved);
-            (saved.identity.until_ms, saved.trust)
+            let host_address =
+                saved.host.as_ref().map(|host| format!("{host}:{}", saved.listen.port()));
+            (saved.identity.until_ms, saved.trust, host_address)
         };
         let trust = lock(&self.programs).followed(trust, std::time::Instant::now());
         let faults = (self.own.faults)();
         let served = self.own.served.borrow().clone();
-        Report { clock_ms: now_ms(), certified_until_ms, faults, trust, ..served }
+        let failures = self.group.failure().into_iter().chain((self.own.failures)()).collect();
+        Report {
+            clock_ms: now_ms(),
+            certified_until_ms,
+            faults,
+            trust,
+            failures,
+            host_address,
+            instance: self.instance,
+            ..served
+        }
     }
 
     /// Asks another node.
@@ -242,7 +256,7 @@ impl Member {
             if node.name == own {
                 let report = self.report();
                 (node.serves, node.refused) = (report.serves, report.refused);
-                node.faults = report.faults;
+                (node.faults, node.failures) = (report.faults, report.failures);
             } else {
                 node.silent = Some("not known here".into());
             }
@@ -386,6 +400,14 @@ impl Member {
             let addresses = self.answer_location(node, caller, &read(body)?).await;
             return Ok(written(&addresses)?);
         }
+        if call == REPORT {
+            let (report, mut reports) = (read::<Report>(body)?, lock(&self.reports));
+            if reports.is_duplicate(node, report.instance, caller.from) {
+                return Err(format!("another process is node {node}, and this data directory is a copy: stop this node, run `corelane cluster leave` with its data directory, and join again").into());
+            }
+            reports.receive(node, report, now_ms());
+            return Ok(written(&())?);
+        }
         Ok(self.answer_member(node, call, body).await?)
     }
 
@@ -394,10 +416,6 @@ impl Member {
             DECIDE => {
                 let answer = self.group.propose_to_majority(body.to_vec()).await;
                 answer.map_err(|error| error.to_string())
-            }
-            REPORT => {
-                lock(&self.reports).receive(node, read(body)?, now_ms());
-                written(&())
             }
             STATUS => {
                 let status = self.group.status();

@@ -1,6 +1,7 @@
 //! What the leader has heard of each member.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use tokio::sync::watch;
 
 use super::NodeStatus;
 use super::detector::Detector;
+use crate::instance_guard::{InstanceGuard, Verdict};
 
 /// How often members report when nothing happens.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
@@ -34,12 +36,22 @@ pub(crate) struct Report {
     /// The last change of whom the cluster trusts that it has followed.
     #[serde(default)]
     pub(crate) trust: u64,
+    /// Background tasks that do not work, and why.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) failures: Vec<String>,
+    /// `HOST:PORT`, if other nodes are to use a host name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) host_address: Option<String>,
+    /// A random number of the process; 0 from releases that have none.
+    #[serde(default)]
+    pub(crate) instance: u64,
 }
 
 /// Where a node finds what it says of itself.
 pub(crate) struct OwnState {
     pub(crate) served: watch::Receiver<Report>,
     pub(crate) faults: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    pub(crate) failures: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
 }
 
 #[derive(Debug)]
@@ -54,11 +66,20 @@ struct Heard {
 pub(super) struct MemberReports {
     began: Instant,
     heard: HashMap<NodeId, Heard>,
+    instances: HashMap<NodeId, Instances>,
+}
+
+/// The processes that use one node number.
+#[derive(Debug)]
+struct Instances {
+    guard: InstanceGuard,
+    /// The address of a second process.
+    duplicate: Option<IpAddr>,
 }
 
 impl Default for MemberReports {
     fn default() -> Self {
-        Self { began: Instant::now(), heard: HashMap::new() }
+        Self { began: Instant::now(), heard: HashMap::new(), instances: HashMap::new() }
     }
 }
 
@@ -77,6 +98,24 @@ impl MemberReports {
                 self.heard.insert(node, Heard { report, offset_ms, detector });
             }
         }
+    }
+
+    /// Whether a report comes from a second process with the number of a live member.
+    pub(super) fn is_duplicate(&mut self, node: NodeId, instance: u64, from: IpAddr) -> bool {
+        let now = Instant::now();
+        let first = || Instances { guard: InstanceGuard::new(instance, now), duplicate: None };
+        let instances = self.instances.entry(node).or_insert_with(first);
+        let is_duplicate = instances.guard.check(instance, now) == Verdict::Duplicate;
+        if is_duplicate && instances.duplicate.replace(from).is_none() {
+            tracing::warn!("a second process at {from} claims to be node {node}, and is refused");
+        }
+        instances.duplicate.take_if(|_| !instances.guard.has_duplicate());
+        is_duplicate
+    }
+
+    /// The host name and port that a member has reported.
+    pub(super) fn host_address(&self, node: NodeId) -> Option<String> {
+        self.heard.get(&node).filter(|_| self.is_here(node))?.report.host_address.clone()
     }
 
     /// Whether a member was heard, and not too long ago.
@@ -102,6 +141,11 @@ impl MemberReports {
             status.serves = heard.report.serves;
             status.refused = heard.report.refused.clone();
             status.faults = heard.report.faults.clone();
+            status.failures = heard.report.failures.clone();
+            let duplicate = self.instances.get(node).and_then(|instances| instances.duplicate);
+            status.failures.extend(duplicate.map(|from| {
+                format!("a second process at {from} uses a copy of its data directory")
+            }));
             status.clock_offset_ms =
                 Some(heard.offset_ms).filter(|offset| offset.abs() >= NOTABLE_OFFSET_MS);
             status.certified_until_ms = Some(heard.report.certified_until_ms);

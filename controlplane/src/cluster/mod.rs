@@ -17,6 +17,7 @@ mod machine;
 mod member;
 mod member_reports;
 mod node_status;
+mod peer_address;
 mod relocation;
 mod renewing_programs;
 mod rotation;
@@ -50,6 +51,8 @@ pub use member::Management;
 use member::{Member, lock};
 pub(crate) use member_reports::{OwnState, Report};
 pub use node_status::NodeStatus;
+pub use peer_address::PeerAddress;
+pub(crate) use peer_address::advertised;
 pub use renewing_programs::ASK_INTERVAL;
 pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 
@@ -73,6 +76,8 @@ pub(crate) struct Start<'a> {
     pub(crate) listener: Option<TcpListener>,
     /// The configuration that it serves, if that was read from a file.
     pub(crate) served: Option<LoadedConfiguration>,
+    /// The address in `--join`, where a member looks for its cluster if all known addresses are silent.
+    pub(crate) seed: Option<String>,
 }
 
 /// A node's part in its cluster. It runs on a thread of its own until the process ends.
@@ -89,7 +94,7 @@ impl Cluster {
     pub(crate) fn found(
         directory: &Path,
         listener: TcpListener,
-        address: String,
+        (address, host): (String, Option<String>),
         state: &ConfigState,
         own: OwnState,
         jobs: &JobService,
@@ -109,8 +114,8 @@ impl Cluster {
         files
             .save_authorities(std::slice::from_ref(&authority))
             .map_err(|error| error.to_string())?;
-        let saved = Saved { identity, listen, address, trust: 0 };
-        let start = Start { directory, listener: Some(listener), served: None };
+        let saved = Saved { identity, listen, address, trust: 0, host };
+        let start = Start { directory, listener: Some(listener), served: None, seed: None };
         let cluster = Self::start(start, &files, &saved, own, jobs)?;
         cluster.runtime.block_on(async {
             let member = &cluster.member;
@@ -129,7 +134,7 @@ impl Cluster {
     /// # Errors
     /// In words, when the disk holds what cannot be read.
     pub(crate) fn start(
-        Start { directory, listener, served }: Start<'_>,
+        Start { directory, listener, served, seed }: Start<'_>,
         files: &Files,
         saved: &Saved,
         own: OwnState,
@@ -161,12 +166,17 @@ impl Cluster {
             saved: Mutex::new(saved.clone()),
             is_removed: AtomicBool::new(false),
             programs: Mutex::default(),
+            instance: random().max(1),
         });
-        let own = saved.identity.node;
+        let (own, state) = (saved.identity.node, replicated.clone());
+        let is_removed: raft::IsRemoved =
+            Arc::new(move |node| state.borrow().removed.contains(&node));
+        group.reject_removed(is_removed.clone());
         let mut services = jobs.belong(Membership {
             settings: of_jobs,
             config: group.clone(),
             endpoint: endpoint.clone(),
+            is_removed,
             // The oldest node that still belongs to the cluster.
             is_founder: Box::new(move || {
                 let removed = &replicated.borrow().removed;
@@ -176,7 +186,7 @@ impl Cluster {
         services.insert(NODES, member.clone());
         services.insert(CONFIG, group);
         runtime.spawn(listen(listener, saved.listen, endpoint, services));
-        tasks::start(&runtime, &member);
+        tasks::start(&runtime, &member, seed);
         Ok(Self { runtime, member })
     }
 
@@ -316,6 +326,11 @@ impl Cluster {
     pub(crate) fn authorities(&self) -> String {
         lock(&self.member.programs).note_request(Instant::now());
         workload::authorities(&self.member.trusted())
+    }
+
+    /// This node's number, and its Raft group of the configuration.
+    pub(crate) fn config_group(&self) -> (NodeId, &Group) {
+        (self.member.id(), &self.member.group)
     }
 
     /// All nodes as the leader sees them, or as this one does, and then why.

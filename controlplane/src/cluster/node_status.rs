@@ -22,6 +22,9 @@ pub struct NodeStatus {
     /// What of that revision it does not serve, and why.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faults: Vec<String>,
+    /// Background tasks that do not work, and why: the Raft groups, the scheduler and the journal.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failures: Vec<String>,
     /// For how long nothing was heard of it, if that is too long.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub silent: Option<String>,

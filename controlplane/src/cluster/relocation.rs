@@ -6,7 +6,7 @@
 //!                                          leader: writes the new address for all
 //! ```
 //! Nobody takes over an address by hearsay: the node has to answer there with its certificate. Where all
-//! addresses change at the same time, nobody finds the others.
+//! addresses change at the same time, nodes find each other by host names or by the address in `--join`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +19,7 @@ use raft::{GroupStatus, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::member::{LOCATE, Member, PING, SHORT, lock};
-use super::{NODES, own_address};
+use super::{NODES, advertised, own_address};
 
 /// How long a member hears nothing before it looks for the others: well over an election.
 const SILENCE: Duration = Duration::from_secs(3);
@@ -34,15 +34,21 @@ pub(super) struct Location {
     /// None for the address that it calls from.
     ip: Option<IpAddr>,
     port: u16,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    host: Option<String>,
 }
 
 /// Asks others for their addresses and tells them the own one, for as long as some of them are silent.
-pub(super) async fn look_for_silent(member: Arc<Member>) {
+pub(super) async fn look_for_silent(member: Arc<Member>, seed: Option<String>) {
     let mut told = None;
     loop {
         tokio::time::sleep(INTERVAL).await;
         let status = member.group.status();
         let silent = member.silent(&status);
+        if let Some(seed) = seed.as_ref().filter(|_| status.leader != Some(member.id())) {
+            // At most one of them answers there with its certificate.
+            join_all(silent.iter().map(|(node, _)| member.locate(*node, seed.clone()))).await;
+        }
         let calls = silent.iter().map(|(node, address)| member.exchange_addresses(*node, address));
         let why = join_all(calls).await.into_iter().find_map(Result::err);
         if let Some(why) = why.as_ref().filter(|why| told.as_ref() != Some(*why)) {
@@ -69,9 +75,12 @@ impl Member {
 
     /// An error, when the other node answers and cannot reach this one.
     async fn exchange_addresses(&self, node: NodeId, address: &str) -> Result<(), String> {
-        let listen = lock(&self.saved).listen;
+        let (listen, host) = {
+            let saved = lock(&self.saved);
+            (saved.listen, saved.host.clone())
+        };
         let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified());
-        let location = Location { ip, port: listen.port() };
+        let location = Location { ip, port: listen.port(), host };
         let asked = self.ask::<Result<BTreeMap<NodeId, String>, String>>(
             (node, address),
             LOCATE,
@@ -99,7 +108,13 @@ impl Member {
         location: &Location,
     ) -> Result<BTreeMap<NodeId, String>, String> {
         let ip = location.ip.unwrap_or(caller.from);
-        self.locate(node, SocketAddr::new(ip, location.port).to_string()).await?;
+        let address = advertised(location.host.as_deref(), ip, location.port);
+        // The address of this node may have changed at the same time.
+        let own = {
+            let saved = lock(&self.saved);
+            advertised(saved.host.as_deref(), caller.reached, saved.listen.port())
+        };
+        tokio::join!(self.locate(node, address), self.locate(self.id(), own)).0?;
         let members = self.group.status().members.into_iter();
         let newest = |(node, address)| (node, self.endpoint.address_of(node).unwrap_or(address));
         Ok(members.map(newest).collect())
@@ -145,6 +160,13 @@ impl Member {
             return;
         }
         for (node, written) in &status.members {
+            // A member has got a host name since it joined.
+            let name = lock(&self.reports).host_address(*node).filter(|name| name != written);
+            if let Some(name) = name
+                && self.answers_at(*node, &name).await
+            {
+                self.endpoint.set_address(*node, &name);
+            }
             if let Some(found) = self.endpoint.address_of(*node).filter(|found| found != written)
                 && let Err(error) = self.group.set_address(*node, &found).await
             {

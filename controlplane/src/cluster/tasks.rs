@@ -14,10 +14,10 @@ use super::relocation::look_for_silent;
 use super::{FIRST_NODE, NODES};
 
 /// Starts all of it.
-pub(super) fn start(runtime: &Handle, member: &Arc<Member>) {
+pub(super) fn start(runtime: &Handle, member: &Arc<Member>, seed: Option<String>) {
     runtime.spawn(report(member.clone()));
     runtime.spawn(look_after(member.clone()));
-    runtime.spawn(look_for_silent(member.clone()));
+    runtime.spawn(look_for_silent(member.clone(), seed));
 }
 
 /// Tells the leader what this node serves: at once when that changes, and else regularly.

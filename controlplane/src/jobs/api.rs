@@ -15,6 +15,9 @@ use super::state::{RunId, WorkerId};
 pub struct JobList {
     /// Where writers on the same machine find their token.
     pub token_file: Option<String>,
+    /// Why there may be newer data elsewhere.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stale: Option<String>,
     /// All jobs by name, or the one that was asked for.
     #[schemars(with = "Vec<serde_json::Value>")]
     pub jobs: Vec<JobStatus>,
@@ -25,6 +28,9 @@ pub struct JobList {
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
 pub struct RunList {
+    /// Why there may be newer data elsewhere.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stale: Option<String>,
     /// Those that have not ended, and those that are remembered.
     #[schemars(with = "Vec<serde_json::Value>")]
     pub runs: Vec<RunStatus>,

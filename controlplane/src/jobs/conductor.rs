@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::oneshot;
 
-use super::job_state::{Figures, JobState};
-use super::protocol::{Channel, Contact, Order, Question, Refused, Reply, Tries};
+use super::job_state::{Figures, JobState, lock};
+use super::protocol::{Channel, Contact, NUMBER_IN_USE, Order, Question, Refused, Reply, Tries};
 use super::replication::log::{Log, LogError};
 use super::scheduler::listing::Listing;
-use super::scheduler::{Effect, Presence, Scheduler};
-use super::state::{RunId, WorkerId};
+use super::scheduler::{Effect, EndedRun, Offer, Presence, Scheduler};
+use super::state::{Ending, Phase, RunId, WorkerId};
+use crate::instance_guard::{InstanceGuard, Verdict};
 
 /// The longest sleep: a clock that is set is noticed within it, and a node that ends.
 const LONGEST_SLEEP: Duration = Duration::from_secs(1);
@@ -61,6 +62,7 @@ pub(super) struct Conductor<L> {
     channels: u64,
     /// For how long each worker has been silent, as far as this thread was awake.
     silent: HashMap<WorkerId, Duration>,
+    instances: HashMap<WorkerId, InstanceGuard>,
     began: Instant,
     looked: Instant,
     answers: Vec<Answer>,
@@ -73,6 +75,12 @@ impl<L: Log> Conductor<L> {
     pub(super) fn new(scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
         let silent = scheduler.expected().map(|worker| (worker, Duration::ZERO)).collect();
         let (began, looked) = (Instant::now(), Instant::now());
+        // The last successes outlive a restart and a change of the leader.
+        for (_, run) in scheduler.state().runs() {
+            if let Phase::Ended(Ending::Succeeded, at) = run.phase {
+                lock(&shared.results).record(&run.job, Ending::Succeeded, at);
+            }
+        }
         Self {
             scheduler,
             log,
@@ -80,6 +88,7 @@ impl<L: Log> Conductor<L> {
             epoch,
             channels: 0,
             silent,
+            instances: HashMap::new(),
             began,
             looked,
             answers: Vec::new(),
@@ -106,6 +115,7 @@ impl<L: Log> Conductor<L> {
                 }
                 Err(error) => {
                     tracing::error!("jobs are stopped: {error}");
+                    *lock(&self.shared.failure) = Some(format!("jobs are stopped: {error}"));
                     return stand_still(queue);
                 }
             }
@@ -139,6 +149,7 @@ impl<L: Log> Conductor<L> {
         match input {
             Input::Jobs => {
                 let documents = self.shared.documents();
+                lock(&self.shared.results).0.retain(|job, _| documents.jobs.contains(job));
                 self.scheduler.set_jobs(documents.jobs, documents.revision, now);
             }
             Input::Contact(worker, contact, reply) => {
@@ -158,6 +169,7 @@ impl<L: Log> Conductor<L> {
         now: Timestamp,
     ) -> Result<Channel, String> {
         let Contact { session, channel, offer, is_ending, tries, kept, reports } = contact;
+        self.check_instance(worker, session, &offer, is_ending)?;
         let known = self.shared.outboxes.channel(worker, session);
         let open = match (known, channel) {
             (Some(known), None) => known,
@@ -182,6 +194,31 @@ impl<L: Log> Conductor<L> {
             self.scheduler.report(report.token, report.ending, report.detail, now);
         }
         Ok(open)
+    }
+
+    /// Rejects a second process with the number of a worker that may still be alive.
+    fn check_instance(
+        &mut self,
+        worker: WorkerId,
+        session: u64,
+        offer: &Offer,
+        is_ending: bool,
+    ) -> Result<(), String> {
+        let now = Instant::now();
+        let guard =
+            self.instances.entry(worker).or_insert_with(|| InstanceGuard::new(session, now));
+        match guard.check(session, now) {
+            Verdict::Accepted => {
+                if is_ending {
+                    self.instances.remove(&worker); // its successor need not wait
+                }
+                return Ok(());
+            }
+            // Nothing is sent to the old process until its next message shows that it lives.
+            Verdict::Undecided => self.scheduler.update_offer(worker, offer, true),
+            Verdict::Duplicate => {}
+        }
+        Err(NUMBER_IN_USE.into())
     }
 
     /// Gives up workers that were not heard for too long. What this thread has slept through, as on a
@@ -225,6 +262,17 @@ impl<L: Log> Conductor<L> {
         wait.map_or(LONGEST_SLEEP, |wait| wait + Duration::from_micros(100)).min(LONGEST_SLEEP)
     }
 
+    /// Logs the failures of the last commit, and counts its results.
+    fn report_ended_runs(&self) {
+        let (mut results, now) = (lock(&self.shared.results), Timestamp::now());
+        for EndedRun { job, run, ending, detail } in self.scheduler.ended_runs() {
+            results.record(job, *ending, now);
+            if ending.is_failure() {
+                tracing::warn!("run {} of job {job} ended as {ending:?}: {detail}", run.0);
+            }
+        }
+    }
+
     /// Commits what has changed, and only then does what it calls for.
     fn commit(&mut self) -> Result<(), LogError> {
         let (changes, effects) = self.scheduler.take();
@@ -234,7 +282,9 @@ impl<L: Log> Conductor<L> {
                 Ok(()) => break,
                 Err(LogError::Later(error)) => {
                     if !std::mem::replace(&mut is_told, true) {
-                        tracing::error!("jobs wait until their log can be written: {error}");
+                        let message = format!("jobs wait until their log can be written: {error}");
+                        tracing::error!("{message}");
+                        *lock(&self.shared.failure) = Some(message);
                     }
                     if self.shared.is_ending() {
                         return Err(LogError::Later(error));
@@ -244,6 +294,10 @@ impl<L: Log> Conductor<L> {
                 Err(error) => return Err(error),
             }
         }
+        if is_told {
+            *lock(&self.shared.failure) = None;
+        }
+        self.report_ended_runs();
         self.log.share(self.scheduler.state(), &changes);
         let running = self.scheduler.running();
         let jobs = self.scheduler.state().job_count();
@@ -270,7 +324,7 @@ fn stand_still(queue: &Receiver<Input>) -> End {
     End::Closed
 }
 
-fn answer(scheduler: &mut Scheduler, question: Question, now: Timestamp) -> Reply {
+pub(super) fn answer(scheduler: &mut Scheduler, question: Question, now: Timestamp) -> Reply {
     let json = |value: serde_json::Result<_>| {
         value.map_err(|error| Refused { status: 500, message: error.to_string() })
     };

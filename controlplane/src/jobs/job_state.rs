@@ -21,6 +21,7 @@ use super::protocol::{
     Reply,
 };
 use super::replication::member::Member;
+use super::results::JobResults;
 use super::scheduler::Counts;
 use super::service::ServiceOptions;
 use super::state::WorkerId;
@@ -67,6 +68,9 @@ pub(super) struct JobState {
     /// Whether the node has found its jobs: it answers questions before that.
     has_begun: AtomicBool,
     figures: Mutex<Figures>,
+    pub(super) results: Mutex<JobResults>,
+    /// Why the scheduler on this node cannot commit changes.
+    pub(super) failure: Mutex<Option<String>>,
     /// In a cluster.
     pub(super) member: OnceLock<Arc<Member>>,
 }
@@ -109,6 +113,8 @@ impl JobState {
             outboxes: Outboxes::default(),
             has_begun: AtomicBool::new(false),
             figures: Mutex::default(),
+            results: Mutex::default(),
+            failure: Mutex::default(),
             member: OnceLock::new(),
         }
     }
@@ -174,6 +180,8 @@ impl JobState {
         if is_gone {
             self.outboxes.close_all();
             self.show(Figures::default());
+            lock(&self.results).0.clear();
+            *lock(&self.failure) = None;
         }
     }
 
@@ -253,6 +261,9 @@ impl JobState {
         self.begun().await?;
         let end = Instant::now() + PATIENCE;
         while Instant::now() < end {
+            if let Some(reply) = self.read_local_copy(&question) {
+                return reply;
+            }
             match self.lead() {
                 Some(Lead::Here) => match self.ask_here(question.clone()).await {
                     None => {}

@@ -13,10 +13,12 @@ mod finished_spans;
 mod import;
 mod job_record;
 mod job_state;
+mod local_copy;
 mod outbox;
 mod protocol;
 mod queries;
 mod replication;
+mod results;
 mod scheduler;
 mod service;
 mod state;
@@ -34,7 +36,7 @@ pub(crate) use replication::leave::take_jobs_along;
 pub use replication::log::{Log, LogError};
 pub use replication::log_file::{LogFile, LogFileError};
 pub use scheduler::{
-    Counts, Effect, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler,
+    Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler,
     WorkerStatus,
 };
 pub(crate) use service::Membership;

@@ -25,6 +25,9 @@ pub(super) const ASK: u8 = 3;
 pub(super) const OUTPUT: u8 = 4;
 pub(super) const HAND_OVER: u8 = 5;
 
+/// The error for a worker whose node number another process uses.
+pub(super) const NUMBER_IN_USE: &str = "another process uses this node number";
+
 /// Orders of one scheduler to one worker that has not begun anew since.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Channel {

@@ -29,6 +29,11 @@ impl JobQueries {
         serde_json::from_value(value).map_err(|error| Refused::unavailable(error.to_string()))
     }
 
+    /// Why responses may be outdated.
+    pub(crate) fn staleness(&self) -> Option<String> {
+        self.0.staleness()
+    }
+
     pub(crate) async fn runs(&self, job: Option<String>) -> Result<Vec<RunStatus>, Refused> {
         self.ask(Question::Runs(job)).await
     }
@@ -84,7 +89,11 @@ impl JobQueries {
                 last = Some(job.name.clone());
             }
             if is_last {
-                return Ok(text + END + "\n");
+                // Only known now: the first page may have waited for an election in vain.
+                let stale = self
+                    .staleness()
+                    .map(|why| format!(r#","stale":{}"#, serde_json::Value::from(why)));
+                return Ok(format!("{text}]{}}}\n", stale.unwrap_or_default()));
             }
         }
     }

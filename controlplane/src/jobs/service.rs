@@ -6,6 +6,7 @@
 //! ```
 //! A node that is alone starts no thread until there is a job. The data path never waits for any.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,6 +24,7 @@ use super::replication::group::{GroupLog, JobsMachine, adopt};
 use super::replication::log::LogError;
 use super::replication::log_file::LogFile;
 use super::replication::member::Member;
+use super::results::JobResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler};
 use super::state::State;
@@ -30,6 +32,7 @@ use super::worker::{Place, Trusted, Worker};
 use crate::peer_services::{JOB_CALLS, JOBS};
 use crate::roster::Jobs;
 use crate::runtime::start_runtime;
+use crate::schedule::JobName;
 
 /// How long a node that leads may lack documents that the one before it had.
 const DOCUMENTS: Duration = Duration::from_secs(5);
@@ -101,6 +104,7 @@ pub(crate) struct Membership {
     /// Who belongs to the cluster.
     pub(crate) config: Arc<Group>,
     pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) is_removed: raft::IsRemoved,
     /// Whether this node is the one that founds the group, if there is none.
     pub(crate) is_founder: Box<dyn Fn() -> bool + Send>,
 }
@@ -155,6 +159,21 @@ impl JobService {
     #[must_use]
     pub fn figures(&self) -> Figures {
         self.shared.figures()
+    }
+
+    /// The results of each job, on the node that schedules.
+    pub(crate) fn results(&self) -> BTreeMap<JobName, JobResult> {
+        lock(&self.shared.results).0.clone()
+    }
+
+    /// The Raft group of jobs, in a cluster.
+    pub(crate) fn group(&self) -> Option<&Group> {
+        self.shared.member.get().map(|member| &*member.group)
+    }
+
+    /// Why the scheduler on this node cannot commit changes.
+    pub(crate) fn failure(&self) -> Option<String> {
+        lock(&self.shared.failure).clone()
     }
 
     /// Waits for runs that are under way here as long as `may_wait` says, and ends the others.
@@ -233,12 +252,13 @@ impl JobService {
     /// # Errors
     /// In words, when the disk holds what cannot be read.
     pub(crate) fn belong(&self, membership: Membership) -> Result<Services, String> {
-        let Membership { settings, config, endpoint, is_founder } = membership;
+        let Membership { settings, config, endpoint, is_removed, is_founder } = membership;
         let directory = self.directory()?.to_owned();
         let runtime = start_runtime("jobs-group").map_err(|error| format!("no thread: {error}"))?;
         let (node, machine) = (settings.node, JobsMachine::default());
         let group = Group::start(settings, endpoint.clone(), Box::new(machine.clone()));
         let group = Arc::new(runtime.block_on(group)?);
+        group.reject_removed(is_removed);
         let mut threads = lock(&self.threads);
         // What the node has decided alone is committed before the cluster decides.
         self.shared.tell(Input::Close);

@@ -9,6 +9,7 @@ use serde_json::{Map, Value as Json};
 
 use super::SourceLocation;
 use super::canonical::canonical;
+use super::secrets::{is_job_secret, is_secret, mask_url};
 use super::stored::node;
 use super::tree::{Node, Value};
 use crate::resources::Key;
@@ -22,10 +23,6 @@ const MASK_AFTER: &str = "*** (after)";
 
 /// An annotation in which kubectl keeps a second copy of the document, secrets included.
 const KUBECTL_COPY: &str = "kubectl.kubernetes.io/last-applied-configuration";
-
-/// Parts of names, in small letters, whose values are secrets.
-const SECRET_NAMES: [&str; 7] =
-    ["authorization", "cookie", "api-key", "apikey", "password", "secret", "token"];
 
 /// A document and where it was written.
 #[derive(Clone, Debug)]
@@ -57,12 +54,6 @@ impl ListedDocument {
     }
 }
 
-/// Whether values of that name, such as a header's, are secrets.
-pub(crate) fn is_secret(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    SECRET_NAMES.iter().any(|part| name.contains(part))
-}
-
 /// The value of a header or a parameter, or what is shown instead.
 pub(crate) fn masked<'a>(name: &str, value: &'a str) -> &'a str {
     if is_secret(name) { MASK } else { value }
@@ -80,9 +71,17 @@ pub(crate) fn mask_document(document: &mut Json) {
     // Here names are keys.
     for fields in ["/spec/command/env", "/spec/http/headers"] {
         if let Some(Json::Object(entries)) = document.pointer_mut(fields) {
-            let secrets = entries.iter_mut().filter(|(name, _)| is_secret(name));
-            secrets.for_each(|(_, value)| *value = MASK.into());
+            for (name, value) in entries {
+                if is_job_secret(name) {
+                    *value = MASK.into();
+                } else if let Json::String(text) = value {
+                    *text = mask_url(text);
+                }
+            }
         }
+    }
+    if let Some(Json::String(url)) = document.pointer_mut("/spec/http/url") {
+        *url = mask_url(url);
     }
     if let Some(annotations) = document.pointer_mut("/metadata/annotations")
         && let Some(copy) = annotations.get_mut(KUBECTL_COPY)
@@ -103,9 +102,10 @@ pub(crate) fn mask_change(before: &mut Json, after: &mut Json) {
 fn mark_changed((secret, before): (&Json, &mut Json), (new, after): (&Json, &mut Json)) {
     match (before, after) {
         (Json::String(before), Json::String(after))
-            if before == MASK && after == MASK && secret != new =>
+            if before == after && before.contains(MASK) && secret != new =>
         {
-            (*before, *after) = (MASK_BEFORE.into(), MASK_AFTER.into());
+            (*before, *after) =
+                (before.replace(MASK, MASK_BEFORE), after.replace(MASK, MASK_AFTER));
         }
         (Json::Object(before), Json::Object(after)) => {
             for (key, before) in before {
@@ -131,7 +131,12 @@ fn mark_changed((secret, before): (&Json, &mut Json), (new, after): (&Json, &mut
 
 /// Whether a text in JSON has a placeholder instead of a secret.
 pub(crate) fn has_mask(json: &str) -> bool {
-    [MASK, MASK_BEFORE, MASK_AFTER].iter().any(|mask| json.contains(&format!("\"{mask}\"")))
+    // As a whole value, or within a URL.
+    let places = [('"', '"'), (':', '@'), ('=', '&'), ('=', '#'), ('=', '"')];
+    let is_placed = |mask: &&str| {
+        places.iter().any(|(left, right)| json.contains(&format!("{left}{mask}{right}")))
+    };
+    json.contains(MASK) && [MASK, MASK_BEFORE, MASK_AFTER].iter().any(is_placed)
 }
 
 /// Masks `value` beside a `name` that says what it is, as lists of headers have it.

@@ -28,6 +28,7 @@ pub mod model;
 mod places;
 mod reference;
 pub mod schema;
+mod secrets;
 pub(crate) mod set;
 mod stored;
 mod stored_documents;

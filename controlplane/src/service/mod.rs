@@ -9,6 +9,7 @@
 
 mod backup;
 mod certificates;
+mod health;
 mod home;
 mod loaded;
 mod nodes;
@@ -27,10 +28,11 @@ use crate::cluster::{Cluster, ClusterError, Files, Report};
 use crate::compiler::Compiler;
 use crate::configuration::{AuditEntry, Change, ConfigState, DocumentChange, Writer};
 use crate::jobs::{self, JobService};
-use crate::plan::{Plan, PlanError, plan_apply, plan_delete, plan_rollback};
+use crate::plan::{Plan, PlanError, plan_apply, plan_delete, plan_delete_all, plan_rollback};
 use crate::resources::JOB;
 use crate::runtime::random;
 pub use backup::Backup;
+pub(crate) use health::GroupHealth;
 pub use home::{Home, LeaveOutcome, last_served, leave_cluster};
 pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
@@ -108,6 +110,7 @@ pub struct ControlPlane {
     is_starting: AtomicBool,
     peer: PeerOptions,
     jobs: Arc<JobService>,
+    tasks: health::Tasks,
 }
 
 impl std::fmt::Debug for ControlPlane {
@@ -144,6 +147,7 @@ impl ControlPlane {
             cluster: OnceLock::new(),
             is_starting: is_starting.into(),
             peer,
+            tasks: health::Tasks { jobs: jobs.clone(), journal: Arc::new(|| None) },
             jobs,
         }
     }
@@ -168,7 +172,13 @@ impl ControlPlane {
         writer: &Writer,
         request: &DeleteRequest,
     ) -> Result<Written, WriteError> {
-        let what = format!("delete {}", request.key);
+        let DeleteRequest { key, others, .. } = request;
+        if !others.is_empty() {
+            return self.write(writer, "delete", request.dry_run, |state| {
+                plan_delete_all(&self.compiler, state, others.iter().chain([key]))
+            });
+        }
+        let what = format!("delete {key}");
         self.write(writer, &what, request.dry_run, |state| {
             plan_delete(&self.compiler, state, &request.key)
         })
@@ -414,7 +424,7 @@ mod tests {
             key: Vec::new(),
         };
         let (listen, address) = (([127, 0, 0, 1], 0).into(), "127.0.0.1:7900".into());
-        let saved = Saved { identity, listen, address, trust: 0 };
+        let saved = Saved { identity, listen, address, trust: 0, host: None };
         Files::new(&path).and_then(|files| files.save(&saved)).expect("saved");
         let member = control(&path);
         assert_eq!(member.status().nodes[0].role, "starting");

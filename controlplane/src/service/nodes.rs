@@ -11,7 +11,9 @@ use raft::stored_file::PreparedFile;
 
 use super::{ControlPlane, WriteError, home, lock, not_served};
 use crate::api::{Fault, Invitation, MembersRequest};
-use crate::cluster::{self, Cluster, Files, Join, Management, OwnState, Report, Start};
+use crate::cluster::{
+    self, Cluster, Files, Join, Management, OwnState, PeerAddress, Report, Start,
+};
 use crate::configuration::{AuditEntry, ConfigState, LoadedConfiguration, Writer};
 
 /// Where other nodes reach a node that is told nothing. All traffic there is authenticated, so that
@@ -26,9 +28,19 @@ const KEEP: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Default)]
 pub struct PeerOptions {
     /// `--peer`
-    pub listen: Option<SocketAddr>,
+    pub address: Option<PeerAddress>,
     /// `--join`
     pub join: Option<Join>,
+}
+
+impl PeerOptions {
+    fn listen(&self) -> Option<SocketAddr> {
+        self.address.as_ref().map(PeerAddress::listen)
+    }
+
+    fn host(&self) -> Option<String> {
+        self.address.as_ref()?.host()
+    }
 }
 
 impl ControlPlane {
@@ -55,8 +67,11 @@ impl ControlPlane {
                         .map_err(|why| format!("--join: {why}"))?;
                 }
                 // Port 0 took a free one, and others know it by now.
-                let asked = self.peer.listen.filter(|address| address.port() != 0);
+                let asked = self.peer.listen().filter(|address| address.port() != 0);
                 saved.listen = asked.unwrap_or(saved.listen);
+                if self.peer.address.is_some() {
+                    saved.host = self.peer.host();
+                }
                 (saved, None)
             }
             None => {
@@ -69,7 +84,7 @@ impl ControlPlane {
                     ));
                 }
                 let listener = self.listen()?;
-                let saved = cluster::join(directory, join, &listener);
+                let saved = cluster::join(directory, join, &listener, self.peer.host());
                 (saved.map_err(|why| format!("--join: {why}"))?, Some(listener))
             }
         };
@@ -77,7 +92,8 @@ impl ControlPlane {
         let own = self.own_state();
         let served =
             LoadedConfiguration { state: self.known(), file: home::served_file(directory) };
-        let start = Start { directory, listener, served: Some(served) };
+        let seed = self.peer.join.as_ref().map(|join| join.address().to_owned());
+        let start = Start { directory, listener, served: Some(served), seed };
         self.belong(Cluster::start(start, &files, &saved, own, &self.jobs)?);
         Ok(())
     }
@@ -85,7 +101,12 @@ impl ControlPlane {
     /// What this node says of itself to others.
     fn own_state(&self) -> OwnState {
         let data_path = self.data_path.clone();
-        OwnState { served: self.served.subscribe(), faults: Arc::new(move || data_path.faults()) }
+        let tasks = self.tasks.clone();
+        OwnState {
+            served: self.served.subscribe(),
+            faults: Arc::new(move || data_path.faults()),
+            failures: Arc::new(move || tasks.failures()),
+        }
     }
 
     /// The line that a new node is started with. The first one makes a cluster of this node.
@@ -98,7 +119,7 @@ impl ControlPlane {
         let cluster = self.cluster.get().ok_or_else(|| WriteError::Refused(String::new()))?;
         let join = cluster.token().map_err(WriteError::Refused)?;
         self.record(cluster, writer, "cluster token")?;
-        let is_open = self.peer.listen.unwrap_or(DEFAULT).ip().is_unspecified();
+        let is_open = self.peer.listen().unwrap_or(DEFAULT).ip().is_unspecified();
         let note = (is_open && join.contains("@127.")).then(|| {
             "this machine has no default route, so that its address is not known. Replace 127.0.0.1 by the \
              address that the other machines use"
@@ -113,17 +134,23 @@ impl ControlPlane {
         // Without a network others can only be on this machine.
         let own = || cluster::own_address().unwrap_or(Ipv4Addr::LOCALHOST).into();
         let ip = if listen.ip().is_unspecified() { own() } else { listen.ip() };
-        let address = SocketAddr::new(ip, listen.port()).to_string();
+        let address = cluster::advertised(self.peer.host().as_deref(), ip, listen.port());
         let (state, own) = (self.known(), self.own_state());
-        let cluster =
-            Cluster::found(directory, listener, address.clone(), &state, own, &self.jobs)?;
+        let cluster = Cluster::found(
+            directory,
+            listener,
+            (address.clone(), self.peer.host()),
+            &state,
+            own,
+            &self.jobs,
+        )?;
         self.belong(cluster);
         tracing::info!("this node is the first of a cluster; others reach it on {address}");
         Ok(())
     }
 
     fn listen(&self) -> Result<TcpListener, String> {
-        let address = self.peer.listen.unwrap_or(DEFAULT);
+        let address = self.peer.listen().unwrap_or(DEFAULT);
         TcpListener::bind(address).map_err(|error| {
             format!("cannot listen for other nodes on {address}: {error}; choose with --peer")
         })

@@ -114,6 +114,7 @@ impl ControlPlane {
             read_only: self.read_only().map(str::to_owned),
             revision: self.known().revision(),
             stale,
+            scheduler: self.scheduler_status(),
             nodes,
         }
     }
@@ -133,6 +134,7 @@ impl ControlPlane {
             serves: served.serves,
             refused: served.refused.clone(),
             faults: self.data_path.faults(),
+            failures: self.tasks.failures(),
             ..NodeStatus::default()
         };
         (vec![this], is_starting.then(|| why.into()))

@@ -4,7 +4,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -106,10 +106,12 @@ fn issue(options: &IssueOptions) -> Result<Issued, String> {
     let IssuedCertificate { certificate, authorities, until_ms } = issued;
     let text = |error: io::Error| format!("{}: {error}", out.display());
     fs::create_dir_all(out).map_err(text)?;
-    for (file, content) in
-        [("ca.crt", &authorities), ("tls.key", &key.private), ("tls.crt", &certificate)]
-    {
-        replace(&out.join(file), content).map_err(text)?;
+    for (file, content, mode) in [
+        ("ca.crt", &authorities, 0o644),
+        ("tls.key", &key.private, 0o600),
+        ("tls.crt", &certificate, 0o644),
+    ] {
+        replace(&out.join(file), content, mode).map_err(text)?;
     }
     let until = jiff::Timestamp::from_millisecond(until_ms as i64).map_err(|it| it.to_string())?;
     say(&format!(
@@ -122,11 +124,18 @@ fn issue(options: &IssueOptions) -> Result<Issued, String> {
     Ok(Issued { authorities, renew_ms: now + until_ms.saturating_sub(now) / 2 })
 }
 
-/// Puts a file in the place of another one. Nobody but its owner reads it.
-fn replace(path: &Path, content: &str) -> io::Result<()> {
+/// Replaces a file atomically, keeping its owner, group and mode. A new file gets `mode`.
+fn replace(path: &Path, content: &str, mode: u32) -> io::Result<()> {
     let new = path.with_added_extension("new");
-    let mut options = OpenOptions::new();
-    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    // A leftover could have other permissions, or be a link.
+    let _ = fs::remove_file(&new);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
+    if let Ok(old) = fs::metadata(path) {
+        // Only root can give a file away. Others can at least keep a group that they belong to.
+        fchown(&file, Some(old.uid()), Some(old.gid()))
+            .or_else(|_| fchown(&file, None, Some(old.gid())))?;
+        file.set_permissions(old.permissions())?;
+    }
     file.write_all(content.as_bytes())?;
     file.sync_all()?;
     fs::rename(new, path)
@@ -134,4 +143,29 @@ fn replace(path: &Path, content: &str) -> io::Result<()> {
 
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn a_renewal_keeps_owner_and_mode() {
+        let path = std::env::temp_dir().join(format!("corelane-renewal-{}", std::process::id()));
+        let access = || {
+            fs::metadata(&path).map(|file| (file.uid(), file.gid(), file.mode() & 0o777)).unwrap()
+        };
+        replace(&path, "old", 0o600).unwrap();
+        assert_eq!(access().2, 0o600);
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
+        if rustix::process::getuid().is_root() {
+            std::os::unix::fs::chown(&path, Some(65_534), Some(65_534)).unwrap();
+        }
+        let before = access();
+        replace(&path, "new", 0o600).unwrap();
+        assert_eq!((access(), fs::read_to_string(&path).unwrap()), (before, "new".into()));
+        fs::remove_file(path).unwrap();
+    }
 }

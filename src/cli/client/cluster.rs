@@ -100,7 +100,9 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
     say(&match change {
         Management::Promote(node) => format!("node {node} is a voter\n"),
         Management::Remove(node) => format!(
-            "node {node} is removed; stop it, because it continues to serve its last configuration\n"
+            "node {node} is removed; stop it, because it continues to serve its last configuration. \
+             It keeps its join token, and a voter keeps the key of the CA: if you no longer trust the machine, run \
+             `corelane cluster rotate`\n"
         ),
         Management::Transfer(node) => format!("node {node} becomes the leader\n"),
         Management::Rotate => {

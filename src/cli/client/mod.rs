@@ -7,7 +7,7 @@ mod server;
 mod show;
 
 use std::cell::LazyCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
@@ -99,7 +99,7 @@ pub(crate) struct DeleteOptions {
     kind: Option<String>,
     /// Name of the document.
     name: Option<String>,
-    /// Delete the documents of these files, one after the other.
+    /// Delete the documents of these files in one revision.
     #[arg(short = 'f', long = "file", value_name = "FILE_OR_DIR", num_args = 1.., conflicts_with_all = ["kind", "dry_run"])]
     files: Vec<PathBuf>,
     /// Namespace of the document.
@@ -134,6 +134,9 @@ pub(crate) struct RollbackOptions {
 /// Flags of `corelane status`.
 #[derive(Debug, Args)]
 pub(crate) struct StatusOptions {
+    /// Exit with status 1 if there is no quorum, or if a node is not ready.
+    #[arg(long)]
+    exit_code: bool,
     /// Output format.
     #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -216,7 +219,7 @@ pub(crate) fn delete(options: &DeleteOptions) -> Result<(), String> {
 }
 
 fn delete_one(options: &DeleteOptions, key: Key) -> Result<(), String> {
-    let request = DeleteRequest { key, dry_run: options.dry_run };
+    let request = DeleteRequest { key, others: Vec::new(), dry_run: options.dry_run };
     let written = options.server.client()?.post("/api/v1/delete", &request);
     let written = written.map_err(|error| match &error {
         CallError::Refused(refusal) if !refusal.errors.is_empty() => {
@@ -248,11 +251,35 @@ fn fields_by_document(errors: &[Fault]) -> String {
     lines.join("\n")
 }
 
-/// Who needs others goes before them, in whatever order the files have them.
+/// Deletes documents in one revision, and returns those that are left. They are missing, or the node is
+/// of a release that only deletes the first.
+fn delete_together(options: &DeleteOptions, mut keys: Vec<Key>) -> Result<Vec<Key>, String> {
+    let [key, others @ ..] = &keys[..] else { return Ok(keys) };
+    let request = DeleteRequest { key: key.clone(), others: others.to_vec(), dry_run: false };
+    let names: BTreeSet<String> = keys.iter().map(Key::to_string).collect();
+    let written: Written = match options.server.client()?.post("/api/v1/delete", &request) {
+        Ok(written) => written,
+        Err(CallError::Refused(refusal))
+            if refusal.errors.iter().any(|error| !names.contains(&error.file)) =>
+        {
+            let fields = fields_by_document(&refusal.errors);
+            return Err(format!(
+                "other documents refer to these: delete or change them first\n{fields}"
+            ));
+        }
+        Err(CallError::Refused(refusal)) if !refusal.errors.is_empty() => return Ok(keys),
+        Err(error) => return Err(told(error)),
+    };
+    report(&written, false)?;
+    let deleted: BTreeSet<&Key> = written.documents.iter().map(|outcome| &outcome.key).collect();
+    keys.retain(|key| !deleted.contains(key));
+    Ok(keys)
+}
+
 fn delete_files(options: &DeleteOptions) -> Result<(), String> {
     let (texts, _) =
         controlplane::read_texts(&options.files).map_err(|faults| described(&faults))?;
-    let mut keys = document_keys(&texts);
+    let mut keys = delete_together(options, document_keys(&texts))?;
     loop {
         let (count, mut refused) = (keys.len(), Vec::new());
         keys.retain(|key| match delete_one(options, key.clone()) {
@@ -299,7 +326,11 @@ pub(crate) fn status(options: &StatusOptions) -> Result<(), String> {
         Format::Table => show::status(&status),
         Format::Yaml => show::yaml_of(&status)?,
         Format::Json => show::json_of(&status)?,
-    })
+    })?;
+    if options.exit_code && !show::is_healthy(&status) {
+        return Err("there is no quorum, or a node is not ready".into());
+    }
+    Ok(())
 }
 
 fn kind(word: &str) -> Result<&'static str, String> {

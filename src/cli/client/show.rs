@@ -125,6 +125,11 @@ pub(super) fn status(status: &Status) -> String {
     if let Some(why) = status.read_only.as_ref().or(status.stale.as_ref()) {
         text += &format!("{why}\n");
     }
+    if let Some(scheduler) = &status.scheduler {
+        let voters: Vec<_> = scheduler.voters.iter().map(u64::to_string).collect();
+        let node = scheduler.node.map_or_else(|| "no node".into(), |node| format!("node {node}"));
+        text += &format!("jobs: {node} schedules, with the votes of [{}]\n", voters.join(", "));
+    }
     let mut rows = vec![row(["NODE", "ROLE", "ADDRESS", "SERVES", "STATE"])];
     rows.extend(status.nodes.iter().map(|node| {
         let address = node.address.as_deref().unwrap_or("-");
@@ -139,9 +144,17 @@ pub(super) fn status(status: &Status) -> String {
     text + &table(&rows)
 }
 
+/// Whether both Raft groups have a leader, and every node is ready.
+pub(super) fn is_healthy(status: &Status) -> bool {
+    status.stale.is_none()
+        && status.scheduler.as_ref().is_none_or(|scheduler| scheduler.node.is_some())
+        && status.nodes.iter().all(|node| state(node, status.revision) == "ready")
+}
+
 fn state(node: &NodeStatus, newest: u64) -> String {
     match (&node.silent, &node.refused) {
         (Some(silent), _) => silent.clone(),
+        _ if !node.failures.is_empty() => format!("failing: {}", node.failures.join("; ")),
         (None, Some((revision, why))) => format!("refused revision {revision}: {why}"),
         (None, None) if node.serves < newest => "behind".into(),
         (None, None) if node.faults.is_empty() => "ready".into(),

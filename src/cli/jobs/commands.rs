@@ -141,7 +141,16 @@ pub(crate) fn request(asked: &JobRequest, server: &Server) -> Result<(), String>
 
 pub(super) fn runs_of(job: Option<&str>, client: &Client) -> Result<Vec<RunStatus>, String> {
     let list: RunList = client::read(client, &format!("/api/v1/jobs/runs{}", query(job)?))?;
+    warn_if_stale(list.stale);
     Ok(list.runs)
+}
+
+/// Warns once that the node has answered from its own copy.
+fn warn_if_stale(stale: Option<String>) {
+    static WARNING: std::sync::Once = std::sync::Once::new();
+    if let Some(why) = stale {
+        WARNING.call_once(|| eprintln!("warning: {why}"));
+    }
 }
 
 /// The run that is meant by its number, or by the name of a job of which only one is active.
@@ -184,7 +193,9 @@ pub(super) fn failed_run(what: &str, server: &Server) -> Result<u64, String> {
 
 /// All jobs, or one.
 pub(super) fn jobs_of(job: Option<&str>, client: &Client) -> Result<Vec<JobStatus>, String> {
-    let JobList { mut jobs, .. } = client::read(client, &format!("/api/v1/jobs{}", query(job)?))?;
+    let JobList { mut jobs, stale, .. } =
+        client::read(client, &format!("/api/v1/jobs{}", query(job)?))?;
+    warn_if_stale(stale);
     // An older node lists all.
     let job = job.map(|job| job.strip_prefix("default/").unwrap_or(job));
     jobs.retain(|it| job.is_none_or(|job| it.name == job));

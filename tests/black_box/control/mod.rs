@@ -5,6 +5,7 @@ pub(crate) mod apply;
 pub(crate) mod configuration;
 pub(crate) mod control_plane;
 pub(crate) mod faults;
-pub(crate) mod loaded;
+pub(crate) mod health;
+mod loaded;
 pub(crate) mod recovery;
 pub(crate) mod workload_certificates;

@@ -40,7 +40,9 @@ fn the_dashboard_asks_for_metrics_that_exist() {
 }
 
 /// Labels of families that have no sample as long as nothing has happened.
-const LATE_LABELS: [(&str, &str); 9] = [
+const LATE_LABELS: [(&str, &str); 11] = [
+    ("corelane_job_last_success_timestamp_seconds", "`job_name`"),
+    ("corelane_job_failures_total", "`job_name`"),
     ("corelane_http_errors_total", "`cause`, `status`: see [errors](errors.md)"),
     ("corelane_command_calls_total", "`command`"),
     ("corelane_command_failures_total", "`command`"),

@@ -16,6 +16,8 @@ use crate::NodeId;
 
 /// What every node of a cluster is called: who joins does not know yet whom it talks to.
 pub const ANY_NODE: &str = "corelane.internal";
+/// The SPIFFE ID of the CA (X509-SVID, section 3.2).
+const TRUST_DOMAIN: &str = "spiffe://corelane";
 /// Before a node's number in its certificate.
 pub const SPIFFE: &str = "spiffe://corelane/node/";
 
@@ -54,7 +56,9 @@ impl Authority {
     /// In words, when there is no randomness.
     pub fn create() -> Result<Self, String> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(text)?;
-        let certificate = authority_parameters().self_signed(&key).map_err(text)?;
+        let mut parameters = authority_parameters();
+        parameters.subject_alt_names.push(SanType::URI(TRUST_DOMAIN.try_into().map_err(text)?));
+        let certificate = parameters.self_signed(&key).map_err(text)?;
         Ok(Self { certificate: certificate.der().to_vec(), key: key.serialize_pem() })
     }
 
@@ -100,6 +104,7 @@ impl Authority {
         wanted.distinguished_name.push(DnType::CommonName, title);
         let now = OffsetDateTime::now_utc();
         (wanted.not_before, wanted.not_after) = (now - SKEW, now + VALID);
+        wanted.is_ca = IsCa::ExplicitNoCa; // X509-SVID, section 4.1
         wanted.use_authority_key_identifier_extension = true;
         wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         wanted.extended_key_usages =

@@ -37,6 +37,11 @@ impl Peer {
         Self { is_fixed: true, ..Self::new(endpoint, node, address) }
     }
 
+    /// Whether the next call can reuse a connection.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.connection.is_some()
+    }
+
     /// Asks a service of the node for something. `limit` is for a short request; a long one has
     /// more time.
     ///

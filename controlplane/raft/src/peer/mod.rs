@@ -15,7 +15,7 @@ mod token;
 
 pub use certificate::{ANY_NODE, Authority, NodeKey, SPIFFE, VALID};
 pub use dial::{Peer, call_before_joining, is_cluster_at, is_removed, time_for};
-pub use serve::{CallRefusal, Caller, Service, Services, serve};
+pub use serve::{CallRefusal, Caller, Service, Services, enable_keepalive, serve};
 pub use tls::{Endpoint, Fingerprint, Identity, fingerprint};
 pub use token::{JoinToken, TokenError};
 

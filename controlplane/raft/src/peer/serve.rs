@@ -92,6 +92,7 @@ pub async fn serve(listener: TcpListener, endpoint: Arc<Endpoint>, services: Arc
 
 async fn converse(stream: TcpStream, endpoint: &Endpoint, services: &Services) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    enable_keepalive(&stream)?;
     let (from, reached) = (stream.peer_addr()?.ip(), stream.local_addr()?.ip());
     let acceptor = TlsAcceptor::from(endpoint.sides()?.server.clone());
     let mut stream = tokio::time::timeout(STRANGERS, acceptor.accept(stream)).await??;
@@ -117,4 +118,15 @@ async fn converse(stream: TcpStream, endpoint: &Endpoint, services: &Services) -
             Err(CallRefusal::Removed(why)) => send(&mut stream, [2], why.as_bytes()).await?,
         }
     }
+}
+
+/// Turns on TCP keepalive, so that the connection of a vanished client ends after about two minutes.
+///
+/// # Errors
+/// When a socket option cannot be set.
+pub fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
+    use rustix::net::sockopt;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, Duration::from_secs(60))?;
+    Ok(sockopt::set_tcp_keepintvl(stream, Duration::from_secs(7))?)
 }

@@ -101,3 +101,34 @@ fn tokens_hold_for_a_day_and_for_their_cluster() {
     assert_eq!(changed.check(&authority, 100 * HOUR), Err(TokenError::Unknown));
     assert!("abc".parse::<JoinToken>().is_err() && "é".repeat(52).parse::<JoinToken>().is_err());
 }
+
+/// Responds after a delay, like a distant node.
+struct Slow(tokio::sync::mpsc::UnboundedSender<Vec<u8>>);
+
+impl Service for Slow {
+    fn answer(
+        &self,
+        _: Caller,
+        _: u8,
+        body: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>> {
+        self.0.send(body).unwrap();
+        tokio::time::sleep(Duration::from_millis(400)).map(|()| Ok(Vec::new())).boxed()
+    }
+}
+
+#[test]
+fn an_abandoned_raft_call_still_connects_and_is_delivered() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let authority = Authority::create().unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("localhost:{}", listener.local_addr().unwrap().port());
+        let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
+        let services: Services = HashMap::from([(3, Arc::new(Slow(sender)) as Arc<dyn Service>)]);
+        tokio::spawn(serve(listener, endpoint(&authority, 1), Arc::new(services)));
+        let pool = Arc::new(crate::pool::Pool::new(endpoint(&authority, 2), 1, &address, 3));
+        assert!(pool.call(0, b"vote".into()).now_or_never().is_none());
+        assert_eq!(tokio::time::timeout(LIMIT, received.recv()).await.unwrap().unwrap(), b"vote");
+    });
+}

@@ -33,6 +33,7 @@ use self::graphs::Graph;
 use self::known::SharedKnownJobs;
 pub use self::places::Presence;
 use self::queue::{Queue, Turn};
+pub(super) use self::reasons::NO_WORKER;
 pub use self::reasons::{JobStatus, RunStatus, WorkerStatus};
 use self::watched::Watched;
 pub use self::workers::Offer;
@@ -79,6 +80,19 @@ pub struct Launch {
     pub part: Option<Part>,
     /// What to do.
     pub spec: Arc<JobSpec>,
+}
+
+/// A run that has ended. The history may have dropped it already.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EndedRun {
+    /// The run's job.
+    pub job: JobName,
+    /// The run's number.
+    pub run: RunId,
+    /// The result.
+    pub ending: Ending,
+    /// The cause of a failure.
+    pub detail: String,
 }
 
 /// What has happened since the start.
@@ -166,6 +180,8 @@ pub struct Scheduler {
     changes: Vec<Change>,
     effects: Vec<Effect>,
     counts: Counts,
+    /// Runs that have ended since the last [`Self::take`], and those of the changes that it returned.
+    ended_runs: (Vec<EndedRun>, Vec<EndedRun>),
 }
 
 impl std::fmt::Debug for Scheduler {
@@ -200,6 +216,11 @@ impl Scheduler {
         scheduler
     }
 
+    /// A scheduler that only answers questions about a copy of the state.
+    pub(super) fn for_reading(state: State, jobs: Jobs, now: Timestamp) -> Self {
+        Self { jobs, ..Self::without_jobs(state, now) }
+    }
+
     fn without_jobs(state: State, now: Timestamp) -> Self {
         let mut unconfirmed: HashMap<WorkerId, Vec<RunId>> = HashMap::new();
         let mut running: HashMap<JobName, BTreeMap<RunId, usize>> = HashMap::new();
@@ -229,6 +250,7 @@ impl Scheduler {
             changes: Vec::new(),
             effects: Vec::new(),
             counts: Counts::default(),
+            ended_runs: Default::default(),
         }
     }
 
@@ -301,7 +323,14 @@ impl Scheduler {
     /// What has changed since the last call, and what to do once that is on the disk.
     pub fn take(&mut self) -> (Vec<Change>, Vec<Effect>) {
         self.settle(self.clock);
+        self.ended_runs.1 = std::mem::take(&mut self.ended_runs.0);
         (std::mem::take(&mut self.changes), std::mem::take(&mut self.effects))
+    }
+
+    /// The runs that the changes of the last [`Self::take`] end.
+    #[must_use]
+    pub fn ended_runs(&self) -> &[EndedRun] {
+        &self.ended_runs.1
     }
 
     /// When to come back, if nothing else happens; it may be too early.
@@ -525,6 +554,13 @@ impl Scheduler {
 
     fn finish(&mut self, run: RunId, ending: Ending, detail: String, at: Timestamp) {
         self.counts.ended[ending as usize] += 1;
+        let job = self.state.run(run).map(|run| run.job.clone());
+        self.ended_runs.0.extend(job.map(|job| EndedRun {
+            job,
+            run,
+            ending,
+            detail: detail.clone(),
+        }));
         self.record(Change::End { run, ending, at, detail });
     }
 

@@ -16,7 +16,7 @@ use crate::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns};
 const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
 
 /// Why commands do not run.
-pub(super) const NO_WORKER: &str =
+pub(in crate::jobs) const NO_WORKER: &str =
     "no node runs commands: start one with --worker (`corelane serve --worker`)";
 
 /// A job as people and programs see it.

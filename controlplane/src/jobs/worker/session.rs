@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::WorkerState;
 use crate::jobs::job_state::{JobState, Lead, Line, REST, TalkError};
-use crate::jobs::protocol::{Channel, Contact, Fetch, Orders};
+use crate::jobs::protocol::{Channel, Contact, Fetch, NUMBER_IN_USE, Orders};
 
 /// How often a worker is heard when nothing happens.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -30,6 +30,8 @@ pub(super) async fn talk(state: &WorkerState, shared: &Arc<JobState>, news: &Not
             if why == TalkError::Removed {
                 state.abandon_all();
                 sleep(INTERVAL).await;
+            } else if why == TalkError::Failed(NUMBER_IN_USE.into()) {
+                sleep(INTERVAL / 2).await;
             }
         }
         sleep(REST).await;

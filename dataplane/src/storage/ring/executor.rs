@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -53,8 +54,37 @@ async fn serve(requests: &flume::Receiver<Request>) {
 }
 
 async fn open(path: &Path) -> io::Result<Rc<DmaFile>> {
+    let major = rustix::fs::major(std::fs::metadata(path)?.dev());
+    check_device(Path::new(&format!("/sys/dev/block/{major}:0")))?;
     let file = OpenOptions::new().read(true).write(true).dma_open(path).await;
     file.map(Rc::new).map_err(io::Error::from)
+}
+
+/// Checks everything that glommio reads from a device's folder in sysfs, because it panics on any error.
+/// It always reads minor number 0, which can be a partition without these files.
+fn check_device(device: &Path) -> io::Result<()> {
+    const NUMBERS: [&str; 7] = [
+        "rotational",
+        "minimum_io_size",
+        "optimal_io_size",
+        "logical_block_size",
+        "physical_block_size",
+        "max_sectors_kb",
+        "max_segment_size",
+    ];
+    if !device.try_exists()? {
+        return Ok(()); // glommio takes it for memory
+    }
+    let read =
+        |name: &str| std::fs::read_to_string(device.join("queue").join(name)).unwrap_or_default();
+    let is_complete = NUMBERS.iter().all(|name| read(name).trim().parse::<isize>().is_ok())
+        && matches!(read("write_cache").trim(), "write back" | "write through")
+        && device.join("slaves").read_dir().is_ok();
+    if is_complete {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("{} does not describe a disk", device.display())))
+    }
 }
 
 async fn carry_out(file: &DmaFile, work: Work) -> Outcome {
@@ -71,5 +101,17 @@ async fn carry_out(file: &DmaFile, work: Work) -> Outcome {
             let written = file.write_at(buffer, at).await.map_err(io::Error::from)?;
             if written == len { Ok(Aligned::new(0)) } else { Err(io::ErrorKind::WriteZero.into()) }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_device_without_a_queue_is_left_to_plain_threads() {
+        let folder_without_queue = Path::new(env!("CARGO_MANIFEST_DIR"));
+        assert!(check_device(folder_without_queue).is_err());
+        assert!(check_device(&folder_without_queue.join("no-such-device")).is_ok());
     }
 }

@@ -1,0 +1,58 @@
+//! Connections of one Raft group to another node.
+//!
+//! openraft abandons a call after about 300 ms, and makes a new client for each election. A new
+//! connection takes three round trips, so calls share connections and outlive their callers.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::NodeId;
+use crate::peer::{Endpoint, Peer};
+
+/// Timeout of a call, including name resolution and the handshakes of a new connection.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// One connection for replication, and one for heartbeats.
+const MAX_IDLE: usize = 2;
+
+pub(crate) struct Pool {
+    endpoint: Arc<Endpoint>,
+    node: NodeId,
+    pub(crate) address: String,
+    service: u8,
+    idle: Mutex<Vec<Peer>>,
+}
+
+impl Pool {
+    pub(crate) fn new(endpoint: Arc<Endpoint>, node: NodeId, address: &str, service: u8) -> Self {
+        Self { endpoint, node, address: address.into(), service, idle: Mutex::default() }
+    }
+
+    /// Calls the node. If the future is dropped, the call still completes and its connection is reused.
+    pub(crate) async fn call(self: &Arc<Self>, call: u8, body: Vec<u8>) -> io::Result<Vec<u8>> {
+        let pool = self.clone();
+        tokio::spawn(async move { pool.call_within(call, &body, CALL_TIMEOUT).await }).await?
+    }
+
+    /// Calls the node. If the future is dropped, the call is aborted and its connection is closed.
+    pub(crate) async fn call_within(
+        &self,
+        call: u8,
+        body: &[u8],
+        timeout: Duration,
+    ) -> io::Result<Vec<u8>> {
+        let idle = self.idle().pop();
+        let mut peer =
+            idle.unwrap_or_else(|| Peer::new(self.endpoint.clone(), self.node, &self.address));
+        let response = peer.call(self.service, call, body, timeout).await;
+        let mut idle = self.idle();
+        if peer.is_connected() && idle.len() < MAX_IDLE {
+            idle.push(peer);
+        }
+        response
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Peer>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

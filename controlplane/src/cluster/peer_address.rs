@@ -1,0 +1,101 @@
+//! The value of `--peer`: where a node listens for other nodes, and the host name that they use.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::str::FromStr;
+
+use crate::resources::is_server_name;
+
+/// Debian maps a machine's own name to this address, while other machines resolve it to a real one.
+const OWN_NAME_ALIAS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
+
+/// The address of a node's peer port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerAddress {
+    /// An IP address and a port.
+    Ip(SocketAddr),
+    /// A host name and a port. Other nodes resolve the name for each new connection.
+    Host(String, u16),
+}
+
+/// The text is no [`PeerAddress`].
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "expected an IP address or a host name, and a port, as in 10.0.0.1:7900 or node1.example:7900"
+)]
+pub struct InvalidPeerAddress;
+
+impl FromStr for PeerAddress {
+    type Err = InvalidPeerAddress;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if let Ok(address) = text.parse() {
+            return Ok(Self::Ip(address));
+        }
+        let (host, port) = text.rsplit_once(':').ok_or(InvalidPeerAddress)?;
+        let host = host.to_ascii_lowercase();
+        let port = port.parse().ok().filter(|_| is_server_name(&host));
+        Ok(Self::Host(host, port.ok_or(InvalidPeerAddress)?))
+    }
+}
+
+impl PeerAddress {
+    /// The host name that other nodes are told.
+    pub(crate) fn host(&self) -> Option<String> {
+        match self {
+            Self::Ip(_) => None,
+            Self::Host(host, _) => Some(host.clone()),
+        }
+    }
+
+    /// The address to bind. A name may not resolve yet, and its address may change, so only a loopback name
+    /// restricts the interfaces.
+    pub(crate) fn listen(&self) -> SocketAddr {
+        match self {
+            Self::Ip(address) => *address,
+            Self::Host(host, port) => {
+                let resolved = (host.as_str(), *port).to_socket_addrs().into_iter().flatten();
+                SocketAddr::new(bind_address(resolved.map(|address| address.ip())), *port)
+            }
+        }
+    }
+}
+
+fn bind_address(resolved: impl Iterator<Item = IpAddr>) -> IpAddr {
+    match resolved.min_by_key(IpAddr::is_ipv6) {
+        Some(ip) if ip.is_loopback() && ip != OWN_NAME_ALIAS => ip,
+        Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+        _ => Ipv4Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// The address that other nodes dial: the host name if there is one.
+pub(crate) fn advertised(host: Option<&str>, ip: IpAddr, port: u16) -> String {
+    host.map_or_else(|| SocketAddr::new(ip, port).to_string(), |host| format!("{host}:{port}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_addresses() {
+        assert_eq!(
+            "Node-1.example:79".parse().ok(),
+            Some(PeerAddress::Host("node-1.example".into(), 79))
+        );
+        assert!(matches!("[::1]:79".parse(), Ok(PeerAddress::Ip(_))));
+        for invalid in ["node", "node:", "node:70000", "10.0.0.256:79", "a b:79", ":79"] {
+            assert!(invalid.parse::<PeerAddress>().is_err(), "{invalid}");
+        }
+        for (resolved, bound) in [
+            ("", "0.0.0.0"),
+            ("::1 127.0.0.1", "127.0.0.1"),
+            ("127.0.1.1", "0.0.0.0"),
+            ("10.0.0.1", "0.0.0.0"),
+            ("fd00::1", "::"),
+        ] {
+            let addresses = resolved.split_whitespace().map(|ip| ip.parse().unwrap());
+            assert_eq!(bind_address(addresses).to_string(), bound);
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Tells a restarted node from a second process with the same node number, as after a copy of a data
+//! directory. Each process draws an instance number; after a restart the old one is never heard again.
+
+use std::time::{Duration, Instant};
+
+/// Silence after which another instance takes over. Nodes send a message every second.
+const TAKEOVER: Duration = Duration::from_millis(2_500);
+/// Messages of the first instance that prove it alive. One may have been in flight during a restart.
+const PROOF: u32 = 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Accepted,
+    /// Another instance was heard recently, and may or may not be gone.
+    Undecided,
+    /// Another instance is alive.
+    Duplicate,
+}
+
+/// The instance that currently holds one node number.
+#[derive(Debug)]
+pub(crate) struct InstanceGuard {
+    holder: u64,
+    heard: Instant,
+    rival: Option<Rival>,
+}
+
+#[derive(Debug)]
+struct Rival {
+    heard: Instant,
+    /// Messages of the holder since the rival appeared.
+    holder_messages: u32,
+}
+
+impl InstanceGuard {
+    pub(crate) fn new(holder: u64, now: Instant) -> Self {
+        Self { holder, heard: now, rival: None }
+    }
+
+    /// Judges a message from `instance`.
+    pub(crate) fn check(&mut self, instance: u64, now: Instant) -> Verdict {
+        self.rival.take_if(|rival| now - rival.heard > 2 * TAKEOVER);
+        if instance == self.holder {
+            self.heard = now;
+            self.rival.iter_mut().for_each(|rival| rival.holder_messages += 1);
+            return Verdict::Accepted;
+        }
+        if now - self.heard > TAKEOVER {
+            *self = Self::new(instance, now);
+            return Verdict::Accepted;
+        }
+        self.rival.get_or_insert(Rival { heard: now, holder_messages: 0 }).heard = now;
+        if self.has_duplicate() { Verdict::Duplicate } else { Verdict::Undecided }
+    }
+
+    /// Whether a second live instance was heard recently.
+    pub(crate) fn has_duplicate(&self) -> bool {
+        self.rival.as_ref().is_some_and(|rival| rival.holder_messages >= PROOF)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::{Accepted, Duplicate, Undecided};
+    use super::*;
+
+    fn verdicts(messages: &[(u64, u64)]) -> Vec<Verdict> {
+        let start = Instant::now();
+        let mut guard = InstanceGuard::new(1, start);
+        let check = |(second, instance): &(u64, u64)| {
+            guard.check(*instance, start + Duration::from_secs(*second))
+        };
+        messages.iter().map(check).collect()
+    }
+
+    #[test]
+    fn a_restart_takes_over_and_a_copy_does_not() {
+        assert_eq!(
+            verdicts(&[(0, 2), (0, 1), (1, 2), (3, 2)]),
+            [Undecided, Accepted, Undecided, Accepted]
+        );
+        let copy = [(0, 2), (1, 1), (2, 1), (2, 2), (4, 1), (5, 2), (7, 2)];
+        assert_eq!(
+            verdicts(&copy),
+            [Undecided, Accepted, Accepted, Duplicate, Accepted, Duplicate, Accepted]
+        );
+    }
+}

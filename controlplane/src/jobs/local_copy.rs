@@ -1,0 +1,59 @@
+//! Answers questions about jobs from a member's own copy of the state while its cluster has no quorum.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::conductor::answer;
+use super::job_state::JobState;
+use super::protocol::{Question, Reply};
+use super::scheduler::{NO_WORKER, Scheduler};
+use super::state::State;
+
+/// Time without a working leader after which reads stop waiting for an election.
+const ELECTION_WAIT: Duration = Duration::from_secs(3);
+const NO_SCHEDULER: &str = "no node schedules jobs just now";
+
+impl JobState {
+    /// Why responses may be outdated, if they come from the local copy.
+    pub(super) fn staleness(&self) -> Option<String> {
+        let member =
+            self.member.get().filter(|member| member.group.leaderless_for() > ELECTION_WAIT)?;
+        Some(format!(
+            "{NO_SCHEDULER}; this is the state that node {} knows, and it may be old",
+            member.node
+        ))
+    }
+
+    /// Answers from the local copy, if there is no quorum and the question only reads replicated state.
+    pub(super) fn read_local_copy(&self, question: &Question) -> Option<Reply> {
+        let is_read =
+            matches!(question, Question::JobsAfter(..) | Question::Runs(_) | Question::Tries(_));
+        let stale = self.staleness().filter(|_| is_read)?;
+        let (state, now) = (State::clone(&self.member.get()?.machine.state()), Timestamp::now());
+        let mut scheduler = Scheduler::for_reading(state, self.documents().jobs, now);
+        Some(match answer(&mut scheduler, question.clone(), now) {
+            Ok(mut value) => {
+                correct_reasons(&mut value);
+                Ok(value)
+            }
+            // The job or the run may be newer than this copy.
+            Err(refused) => {
+                Err(super::Refused::unavailable(format!("{}; {stale}", refused.message)))
+            }
+        })
+    }
+}
+
+/// The copy knows no workers, but they are not the reason why runs wait.
+fn correct_reasons(value: &mut Value) {
+    match value {
+        Value::String(text) if text.contains(NO_WORKER) => {
+            *text = text.replace(NO_WORKER, NO_SCHEDULER)
+        }
+        Value::Array(items) => items.iter_mut().for_each(correct_reasons),
+        Value::Object(fields) => fields.values_mut().for_each(correct_reasons),
+        _ => {}
+    }
+}
