@@ -127,8 +127,7 @@ impl Member {
         self.group.add(node, &address).await.map_err(|error| error.to_string())?;
         tracing::info!("node {node} at {address} joins the cluster");
         let writer = Writer { name: "join token".into(), from: caller.from.to_string() };
-        let entry =
-            AuditEntry::new(&writer, now_ms(), format!("cluster join {node} at {address}"));
+        let entry = AuditEntry::new(&writer, now_ms(), format!("cluster join {node} at {address}"));
         // It is a member already, so it gets its certificate in any case.
         if let Err(error) = self.decide_soon(&Command::Record(entry)).await {
             tracing::warn!("cannot write the join of node {node} to the audit log: {error}");

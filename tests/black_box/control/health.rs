@@ -14,7 +14,9 @@ const SOON: Duration = Duration::from_secs(90);
 fn start(folder: &Folder, name: &str, peer: &str, flags: &[&str]) -> Node {
     let data = folder.path(name).display().to_string();
     let all = ["--data-dir", &data, "--peer", peer, "--worker", "--durability", "none"];
-    Node::start_with(all.iter().chain(flags).fold(Options::default(), |options, flag| options.arg(*flag)))
+    Node::start_with(
+        all.iter().chain(flags).fold(Options::default(), |options, flag| options.arg(*flag)),
+    )
 }
 
 /// Nodes that know each other by host name, and join with a token from a file.
@@ -47,12 +49,16 @@ fn status(node: &Node) -> String {
 }
 
 fn job(name: &str, action: &str) -> String {
-    format!("---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\nspec: {{schedule: '@yearly', {action}}}\n")
+    format!(
+        "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\nspec: {{schedule: '@yearly', {action}}}\n"
+    )
 }
 
 /// Applies a document, however often the cluster changes its leader meanwhile.
 fn apply_soon(node: &Node, text: &str) {
-    eventually("the change is accepted", SOON, || run_with(node.admin, &["apply", "-f", "-"], text).ok);
+    eventually("the change is accepted", SOON, || {
+        run_with(node.admin, &["apply", "-f", "-"], text).good
+    });
 }
 
 #[test]
@@ -64,15 +70,26 @@ fn a_voter_reports_a_full_disk_and_catches_up() {
     // Each write takes at least one block of the 8 MiB that the log has preallocated.
     let padding = "x".repeat(900_000);
     for n in 0..10 {
-        apply_soon(&first, &job("big", &format!("http: {{url: 'http://127.0.0.1:9/', body: {padding}{n}}}")));
+        apply_soon(
+            &first,
+            &job("big", &format!("http: {{url: 'http://127.0.0.1:9/', body: {padding}{n}}}")),
+        );
     }
-    let failed = |value: u8| has_metric(&third, &format!("corelane_task_failed{{task=\"raft_config\"}} {value}"));
+    let failed = |value: u8| {
+        has_metric(&third, &format!("corelane_task_failed{{task=\"raft_config\"}} {value}"))
+    };
     eventually("the metric shows it", SOON, || failed(1));
-    eventually("status shows it", SOON, || status(&third).contains("failing: cannot write the Raft log"));
-    assert!(!run_with(third.admin, &["status", "--exit-code"], "").ok);
+    eventually("status shows it", SOON, || {
+        status(&third).contains("failing: cannot write the Raft log")
+    });
+    assert!(!run_with(third.admin, &["status", "--exit-code"], "").good);
     disk.free();
-    eventually("it catches up", SOON, || failed(0) && has_metric(&third, "corelane_config_revision 10"));
-    eventually("all are ready", SOON, || run_with(first.admin, &["status", "--exit-code"], "").ok);
+    eventually("it catches up", SOON, || {
+        failed(0) && has_metric(&third, "corelane_config_revision 10")
+    });
+    eventually("all are ready", SOON, || {
+        run_with(first.admin, &["status", "--exit-code"], "").good
+    });
 }
 
 #[test]
@@ -82,18 +99,25 @@ fn a_member_without_quorum_says_so_and_reads_its_own_copy() {
     assert_eq!(status(&second).matches("localhost:").count(), 2);
     assert!(must(first.admin, &["audit"]).contains("cluster join 2 at localhost:"));
     apply(first.admin, &job("broken", "command: {argv: [sh, -c, 'exit 3']}"));
-    eventually("the run starts", SOON, || run_with(first.admin, &["job", "run", "broken"], "").ok);
+    eventually("the run starts", SOON, || {
+        run_with(first.admin, &["job", "run", "broken"], "").good
+    });
     eventually("the failure is reported", SOON, || {
         first.errors_after(0).contains("run 1 of job broken ended as Failed: exit status 3")
             && has_metric(&first, "corelane_job_failures_total{job_name=\"broken\"} 1")
     });
-    eventually("the member has a leader", SOON, || has_metric(&second, "corelane_raft_has_quorum{group=\"jobs\"} 1") && has_metric(&second, "corelane_config_revision 1"));
+    eventually("the member has a leader", SOON, || {
+        has_metric(&second, "corelane_raft_has_quorum{group=\"jobs\"} 1")
+            && has_metric(&second, "corelane_config_revision 1")
+    });
     first.signal(Signal::KILL);
     first.wait(SOON);
-    eventually("the quorum is lost", SOON, || has_metric(&second, "corelane_raft_has_quorum{group=\"jobs\"} 0"));
+    eventually("the quorum is lost", SOON, || {
+        has_metric(&second, "corelane_raft_has_quorum{group=\"jobs\"} 0")
+    });
     for command in ["ls", "runs"] {
         let said = run_with(second.admin, &["job", command], "");
-        assert!(said.ok && said.err.contains("may be old"), "{command}: {}", said.err);
+        assert!(said.good && said.err.contains("may be old"), "{command}: {}", said.err);
     }
 }
 
@@ -105,19 +129,26 @@ fn a_copy_of_a_node_is_refused_and_named() {
     tools::must(Command::new("cp").arg("-a").arg(folder.path("b")).arg(folder.path("copy")), SOON);
     second.signal(Signal::CONT);
     let copy = start(&folder, "copy", "127.0.0.2:0", &[]);
-    eventually("status names it", SOON, || status(&first).contains("failing: a second process at 127.0.0."));
-    eventually("it is told", SOON, || (copy.errors_after(0) + &second.errors_after(0)).contains("another process is node 2"));
+    eventually("status names it", SOON, || {
+        status(&first).contains("failing: a second process at 127.0.0.")
+    });
+    eventually("it is told", SOON, || {
+        (copy.errors_after(0) + &second.errors_after(0)).contains("another process is node 2")
+    });
     drop(copy);
-    eventually("all are ready", SOON, || run_with(first.admin, &["status", "--exit-code"], "").ok);
+    eventually("all are ready", SOON, || {
+        run_with(first.admin, &["status", "--exit-code"], "").good
+    });
 }
 
 #[test]
 fn deleting_a_file_makes_one_revision() {
     let folder = Folder::new();
     let node = start(&folder, "a", "localhost:0", &[]);
-    let jobs: String = (0..120).map(|n| job(&format!("j{n}"), "command: {argv: ['true']}")).collect();
+    let jobs: String =
+        (0..120).map(|n| job(&format!("j{n}"), "command: {argv: ['true']}")).collect();
     apply(node.admin, &jobs);
     let said = run_with(node.admin, &["delete", "-f", "-"], &jobs);
-    assert!(said.ok && said.out.ends_with("revision 2\n"), "{}", said.err);
+    assert!(said.good && said.out.ends_with("revision 2\n"), "{}", said.err);
     assert_eq!(must(node.admin, &["rollback", "1"]).matches("created").count(), 120);
 }
