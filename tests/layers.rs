@@ -34,6 +34,8 @@ const CONTROL_PLANE_ORDER: &[&str] = &[
     "runtime",
     "peer_services",
     "instance_guard",
+    "http_client",
+    "otlp",
     "names",
     "schedule",
     "resources",

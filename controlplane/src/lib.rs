@@ -13,12 +13,14 @@ mod compiler;
 pub mod configuration;
 mod encoding;
 mod example;
+mod http_client;
 mod instance_guard;
 pub mod jobs;
 mod load;
 #[doc(hidden)]
 pub mod measure;
 pub mod names;
+pub mod otlp;
 mod packed_map;
 mod peer_services;
 pub mod plan;

@@ -17,7 +17,7 @@ use crate::cli::jobs::commands::{Server, Show};
 use crate::cli::log_options::LogOptions;
 use crate::cli::salvage::SalvageOptions;
 use crate::cli::transfer::{ExportOptions, ImportOptions};
-use crate::node::traces::Collector;
+use controlplane::otlp::Collector;
 
 /// An HTTP and TCP proxy, a Redis-compatible cache, a rate limiter and a job scheduler in one program.
 /// Several nodes can share one configuration.
@@ -91,6 +91,9 @@ pub(crate) enum Command {
         #[arg(last = true)]
         argv: Vec<String>,
     },
+    /// Kill the commands of a node once it has died; the node starts this itself.
+    #[command(name = controlplane::jobs::REAP, hide = true)]
+    Reap,
     /// Print a JSON Schema of the configuration, for editors.
     Schema {
         /// Only this kind.
@@ -321,7 +324,7 @@ pub(crate) struct ServeOptions {
     /// reopens it. `-`: standard output; the first lines of the node then go to standard error.
     #[arg(long, help_heading = LOG, value_name = "FILE")]
     pub(crate) access_log: Option<PathBuf>,
-    /// OpenTelemetry collector for traces (OTLP over HTTP), such as http://127.0.0.1:4318. It gets a span
+    /// OpenTelemetry collector for traces (OTLP over HTTP or HTTPS), such as http://127.0.0.1:4318. It gets a span
     /// for each sampled HTTP request, and backends get a traceparent header.
     #[arg(long, help_heading = LOG, value_name = "URL")]
     pub(crate) otlp: Option<Collector>,
@@ -427,6 +430,9 @@ pub(crate) struct ServeOptions {
     /// much from the beginning, and the last 64 KiB.
     #[arg(long, help_heading = CONTROL, value_name = "BYTES", default_value = "1mb", requires = "worker", value_parser = bytes)]
     pub(crate) worker_output: u64,
+    /// Seconds without a message after which a cluster gives up the runs of this node. Use the same value on all nodes.
+    #[arg(long, help_heading = CONTROL, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(6..=86_400))]
+    pub(crate) worker_timeout: u32,
     /// Label for the nodeSelector of jobs, such as disk=ssd. Can be given several times.
     #[arg(long, help_heading = CONTROL, value_name = "NAME=VALUE", value_parser = label)]
     pub(crate) worker_label: Vec<(String, String)>,

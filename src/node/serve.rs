@@ -56,7 +56,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         Prepared::new(options)?;
     let (cores, clients) = (shards.cores.clone(), shards.settings.maxclients);
     let (access_log, log_senders) = access_log::start(options.access_log.as_deref(), cores.len())?;
-    let (traces, tracers) = traces::start(options.otlp.as_ref(), cores.len())?;
+    let (traces, tracers) = traces::start(options, cores.len())?;
     let percent = options.trace_percent;
     let tracers = tracers.into_iter().map(|sender| TraceSetup { sender, percent }).collect();
     let wanted = Wanted {
@@ -65,6 +65,9 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         has_configuration: control.applied.is_some(),
     };
     let mut storage = NodeStorage::open(options, wanted, addresses.resp, cores.len())?;
+    if addresses.resp.is_some() {
+        crate::node::scheduler::check_memory_limit(shards.settings.maxmemory);
+    }
     let jobs = Jobs::new(options, storage.path.as_deref(), &control.listeners, &shards.handles)?;
     let proxies = ProxySetups::new(
         &control.listeners,
@@ -229,8 +232,7 @@ fn load(
             compiler.trust_jobs(state);
             config::load_applied(compiler, state, 1)?
         }
-        None => config::load(compiler, options, 1, OnFault::LeaveOut)
-            .map_err(|faults| config::described(&faults))?,
+        None => config::load(compiler, options, 1).map_err(|faults| config::described(&faults))?,
     };
     Ok((applied, loaded))
 }
@@ -265,6 +267,7 @@ impl ControlSetup {
         let stats = self.stats;
         stats.load(1, reload::source(self.listed, self.applied.as_ref()));
         stats.set_faults(&self.listeners, &self.certificates);
+        stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
         let (orders, queue) = self.orders;
         let join = options.join.clone().or_else(|| options.join_file.clone());
         let peer = PeerOptions { address: options.peer.clone(), join };

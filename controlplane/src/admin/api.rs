@@ -77,7 +77,7 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
             "/api/v1/cluster/backup",
             "All of the control state.",
             Role::Admin,
-            |it, by, (): &()| Ok(it.backup(by)),
+            |it, by, (): &()| it.backup(by),
         )
         .write("/api/v1/cluster/restore", "Begin with a backup.", Role::Admin, |it, by, request| {
             it.restore(by, request)

@@ -24,8 +24,6 @@ const LONGEST_SLEEP: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(1);
 /// What is taken from the queue before it is committed together.
 const BATCH: usize = 10_000;
-/// A worker that is silent for so long is lost.
-const LOST: Duration = Duration::from_secs(10);
 /// How long workers may take to be heard by a new scheduler before their absence is believed.
 const SETTLED: Duration = Duration::from_secs(3);
 
@@ -53,6 +51,13 @@ pub(super) enum End {
 /// Says that what was asked for is committed, by being called.
 type Answer = Box<dyn FnOnce() + Send>;
 
+/// How long a worker has been silent while this thread was awake, and how long it may be.
+#[derive(Clone, Copy)]
+struct Silence {
+    elapsed: Duration,
+    timeout: Duration,
+}
+
 /// What the thread has.
 pub(super) struct Conductor<L> {
     pub(super) scheduler: Scheduler,
@@ -60,8 +65,7 @@ pub(super) struct Conductor<L> {
     shared: Arc<JobState>,
     epoch: u64,
     channels: u64,
-    /// For how long each worker has been silent, as far as this thread was awake.
-    silent: HashMap<WorkerId, Duration>,
+    silent: HashMap<WorkerId, Silence>,
     instances: HashMap<WorkerId, InstanceGuard>,
     began: Instant,
     looked: Instant,
@@ -73,7 +77,8 @@ pub(super) struct Conductor<L> {
 
 impl<L: Log> Conductor<L> {
     pub(super) fn new(scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
-        let silent = scheduler.expected().map(|worker| (worker, Duration::ZERO)).collect();
+        let silence = Silence { elapsed: Duration::ZERO, timeout: shared.options.worker_timeout };
+        let silent = scheduler.expected().map(|worker| (worker, silence)).collect();
         let (began, looked) = (Instant::now(), Instant::now());
         // The last successes outlive a restart and a change of the leader.
         for (_, run) in scheduler.state().runs() {
@@ -168,7 +173,7 @@ impl<L: Log> Conductor<L> {
         contact: Contact,
         now: Timestamp,
     ) -> Result<Channel, String> {
-        let Contact { session, channel, offer, is_ending, tries, kept, reports } = contact;
+        let Contact { session, channel, offer, is_ending, tries, kept, reports, timeout } = contact;
         self.check_instance(worker, session, &offer, is_ending)?;
         let known = self.shared.outboxes.channel(worker, session);
         let open = match (known, channel) {
@@ -188,7 +193,8 @@ impl<L: Log> Conductor<L> {
                 channel
             }
         };
-        self.silent.insert(worker, Duration::ZERO);
+        let timeout = timeout.unwrap_or(self.shared.options.worker_timeout);
+        self.silent.insert(worker, Silence { elapsed: Duration::ZERO, timeout });
         self.scheduler.update_offer(worker, &offer, is_ending);
         for report in reports {
             self.scheduler.report(report.token, report.ending, report.detail, now);
@@ -226,13 +232,16 @@ impl<L: Log> Conductor<L> {
     fn look_for_silence(&mut self, now: Timestamp) {
         let passed = self.looked.elapsed().min(LONGEST_SLEEP + LONGEST_SLEEP / 10);
         self.looked = Instant::now();
-        self.silent.values_mut().for_each(|silent| *silent += passed);
-        let lost = self.silent.iter().filter(|(_, silent)| **silent > LOST);
-        for worker in lost.map(|(worker, _)| *worker).collect::<Vec<_>>() {
-            tracing::warn!("{worker} runs no jobs: it is silent for {} s", LOST.as_secs());
-            self.silent.remove(&worker);
+        self.silent.values_mut().for_each(|silence| silence.elapsed += passed);
+        for (worker, silence) in
+            self.silent.extract_if(|_, silence| silence.elapsed > silence.timeout)
+        {
+            tracing::warn!(
+                "{worker} runs no jobs: it is silent for {} s",
+                silence.timeout.as_secs()
+            );
             self.shared.outboxes.close(worker);
-            self.scheduler.lose(worker, "its node was silent for too long", now);
+            self.scheduler.give_up(worker, now);
         }
     }
 
@@ -342,6 +351,11 @@ pub(super) fn answer(scheduler: &mut Scheduler, question: Question, now: Timesta
         Question::Tries(run) => {
             scheduler.watch(run, now);
             json(serde_json::to_value(tries(scheduler, run)?))
+        }
+        Question::Paused => json(serde_json::to_value(scheduler.state().paused())),
+        Question::Restore(restore) => {
+            scheduler.restore(restore, now);
+            Ok(serde_json::Value::Null)
         }
         Question::Act(request) => {
             let runs = super::api::act(scheduler, request, now).map_err(Refused::conflict)?;

@@ -17,15 +17,15 @@ use tokio::time::{Instant, sleep};
 use super::conductor::Input;
 use super::outbox::{Outboxes, WAIT};
 use super::protocol::{
-    ASK, CONTACT, Channel, Contact, FETCH, Fetch, OUTPUT, Orders, OutputWanted, Question, Refused,
-    Reply,
+    ASK, CONTACT, Channel, Contact, FETCH, Fetch, MAX_UNCONFIRMED, OUTPUT, Orders, OutputWanted,
+    Question, Refused, Reply,
 };
 use super::replication::member::Member;
 use super::results::JobResults;
 use super::scheduler::Counts;
 use super::service::ServiceOptions;
 use super::state::WorkerId;
-use super::worker::read_output;
+use super::worker::{OwnListeners, read_output};
 use crate::peer_services::JOB_CALLS;
 use crate::roster::Jobs;
 
@@ -68,6 +68,7 @@ pub(super) struct JobState {
     /// Whether the node has found its jobs: it answers questions before that.
     has_begun: AtomicBool,
     figures: Mutex<Figures>,
+    pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
     pub(super) results: Mutex<JobResults>,
     /// Why the scheduler on this node cannot commit changes.
     pub(super) failure: Mutex<Option<String>>,
@@ -113,6 +114,7 @@ impl JobState {
             outboxes: Outboxes::default(),
             has_begun: AtomicBool::new(false),
             figures: Mutex::default(),
+            own_listeners: Arc::default(),
             results: Mutex::default(),
             failure: Mutex::default(),
             member: OnceLock::new(),
@@ -232,6 +234,10 @@ impl JobState {
         worker: WorkerId,
         contact: Contact,
     ) -> Result<Channel, String> {
+        // A response renews leases, which a leader without a majority must not do.
+        if self.member.get().is_some_and(|member| member.group.leaderless_for() > MAX_UNCONFIRMED) {
+            return Err("this node has no majority".into());
+        }
         let (reply, answer) = oneshot::channel();
         if !self.tell(Input::Contact(worker, contact, reply)) {
             return Err("this node schedules no jobs".into());

@@ -8,6 +8,7 @@
 //! ```
 
 mod api;
+mod backup;
 mod conductor;
 mod finished_spans;
 mod import;
@@ -46,4 +47,6 @@ pub use state::{
     Run, RunId, State, Tries, WorkerId,
 };
 pub(crate) use worker::refused_user;
-pub use worker::{LAUNCH, Preparation, Trusted, become_command};
+pub use worker::{
+    LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, memory_limit, reap,
+};

@@ -7,7 +7,6 @@
 //! A node that is alone starts no thread until there is a job. The data path never waits for any.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -28,7 +27,7 @@ use super::results::JobResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler};
 use super::state::State;
-use super::worker::{Place, Trusted, Worker};
+use super::worker::{OwnListeners, Place, Trusted, Worker};
 use crate::peer_services::{JOB_CALLS, JOBS};
 use crate::roster::Jobs;
 use crate::runtime::start_runtime;
@@ -49,8 +48,8 @@ pub struct ServiceOptions {
     pub directory: Option<PathBuf>,
     /// What runs here.
     pub offer: Offer,
-    /// Where requests for names go: the node's own HTTP port.
-    pub own_http: Option<SocketAddr>,
+    /// Silence after which the scheduler gives up this node's attempts.
+    pub worker_timeout: Duration,
     /// Whom requests with TLS trust.
     pub trusted: Trusted,
     /// Runs succeed without anything being started: to try schedules, and for measurements.
@@ -146,13 +145,23 @@ impl JobService {
 
     /// Starts to schedule on a node that is alone, once there is a job.
     fn start_if_needed(&self) -> Result<(), String> {
+        if self.shared.documents().jobs.is_empty() { Ok(()) } else { self.start_scheduler() }
+    }
+
+    /// Starts to schedule on a node that is alone, unless it does already.
+    pub(super) fn start_scheduler(&self) -> Result<(), String> {
         let mut threads = lock(&self.threads);
         // Before the node has begun, nobody knows whether it belongs to a cluster.
         let is_alone = threads.has_begun && self.shared.member.get().is_none();
-        if is_alone && threads.scheduler.is_none() && !self.shared.documents().jobs.is_empty() {
+        if is_alone && threads.scheduler.is_none() {
             self.start_alone(&mut threads)?;
         }
         Ok(())
+    }
+
+    /// Sets the listeners to which requests for host names go.
+    pub fn set_listeners(&self, listeners: OwnListeners) {
+        *lock(&self.shared.own_listeners) = listeners;
     }
 
     /// What metrics show.
@@ -235,7 +244,8 @@ impl JobService {
             let place = Place {
                 directory: self.shared.output_folder(),
                 identity: identity.to_owned(),
-                own_http: options.own_http,
+                own_listeners: self.shared.own_listeners.clone(),
+                reaper: Default::default(),
                 trusted: options.trusted.clone(),
                 starts_nothing: options.starts_nothing,
                 output_limit: options.output_limit,
@@ -392,7 +402,7 @@ mod tests {
         let service = JobService::new(ServiceOptions {
             directory: Some(directory.clone()),
             offer: Offer::default(),
-            own_http: None,
+            worker_timeout: Duration::from_secs(10),
             trusted: Arc::new(|| Err("nobody".into())),
             starts_nothing: true,
             output_limit: 0,

@@ -388,7 +388,7 @@ mod tests {
         let jobs = JobService::new(ServiceOptions {
             directory: None,
             offer: Offer::default(),
-            own_http: None,
+            worker_timeout: std::time::Duration::from_secs(10),
             trusted: Arc::new(|| Err("nobody".into())),
             starts_nothing: true,
             output_limit: 0,

@@ -12,9 +12,9 @@ use support::commands::{apply, must, run_with};
 use support::http_node::Folder;
 use support::{Node, Options, eventually};
 
-const SOON: Duration = Duration::from_secs(90);
+pub(super) const SOON: Duration = Duration::from_secs(90);
 
-fn start(folder: &Folder, name: &str, more: &[&str]) -> Node {
+pub(super) fn start(folder: &Folder, name: &str, more: &[&str]) -> Node {
     let options = Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
     let options = options.arg("--peer").arg("127.0.0.1:0");
     Node::start_with(more.iter().fold(options, |options, flag| options.arg(*flag)))
@@ -45,13 +45,13 @@ fn json(node: &Node, args: &[&str]) -> Vec<Value> {
 }
 
 /// The numbers of nodes that run jobs.
-fn workers(node: &Node) -> Vec<u64> {
+pub(super) fn workers(node: &Node) -> Vec<u64> {
     let workers = json(node, &["workers"]).into_iter().filter(|worker| worker["state"] == "Ready");
     workers.filter_map(|worker| worker["node"].as_u64()).collect()
 }
 
 /// Runs of a job as `STATE`, the oldest first.
-fn states(node: &Node, job: &str) -> Vec<String> {
+pub(super) fn states(node: &Node, job: &str) -> Vec<String> {
     let runs = json(node, &["runs", job]).into_iter().rev();
     runs.map(|run| run["state"].as_str().expect("a state").to_owned()).collect()
 }
@@ -66,7 +66,7 @@ fn scheduler(nodes: &[Node]) -> Option<usize> {
     nodes.iter().position(|node| node.metric("corelane_jobs") > 0.0)
 }
 
-fn command(name: &str, more: &str, script: &str) -> String {
+pub(super) fn command(name: &str, more: &str, script: &str) -> String {
     format!(
         "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\nspec:\n  \
          command: {{argv: [sh, -c, '{script}']}}\n  {more}\n"
@@ -74,7 +74,7 @@ fn command(name: &str, more: &str, script: &str) -> String {
 }
 
 /// Lines of a file that all nodes write to.
-fn lines(folder: &Folder, file: &str) -> Vec<String> {
+pub(super) fn lines(folder: &Folder, file: &str) -> Vec<String> {
     let text = fs::read_to_string(folder.path(file)).unwrap_or_default();
     text.lines().map(str::to_owned).collect()
 }

@@ -103,11 +103,31 @@ fn schedule(of: &Value) -> Result<Value, String> {
     if let Some((zone, schedule)) = zone {
         (spec["timeZone"], spec["schedule"]) = (zone.into(), schedule.into());
     }
-    let schedule = spec["schedule"].as_str().unwrap_or_default();
-    if let Some(why) = fault(schedule) {
+    let schedule = with_kubernetes_days(spec["schedule"].as_str().unwrap_or_default());
+    if let Some(why) = fault(&schedule) {
         return Err(why);
     }
+    spec["schedule"] = schedule.into();
     Ok(spec)
+}
+
+/// Rewrites the two day fields so that they keep their meaning. If both are restricted, either may match. For cron a
+/// field that begins with `*` is unrestricted, and for Kubernetes one that has `*` without a step anywhere.
+fn with_kubernetes_days(schedule: &str) -> String {
+    let fields: Vec<&str> = schedule.split_whitespace().collect();
+    let [minute, hour, day, month, weekday] = fields[..] else { return schedule.into() };
+    let is_any =
+        |field: &str| field.split(',').any(|part| matches!(part, "*" | "?" | "*/1" | "?/1"));
+    let rewrite = |field: &str, other: &str, range: &str| match () {
+        () if is_any(field) && field.len() > 1 => "*".to_owned(),
+        () if is_any(field) || is_any(other) => field.to_owned(),
+        () => field.replace(['*', '?'], range),
+    };
+    format!(
+        "{minute} {hour} {} {month} {}",
+        rewrite(day, weekday, "1-31"),
+        rewrite(weekday, day, "0-6")
+    )
 }
 
 /// How often it is tried, and how long that may take.
@@ -156,7 +176,11 @@ fn command(name: &str, container: &Value, notes: &mut Vec<String>) -> Result<Val
     for variable in words("env") {
         let variable_name = variable["name"].as_str().unwrap_or_default();
         match variable["value"].as_str() {
-            Some(value) => command["env"][variable_name] = value.into(),
+            Some(value) => {
+                // Kubernetes expands the variables that come earlier in the list.
+                let value = expanded(value, &command["env"]);
+                command["env"][variable_name] = value.into();
+            }
             None => notes.push(format!("{name}: the variable {variable_name} has no value here")),
         }
     }

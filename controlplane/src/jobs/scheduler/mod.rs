@@ -10,6 +10,7 @@
 
 mod due;
 mod graphs;
+mod history;
 mod known;
 pub(super) mod listing;
 mod missed;
@@ -17,6 +18,8 @@ mod places;
 mod queue;
 mod reasons;
 mod requests;
+mod restore;
+mod returning;
 pub(super) mod standby;
 pub(super) mod timetable;
 mod watched;
@@ -35,6 +38,8 @@ pub use self::places::Presence;
 use self::queue::{Queue, Turn};
 pub(super) use self::reasons::NO_WORKER;
 pub use self::reasons::{JobStatus, RunStatus, WorkerStatus};
+use self::restore::PendingPauses;
+pub(super) use self::restore::{Restore, token_floor};
 use self::watched::Watched;
 pub use self::workers::Offer;
 use self::workers::{Need, Workers, kind};
@@ -175,6 +180,7 @@ pub struct Scheduler {
     ended_jobs: BTreeSet<JobName>,
     ended_graphs: BTreeSet<RunId>,
     watched: Watched,
+    pending_pauses: PendingPauses,
     /// The latest time that was passed in.
     clock: Timestamp,
     changes: Vec<Change>,
@@ -246,6 +252,7 @@ impl Scheduler {
             ended_jobs: BTreeSet::new(),
             ended_graphs: BTreeSet::new(),
             watched: Watched::default(),
+            pending_pauses: PendingPauses::default(),
             clock: now,
             changes: Vec::new(),
             effects: Vec::new(),
@@ -271,6 +278,7 @@ impl Scheduler {
         });
         let tables = self.timetables.iter_mut().zip(looks);
         tables.for_each(|(table, looks)| table.insert_all(looks));
+        self.apply_pending_pauses(now);
         // Last: who goes on from here knows all of these jobs.
         if self.state.documents() != revision {
             self.record(Change::Documents(revision));
@@ -500,7 +508,10 @@ impl Scheduler {
                 let why = run.detail.clone();
                 return self.end(id, Ending::Cancelled, why, now);
             }
-            Ending::Unknown if spec.delivery == Delivery::AtLeastOnce => Some((now, run.failures)),
+            Ending::Unknown if spec.delivery == Delivery::AtLeastOnce => Some((
+                now.saturating_add(returning::backoff(run)).unwrap_or(Timestamp::MAX),
+                run.failures,
+            )),
             Ending::Failed | Ending::TimedOut if failures <= spec.retries.limit => {
                 let wait = spec.retries.wait_after(failures, &salt(&spec.name, id));
                 Some((now.saturating_add(wait).unwrap_or(Timestamp::MAX), failures))
@@ -532,10 +543,9 @@ impl Scheduler {
         while let Some(first) = self.ended_graphs.pop_first() {
             self.follow(first, now);
         }
-        for job in std::mem::take(&mut self.ended_jobs) {
-            self.trim(&job);
-            self.give_turn(&job);
-        }
+        let jobs = std::mem::take(&mut self.ended_jobs);
+        self.trim(&jobs);
+        jobs.iter().for_each(|job| self.give_turn(job));
     }
 
     /// Who waits for its turn has it now, with all of its batch.
@@ -564,34 +574,6 @@ impl Scheduler {
         self.record(Change::End { run, ending, at, detail });
     }
 
-    /// Forgets ended runs beyond those that the job wants to be remembered.
-    fn trim(&mut self, name: &JobName) {
-        let Some(known) = self.known(name) else { return };
-        let limits = known.spec.history;
-        let (mut succeeded, mut skipped, mut others) = ((0, None), (0, None), (0, None));
-        let mut gone = Vec::new();
-        for id in self.state.runs_of(name).ended.iter().rev() {
-            let Some(run) = self.state.run(*id) else { continue };
-            let ((count, latest), limit) = match run.ending() {
-                Some(Ending::Succeeded) => (&mut succeeded, limits.succeeded),
-                // Those that never ran leave the output of the others there.
-                Some(Ending::Skipped) => (&mut skipped, limits.succeeded),
-                _ => (&mut others, limits.failed),
-            };
-            // Runs of several items count as one.
-            *count += usize::from(latest.replace(run.batch(*id)) != Some(run.batch(*id)));
-            // What follows in its graph depends on how it ended.
-            let is_needed = self.state.run(run.graph(*id)).is_some_and(|first| first.open);
-            if *count > limit && !is_needed && !self.watched.has(run.batch(*id)) {
-                gone.push(*id);
-            }
-        }
-        for run in gone {
-            self.discard(run);
-            self.record(Change::Forget(run));
-        }
-    }
-
     /// Looks at all runs that wait, as if they had just been created.
     fn look_again(&mut self) {
         (self.later, self.queue, self.turns) = Default::default();
@@ -613,7 +595,7 @@ impl Scheduler {
                 0 => Duration::ZERO,
                 failures => spec.retries.wait_after(failures, &salt(&spec.name, id)),
             };
-            let longest = longest.max(Duration::from_secs(1));
+            let longest = longest.max(returning::backoff(run)).max(Duration::from_secs(1));
             let latest = self.clock.saturating_add(longest).unwrap_or(Timestamp::MAX);
             let turn = Turn { place: at.min(latest), since: self.clock };
             self.later.insert((self.turns.entry(id).or_insert(turn).place, id));

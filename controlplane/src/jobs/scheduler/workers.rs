@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::jobs::state::WorkerId;
+use crate::jobs::state::{RunId, WorkerId};
 pub(super) use crate::roster::kind;
 use crate::schedule::spec::{Action, JobSpec, Strategy};
 
@@ -35,6 +35,16 @@ pub(super) struct Need {
     memory: u64,
     labels: Vec<(String, String)>,
     strategy: Strategy,
+    /// Workers of earlier attempts, the latest last. Others are preferred, since the fault may be the node's.
+    avoided: Vec<WorkerId>,
+}
+
+/// A worker's CPU and memory, kept from runs of lower priority until a waiting run fits.
+#[derive(Clone, Debug)]
+pub(super) struct Reservation {
+    need: Need,
+    priority: i32,
+    run: RunId,
 }
 
 /// A worker, and what is taken of it.
@@ -48,6 +58,7 @@ pub(super) struct Worker {
     pub(super) taken: [u32; 2],
     pub(super) cpu: u32,
     pub(super) memory: u64,
+    pub(super) reservation: Option<Reservation>,
 }
 
 /// See the module's text.
@@ -66,7 +77,17 @@ impl Need {
             memory: limits.memory.unwrap_or_default(),
             labels: spec.placement.labels.clone(),
             strategy: spec.placement.strategy,
+            avoided: Vec::new(),
         }
+    }
+
+    /// The same need of a run whose earlier attempts were on `workers`, in their order.
+    pub(super) fn avoiding(mut self, workers: &[WorkerId]) -> Self {
+        for worker in workers {
+            self.avoided.retain(|other| other != worker);
+            self.avoided.push(*worker);
+        }
+        self
     }
 }
 
@@ -88,6 +109,15 @@ impl Worker {
             && (need.memory == 0 || self.memory + need.memory <= self.offer.memory)
     }
 
+    /// The waiting run of higher priority for which this worker keeps something that `need` takes.
+    fn reserved_for(&self, need: &Need, priority: i32) -> Option<RunId> {
+        let reservation =
+            self.reservation.as_ref().filter(|reservation| reservation.priority > priority)?;
+        let kept = &reservation.need;
+        (need.cpu > 0 && kept.cpu > 0 || need.memory > 0 && kept.memory > 0)
+            .then_some(reservation.run)
+    }
+
     /// How full it is, in thousandths of what is scarcest.
     fn load(&self, kind: usize) -> u64 {
         let share = |taken: u64, of: u64| (taken * 1_000).checked_div(of).unwrap_or_default();
@@ -104,15 +134,39 @@ impl Workers {
     }
 
     /// Where a try goes now, if there is a place.
-    pub(super) fn place(&self, need: &Need) -> Option<WorkerId> {
+    pub(super) fn place(&self, need: &Need, priority: i32) -> Option<WorkerId> {
         let need = &self.possible(need);
-        let open = self.0.iter().filter(|(_, worker)| worker.suits(need) && worker.has_room(need));
+        let open = self.0.iter().filter(|(_, worker)| {
+            worker.suits(need)
+                && worker.has_room(need)
+                && worker.reserved_for(need, priority).is_none()
+        });
+        let recency = |id: &WorkerId| need.avoided.iter().position(|avoided| avoided == id);
         let load = |worker: &Worker| (worker.load(need.kind), worker.taken[need.kind]);
         let chosen = match need.strategy {
-            Strategy::Spread => open.min_by_key(|(id, worker)| (load(worker), **id)),
-            Strategy::Fit => open.max_by_key(|(id, worker)| (load(worker), Reverse(**id))),
+            Strategy::Spread => open.min_by_key(|(id, worker)| (recency(id), load(worker), **id)),
+            Strategy::Fit => {
+                open.min_by_key(|(id, worker)| (recency(id), Reverse(load(worker)), **id))
+            }
         };
         chosen.map(|(id, _)| *id)
+    }
+
+    /// Reserves the emptiest worker that is large enough for a run without a place.
+    pub(super) fn reserve(&mut self, need: &Need, priority: i32, run: RunId) {
+        let need = self.possible(need);
+        let is_large_enough =
+            |worker: &Worker| worker.offer.cpu >= need.cpu && worker.offer.memory >= need.memory;
+        let open =
+            self.0.values_mut().filter(|worker| !worker.is_closed && worker.reservation.is_none());
+        let fitting = open.filter(|worker| worker.suits(&need) && is_large_enough(worker));
+        if let Some(worker) = fitting.min_by_key(|worker| worker.load(need.kind)) {
+            worker.reservation = Some(Reservation { need, priority, run });
+        }
+    }
+
+    pub(super) fn release_reservations(&mut self) {
+        self.0.values_mut().for_each(|worker| worker.reservation = None);
     }
 
     /// What asks for more than any worker has gets all of the largest one.
@@ -140,9 +194,16 @@ impl Workers {
     }
 
     /// Why there is no place for a try, in words.
-    pub(super) fn why_full(&self, need: &Need) -> Option<String> {
-        if self.place(need).is_some() {
+    pub(super) fn why_full(&self, need: &Need, priority: i32) -> Option<String> {
+        if self.place(need, priority).is_some() {
             return None;
+        }
+        if let Some(worker) = self.place(need, i32::MAX) {
+            let run = self.0.get(&worker)?.reserved_for(need, priority)?;
+            return Some(format!(
+                "{worker} keeps its capacity for run {}, which has a higher priority",
+                run.0
+            ));
         }
         let wanted = || {
             let labels = need.labels.iter().map(|(name, value)| format!("{name}={value}"));

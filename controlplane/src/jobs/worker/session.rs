@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::WorkerState;
 use crate::jobs::job_state::{JobState, Lead, Line, REST, TalkError};
@@ -111,8 +111,10 @@ async fn say(
     }
     let (session, offer) = (state.session, shared.options.offer.clone());
     let (is_ending, count) = (shared.is_ending(), reports.len());
-    let contact = Contact { session, channel, offer, is_ending, tries, kept, reports };
+    let (timeout, sent) = (Some(shared.options.worker_timeout), Instant::now());
+    let contact = Contact { session, channel, offer, is_ending, tries, kept, reports, timeout };
     let channel = line.contact(shared.worker(), contact).await?;
+    state.acknowledged.set(sent);
     state.ended.borrow_mut().drain(..count);
     Ok(channel)
 }

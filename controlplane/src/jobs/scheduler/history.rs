@@ -1,0 +1,119 @@
+//! Drops ended runs beyond the history limits of their jobs.
+//!
+//! A run of a graph with a failed step is kept or dropped as a whole: `job run --again` needs all its steps,
+//! and `backfill` must repeat it once it is gone.
+
+use std::collections::HashMap;
+
+use super::Scheduler;
+use super::graphs::Graph;
+use crate::jobs::finished_spans::Span;
+use crate::jobs::state::{Change, Ending, Run, RunId};
+use crate::schedule::{JobName, Outcome};
+
+/// The failed runs of one graph by their first run, and whether a failed step is within its job's limit.
+type FailedGraphRuns = HashMap<RunId, bool>;
+
+impl Scheduler {
+    /// Applies the history limits of these jobs.
+    pub(super) fn trim<'a>(&mut self, jobs: impl IntoIterator<Item = &'a JobName>) {
+        let mut failures: HashMap<JobName, FailedGraphRuns> = HashMap::new();
+        for job in jobs {
+            let expired =
+                self.history(job).into_iter().filter(|(_, is_within_limit)| !is_within_limit);
+            for (id, _) in expired {
+                let Some(first) = self
+                    .state
+                    .run(id)
+                    .filter(|run| !self.is_needed(id, run))
+                    .map(|run| run.graph(id))
+                else {
+                    continue;
+                };
+                let graph =
+                    self.state.run(first).and_then(|run| self.graphs.get(&run.job)).cloned();
+                let Some(graph) = graph else {
+                    self.forget(id);
+                    continue;
+                };
+                let failed = failures
+                    .entry(graph.jobs[0].clone())
+                    .or_insert_with(|| self.failed_runs(&graph));
+                match failed.get(&first) {
+                    None => self.forget(id),
+                    Some(true) => {}
+                    Some(false) => self.forget_graph_run(&graph, first),
+                }
+            }
+        }
+    }
+
+    /// The ended runs of a job, newest first, and whether each is within the job's limits.
+    fn history(&self, job: &JobName) -> Vec<(RunId, bool)> {
+        let Some(known) = self.known(job) else { return Vec::new() };
+        let limits = known.spec.history;
+        let (mut succeeded, mut skipped, mut others) = ((0, None), (0, None), (0, None));
+        let ended = self.state.runs_of(job).ended.iter().rev();
+        let runs = ended.filter_map(|id| Some((*id, self.state.run(*id)?)));
+        runs.map(|(id, run)| {
+            let ((count, latest), limit) = match run.ending() {
+                Some(Ending::Succeeded) => (&mut succeeded, limits.succeeded),
+                // Skipped runs have no output, and must not displace runs that have.
+                Some(Ending::Skipped) => (&mut skipped, limits.succeeded),
+                _ => (&mut others, limits.failed),
+            };
+            // The runs for the items of one instant count as one.
+            *count += usize::from(latest.replace(run.batch(id)) != Some(run.batch(id)));
+            (id, *count <= limit)
+        })
+        .collect()
+    }
+
+    /// Whether the run's graph is unfinished, or a client waits for the run's result.
+    fn is_needed(&self, id: RunId, run: &Run) -> bool {
+        self.state.run(run.graph(id)).is_some_and(|first| first.open)
+            || self.watched.has(run.batch(id))
+    }
+
+    fn failed_runs(&self, graph: &Graph) -> FailedGraphRuns {
+        let mut failed = FailedGraphRuns::new();
+        for (id, is_within_limit) in graph.jobs.iter().flat_map(|job| self.history(job)) {
+            if let Some(run) = self
+                .state
+                .run(id)
+                .filter(|run| run.ending().map(Ending::outcome) == Some(Outcome::Failed))
+            {
+                *failed.entry(run.graph(id)).or_default() |= is_within_limit;
+            }
+        }
+        failed
+    }
+
+    /// Drops all steps of a failed run of a graph, and marks its instant as missing.
+    fn forget_graph_run(&mut self, graph: &Graph, first: RunId) {
+        let steps: Vec<RunId> =
+            graph.jobs.iter().flat_map(|job| self.runs_in_graph(job, first)).collect();
+        let is_needed = |id: &RunId| {
+            self.state
+                .run(*id)
+                .is_some_and(|run| run.ending().is_none() || self.is_needed(*id, run))
+        };
+        if steps.iter().any(is_needed) {
+            return;
+        }
+        if let Some(run) =
+            self.state.run(first).filter(|run| run.ending() == Some(Ending::Succeeded))
+            && let Some((after, mut record)) = run.after.zip(self.state.job(&run.job))
+        {
+            record.done.remove(Span { after, until: run.scheduled });
+            self.record(Change::Job(run.job.clone(), record));
+        }
+        steps.into_iter().for_each(|step| self.forget(step));
+    }
+
+    /// Drops a run with its output.
+    pub(super) fn forget(&mut self, run: RunId) {
+        self.discard(run);
+        self.record(Change::Forget(run));
+    }
+}

@@ -1,0 +1,123 @@
+//! Ends the commands of a node that dies. A helper process reads the running commands from a pipe, and kills
+//! them when the pipe closes. Without it they would outlive their timeout, and run beside their next attempt.
+//!
+//! ```text
+//! TREE GROUP   a command has started: its mark and its process group
+//! TREE         it has ended
+//! ```
+
+use std::collections::HashMap;
+use std::io::{self, BufRead, Write};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
+
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::process::Pid;
+
+use super::process_tree;
+use crate::jobs::job_state::lock;
+
+/// The hidden command of the binary that runs [`reap`].
+pub const REAP: &str = "reap-commands";
+
+/// The node's side. The helper starts with the first command.
+#[derive(Default)]
+pub(in crate::jobs) struct Reaper(Mutex<Registry>);
+
+#[derive(Default)]
+struct Registry {
+    running: HashMap<String, Pid>,
+    helper: Option<Helper>,
+}
+
+struct Helper(Child);
+
+/// Keeps a command registered until it is dropped.
+pub(super) struct Registration<'a> {
+    reaper: &'a Reaper,
+    tree: String,
+}
+
+impl Reaper {
+    /// Has the processes of a command killed if the node dies before the registration is dropped.
+    pub(super) fn register(&self, tree: String, group: Pid) -> Registration<'_> {
+        let mut registry = lock(&self.0);
+        registry.running.insert(tree.clone(), group);
+        registry.send(&started_line((&tree, &group)));
+        Registration { reaper: self, tree }
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        let mut registry = lock(&self.reaper.0);
+        registry.running.remove(&self.tree);
+        registry.send(&format!("{}\n", self.tree));
+    }
+}
+
+fn started_line((tree, group): (&String, &Pid)) -> String {
+    format!("{tree} {}\n", group.as_raw_nonzero())
+}
+
+impl Registry {
+    /// Sends a line. A missing or stuck helper is replaced by one that gets all running commands.
+    fn send(&mut self, line: &str) {
+        if self.helper.as_mut().is_some_and(|helper| helper.write(line).is_ok()) {
+            return;
+        }
+        self.helper = None;
+        if self.running.is_empty() {
+            return;
+        }
+        let lines: String = self.running.iter().map(started_line).collect();
+        match Helper::start().and_then(|mut helper| helper.write(&lines).map(|()| helper)) {
+            Ok(helper) => self.helper = Some(helper),
+            Err(error) => tracing::warn!("commands would outlive a crash of this node: {error}"),
+        }
+    }
+}
+
+impl Helper {
+    fn start() -> io::Result<Self> {
+        let mut command = Command::new("/proc/self/exe");
+        // In its own group, so that a signal to the node's group spares it.
+        command.arg0("corelane").arg(REAP).current_dir("/").process_group(0);
+        let helper = Self(
+            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?,
+        );
+        if let Some(pipe) = &helper.0.stdin {
+            fcntl_setfl(pipe, OFlags::NONBLOCK)?;
+        }
+        Ok(helper)
+    }
+
+    fn write(&mut self, lines: &str) -> io::Result<()> {
+        self.0.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?.write_all(lines.as_bytes())
+    }
+}
+
+impl Drop for Helper {
+    fn drop(&mut self) {
+        // Killed before its pipe closes, so that it spares the running commands.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The helper process: returns after the node has ended and its commands are killed.
+pub fn reap() {
+    let mut running = HashMap::new();
+    for line in io::stdin().lock().lines().map_while(Result::ok) {
+        match line.split_once(' ') {
+            Some((tree, group)) => running.insert(
+                tree.to_owned(),
+                group.parse().ok().filter(|group| *group > 1).and_then(Pid::from_raw),
+            ),
+            None => running.remove(&line),
+        };
+    }
+    running.values().flatten().copied().for_each(process_tree::kill_group);
+    process_tree::kill_marked(|tree| running.contains_key(tree));
+}

@@ -1,0 +1,62 @@
+//! Jobs after a restore, and on a worker that loses its scheduler.
+
+use std::path::Path;
+
+use rustix::process::Signal;
+use support::commands::{apply, must, run_with};
+use support::eventually;
+use support::http_node::Folder;
+
+use super::cluster::{SOON, command, lines, start, states, workers};
+
+const NEVER: &str = "schedule: '@at 2099-01-01T00:00:00Z'";
+
+#[test]
+fn a_restore_keeps_pauses_and_ascending_tokens() {
+    let folder = Folder::new();
+    let [backup, tokens] = ["backup", "tokens"].map(|name| folder.path(name).display().to_string());
+    let write = command("write", NEVER, &format!("echo $CORELANE_FENCING_TOKEN >> {tokens}"));
+    let first = start(&folder, "a", &["--worker"]);
+    apply(first.admin, &(write + &command("purge", "schedule: '@every 1s'", "true")));
+    must(first.admin, &["job", "pause", "purge"]);
+    must(first.admin, &["cluster", "backup", &backup]);
+    must(first.admin, &["job", "run", "--wait", "write"]);
+    for name in ["b", "c"] {
+        let node = start(&folder, name, &["--worker"]);
+        must(node.admin, &["cluster", "restore", &backup]);
+        must(node.admin, &["job", "run", "--wait", "write"]);
+        assert!(must(node.admin, &["job", "ls", "purge"]).contains("Paused"));
+        assert!(states(&node, "purge").is_empty());
+    }
+    let tokens: Vec<u64> =
+        lines(&folder, "tokens").iter().map(|line| line.parse().expect("a token")).collect();
+    assert!(tokens.len() == 3 && tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
+}
+
+#[test]
+fn a_worker_without_a_scheduler_ends_only_runs_that_must_not_overlap() {
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    let line = must(first.admin, &["cluster", "token"]);
+    let join = line.split_whitespace().last().expect("a token");
+    let _worker = start(&folder, "b", &["--join", join, "--worker", "--worker-timeout", "8"]);
+    eventually("both are there", SOON, || workers(&first).len() == 2);
+    let script =
+        |file: &str| format!("echo $$ >> {}; exec env -i sleep 1000", folder.path(file).display());
+    let exclusive = format!("{NEVER}\n  concurrencyPolicy: Forbid\n  delivery: atMostOnce");
+    apply(
+        first.admin,
+        &(command("solo", &exclusive, &script("solo"))
+            + &command("other", NEVER, &script("other"))),
+    );
+    for job in ["other", "solo"] {
+        eventually("it is accepted", SOON, || run_with(first.admin, &["job", "run", job], "").good);
+        eventually("it runs", SOON, || lines(&folder, job).len() == 1);
+    }
+    let is_alive = |job: &str| Path::new("/proc").join(&lines(&folder, job)[0]).exists();
+    first.signal(Signal::STOP);
+    eventually("the lease ends", SOON, || !is_alive("solo"));
+    assert!(is_alive("other"));
+    first.signal(Signal::CONT);
+    eventually("the scheduler hears of it", SOON, || states(&first, "solo") == ["Unknown"]);
+}
