@@ -401,14 +401,28 @@ impl Member {
             return Ok(written(&addresses)?);
         }
         if call == REPORT {
-            let (report, mut reports) = (read::<Report>(body)?, lock(&self.reports));
-            if reports.is_duplicate(node, report.instance, caller.from) {
-                return Err(format!("another process is node {node}, and this data directory is a copy: stop this node, run `corelane cluster leave` with its data directory, and join again").into());
-            }
-            reports.receive(node, report, now_ms());
+            let report: Report = read(body)?;
+            self.reject_duplicate(node, report.instance, caller)?;
+            lock(&self.reports).receive(node, report, now_ms());
             return Ok(written(&())?);
         }
         Ok(self.answer_member(node, call, body).await?)
+    }
+
+    /// Fails for a second process with the number of a live member.
+    pub(super) fn reject_duplicate(
+        &self,
+        node: NodeId,
+        instance: u64,
+        caller: Caller,
+    ) -> Result<(), String> {
+        if !lock(&self.reports).is_duplicate(node, instance, caller.from) {
+            return Ok(());
+        }
+        Err(format!(
+            "another process is node {node}, and this data directory is a copy: stop this node, run \
+             `corelane cluster leave` with its data directory, and join again"
+        ))
     }
 
     async fn answer_member(&self, node: NodeId, call: u8, body: &[u8]) -> Result<Vec<u8>, String> {

@@ -36,6 +36,9 @@ pub(super) struct Location {
     port: u16,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     host: Option<String>,
+    /// The random number of the calling process; none from older releases.
+    #[serde(default)]
+    instance: Option<u64>,
 }
 
 /// Asks others for their addresses and tells them the own one, for as long as some of them are silent.
@@ -80,7 +83,7 @@ impl Member {
             (saved.listen, saved.host.clone())
         };
         let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified());
-        let location = Location { ip, port: listen.port(), host };
+        let location = Location { ip, port: listen.port(), host, instance: Some(self.instance) };
         let asked = self.ask::<Result<BTreeMap<NodeId, String>, String>>(
             (node, address),
             LOCATE,
@@ -107,6 +110,10 @@ impl Member {
         caller: Caller,
         location: &Location,
     ) -> Result<BTreeMap<NodeId, String>, String> {
+        // A copy that is older than the last election does not report to the leader, but calls here.
+        location
+            .instance
+            .map_or(Ok(()), |instance| self.reject_duplicate(node, instance, caller))?;
         let ip = location.ip.unwrap_or(caller.from);
         let address = advertised(location.host.as_deref(), ip, location.port);
         // The address of this node may have changed at the same time.

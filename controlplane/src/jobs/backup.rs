@@ -2,22 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use super::protocol::{Question, Refused, Reply};
+use super::job_state::{JobState, lock};
+use super::protocol::{Question, Refused};
 use super::scheduler::Restore;
 use super::service::JobService;
+use super::state::Change;
 use crate::schedule::JobName;
 
 impl JobService {
-    /// The paused jobs. A member reads its own copy, so that a backup needs no quorum.
+    /// The paused jobs as this node knows them. It needs neither a quorum nor a working scheduler.
     pub(crate) fn paused(&self) -> Result<BTreeSet<JobName>, Refused> {
-        if let Some(member) = self.shared.member.get() {
-            return Ok(member.machine.state().paused());
-        }
-        if self.shared.has_none() {
-            return Ok(BTreeSet::new());
-        }
-        serde_json::from_value(self.ask(Question::Paused)?)
-            .map_err(|error| Refused::unavailable(error.to_string()))
+        block_on(self.shared.begun())?;
+        Ok(match self.shared.member.get() {
+            Some(member) => member.machine.state().paused(),
+            None => lock(&self.shared.paused).clone(),
+        })
     }
 
     /// Raises the fencing tokens and pauses jobs. Call it before the documents are restored, so that no run starts
@@ -28,14 +27,28 @@ impl JobService {
         paused: BTreeSet<JobName>,
         is_applied: bool,
     ) -> Result<(), Refused> {
+        block_on(self.shared.begun())?;
         self.start_scheduler().map_err(Refused::unavailable)?;
-        self.ask(Question::Restore(Restore { at_ms, paused, is_applied })).map(drop)
+        block_on(self.shared.ask(Question::Restore(Restore { at_ms, paused, is_applied })))
+            .map(drop)
     }
+}
 
-    fn ask(&self, question: Question) -> Reply {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime
-            .map_err(|error| Refused::unavailable(error.to_string()))?
-            .block_on(self.shared.ask(question))
+impl JobState {
+    /// Updates the paused jobs from committed changes.
+    pub(super) fn track_pauses(&self, changes: &[Change]) {
+        let mut paused = lock(&self.paused);
+        for change in changes {
+            match change {
+                Change::Pause(job) => _ = paused.insert(job.clone()),
+                Change::Resume(job) | Change::Remove(job) => _ = paused.remove(job),
+                _ => {}
+            }
+        }
     }
+}
+
+fn block_on<T>(future: impl Future<Output = Result<T, Refused>>) -> Result<T, Refused> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| Refused::unavailable(error.to_string()))?.block_on(future)
 }

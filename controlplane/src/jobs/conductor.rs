@@ -284,6 +284,9 @@ impl<L: Log> Conductor<L> {
 
     /// Commits what has changed, and only then does what it calls for.
     fn commit(&mut self) -> Result<(), LogError> {
+        if self.log.is_superseded() {
+            return Err(LogError::Lost("it has taken over".into()));
+        }
         let (changes, effects) = self.scheduler.take();
         let mut is_told = false;
         while !changes.is_empty() {
@@ -307,6 +310,7 @@ impl<L: Log> Conductor<L> {
             *lock(&self.shared.failure) = None;
         }
         self.report_ended_runs();
+        self.shared.track_pauses(&changes);
         self.log.share(self.scheduler.state(), &changes);
         let running = self.scheduler.running();
         let jobs = self.scheduler.state().job_count();
@@ -352,7 +356,6 @@ pub(super) fn answer(scheduler: &mut Scheduler, question: Question, now: Timesta
             scheduler.watch(run, now);
             json(serde_json::to_value(tries(scheduler, run)?))
         }
-        Question::Paused => json(serde_json::to_value(scheduler.state().paused())),
         Question::Restore(restore) => {
             scheduler.restore(restore, now);
             Ok(serde_json::Value::Null)

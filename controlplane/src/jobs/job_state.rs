@@ -1,6 +1,7 @@
 //! What a node's scheduler, its worker and its API have in common: the documents, orders for workers,
 //! and the way to whoever schedules.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +29,7 @@ use super::state::WorkerId;
 use super::worker::{OwnListeners, read_output};
 use crate::peer_services::JOB_CALLS;
 use crate::roster::Jobs;
+use crate::schedule::JobName;
 
 /// How long somebody who asks waits for a scheduler: an election takes about a second.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -69,6 +71,8 @@ pub(super) struct JobState {
     has_begun: AtomicBool,
     figures: Mutex<Figures>,
     pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
+    /// The paused jobs of a node without a cluster, so that a backup works even if its scheduler is stuck.
+    pub(super) paused: Mutex<BTreeSet<JobName>>,
     pub(super) results: Mutex<JobResults>,
     /// Why the scheduler on this node cannot commit changes.
     pub(super) failure: Mutex<Option<String>>,
@@ -115,6 +119,7 @@ impl JobState {
             has_begun: AtomicBool::new(false),
             figures: Mutex::default(),
             own_listeners: Arc::default(),
+            paused: Mutex::default(),
             results: Mutex::default(),
             failure: Mutex::default(),
             member: OnceLock::new(),

@@ -133,8 +133,6 @@ pub(super) enum Question {
     /// Who has the output of a run.
     Tries(RunId),
     Act(JobRequest),
-    /// The names of all paused jobs.
-    Paused,
     Restore(Restore),
 }
 

@@ -224,6 +224,7 @@ impl JobService {
     fn start_alone(&self, threads: &mut Threads) -> Result<(), String> {
         let opened = LogFile::open(self.directory()?, self.shared.options.random);
         let (log, state) = opened.map_err(|error| format!("jobs: {error}"))?;
+        *lock(&self.shared.paused) = state.paused();
         self.start_worker(threads, log.identity())?;
         let (inputs, queue) = mpsc::channel();
         let Documents { jobs, revision } = self.shared.documents();

@@ -84,7 +84,15 @@ impl ControlPlane {
         }
         let tell_scheduler =
             |paused, is_applied| self.jobs.restore(backup.at_ms, paused, is_applied);
-        tell_scheduler(backup.paused.clone(), false).map_err(unavailable)?;
+        match tell_scheduler(backup.paused.clone(), false) {
+            Err(Refused { status: 501, .. }) => {
+                let mut written = self.restore_documents(writer, backup)?;
+                let text = "an older release schedules jobs, and restores neither pauses nor fencing tokens";
+                written.warnings.push(super::not_served(text.into()));
+                return Ok(written);
+            }
+            told => told.map_err(unavailable)?,
+        }
         let restored = self.restore_documents(writer, backup);
         let paused = if restored.is_ok() { backup.paused.clone() } else { BTreeSet::new() };
         let told = tell_scheduler(paused, true);
@@ -122,8 +130,5 @@ impl ControlPlane {
 }
 
 fn unavailable(refused: Refused) -> WriteError {
-    WriteError::Unavailable(match refused.status {
-        501 => "the node that schedules jobs runs an older release; upgrade it first".into(),
-        _ => format!("cannot reach the scheduler of jobs: {}; try again", refused.message),
-    })
+    WriteError::Unavailable(format!("jobs are unavailable: {}", refused.message))
 }

@@ -125,6 +125,9 @@ fn a_member_without_quorum_says_so_and_reads_its_own_copy() {
 fn a_copy_of_a_node_is_refused_and_named() {
     let folder = Folder::new();
     let [first, second] = cluster(&folder, ["a", "b"]);
+    apply_soon(&first, &job("any", "command: {argv: ['true']}"));
+    // The file follows the log, so the copy will know its cluster.
+    eventually("the member has stored it", SOON, || folder.path("b/configuration").exists());
     second.signal(Signal::STOP);
     tools::must(Command::new("cp").arg("-a").arg(folder.path("b")).arg(folder.path("copy")), SOON);
     second.signal(Signal::CONT);

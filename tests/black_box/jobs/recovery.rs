@@ -20,11 +20,11 @@ fn a_restore_keeps_pauses_and_ascending_tokens() {
     apply(first.admin, &(write + &command("purge", "schedule: '@every 1s'", "true")));
     must(first.admin, &["job", "pause", "purge"]);
     must(first.admin, &["cluster", "backup", &backup]);
-    must(first.admin, &["job", "run", "--wait", "write"]);
+    assert!(run_with(first.admin, &["job", "run", "--wait", "write"], "").good);
     for name in ["b", "c"] {
         let node = start(&folder, name, &["--worker"]);
         must(node.admin, &["cluster", "restore", &backup]);
-        must(node.admin, &["job", "run", "--wait", "write"]);
+        assert!(run_with(node.admin, &["job", "run", "--wait", "write"], "").good);
         assert!(must(node.admin, &["job", "ls", "purge"]).contains("Paused"));
         assert!(states(&node, "purge").is_empty());
     }

@@ -246,6 +246,10 @@ impl Log for GroupLog {
         Ok(()) // the group does that itself
     }
 
+    fn is_superseded(&self) -> bool {
+        self.machine.epoch() != self.epoch
+    }
+
     fn hand_over(&mut self) -> bool {
         let status = self.group.status();
         let others = status.voters.iter().filter(|node| **node != self.node);

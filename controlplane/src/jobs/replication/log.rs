@@ -23,6 +23,11 @@ pub trait Log: Send {
     /// what is in it.
     fn share(&mut self, _state: &State, _changes: &[Change]) {}
 
+    /// Whether another scheduler has taken over. An idle one would not notice otherwise.
+    fn is_superseded(&self) -> bool {
+        false
+    }
+
     /// This node ends: has another one go on, if there is one.
     fn hand_over(&mut self) -> bool {
         false
