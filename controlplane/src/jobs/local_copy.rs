@@ -12,7 +12,7 @@ use super::scheduler::{NO_WORKER, Scheduler};
 use super::state::State;
 
 /// Time without a working leader after which reads stop waiting for an election.
-const ELECTION_WAIT: Duration = Duration::from_secs(3);
+const ELECTION_WAIT: Duration = Duration::from_millis(4_500);
 const NO_SCHEDULER: &str = "no node schedules jobs just now";
 
 impl JobState {

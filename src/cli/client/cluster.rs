@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use controlplane::api::{Invitation, Management, MembersRequest};
+use controlplane::api::{Invitation, Management, MembersRequest, Written};
 use controlplane::{Backup, LeaveOutcome, leave_cluster};
 
 use super::{Server, report, status, told};
@@ -122,7 +122,9 @@ fn backup(BackupFile { file, server }: &BackupFile) -> Result<(), String> {
 
 fn restore(BackupFile { file, server }: &BackupFile) -> Result<(), String> {
     let backup = Backup::read(file).map_err(|error| error.to_string())?;
-    let restored = server.client()?.post("/api/v1/cluster/restore", &backup).map_err(told)?;
+    let restored: Written =
+        server.client()?.post("/api/v1/cluster/restore", &backup).map_err(told)?;
+    restored.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
     report(&restored, false)
 }
 
