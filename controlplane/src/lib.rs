@@ -34,7 +34,7 @@ mod short_text;
 pub mod suggest;
 pub mod table;
 
-pub use cluster::{Join, PeerAddress};
+pub use cluster::{ClusterState, DataPlane, Join, PeerAddress, PeerPort};
 pub use compile::{BackendTls, ListenerCertificate};
 pub use compiler::Compiler;
 pub use example::Example;
@@ -43,6 +43,7 @@ pub use load::{
     read_text, read_texts,
 };
 pub use proxy_flag::{GRAMMAR, ProxyFlag};
+pub use raft::peer::{LinkHandler, LinkTls};
 pub use raft::stored_file::FileError;
 pub use resources::listed::ListedDocument;
 pub use resources::{PROXY_FLAG, bytes, processors};

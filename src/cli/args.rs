@@ -379,7 +379,7 @@ pub(crate) struct ServeOptions {
     pub(crate) admin_access: Option<PathBuf>,
     /// IP address or host name, and port, for the other nodes of a cluster. Default in a cluster: 0.0.0.0:7900.
     #[arg(long, help_heading = CONTROL, value_name = "ADDRESS")]
-    pub(crate) peer: Option<controlplane::PeerAddress>,
+    pub(crate) peer: Option<controlplane::PeerPort>,
     /// Join a cluster with a token from `corelane cluster token`. Later starts of the node do not need it.
     #[arg(long, help_heading = CONTROL, value_name = "TOKEN@HOST:PORT")]
     pub(crate) join: Option<Join>,

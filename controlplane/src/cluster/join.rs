@@ -73,6 +73,9 @@ pub(super) struct JoinRequest {
     /// The name that others are to use instead of an IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     host: Option<String>,
+    /// Absent, and so 0, for releases from before feature levels.
+    #[serde(default)]
+    feature_level: u32,
 }
 
 /// What it is told.
@@ -114,6 +117,11 @@ impl Member {
                 .cloned()
                 .map(Admission::Ask)
                 .ok_or_else(|| "the cluster has no leader just now; try again".to_owned());
+        }
+        if request.feature_level < self.replicated.borrow().feature_level {
+            return Err(
+                "the cluster uses features that this version of Corelane lacks; upgrade it".into(),
+            );
         }
         if status.members.len() == 1 {
             self.take_address(caller.reached).await?;
@@ -205,6 +213,7 @@ pub(crate) fn join(
         ip: Some(listen.ip()).filter(|ip| !ip.is_unspecified()),
         port: listen.port(),
         host: host.clone(),
+        feature_level: super::features::LEVEL,
     };
     let body = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
     let runtime =

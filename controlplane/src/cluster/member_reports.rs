@@ -45,6 +45,9 @@ pub(crate) struct Report {
     /// A random number of the process; 0 from releases that have none.
     #[serde(default)]
     pub(crate) instance: u64,
+    /// See [`super::features::LEVEL`].
+    #[serde(default)]
+    pub(crate) feature_level: u32,
 }
 
 /// Where a node finds what it says of itself.
@@ -52,6 +55,7 @@ pub(crate) struct OwnState {
     pub(crate) served: watch::Receiver<Report>,
     pub(crate) faults: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     pub(crate) failures: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    pub(crate) data_plane: Option<Arc<dyn super::DataPlane>>,
 }
 
 #[derive(Debug)]
@@ -130,7 +134,7 @@ impl MemberReports {
     }
 
     /// All members, for people.
-    pub(super) fn describe(&self, group: &GroupStatus) -> Vec<NodeStatus> {
+    pub(super) fn describe(&self, group: &GroupStatus, feature_level: u32) -> Vec<NodeStatus> {
         let now = self.began.elapsed();
         let describe = |(node, address): (&NodeId, &String)| {
             let mut status = plain(*node, address, group);
@@ -146,6 +150,9 @@ impl MemberReports {
             status.failures.extend(duplicate.map(|from| {
                 format!("a second process at {from} uses a copy of its data directory")
             }));
+            if heard.report.feature_level < feature_level {
+                status.faults.push("its version lacks features that the cluster uses".into());
+            }
             status.clock_offset_ms =
                 Some(heard.offset_ms).filter(|offset| offset.abs() >= NOTABLE_OFFSET_MS);
             status.certified_until_ms = Some(heard.report.certified_until_ms);

@@ -9,7 +9,9 @@
 //! data path of a node never waits for any of this.
 
 mod address;
+mod data_plane;
 mod detector;
+pub(crate) mod features;
 mod files;
 mod join;
 mod leave;
@@ -17,7 +19,7 @@ mod machine;
 mod member;
 mod member_reports;
 mod node_status;
-mod peer_address;
+mod peer_port;
 mod relocation;
 mod renewing_programs;
 mod rotation;
@@ -41,6 +43,7 @@ use crate::jobs::{JobService, Membership};
 use crate::peer_services::{CONFIG, JOBS, NODES};
 use crate::runtime::{random, start_runtime};
 pub(crate) use address::own_address;
+pub use data_plane::{ClusterState, DataPlane, PeerAddress};
 pub(crate) use files::{Files, Saved};
 pub use join::Join;
 pub(crate) use join::{check_join, join};
@@ -51,8 +54,8 @@ pub use member::Management;
 use member::{Member, lock};
 pub(crate) use member_reports::{OwnState, Report};
 pub use node_status::NodeStatus;
-pub use peer_address::PeerAddress;
-pub(crate) use peer_address::advertised;
+pub use peer_port::PeerPort;
+pub(crate) use peer_port::advertised;
 pub use renewing_programs::ASK_INTERVAL;
 pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 
@@ -120,6 +123,9 @@ impl Cluster {
         cluster.runtime.block_on(async {
             let member = &cluster.member;
             member.group.found(FIRST_NODE, &saved.address).await?;
+            if let Some(feature) = features::used_by(&features::documents_of(state)) {
+                member.require_feature(feature).await.map_err(|error| error.to_string())?;
+            }
             let adopt = Command::Adopt(state.clone());
             member.decide_soon(&adopt).await.map(drop).map_err(|error| error.to_string())
         })?;
@@ -167,6 +173,7 @@ impl Cluster {
             is_removed: AtomicBool::new(false),
             programs: Mutex::default(),
             instance: random().max(1),
+            levels: features::KnownLevels::default(),
         });
         let (own, state) = (saved.identity.node, replicated.clone());
         let is_removed: raft::IsRemoved =

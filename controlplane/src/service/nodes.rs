@@ -11,9 +11,7 @@ use raft::stored_file::PreparedFile;
 
 use super::{ControlPlane, WriteError, home, lock, not_served};
 use crate::api::{Fault, Invitation, MembersRequest};
-use crate::cluster::{
-    self, Cluster, Files, Join, Management, OwnState, PeerAddress, Report, Start,
-};
+use crate::cluster::{self, Cluster, Files, Join, Management, OwnState, PeerPort, Report, Start};
 use crate::configuration::{AuditEntry, ConfigState, LoadedConfiguration, Writer};
 
 /// Where other nodes reach a node that is told nothing. All traffic there is authenticated, so that
@@ -28,14 +26,16 @@ const KEEP: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Default)]
 pub struct PeerOptions {
     /// `--peer`
-    pub address: Option<PeerAddress>,
+    pub address: Option<PeerPort>,
     /// `--join`
     pub join: Option<Join>,
+    /// Gets the member list and the data links.
+    pub data_plane: Option<Arc<dyn cluster::DataPlane>>,
 }
 
 impl PeerOptions {
     fn listen(&self) -> Option<SocketAddr> {
-        self.address.as_ref().map(PeerAddress::listen)
+        self.address.as_ref().map(PeerPort::listen)
     }
 
     fn host(&self) -> Option<String> {
@@ -106,6 +106,7 @@ impl ControlPlane {
             served: self.served.subscribe(),
             faults: Arc::new(move || data_path.faults()),
             failures: Arc::new(move || tasks.failures()),
+            data_plane: self.peer.data_plane.clone(),
         }
     }
 

@@ -10,35 +10,35 @@ const OWN_NAME_ALIAS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 
 /// The address of a node's peer port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerAddress {
+pub enum PeerPort {
     /// An IP address and a port.
     Ip(SocketAddr),
     /// A host name and a port. Other nodes resolve the name for each new connection.
     Host(String, u16),
 }
 
-/// The text is no [`PeerAddress`].
+/// The text is no [`PeerPort`].
 #[derive(Debug, thiserror::Error)]
 #[error(
     "expected an IP address or a host name, and a port, as in 10.0.0.1:7900 or node1.example:7900"
 )]
-pub struct InvalidPeerAddress;
+pub struct InvalidPeerPort;
 
-impl FromStr for PeerAddress {
-    type Err = InvalidPeerAddress;
+impl FromStr for PeerPort {
+    type Err = InvalidPeerPort;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if let Ok(address) = text.parse() {
             return Ok(Self::Ip(address));
         }
-        let (host, port) = text.rsplit_once(':').ok_or(InvalidPeerAddress)?;
+        let (host, port) = text.rsplit_once(':').ok_or(InvalidPeerPort)?;
         let host = host.to_ascii_lowercase();
         let port = port.parse().ok().filter(|_| is_server_name(&host));
-        Ok(Self::Host(host, port.ok_or(InvalidPeerAddress)?))
+        Ok(Self::Host(host, port.ok_or(InvalidPeerPort)?))
     }
 }
 
-impl PeerAddress {
+impl PeerPort {
     /// The host name that other nodes are told.
     pub(crate) fn host(&self) -> Option<String> {
         match self {
@@ -81,11 +81,11 @@ mod tests {
     fn names_and_addresses() {
         assert_eq!(
             "Node-1.example:79".parse().ok(),
-            Some(PeerAddress::Host("node-1.example".into(), 79))
+            Some(PeerPort::Host("node-1.example".into(), 79))
         );
-        assert!(matches!("[::1]:79".parse(), Ok(PeerAddress::Ip(_))));
+        assert!(matches!("[::1]:79".parse(), Ok(PeerPort::Ip(_))));
         for invalid in ["node", "node:", "node:70000", "10.0.0.256:79", "a b:79", ":79"] {
-            assert!(invalid.parse::<PeerAddress>().is_err(), "{invalid}");
+            assert!(invalid.parse::<PeerPort>().is_err(), "{invalid}");
         }
         for (resolved, bound) in [
             ("", "0.0.0.0"),
