@@ -37,6 +37,10 @@ fn main() -> ExitCode {
             let preparation = Preparation { enter, user, groups };
             Err(become_command(&preparation, &argv).to_string())
         }
+        args::Command::Reap => {
+            controlplane::jobs::reap();
+            Ok(())
+        }
         args::Command::Import(options) => transfer::import(&options),
         args::Command::Export(options) => transfer::export(&options),
         args::Command::Salvage(options) => salvage::run(&options),

@@ -14,6 +14,7 @@ pub mod configuration;
 mod encoding;
 mod example;
 mod http_client;
+mod instance_guard;
 pub mod jobs;
 mod load;
 #[doc(hidden)]
@@ -33,7 +34,7 @@ mod short_text;
 pub mod suggest;
 pub mod table;
 
-pub use cluster::{ClusterState, DataPlane, Join, PeerAddress};
+pub use cluster::{ClusterState, DataPlane, Join, PeerAddress, PeerPort};
 pub use compile::{BackendTls, ListenerCertificate};
 pub use compiler::Compiler;
 pub use example::Example;

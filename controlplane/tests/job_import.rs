@@ -20,6 +20,74 @@ fn argv(job: &JobSpec) -> Vec<&str> {
     }
 }
 
+/// The name of a job without the checksum of its command.
+fn program(job: &JobSpec) -> &str {
+    job.name.rsplit_once('-').expect("a checksum").0
+}
+
+#[test]
+fn different_commands_get_different_stable_names() {
+    let name = |line: &str| read(&import(line, &ImportOptions::default()))[0].name.clone();
+    assert_ne!(name("@daily php /srv/shop/cron.php"), name("@daily php /srv/blog/cron.php"));
+    assert_ne!(name("@daily root /bin/tidy"), name("@daily nobody /bin/tidy"));
+    assert_eq!(name("@daily /bin/tidy -a"), name("0 1 * * * /bin/tidy -a"));
+}
+
+#[test]
+fn background_commands_run_to_their_end() {
+    for (command, script) in [
+        ("dump > $(date +\\%F).sql &", "dump > $(date +%F).sql"),
+        ("a & b &", "trap wait EXIT; a & b"),
+        ("a & # nightly", "trap wait EXIT; a & # nightly"),
+        ("a &> log", "trap wait EXIT; a &> log"),
+        ("get 'a?b&c' \\& 2>&1 && d", "get 'a?b&c' \\& 2>&1 && d"),
+        ("cat &%a&", "{ cat; } <<'END-OF-INPUT'\na&\nEND-OF-INPUT\n"),
+    ] {
+        let imported = import(&format!("@daily {command}"), &ImportOptions::default());
+        assert_eq!(argv(&read(&imported)[0])[2], script);
+    }
+}
+
+#[test]
+fn extra_fields_are_refused_and_possible_users_are_noted() {
+    let import = |line: &str| import(line, &ImportOptions::default());
+    for line in ["*/2 * * * * * * poll", "0 0 1 * * 2030 poll", "0 0 1 * * MON-FRI poll"] {
+        assert!(import(line).errors[0].contains("five fields"), "{line}");
+    }
+    for (command, is_noted) in [
+        ("ubuntu /usr/bin/report", true),
+        ("deploy cd /srv && make", true),
+        ("php /srv/a.php", false),
+        ("7z a /b", false),
+    ] {
+        let imported = import(&format!("* * * * * {command}"));
+        assert_eq!(
+            (imported.jobs.len(), imported.notes[0].contains("--users")),
+            (1, is_noted),
+            "{command}"
+        );
+    }
+}
+
+#[test]
+fn cron_jobs_keep_their_days_and_variables() {
+    for (schedule, expected) in [
+        ("0 3 */2 * 1", "0 3 1-31/2 * 1"),
+        ("0 3 1 * */2", "0 3 1 * 0-6/2"),
+        ("0 3 */2 * *", "0 3 */2 * *"),
+        ("0 3 1,* * 1", "0 3 * * 1"),
+    ] {
+        let text = format!(
+            "{{kind: CronJob, metadata: {{name: a}}, spec: {{schedule: '{schedule}', jobTemplate: {{spec: {{template: {{spec: \
+             {{containers: [{{command: [a], env: [{{name: A, value: db}}, {{name: B, value: '$(A) $$(A) $(C)'}}, \
+             {{name: C, value: c}}]}}]}}}}}}}}}}}}"
+        );
+        let spec = &import(&text, &ImportOptions::default()).jobs[0]["spec"];
+        assert_eq!(spec["schedule"], expected);
+        assert_eq!(spec["command"]["env"]["B"], "db $(A) $(C)");
+    }
+}
+
 #[test]
 fn a_crontab_becomes_jobs() {
     let text = "\
@@ -35,8 +103,8 @@ CRON_TZ=Europe/Berlin
 ";
     let imported = import(text, &ImportOptions::default());
     let jobs = read(&imported);
-    let names: Vec<_> = jobs.iter().map(|job| &*job.name).collect();
-    assert_eq!(names, ["backup", "backup-2", "cat"]);
+    let names: Vec<_> = jobs.iter().map(|job| program(job)).collect();
+    assert_eq!(names, ["backup", "backup", "cat"]);
     assert_eq!(argv(&jobs[0]), ["/bin/sh", "-c", "/usr/bin/backup.sh --all%"]);
     assert_eq!(jobs[0].schedule.as_deref(), Some("*/5 * * * *"));
     assert_eq!(jobs[1].zone.iana_name(), Some("Europe/Berlin"));
@@ -53,7 +121,7 @@ CRON_TZ=Europe/Berlin
     let options = ImportOptions { has_users: true, time_zone: Some("Asia/Tokyo".into()) };
     let jobs = read(&import("17 * * * * backup cd / && run-parts /etc/cron.hourly\n", &options));
     assert_eq!(argv(&jobs[0])[2], "cd / && run-parts /etc/cron.hourly");
-    assert_eq!(&*jobs[0].name, "run-parts", "it is about that");
+    assert_eq!(program(&jobs[0]), "run-parts", "it is about that");
     assert_eq!(jobs[0].zone.iana_name(), Some("Asia/Tokyo"));
     assert!(matches!(&jobs[0].action, Action::Command(it) if it.user.as_deref() == Some("backup")));
 
@@ -82,7 +150,7 @@ fn files_as_people_save_them() {
         Action::Command(command) => command.user.clone(),
         Action::Http(_) => None,
     };
-    assert_eq!((&*jobs[0].name, user(&jobs[0]).as_deref()), ("sa1", Some("root")));
+    assert_eq!((program(&jobs[0]), user(&jobs[0]).as_deref()), ("sa1", Some("root")));
     assert_eq!(
         (argv(&jobs[1])[2], user(&jobs[1]).as_deref()),
         ("[ -x /bin/x ] && /bin/x", Some("www-data"))
@@ -161,11 +229,13 @@ fn jobs_have_the_names_of_what_they_do() {
         ("/usr/bin/flock -w 5 /run/a.lock -c 'sync-all --now'", "sync-all"),
         ("A=b ionice -c3 nice -n 10 timeout 5m /opt/report --all", "report"),
         ("cd /srv && chronic ./manage.py x", "manage"),
+        ("php /srv/shop/invoices.php", "invoices"),
+        ("if [ -x /bin/scrub ]; then /bin/scrub; fi", "scrub"),
         ("flock -n 9", "flock"),
         ("timeout 5", "timeout"),
     ] {
         let imported = import(&format!("@daily {command}\n"), &ImportOptions::default());
-        assert_eq!(&*read(&imported)[0].name, name, "{command}");
+        assert_eq!(program(&read(&imported)[0]), name, "{command}");
     }
 }
 

@@ -254,6 +254,7 @@ impl Reload {
         (self.taken, self.documents) = (read.taken, read.summary.documents);
         self.change_listeners(read.listeners);
         self.stats.set_faults(&self.listeners, &self.certificates);
+        self.jobs.set_listeners(crate::node::scheduler::own_listeners(&self.listeners));
         let (jobs, revision) = (read.jobs, read.revision);
         let applied = self.apply_keyspace(read.keyspace);
         let applied = applied.and_then(|()| self.jobs.set_jobs(jobs, revision));

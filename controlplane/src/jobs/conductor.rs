@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::oneshot;
 
-use super::job_state::{Figures, JobState};
-use super::protocol::{Channel, Contact, Order, Question, Refused, Reply, Tries};
+use super::job_state::{Figures, JobState, lock};
+use super::protocol::{Channel, Contact, NUMBER_IN_USE, Order, Question, Refused, Reply, Tries};
 use super::replication::log::{Log, LogError};
 use super::scheduler::listing::Listing;
-use super::scheduler::{Effect, Presence, Scheduler};
-use super::state::{RunId, WorkerId};
+use super::scheduler::{Effect, EndedRun, Offer, Presence, Scheduler};
+use super::state::{Ending, Phase, RunId, WorkerId};
+use crate::instance_guard::{InstanceGuard, Verdict};
 
 /// The longest sleep: a clock that is set is noticed within it, and a node that ends.
 const LONGEST_SLEEP: Duration = Duration::from_secs(1);
@@ -23,8 +24,6 @@ const LONGEST_SLEEP: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(1);
 /// What is taken from the queue before it is committed together.
 const BATCH: usize = 10_000;
-/// A worker that is silent for so long is lost.
-const LOST: Duration = Duration::from_secs(10);
 /// How long workers may take to be heard by a new scheduler before their absence is believed.
 const SETTLED: Duration = Duration::from_secs(3);
 
@@ -52,6 +51,13 @@ pub(super) enum End {
 /// Says that what was asked for is committed, by being called.
 type Answer = Box<dyn FnOnce() + Send>;
 
+/// How long a worker has been silent while this thread was awake, and how long it may be.
+#[derive(Clone, Copy)]
+struct Silence {
+    elapsed: Duration,
+    timeout: Duration,
+}
+
 /// What the thread has.
 pub(super) struct Conductor<L> {
     pub(super) scheduler: Scheduler,
@@ -59,8 +65,8 @@ pub(super) struct Conductor<L> {
     shared: Arc<JobState>,
     epoch: u64,
     channels: u64,
-    /// For how long each worker has been silent, as far as this thread was awake.
-    silent: HashMap<WorkerId, Duration>,
+    silent: HashMap<WorkerId, Silence>,
+    instances: HashMap<WorkerId, InstanceGuard>,
     began: Instant,
     looked: Instant,
     answers: Vec<Answer>,
@@ -71,8 +77,15 @@ pub(super) struct Conductor<L> {
 
 impl<L: Log> Conductor<L> {
     pub(super) fn new(scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
-        let silent = scheduler.expected().map(|worker| (worker, Duration::ZERO)).collect();
+        let silence = Silence { elapsed: Duration::ZERO, timeout: shared.options.worker_timeout };
+        let silent = scheduler.expected().map(|worker| (worker, silence)).collect();
         let (began, looked) = (Instant::now(), Instant::now());
+        // The last successes outlive a restart and a change of the leader.
+        for (_, run) in scheduler.state().runs() {
+            if let Phase::Ended(Ending::Succeeded, at) = run.phase {
+                lock(&shared.results).record(&run.job, Ending::Succeeded, at);
+            }
+        }
         Self {
             scheduler,
             log,
@@ -80,6 +93,7 @@ impl<L: Log> Conductor<L> {
             epoch,
             channels: 0,
             silent,
+            instances: HashMap::new(),
             began,
             looked,
             answers: Vec::new(),
@@ -106,6 +120,7 @@ impl<L: Log> Conductor<L> {
                 }
                 Err(error) => {
                     tracing::error!("jobs are stopped: {error}");
+                    *lock(&self.shared.failure) = Some(format!("jobs are stopped: {error}"));
                     return stand_still(queue);
                 }
             }
@@ -139,6 +154,7 @@ impl<L: Log> Conductor<L> {
         match input {
             Input::Jobs => {
                 let documents = self.shared.documents();
+                lock(&self.shared.results).0.retain(|job, _| documents.jobs.contains(job));
                 self.scheduler.set_jobs(documents.jobs, documents.revision, now);
             }
             Input::Contact(worker, contact, reply) => {
@@ -157,7 +173,8 @@ impl<L: Log> Conductor<L> {
         contact: Contact,
         now: Timestamp,
     ) -> Result<Channel, String> {
-        let Contact { session, channel, offer, is_ending, tries, kept, reports } = contact;
+        let Contact { session, channel, offer, is_ending, tries, kept, reports, timeout } = contact;
+        self.check_instance(worker, session, &offer, is_ending)?;
         let known = self.shared.outboxes.channel(worker, session);
         let open = match (known, channel) {
             (Some(known), None) => known,
@@ -176,7 +193,8 @@ impl<L: Log> Conductor<L> {
                 channel
             }
         };
-        self.silent.insert(worker, Duration::ZERO);
+        let timeout = timeout.unwrap_or(self.shared.options.worker_timeout);
+        self.silent.insert(worker, Silence { elapsed: Duration::ZERO, timeout });
         self.scheduler.update_offer(worker, &offer, is_ending);
         for report in reports {
             self.scheduler.report(report.token, report.ending, report.detail, now);
@@ -184,18 +202,46 @@ impl<L: Log> Conductor<L> {
         Ok(open)
     }
 
+    /// Rejects a second process with the number of a worker that may still be alive.
+    fn check_instance(
+        &mut self,
+        worker: WorkerId,
+        session: u64,
+        offer: &Offer,
+        is_ending: bool,
+    ) -> Result<(), String> {
+        let now = Instant::now();
+        let guard =
+            self.instances.entry(worker).or_insert_with(|| InstanceGuard::new(session, now));
+        match guard.check(session, now) {
+            Verdict::Accepted => {
+                if is_ending {
+                    self.instances.remove(&worker); // its successor need not wait
+                }
+                return Ok(());
+            }
+            // Nothing is sent to the old process until its next message shows that it lives.
+            Verdict::Undecided => self.scheduler.update_offer(worker, offer, true),
+            Verdict::Duplicate => {}
+        }
+        Err(NUMBER_IN_USE.into())
+    }
+
     /// Gives up workers that were not heard for too long. What this thread has slept through, as on a
     /// machine that stood still, tells nothing.
     fn look_for_silence(&mut self, now: Timestamp) {
         let passed = self.looked.elapsed().min(LONGEST_SLEEP + LONGEST_SLEEP / 10);
         self.looked = Instant::now();
-        self.silent.values_mut().for_each(|silent| *silent += passed);
-        let lost = self.silent.iter().filter(|(_, silent)| **silent > LOST);
-        for worker in lost.map(|(worker, _)| *worker).collect::<Vec<_>>() {
-            tracing::warn!("{worker} runs no jobs: it is silent for {} s", LOST.as_secs());
-            self.silent.remove(&worker);
+        self.silent.values_mut().for_each(|silence| silence.elapsed += passed);
+        for (worker, silence) in
+            self.silent.extract_if(|_, silence| silence.elapsed > silence.timeout)
+        {
+            tracing::warn!(
+                "{worker} runs no jobs: it is silent for {} s",
+                silence.timeout.as_secs()
+            );
             self.shared.outboxes.close(worker);
-            self.scheduler.lose(worker, "its node was silent for too long", now);
+            self.scheduler.give_up(worker, now);
         }
     }
 
@@ -225,8 +271,22 @@ impl<L: Log> Conductor<L> {
         wait.map_or(LONGEST_SLEEP, |wait| wait + Duration::from_micros(100)).min(LONGEST_SLEEP)
     }
 
+    /// Logs the failures of the last commit, and counts its results.
+    fn report_ended_runs(&self) {
+        let (mut results, now) = (lock(&self.shared.results), Timestamp::now());
+        for EndedRun { job, run, ending, detail } in self.scheduler.ended_runs() {
+            results.record(job, *ending, now);
+            if ending.is_failure() {
+                tracing::warn!("run {} of job {job} ended as {ending:?}: {detail}", run.0);
+            }
+        }
+    }
+
     /// Commits what has changed, and only then does what it calls for.
     fn commit(&mut self) -> Result<(), LogError> {
+        if self.log.is_superseded() {
+            return Err(LogError::Lost("it has taken over".into()));
+        }
         let (changes, effects) = self.scheduler.take();
         let mut is_told = false;
         while !changes.is_empty() {
@@ -234,7 +294,9 @@ impl<L: Log> Conductor<L> {
                 Ok(()) => break,
                 Err(LogError::Later(error)) => {
                     if !std::mem::replace(&mut is_told, true) {
-                        tracing::error!("jobs wait until their log can be written: {error}");
+                        let message = format!("jobs wait until their log can be written: {error}");
+                        tracing::error!("{message}");
+                        *lock(&self.shared.failure) = Some(message);
                     }
                     if self.shared.is_ending() {
                         return Err(LogError::Later(error));
@@ -244,6 +306,11 @@ impl<L: Log> Conductor<L> {
                 Err(error) => return Err(error),
             }
         }
+        if is_told {
+            *lock(&self.shared.failure) = None;
+        }
+        self.report_ended_runs();
+        self.shared.track_pauses(&changes);
         self.log.share(self.scheduler.state(), &changes);
         let running = self.scheduler.running();
         let jobs = self.scheduler.state().job_count();
@@ -270,7 +337,7 @@ fn stand_still(queue: &Receiver<Input>) -> End {
     End::Closed
 }
 
-fn answer(scheduler: &mut Scheduler, question: Question, now: Timestamp) -> Reply {
+pub(super) fn answer(scheduler: &mut Scheduler, question: Question, now: Timestamp) -> Reply {
     let json = |value: serde_json::Result<_>| {
         value.map_err(|error| Refused { status: 500, message: error.to_string() })
     };
@@ -288,6 +355,10 @@ fn answer(scheduler: &mut Scheduler, question: Question, now: Timestamp) -> Repl
         Question::Tries(run) => {
             scheduler.watch(run, now);
             json(serde_json::to_value(tries(scheduler, run)?))
+        }
+        Question::Restore(restore) => {
+            scheduler.restore(restore, now);
+            Ok(serde_json::Value::Null)
         }
         Question::Act(request) => {
             let runs = super::api::act(scheduler, request, now).map_err(Refused::conflict)?;

@@ -437,6 +437,20 @@ impl State {
         FencingToken(self.last_token.0 + 1)
     }
 
+    /// The change after which all new tokens are above `floor`.
+    pub(super) fn skip_tokens(&self, floor: FencingToken) -> Change {
+        Change::Counters(self.last_run, self.last_token.max(floor))
+    }
+
+    /// The names of the paused jobs.
+    pub(super) fn paused(&self) -> BTreeSet<JobName> {
+        let paused = self
+            .jobs
+            .iter()
+            .filter(|(_, job)| JobRecord::unpack(job).is_some_and(|job| job.paused));
+        paused.map(|(name, _)| name.into()).collect()
+    }
+
     /// The revision of the configuration whose jobs these are.
     #[must_use]
     pub fn documents(&self) -> u64 {

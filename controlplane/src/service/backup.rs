@@ -1,6 +1,7 @@
 //! The control state in one file: to keep it elsewhere, and to begin anew with it when all nodes are
 //! lost. Documents are in it with their secrets.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,8 +12,10 @@ use serde::{Deserialize, Serialize};
 use super::{ControlPlane, WriteError, now_ms};
 use crate::api::{Action, Outcome, Written};
 use crate::configuration::{AuditEntry, ConfigState, Writer};
+use crate::jobs::Refused;
 use crate::plan::{PlanError, plan_documents};
 use crate::resources::Key;
+use crate::schedule::JobName;
 
 /// What the file's first line says.
 const KIND: &str = "backup";
@@ -26,6 +29,10 @@ pub struct Backup {
     /// Documents, history and who has changed what.
     #[schemars(with = "serde_json::Value")]
     state: Arc<ConfigState>,
+    /// The names of the paused jobs.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[schemars(with = "Vec<String>")]
+    paused: BTreeSet<JobName>,
 }
 
 impl Backup {
@@ -61,14 +68,40 @@ impl Backup {
 
 impl ControlPlane {
     /// What this node knows, whether a majority is there or not.
-    pub(crate) fn backup(&self, writer: &Writer) -> Backup {
+    pub(crate) fn backup(&self, writer: &Writer) -> Result<Backup, WriteError> {
         self.record_request(writer, "cluster backup");
-        Backup { at_ms: now_ms(), state: self.known() }
+        Ok(Backup {
+            at_ms: now_ms(),
+            state: self.known(),
+            paused: self.jobs.paused().map_err(unavailable)?,
+        })
+    }
+
+    /// Restores the documents and the pauses of a backup. Fencing tokens continue above all earlier ones.
+    pub(crate) fn restore(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
+        if backup.state.documents().jobs().is_empty() {
+            return self.restore_documents(writer, backup);
+        }
+        let tell_scheduler =
+            |paused, is_applied| self.jobs.restore(backup.at_ms, paused, is_applied);
+        match tell_scheduler(backup.paused.clone(), false) {
+            Err(Refused { status: 501, .. }) => {
+                let mut written = self.restore_documents(writer, backup)?;
+                let text = "an older release schedules jobs, and restores neither pauses nor fencing tokens";
+                written.warnings.push(super::not_served(text.into()));
+                return Ok(written);
+            }
+            told => told.map_err(unavailable)?,
+        }
+        let restored = self.restore_documents(writer, backup);
+        let paused = if restored.is_ok() { backup.paused.clone() } else { BTreeSet::new() };
+        let told = tell_scheduler(paused, true);
+        restored.and_then(|written| told.map(|()| written).map_err(unavailable))
     }
 
     /// Has the documents of a backup, and no others: as a new revision, or with all revisions where
     /// there is none yet.
-    pub(crate) fn restore(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
+    fn restore_documents(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
         const WHAT: &str = "cluster restore";
         if self.known().revision() > 0 {
             return self.write(writer, WHAT, false, |state| {
@@ -94,4 +127,8 @@ impl ControlPlane {
             warnings: self.warnings(state.revision()),
         })
     }
+}
+
+fn unavailable(refused: Refused) -> WriteError {
+    WriteError::Unavailable(format!("jobs are unavailable: {}", refused.message))
 }

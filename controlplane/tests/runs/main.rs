@@ -8,6 +8,7 @@ mod graphs;
 mod launches;
 mod missed;
 mod places;
+mod recovery;
 mod trigger_rules;
 
 use controlplane::jobs::Offer;

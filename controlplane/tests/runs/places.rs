@@ -14,7 +14,7 @@ fn worker(script: &mut Script, id: u64, offer: Offer) {
 }
 
 /// A job that runs when it is asked to, and takes so much.
-fn job(name: &str, cpu: u32, memory: u64) -> JobSpec {
+pub(super) fn job(name: &str, cpu: u32, memory: u64) -> JobSpec {
     let mut spec = JobSpec { schedule: Some("@yearly".into()), ..minutely(name) };
     if let Action::Command(command) = &mut spec.action {
         command.limits.cpu = Some(cpu).filter(|cpu| *cpu > 0);
@@ -24,7 +24,7 @@ fn job(name: &str, cpu: u32, memory: u64) -> JobSpec {
 }
 
 /// A scheduler with these workers, from 1 on, and no other.
-fn script(jobs: Vec<JobSpec>, offers: &[Offer]) -> Script {
+pub(super) fn script(jobs: Vec<JobSpec>, offers: &[Offer]) -> Script {
     let mut script = Script::new(jobs);
     script.scheduler.lose(WorkerId(0), "", script.now);
     (1..).zip(offers).for_each(|(id, offer)| worker(&mut script, id, offer.clone()));
@@ -32,7 +32,7 @@ fn script(jobs: Vec<JobSpec>, offers: &[Offer]) -> Script {
 }
 
 /// Starts runs of these jobs; where each goes, and `-` for one that waits.
-fn placed(script: &mut Script, jobs: &[&str]) -> String {
+pub(super) fn placed(script: &mut Script, jobs: &[&str]) -> String {
     let run = |job: &&str| script.scheduler.run(job, script.now).expect("it may run");
     let runs: Vec<RunId> = jobs.iter().map(run).collect();
     script.scheduler.advance(script.now);

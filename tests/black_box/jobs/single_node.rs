@@ -394,7 +394,7 @@ fn delivery_holds_through_kill() {
     eventually("both run", LIMIT, || site.lines("often") + site.lines("once") == 2);
     node.signal(Signal::KILL);
     node.wait(LIMIT);
-    assert!(processes_of(&site) > 0, "they outlive the node");
+    eventually("its commands end with the node", LIMIT, || processes_of(&site) == 0);
     let node = site.start(&["--worker"]);
     eventually("one runs again", LIMIT, || site.lines("often") == 2);
     assert_eq!(runs(&node), ["often Running", "once Unknown"]);

@@ -102,6 +102,7 @@ async fn converse(
         handler.accept_link(preface, stream.into_std()?);
         return Ok(());
     }
+    enable_keepalive(&stream)?;
     let (from, reached) = (stream.peer_addr()?.ip(), stream.local_addr()?.ip());
     let acceptor = TlsAcceptor::from(endpoint.sides()?.server.clone());
     let mut stream = tokio::time::timeout(STRANGERS, acceptor.accept(stream)).await??;
@@ -127,4 +128,15 @@ async fn converse(
             Err(CallRefusal::Removed(why)) => send(&mut stream, [2], why.as_bytes()).await?,
         }
     }
+}
+
+/// Turns on TCP keepalive, so that the connection of a vanished client ends after about two minutes.
+///
+/// # Errors
+/// When a socket option cannot be set.
+pub fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
+    use rustix::net::sockopt;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, Duration::from_secs(60))?;
+    Ok(sockopt::set_tcp_keepintvl(stream, Duration::from_secs(7))?)
 }

@@ -16,7 +16,7 @@ use crate::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns};
 const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
 
 /// Why commands do not run.
-pub(super) const NO_WORKER: &str =
+pub(in crate::jobs) const NO_WORKER: &str =
     "no node runs commands: start one with --worker (`corelane serve --worker`)";
 
 /// A job as people and programs see it.
@@ -281,12 +281,15 @@ impl Scheduler {
             return NO_WORKER.into();
         }
         match run.phase {
+            Phase::Waiting(at) if at > self.clock && run.failures == 0 && run.tries.is_some() => {
+                format!("it is repeated at {}: {}", whole_seconds(at), run.detail)
+            }
             Phase::Waiting(at) if at > self.clock && run.failures > 0 => {
                 let at = whole_seconds(at);
                 format!("try {} comes at {at}: {}", run.failures + 1, run.detail)
             }
             _ => {
-                let why = self.workers.why_full(&Need::of(spec));
+                let why = self.workers.why_full(&Need::of(spec), spec.placement.priority);
                 why.unwrap_or_else(|| "it starts now".into())
             }
         }

@@ -42,6 +42,6 @@ impl Scheduler {
         let is_old = |at: Timestamp| now.duration_since(at) > KEPT;
         let old = self.watched.0.extract_if(|_, (_, at)| is_old(*at));
         let jobs: Vec<JobName> = old.map(|(_, (job, _))| job).collect();
-        jobs.iter().for_each(|job| self.trim(job));
+        self.trim(&jobs);
     }
 }

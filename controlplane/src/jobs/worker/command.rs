@@ -54,11 +54,27 @@ pub(super) async fn run(
         Ok(started) => started,
         Err(why) => return (Ending::Failed, why),
     };
+    let _registration = place.reaper.register(place.tree(task.token), Pid::from_child(&child));
+    let mut kill = KillOnAbort(Some(Pid::from_child(&child)));
     let (ending, mut detail) = attend(&mut child, pipe, task, place, stopped, output).await;
+    kill.0 = None;
     if ending == Ending::Failed && group.is_some_and(|group| group.was_out_of_memory()) {
         detail += ", since it had no memory left (limits)";
     }
     (ending, detail)
+}
+
+/// Kills and reaps the process group of a command whose task is aborted. Its processes may have dropped their mark.
+struct KillOnAbort(Option<Pid>);
+
+impl Drop for KillOnAbort {
+    fn drop(&mut self) {
+        if let Some(group) = self.0 {
+            process_tree::kill_group(group);
+            // Without a thread the processes stay zombies, which is harmless.
+            let _ = std::thread::Builder::new().spawn(move || process_tree::wait_for_group(group));
+        }
+    }
 }
 
 /// Reads what a command writes, until it ends or has to.

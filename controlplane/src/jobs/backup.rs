@@ -1,0 +1,54 @@
+//! The part of jobs in `cluster backup` and `cluster restore`. These calls block.
+
+use std::collections::BTreeSet;
+
+use super::job_state::{JobState, lock};
+use super::protocol::{Question, Refused};
+use super::scheduler::Restore;
+use super::service::JobService;
+use super::state::Change;
+use crate::schedule::JobName;
+
+impl JobService {
+    /// The paused jobs as this node knows them. It needs neither a quorum nor a working scheduler.
+    pub(crate) fn paused(&self) -> Result<BTreeSet<JobName>, Refused> {
+        block_on(self.shared.begun())?;
+        Ok(match self.shared.member.get() {
+            Some(member) => member.machine.state().paused(),
+            None => lock(&self.shared.paused).clone(),
+        })
+    }
+
+    /// Raises the fencing tokens and pauses jobs. Call it before the documents are restored, so that no run starts
+    /// without it, and again afterwards with `is_applied`.
+    pub(crate) fn restore(
+        &self,
+        at_ms: u64,
+        paused: BTreeSet<JobName>,
+        is_applied: bool,
+    ) -> Result<(), Refused> {
+        block_on(self.shared.begun())?;
+        self.start_scheduler().map_err(Refused::unavailable)?;
+        block_on(self.shared.ask(Question::Restore(Restore { at_ms, paused, is_applied })))
+            .map(drop)
+    }
+}
+
+impl JobState {
+    /// Updates the paused jobs from committed changes.
+    pub(super) fn track_pauses(&self, changes: &[Change]) {
+        let mut paused = lock(&self.paused);
+        for change in changes {
+            match change {
+                Change::Pause(job) => _ = paused.insert(job.clone()),
+                Change::Resume(job) | Change::Remove(job) => _ = paused.remove(job),
+                _ => {}
+            }
+        }
+    }
+}
+
+fn block_on<T>(future: impl Future<Output = Result<T, Refused>>) -> Result<T, Refused> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| Refused::unavailable(error.to_string()))?.block_on(future)
+}

@@ -1,0 +1,61 @@
+//! What a restored backup means for jobs: fencing tokens stay ascending, and paused jobs stay paused.
+
+use std::collections::BTreeSet;
+
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::Scheduler;
+use crate::jobs::state::{Change, FencingToken};
+use crate::schedule::JobName;
+
+/// How long a pause waits for its job. The documents follow the request within seconds.
+const PENDING: SignedDuration = SignedDuration::from_mins(5);
+
+/// The part of a backup that concerns the scheduler.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(in crate::jobs) struct Restore {
+    /// The wall-clock time of the backup, in milliseconds since 1970.
+    pub(in crate::jobs) at_ms: u64,
+    pub(in crate::jobs) paused: BTreeSet<JobName>,
+    /// Whether the documents are restored. Until then, jobs that exist are not paused: the restore may fail.
+    pub(in crate::jobs) is_applied: bool,
+}
+
+/// Jobs that are paused as soon as they appear.
+#[derive(Debug, Default)]
+pub(super) struct PendingPauses {
+    jobs: BTreeSet<JobName>,
+    since: Timestamp,
+}
+
+/// A token above all that a lost cluster has issued until `at_ms`: the time in microseconds. Tokens count up from 1
+/// or from an earlier floor, and never by a million a second.
+pub(in crate::jobs) fn token_floor(at_ms: u64) -> FencingToken {
+    FencingToken(at_ms.saturating_mul(1_000).min(i64::MAX as u64))
+}
+
+impl Scheduler {
+    /// Prepares for the documents of a backup, or completes their restore.
+    pub(in crate::jobs) fn restore(&mut self, restore: Restore, now: Timestamp) {
+        let Restore { at_ms, paused, is_applied } = restore;
+        let now_ms = u64::try_from(now.as_millisecond()).unwrap_or(0);
+        self.record(self.state.skip_tokens(token_floor(at_ms.max(now_ms))));
+        let jobs = paused.into_iter().filter(|job| is_applied || self.state.job(job).is_none());
+        self.pending_pauses = PendingPauses { jobs: jobs.collect(), since: now };
+        self.apply_pending_pauses(now);
+        self.look_again();
+    }
+
+    pub(super) fn apply_pending_pauses(&mut self, now: Timestamp) {
+        let PendingPauses { jobs, since } = std::mem::take(&mut self.pending_pauses);
+        if now.duration_since(since) > PENDING {
+            return;
+        }
+        let (known, jobs): (BTreeSet<_>, _) =
+            jobs.into_iter().partition(|job| self.state.job(job).is_some());
+        self.pending_pauses = PendingPauses { jobs, since };
+        known.into_iter().for_each(|job| self.record(Change::Pause(job)));
+    }
+}
