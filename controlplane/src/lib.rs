@@ -22,6 +22,7 @@ pub mod names;
 pub mod otlp;
 mod packed_map;
 mod peer_services;
+pub mod placement;
 pub mod plan;
 mod proxy_flag;
 pub mod resources;

@@ -10,6 +10,8 @@ pub mod offload;
 pub mod peer;
 pub mod proxy;
 pub mod rdb;
+mod relay;
+pub mod replication;
 pub mod resp;
 mod resp_server;
 pub mod shard;

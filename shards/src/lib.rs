@@ -20,6 +20,7 @@ pub mod pause;
 pub mod persistence;
 pub mod pubsub;
 pub mod refreshes;
+pub mod replication;
 pub mod reply;
 pub mod reply_queue;
 pub mod script;

@@ -101,6 +101,8 @@ pub struct Session {
     pub last_command: Option<&'static CommandSpec>,
     /// Commands so far.
     pub commands: u64,
+    /// Whether it comes through the relay of another node.
+    pub is_relayed: bool,
     /// Whether it stands for a client of another shard.
     pub is_remote: bool,
     /// What it listens to; none for nothing.
@@ -142,6 +144,7 @@ impl Session {
             no_evict: false,
             no_touch: false,
             readonly: false,
+            is_relayed: false,
             follows_redirects: false,
             peer: None,
             local: None,

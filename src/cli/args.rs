@@ -380,6 +380,10 @@ pub(crate) struct ServeOptions {
     /// Join a cluster with a token from `corelane cluster token`. Later starts of the node do not need it.
     #[arg(long, help_heading = CONTROL, value_name = "TOKEN@HOST:PORT")]
     pub(crate) join: Option<Join>,
+    /// Address of this node's Redis port that Sentinel clients are told. Default: the address of --resp,
+    /// with the host of the peer address if it listens on all addresses.
+    #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::replication::Announced::parse)]
+    pub(crate) resp_announce: Option<crate::node::replication::Announced>,
     /// Kernel interface for network I/O.
     #[arg(long, help_heading = CPU, value_enum, default_value_t = DriverFlag::Auto)]
     pub(crate) driver: DriverFlag,

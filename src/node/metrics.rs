@@ -14,6 +14,7 @@ use controlplane::names::NameStats;
 use dataplane::driver::{DriverKind, Waker};
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestFigures};
 use dataplane::publish::Publisher;
+use dataplane::replication::Replication;
 use dataplane::shard::links::MeshStats;
 use dataplane::shard::{RunState, ShardHandle};
 use dataplane::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
@@ -22,6 +23,7 @@ use shards::command::COMMANDS;
 use shards::stats::{CommandCounts, METRICS};
 
 use crate::node::reload::ConfigStats;
+use crate::node::replication;
 use crate::node::route_list;
 use crate::node::storage::JournalView;
 
@@ -54,6 +56,7 @@ pub(crate) struct NodeView {
     pub(crate) mesh: Vec<Arc<MeshStats>>,
     pub(crate) config: Arc<ConfigStats>,
     pub(crate) journal: Arc<JournalView>,
+    pub(crate) replication: Arc<Replication>,
     pub(crate) names: Arc<NameStats>,
     pub(crate) served: Publisher<ActiveConfig>,
     pub(crate) jobs: Arc<JobService>,
@@ -71,7 +74,9 @@ impl Source for NodeView {
     }
 
     fn cache_fault(&self) -> Option<&'static str> {
-        self.journal.fault()
+        let lacks_primary =
+            self.replication.status().is_some_and(|status| status.primary.is_none());
+        self.journal.fault().or(lacks_primary.then_some("the cache has no primary"))
     }
 
     fn documents(&self) -> LoadedDocuments {
@@ -103,6 +108,7 @@ impl Source for NodeView {
         }
         show_names(&mut page, &self.names);
         show_jobs(&mut page, &self.jobs.figures());
+        replication::show_metrics(&mut page, self.replication.status().as_ref());
         self.counts(&mut page);
         let served = self.served.subscribe();
         show_requests(&mut page, "route", served.get().counted_routes());
@@ -113,7 +119,7 @@ impl Source for NodeView {
     }
 }
 
-fn ask((control, waker): (&Arc<ShardHandle>, &Waker)) -> Option<Box<Stages>> {
+pub(crate) fn ask((control, waker): (&Arc<ShardHandle>, &Waker)) -> Option<Box<Stages>> {
     let deadline = Instant::now() + PATIENCE;
     let pause = || {
         std::thread::sleep(Duration::from_micros(200));

@@ -16,6 +16,7 @@ pub(crate) mod node_settings;
 pub(crate) mod peers;
 pub(crate) mod proxy_setup;
 pub(crate) mod reload;
+pub(crate) mod replication;
 pub(crate) mod route_list;
 pub(crate) mod scheduler;
 pub(crate) mod serve;

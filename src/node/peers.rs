@@ -2,15 +2,26 @@
 
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 use base::link::Preface;
+use controlplane::placement::{CacheReport, CacheStatus};
 use controlplane::{ClusterState, DataPlane, LinkHandler, LinkTls};
+use dataplane::driver::Waker;
 use dataplane::peer::{IncomingLink, LinkSecurity, Member, PeerDirectory, PeerLinks};
+use dataplane::replication::{ClusterUpdate, Replication};
+use dataplane::shard::ShardHandle;
+
+use crate::node::{metrics, replication};
 
 /// The data plane, as the cluster sees it.
 #[derive(Debug)]
 pub(crate) struct ClusterBridge {
     pub(crate) links: PeerLinks,
+    pub(crate) replication: Arc<Replication>,
+    /// Older revisions are history that Raft replays after a start.
+    pub(crate) first_revision: u64,
+    pub(crate) shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),
 }
 
 impl LinkHandler for ClusterBridge {
@@ -22,6 +33,29 @@ impl LinkHandler for ClusterBridge {
 impl DataPlane for ClusterBridge {
     fn update(&self, cluster: &ClusterState) {
         self.links.publish(&directory(cluster));
+        if cluster.revision >= Some(self.first_revision) {
+            self.replication.update(ClusterUpdate {
+                map: cluster.replica_map.clone(),
+                me: cluster.me,
+                nodes: cluster.members.keys().copied().collect(),
+                has_leader: cluster.has_leader,
+                propose: cluster.propose.clone(),
+            });
+        }
+    }
+
+    fn cache_status(&self) -> Option<CacheStatus> {
+        self.replication.status().map(replication::cache_status)
+    }
+
+    fn cache_report(&self) -> Option<CacheReport> {
+        let (handles, wakers) = &self.shards;
+        let mut has_keys = false;
+        for shard in handles.iter().zip(wakers) {
+            metrics::ask(shard)?; // brings the shard's gauges up to date
+            has_keys |= shard.0.shard_stats.keys.get() > 0;
+        }
+        Some(CacheReport { has_keys, incarnation: self.replication.first_incarnation() })
     }
 }
 

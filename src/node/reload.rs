@@ -29,6 +29,7 @@ use crate::node::certificates::CertificateStore;
 use crate::node::listeners::{Listeners, OnFault};
 use crate::node::names;
 use crate::node::node_settings::apply_keyspace;
+use crate::node::replication;
 use crate::node::sockets::PortRegistry;
 use crate::node::upstream_tls::UpstreamCertificates;
 
@@ -209,6 +210,7 @@ impl Reload {
         let https = self.options.https_address();
         let mut listeners = self.listeners.follow(self.options.http, https, &loaded)?;
         config::refuse_own(&loaded, &listeners)?;
+        replication::refuse_in_files(&self.options, &loaded.keyspace)?;
         let mut copy = self.settings.subscribe().get().clone();
         apply_keyspace(&loaded.keyspace, &mut copy)
             .map_err(|why| format!("Keyspace default: {why}"))?;
@@ -415,8 +417,9 @@ pub(crate) fn source(
 
 /// The fields that say something else than before.
 fn changes(before: &Keyspace, now: &Keyspace) -> Keyspace {
-    let Keyspace { maxmemory, eviction, durability } = now.clone();
+    let Keyspace { maxmemory, eviction, durability, .. } = now.clone();
     Keyspace {
+        cluster: None,
         maxmemory: maxmemory.filter(|_| now.maxmemory != before.maxmemory),
         eviction: eviction.filter(|_| now.eviction != before.eviction),
         durability: durability.filter(|_| now.durability != before.durability),

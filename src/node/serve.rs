@@ -19,8 +19,10 @@ use controlplane::{Compiler, ControlPlane, ListedDocument, Loaded, PeerOptions};
 use dataplane::peer::PeerLinks;
 use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, TraceSetup};
 use dataplane::publish::Publisher;
+use dataplane::replication::{Replication, ThreadPorts};
 use routing::config::CompiledConfig;
 use sd_notify::NotifyState;
+use shards::link::LinkKind;
 use shards::time::Nanos;
 
 use crate::cli::args::ServeOptions;
@@ -39,6 +41,7 @@ use crate::node::node_settings;
 use crate::node::peers::ClusterBridge;
 use crate::node::proxy_setup::ProxySetups;
 use crate::node::reload::{self, ConfigStats, Reload};
+use crate::node::replication::{self, Announced};
 use crate::node::scheduler::Jobs;
 use crate::node::shard_threads::{ShardSetup, ShardThreads};
 use crate::node::signals::{self, EarlyHangup, OrderQueue, Orders};
@@ -54,7 +57,7 @@ const LOG_TARGET: &str = "corelane::serve";
 /// # Errors
 /// One line that says what is wrong and what to do.
 pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Result<(), String> {
-    let Prepared { shards, mut control, routes, max_connections, addresses } =
+    let Prepared { mut shards, mut control, routes, max_connections, addresses } =
         Prepared::new(options)?;
     let (cores, clients) = (shards.cores.clone(), shards.settings.maxclients);
     let (access_log, log_senders) = access_log::start(options.access_log.as_deref(), cores.len())?;
@@ -78,15 +81,39 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         (max_connections, u64::from_ne_bytes(random()?)),
     )?;
     let served = proxies.served.clone();
+    let awaited =
+        replication::awaited_revision(options, storage.path.as_deref(), control.applied.as_deref());
+    let (ports, shard_ports) = ThreadPorts::new(cores.len(), awaited.is_some());
+    shards.replication = shard_ports;
     let mut shards = shards.start(proxies, &mut storage, log)?;
-    let node = Node { options, shards: &shards, served: &served, jobs: &jobs, storage: &storage };
-    let control = control.start(&node, access_log.as_ref(), early)?;
+    let directory = control.links.directory().clone();
+    let replication = replication::set_up(
+        ports,
+        &shards,
+        &storage,
+        directory,
+        Announced::of(options, addresses.resp),
+    )?;
+    let node = Node {
+        options,
+        shards: &shards,
+        served: &served,
+        jobs: &jobs,
+        storage: &storage,
+        replication: &replication,
+    };
+    let control = control.start(&node, awaited, access_log.as_ref(), early)?;
     if let Some(why) = &addresses.no_cluster {
         tracing::warn!(target: LOG_TARGET, "no cluster ports: {why}");
     }
     dataplane::trim::trim_heap(); // many times what stays of the documents
     let journal = match storage.keys {
-        Some(keys) => keys.load(&shards.wakers, u64::from_ne_bytes(random()?), &storage.journal)?,
+        Some(keys) => keys.load(
+            &shards.wakers,
+            u64::from_ne_bytes(random()?),
+            &storage.journal,
+            &replication,
+        )?,
         None => None,
     };
     // First: in a cluster, other nodes have their say about jobs.
@@ -107,6 +134,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         tracing::warn!(target: LOG_TARGET, %error, "the service manager cannot be told that the node is ready");
     }
     let outcome = shards.join();
+    replication.close();
     jobs.close();
     control.plane.close();
     if let Some(journal) = journal {
@@ -156,6 +184,7 @@ impl Prepared {
     fn new(options: &ServeOptions) -> Result<Self, String> {
         let compiler = Arc::<Compiler>::default();
         let (applied, loaded) = load(options, &compiler)?;
+        replication::refuse_in_files(options, &loaded.keyspace)?;
         let mut settings = node_settings::settings(options, &loaded.keyspace)?;
         sockets::require_password(options, &settings)?;
         let mut certificates = CertificateStore::open(options)?;
@@ -186,6 +215,7 @@ impl Prepared {
         let (links, peers) = PeerLinks::new(cores.len());
         let shards = ShardSetup {
             peers,
+            replication: Vec::new(),
             driver: options.driver,
             spin: Nanos(u64::from(options.spin) * 1_000),
             handles: cores.iter().map(|_| Arc::default()).collect(),
@@ -248,6 +278,7 @@ struct Node<'a> {
     served: &'a Publisher<ActiveConfig>,
     jobs: &'a Jobs,
     storage: &'a NodeStorage,
+    replication: &'a Arc<Replication>,
 }
 
 /// The control side of a node that runs.
@@ -263,17 +294,26 @@ impl ControlSetup {
     fn start(
         self,
         node: &Node<'_>,
+        awaited_revision: Option<u64>,
         access_log: Option<&LogThread>,
         early: &EarlyHangup,
     ) -> Result<Control, String> {
-        let Node { options, shards, served, jobs, storage } = *node;
+        let Node { options, shards, served, jobs, storage, replication } = *node;
         let stats = self.stats;
         stats.load(1, reload::source(self.listed, self.applied.as_ref()));
         stats.set_faults(&self.listeners, &self.certificates);
         stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
         let (orders, queue) = self.orders;
         self.links.wake_by(shards.wakers.clone());
-        let bridge = Arc::new(ClusterBridge { links: self.links });
+        let claimant = replication.clone();
+        self.links.claim(LinkKind::REPLICATION, move |link| claimant.accept(link));
+        let served_revision = self.applied.as_ref().map(|state| state.revision());
+        let bridge = Arc::new(ClusterBridge {
+            links: self.links,
+            replication: replication.clone(),
+            first_revision: awaited_revision.max(served_revision).unwrap_or(0),
+            shards: (shards.handles.clone(), shards.wakers.clone()),
+        });
         let peer = PeerOptions {
             listen: options.peer,
             join: options.join.clone(),
@@ -339,6 +379,7 @@ impl Node<'_> {
             jobs: self.jobs.service.clone(),
             token: self.jobs.token.clone(),
             journal: self.storage.journal.clone(),
+            replication: self.replication.clone(),
             names,
         }
     }

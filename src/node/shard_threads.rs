@@ -9,6 +9,7 @@ use dataplane::driver::select::{self, DriverPreference};
 use dataplane::driver::{DriverChoice, DriverKind, Waker};
 use dataplane::peer::ShardPeers;
 use dataplane::publish::{Publisher, publication};
+use dataplane::replication::ReplicationPort;
 use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, MeshStats};
 use dataplane::shard::{
     Listener, ProtocolSetup, Service, Setup, ShardHandle, ShardRunner, ShardStorage,
@@ -49,6 +50,8 @@ pub(crate) struct ShardSetup {
     pub(crate) certificates: Publisher<TlsConfigs>,
     /// One for each shard.
     pub(crate) peers: Vec<ShardPeers>,
+    /// One for each shard, once it is known whether the node must wait for its cluster.
+    pub(crate) replication: Vec<ReplicationPort>,
 }
 
 /// The shards that run.
@@ -73,6 +76,7 @@ struct ThreadSetup {
     tls_listeners: Vec<(OwnedFd, Listener)>,
     storage: Option<ShardStorage>,
     peers: Option<ShardPeers>,
+    replication: Option<ReplicationPort>,
 }
 
 /// What a shard's thread says once it runs, or why it does not.
@@ -138,7 +142,7 @@ impl ShardSetup {
         let (mut resp, mut resp_tls) = (self.resp, self.resp_tls);
         let (mut cluster, mut links) = (self.cluster.into_iter(), links.into_iter());
         let mut cluster_tls = self.cluster_tls.into_iter();
-        let mut peers = self.peers.into_iter();
+        let (mut peers, mut replication) = (self.peers.into_iter(), self.replication.into_iter());
         let mut storage = std::mem::take(&mut storage.shards).into_iter();
         let secured = |mode| Listener { service: Service::Resp(mode), tls: Some(TlsProfile::Resp) };
         let setup = |handle: &Arc<ShardHandle>| {
@@ -169,6 +173,7 @@ impl ShardSetup {
                     .collect(),
                 storage: storage.next(),
                 peers: peers.next(),
+                replication: replication.next(),
             }
         };
         self.handles.iter().map(setup).collect()
@@ -240,6 +245,9 @@ fn run_thread(
             return Err(text);
         }
     };
+    if let Some(port) = setup.replication {
+        server.with_replication(port);
+    }
     if let Some(peers) = setup.peers {
         server.with_peers(peers);
     }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use dataplane::driver::Waker;
 use dataplane::mesh::ring::{Sender, ring};
+use dataplane::replication::Replication;
 use dataplane::shard::ShardStorage;
 use dataplane::storage::bulk::Bulk;
 use dataplane::storage::directory::{DataDirectory, DirectoryError, HowToSalvage, JOURNAL};
@@ -259,6 +260,7 @@ impl StoredKeys {
         shards: &[Waker],
         random: u64,
         view: &JournalView,
+        replication: &Replication,
     ) -> Result<Option<Journal>, String> {
         for (place, waker) in self.wakers.iter().zip(shards) {
             // Set here alone.
@@ -301,8 +303,11 @@ impl StoredKeys {
                 let why = data_dir::explained(&path, &path.join(JOURNAL), &error);
                 format!("the journal cannot be started: {why}")
             })?;
-        let (ports, journal, thread) = start(RealDisk, journal, wakes(&self.wakers))
+        // The replication thread has a port of its own, after those of the shards.
+        let lanes = wakes(&self.wakers).into_iter().chain([replication.waker()]).collect();
+        let (mut ports, journal, thread) = start(RealDisk, journal, lanes)
             .map_err(|error| format!("the journal's thread cannot be started: {error}"))?;
+        ports.pop().into_iter().for_each(|port| replication.set_journal(port));
         journal.set_always(self.always);
         // Set here alone.
         let _ = view.journal.set(journal.clone());

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use base::replica_map::{Proposal, ReplicaMap};
 use raft::NodeId;
 use raft::peer::{LinkHandler, LinkTls};
 use tokio::runtime::Handle;
@@ -11,11 +12,19 @@ use tokio::sync::watch;
 
 use super::member::Member;
 use super::member_reports::INTERVAL;
+use super::replication::proposer;
+use crate::placement::{CacheReport, CacheStatus};
 
-/// The data plane's side of a cluster. The binary implements it, and no method may block.
+/// The data plane's side of a cluster. The binary implements it without blocking.
 pub trait DataPlane: LinkHandler {
     /// Called after each Raft command, and once a second.
     fn update(&self, cluster: &ClusterState);
+
+    /// This node's part in the cache, if that is replicated.
+    fn cache_status(&self) -> Option<CacheStatus>;
+
+    /// Asks the shards whether they hold keys; `None` if one does not answer. This method may block.
+    fn cache_report(&self) -> Option<CacheReport>;
 }
 
 /// Where a member's peer port is.
@@ -28,7 +37,7 @@ pub struct PeerAddress {
 }
 
 /// The cluster as this node knows it.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct ClusterState {
     /// This node.
     pub me: NodeId,
@@ -36,6 +45,15 @@ pub struct ClusterState {
     pub members: BTreeMap<NodeId, PeerAddress>,
     /// The settings for data links.
     pub tls: LinkTls,
+    /// Whether Raft has a leader.
+    pub has_leader: bool,
+    /// The revision of the configuration that `replica_map` belongs to. After a start it rises from
+    /// the last snapshot on. `None` until a new member has caught up with its own admission.
+    pub revision: Option<u64>,
+    /// Where the keys are, if the cache is replicated.
+    pub replica_map: Option<ReplicaMap>,
+    /// Proposes a change of the map, without waiting.
+    pub propose: Arc<dyn Fn(Proposal) + Send + Sync>,
 }
 
 type Resolved = HashMap<String, SocketAddr>;
@@ -75,9 +93,14 @@ async fn publish(
     data_plane: Arc<dyn DataPlane>,
     resolved: watch::Receiver<Resolved>,
 ) {
-    let mut replicated = member.replicated.clone();
+    let (mut replicated, propose) = (member.replicated.clone(), proposer(&member));
+    let me = member.id();
     loop {
-        replicated.mark_unchanged();
+        let (revision, replica_map) = {
+            let state = replicated.borrow_and_update();
+            let revision = state.knows_node(me).then(|| state.configuration.revision());
+            (revision, state.replica_map.clone())
+        };
         let peer_address = |(node, address): (NodeId, String)| {
             let socket = address.parse().ok().or_else(|| resolved.borrow().get(&address).copied());
             let host = address.rsplit_once(':').map_or(&*address, |(host, _)| host);
@@ -85,7 +108,16 @@ async fn publish(
         };
         if let Some(tls) = member.endpoint.link_tls() {
             let members = addresses(&member).map(peer_address).collect();
-            data_plane.update(&ClusterState { me: member.id(), members, tls });
+            let (has_leader, propose) = (member.group.status().leader.is_some(), propose.clone());
+            data_plane.update(&ClusterState {
+                me,
+                members,
+                tls,
+                has_leader,
+                revision,
+                replica_map,
+                propose,
+            });
         }
         if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, replicated.changed()).await {
             return;

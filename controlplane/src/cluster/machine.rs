@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use base::replica_map::{Proposal, ReplicaMap, ReplicaSet};
 use raft::{NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration, Stale};
+use crate::placement;
 
 /// What is proposed, as JSON.
 #[derive(Debug, Serialize, Deserialize)]
@@ -27,6 +29,10 @@ pub(super) enum Command {
     Trust(Trust),
     /// Members must have at least this feature level from here on.
     RaiseFeatureLevel(u32),
+    /// A change that adds `spec.cluster`, with the set that the replica map begins with.
+    Replicate(Change, ReplicaSet),
+    /// A compare-and-swap of the replica map.
+    Place(Proposal),
 }
 
 /// What the others say to it, as JSON.
@@ -58,6 +64,26 @@ pub(super) struct Replicated {
     /// The lowest feature level that a member may have.
     #[serde(default)]
     pub(super) feature_level: u32,
+    /// Where the keys are, while the cache is replicated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) replica_map: Option<ReplicaMap>,
+}
+
+impl Replicated {
+    fn write(&mut self, change: Change, first_set: Option<ReplicaSet>) -> Answer {
+        match Arc::make_mut(&mut self.configuration).write(change) {
+            Ok(revision) => {
+                placement::follow_spec(&mut self.replica_map, &self.configuration, first_set);
+                Answer::Revision(revision)
+            }
+            Err(Stale) => Answer::Stale,
+        }
+    }
+
+    /// Whether this state includes the command that gave a node its number.
+    pub(super) fn knows_node(&self, node: NodeId) -> bool {
+        node <= self.numbers.max(super::FIRST_NODE)
+    }
 }
 
 /// Whom members trust to sign certificates.
@@ -103,10 +129,12 @@ impl ConfigMachine {
     fn run(&mut self, command: Command) -> Answer {
         let state = &mut self.state;
         match command {
-            Command::Write(change) => match Arc::make_mut(&mut state.configuration).write(change) {
-                Ok(revision) => Answer::Revision(revision),
-                Err(Stale) => Answer::Stale,
-            },
+            Command::Write(change) => state.write(change, None),
+            Command::Replicate(change, first_set) => state.write(change, Some(first_set)),
+            Command::Place(proposal) => {
+                let is_done = state.replica_map.as_mut().is_some_and(|map| map.commit(proposal));
+                if is_done { Answer::Done } else { Answer::Stale }
+            }
             // Once: whoever founds a cluster may be interrupted, and does it again.
             Command::Adopt(configuration) => {
                 if state.configuration.revision() == 0 {

@@ -40,6 +40,8 @@ pub(super) const HOLD: u8 = 9;
 const ISSUE: u8 = 10;
 pub(super) const LOCATE: u8 = 11;
 pub(super) const FEATURE_LEVEL: u8 = 32;
+pub(super) const CACHE_REPORT: u8 = 33;
+pub(super) const CACHE_STATUS: u8 = 34;
 
 /// How long a write waits for a leader: an election takes about a second.
 const PATIENCE: Duration = Duration::from_secs(4);
@@ -135,6 +137,7 @@ impl Member {
             faults,
             trust,
             feature_level: LEVEL,
+            cache: self.cache_status(),
             ..served
         }
     }
@@ -253,6 +256,7 @@ impl Member {
                 let report = self.report();
                 (node.serves, node.refused) = (report.serves, report.refused);
                 node.faults = report.faults;
+                node.cache = report.cache;
             } else {
                 node.silent = Some("not known here".into());
             }
@@ -427,6 +431,8 @@ impl Member {
             ISSUE => written(&self.issue(&read(body)?)?),
             PING => written(&()),
             FEATURE_LEVEL => written(&LEVEL),
+            CACHE_REPORT => written(&self.cache_report().await),
+            CACHE_STATUS => written(&self.cache_status()),
             _ => Err(format!("there is no call {call} in this version")),
         }
     }

@@ -21,6 +21,7 @@ mod member_reports;
 mod node_status;
 mod relocation;
 mod renewing_programs;
+mod replication;
 mod rotation;
 mod tasks;
 mod workload;
@@ -32,6 +33,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use base::replica_map::ReplicaSet;
 use raft::peer::{Authority, Endpoint, Identity, NodeKey, Services, serve};
 use raft::{Group, NodeId, Settings};
 use tokio::runtime::Handle;
@@ -273,8 +275,16 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`ClusterError`].
-    pub(crate) fn write(&self, change: Change) -> Result<Option<u64>, ClusterError> {
-        let answer = self.runtime.block_on(self.member.decide_soon(&Command::Write(change)))?;
+    pub(crate) fn write(
+        &self,
+        change: Change,
+        first_set: Option<ReplicaSet>,
+    ) -> Result<Option<u64>, ClusterError> {
+        let command = match first_set {
+            Some(first_set) => Command::Replicate(change, first_set),
+            None => Command::Write(change),
+        };
+        let answer = self.runtime.block_on(self.member.decide_soon(&command))?;
         match answer {
             Answer::Revision(revision) => Ok(Some(revision)),
             Answer::Stale => Ok(None),

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{ControlPlane, WriteError, now_ms};
 use crate::api::{Action, Outcome, Written};
 use crate::configuration::{AuditEntry, ConfigState, Writer};
+use crate::placement::{REPLICATION_DROPPED, without_replication};
 use crate::plan::{PlanError, plan_documents};
 use crate::resources::Key;
 
@@ -69,6 +70,17 @@ impl ControlPlane {
     /// Has the documents of a backup, and no others: as a new revision, or with all revisions where
     /// there is none yet.
     pub(crate) fn restore(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
+        // The replica map is not in a backup, and its nodes may be gone.
+        let Some(state) = without_replication(&backup.state, now_ms()) else {
+            return self.restore_documents(writer, backup);
+        };
+        let mut written =
+            self.restore_documents(writer, &Backup { state: state.into(), ..*backup })?;
+        written.warnings.push(super::replication::warning(REPLICATION_DROPPED));
+        Ok(written)
+    }
+
+    fn restore_documents(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
         const WHAT: &str = "cluster restore";
         if self.known().revision() > 0 {
             return self.write(writer, WHAT, false, |state| {

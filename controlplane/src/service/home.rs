@@ -46,6 +46,8 @@ pub(super) fn served_file(directory: &Path) -> PathBuf {
 pub enum LeaveOutcome {
     /// This revision of the configuration.
     With(u64),
+    /// The same, after `spec.cluster` was removed from the Keyspace.
+    WithoutReplication(u64),
     /// No configuration: the other nodes have it.
     Empty,
     /// No configuration. It was in no cluster, and nobody else has what was in this file, which was renamed.
@@ -65,6 +67,8 @@ pub fn leave_cluster(directory: &Path, keeps: bool) -> Result<LeaveOutcome, Stri
         let logged = newest_in_log(directory)?;
         let newest = served.into_iter().chain(logged).max_by_key(ConfigState::revision);
         let newest = newest.ok_or("there is no configuration in it")?;
+        let unreplicated = crate::placement::without_replication(&newest, raft::now_ms());
+        let (was_replicated, newest) = (unreplicated.is_some(), unreplicated.unwrap_or(newest));
         prepare(directory, &newest).and_then(PreparedFile::commit).map_err(text)?;
         keep_jobs(directory)?;
         // Root may do this for a service that runs as another user, who has to read it.
@@ -79,6 +83,7 @@ pub fn leave_cluster(directory: &Path, keeps: bool) -> Result<LeaveOutcome, Stri
             }
         }
         return match forget_cluster(directory).map_err(text)? {
+            true if was_replicated => Ok(LeaveOutcome::WithoutReplication(newest.revision())),
             true => Ok(LeaveOutcome::With(newest.revision())),
             false => Err("it belongs to no cluster".into()),
         };

@@ -12,6 +12,7 @@ mod certificates;
 mod home;
 mod loaded;
 mod nodes;
+mod replication;
 mod views;
 
 use std::path::Path;
@@ -19,6 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::{fmt, io};
 
+use base::replica_map::ReplicaSet;
 use raft::now_ms;
 use tokio::sync::watch;
 
@@ -28,6 +30,7 @@ use crate::cluster::{Cluster, ClusterError, Files, Report};
 use crate::compiler::Compiler;
 use crate::configuration::{AuditEntry, Change, ConfigState, DocumentChange, Writer};
 use crate::jobs::{self, JobService};
+use crate::placement;
 use crate::plan::{Plan, PlanError, plan_apply, plan_delete, plan_rollback};
 use crate::resources::JOB;
 use crate::runtime::random;
@@ -214,12 +217,15 @@ impl ControlPlane {
             }
             let Plan { changes, unchanged, warnings } = plan(&state).map_err(WriteError::Plan)?;
             self.require_features(&changes, dry_run)?;
+            let spec = placement::changed_spec(&state, &changes);
+            let first_set = spec.map(|spec| self.plan_replication(spec)).transpose()?.flatten();
             let outcome = |change| views::outcome(&state, change, dry_run);
             let mut documents: Vec<Outcome> = changes.iter().map(outcome).collect();
             let as_before =
                 |key| Outcome { key, action: Action::Unchanged, before: None, after: None };
             documents.extend(unchanged.into_iter().map(as_before));
-            let warnings = warnings.iter().map(Into::into).chain(refused_user(&changes)).collect();
+            let warnings = warnings.iter().map(Into::into).chain(refused_user(&changes));
+            let warnings = warnings.chain(spec.and_then(replication::advice)).collect();
             let revision = state.revision();
             let planned = Written { revision, documents, warnings };
             if !dry_run && !changes.is_empty() {
@@ -232,11 +238,13 @@ impl ControlPlane {
                     what: what.into(),
                     documents: changes,
                 };
-                let Some(revision) = self.commit(&state, change)? else {
+                let Some(revision) = self.commit(&state, change, first_set)? else {
                     sent = Some(planned);
                     continue;
                 };
-                return Ok(self.written(revision, planned));
+                let mut written = self.written(revision, planned);
+                written.warnings.extend(spec.and_then(|spec| self.await_replication(spec)));
+                return Ok(written);
             }
             self.compiler.forget_checked();
             return Ok(planned);
@@ -306,9 +314,14 @@ impl ControlPlane {
     }
 
     /// The new revision; none when another change came first.
-    fn commit(&self, state: &ConfigState, change: Change) -> Result<Option<u64>, WriteError> {
+    fn commit(
+        &self,
+        state: &ConfigState,
+        change: Change,
+        first_set: Option<ReplicaSet>,
+    ) -> Result<Option<u64>, WriteError> {
         if let Some(cluster) = self.cluster()? {
-            let written = cluster.write(change)?;
+            let written = cluster.write(change, first_set)?;
             // Else the next check would be against the old one again.
             cluster.wait_for(written.unwrap_or(state.revision() + 1));
             self.follow(cluster.newest());

@@ -72,6 +72,7 @@ pub(super) enum Reason {
     Killed,
     Memory,
     Drained,
+    Failover,
 }
 
 /// See the module's text.

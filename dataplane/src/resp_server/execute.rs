@@ -303,6 +303,9 @@ impl RespServer {
             if conn.closing.is_none()
                 && let Gate::Long(op) = &mut conn.gate
             {
+                if conn.ended {
+                    op.stop_waiting(cx.now);
+                }
                 let out = conn.order.buffer(&mut conn.reply);
                 let (began, mark) = (cx.driver.monotonic(), out.mark());
                 let done = op.step(cx.shard, cx.now, STEP_ENTRIES, out);

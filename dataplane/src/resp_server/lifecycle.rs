@@ -140,6 +140,7 @@ impl RespServer {
             Reason::Output => &stats.closed_output,
             Reason::Idle => &stats.closed_idle,
             Reason::Killed => &stats.closed_killed,
+            Reason::Failover => &stats.closed_failover,
             Reason::Memory => &stats.closed_memory,
         };
         counter.add(1);

@@ -30,6 +30,7 @@ mod pause;
 mod pipelines;
 mod pubsub;
 mod receive;
+mod relayed;
 mod remote;
 mod route;
 mod scripts;

@@ -26,9 +26,11 @@ use shards::persistence::Durability;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 
+use super::replica::Replica;
 use super::{Context, EventLoop};
 use crate::driver::{ConnKey, Driver, Payload, Wait};
 use crate::mesh::ring::Receiver;
+use crate::replication::port::Mode;
 use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::port::{JournalPort, JournalState};
 use crate::storage::snapshots::{SnapshotPort, SnapshotStep};
@@ -74,7 +76,7 @@ pub(super) struct Commit {
     /// The shard ends, and gathers nothing any more.
     closing: bool,
     /// Whether clients that write have to wait until the disk has caught up.
-    behind: bool,
+    pub(super) behind: bool,
     /// Since when the disk takes nothing any more.
     refused_since: Option<Nanos>,
     /// Whether replies no longer wait for it.
@@ -83,6 +85,8 @@ pub(super) struct Commit {
     again: Option<Nanos>,
     /// Replies that wait until a batch is on the disk.
     held: VecDeque<(Position, ConnKey, Payload)>,
+    /// The shard's part in replication; `None` in a simulation.
+    pub(super) replica: Option<Box<Replica>>,
 }
 
 /// Whether replies wait for the disk. Those that follow one which does wait, too, when that has just
@@ -101,11 +105,62 @@ impl Commit {
     /// The number of this turn's changes, if there are any, for all that leaves from now on.
     #[inline]
     fn end_batch(&mut self, shard: &mut Shard, now: Now) {
+        if self.is_replicated() {
+            self.end_replicated_batch(shard, now);
+        }
         if let (Some(port), Some(recorder)) = (&mut self.port, shard.store.recorder.as_deref_mut())
         {
             let urgent = self.closing || replies_wait(&self.held, &shard.settings);
             self.again = port.end_turn(recorder, now.mono, urgent);
         }
+    }
+
+    pub(super) fn has_journal(&self) -> bool {
+        self.port.is_some()
+    }
+
+    #[inline]
+    fn is_replicated(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.mode != Mode::Standalone)
+    }
+
+    /// The node's last batch.
+    fn end(&self) -> Position {
+        match (&self.port, &self.replica) {
+            (Some(port), _) => port.end(),
+            (None, Some(replica)) => {
+                Position(replica.port.shared.last_batch.load(Ordering::Acquire))
+            }
+            (None, None) => Position(0),
+        }
+    }
+
+    /// Numbers this turn's changes and copies them for the replicas.
+    fn end_replicated_batch(&mut self, shard: &mut Shard, now: Now) {
+        let Some(replica) = &mut self.replica else { return };
+        if let Some(recorder) = shard.store.recorder.as_deref_mut().filter(|it| it.is_open()) {
+            if let Some(port) = &mut self.port {
+                replica.stream(port.end_batch(recorder, now.mono), recorder);
+            } else {
+                let position =
+                    Position(replica.port.shared.last_batch.fetch_add(1, Ordering::AcqRel) + 1);
+                recorder.end_batch(position);
+                replica.stream(position, recorder);
+                recorder.discard_all();
+            }
+        }
+        replica.flush();
+        if let Some(replication) = &mut shard.replication {
+            (replication.batch_ends, replication.end) = (replication.batch_ends + 1, self.end());
+        }
+    }
+
+    /// Whether a reply must wait for the disk that was made when `end` was the node's last batch.
+    fn awaits_disk(&self, end: Position, settings: &Settings) -> bool {
+        let is_unwritten = |port: &JournalPort| port.written() < end;
+        replies_wait(&self.held, settings)
+            && !self.has_given_up
+            && self.port.as_ref().is_some_and(is_unwritten)
     }
 
     /// How long the shard may sleep.
@@ -114,6 +169,8 @@ impl Commit {
             Some(at) => wait.at_most(at.since(now.mono).0),
             None => wait,
         };
+        let replica = self.replica.as_ref().filter(|_| self.loading.is_none());
+        let wait = replica.map_or(wait, |replica| replica.wait(wait));
         match self.snapshot {
             _ if self.loads_on => Wait::Poll,
             Some(SnapshotStep::More) => Wait::Poll,
@@ -130,7 +187,12 @@ impl Commit {
     #[inline]
     fn take_snapshot(&mut self, shard: &mut Shard) {
         if let (Some(port), Some(snapshots)) = (&self.port, &mut self.snapshots) {
-            self.snapshot = Some(snapshots.step(&mut shard.store, port.end()));
+            let replica = self.replica.as_deref();
+            let end = replica.and_then(|replica| replica.applied).unwrap_or_else(|| port.end());
+            self.snapshot = Some(match replica.is_some_and(Replica::is_following) {
+                true => SnapshotStep::Waiting,
+                false => snapshots.step(&mut shard.store, end),
+            });
         }
     }
 
@@ -143,6 +205,9 @@ impl Commit {
 
     /// Says that the shard is about to sleep; `true` when replies may leave already.
     pub(super) fn must_not_park(&self) -> bool {
+        if self.replica.as_ref().is_some_and(|replica| replica.must_not_park()) {
+            return true;
+        }
         match (&self.port, self.held.front()) {
             (Some(port), Some((position, ..))) => !port.may_sleep_until(*position),
             _ => false,
@@ -175,24 +240,34 @@ impl<D: Driver> Context<'_, D> {
     /// Returns the slot that it waits for, if an operation holds the next one.
     #[inline]
     pub(crate) fn step_snapshot(&mut self) -> Option<SlotId> {
-        self.commit.port.as_ref()?;
+        let is_replicated = self.commit.is_replicated();
+        if !is_replicated && !self.commit.has_journal() {
+            return None;
+        }
         self.end_batch();
         self.commit.take_snapshot(self.shard);
+        let end = is_replicated.then(|| self.commit.end());
+        let replica = self.commit.replica.as_mut().zip(end);
+        let held = replica.and_then(|(replica, end)| replica.step_walk(self.shard, end));
         match self.commit.snapshot {
             Some(SnapshotStep::Held(slot)) => Some(slot),
-            _ => None,
+            _ => held,
         }
     }
 
-    /// Sends a reply, or keeps it until what it may speak of is on the disk. Returns it when it has
+    /// Sends a reply, or keeps it until what it may speak of is on the disk and at the replicas. Returns it when it has
     /// left at once.
     #[inline]
     pub(crate) fn send_reply(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {
-        if let Some(port) = &self.commit.port
-            && replies_wait(&self.commit.held, &self.shard.settings)
-        {
-            let end = port.end();
-            if port.written() < end && !self.commit.has_given_up {
+        if self.commit.is_replicated() || replies_wait(&self.commit.held, &self.shard.settings) {
+            let end = self.commit.end();
+            if let Some(replica) = &mut self.commit.replica
+                && !(replica.gated.is_empty() && replica.is_open_for(end))
+            {
+                replica.gated.push_back((end, key, payload));
+                return None;
+            }
+            if self.commit.awaits_disk(end, &self.shard.settings) {
                 self.commit.held.push_back((end, key, payload));
                 return None;
             }
@@ -200,8 +275,14 @@ impl<D: Driver> Context<'_, D> {
         self.driver.send(key, payload)
     }
 
-    /// The next reply that has waited for the disk and may leave now.
+    /// The next reply that has waited for the replicas or the disk, and may leave now.
     pub(crate) fn next_durable_reply(&mut self) -> Option<(ConnKey, Payload)> {
+        while let Some(reply) = self.commit.replica.as_mut().and_then(|it| it.next_released()) {
+            if !self.commit.awaits_disk(reply.0, &self.shard.settings) {
+                return Some((reply.1, reply.2));
+            }
+            self.commit.held.push_back(reply);
+        }
         let written = self.commit.port.as_ref()?.written();
         self.commit.held.front().filter(|(at, ..)| *at <= written)?;
         self.commit.held.pop_front().map(|(_, key, payload)| (key, payload))
@@ -301,7 +382,9 @@ impl<D: Driver> EventLoop<D> {
             self.commit.closing = true;
             self.commit.end_batch(&mut self.shard, now);
             let late = u128::from(now.mono.since(start).0) > LAST_CHANGES.as_nanos();
-            if self.commit.again.is_none() || late {
+            let has_parcel =
+                self.commit.replica.as_ref().is_some_and(|replica| replica.has_parcel());
+            if self.commit.again.is_none() && !has_parcel || late {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(1));

@@ -16,6 +16,7 @@ use super::links::Mesh;
 use super::{Listener, Owner, ShardHandle};
 use crate::driver::{ConnKey, Driver, Security, Socket, make_room};
 use crate::publish::Subscriber;
+use crate::telemetry::LoopStats;
 use crate::tls::TlsConfigs;
 
 /// Entries that expiry visits in one turn: about 10 us.
@@ -110,6 +111,24 @@ impl<D: Driver> Context<'_, D> {
             self.shard.note_expiry(self.driver.monotonic().since(began), self.now);
         }
         next
+    }
+
+    /// Gives memory back without letting any key expire.
+    pub(super) fn release_memory(&mut self) -> NextTick {
+        match self.shard.store.tick(Now { wall_us: 0, ..self.now }, TICK_BUDGET) {
+            NextTick::Soon => NextTick::Soon,
+            _ => NextTick::Idle,
+        }
+    }
+
+    /// Sends a connection's events to another protocol from now on.
+    pub(crate) fn set_owner(&mut self, key: ConnKey, owner: Owner) {
+        self.owners.set(key, owner);
+    }
+
+    /// This shard's counters.
+    pub(crate) fn loop_stats(&self) -> &LoopStats {
+        &self.node[usize::from(self.shard.id.0)].loop_stats
     }
 
     /// Sends what there is for other shards, and wakes those that sleep.

@@ -51,7 +51,7 @@ impl ClientCounter {
     }
 
     /// Whether there is none.
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.open.load(Ordering::Acquire) == 0
     }
 

@@ -27,6 +27,8 @@ use crate::net::trusted::TrustedProxies;
 use crate::peer::IncomingLink;
 use crate::proxy::{self, ErrorCounts, HttpProxy, TcpProxy, TcpSetup};
 use crate::publish::Publisher;
+use crate::relay::{self, Relay};
+use crate::replication::port::Route;
 use crate::resp_server::{self, RespServer};
 use crate::telemetry::{ProxyStats, Stages, TcpStats};
 
@@ -43,11 +45,13 @@ pub enum Owner {
     Http,
     /// The TCP proxy, likewise.
     Tcp,
+    /// The relay of Redis clients to the primary. Its clients count as those of `Resp`.
+    Relay,
 }
 
 impl Owner {
     /// How many there are.
-    pub(crate) const COUNT: usize = 3;
+    pub(crate) const COUNT: usize = 4;
 }
 
 /// What the clients of a listener get.
@@ -157,6 +161,8 @@ pub(super) struct Protocols {
     http: Option<Resting<HttpProxy>>,
     /// The same for connections that are passed on as they are.
     tcp: Option<Resting<TcpProxy>>,
+    /// None until a Redis client cannot be served here, or comes through another node.
+    relay: Option<Box<Relay>>,
 }
 
 impl Protocols {
@@ -183,6 +189,7 @@ impl Protocols {
         });
         Self {
             resp: RespServer::new(resp, now),
+            relay: None,
             tcp: tcp.map(|setup| Resting::new(TcpProxy::new(setup, now))),
             http: http.map(|setup| Resting::new(HttpProxy::new(setup, now))),
         }
@@ -237,6 +244,12 @@ impl Protocols {
             Some(Owner::Resp) => self.resp.event(cx, event),
             Some(Owner::Http) => with(&mut self.http, Ok(()), |http| http.event(cx, event)),
             Some(Owner::Tcp) => with(&mut self.tcp, Ok(()), |tcp| tcp.event(cx, event)),
+            Some(Owner::Relay) => {
+                if let Some(client) = self.relay(cx.now).event(cx, conn, event) {
+                    self.resp.adopt_relayed(cx, client);
+                }
+                Ok(())
+            }
             None => Ok(()),
         }
     }
@@ -250,7 +263,7 @@ impl Protocols {
         draining: bool,
     ) -> Option<(Socket, ClientId)> {
         match listener.service.owner() {
-            Owner::Resp => self.resp.admit(cx, socket, listener, draining),
+            Owner::Resp | Owner::Relay => self.resp.admit(cx, socket, listener, draining),
             Owner::Http => self.http.as_mut()?.wake().admit(cx, socket, listener, draining),
             Owner::Tcp => self.tcp.as_mut()?.wake().admit(cx, socket, listener, draining),
         }
@@ -259,23 +272,40 @@ impl Protocols {
     /// A client that this shard is to serve.
     pub(super) fn adopt<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         match conn.listener.service.owner() {
-            Owner::Resp => self.resp.adopt(cx, conn),
+            Owner::Resp if cx.route() == Route::Local => self.resp.adopt(cx, conn),
+            Owner::Resp | Owner::Relay => self.relay(cx.now).adopt(cx, conn),
             Owner::Http => with(&mut self.http, (), |http| http.adopt(cx, conn)),
             Owner::Tcp => with(&mut self.tcp, (), |tcp| tcp.adopt(cx, conn)),
         }
     }
 
     /// Another node has opened a data link. A kind or version that no protocol takes is closed.
-    pub(super) fn incoming_link<D: Driver>(&mut self, _: &mut Context<'_, D>, link: IncomingLink) {
-        tracing::debug!(preface = ?link.preface, "closed a data link of an unknown kind");
+    pub(super) fn incoming_link<D: Driver>(&mut self, cx: &mut Context<'_, D>, link: IncomingLink) {
+        match link.preface {
+            relay::PREFACE => self.relay(cx.now).accept(cx, link),
+            preface => tracing::debug!(?preface, "closed a data link of an unknown kind"),
+        }
+    }
+
+    fn relay(&mut self, now: Now) -> &mut Relay {
+        self.relay.get_or_insert_with(|| Box::new(Relay::new(now)))
+    }
+
+    /// Redis clients are served elsewhere from now on, so the present ones must reconnect.
+    pub(super) fn reroute<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.resp.close_all(cx);
+        self.relay(cx.now).reroute(cx);
     }
 
     /// How many clients of a protocol a shard has, to which so many have been assigned.
     pub(super) fn clients_of(owner: Owner, shard: &ShardHandle, assigned: u64) -> u64 {
         let (came, gone) = match owner {
-            Owner::Resp => {
+            Owner::Resp | Owner::Relay => {
                 let stats = &shard.loop_stats;
-                (assigned + stats.cluster_connections.get(), stats.departed_connections.get())
+                (
+                    assigned + stats.cluster_connections.get() + stats.relay_links.get(),
+                    stats.departed_connections.get(),
+                )
             }
             Owner::Http => (assigned, shard.protocols.http.departed.get()),
             Owner::Tcp => (assigned, shard.protocols.tcp.departed.get()),
@@ -361,6 +391,7 @@ impl Protocols {
             Owner::Resp => self.resp.reply(cx, to, reply),
             Owner::Http => with(&mut self.http, (), |http| http.reply(cx, to, reply)),
             Owner::Tcp => with(&mut self.tcp, (), |tcp| tcp.reply(cx, to, reply)),
+            Owner::Relay => {} // it sends no commands to shards
         }
     }
 
@@ -380,6 +411,12 @@ impl Protocols {
             http.tell().work(cx)?;
             http.rest::<D>(cx.now);
         }
+        if let Some(relay) = &mut self.relay {
+            while let Some(conn) = relay.next_local(cx) {
+                self.resp.adopt(cx, conn);
+            }
+            relay.work(cx);
+        }
         self.resp.work(cx)
     }
 
@@ -388,6 +425,7 @@ impl Protocols {
         let http = self.http.as_ref().map(|http| http.wait(now));
         let tcp = self.tcp.as_ref().map(|tcp| tcp.wait(now));
         let resp = Protocol::<D>::wait(&self.resp, now);
+        let resp = self.relay.as_ref().map_or(resp, |relay| relay.wait(resp, now));
         http.into_iter().chain(tcp).fold(resp, |all, one| match one {
             Wait::Poll => Wait::Poll,
             Wait::AtMost(ns) => all.at_most(ns),
@@ -398,6 +436,7 @@ impl Protocols {
     /// See [`Protocol::drain`].
     pub(super) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.drain(cx);
+        self.relay.iter_mut().for_each(|relay| relay.drain(cx));
         with(&mut self.http, (), |http| http.drain(cx));
         with(&mut self.tcp, (), |tcp| tcp.drain(cx));
     }

@@ -13,6 +13,7 @@ use crate::driver::uring::Uring;
 use crate::driver::{Driver, Waker};
 use crate::peer::ShardPeers;
 use crate::publish::Publisher;
+use crate::replication::ReplicationPort;
 use crate::tls::TlsConfigs;
 
 enum AnyLoop {
@@ -72,6 +73,11 @@ impl ShardRunner {
     /// See [`EventLoop::with_peers`].
     pub fn with_peers(&mut self, peers: ShardPeers) {
         with_loop!(self, event_loop => event_loop.with_peers(peers));
+    }
+
+    /// See [`EventLoop::with_replication`].
+    pub fn with_replication(&mut self, port: ReplicationPort) {
+        with_loop!(self, event_loop => event_loop.with_replication(port));
     }
 
     /// See [`EventLoop::with_storage`].

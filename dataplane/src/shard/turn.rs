@@ -45,8 +45,9 @@ impl<D: Driver> EventLoop<D> {
         let draining = self.draining.is_some();
         let mut events = std::mem::take(&mut self.events);
         self.begin_commit();
+        self.begin_replication();
         self.take_links();
-        let loading = self.is_loading();
+        let (loading, follows) = (self.is_loading(), self.follows_primary());
         let loads_soon = loading && self.now.mono < self.commit.loads_until();
         let snapshot = self.commit.snapshot_turn().map(|first| (first, self.driver.cpu_time()));
         let traffic = [self.stats.received_bytes.get(), self.stats.sent_bytes.get()];
@@ -78,7 +79,11 @@ impl<D: Driver> EventLoop<D> {
         cx.refresh_settings();
         acceptor.follow_addresses(&mut cx);
         cx.flush_mesh();
-        let tick = if loading { NextTick::Idle } else { cx.tick() };
+        let tick = match (loading, follows) {
+            (true, _) => NextTick::Idle,
+            (_, true) => cx.release_memory(),
+            _ => cx.tick(),
+        };
         cx.shard.tell_changes();
         cx.shard.measure(cx.now, traffic);
         // What has expired is a change like any other.

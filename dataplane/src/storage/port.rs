@@ -119,6 +119,22 @@ impl Shared {
         }
     }
 
+    #[inline]
+    fn take_position(&self) -> Position {
+        Position(self.taken.fetch_add(1, Ordering::AcqRel) + 1)
+    }
+
+    fn may_sleep_until(&self, lane: ShardId, wanted: Position) -> bool {
+        let sleeper = &self.sleepers[usize::from(lane.0)];
+        sleeper.wants.store(wanted.0, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+        let may_sleep = self.written() < wanted;
+        if !may_sleep {
+            sleeper.wants.store(0, Ordering::Relaxed);
+        }
+        may_sleep
+    }
+
     pub(super) fn set_always(&self, always: bool) {
         self.always.store(always, Ordering::Release);
         self.eventfd.ring();
@@ -228,9 +244,7 @@ impl JournalPort {
     /// has to be called again, even if nothing changes.
     pub fn end_turn(&mut self, recorder: &mut Recorder, now: Nanos, urgent: bool) -> Option<Nanos> {
         if recorder.is_open() {
-            let taken = self.shared.taken.fetch_add(1, Ordering::AcqRel);
-            recorder.end_batch(Position(taken + 1));
-            self.waiting_since.get_or_insert(now);
+            self.end_batch(recorder, now);
         }
         let since = self.waiting_since?;
         let due = since.after(PASS_ON_WITHIN);
@@ -249,6 +263,35 @@ impl JournalPort {
             self.shared.eventfd.ring();
         }
         None
+    }
+
+    /// Numbers the recorder's open batch.
+    #[inline]
+    pub fn end_batch(&mut self, recorder: &mut Recorder, now: Nanos) -> Position {
+        let position = self.shared.take_position();
+        recorder.end_batch(position);
+        self.waiting_since.get_or_insert(now);
+        position
+    }
+
+    /// Passes on batches that a [`JournalCursor`] has numbered.
+    ///
+    /// # Errors
+    /// Returns them while the ring is full.
+    pub fn pass_on(&mut self, batches: Box<Batches>) -> Result<(), Box<Batches>> {
+        while self.back.pop().is_some() {}
+        if self.to.is_full() {
+            return Err(batches);
+        }
+        self.shared.waiting_bytes.fetch_add(batches.bytes() as u64, Ordering::Relaxed);
+        self.to.push(batches)?;
+        self.shared.eventfd.ring();
+        Ok(())
+    }
+
+    /// Numbers and watches this port's batches from another thread.
+    pub fn cursor(&self) -> JournalCursor {
+        JournalCursor { lane: self.shard, shared: self.shared.clone() }
     }
 
     /// Adds to the node's count what waits here. Before it is passed on, since the log thread
@@ -306,18 +349,49 @@ impl JournalPort {
     /// The shard is about to sleep and wants to be woken when this batch is on the disk. `false`:
     /// it is already, so there is something to do.
     pub fn may_sleep_until(&self, wanted: Position) -> bool {
-        let sleeper = &self.shared.sleepers[usize::from(self.shard.0)];
-        sleeper.wants.store(wanted.0, Ordering::Relaxed);
-        fence(Ordering::SeqCst);
-        let may_sleep = self.written() < wanted;
-        if !may_sleep {
-            sleeper.wants.store(0, Ordering::Relaxed);
-        }
-        may_sleep
+        self.shared.may_sleep_until(self.shard, wanted)
     }
 
     /// The shard is awake: nobody needs to wake it.
     pub fn awake(&self) {
         self.shared.sleepers[usize::from(self.shard.0)].wants.store(0, Ordering::Relaxed);
+    }
+}
+
+/// The replication thread's view of the journal. Its batches go through a port on another thread.
+pub struct JournalCursor {
+    lane: ShardId,
+    shared: Arc<Shared>,
+}
+
+impl JournalCursor {
+    /// The position of the next batch, which must be passed on soon.
+    pub fn take_position(&self) -> Position {
+        self.shared.take_position()
+    }
+
+    /// See [`JournalPort::end`].
+    pub fn end(&self) -> Position {
+        self.shared.end()
+    }
+
+    /// See [`JournalPort::written`].
+    pub fn written(&self) -> Position {
+        self.shared.written()
+    }
+
+    /// See [`JournalPort::state`].
+    pub fn state(&self) -> JournalState {
+        self.shared.state()
+    }
+
+    /// Whether the disk is much slower than the primary.
+    pub fn is_behind(&self) -> bool {
+        self.shared.waiting_bytes.load(Ordering::Relaxed) > BEHIND_BYTES
+    }
+
+    /// See [`JournalPort::may_sleep_until`].
+    pub fn may_sleep_until(&self, wanted: Position) -> bool {
+        self.shared.may_sleep_until(self.lane, wanted)
     }
 }

@@ -84,8 +84,11 @@ counts! {
     gauge parked_commands: "Commands that wait for an operation over several shards.";
     counter accepted_connections: "Connections accepted.";
     counter cluster_connections: "Connections accepted on the shard's cluster port.";
+    counter relayed_connections: "Redis clients that this node has relayed to the primary.";
+    counter relay_links: "Redis clients that other nodes have relayed to this primary.";
     counter departed_connections: "Connections that have ended.";
     counter refused_clients ["refused_connections", "reason" = "maxclients"]: "Connections refused, by reason.";
+    counter refused_no_primary ["refused_connections", "reason" = "no_primary"]: "Connections refused, by reason.";
     counter refused_descriptors ["refused_connections", "reason" = "descriptors"]: "Connections refused, by reason.";
     counter refused_accepts ["refused_connections", "reason" = "failed"]: "Connections refused, by reason.";
     counter refused_draining ["refused_connections", "reason" = "draining"]: "Connections refused, by reason.";
@@ -100,6 +103,7 @@ counts! {
     counter closed_failed ["closed_connections", "reason" = "failed"]: "Connections closed, by reason.";
     counter closed_peer ["closed_connections", "reason" = "peer"]: "Connections closed, by reason.";
     counter closed_quit ["closed_connections", "reason" = "quit"]: "Connections closed, by reason.";
+    counter closed_failover ["closed_connections", "reason" = "failover"]: "Connections closed, by reason.";
     counter closed_memory ["closed_connections", "reason" = "memory"]: "Connections closed, by reason.";
 }
 

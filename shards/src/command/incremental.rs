@@ -21,6 +21,7 @@ use crate::store::{
 use crate::time::Now;
 
 use super::Shard;
+use super::server::replication::ReplicaWait;
 
 /// Entries visited at once: 20 to 40 us.
 pub const STEP_ENTRIES: usize = 256;
@@ -46,6 +47,8 @@ enum Work {
     Walk(Box<Walk>),
     /// Until the snapshot of this number has ended.
     Save(u64),
+    /// Until replicas have confirmed.
+    Wait(Box<ReplicaWait>),
     /// Its client wants no reply (CLIENT REPLY).
     Silenced,
 }
@@ -198,9 +201,21 @@ impl IncrementalOp {
         Self(Work::Save(number))
     }
 
+    /// WAIT.
+    pub(super) fn wait(wait: ReplicaWait) -> Self {
+        Self(Work::Wait(Box::new(wait)))
+    }
+
+    /// The client has gone, so a WAIT without a timeout must not go on forever.
+    pub fn stop_waiting(&mut self, now: Now) {
+        if let Work::Wait(wait) = &mut self.0 {
+            wait.deadline.get_or_insert(now.mono);
+        }
+    }
+
     /// Whether it has nothing to do but to wait for others, so that its shard may sleep.
     pub fn only_waits(&self) -> bool {
-        matches!(self.0, Work::Save(_))
+        matches!(self.0, Work::Save(_) | Work::Wait(_))
     }
 
     /// The same for a client that wants no reply: the reply stays as it is. It finds nothing
@@ -214,6 +229,7 @@ impl IncrementalOp {
         let walk = match &mut self.0 {
             Work::Walk(walk) => walk,
             Work::Save(number) => return save_on(shard, *number, reply),
+            Work::Wait(wait) => return wait.step(shard, now, reply),
             Work::Silenced => return true,
         };
         let mut left = StepBudget { entries: budget, work: budget.saturating_mul(WORK_PER_ENTRY) };

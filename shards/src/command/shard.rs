@@ -19,6 +19,7 @@ use crate::pause::SharedPause;
 use crate::persistence::Persistence;
 use crate::pubsub::Subscriptions;
 use crate::refreshes::Refreshes;
+use crate::replication::ShardReplication;
 use crate::script::Scripts;
 use crate::settings::Settings;
 use crate::slow_log::{CommandLog, SlowLog};
@@ -61,6 +62,8 @@ pub struct Shard {
     pub effects: Effects,
     /// What the node stores of its keys.
     pub persistence: Arc<Persistence>,
+    /// The replica set, while this node is the primary of a replicated cache.
+    pub replication: Option<ShardReplication>,
     /// Whether it takes all commands.
     pub availability: Availability,
     /// Whether the command under way has done that, for those who are told of its changes.
@@ -104,6 +107,7 @@ impl Shard {
             subscriptions: Subscriptions::default(),
             effects: Effects::default(),
             persistence: Arc::default(),
+            replication: None,
             availability: Availability::Open,
             has_expired_fields: false,
             command_logs: Default::default(),

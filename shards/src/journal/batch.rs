@@ -102,6 +102,16 @@ impl Records {
     /// Appends what an entry of a store is; a long value is lent.
     #[inline]
     pub fn push_entry(&mut self, entry: &StoredEntry<'_>, lender: &mut BlobExports) {
+        self.push_entry_with(entry, Some(lender));
+    }
+
+    /// The same, but without a lender a long value is copied.
+    #[inline]
+    pub(super) fn push_entry_with(
+        &mut self,
+        entry: &StoredEntry<'_>,
+        lender: Option<&mut BlobExports>,
+    ) {
         let StoredEntry { db, slot, key, value, expires, modified, .. } = *entry;
         if let Some(collection) = &entry.collection {
             let (key, kind) = (key.bytes(), collection.kind());
@@ -111,13 +121,13 @@ impl Records {
         let len = value.bytes().len();
         let head = SetHead { db, slot, key: key.bytes(), expires, modified };
         head.encode(&mut self.bytes, len);
-        match value {
-            Value::Blob(blob) if len >= LEND_FROM_BYTES => {
+        match (value, lender) {
+            (Value::Blob(blob), Some(lender)) if len >= LEND_FROM_BYTES => {
                 let value = lender.export(blob.clone());
                 self.lent.push(LentPart { at: self.bytes.len(), value });
                 self.lent_bytes += len;
             }
-            value => self.bytes.extend_from_slice(value.bytes()),
+            (value, _) => self.bytes.extend_from_slice(value.bytes()),
         }
     }
 

@@ -26,7 +26,7 @@ mod replay;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use base::file::Bytes;
+pub use base::file::Bytes;
 pub use base::file::{
     BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, HEADER_BYTES, HeaderError,
     MAX_FRAME_BYTES, NodeId, Position, Salt, Scan, ScanEnd, Scanned, VERSION,
@@ -34,7 +34,7 @@ pub use base::file::{
 pub(crate) use batch::LEND_FROM_BYTES;
 pub use batch::{BatchHead, Batches, LentPart, Mark, Records, RecordsMark};
 pub use load::{LoadError, Loader};
-pub use part::Part;
+pub use part::{Part, take_string};
 pub(crate) use part::{PartLog, put_string};
 pub(crate) use portion::{Progress, encode_change, encode_portion};
 pub use record::{Record, RecordError, SlotRange, split_records};

@@ -18,6 +18,9 @@ use super::held::HeldSlots;
 use super::record::SetHead;
 use super::{Batches, Position, Record, Records, RecordsMark};
 
+/// Memory that a recorder without a journal keeps between batches.
+const KEPT_BYTES: usize = 256 << 10;
+
 /// See the module's text.
 #[derive(Debug)]
 pub struct Recorder {
@@ -26,6 +29,8 @@ pub struct Recorder {
     /// The operation over several shards that does something here at the moment.
     running: Option<OpId>,
     lender: BlobExports,
+    /// Whether long values are lent. Only a journal brings them home again.
+    lends: bool,
     changes: Changes,
     /// Collections that a snapshot is writing down.
     followed: Option<Box<FollowedKeys>>,
@@ -39,9 +44,15 @@ impl Recorder {
             held: HeldSlots::default(),
             running: None,
             lender: BlobExports::new(shard),
+            lends: true,
             changes: Changes::default(),
             followed: None,
         }
+    }
+
+    /// The recorder of a shard that has no journal, for replication alone.
+    pub fn without_lending(shard: ShardId) -> Self {
+        Self { lends: false, ..Self::new(shard) }
     }
 
     /// Where so many changes of a slot are written down.
@@ -110,7 +121,7 @@ impl Recorder {
             Some(records) => records,
             None => self.batches.records(),
         };
-        records.push_entry(entry, &mut self.lender);
+        records.push_entry_with(entry, self.lends.then_some(&mut self.lender));
     }
 
     /// An operation over several shards holds these slots from now on. What changes in them is no
@@ -135,8 +146,32 @@ impl Recorder {
     }
 
     /// The snapshot has all of them.
-    pub(crate) fn unfollow(&mut self) {
+    pub fn unfollow(&mut self) {
         self.followed = None;
+    }
+
+    /// Whether a walk is amid a large collection. Only one walk at a time can be.
+    pub fn is_following(&self) -> bool {
+        self.followed.is_some()
+    }
+
+    /// Visits the bytes of the batch that has ended last, its head first.
+    pub fn last_batch(&self, visit: &mut dyn FnMut(&[u8])) {
+        if let Some(last) = self.batches.marks().len().checked_sub(1) {
+            self.batches.pieces(last, visit);
+        }
+    }
+
+    /// Drops the records of the batch that has not ended, because the journal has them already.
+    pub fn discard_open(&mut self, since: RecordsMark) {
+        let mut lent = Vec::new();
+        self.batches.records().split_off(since).clear(&mut lent);
+        lent.into_iter().for_each(|id| self.lender.release(id));
+    }
+
+    /// Drops all batches, on a node without a journal.
+    pub fn discard_all(&mut self) {
+        self.batches.clear(KEPT_BYTES);
     }
 
     /// How much of this turn has been written down.

@@ -62,6 +62,7 @@ fn long_commands_are_those_that_walk_over_keys_or_wait() {
         "keys",
         "scan",
         "save",
+        "wait",
         "cluster"
     ]));
 }

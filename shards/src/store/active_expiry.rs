@@ -185,7 +185,7 @@ impl Store {
             self.dbs[usize::from(db.0)].expire_at(at, ptr, &self.hasher, now.unix_ms());
         self.note_expired(db, at, due);
         if let Some(name) = name.filter(|_| due != Due::Nothing) {
-            self.note_if_gone(db, self.hasher.key(&name));
+            self.note_expired_key(db, self.hasher.key(&name));
             self.tell_expired(db, self.hasher.key(&name), due);
         }
         next

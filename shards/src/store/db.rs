@@ -36,6 +36,8 @@ pub(super) struct Db {
     expires: usize,
     /// Whether part of a collection ever was to expire.
     pub(super) parts_expire: bool,
+    /// The names of the hash fields that have expired last, encoded as in the journal.
+    pub(super) expired_parts: Vec<u8>,
     /// Whether a key has come since a change was last told of.
     pub(super) created: bool,
     /// Names that its small hashes share.
@@ -56,6 +58,7 @@ impl Db {
             len: 0,
             expires: 0,
             parts_expire: false,
+            expired_parts: Vec::new(),
             created: false,
             scratch: Vec::new(),
         }
@@ -459,7 +462,10 @@ impl Db {
         if next.is_none_or(|next| next > now) {
             return Due::Nothing;
         }
-        let (parts, is_empty) = self.large_values.change(number, |it| it.expire(hasher, now));
+        let names = &mut self.expired_parts;
+        names.clear();
+        let (parts, is_empty) =
+            self.large_values.change(number, |it| it.expire(hasher, now, names));
         if is_empty {
             self.remove_found(at, found);
         }

@@ -143,7 +143,7 @@ impl Collection for Hash {
 
 impl Hash {
     /// Removes some of the fields whose time has come, and says how many.
-    pub(super) fn expire(&mut self, hasher: &Hasher, now: UnixMs) -> usize {
+    pub(super) fn expire(&mut self, hasher: &Hasher, now: UnixMs, names: &mut Vec<u8>) -> usize {
         let mut removed = 0;
         if let Form::Large(large) = &mut self.0
             && let Some(expiring) = &mut large.expiring
@@ -152,7 +152,10 @@ impl Hash {
             let due = view.before(Edge::Score { score: now.0 as f64, behind: true });
             removed = due.min(MOST_EXPIRED);
             let due = 0..removed;
-            view.walk(due.clone(), false, |field, _| large.fields.remove(hasher, field));
+            view.walk(due.clone(), false, |field, _| {
+                crate::journal::put_string(names, field);
+                large.fields.remove(hasher, field)
+            });
             expiring.edit(hasher, &Packing::default()).remove_ranks(due);
             if expiring.is_empty() {
                 large.expiring = None;

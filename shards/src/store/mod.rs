@@ -423,7 +423,7 @@ impl Store {
             let due = expiring.remove_if_due(key, &self.hasher, now.unix_ms());
             if due != Due::Nothing {
                 self.note_expired(db, key.at, due);
-                self.note_if_gone(db, key);
+                self.note_expired_key(db, key);
                 self.tell_expired(db, key, due);
             }
         }

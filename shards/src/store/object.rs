@@ -113,9 +113,14 @@ impl Object {
     }
 
     /// Removes some of the parts that have expired: how many, and whether nothing is left.
-    pub(super) fn expire(&mut self, hasher: &Hasher, now: UnixMs) -> (usize, bool) {
+    pub(super) fn expire(
+        &mut self,
+        hasher: &Hasher,
+        now: UnixMs,
+        names: &mut Vec<u8>,
+    ) -> (usize, bool) {
         let Self::Hash(hash) = self else { return (0, false) };
-        (hash.expire(hasher, now), hash.is_empty())
+        (hash.expire(hasher, now, names), hash.is_empty())
     }
 
     /// Lets go of some of its memory, whatever is in it; `false` when nothing is left.

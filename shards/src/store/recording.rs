@@ -8,7 +8,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::{DbId, SlotId};
-use crate::journal::{Record, Recorder, SlotRange};
+use crate::journal::{Part, Record, Recorder, SlotRange};
 use crate::time::UnixMs;
 
 use super::slab::SlabPtr;
@@ -72,10 +72,19 @@ impl Store {
         }
     }
 
-    /// A key or parts of its value have expired: the key may have gone.
-    pub(super) fn note_if_gone(&mut self, db: DbId, key: Key<'_>) {
-        if self.recorder.is_some() && !self.db(db).contains(key) {
-            self.note_removed(db, key);
+    /// A key or fields of its hash have expired. Replicas expire nothing, so both are recorded.
+    pub(super) fn note_expired_key(&mut self, db: DbId, key: Key<'_>) {
+        if self.recorder.is_none() {
+            return;
+        }
+        if !self.db(db).contains(key) {
+            return self.note_removed(db, key);
+        }
+        let (items, mut record) = (std::mem::take(&mut self.db_mut(db).expired_parts), Vec::new());
+        let (slot, part) = (key.at.slot, Part::FieldsRemoved);
+        Record::Part { db, slot, key: key.bytes, part, items: &items }.encode(&mut record);
+        if let Some(recorder) = self.recorder_of(slot) {
+            recorder.record_encoded(slot, &record, 1);
         }
     }
 

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use controlplane::api::{Invitation, Management, MembersRequest};
+use controlplane::placement::REPLICATION_DROPPED;
 use controlplane::{Backup, LeaveOutcome, leave_cluster};
 
 use super::{Server, report, status, told};
@@ -136,6 +137,11 @@ fn leave(directory: &Path, keeps: bool) -> Result<(), String> {
     say(&match kept {
         LeaveOutcome::With(revision) => {
             format!("it belongs to no cluster, and begins with revision {revision}\n")
+        }
+        LeaveOutcome::WithoutReplication(revision) => {
+            format!(
+                "it belongs to no cluster, and begins with revision {revision}\n{REPLICATION_DROPPED}\n"
+            )
         }
         LeaveOutcome::Empty => "it belongs to no cluster, and has no configuration\n".into(),
         LeaveOutcome::Renamed(old) => {

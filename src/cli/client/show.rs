@@ -3,6 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use controlplane::api::{Action, History, Item, NodeStatus, Outcome, Status, Written};
+use controlplane::placement::{CacheRole, CacheStatus};
 use controlplane::table::table;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -136,7 +137,55 @@ pub(super) fn status(status: &Status) -> String {
             state(node, status.revision),
         ]
     }));
-    text + &table(&rows)
+    text + &table(&rows) + &cache(&status.nodes)
+}
+
+/// The second table of `status`, if the cache is replicated.
+fn cache(nodes: &[NodeStatus]) -> String {
+    if nodes.iter().all(|node| node.cache.is_none()) {
+        return String::new();
+    }
+    let mut rows = vec![row(["NODE", "CACHE", "SLOTS", "EPOCH", "OFFSET", "LAG", "STATE"])];
+    rows.extend(nodes.iter().map(|node| {
+        let Some(cache) = &node.cache else {
+            return row([&node.name, "-", "-", "-", "-", "-", "unknown"]);
+        };
+        let (role, slots) = match cache.role {
+            CacheRole::Primary => ("primary", "0-16383"),
+            CacheRole::Replica => ("replica", "0-16383"),
+            CacheRole::Spare => ("spare", "-"),
+        };
+        let offset = cache.offset.map_or_else(|| "-".into(), |offset| offset.to_string());
+        row([
+            &node.name,
+            role,
+            slots,
+            &cache.epoch.to_string(),
+            &offset,
+            &cache.lag.to_string(),
+            &cache_state(cache),
+        ])
+    }));
+    format!("\n{}", table(&rows))
+}
+
+fn cache_state(cache: &CacheStatus) -> String {
+    let state = match (cache.role, cache.resync_percent) {
+        (_, Some(percent)) => format!("full resync, {percent} %"),
+        (CacheRole::Primary, _) if cache.primary.is_none() => "waiting for replicas".into(),
+        _ if cache.primary.is_none() => "no primary".into(),
+        (CacheRole::Primary, _) => "serving".into(),
+        (CacheRole::Replica, _) if cache.in_sync => "in sync".into(),
+        (CacheRole::Replica, _) => "catching up".into(),
+        (CacheRole::Spare, _) => "relaying".into(),
+    };
+    let saved = cache.saved_keys.iter().map(|file| format!("its earlier keys are in {file}"));
+    [state]
+        .into_iter()
+        .chain(cache.problems.iter().cloned())
+        .chain(saved)
+        .collect::<Vec<_>>()
+        .join("; ")
 }
 
 fn state(node: &NodeStatus, newest: u64) -> String {

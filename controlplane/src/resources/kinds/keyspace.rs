@@ -1,12 +1,36 @@
 //! Keyspace: what the cache may hold and for how long.
 
+use base::replica_map::MAX_REPLICAS;
+
 use crate::resources::schema::{FieldType, Kind, one_of, optional, required, with_default};
+
+const CLUSTER: FieldType = FieldType::Object(&[
+    with_default(
+        "primaries",
+        "1",
+        FieldType::Whole { least: 1, most: 256 },
+        "Nodes that share the keys among them. This version supports only 1.",
+    ),
+    with_default(
+        "replicas",
+        "2",
+        FieldType::Whole { least: 0, most: MAX_REPLICAS as u64 },
+        "Copies of each primary's keys on other nodes. 0 needs `acknowledge: primary`.",
+    ),
+    with_default(
+        "acknowledge",
+        "replicas",
+        one_of(&["primary", "replicas"]),
+        "When a reply leaves: at once, or when all in-sync replicas have every change so far. \
+         With `primary`, a failover can lose the latest writes.",
+    ),
+]);
 
 pub(super) static KIND: Kind = Kind {
     name: "Keyspace",
     api: "corelane.dev/v1",
     older: &[],
-    description: "Memory and durability of the cache. The only Keyspace is named default. \
+    description: "Memory, durability and replication of the cache. The only Keyspace is named default. \
         --maxmemory overrides it. A new configuration only applies the fields that have changed, \
         so values of CONFIG SET stay until then.",
     fields: &[required(
@@ -38,6 +62,12 @@ pub(super) static KIND: Kind = Kind {
                 one_of(&["none", "everysec", "always"]),
                 "Writes that a crash can lose: all, those of the last second, or no acknowledged \
                  ones. Changes apply at the next start. --durability overrides it.",
+            ),
+            optional(
+                "cluster",
+                CLUSTER,
+                "Shares one replicated cache among all nodes of the cluster. Without it each node \
+                 has its own keys.",
             ),
         ]),
         "The specification.",

@@ -1,6 +1,7 @@
 //! Keyspace.
 
 use base::durability::Durability;
+use base::replica_map::{Acknowledge, ClusterSpec};
 
 use super::{Diagnostic, Id, Reader, SourceLocation};
 use crate::resources::formats::bytes;
@@ -15,6 +16,8 @@ pub struct Keyspace {
     pub eviction: Option<String>,
     /// What a crash may take back. Only a start applies it.
     pub durability: Option<Durability>,
+    /// How the cache is replicated. The replica map applies it, not the settings.
+    pub cluster: Option<ClusterSpec>,
 }
 
 pub(super) fn read(
@@ -35,5 +38,33 @@ pub(super) fn read(
     });
     let eviction = spec.get("eviction").and_then(Node::text).map(str::to_owned);
     let durability = spec.get("durability").and_then(Node::text).and_then(Durability::named);
-    Some(Keyspace { maxmemory, eviction, durability })
+    let cluster = spec.get("cluster").map(read_cluster).transpose();
+    let cluster = cluster
+        .map_err(|text| reader.errors.push(Diagnostic::new(location, text.to_owned())))
+        .ok()?;
+    Some(Keyspace { maxmemory, eviction, durability, cluster })
+}
+
+fn read_cluster(cluster: &Node) -> Result<ClusterSpec, &'static str> {
+    let default = ClusterSpec::default();
+    let count = |field| cluster.get(field).and_then(Node::whole).map(|count| count as usize);
+    let spec = ClusterSpec {
+        primaries: count("primaries").unwrap_or(default.primaries),
+        replicas: count("replicas").unwrap_or(default.replicas),
+        acknowledge: match cluster.get("acknowledge").and_then(Node::text) {
+            Some("primary") => Acknowledge::Primary,
+            _ => Acknowledge::Replicas,
+        },
+    };
+    if spec.primaries > 1 {
+        Err(
+            "spec.cluster.primaries: this version cannot shard the cache over several primaries; use 1",
+        )
+    } else if spec.replicas == 0 && spec.acknowledge == Acknowledge::Replicas {
+        Err(
+            "spec.cluster: `replicas: 0` needs `acknowledge: primary`, since no replica could acknowledge",
+        )
+    } else {
+        Ok(spec)
+    }
 }

@@ -3,7 +3,6 @@
 #![forbid(unsafe_code)]
 
 use crate::glob;
-use crate::number;
 use crate::settings::{PARAMETERS, Parameter, Refusal, Settings, parameter};
 use crate::stats::Baseline;
 
@@ -97,32 +96,13 @@ pub(crate) fn config_rewrite(_: &mut Context<'_>) -> Done {
     Err(CommandError::Text("ERR The server is running without a config file"))
 }
 
-pub(crate) fn role(c: &mut Context<'_>) -> Done {
-    c.reply.array(3);
-    c.reply.bulk(b"master");
-    c.reply.integer(0);
-    c.reply.array(0);
-    Ok(())
-}
-
-/// A node is nobody's replica, and stays that.
+/// Roles come from `spec.cluster` of the Keyspace, never from this command.
 pub(crate) fn replicaof(c: &mut Context<'_>) -> Done {
     let is = |at: usize, word: &str| c.args.at(at).eq_ignore_ascii_case(word.as_bytes());
     if !(is(1, "no") && is(2, "one")) {
         return Err(CommandError::Text("ERR Replication is not supported, only REPLICAOF NO ONE"));
     }
     c.reply.ok();
-    Ok(())
-}
-
-/// There are no replicas to wait for.
-pub(crate) fn wait(c: &mut Context<'_>) -> Done {
-    c.integer(1)?;
-    match number::integer(c.args.at(2)) {
-        None => return Err(CommandError::Text("ERR timeout is not an integer or out of range")),
-        Some(..0) => return Err(CommandError::Text("ERR timeout is negative")),
-        Some(_) => c.reply.integer(0),
-    }
     Ok(())
 }
 

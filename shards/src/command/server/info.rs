@@ -33,7 +33,7 @@ const SECTIONS: &[(&str, bool, Section)] = &[
     ("Memory", true, memory),
     ("Persistence", true, persistence),
     ("Stats", true, stats),
-    ("Replication", true, replication),
+    ("Replication", true, super::replication::info),
     ("CPU", true, cpu),
     ("Errorstats", true, error_stats),
     ("Cluster", true, |c, out| line(out, "cluster_enabled", u8::from(in_cluster(c)))),
@@ -283,15 +283,6 @@ fn stats(c: &Context<'_>, out: &mut String) {
     line(out, "client_output_buffer_limit_disconnections", traffic.closed_output);
     line(out, "current_clients_net_input_bytes", received);
     line(out, "current_clients_net_output_bytes", sent);
-}
-
-fn replication(c: &Context<'_>, out: &mut String) {
-    line(out, "role", "master");
-    line(out, "connected_slaves", 0);
-    line(out, "master_failover_state", "no-failover");
-    line(out, "master_replid", &c.node.info().run_id);
-    line(out, "master_repl_offset", 0);
-    line(out, "repl_backlog_active", 0);
 }
 
 fn cpu(c: &Context<'_>, out: &mut String) {

@@ -7,5 +7,6 @@ pub(super) mod introspect;
 pub(super) mod latency;
 pub(super) mod latency_graph;
 pub(super) mod memory;
+pub(super) mod replication;
 pub(super) mod saving;
 pub(super) mod slow_log;

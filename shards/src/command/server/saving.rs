@@ -74,9 +74,15 @@ pub(crate) fn shutdown(c: &mut Context<'_>) -> Done {
             b"nosave" if save != Some(true) => save = Some(false),
             b"abort" if c.args.len() == 2 => abort = true,
             b"force" => force = true,
-            b"now" | b"safe" => {} // there are no replicas to wait for, and no cluster to fail over
+            b"now" | b"safe" => {} // a primary always hands over first
             _ => return Err(CommandError::Syntax),
         }
+    }
+    if c.session.is_relayed {
+        return Err(CommandError::Text(
+            "ERR SHUTDOWN would stop the primary, not the node that you are connected to; send that \
+             node SIGTERM",
+        ));
     }
     if abort {
         return Err(CommandError::Text("ERR No shutdown in progress."));

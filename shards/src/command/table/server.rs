@@ -4,7 +4,9 @@
 
 use super::{SECOND_KEY, command};
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
-use crate::command::server::{config, info, introspect, latency, memory, saving, slow_log};
+use crate::command::server::{
+    config, info, introspect, latency, memory, replication, saving, slow_log,
+};
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
 use crate::command::types::keys;
 
@@ -204,14 +206,18 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("4.0.0", "O(1)", "Returns an empty list, because there are no modules."),
     command("replicaof", 3, "NO ONE", config::replicaof)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE], Keys::NONE)
-        .doc("5.0.0", "O(1)", "Accepts only NO ONE, because there are no replicas."),
-    command("role", 1, "", config::role)
+        .doc("5.0.0", "O(1)", "Accepts only NO ONE. The Keyspace turns replication on."),
+    command("role", 1, "", replication::role)
         .is(Group::Server, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::ADMIN, Flags::DANGEROUS], Keys::NONE)
-        .doc("2.8.12", "O(1)", "Returns the role of the node, which is always master without replicas."),
+        .doc("2.8.12", "O(1)", "Returns master, because clients always reach the primary, with its offset and replicas."),
     command("save", 1, "", saving::save)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI, Flags::INCREMENTAL], Keys::NONE)
         .doc("1.0.0", "O(N) in the number of keys", "Takes a snapshot of all keys and replies \
             when it is stored. Other clients continue meanwhile."),
+    command("sentinel", -2, "MASTERS | ( ( GET-MASTER-ADDR-BY-NAME | MASTER | REPLICAS | SENTINELS ) <name> )", replication::sentinel)
+        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], Keys::NONE)
+        .doc("2.8.4", "O(N) in the number of nodes", "Tells Sentinel clients where the primary of a \
+            replicated cache is. Its name is `default`."),
     command("shutdown", -1, "[ ABORT | ( [ NOSAVE | SAVE ] [ NOW ] [ FORCE ] [ SAFE ] ) ]", saving::shutdown)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::NO_MULTI, Flags::ALLOW_BUSY], Keys::NONE)
         .doc("1.0.0", "O(N) in the number of connections", "Ends the node like SIGTERM. Stored keys are \
@@ -249,8 +255,9 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Server, &[Flags::LOADING, Flags::STALE, Flags::FAST], Keys::NONE)
         .tips(&["nondeterministic_output"])
         .doc("2.6.0", "O(1)", "Returns the time in seconds since 1970 and microseconds."),
-    command("wait", 3, "<numreplicas> <timeout>", config::wait)
-        .is(Group::Connection, &[], Keys::NONE)
+    command("wait", 3, "<numreplicas> <timeout>", replication::wait)
+        .is(Group::Connection, &[Flags::INCREMENTAL], Keys::NONE)
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
-        .doc("3.0.0", "O(1)", "Returns 0 at once, because there are no replicas."),
+        .doc("3.0.0", "O(1)", "Waits until so many in-sync replicas have all earlier writes, and returns \
+            how many do. Returns 0 at once unless the cache is replicated."),
 ];

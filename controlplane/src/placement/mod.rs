@@ -1,0 +1,75 @@
+//! Where the keys of a replicated cache live: the replica map's part in the configuration.
+//!
+//! The map begins with the revision that adds `spec.cluster` to the Keyspace, and ends with the one
+//! that removes it. In between, only the nodes' data planes change it.
+
+mod status;
+mod topology;
+
+use base::replica_map::{ClusterSpec, ReplicaMap, ReplicaSet};
+use serde_json::Value;
+
+use crate::configuration::{Change, ConfigState, DocumentChange};
+use crate::resources::Key;
+pub use status::{CacheReport, CacheRole, CacheStatus};
+pub(crate) use topology::{TopologyError, check_topology, first_set};
+
+const KIND: &str = "Keyspace";
+
+fn key() -> Key {
+    Key { kind: KIND.into(), namespace: "default".into(), name: "default".into() }
+}
+
+fn parse_spec(document: &str) -> Option<ClusterSpec> {
+    let mut document: Value = serde_json::from_str(document).ok()?;
+    serde_json::from_value(document.get_mut("spec")?.get_mut("cluster")?.take()).ok()
+}
+
+/// `spec.cluster` of a configuration.
+pub fn spec_of(state: &ConfigState) -> Option<ClusterSpec> {
+    parse_spec(&state.documents().get(&key())?.text)
+}
+
+/// `spec.cluster` after these changes, if they add or change it.
+pub(crate) fn changed_spec(state: &ConfigState, changes: &[DocumentChange]) -> Option<ClusterSpec> {
+    let keyspace = changes.iter().find(|change| change.key.kind == KIND)?;
+    parse_spec(keyspace.text.as_ref()?).filter(|spec| Some(*spec) != spec_of(state))
+}
+
+/// Brings the map into line with a new revision. `first` is the set that a new map begins with.
+pub(crate) fn follow_spec(
+    map: &mut Option<ReplicaMap>,
+    state: &ConfigState,
+    first: Option<ReplicaSet>,
+) {
+    match (spec_of(state), &mut *map) {
+        (None, _) => *map = None,
+        (Some(spec), Some(map)) => map.set_spec(spec),
+        (Some(spec), None) => {
+            *map = first.map(|set| ReplicaMap { id: state.revision(), spec, sets: vec![set] });
+        }
+    }
+}
+
+/// Printed when [`without_replication`] has changed something.
+pub const REPLICATION_DROPPED: &str = "spec.cluster was removed from the Keyspace: each node keeps its own \
+    keys. Apply it again to replicate them";
+
+/// Adds a revision without `spec.cluster`, for a configuration that moves to other nodes than those
+/// of its map. `None` if there is no such field.
+pub(crate) fn without_replication(state: &ConfigState, at_ms: u64) -> Option<ConfigState> {
+    spec_of(state)?;
+    let mut document: Value = serde_json::from_str(&state.documents().get(&key())?.text).ok()?;
+    document["spec"].as_object_mut()?.remove("cluster");
+    let change = Change {
+        base: state.revision(),
+        id: crate::runtime::random(),
+        at_ms,
+        by: String::new(),
+        from: String::new(),
+        what: "remove spec.cluster".into(),
+        documents: vec![DocumentChange::to(key(), document.to_string().into())],
+    };
+    let mut state = state.clone();
+    state.write(change).ok().map(|_| state)
+}

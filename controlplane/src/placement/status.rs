@@ -1,0 +1,56 @@
+//! What a node reports about its part in the replicated cache.
+
+use base::replica_map::Incarnation;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// A node's role in the replicated cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum CacheRole {
+    /// Executes all commands.
+    Primary,
+    /// Holds a copy, or is getting one.
+    Replica,
+    /// Holds no current copy, and can replace a replica.
+    Spare,
+}
+
+/// A node's part in the replicated cache.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct CacheStatus {
+    /// Its role.
+    pub role: CacheRole,
+    /// Counts the primaries so far.
+    pub epoch: u64,
+    /// The node that serves this node's Redis clients; none while they wait.
+    pub primary: Option<u64>,
+    /// Whether its copy is in sync, so that it can take over.
+    pub in_sync: bool,
+    /// Copies that are in sync, including the primary's.
+    pub copies: usize,
+    /// The last batch of changes that it has; none without a complete copy.
+    pub offset: Option<u64>,
+    /// Batches that it lacked at the primary's last heartbeat.
+    pub lag: u64,
+    /// How far its full resync is, during one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resync_percent: Option<u8>,
+    /// What keeps it from replicating, or from being a good primary.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<String>,
+    /// The RDB file with the keys that it had before it became a replica.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub saved_keys: Option<String>,
+}
+
+/// What `apply` asks each node before it turns replication on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CacheReport {
+    /// Whether the node holds any key.
+    pub has_keys: bool,
+    /// The incarnation under which it would become the first primary.
+    pub incarnation: Incarnation,
+}

@@ -1,0 +1,63 @@
+//! Whether the nodes of a cluster can run a `spec.cluster`, and which of them begins as the primary.
+
+use std::collections::BTreeMap;
+
+use base::replica_map::{ClusterSpec, ReplicaSet};
+use raft::{GroupStatus, NodeId};
+
+use super::CacheReport;
+
+/// Voters without which no failover can be committed when a node fails.
+const MIN_VOTERS: usize = 3;
+
+/// Why `spec.cluster` cannot be applied.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TopologyError {
+    #[error(
+        "needs a cluster, and this node is alone; `corelane cluster token` prints how others join"
+    )]
+    Alone,
+    #[error("needs {needed} nodes for a primary and its replicas, and the cluster has {nodes}")]
+    TooFewNodes { needed: usize, nodes: usize },
+    #[error(
+        "needs {MIN_VOTERS} voters for a failover, and the cluster has {0}; the first three nodes \
+         become voters a few seconds after the third has joined"
+    )]
+    TooFewVoters(usize),
+    #[error("cannot be turned on while node {0} does not respond, because it may hold keys")]
+    Unreachable(NodeId),
+    #[error(
+        "needs one node to begin with, but nodes {0} hold keys. Merge them into one node with \
+         `corelane export` and `corelane import`, and run FLUSHALL on the others"
+    )]
+    SeveralHaveKeys(String),
+}
+
+pub(crate) fn check_topology(spec: ClusterSpec, group: &GroupStatus) -> Result<(), TopologyError> {
+    let (needed, nodes) = (spec.primaries * (1 + spec.replicas), group.members.len());
+    if nodes < needed {
+        Err(TopologyError::TooFewNodes { needed, nodes })
+    } else if spec.replicas > 0 && group.voters.len() < MIN_VOTERS {
+        Err(TopologyError::TooFewVoters(group.voters.len()))
+    } else {
+        Ok(())
+    }
+}
+
+/// The first set: its primary is the node that holds keys, or else the one with the lowest number.
+pub(crate) fn first_set(
+    reports: &BTreeMap<NodeId, Option<CacheReport>>,
+) -> Result<ReplicaSet, TopologyError> {
+    let answered = |(node, report): (&NodeId, &Option<CacheReport>)| {
+        report.map(|report| (*node, report)).ok_or(TopologyError::Unreachable(*node))
+    };
+    let reports: Vec<_> = reports.iter().map(answered).collect::<Result<_, _>>()?;
+    let with_keys: Vec<_> = reports.iter().filter(|(_, report)| report.has_keys).collect();
+    if with_keys.len() > 1 {
+        let names: Vec<String> = with_keys.iter().map(|(node, _)| node.to_string()).collect();
+        return Err(TopologyError::SeveralHaveKeys(names.join(", ")));
+    }
+    let (node, report) =
+        with_keys.first().copied().or(reports.first()).ok_or(TopologyError::Alone)?;
+    Ok(ReplicaSet::new(*node, report.incarnation))
+}

@@ -1,0 +1,86 @@
+//! The primary's end of a relay link, until the Redis server takes it over as a client.
+
+use std::net::SocketAddr;
+
+use shards::ids::ClientId;
+
+use super::{LINGER, Relay, State, TOO_MANY_CLIENTS, WAIT_TIMEOUT};
+use crate::driver::{ConnKey, Driver, Event, Payload};
+use crate::peer::IncomingLink;
+use crate::replication::port::Route;
+use crate::shard::{Context, Owner, RunState};
+
+/// Longer than any socket address.
+const MAX_HEADER_BYTES: usize = 128;
+
+/// A client of another node, on a link that is secured and authenticated.
+pub(crate) struct RelayedClient {
+    pub(crate) key: ConnKey,
+    pub(crate) id: ClientId,
+    pub(crate) address: Option<SocketAddr>,
+}
+
+fn takes_clients<D: Driver>(cx: &Context<'_, D>) -> bool {
+    cx.is_primary() && cx.route() == Route::Local && cx.node[0].run_state() == RunState::Run
+}
+
+impl Relay {
+    /// Another node wants to relay a client. It dials again if this closes the link.
+    pub(crate) fn accept<D: Driver>(&mut self, cx: &mut Context<'_, D>, link: IncomingLink) {
+        link.socket.keep_alive(cx.shard.settings.tcp_keepalive);
+        if takes_clients(cx)
+            && let Ok(key) = cx.accept_link(link, Owner::Relay)
+        {
+            self.add(key, State::Incoming(None), false, Some(cx.now.mono.after(WAIT_TIMEOUT)));
+        }
+    }
+
+    pub(super) fn incoming_event<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        event: Event,
+    ) -> Option<RelayedClient> {
+        let state = &mut self.conns.get(key)?.state;
+        match (&mut *state, event) {
+            (State::Incoming(header @ None), Event::Connected(_))
+                if cx.authenticate_link(key).is_some() =>
+            {
+                *header = Some(Vec::new());
+                return None;
+            }
+            (State::Incoming(Some(header)), Event::Received(_, buffer)) if takes_clients(cx) => {
+                header.extend_from_slice(cx.driver.bytes(buffer));
+                if let Some(text) = header.strip_suffix(b"\n") {
+                    let address = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+                    return self.admit(cx, key, address);
+                } else if header.len() < MAX_HEADER_BYTES {
+                    return None;
+                }
+            }
+            _ => {}
+        }
+        self.close(cx, key);
+        None
+    }
+
+    fn admit<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        address: Option<SocketAddr>,
+    ) -> Option<RelayedClient> {
+        self.conns.take(key);
+        cx.loop_stats().accepted_connections.add(1);
+        let Some(id) = cx.node[0].clients(Owner::Resp).admit(cx.shard.settings.maxclients.into())
+        else {
+            cx.loop_stats().refused_clients.add(1);
+            cx.driver.send(key, Payload::new(vec![TOO_MANY_CLIENTS], Vec::new()));
+            self.add(key, State::Lingering, false, Some(cx.now.mono.after(LINGER)));
+            return None;
+        };
+        cx.loop_stats().relay_links.add(1);
+        cx.set_owner(key, Owner::Resp);
+        Some(RelayedClient { key, id, address })
+    }
+}

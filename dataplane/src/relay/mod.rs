@@ -1,0 +1,301 @@
+//! The relay: on a node that is not the primary, it passes each Redis client on as bytes.
+//!
+//! Each client gets its own data link. Nothing is read from the client until the primary has
+//! accepted the link, so dialling can be repeated and no command is ever sent twice.
+//!
+//! ```text
+//! relay --> primary   "CLIENT-ADDRESS\n"
+//! relay <-- primary   '+' (accepted) or '-' (too many clients), then Redis replies
+//! ```
+
+#![forbid(unsafe_code)]
+
+mod incoming;
+mod pipe;
+
+use std::collections::VecDeque;
+
+use shards::link::{LinkKind, Preface};
+use shards::session::ServerMode;
+use shards::time::{Nanos, Now};
+use shards::timer_wheel::TimerWheel;
+
+use crate::conn::{Keyed, Table};
+use crate::driver::{ConnKey, Driver, Event, Payload, Wait};
+use crate::replication::port::Route;
+use crate::shard::message::AcceptedConn;
+use crate::shard::{Context, Owner, Service};
+pub(crate) use incoming::RelayedClient;
+use pipe::Pipe;
+
+pub(crate) const PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 1 };
+/// The primary's first byte on a link that it serves.
+pub(crate) const ACCEPTED: u8 = b'+';
+const TOO_MANY_CLIENTS: u8 = b'-';
+
+/// How long a new client waits for a primary.
+const WAIT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
+const REDIAL_INTERVAL: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
+/// How long a client may take to read its last bytes and close.
+const LINGER: Nanos = Nanos::SECOND;
+/// Clients that are dialled in one turn.
+const DIALS_PER_TURN: usize = 16;
+const TIMERS_PER_TURN: usize = 256;
+
+const NO_PRIMARY: &[u8] = b"-CLUSTERDOWN The cache has no primary; `corelane status` shows why\r\n";
+const MAX_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
+const NOT_PRIMARY: &[u8] =
+    b"-CLUSTERDOWN Only the primary of a replicated cache serves cluster ports; use the Redis port\r\n";
+
+/// A client that has not been read from yet.
+struct Waiting {
+    conn: AcceptedConn,
+    deadline: Nanos,
+}
+
+enum State {
+    /// A link that the primary has not accepted yet.
+    Dialling(Box<Waiting>),
+    /// A client or its link, passing bytes to the other one.
+    Piping(Pipe),
+    /// A client that gets this error for its first request.
+    Rejecting(&'static [u8]),
+    /// A client that has been sent everything.
+    Lingering,
+    /// On the primary: a link whose header has not come yet. `None` during the handshake.
+    Incoming(Option<Vec<u8>>),
+}
+
+struct Conn {
+    key: ConnKey,
+    state: State,
+    is_client: bool,
+    deadline: Option<Nanos>,
+}
+
+impl Keyed for Conn {
+    fn key(&self) -> ConnKey {
+        self.key
+    }
+}
+
+/// One shard's relayed clients, and those that wait for a primary.
+pub(crate) struct Relay {
+    conns: Table<Conn>,
+    waiting: VecDeque<Waiting>,
+    next_dial: Nanos,
+    timers: TimerWheel<ConnKey>,
+    /// Connections with bytes to send.
+    dirty: Vec<ConnKey>,
+}
+
+impl Relay {
+    pub(crate) fn new(now: Now) -> Self {
+        let timers = TimerWheel::new(now.mono.0);
+        Self {
+            conns: Table::default(),
+            waiting: VecDeque::new(),
+            next_dial: Nanos(0),
+            timers,
+            dirty: Vec::new(),
+        }
+    }
+
+    /// Takes a client that this node cannot serve itself.
+    pub(crate) fn adopt<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
+        self.waiting.push_back(Waiting { conn, deadline: cx.now.mono.after(WAIT_TIMEOUT) });
+    }
+
+    /// The primary has changed. Relayed clients are closed, and the others start again.
+    pub(crate) fn reroute<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let is_routed = |conn: &&Conn| matches!(conn.state, State::Dialling(_) | State::Piping(_));
+        let keys: Vec<ConnKey> = self.conns.iter().filter(is_routed).map(|conn| conn.key).collect();
+        keys.into_iter().for_each(|key| self.close(cx, key));
+        self.next_dial = Nanos(0);
+    }
+
+    /// The next waiting client, if this node serves clients itself by now.
+    pub(crate) fn next_local<D: Driver>(&mut self, cx: &Context<'_, D>) -> Option<AcceptedConn> {
+        (cx.route() == Route::Local).then(|| self.waiting.pop_front())?.map(|waiting| waiting.conn)
+    }
+
+    fn add(&mut self, key: ConnKey, state: State, is_client: bool, deadline: Option<Nanos>) {
+        self.conns.put(Box::new(Conn { key, state, is_client, deadline: None }));
+        deadline.into_iter().for_each(|at| self.set_deadline(key, at));
+    }
+
+    fn set_deadline(&mut self, key: ConnKey, at: Nanos) {
+        if let Some(conn) = self.conns.get(key) {
+            conn.deadline = Some(at);
+            self.timers.insert(at.0, key);
+        }
+    }
+
+    /// Handles an event. Returns a client of another node that this shard is to serve.
+    pub(crate) fn event<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        event: Event,
+    ) -> Option<RelayedClient> {
+        match (&mut self.conns.get(key)?.state, event) {
+            (State::Incoming(_), event) => return self.incoming_event(cx, key, event),
+            (_, Event::Reset(..) | Event::SendFailed(..)) => self.close(cx, key),
+            (State::Piping(_), event) => self.pipe_event(cx, key, event),
+            (State::Dialling(_), Event::Connected(_)) if cx.authenticate_link(key).is_none() => {
+                self.close(cx, key)
+            }
+            (State::Dialling(waiting), Event::Connected(_)) => {
+                let client = waiting.conn.socket.addresses().0.map(|address| address.to_string());
+                let header = client.unwrap_or_default() + "\n";
+                cx.driver.send(key, Payload::new(header.into_bytes(), Vec::new()));
+            }
+            (State::Dialling(_), Event::Received(_, buffer)) => {
+                let bytes = cx.driver.bytes(buffer).to_vec();
+                self.link_answered(cx, key, &bytes);
+            }
+            (State::Rejecting(text), Event::Received(..)) => {
+                let payload = Payload::new(text.to_vec(), Vec::new());
+                if cx.driver.send(key, payload).is_some() {
+                    cx.driver.shutdown_write(key);
+                }
+                self.conns.get(key)?.state = State::Lingering;
+            }
+            (State::Lingering, Event::Sent(..)) => cx.driver.shutdown_write(key),
+            (_, Event::PeerClosed(_)) => self.close(cx, key),
+            _ => {}
+        }
+        None
+    }
+
+    fn link_answered<D: Driver>(&mut self, cx: &mut Context<'_, D>, link: ConnKey, bytes: &[u8]) {
+        let Some(State::Dialling(waiting)) = self.conns.take(link).map(|conn| conn.state) else {
+            return;
+        };
+        if bytes.first() != Some(&ACCEPTED) {
+            cx.driver.close(link);
+            return self.reject(cx, waiting.conn, MAX_CLIENTS);
+        }
+        let Some(client) = open_client(cx, waiting.conn) else { return cx.driver.close(link) };
+        self.add(link, State::Piping(Pipe::to(client)), false, None);
+        self.add(client, State::Piping(Pipe::to(link)), true, None);
+        cx.loop_stats().relayed_connections.add(1);
+    }
+
+    fn reject<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        conn: AcceptedConn,
+        text: &'static [u8],
+    ) {
+        cx.loop_stats().refused_no_primary.add(u64::from(text != MAX_CLIENTS));
+        if let Some(key) = open_client(cx, conn) {
+            self.add(key, State::Rejecting(text), true, Some(cx.now.mono.after(LINGER)));
+        }
+    }
+
+    /// Closes a connection with its counterpart. The client of an unanswered link waits again.
+    fn close<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.take(key) else { return };
+        cx.driver.close(key);
+        if conn.is_client {
+            count_departure(cx);
+        }
+        match conn.state {
+            State::Dialling(waiting) => {
+                self.next_dial = cx.now.mono.after(REDIAL_INTERVAL);
+                let place =
+                    self.waiting.partition_point(|other| other.deadline <= waiting.deadline);
+                self.waiting.insert(place, *waiting);
+            }
+            State::Piping(pipe) => self.close(cx, pipe.other),
+            _ => {}
+        }
+    }
+
+    /// Fires timers, dials for waiting clients, and sends.
+    pub(crate) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let (now, mut due) = (cx.now.mono, Vec::new());
+        if self.timers.next_deadline().is_some_and(|at| at <= now.0) {
+            self.timers.expire(now.0, TIMERS_PER_TURN, |key| due.push(key));
+        }
+        for key in due {
+            if self.conns.peek(key).is_some_and(|conn| conn.deadline.is_some_and(|at| at <= now)) {
+                self.close(cx, key);
+            }
+        }
+        while self.waiting.front().is_some_and(|waiting| waiting.deadline <= now)
+            && let Some(waiting) = self.waiting.pop_front()
+        {
+            self.reject(cx, waiting.conn, NO_PRIMARY);
+        }
+        self.dial(cx);
+        for key in std::mem::take(&mut self.dirty) {
+            self.flush(cx, key);
+        }
+    }
+
+    fn dial<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let Route::Remote(primary, _) = cx.route() else {
+            self.next_dial = Nanos(u64::MAX);
+            return;
+        };
+        for _ in 0..DIALS_PER_TURN {
+            let is_due = self.next_dial <= cx.now.mono;
+            let Some(waiting) = is_due.then(|| self.waiting.pop_front()).flatten() else { return };
+            if waiting.conn.listener.service == Service::Resp(ServerMode::Cluster) {
+                self.reject(cx, waiting.conn, NOT_PRIMARY);
+            } else if let Ok(link) = cx.dial_link(primary, PREFACE, Owner::Relay) {
+                let deadline = Some(waiting.deadline);
+                self.add(link, State::Dialling(Box::new(waiting)), false, deadline);
+            } else {
+                self.next_dial = cx.now.mono.after(REDIAL_INTERVAL);
+                self.waiting.push_front(waiting);
+            }
+        }
+    }
+
+    /// How long the shard may sleep as far as the relay is concerned.
+    pub(crate) fn wait(&self, wait: Wait, now: Now) -> Wait {
+        let client = self.waiting.front().map(|waiting| waiting.deadline.min(self.next_dial).0);
+        match client.into_iter().chain(self.timers.next_deadline()).min() {
+            Some(at) if at <= now.mono.0 => Wait::Poll,
+            Some(at) => wait.at_most(at - now.mono.0),
+            None => wait,
+        }
+    }
+
+    /// The node is shutting down. The primary answers what each client has sent, and then closes.
+    pub(crate) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let is_dialling = |conn: &&Conn| matches!(conn.state, State::Dialling(_));
+        let links: Vec<ConnKey> =
+            self.conns.iter().filter(is_dialling).map(|conn| conn.key).collect();
+        links.into_iter().for_each(|key| self.close(cx, key));
+        for waiting in std::mem::take(&mut self.waiting) {
+            self.reject(cx, waiting.conn, NO_PRIMARY);
+        }
+        let clients: Vec<ConnKey> =
+            self.conns.iter().filter(|conn| conn.is_client).map(|conn| conn.key).collect();
+        for key in clients {
+            if cx.driver.recv_pending(key) == 0 {
+                self.end_input(cx, key);
+            }
+        }
+    }
+}
+
+/// Begins to read from a client.
+fn open_client<D: Driver>(cx: &mut Context<'_, D>, conn: AcceptedConn) -> Option<ConnKey> {
+    if conn.listener.service == Service::Resp(ServerMode::Cluster) {
+        cx.loop_stats().cluster_connections.add(1);
+    }
+    conn.socket.keep_alive(cx.shard.settings.tcp_keepalive);
+    let key = cx.accept(conn.socket, conn.listener).inspect_err(|_| count_departure(cx)).ok()?;
+    cx.set_owner(key, Owner::Relay);
+    Some(key)
+}
+
+fn count_departure<D: Driver>(cx: &Context<'_, D>) {
+    cx.loop_stats().departed_connections.add(1);
+    cx.node[0].clients(Owner::Resp).leave();
+}

@@ -1,0 +1,130 @@
+//! Passes bytes between a client and its link to the primary, with flow control.
+
+use super::{LINGER, Relay, State};
+use crate::driver::{ConnKey, Driver, Event, Payload};
+use crate::shard::Context;
+
+/// Bytes that may wait for one connection before its counterpart is no longer read.
+const HIGH_WATER_BYTES: usize = 64 << 10;
+
+/// One of the two connections of a relayed client.
+pub(super) struct Pipe {
+    pub(super) other: ConnKey,
+    /// Bytes from `other` that wait to be sent here.
+    output: Vec<u8>,
+    spare: Vec<u8>,
+    is_sending: bool,
+    is_other_paused: bool,
+    /// Whether `other` will deliver nothing more.
+    has_input_ended: bool,
+    is_shut_down: bool,
+}
+
+impl Pipe {
+    pub(super) fn to(other: ConnKey) -> Self {
+        Self {
+            other,
+            output: Vec::new(),
+            spare: Vec::new(),
+            is_sending: false,
+            is_other_paused: false,
+            has_input_ended: false,
+            is_shut_down: false,
+        }
+    }
+
+    fn recycle(&mut self, payload: Payload) {
+        let mut buffer = payload.into_buffer();
+        buffer.clear();
+        // Idle clients should cost little memory.
+        self.spare = if buffer.capacity() <= HIGH_WATER_BYTES / 4 { buffer } else { Vec::new() };
+    }
+}
+
+impl Relay {
+    fn pipe(&mut self, key: ConnKey) -> Option<&mut Pipe> {
+        match &mut self.conns.get(key)?.state {
+            State::Piping(pipe) => Some(pipe),
+            _ => None,
+        }
+    }
+
+    pub(super) fn pipe_event<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        event: Event,
+    ) {
+        let Some(pipe) = self.pipe(key) else { return };
+        let other = pipe.other;
+        match event {
+            Event::Received(_, buffer) => {
+                let Some(target) = self.pipe(other).filter(|it| !it.has_input_ended) else {
+                    return;
+                };
+                let was_empty = target.output.is_empty();
+                target.output.extend_from_slice(cx.driver.bytes(buffer));
+                if target.output.len() > HIGH_WATER_BYTES && !target.is_other_paused {
+                    target.is_other_paused = true;
+                    cx.driver.pause(key);
+                }
+                if was_empty {
+                    self.dirty.push(other);
+                }
+            }
+            Event::Sent(_, payload) => {
+                pipe.is_sending = false;
+                pipe.recycle(payload);
+                self.dirty.push(key);
+            }
+            Event::PeerClosed(_) => self.end_input(cx, key),
+            _ => {}
+        }
+    }
+
+    /// Nothing more is passed on from this connection. Its counterpart learns that after the rest.
+    pub(super) fn end_input<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(other) = self.pipe(key).map(|pipe| pipe.other) else { return };
+        if let Some(target) = self.pipe(other) {
+            target.has_input_ended = true;
+            self.flush(cx, other);
+        }
+    }
+
+    pub(super) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(pipe) = self.pipe(key).filter(|pipe| !pipe.is_sending) else { return };
+        if !pipe.output.is_empty() {
+            let bytes = std::mem::replace(&mut pipe.output, std::mem::take(&mut pipe.spare));
+            match cx.driver.send(key, Payload::new(bytes, Vec::new())) {
+                Some(payload) => pipe.recycle(payload),
+                None => pipe.is_sending = true,
+            }
+            if std::mem::take(&mut pipe.is_other_paused) {
+                cx.driver.resume(pipe.other);
+            }
+        }
+        if pipe.is_sending
+            || !pipe.has_input_ended
+            || std::mem::replace(&mut pipe.is_shut_down, true)
+        {
+            return;
+        }
+        let other = pipe.other;
+        cx.driver.shutdown_write(key);
+        // The primary has closed and the client has all its replies.
+        if self.conns.peek(key).is_some_and(|conn| conn.is_client) {
+            let link = self.conns.take(other).map(|link| link.state);
+            cx.driver.close(other);
+            let Some(State::Piping(link)) =
+                link.filter(|it| !matches!(it, State::Piping(it) if it.has_input_ended))
+            else {
+                return self.close(cx, key);
+            };
+            if link.is_other_paused {
+                cx.driver.resume(key);
+            }
+            self.conns.get(key).into_iter().for_each(|conn| conn.state = State::Lingering);
+            self.set_deadline(key, cx.now.mono.after(LINGER));
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! A member's own storage of the stream: its journal, and the checkpoint beside it.
+//!
+//! A helper thread writes both in order, so that a slow disk never delays heartbeats.
+
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use shards::journal::{Batches, Position};
+use shards::replication::Checkpoint;
+
+use super::port::Shared;
+use crate::storage::port::{JournalCursor, JournalPort, JournalState};
+
+/// The checkpoint's name in the data directory. A node that has this file waits for its cluster
+/// before it serves keys.
+pub const CHECKPOINT_FILE: &str = "replication";
+/// Jobs that may wait before the replica slows its primary down.
+const MAX_JOBS: usize = 64;
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The checkpoint of a data directory, if it has one. A damaged one describes no copy.
+pub fn read_checkpoint(directory: &Path) -> Option<Checkpoint> {
+    match std::fs::read(directory.join(CHECKPOINT_FILE)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        read => Some(read.ok().and_then(|bytes| Checkpoint::decode(&bytes)).unwrap_or_default()),
+    }
+}
+
+enum Job {
+    Append(Box<Batches>),
+    /// Overwrite the checkpoint, or remove it.
+    Checkpoint(Option<Checkpoint>),
+}
+
+pub(super) struct Disk {
+    shared: Arc<Shared>,
+    /// `None` with `durability: none`.
+    journal: Option<JournalCursor>,
+    gathered: Box<Batches>,
+    jobs: flume::Sender<Job>,
+    thread: JoinHandle<()>,
+}
+
+impl Disk {
+    pub(super) fn start(
+        directory: PathBuf,
+        mut port: Option<JournalPort>,
+        shared: Arc<Shared>,
+    ) -> io::Result<Self> {
+        let (jobs, queue) = flume::unbounded();
+        let journal = port.as_ref().map(JournalPort::cursor);
+        let work = move || {
+            for job in queue {
+                match (job, &mut port) {
+                    (Job::Append(batches), Some(port)) => append(port, batches),
+                    (Job::Append(_), None) => {}
+                    (Job::Checkpoint(checkpoint), _) => {
+                        if let Err(error) = write_checkpoint(&directory, checkpoint.as_ref()) {
+                            tracing::error!(%error, "cannot write the replication checkpoint; a restart needs a full resync");
+                            // An outdated checkpoint would misname the batches that follow.
+                            let path = directory.join(CHECKPOINT_FILE);
+                            let _ = OpenOptions::new().write(true).truncate(true).open(path);
+                        }
+                    }
+                }
+            }
+        };
+        let thread = std::thread::Builder::new().name("replica-disk".into()).spawn(work)?;
+        Ok(Self { shared, journal, gathered: Box::default(), jobs, thread })
+    }
+
+    pub(super) fn has_journal(&self) -> bool {
+        self.journal.is_some()
+    }
+
+    /// The node's last batch.
+    pub(super) fn end(&self) -> Position {
+        let counted = || Position(self.shared.last_batch.load(Ordering::Acquire));
+        self.journal.as_ref().map_or_else(counted, JournalCursor::end)
+    }
+
+    /// The last batch on disk. Without a journal there is nothing to wait for.
+    pub(super) fn written(&self) -> Position {
+        self.journal.as_ref().map_or_else(|| self.end(), JournalCursor::written)
+    }
+
+    /// Asks to be woken at the next sync; `false` if `written` is outdated already.
+    pub(super) fn may_sleep_after(&self, written: Position) -> bool {
+        self.journal.as_ref().is_none_or(|journal| journal.may_sleep_until(written.next()))
+    }
+
+    /// Why the disk takes no changes.
+    pub(super) fn fault(&self) -> Option<&'static str> {
+        match self.journal.as_ref().map(JournalCursor::state) {
+            Some(JournalState::Full) => Some("its disk is full"),
+            Some(JournalState::Failed) => Some("its journal has failed"),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_congested(&self) -> bool {
+        self.jobs.len() > MAX_JOBS || self.journal.as_ref().is_some_and(JournalCursor::is_behind)
+    }
+
+    /// Numbers a batch and gathers it for the journal.
+    pub(super) fn append(&mut self, records: &[u8]) -> Position {
+        let Some(journal) = &self.journal else {
+            return Position(self.shared.last_batch.fetch_add(1, Ordering::AcqRel) + 1);
+        };
+        let position = journal.take_position();
+        self.gathered.records().push_encoded(records);
+        self.gathered.end(position);
+        position
+    }
+
+    /// Passes the gathered batches on.
+    pub(super) fn flush(&mut self) {
+        if !self.gathered.is_empty() {
+            // The thread ends only with this value.
+            let _ = self.jobs.send(Job::Append(std::mem::take(&mut self.gathered)));
+        }
+    }
+
+    /// Stores a checkpoint, or removes it, before any batch that is appended later.
+    pub(super) fn save(&mut self, checkpoint: Option<Checkpoint>) {
+        self.flush();
+        let _ = self.jobs.send(Job::Checkpoint(checkpoint));
+    }
+
+    /// Waits until the journal has been given everything.
+    pub(super) fn close(mut self) {
+        self.flush();
+        drop(self.jobs);
+        if self.thread.join().is_err() {
+            tracing::error!("the replica's disk thread has failed");
+        }
+    }
+}
+
+fn append(port: &mut JournalPort, mut batches: Box<Batches>) {
+    while let Err(back) = port.pass_on(batches) {
+        batches = back;
+        std::thread::sleep(RETRY_INTERVAL);
+    }
+}
+
+/// Overwrites the file in place, which also works on a full disk.
+fn write_checkpoint(directory: &Path, checkpoint: Option<&Checkpoint>) -> io::Result<()> {
+    let path = directory.join(CHECKPOINT_FILE);
+    let existed = path.exists();
+    match checkpoint {
+        Some(checkpoint) => {
+            let mut options = OpenOptions::new();
+            let file = options.write(true).create(true).truncate(false).mode(0o600).open(&path)?;
+            file.write_all_at(&checkpoint.encode(), 0)?;
+            file.sync_data()?;
+        }
+        None if existed => std::fs::remove_file(&path)?,
+        None => {}
+    }
+    if existed != checkpoint.is_some() {
+        std::fs::File::open(directory)?.sync_all()?;
+    }
+    Ok(())
+}

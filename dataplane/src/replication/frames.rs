@@ -1,0 +1,165 @@
+//! The framing of a replication link.
+//!
+//! ```text
+//! u32 length of the body | u8 kind | body
+//! ```
+//! Bulk messages are cut into pieces, so that heartbeats and acknowledgements can pass between them.
+
+use std::collections::VecDeque;
+
+use shards::journal::Bytes;
+use shards::replication::{Endpoint, Message, WireError};
+
+const HELLO: u8 = 0;
+const CONTROL: u8 = 1;
+const BULK_PIECE: u8 = 2;
+const BULK_END: u8 = 3;
+
+const HEAD_BYTES: usize = 5;
+/// Bulk bytes in one send.
+const PIECE_BYTES: usize = 256 << 10;
+const MAX_FRAME_BYTES: usize = 1 << 20;
+
+/// What a node says when a link opens, and again when something of it changes.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct Hello {
+    pub(super) map_id: u64,
+    pub(super) endpoint: Endpoint,
+    /// The node's Redis password when it began to replicate.
+    pub(super) first_password: Vec<u8>,
+    pub(super) password: Vec<u8>,
+}
+
+impl Hello {
+    /// Whether two nodes may share their keys. `CONFIG SET requirepass` on the primary separates
+    /// the two passwords of a node, so either may match.
+    pub(super) fn has_same_password(&self, other: &Self) -> bool {
+        self.password == other.password || self.first_password == other.first_password
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = self.map_id.to_le_bytes().to_vec();
+        bytes.extend(self.endpoint.port.to_le_bytes());
+        for text in [self.endpoint.host.as_bytes(), &self.first_password, &self.password] {
+            bytes.extend((text.len() as u32).to_le_bytes());
+            bytes.extend_from_slice(text);
+        }
+        bytes
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut bytes = Bytes(bytes);
+        let (map_id, port) = (bytes.u64()?, bytes.u16()?);
+        let mut text = || bytes.u32().and_then(|len| Some(bytes.take(len as usize)?.to_vec()));
+        let endpoint = Endpoint { host: String::from_utf8(text()?).ok()?, port };
+        Some(Self { map_id, endpoint, first_password: text()?, password: text()? })
+    }
+}
+
+/// A complete unit that has come over a link.
+pub(super) enum Received {
+    Hello(Hello),
+    Message(Message),
+}
+
+fn put_frame(out: &mut Vec<u8>, kind: u8, write_body: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.extend([0, 0, 0, 0, kind]);
+    write_body(out);
+    let len = (out.len() - start - HEAD_BYTES) as u32;
+    out[start..start + 4].copy_from_slice(&len.to_le_bytes());
+}
+
+/// What waits to be sent on a link. The protocol's window limits the bulk messages.
+#[derive(Default)]
+pub(super) struct Outbox {
+    control: Vec<u8>,
+    bulk: VecDeque<Message>,
+    /// Bytes of the first bulk message's records that have been sent.
+    sent: usize,
+}
+
+impl Outbox {
+    pub(super) fn add_hello(&mut self, hello: &Hello) {
+        put_frame(&mut self.control, HELLO, |out| out.extend(hello.encode()));
+    }
+
+    pub(super) fn add(&mut self, message: Message) {
+        if message.is_bulk() {
+            self.bulk.push_back(message);
+        } else {
+            put_frame(&mut self.control, CONTROL, |out| message.encode_head(out));
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.control.is_empty() && self.bulk.is_empty()
+    }
+
+    /// Whether the peer has stopped reading for long.
+    pub(super) fn is_overfull(&self) -> bool {
+        self.control.len() > MAX_FRAME_BYTES
+    }
+
+    /// Appends the next frames.
+    pub(super) fn fill(&mut self, out: &mut Vec<u8>) {
+        out.append(&mut self.control);
+        while out.len() < PIECE_BYTES
+            && let Some(message) = self.bulk.front()
+        {
+            let rest = &message.records()[self.sent..];
+            let (piece, is_last) =
+                (&rest[..rest.len().min(PIECE_BYTES)], rest.len() <= PIECE_BYTES);
+            put_frame(out, if is_last { BULK_END } else { BULK_PIECE }, |out| {
+                if self.sent == 0 {
+                    message.encode_head(out);
+                }
+                out.extend_from_slice(piece);
+            });
+            self.sent += piece.len();
+            if is_last {
+                self.bulk.pop_front();
+                self.sent = 0;
+            }
+        }
+    }
+}
+
+/// Reassembles what comes over a link.
+#[derive(Default)]
+pub(super) struct Inbox {
+    unread: Vec<u8>,
+    bulk: Vec<u8>,
+}
+
+impl Inbox {
+    pub(super) fn receive(&mut self, bytes: &[u8]) -> Result<Vec<Received>, WireError> {
+        self.unread.extend_from_slice(bytes);
+        let (mut rest, mut received) = (&self.unread[..], Vec::new());
+        while let Some((&[a, b, c, d, kind], after)) = rest.split_first_chunk::<HEAD_BYTES>() {
+            let len = u32::from_le_bytes([a, b, c, d]) as usize;
+            if len > MAX_FRAME_BYTES {
+                return Err(WireError);
+            }
+            let Some((body, after)) = after.split_at_checked(len) else { break };
+            rest = after;
+            match kind {
+                HELLO => received.push(Received::Hello(Hello::decode(body).ok_or(WireError)?)),
+                CONTROL => received.push(Received::Message(Message::decode(body)?)),
+                BULK_END if self.bulk.is_empty() => {
+                    received.push(Received::Message(Message::decode(body)?))
+                }
+                BULK_PIECE => self.bulk.extend_from_slice(body),
+                BULK_END => {
+                    self.bulk.extend_from_slice(body);
+                    received
+                        .push(Received::Message(Message::decode(&std::mem::take(&mut self.bulk))?));
+                }
+                _ => return Err(WireError),
+            }
+        }
+        let consumed = self.unread.len() - rest.len();
+        self.unread.drain(..consumed);
+        Ok(received)
+    }
+}

@@ -1,0 +1,186 @@
+//! How the rest of the node starts, informs and stops the replication thread.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+
+use shards::link::MemberId;
+use shards::replica_map::{Incarnation, Proposal, ReplicaMap};
+use shards::replication::Progress;
+use shards::settings::Settings;
+
+use super::port::{Shared, ThreadPorts};
+use super::service::Service;
+use crate::driver::Waker;
+use crate::peer::{IncomingLink, PeerDirectory};
+use crate::publish::Publisher;
+use crate::shard::ShardHandle;
+use crate::storage::port::{JournalPort, Wake};
+
+/// Incoming links that may wait for the thread.
+const WAITING_LINKS: usize = 64;
+
+/// What the replication thread needs of its node.
+pub struct ReplicationSetup {
+    /// Its end of the rings to the shards.
+    pub ports: ThreadPorts,
+    /// The shards, with their wakers.
+    pub shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),
+    /// The node's settings.
+    pub settings: Publisher<Settings>,
+    /// The members of the cluster.
+    pub directory: Publisher<PeerDirectory>,
+    /// The data directory.
+    pub data_dir: PathBuf,
+    /// The hash seed of the stores.
+    pub seed: u64,
+    /// A random number for this process.
+    pub incarnation: Incarnation,
+    /// The host that clients are told, instead of the host of the peer address.
+    pub announced_host: Option<String>,
+    /// The port that clients are told.
+    pub announced_port: u16,
+}
+
+/// What the control plane has committed.
+#[derive(Clone)]
+pub struct ClusterUpdate {
+    /// `None` if the cache is not replicated.
+    pub map: Option<ReplicaMap>,
+    /// This node.
+    pub me: MemberId,
+    /// All nodes of the cluster.
+    pub nodes: BTreeSet<MemberId>,
+    /// Whether Raft has a leader.
+    pub has_leader: bool,
+    /// Sends a proposal to Raft without waiting.
+    pub propose: Arc<dyn Fn(Proposal) + Send + Sync>,
+}
+
+/// A node's part in the replicated cache.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicationStatus {
+    /// The protocol's state.
+    pub progress: Progress,
+    /// The node that serves this node's clients.
+    pub primary: Option<MemberId>,
+    /// Copies that are in sync, including the primary's.
+    pub in_sync: usize,
+    /// What an operator should know, one sentence each.
+    pub problems: Vec<String>,
+    /// The file with the keys that the node had before it replicated.
+    pub saved_keys: Option<PathBuf>,
+}
+
+/// The thread's mailbox. Shards never take its lock.
+#[derive(Default)]
+pub(super) struct Mailbox {
+    pub(super) update: Option<ClusterUpdate>,
+    pub(super) links: Vec<IncomingLink>,
+    pub(super) is_closing: bool,
+    pub(super) status: Option<ReplicationStatus>,
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[derive(Default)]
+struct Thread {
+    setup: Option<ReplicationSetup>,
+    journal: Option<JournalPort>,
+    running: Option<JoinHandle<()>>,
+}
+
+/// The node's handle on replication.
+pub struct Replication {
+    shared: Arc<Shared>,
+    incarnation: Incarnation,
+    mailbox: Arc<Mutex<Mailbox>>,
+    thread: Mutex<Thread>,
+}
+
+impl std::fmt::Debug for Replication {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Replication").finish_non_exhaustive()
+    }
+}
+
+impl Replication {
+    /// Starts nothing yet.
+    pub fn new(setup: ReplicationSetup) -> Self {
+        let (shared, incarnation) = (setup.ports.shared.clone(), setup.incarnation);
+        let thread = Mutex::new(Thread { setup: Some(setup), ..Thread::default() });
+        Self { shared, incarnation, mailbox: Arc::default(), thread }
+    }
+
+    /// How the journal wakes the thread.
+    pub fn waker(&self) -> Wake {
+        let shared = self.shared.clone();
+        Box::new(move || shared.wake_thread())
+    }
+
+    /// Sets the thread's own port to the journal. Call this before the first update.
+    pub fn set_journal(&self, port: JournalPort) {
+        lock(&self.thread).journal = Some(port);
+    }
+
+    /// The incarnation under which this process would become the first primary.
+    pub fn first_incarnation(&self) -> Incarnation {
+        self.incarnation
+    }
+
+    /// Passes on what the control plane knows, and starts the thread when it is first needed.
+    pub fn update(&self, update: ClusterUpdate) {
+        let mut thread = lock(&self.thread);
+        let is_needed =
+            |setup: &mut ReplicationSetup| update.map.is_some() || setup.ports.starts_held;
+        if let Some(setup) = thread.setup.take_if(is_needed) {
+            let (journal, mailbox) = (thread.journal.take(), self.mailbox.clone());
+            let run = move || {
+                if let Err(error) = Service::new(setup, journal, mailbox).and_then(Service::run) {
+                    tracing::error!(%error, "replication has failed; restart this node");
+                }
+            };
+            match std::thread::Builder::new().name("replication".into()).spawn(run) {
+                Ok(running) => thread.running = Some(running),
+                Err(error) => {
+                    tracing::error!(%error, "cannot start replication; restart this node")
+                }
+            }
+        }
+        if thread.running.is_some() {
+            lock(&self.mailbox).update = Some(update);
+            self.shared.wake_thread();
+        }
+    }
+
+    /// Takes a replication link. It is closed unless the cache is replicated.
+    pub fn accept(&self, link: IncomingLink) {
+        let mut mailbox = lock(&self.mailbox);
+        if mailbox.status.is_some() && mailbox.links.len() < WAITING_LINKS {
+            mailbox.links.push(link);
+            self.shared.wake_thread();
+        }
+    }
+
+    /// `None` while the cache is not replicated.
+    pub fn status(&self) -> Option<ReplicationStatus> {
+        lock(&self.mailbox).status.clone()
+    }
+
+    /// The shards have ended. Waits until a primary has handed over, for a few seconds at most.
+    pub fn close(&self) {
+        let running = {
+            let mut thread = lock(&self.thread);
+            thread.setup = None;
+            thread.running.take()
+        };
+        lock(&self.mailbox).is_closing = true;
+        self.shared.wake_thread();
+        if running.is_some_and(|running| running.join().is_err()) {
+            tracing::error!("the replication thread has failed");
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! One replication link to each other node. The node with the lower number dials.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+
+use shards::link::{LinkKind, MemberId, Preface};
+use shards::replication::Message;
+use shards::time::Nanos;
+
+use super::frames::{Hello, Inbox, Outbox, Received};
+use super::lease_clock;
+use crate::driver::epoll::Epoll;
+use crate::driver::{ConnKey, Driver, Event, Payload, Tls, Wait, Waker};
+use crate::peer::{IncomingLink, PeerDirectory};
+
+const PREFACE: Preface = Preface { kind: LinkKind::REPLICATION, version: 1 };
+/// A link that has brought nothing for this long is closed. Nodes send a status four times a second.
+const SILENCE_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
+const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
+/// How long a node with another password is not dialled. It is reported for three times as long.
+const REJECTION_INTERVAL: Nanos = Nanos::SECOND;
+/// Links that may be in their handshake at once, beyond one for each member.
+const MAX_PENDING_LINKS: usize = 64;
+
+/// What the links tell the protocol.
+pub(super) enum LinkEvent {
+    Message(MemberId, Message),
+    /// The link to this node is new or has broken.
+    Reset(MemberId),
+}
+
+#[derive(Default)]
+struct Link {
+    /// The node that was dialled, or that has shown its certificate.
+    peer: Option<MemberId>,
+    is_secured: bool,
+    /// The peer's hello, once it has been accepted.
+    hello: Option<Hello>,
+    heard: Nanos,
+    inbox: Inbox,
+    outbox: Outbox,
+    is_sending: bool,
+    buffer: Vec<u8>,
+}
+
+pub(super) struct Links {
+    driver: Tls<Epoll>,
+    events: Vec<Event>,
+    links: HashMap<ConnKey, Link>,
+    established: BTreeMap<MemberId, ConnKey>,
+    next_dial: BTreeMap<MemberId, Nanos>,
+    /// When a node last showed another password.
+    rejected: BTreeMap<MemberId, Nanos>,
+    /// This node's hello; `None` while the cache is not replicated.
+    hello: Option<Hello>,
+    pub(super) news: Vec<LinkEvent>,
+}
+
+impl Links {
+    pub(super) fn new() -> io::Result<Self> {
+        Ok(Self {
+            driver: Tls::new(Epoll::new()?, Default::default()),
+            events: Vec::new(),
+            links: HashMap::new(),
+            established: BTreeMap::new(),
+            next_dial: BTreeMap::new(),
+            rejected: BTreeMap::new(),
+            hello: None,
+            news: Vec::new(),
+        })
+    }
+
+    pub(super) fn waker(&self) -> Waker {
+        self.driver.waker()
+    }
+
+    /// Sets what this node says about itself. Another map closes all links.
+    pub(super) fn set_hello(&mut self, hello: Option<Hello>) {
+        if hello == self.hello {
+            return;
+        }
+        if hello.as_ref().map(|it| it.map_id) != self.hello.as_ref().map(|it| it.map_id) {
+            self.close_where(|_| true);
+        }
+        for link in self.links.values_mut().filter(|link| link.is_secured) {
+            hello.iter().for_each(|hello| link.outbox.add_hello(hello));
+        }
+        self.hello = hello;
+    }
+
+    /// The hellos of the nodes that are connected.
+    pub(super) fn peers(&self) -> impl Iterator<Item = (MemberId, &Hello)> {
+        let hello = |key| self.links.get(key)?.hello.as_ref();
+        self.established.iter().filter_map(move |(node, key)| Some((*node, hello(key)?)))
+    }
+
+    /// The nodes that are not linked because their Redis password differs.
+    pub(super) fn rejected(&self, now: Nanos) -> impl Iterator<Item = MemberId> {
+        let recent = self
+            .rejected
+            .iter()
+            .filter(move |(_, at)| now.since(**at).0 < 3 * REJECTION_INTERVAL.0);
+        recent.map(|(node, _)| *node)
+    }
+
+    pub(super) fn accept(&mut self, directory: &PeerDirectory, link: IncomingLink, now: Nanos) {
+        let has_room = self.links.len() < directory.members.len() + MAX_PENDING_LINKS;
+        if link.preface == PREFACE
+            && has_room
+            && let Ok(key) = directory.accept(&mut self.driver, link.socket)
+        {
+            self.links.insert(key, Link { heard: now, ..Link::default() });
+        }
+    }
+
+    /// Dials missing links, and closes those that are silent or lead to former members.
+    pub(super) fn maintain(&mut self, directory: &PeerDirectory, now: Nanos) {
+        self.close_where(|link| {
+            let is_former = link.peer.is_some_and(|peer| !directory.members.contains_key(&peer));
+            is_former || now.since(link.heard) > SILENCE_TIMEOUT || link.outbox.is_overfull()
+        });
+        let higher = directory.members.keys().filter(|node| **node > directory.me);
+        for &node in higher.filter(|_| self.hello.is_some()) {
+            let is_due = self.next_dial.get(&node).is_none_or(|at| now >= *at);
+            if !is_due || self.links.values().any(|link| link.peer == Some(node)) {
+                continue;
+            }
+            self.next_dial.insert(node, now.after(REDIAL_INTERVAL));
+            if let Ok(key) = directory.dial(&mut self.driver, node, PREFACE) {
+                self.links.insert(key, Link { peer: Some(node), heard: now, ..Link::default() });
+            }
+        }
+    }
+
+    fn close_where(&mut self, is_doomed: impl Fn(&Link) -> bool) {
+        let doomed = self.links.iter().filter(|(_, link)| is_doomed(link)).map(|(key, _)| *key);
+        doomed.collect::<Vec<_>>().into_iter().for_each(|key| self.close(key));
+    }
+
+    fn close(&mut self, key: ConnKey) {
+        let Some(link) = self.links.remove(&key) else { return };
+        self.driver.close(key);
+        if let Some(peer) = link.peer.filter(|peer| self.established.get(peer) == Some(&key)) {
+            self.established.remove(&peer);
+            self.news.push(LinkEvent::Reset(peer));
+        }
+    }
+
+    pub(super) fn send(&mut self, to: MemberId, message: Message) {
+        if let Some(link) = self.established.get(&to).and_then(|key| self.links.get_mut(key)) {
+            link.outbox.add(message);
+        }
+    }
+
+    /// Hands queued frames to the kernel.
+    pub(super) fn flush(&mut self) {
+        for (key, link) in &mut self.links {
+            while !link.is_sending && !link.outbox.is_empty() {
+                let mut bytes = std::mem::take(&mut link.buffer);
+                bytes.clear();
+                link.outbox.fill(&mut bytes);
+                match self.driver.send(*key, Payload::new(bytes, Vec::new())) {
+                    Some(payload) => link.buffer = payload.into_buffer(),
+                    None => link.is_sending = true,
+                }
+            }
+        }
+    }
+
+    /// Waits for the network or a wake-up, and adds to [`Links::news`].
+    pub(super) fn turn(&mut self, wait: Wait, directory: &PeerDirectory) -> io::Result<()> {
+        let mut events = std::mem::take(&mut self.events);
+        self.driver.turn(wait, &mut events)?;
+        let now = lease_clock();
+        for event in events.drain(..) {
+            if let Some(key) = event.conn()
+                && self.handle(key, event, directory, now).is_none()
+            {
+                self.close(key);
+            }
+        }
+        self.events = events;
+        Ok(())
+    }
+
+    /// `None` closes the link.
+    fn handle(
+        &mut self,
+        key: ConnKey,
+        event: Event,
+        directory: &PeerDirectory,
+        now: Nanos,
+    ) -> Option<()> {
+        let link = self.links.get_mut(&key)?;
+        link.heard = if matches!(event, Event::Sent(..)) { link.heard } else { now };
+        match event {
+            Event::Connected(_) => {
+                link.peer = Some(directory.authenticate(&self.driver, key)?);
+                link.is_secured = true;
+                link.outbox.add_hello(self.hello.as_ref()?);
+                self.flush();
+            }
+            Event::Sent(_, payload) => {
+                (link.is_sending, link.buffer) = (false, payload.into_buffer())
+            }
+            Event::Received(_, buffer) if link.is_secured => {
+                let peer = link.peer?;
+                let received = link.inbox.receive(self.driver.bytes(buffer));
+                let warn =
+                    |error: &_| tracing::warn!(node = peer, %error, "closed a replication link");
+                for received in received.inspect_err(warn).ok()? {
+                    match received {
+                        Received::Hello(hello) => self.greet(key, peer, hello, now)?,
+                        Received::Message(_) if self.established.get(&peer) != Some(&key) => {
+                            return None;
+                        }
+                        Received::Message(message) => {
+                            self.news.push(LinkEvent::Message(peer, message))
+                        }
+                    }
+                }
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Establishes a link at its first hello. It replaces an older link to the same node.
+    fn greet(&mut self, key: ConnKey, peer: MemberId, hello: Hello, now: Nanos) -> Option<()> {
+        let own = self.hello.as_ref().filter(|own| own.map_id == hello.map_id)?;
+        if self.established.get(&peer) != Some(&key) {
+            if !own.has_same_password(&hello) {
+                self.rejected.insert(peer, now);
+                self.next_dial.insert(peer, now.after(REJECTION_INTERVAL));
+                return None;
+            }
+            self.rejected.remove(&peer);
+            if let Some(old) = self.established.insert(peer, key) {
+                self.close(old);
+            }
+            self.news.push(LinkEvent::Reset(peer));
+        }
+        self.links.get_mut(&key)?.hello = Some(hello);
+        Some(())
+    }
+}

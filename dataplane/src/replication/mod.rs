@@ -1,0 +1,34 @@
+//! The replication thread: it hosts the protocol of `shards::replication` on a running node.
+//!
+//! The thread starts when the cache is first replicated. Until then shards only check an empty ring.
+//!
+//! ```text
+//! shards --port--> stores --> service: Replicator <--> links --> other nodes
+//!        <--------        \-> disk --> checkpoint, journal      \-> Raft (proposals)
+//! ```
+
+#![forbid(unsafe_code)]
+
+mod backup;
+mod disk;
+mod frames;
+mod handle;
+mod links;
+pub(crate) mod port;
+mod report;
+mod service;
+mod session;
+mod stores;
+
+pub use disk::{CHECKPOINT_FILE, read_checkpoint};
+pub use handle::{ClusterUpdate, Replication, ReplicationSetup, ReplicationStatus};
+pub use port::{ReplicationPort, ThreadPorts};
+
+use rustix::time::{ClockId, clock_gettime};
+use shards::time::Nanos;
+
+/// The clock of leases. Unlike the monotonic clock it runs while the machine is suspended.
+pub(crate) fn lease_clock() -> Nanos {
+    let time = clock_gettime(ClockId::Boottime);
+    Nanos(time.tv_sec as u64 * Nanos::SECOND.0 + time.tv_nsec as u64)
+}

@@ -1,0 +1,191 @@
+//! The rings and atomics between the shards and the replication thread.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
+use std::sync::{Arc, OnceLock};
+
+use shards::journal::{Batches, Position};
+use shards::link::MemberId;
+use shards::replica_map::Epoch;
+use shards::replication::{ConfirmedPositions, ResyncChunk, Topology};
+
+use crate::driver::Waker;
+use crate::mesh::ring::{Receiver, Sender, ring};
+
+/// Commands that may wait for one shard, and parcels that may wait for the thread.
+const RING_SLOTS: usize = 64;
+
+/// Who changes a shard's store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// The cache is not replicated.
+    Standalone,
+    /// Clients do. Batches go to the replication thread, and replies wait at the gate.
+    Primary,
+    /// As `Primary`, but clients are gone and the shard finishes what they had begun.
+    Fencing,
+    /// Only the replication thread does.
+    Replica,
+}
+
+/// Where Redis clients are served.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Route {
+    /// On this node.
+    Local,
+    /// On the primary of this epoch.
+    Remote(MemberId, Epoch),
+    /// Nowhere yet: new clients wait.
+    Wait,
+}
+
+/// The state that a shard must take. The thread repeats it, to see that the shard is alive.
+#[derive(Clone, Debug)]
+pub(crate) struct Directive {
+    pub(crate) generation: u64,
+    pub(crate) mode: Mode,
+    pub(crate) route: Route,
+    /// The node's last batch. Earlier commands hold all of it that concerns a replica's shard.
+    pub(crate) end: Position,
+    pub(crate) topology: Option<Arc<Topology>>,
+}
+
+/// From the thread to a shard.
+#[derive(Debug)]
+pub(crate) enum Command {
+    Direct(Directive),
+    /// The shard's part of some batches of the primary.
+    Apply(Batches),
+    /// Begin a walk through the store with this id, or stop it.
+    Walk(Option<u64>),
+}
+
+/// From a shard to the thread: batches, or one chunk of a walk.
+#[derive(Debug, Default)]
+pub(crate) struct Parcel {
+    /// The batches, each as its length and records.
+    pub(crate) bytes: Vec<u8>,
+    /// The position of each batch, and where it ends in `bytes`.
+    pub(crate) marks: Vec<(Position, usize)>,
+    /// A chunk, with the node's last batch when it was taken.
+    pub(crate) chunk: Option<(Position, ResyncChunk)>,
+}
+
+/// What one shard and the thread tell each other outside the rings.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(crate) struct ShardFlags {
+    /// The last directive that the shard has read.
+    pub(crate) seen: AtomicU64,
+    /// The last directive whose mode it has reached.
+    pub(crate) settled: AtomicU64,
+    /// Its keys at that time.
+    pub(crate) keys: AtomicU64,
+    /// Chunks that it may still send.
+    pub(crate) chunk_credit: AtomicU32,
+    /// Whether it sleeps with replies at the gate.
+    pub(crate) awaits_gate: AtomicBool,
+    /// Whether it could not apply a batch.
+    pub(crate) has_failed: AtomicBool,
+    pub(crate) has_ended: AtomicBool,
+}
+
+/// What all shards share with the thread.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    /// Replies may leave before this time on the lease clock.
+    pub(crate) lease_until: AtomicU64,
+    /// Replies may leave that were made when the node's last batch was before this position.
+    pub(crate) confirmed_before: AtomicU64,
+    /// Whether clients that write must wait for the replicas.
+    pub(crate) is_behind: AtomicBool,
+    pub(crate) confirmed_by_replicas: Arc<ConfirmedPositions>,
+    /// Numbers the batches of a node without a journal.
+    pub(crate) last_batch: AtomicU64,
+    pub(crate) shards: Box<[ShardFlags]>,
+    pub(super) thread_sleeps: AtomicBool,
+    pub(super) thread: OnceLock<Waker>,
+}
+
+impl Shared {
+    /// Wakes the thread if it sleeps. Call this after the news is in its ring or flag.
+    pub(crate) fn notify_thread(&self) {
+        // Either the thread sees the news before it sleeps, or this sees that it sleeps.
+        fence(Ordering::SeqCst);
+        if self.thread_sleeps.load(Ordering::Relaxed)
+            && self.thread_sleeps.swap(false, Ordering::Relaxed)
+        {
+            self.wake_thread();
+        }
+    }
+
+    pub(super) fn wake_thread(&self) {
+        self.thread.get().into_iter().for_each(Waker::wake);
+    }
+}
+
+/// One shard's end.
+pub struct ReplicationPort {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) shard: usize,
+    /// Whether the shard must wait for its first directive before it serves or changes keys.
+    pub(crate) starts_held: bool,
+    pub(crate) commands: Receiver<Command>,
+    pub(crate) parcels: Sender<Parcel>,
+    pub(crate) empty_parcels: Receiver<Parcel>,
+}
+
+impl ReplicationPort {
+    pub(crate) fn flags(&self) -> &ShardFlags {
+        &self.shared.shards[self.shard]
+    }
+}
+
+impl Drop for ReplicationPort {
+    fn drop(&mut self) {
+        self.flags().has_ended.store(true, Ordering::Release);
+        self.shared.notify_thread();
+    }
+}
+
+/// The thread's end towards one shard.
+pub(super) struct ShardRings {
+    pub(super) commands: Sender<Command>,
+    pub(super) parcels: Receiver<Parcel>,
+    pub(super) empty_parcels: Sender<Parcel>,
+}
+
+/// The thread's end towards all shards.
+pub struct ThreadPorts {
+    pub(super) shared: Arc<Shared>,
+    pub(super) rings: Vec<ShardRings>,
+    pub(super) starts_held: bool,
+}
+
+impl ThreadPorts {
+    /// Both ends. With `starts_held` the node may be part of a replica set, so Redis clients wait
+    /// until the control plane has said whether it is.
+    pub fn new(shards: usize, starts_held: bool) -> (Self, Vec<ReplicationPort>) {
+        let shared = Arc::new(Shared {
+            lease_until: AtomicU64::new(0),
+            confirmed_before: AtomicU64::new(0),
+            is_behind: AtomicBool::new(false),
+            confirmed_by_replicas: Arc::default(),
+            last_batch: AtomicU64::new(0),
+            shards: (0..shards).map(|_| ShardFlags::default()).collect(),
+            thread_sleeps: AtomicBool::new(false),
+            thread: OnceLock::new(),
+        });
+        let ends = |shard| {
+            let (to_shard, commands) = ring(RING_SLOTS);
+            let (parcels, from_shard) = ring(RING_SLOTS);
+            let (back, empty_parcels) = ring(RING_SLOTS);
+            let shared = shared.clone();
+            (
+                ShardRings { commands: to_shard, parcels: from_shard, empty_parcels: back },
+                ReplicationPort { shared, shard, starts_held, commands, parcels, empty_parcels },
+            )
+        };
+        let (rings, ports) = (0..shards).map(ends).unzip();
+        (Self { shared, rings, starts_held }, ports)
+    }
+}

@@ -1,0 +1,79 @@
+//! What the replication thread tells commands, `status` and the log.
+
+use shards::replication::{Endpoint, ReplicaInfo, Role, Topology};
+use shards::time::Nanos;
+
+use super::handle::ReplicationStatus;
+use super::links::Links;
+use super::session::{Resources, Session};
+
+/// The replica set for ROLE, INFO and SENTINEL. A replica without a link has no known address.
+pub(super) fn topology(session: &Session, links: &Links, own: &Endpoint) -> Option<Topology> {
+    let replica = |state: shards::replication::ReplicaState| {
+        let (_, hello) = links.peers().find(|(node, _)| *node == state.node)?;
+        Some(ReplicaInfo { endpoint: hello.endpoint.clone(), state })
+    };
+    Some(Topology {
+        primary: own.clone(),
+        progress: session.replicator.progress(),
+        acknowledge: session.cluster.map.as_ref()?.spec.acknowledge,
+        replicas: session.replicator.replicas().filter_map(replica).collect(),
+        sentinels: links.peers().map(|(_, hello)| hello.endpoint.clone()).collect(),
+    })
+}
+
+pub(super) fn status(session: &Session, node: &mut Resources, now: Nanos) -> ReplicationStatus {
+    let progress = session.replicator.progress();
+    let mut problems: Vec<String> = node.disk.fault().into_iter().map(str::to_owned).collect();
+    problems.extend(session.fault.iter().map(|(reason, _)| reason.clone()));
+    if node.stores.is_stalled(now) {
+        problems.push("a shard does not respond".into());
+    }
+    if let Some(skew) = progress.clock_skew_ms {
+        let direction = if skew > 0 { "ahead of" } else { "behind" };
+        let seconds = (skew.unsigned_abs() + 500) / 1_000;
+        problems.push(format!("its clock is {seconds} s {direction} the majority's"));
+    }
+    let rejected = node.links.rejected(now);
+    problems.extend(
+        rejected.map(|peer| format!("its Redis password differs from that of node {peer}")),
+    );
+    let set = session.cluster.map.as_ref().and_then(|map| map.sets.first());
+    ReplicationStatus {
+        progress,
+        primary: session.replicator.serving_primary().map(|(node, _)| node),
+        in_sync: set.map_or(0, |set| set.in_sync.len()),
+        problems,
+        saved_keys: session.saved_keys.clone(),
+    }
+}
+
+pub(super) fn log_changes(before: Option<&ReplicationStatus>, now: &ReplicationStatus) {
+    let (old, new) = (before.map(|status| status.progress), now.progress);
+    let epoch = new.epoch;
+    if before.map(|status| status.primary) != Some(now.primary) {
+        match now.primary {
+            Some(_) if new.role == Role::Primary => {
+                tracing::info!(epoch, "this node is the cache's primary")
+            }
+            Some(node) => tracing::info!(epoch, "node {node} is the cache's primary"),
+            None if before.is_some() => {
+                tracing::warn!(epoch, "the cache has no primary; Redis clients wait")
+            }
+            None => {}
+        }
+    }
+    if new.resync_percent.is_some() && old.is_none_or(|old| old.resync_percent.is_none()) {
+        tracing::info!(epoch, "a full resync of this replica has begun");
+    }
+    if new.role == Role::Replica && old.is_some_and(|old| old.is_in_sync != new.is_in_sync) {
+        match new.is_in_sync {
+            true => tracing::info!(epoch, "this replica is in sync"),
+            false => tracing::info!(epoch, "this replica is no longer in sync"),
+        }
+    }
+    let is_new = |problem: &&String| before.is_none_or(|status| !status.problems.contains(problem));
+    for problem in now.problems.iter().filter(is_new) {
+        tracing::warn!("this node has a replication problem: {problem}");
+    }
+}

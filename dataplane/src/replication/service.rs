@@ -1,0 +1,312 @@
+//! The replication thread's loop.
+
+use std::io;
+use std::sync::atomic::{Ordering, fence};
+use std::sync::{Arc, Mutex};
+
+use shards::persistence::Durability;
+use shards::replica_map::Incarnation;
+use shards::replication::{
+    ClusterView, Endpoint, FailureDomain, Health, LocalState, Replicator, StoreMode,
+};
+use shards::settings::Settings;
+use shards::time::{Nanos, Now};
+
+use super::disk::{Disk, read_checkpoint};
+use super::frames::Hello;
+use super::handle::{ClusterUpdate, Mailbox, ReplicationSetup, lock};
+use super::lease_clock;
+use super::links::{LinkEvent, Links};
+use super::port::{Mode, Route};
+use super::report;
+use super::session::{GATHER_TIME, Resources, Session};
+use super::stores::Stores;
+use crate::driver::{Wait, clock};
+use crate::peer::PeerDirectory;
+use crate::publish::{Publisher, Subscriber};
+use crate::shard::{Owner, RunState, ShardHandle};
+use crate::short_slices;
+use crate::storage::port::JournalPort;
+
+/// The longest sleep while the cache is replicated, and the interval of the housekeeping.
+const TICK: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
+/// How long a primary that shuts down lets its clients finish before it hands over.
+const DRAIN_TIME: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
+/// How long a node that shuts down waits for its successor, or for its removal from the in-sync set.
+const LEAVE_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
+
+pub(super) struct Service {
+    node: Resources,
+    session: Option<Session>,
+    mailbox: Arc<Mutex<Mailbox>>,
+    shards: Arc<[Arc<ShardHandle>]>,
+    settings: (Publisher<Settings>, Subscriber<Settings>),
+    directory: Subscriber<PeerDirectory>,
+    /// The hash seed of the stores, and the incarnation that a session begins with.
+    identity: (u64, Incarnation),
+    announced_host: Option<String>,
+    hello: Hello,
+    domain: FailureDomain,
+    next_housekeeping: Nanos,
+    /// Whether the control plane has said anything yet.
+    is_informed: bool,
+    leaving_since: Option<Nanos>,
+}
+
+fn now() -> Now {
+    Now { mono: lease_clock(), ..clock::now() }
+}
+
+impl Service {
+    pub(super) fn new(
+        setup: ReplicationSetup,
+        journal: Option<JournalPort>,
+        mailbox: Arc<Mutex<Mailbox>>,
+    ) -> io::Result<Self> {
+        let (ports, (shards, wakers)) = (setup.ports, setup.shards);
+        let links = Links::new()?;
+        let _ = ports.shared.thread.set(links.waker()); // only this thread sets it
+        let disk = Disk::start(setup.data_dir.clone(), journal, ports.shared.clone())?;
+        let stores =
+            Stores::new(ports.shared, ports.rings, wakers, ports.starts_held, lease_clock());
+        let endpoint = Endpoint { host: String::new(), port: setup.announced_port };
+        Ok(Self {
+            node: Resources { stores, disk, links, data_dir: setup.data_dir },
+            session: None,
+            mailbox,
+            shards,
+            settings: (setup.settings.clone(), setup.settings.subscribe()),
+            directory: setup.directory.subscribe(),
+            identity: (setup.seed, setup.incarnation),
+            announced_host: setup.announced_host,
+            hello: Hello { endpoint, ..Hello::default() },
+            domain: FailureDomain::default(),
+            next_housekeeping: Nanos(0),
+            is_informed: false,
+            leaving_since: None,
+        })
+    }
+
+    pub(super) fn run(mut self) -> io::Result<()> {
+        short_slices::request();
+        loop {
+            let is_closing = self.read_mailbox();
+            let wait = self.turn();
+            if is_closing && self.may_end() {
+                self.node.links.flush();
+                self.node.disk.close();
+                return Ok(());
+            }
+            let shared = self.node.stores.shared.clone();
+            shared.thread_sleeps.store(true, Ordering::Relaxed);
+            fence(Ordering::SeqCst);
+            let wait = if self.node.stores.has_parcels() { Wait::Poll } else { wait };
+            self.node.links.turn(wait, self.directory.get())?;
+            shared.thread_sleeps.store(false, Ordering::Relaxed);
+        }
+    }
+
+    fn may_end(&self) -> bool {
+        let is_late =
+            self.leaving_since.is_none_or(|since| lease_clock().since(since) > LEAVE_TIMEOUT);
+        let is_forced = self.shards[0].run_state() == RunState::Stop;
+        is_late || is_forced || self.session.as_ref().is_none_or(|it| it.replicator.can_leave())
+    }
+
+    /// Returns whether the node is closing.
+    fn read_mailbox(&mut self) -> bool {
+        self.directory.refresh();
+        self.settings.1.refresh();
+        let (update, links, is_closing) = {
+            let mut mailbox = lock(&self.mailbox);
+            (mailbox.update.take(), std::mem::take(&mut mailbox.links), mailbox.is_closing)
+        };
+        if let Some(update) = update {
+            self.follow(update);
+        }
+        for link in links {
+            self.node.links.accept(self.directory.get(), link, lease_clock());
+        }
+        is_closing
+    }
+
+    /// Begins, continues or ends the session, as the replica map says.
+    fn follow(&mut self, update: ClusterUpdate) {
+        let map_id = update.map.as_ref().map(|map| map.id);
+        let is_first = !std::mem::replace(&mut self.is_informed, true);
+        let ended = self.session.take_if(|session| Some(session.checkpoint.map_id) != map_id);
+        if let Some(mut session) = ended {
+            tracing::info!(
+                "the cache is no longer replicated; this node keeps its copy of the keys"
+            );
+            session.flush(&mut self.node);
+            self.node.stores.walk(None);
+            self.node.stores.next_batch = None;
+            self.node.links.set_hello(None);
+            self.node.disk.save(None);
+        } else if is_first && map_id.is_none() {
+            self.node.disk.save(None);
+        }
+        self.next_housekeeping = Nanos(0);
+        let Some((map, set)) = update.map.as_ref().and_then(|map| Some((map, map.sets.first()?)))
+        else {
+            return;
+        };
+        let (nodes, has_leader) = (update.nodes.clone(), update.has_leader);
+        let view = ClusterView { spec: map.spec, set: set.clone(), nodes, has_leader };
+        if let Some(session) = &mut self.session {
+            session.replicator.set_view(view, lease_clock());
+            session.cluster = update;
+            return;
+        }
+        let mut stored = read_checkpoint(&self.node.data_dir).filter(|it| it.map_id == map.id);
+        if let Some(stored) = &mut stored {
+            stored.recover(self.node.disk.end());
+            stored.copy.take_if(|_| !self.node.disk.has_journal());
+        }
+        let history = stored.as_ref().and_then(|stored| Some(stored.copy.clone()?.1));
+        let ((seed, incarnation), settings) = (self.identity, self.settings.1.get());
+        let store = (seed, settings.databases);
+        let replicator =
+            Replicator::new((update.me, incarnation), store, history, view, lease_clock());
+        (self.hello.map_id, self.hello.first_password) = (map.id, settings.requirepass.clone());
+        let (map_id, is_known) = (map.id, stored.is_some());
+        let session = self.session.insert(Session::new(
+            replicator,
+            update,
+            (&self.node.data_dir, map_id),
+            stored,
+        ));
+        if is_known {
+            // The old file may name epochs whose batches the journal has lost.
+            session.save_checkpoint(&mut self.node);
+        }
+    }
+
+    /// Does all that is due, and says how long the thread may sleep.
+    fn turn(&mut self) -> Wait {
+        let now = now();
+        if self.shards[0].run_state() != RunState::Run {
+            self.leaving_since.get_or_insert(now.mono);
+        }
+        let wait = match self.session.take() {
+            Some(mut session) => {
+                let wait = self.replicate(&mut session, now);
+                self.session = Some(session);
+                wait
+            }
+            None => self.stand_alone(now.mono),
+        };
+        if now.mono >= self.next_housekeeping {
+            self.next_housekeeping = now.mono.after(TICK);
+            self.keep_house(now.mono);
+        }
+        self.node.stores.send_commands(now.mono);
+        self.node.links.flush();
+        match wait {
+            _ if !self.node.links.news.is_empty() => Wait::Poll,
+            wait if self.node.stores.is_congested() => wait.at_most(Nanos::MILLISECOND.0),
+            wait => wait,
+        }
+    }
+
+    /// Gives the keys back to this node's clients.
+    fn stand_alone(&mut self, now: Nanos) -> Wait {
+        let stores = &mut self.node.stores;
+        self.node.links.news.clear();
+        stores.collect();
+        let is_ready = stores.mode() == Mode::Standalone && stores.is_settled();
+        let route =
+            if is_ready || stores.route() == Route::Local { Route::Local } else { Route::Wait };
+        if self.is_informed && stores.needs_directive(Mode::Standalone, route, now) {
+            stores.direct((Mode::Standalone, route), None, self.node.disk.end(), now);
+        }
+        if route == Route::Local { Wait::Forever } else { Wait::AtMost(TICK.0) }
+    }
+
+    fn replicate(&mut self, session: &mut Session, now: Now) -> Wait {
+        let is_stalled = self.node.stores.is_stalled(now.mono);
+        session.collect(&mut self.node, now.mono);
+        for event in std::mem::take(&mut self.node.links.news) {
+            match event {
+                LinkEvent::Message(from, message) => session.replicator.receive(from, message, now),
+                LinkEvent::Reset(peer) => session.replicator.link_reset(peer),
+            }
+        }
+        session.act(&mut self.node, is_stalled, now);
+        let always = self.settings.1.get().durability == Durability::Always;
+        let written = self.node.disk.written();
+        let local = session.local_state(&mut self.node, always, now.mono);
+        let local =
+            LocalState { health: self.health(session, now.mono), domain: self.domain, ..local };
+        session.replicator.tick(local, now);
+        session.act(&mut self.node, is_stalled, now);
+        self.node.links.flush();
+        if session.gathered.is_some_and(|(_, since)| always || now.mono.since(since) >= GATHER_TIME)
+        {
+            session.flush(&mut self.node);
+        }
+        self.direct_shards(session, now.mono);
+
+        let awaits_disk = always && local.mode == Some(StoreMode::Replica);
+        match session.gathered {
+            _ if awaits_disk && !self.node.disk.may_sleep_after(written) => Wait::Poll,
+            Some(_) => Wait::AtMost(GATHER_TIME.0),
+            None if local.is_congested || local.mode.is_none() || self.leaving_since.is_some() => {
+                Wait::AtMost(2 * Nanos::MILLISECOND.0)
+            }
+            None => Wait::AtMost(TICK.0),
+        }
+    }
+
+    fn health(&self, session: &Session, now: Nanos) -> Health {
+        let has_clients = self.node.stores.route() == Route::Local
+            && !self.shards[0].clients(Owner::Resp).is_empty();
+        match self.leaving_since {
+            Some(since) if !has_clients || now.since(since) >= DRAIN_TIME => Health::Leaving,
+            _ if session.fault.is_some() || self.node.disk.fault().is_some() => Health::Faulted,
+            _ => Health::Good,
+        }
+    }
+
+    fn direct_shards(&mut self, session: &mut Session, now: Nanos) {
+        let mode = session.next_mode(&mut self.node);
+        let route = match session.replicator.serving_primary() {
+            Some((node, epoch)) if node != session.cluster.me => Route::Remote(node, epoch),
+            Some(_) if mode == Mode::Primary => Route::Local,
+            _ => Route::Wait,
+        };
+        if self.node.stores.needs_directive(mode, route, now) {
+            let topology = report::topology(session, &self.node.links, &self.hello.endpoint);
+            let topology = topology.filter(|_| mode == Mode::Primary).map(Arc::new);
+            self.node.stores.direct((mode, route), topology, self.node.disk.end(), now);
+        }
+    }
+
+    /// Follows settings and members, and reports the status.
+    fn keep_house(&mut self, now: Nanos) {
+        let directory = self.directory.get();
+        self.node.links.maintain(directory, now);
+        let status =
+            self.session.as_ref().map(|session| report::status(session, &mut self.node, now));
+        let before = std::mem::replace(&mut lock(&self.mailbox).status, status.clone());
+        let Some(status) = status else { return };
+        report::log_changes(before.as_ref(), &status);
+
+        let settings = self.settings.1.get();
+        let host = directory.members.get(&directory.me).map_or("", |member| &member.host);
+        self.domain = FailureDomain::new(&settings.availability_zone, host);
+        self.hello.endpoint.host = self.announced_host.as_deref().unwrap_or(host).to_owned();
+        self.hello.password.clone_from(&settings.requirepass);
+        self.node.links.set_hello(Some(self.hello.clone()));
+        let primary = self.node.links.peers().find(|(node, _)| Some(*node) == status.primary);
+        if let Some((_, hello)) =
+            primary.filter(|(_, hello)| hello.password != settings.requirepass)
+        {
+            let adopt = |old: &Settings| {
+                Ok::<_, ()>(Settings { requirepass: hello.password.clone(), ..old.clone() })
+            };
+            let _ = self.settings.0.update(adopt); // tried again at the next tick
+        }
+    }
+}

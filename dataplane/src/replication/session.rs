@@ -1,0 +1,285 @@
+//! One replica map's lifetime on this node: carries out the replicator's actions on stores and disk.
+
+use std::path::{Path, PathBuf};
+
+use shards::journal::{Position, split_records};
+use shards::replica_map::{Proposal, ReplicaSet};
+use shards::replication::{Action, Anchor, Checkpoint, LocalState, Offset, Replicator, StoreMode};
+use shards::time::{Nanos, Now};
+
+use super::backup::Backup;
+use super::disk::Disk;
+use super::handle::ClusterUpdate;
+use super::links::Links;
+use super::port::Mode;
+use super::stores::{Output, Stores};
+
+/// Batches are gathered up to this size before the shards and the journal get them.
+const GATHER_BYTES: usize = 128 << 10;
+/// How long they are gathered, unless the primary waits for this node's disk.
+pub(super) const GATHER_TIME: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
+/// How long a node rests after it could not apply a batch or save its keys.
+const FAULT_TIME: Nanos = Nanos(10 * Nanos::SECOND.0);
+/// The id of a backup's walk. No full resync has it.
+const BACKUP_WALK: u64 = 0;
+
+/// The parts of the node that outlive a session.
+pub(super) struct Resources {
+    pub(super) stores: Stores,
+    pub(super) disk: Disk,
+    pub(super) links: Links,
+    pub(super) data_dir: PathBuf,
+}
+
+pub(super) struct Session {
+    pub(super) replicator: Replicator,
+    pub(super) cluster: ClusterUpdate,
+    pub(super) checkpoint: Checkpoint,
+    /// Whether the stores may hold keys from before this map, which a full resync would destroy.
+    has_own_keys: bool,
+    backup: Option<Backup>,
+    /// The file with those keys.
+    pub(super) saved_keys: Option<PathBuf>,
+    /// Why the node cannot replicate, and until when.
+    pub(super) fault: Option<(String, Nanos)>,
+    /// Bytes that wait for the next flush, and since when.
+    pub(super) gathered: Option<(usize, Nanos)>,
+    /// The last batch that was confirmed while the node kept up.
+    confirmed: Option<Offset>,
+}
+
+/// Where a node saves the keys that it had before it followed this map.
+fn backup_path(data_dir: &Path, map_id: u64) -> PathBuf {
+    data_dir.join(format!("before-replication-{map_id}.rdb"))
+}
+
+impl Session {
+    /// `stored` is the node's checkpoint, if it belongs to this map.
+    pub(super) fn new(
+        replicator: Replicator,
+        cluster: ClusterUpdate,
+        (data_dir, map_id): (&Path, u64),
+        stored: Option<Checkpoint>,
+    ) -> Self {
+        Self {
+            replicator,
+            cluster,
+            has_own_keys: stored.is_none(),
+            checkpoint: stored.unwrap_or(Checkpoint { map_id, copy: None }),
+            backup: None,
+            saved_keys: Some(backup_path(data_dir, map_id)).filter(|path| path.exists()),
+            fault: None,
+            gathered: None,
+            confirmed: None,
+        }
+    }
+
+    /// Gives the replicator what the shards have produced.
+    pub(super) fn collect(&mut self, node: &mut Resources, now: Nanos) {
+        let (outputs, has_discarded) = node.stores.collect();
+        for output in outputs {
+            match (output, &self.backup) {
+                (Output::Batches(bytes, count), _) => self.replicator.append(bytes, count),
+                (Output::Chunk(chunk), Some(backup)) if chunk.resync == BACKUP_WALK => {
+                    backup.add(chunk)
+                }
+                (Output::Chunk(chunk), _) => self.replicator.add_chunk(chunk),
+            }
+        }
+        if node.stores.take_failure() {
+            self.fail("it cannot apply the primary's changes; its log has the reason".into(), now);
+        } else if has_discarded
+            && node.stores.mode() == Mode::Replica
+            && self.checkpoint.copy.is_some()
+        {
+            tracing::warn!("a command has changed this replica's keys, so it needs a full resync");
+            self.replicator.invalidate();
+        }
+        self.fault.take_if(|(_, until)| now >= *until);
+    }
+
+    fn fail(&mut self, reason: String, now: Nanos) {
+        self.fault = Some((reason, now.after(FAULT_TIME)));
+        self.replicator.invalidate();
+    }
+
+    /// The next mode on the way to the one that the replicator wants.
+    pub(super) fn next_mode(&mut self, node: &mut Resources) -> Mode {
+        let (stores, end) = (&mut node.stores, node.disk.end());
+        let is_drained = stores.is_settled()
+            && stores.next_batch.is_none_or(|next| next == node.disk.end().next());
+        match (self.replicator.wanted_mode(), stores.mode()) {
+            (StoreMode::Primary, Mode::Replica) => {
+                stores.next_batch = self.checkpoint.anchor().map(|_| end.next());
+                Mode::Primary
+            }
+            (StoreMode::Primary, _) => Mode::Primary,
+            (StoreMode::Replica, Mode::Fencing) if is_drained => {
+                stores.next_batch = None;
+                Mode::Replica
+            }
+            (StoreMode::Replica, Mode::Replica) => Mode::Replica,
+            (StoreMode::Replica, _) => Mode::Fencing,
+        }
+    }
+
+    /// The mode that the replicator may rely on.
+    fn reached_mode(&mut self, node: &mut Resources, now: Nanos) -> Option<StoreMode> {
+        match node.stores.mode() {
+            _ if !node.stores.is_settled() => None,
+            Mode::Primary => Some(StoreMode::Primary),
+            Mode::Replica if self.has_own_keys => {
+                self.save_own_keys(node, now);
+                None
+            }
+            Mode::Replica => Some(StoreMode::Replica),
+            Mode::Standalone | Mode::Fencing => None,
+        }
+    }
+
+    /// Takes the next step of the backup that must precede the first full resync.
+    fn save_own_keys(&mut self, node: &mut Resources, now: Nanos) {
+        let saved = match self.backup.take_if(|backup| backup.is_finished()) {
+            Some(backup) => {
+                node.stores.walk(None);
+                backup.finish().map(|path| {
+                    tracing::warn!(file = %path.display(), "saved this node's own keys, which the primary's keys replace");
+                    self.saved_keys = Some(path);
+                })
+            }
+            None if self.backup.is_some() || self.fault.is_some() => return,
+            None if node.stores.keys() == 0 => Ok(()),
+            None => match Backup::start(backup_path(&node.data_dir, self.checkpoint.map_id)) {
+                Ok(backup) => {
+                    self.backup = Some(backup);
+                    return node.stores.walk(Some(BACKUP_WALK));
+                }
+                Err(error) => Err(error.into()),
+            },
+        };
+        match saved {
+            Ok(()) => self.save_checkpoint(node),
+            Err(error) => {
+                let reason = format!("it cannot save the keys that it had before: {error}");
+                self.fault = Some((reason, now.after(FAULT_TIME)));
+            }
+        }
+    }
+
+    pub(super) fn save_checkpoint(&mut self, node: &mut Resources) {
+        self.has_own_keys = false;
+        let mut checkpoint = self.checkpoint.clone();
+        checkpoint.copy.take_if(|_| !node.disk.has_journal());
+        node.disk.save(Some(checkpoint));
+    }
+
+    /// The node's state, apart from its health and failure domain.
+    pub(super) fn local_state(
+        &mut self,
+        node: &mut Resources,
+        always: bool,
+        now: Nanos,
+    ) -> LocalState {
+        let mode = self.reached_mode(node, now);
+        let offset = |position| self.checkpoint.anchor()?.offset_at(position);
+        let is_congested = node.disk.is_congested() || node.stores.is_congested();
+        let durable = offset(node.disk.written());
+        if mode == Some(StoreMode::Replica) && !is_congested {
+            self.confirmed = if always { durable } else { offset(node.disk.end()) };
+        }
+        LocalState {
+            mode,
+            confirmed: self.confirmed,
+            durable,
+            is_congested,
+            ..LocalState::default()
+        }
+    }
+
+    /// Publishes the gate and carries out the actions. A node with a hung shard stays silent.
+    pub(super) fn act(&mut self, node: &mut Resources, is_silent: bool, now: Now) {
+        self.publish_gate(node);
+        let actions = self.replicator.take_actions();
+        let has_anchor = actions.iter().any(|action| matches!(action, Action::Anchor(..)));
+        for action in actions {
+            match action {
+                Action::Send(..) | Action::Propose(_) if is_silent => {}
+                Action::Send(to, message) => node.links.send(to, message),
+                Action::Propose(next) => self.propose(next),
+                Action::Apply(block) => {
+                    block.batches().for_each(|records| self.store(node, records, now.mono))
+                }
+                Action::Load(records) => {
+                    let mut rest = &records[..];
+                    while !rest.is_empty() {
+                        let portion;
+                        (portion, rest) = split_records(rest, GATHER_BYTES);
+                        self.store(node, portion, now.mono);
+                    }
+                }
+                Action::Invalidate => {
+                    (self.checkpoint.copy, self.confirmed, node.stores.next_batch) =
+                        (None, None, None);
+                    self.save_checkpoint(node);
+                }
+                Action::Anchor(offset, history) => {
+                    let position = node.disk.end();
+                    node.stores.next_batch =
+                        (node.stores.mode() == Mode::Primary).then_some(position.next());
+                    self.checkpoint.copy = Some((Anchor { position, offset }, history));
+                    self.save_checkpoint(node);
+                }
+                Action::SaveHistory(history) => {
+                    self.checkpoint.copy = self.checkpoint.anchor().zip(Some(history));
+                    self.save_checkpoint(node);
+                }
+                Action::Walk(id) => node.stores.walk(id),
+            }
+        }
+        if has_anchor {
+            self.publish_gate(node);
+        }
+        if self.replicator.wants_chunks() || self.backup.as_ref().is_some_and(Backup::wants_chunks)
+        {
+            node.stores.grant_chunks();
+        }
+    }
+
+    fn propose(&self, next: ReplicaSet) {
+        (self.cluster.propose)(Proposal { map_id: self.checkpoint.map_id, set: 0, next });
+    }
+
+    /// Journals one batch and queues it for the shards.
+    fn store(&mut self, node: &mut Resources, records: &[u8], now: Nanos) {
+        let position = node.disk.append(records);
+        if let Err(error) = node.stores.apply(position, records) {
+            self.fail(format!("it cannot read the primary's changes: {error}"), now);
+        }
+        let (bytes, _) = self.gathered.get_or_insert((0, now));
+        *bytes += records.len();
+        if *bytes >= GATHER_BYTES {
+            self.flush(node);
+        }
+    }
+
+    /// Passes the gathered batches to the journal and the shards.
+    pub(super) fn flush(&mut self, node: &mut Resources) {
+        self.gathered = None;
+        node.disk.flush();
+        node.stores.flush_batches();
+    }
+
+    fn publish_gate(&self, node: &Resources) {
+        let (gate, anchor) = (self.replicator.gate(), self.checkpoint.anchor());
+        let position = |offset| -> Option<Position> { anchor?.position_of(offset) };
+        let confirmed_before = match gate.confirmed {
+            Some(offset) => position(offset).map_or(0, |position| position.0 + 1),
+            None if gate.lease_until == Nanos(0) => 0,
+            None => u64::MAX,
+        };
+        let in_sync = self.replicator.replicas().filter(|replica| replica.is_in_sync);
+        let confirmed = in_sync.filter_map(|replica| position(replica.confirmed?));
+        node.stores.shared.confirmed_by_replicas.set(confirmed);
+        node.stores.set_gate(gate.lease_until, confirmed_before, gate.is_behind);
+    }
+}

@@ -1,0 +1,36 @@
+//! Clients of a replicated cache: those that other nodes relay, and the end of all at a failover.
+
+#![forbid(unsafe_code)]
+
+use shards::session::Session;
+
+use super::RespServer;
+use super::conn::{Conn, Reason};
+use super::pubsub::number_of;
+use crate::driver::{ConnKey, Driver};
+use crate::relay::{ACCEPTED, RelayedClient};
+use crate::shard::Context;
+
+impl RespServer {
+    /// Serves a relay link as a client. The link's first byte passes the gate like any reply.
+    pub(crate) fn adopt_relayed<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RelayedClient,
+    ) {
+        let RelayedClient { key, id, address } = client;
+        let mut session = Session::new(id, cx.shard.settings.requirepass.is_empty(), cx.now);
+        (session.peer, session.is_relayed, session.connection) = (address, true, number_of(key));
+        let mut conn = Box::new(Conn::new(key, session));
+        conn.reply.bytes.push(ACCEPTED);
+        conn.send.enlist(key, &mut self.dirty);
+        self.conns.put(conn);
+        self.clients += 1;
+    }
+
+    /// This node no longer serves keys. Clients get no error, since their last command may have taken effect.
+    pub(crate) fn close_all<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let keys: Vec<ConnKey> = self.conns.iter().map(|conn| conn.key).collect();
+        keys.into_iter().for_each(|key| self.close(cx, key, Reason::Failover));
+    }
+}

@@ -1,0 +1,231 @@
+//! A shard's part in a replicated cache: it streams or applies batches, and gates its replies.
+
+#![forbid(unsafe_code)]
+
+use std::collections::VecDeque;
+use std::sync::atomic::{Ordering, fence};
+
+use shards::command::Shard;
+use shards::ids::{DbId, SlotId};
+use shards::journal::{Batches, Loader, Position, Recorder};
+use shards::replication::{ResyncChunk, ShardReplication};
+use shards::snapshot::{Chunk, Walk};
+use shards::time::{Nanos, Now};
+
+use crate::driver::{ConnKey, Payload, Wait};
+use crate::replication::port::{Directive, Mode, Parcel, Route};
+use crate::replication::{ReplicationPort, lease_clock};
+
+/// How soon a shard looks again when a ring is full, or a slot or its own work is not free yet.
+const RETRY_NS: u64 = Nanos::MILLISECOND.0;
+
+/// A reply with the node's last batch when it was made.
+pub(super) type HeldReply = (Position, ConnKey, Payload);
+
+struct OutgoingWalk {
+    id: u64,
+    walk: Walk,
+    /// Whether the last step had to wait, for an operation or for a snapshot.
+    is_held: bool,
+    /// Whether it is amid a large collection, whose changes the recorder follows for it.
+    is_following: bool,
+}
+
+pub(super) struct Replica {
+    pub(super) port: ReplicationPort,
+    pub(super) mode: Mode,
+    pub(super) route: Route,
+    /// A directive whose mode has not been reached yet, and when it came.
+    pub(super) unsettled: Option<(u64, Nanos)>,
+    /// On a replica: the last batch that the store reflects.
+    pub(super) applied: Option<Position>,
+    /// Batches that have not gone to the replication thread yet.
+    parcel: Option<Box<Parcel>>,
+    walk: Option<OutgoingWalk>,
+    pub(super) gated: VecDeque<HeldReply>,
+}
+
+impl Replica {
+    pub(super) fn new(port: ReplicationPort) -> Self {
+        let (mode, route) = match port.starts_held {
+            true => (Mode::Replica, Route::Wait),
+            false => (Mode::Standalone, Route::Local),
+        };
+        let gated = VecDeque::new();
+        Self { port, mode, route, unsettled: None, applied: None, parcel: None, walk: None, gated }
+    }
+
+    /// Takes the state of a directive. The caller closes the clients that the new route affects.
+    pub(super) fn direct(
+        &mut self,
+        directive: Directive,
+        shard: &mut Shard,
+        has_journal: bool,
+        now: Now,
+    ) {
+        let Directive { generation, mode, route, end, topology } = directive;
+        if !has_journal && mode == Mode::Standalone {
+            shard.store.recorder = None;
+        } else if !has_journal && shard.store.recorder.is_none() {
+            let slots = shard.partition.slots(shard.id);
+            shard.store.record_changes(Recorder::without_lending(shard.id), slots);
+        }
+        let since =
+            self.unsettled.filter(|_| mode == self.mode).map_or(now.mono, |(_, since)| since);
+        self.unsettled = Some((generation, since));
+        (self.mode, self.route, self.applied) =
+            (mode, route, (mode == Mode::Replica).then_some(end));
+        if route != Route::Local {
+            self.gated.clear();
+        }
+        let (batch_ends, end) =
+            shard.replication.take().map_or((0, end), |it| (it.batch_ends, it.end));
+        let confirmed = &self.port.shared.confirmed_by_replicas;
+        shard.replication = topology.map(|topology| ShardReplication {
+            topology,
+            confirmed: confirmed.clone(),
+            batch_ends,
+            end,
+        });
+        self.port.flags().seen.store(generation, Ordering::Relaxed);
+    }
+
+    /// Tells the replication thread that the mode of the last directive is reached.
+    pub(super) fn settle(&mut self, shard: &Shard) {
+        let Some((generation, _)) = self.unsettled.take_if(|_| self.parcel.is_none()) else {
+            return;
+        };
+        let (flags, store) = (self.port.flags(), &shard.store);
+        let keys = (0..store.databases()).map(|db| store.len(DbId(db)) as u64).sum();
+        flags.keys.store(keys, Ordering::Relaxed);
+        flags.settled.store(generation, Ordering::Release);
+        self.port.shared.notify_thread();
+    }
+
+    /// Applies batches that the replication thread has journaled.
+    pub(super) fn apply(&mut self, batches: &Batches, shard: &mut Shard, now: Now) {
+        let (loader, store) = (Loader::new(shard.partition.slots(shard.id)), &mut shard.store);
+        // A snapshot that is amid a large collection must see its changes, which only the recorder shows.
+        let idle_recorder = store.recorder.take_if(|recorder| !recorder.is_following());
+        let mark = store.recorder.as_mut().map(|recorder| recorder.mark());
+        let applied =
+            batches.iter().try_for_each(|(at, records)| loader.batch(store, at, records, now));
+        match store.recorder.as_mut().zip(mark) {
+            Some((recorder, mark)) => recorder.discard_open(mark),
+            None => store.recorder = idle_recorder,
+        }
+        self.applied = batches.marks().last().map(|mark| mark.position).or(self.applied);
+        if let Err(error) = applied {
+            tracing::error!(%error, "cannot apply the primary's changes");
+            self.port.flags().has_failed.store(true, Ordering::Release);
+        }
+    }
+
+    /// Copies the batch that has just ended for the replication thread.
+    pub(super) fn stream(&mut self, position: Position, recorder: &Recorder) {
+        let empty = &mut self.port.empty_parcels;
+        let parcel = self.parcel.get_or_insert_with(|| empty.pop().unwrap_or_default());
+        recorder.last_batch(&mut |piece| parcel.bytes.extend_from_slice(piece));
+        parcel.marks.push((position, parcel.bytes.len()));
+    }
+
+    /// Passes the copied batches on, unless the ring is full.
+    pub(super) fn flush(&mut self) {
+        if let Some(parcel) = self.parcel.take() {
+            self.parcel = self.port.parcels.push(parcel).err();
+            self.port.shared.notify_thread();
+        }
+    }
+
+    pub(super) fn has_parcel(&self) -> bool {
+        self.parcel.is_some()
+    }
+
+    /// Whether clients that write must wait for the replicas or the replication thread.
+    pub(super) fn is_behind(&self) -> bool {
+        self.parcel.is_some() || self.port.shared.is_behind.load(Ordering::Relaxed)
+    }
+
+    /// Whether a reply may leave that was made when `end` was the node's last batch.
+    pub(super) fn is_open_for(&self, end: Position) -> bool {
+        let shared = &*self.port.shared;
+        self.mode == Mode::Standalone
+            || end.0 < shared.confirmed_before.load(Ordering::Acquire)
+                && lease_clock().0 < shared.lease_until.load(Ordering::Acquire)
+    }
+
+    pub(super) fn next_released(&mut self) -> Option<HeldReply> {
+        self.gated.front().filter(|(end, ..)| self.is_open_for(*end))?;
+        self.gated.pop_front()
+    }
+
+    /// Says that the shard is about to sleep; `true` if a reply may leave already.
+    pub(super) fn must_not_park(&self) -> bool {
+        let Some((end, ..)) = self.gated.front() else { return false };
+        self.port.flags().awaits_gate.store(true, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+        self.is_open_for(*end)
+    }
+
+    pub(super) fn set_walk(&mut self, id: Option<u64>, shard: &mut Shard) {
+        let new = |id| OutgoingWalk {
+            id,
+            walk: Walk::new(shard.partition.slots(shard.id)),
+            is_held: false,
+            is_following: false,
+        };
+        if std::mem::replace(&mut self.walk, id.map(new)).is_some_and(|old| old.is_following) {
+            shard.store.recorder.iter_mut().for_each(|recorder| recorder.unfollow());
+        }
+    }
+
+    /// Whether the walk uses the recorder, so that a snapshot must wait.
+    pub(super) fn is_following(&self) -> bool {
+        self.walk.as_ref().is_some_and(|walk| walk.is_following)
+    }
+
+    fn may_walk(&self) -> bool {
+        self.walk.is_some() && self.port.flags().chunk_credit.load(Ordering::Acquire) > 0
+    }
+
+    /// Sends the walk's next chunk. Returns its slot if an operation over several shards holds it.
+    pub(super) fn step_walk(&mut self, shard: &mut Shard, end: Position) -> Option<SlotId> {
+        if !self.may_walk() || self.parcel.is_some() || self.port.parcels.is_full() {
+            return None;
+        }
+        let walk = self.walk.as_mut()?;
+        walk.is_held = true;
+        let mut recorder =
+            shard.store.recorder.take_if(|it| walk.is_following || !it.is_following())?;
+        let (mut chunk, mut records, mut lent) = (Chunk::default(), Vec::new(), Vec::new());
+        let taken = walk.walk.step(&shard.store, &mut recorder, end, &mut chunk);
+        chunk.records.pieces(&mut |piece| records.extend_from_slice(piece));
+        chunk.records.clear(&mut lent);
+        lent.into_iter().for_each(|id| recorder.take_back(id));
+        (walk.is_following, walk.is_held) = (recorder.is_following(), taken.is_err());
+        shard.store.recorder = Some(recorder);
+        if let Err(slot) = taken {
+            return Some(slot);
+        }
+        let range = (!chunk.goes_on).then_some((chunk.head.from, chunk.head.to));
+        let chunk = ResyncChunk { resync: walk.id, shard: shard.id.0, range, records };
+        self.walk.take_if(|walk| walk.walk.is_done());
+        self.port.flags().chunk_credit.fetch_sub(1, Ordering::AcqRel);
+        self.parcel = Some(Box::new(Parcel { chunk: Some((end, chunk)), ..Parcel::default() }));
+        self.flush();
+        None
+    }
+
+    /// How long the shard may sleep as far as replication is concerned.
+    pub(super) fn wait(&self, wait: Wait) -> Wait {
+        let is_free =
+            self.walk.as_ref().is_some_and(|walk| !walk.is_held) && !self.port.parcels.is_full();
+        if !self.port.commands.is_empty() || self.may_walk() && is_free {
+            Wait::Poll
+        } else if self.parcel.is_some() || self.unsettled.is_some() || self.may_walk() {
+            wait.at_most(RETRY_NS)
+        } else {
+            wait
+        }
+    }
+}

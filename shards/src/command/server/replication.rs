@@ -1,0 +1,232 @@
+//! ROLE, WAIT, SENTINEL and the replication section of INFO.
+//!
+//! Clients always reach the primary, directly or through a relay, so these describe the primary.
+
+#![forbid(unsafe_code)]
+
+use std::fmt::Write;
+
+use crate::command::{CommandError, Context, Flow, IncrementalOp, Shard};
+use crate::journal::Position;
+use crate::number;
+use crate::replica_map::Acknowledge;
+use crate::replication::{Endpoint, ReplicaInfo, Topology};
+use crate::reply::Reply;
+use crate::time::{Nanos, Now};
+
+type Done = Result<(), CommandError>;
+
+/// The name under which Sentinel clients find the cache: that of the Keyspace.
+const SERVICE_NAME: &str = "default";
+
+fn topology(shard: &Shard) -> Option<&Topology> {
+    shard.replication.as_ref().map(|replication| &*replication.topology)
+}
+
+fn connected(topology: &Topology) -> impl Iterator<Item = &ReplicaInfo> {
+    topology.replicas.iter().filter(|replica| replica.state.is_connected)
+}
+
+pub(crate) fn role(c: &mut Context<'_>) -> Done {
+    let topology = topology(c.shard);
+    c.reply.array(3);
+    c.reply.bulk(b"master");
+    c.reply.integer(topology.map_or(0, Topology::offset) as i64);
+    c.reply.array(topology.into_iter().flat_map(connected).count());
+    for ReplicaInfo { endpoint, state } in topology.into_iter().flat_map(connected) {
+        c.reply.array(3);
+        c.reply.bulk(endpoint.host.as_bytes());
+        c.reply.text(endpoint.port);
+        c.reply.text(state.confirmed.unwrap_or(0));
+    }
+    Ok(())
+}
+
+/// The lines of `INFO replication`. Offsets count batches, not bytes.
+pub(super) fn info(c: &Context<'_>, out: &mut String) {
+    let topology = topology(c.shard);
+    let mut line =
+        |name: &str, value: &dyn std::fmt::Display| _ = write!(out, "{name}:{value}\r\n");
+    line("role", &"master");
+    line("connected_slaves", &topology.into_iter().flat_map(connected).count());
+    for (n, ReplicaInfo { endpoint, state }) in topology.into_iter().flat_map(connected).enumerate()
+    {
+        let (Endpoint { host, port }, offset) = (endpoint, state.confirmed.unwrap_or(0));
+        let phase = if state.is_in_sync { "online" } else { "sync" };
+        line(
+            &format!("slave{n}"),
+            &format!("ip={host},port={port},state={phase},offset={offset},lag=0"),
+        );
+    }
+    line("master_failover_state", &"no-failover");
+    line("master_replid", &c.node.info().run_id);
+    line("master_repl_offset", &topology.map_or(0, Topology::offset));
+    line("repl_backlog_active", &u8::from(topology.is_some()));
+    let Some(Topology { progress, acknowledge, .. }) = topology else { return };
+    line("repl_backlog_size", &crate::replication::BACKLOG_BYTES);
+    line("repl_backlog_histlen", &progress.backlog_bytes);
+    line("corelane_epoch", &progress.epoch);
+    line(
+        "corelane_acknowledge",
+        &if *acknowledge == Acknowledge::Primary { "primary" } else { "replicas" },
+    );
+}
+
+/// A WAIT that has not been answered.
+#[derive(Debug)]
+pub(crate) struct ReplicaWait {
+    replicas: i64,
+    pub(crate) deadline: Option<Nanos>,
+    /// The shard's count of batch ends when the command ran. The client's writes have a position
+    /// only after the next one.
+    batch_ends: u64,
+    position: Option<Position>,
+}
+
+impl ReplicaWait {
+    /// Replies if enough replicas have confirmed or the time is up; `true` then.
+    pub(crate) fn step(&mut self, shard: &Shard, now: Now, reply: &mut Reply) -> bool {
+        let Some(replication) = &shard.replication else {
+            reply.integer(0);
+            return true;
+        };
+        if replication.batch_ends == self.batch_ends {
+            return false;
+        }
+        let count = replication.confirmed.count(*self.position.get_or_insert(replication.end));
+        let is_done =
+            count as i64 >= self.replicas || self.deadline.is_some_and(|at| now.mono >= at);
+        if is_done {
+            reply.count(count);
+        }
+        is_done
+    }
+}
+
+pub(crate) fn wait(c: &mut Context<'_>) -> Done {
+    let replicas = c.integer(1)?;
+    let timeout = match number::integer(c.args.at(2)) {
+        None => return Err(CommandError::Text("ERR timeout is not an integer or out of range")),
+        Some(..0) => return Err(CommandError::Text("ERR timeout is negative")),
+        Some(millis) => Nanos((millis as u64).saturating_mul(Nanos::MILLISECOND.0)),
+    };
+    match &c.shard.replication {
+        None => c.reply.integer(0),
+        // A transaction cannot wait, so this counts only for what came before it.
+        Some(replication) if c.in_exec => {
+            c.reply.count(replication.confirmed.count(replication.end))
+        }
+        Some(replication) => {
+            let deadline = (timeout.0 > 0).then(|| c.now.mono.after(timeout));
+            let wait = ReplicaWait {
+                replicas,
+                deadline,
+                batch_ends: replication.batch_ends,
+                position: None,
+            };
+            c.flow = Flow::Pending(IncrementalOp::wait(wait));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn sentinel(c: &mut Context<'_>) -> Done {
+    let Some(topology) = topology(c.shard) else {
+        return Err(CommandError::Text(
+            "ERR SENTINEL needs a replicated cache: set spec.cluster in the Keyspace",
+        ));
+    };
+    let subcommand = String::from_utf8_lossy(c.args.at(1)).to_lowercase();
+    let is_named = matches!(
+        &*subcommand,
+        "get-master-addr-by-name"
+            | "get-primary-addr-by-name"
+            | "master"
+            | "primary"
+            | "replicas"
+            | "slaves"
+            | "sentinels"
+    );
+    if !is_named && !matches!(&*subcommand, "masters" | "primaries") {
+        let name: String = subcommand.chars().take(128).collect();
+        return Err(CommandError::Other(format!("ERR unknown subcommand '{name}' of SENTINEL")));
+    }
+    if c.args.len() != 2 + usize::from(is_named) {
+        let text = format!("ERR wrong number of arguments for 'sentinel|{subcommand}' command");
+        return Err(CommandError::Other(text));
+    }
+    let is_known = !is_named || c.args.at(2) == SERVICE_NAME.as_bytes();
+    let reply = &mut *c.reply;
+    match &*subcommand {
+        name if name.starts_with("get-") && !is_known => reply.null_array(),
+        name if name.starts_with("get-") => {
+            reply.array(2);
+            reply.bulk(topology.primary.host.as_bytes());
+            reply.text(topology.primary.port);
+        }
+        _ if !is_known => return Err(CommandError::Text("ERR No such master with that name")),
+        "master" | "primary" => describe_primary(reply, topology),
+        "replicas" | "slaves" => {
+            reply.array(topology.replicas.len());
+            topology.replicas.iter().for_each(|replica| describe_replica(reply, topology, replica));
+        }
+        "sentinels" => {
+            reply.array(topology.sentinels.len());
+            topology
+                .sentinels
+                .iter()
+                .for_each(|endpoint| describe(reply, None, endpoint, "sentinel", &[]));
+        }
+        _ => {
+            reply.array(1);
+            describe_primary(reply, topology);
+        }
+    }
+    Ok(())
+}
+
+fn describe_primary(reply: &mut Reply, topology: &Topology) {
+    let details = [
+        ("role-reported", "master".to_owned()),
+        ("config-epoch", topology.progress.epoch.to_string()),
+        ("num-slaves", topology.replicas.len().to_string()),
+        ("num-other-sentinels", topology.sentinels.len().to_string()),
+        ("quorum", "1".to_owned()),
+    ];
+    describe(reply, Some(SERVICE_NAME), &topology.primary, "master", &details);
+}
+
+fn describe_replica(reply: &mut Reply, topology: &Topology, replica: &ReplicaInfo) {
+    let state = replica.state;
+    let details = [
+        ("role-reported", "slave".to_owned()),
+        ("master-link-status", if state.is_in_sync { "ok" } else { "err" }.to_owned()),
+        ("master-host", topology.primary.host.clone()),
+        ("master-port", topology.primary.port.to_string()),
+        ("slave-repl-offset", state.confirmed.unwrap_or(0).to_string()),
+    ];
+    let flags = if state.is_connected { "slave" } else { "s_down,slave" };
+    describe(reply, None, &replica.endpoint, flags, &details);
+}
+
+/// One instance as Sentinel describes it. Without a name, its address is its name.
+fn describe(
+    reply: &mut Reply,
+    name: Option<&str>,
+    at: &Endpoint,
+    flags: &str,
+    details: &[(&str, String)],
+) {
+    let name = name.map_or_else(|| format!("{}:{}", at.host, at.port), str::to_owned);
+    let common = [
+        ("name", name),
+        ("ip", at.host.clone()),
+        ("port", at.port.to_string()),
+        ("flags", flags.into()),
+    ];
+    reply.map(common.len() + details.len());
+    for (field, value) in common.iter().chain(details) {
+        reply.bulk(field.as_bytes());
+        reply.bulk(value.as_bytes());
+    }
+}

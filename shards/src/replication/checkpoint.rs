@@ -1,0 +1,112 @@
+//! The checkpoint: what a node stores to find its log position again after a restart.
+//!
+//! A member journals each batch of the stream as one batch of its own, so a single anchor maps
+//! journal positions to offsets. The journal itself needs no record of replication.
+
+use super::log::{History, LogPosition, MAX_EPOCHS, Offset};
+use crate::journal::{Bytes, Position};
+
+/// Size of an encoded checkpoint: one sector, which a disk overwrites whole or not at all.
+pub const CHECKPOINT_BYTES: usize = 512;
+const MAGIC: &[u8; 8] = b"CLREPL01";
+
+const _: () = assert!(MAGIC.len() + 4 * 8 + MAX_EPOCHS * 16 + 4 <= CHECKPOINT_BYTES);
+
+/// A journal position with its offset. The journal holds a complete copy from here on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Anchor {
+    /// The position in the node's journal.
+    pub position: Position,
+    /// The offset in the stream.
+    pub offset: Offset,
+}
+
+impl Anchor {
+    /// The offset of a journal position; `None` before the anchor.
+    pub fn offset_at(self, position: Position) -> Option<Offset> {
+        Some(self.offset + position.0.checked_sub(self.position.0)?)
+    }
+
+    /// The journal position of an offset; `None` before the anchor.
+    pub fn position_of(self, offset: Offset) -> Option<Position> {
+        Some(Position(self.position.0 + offset.checked_sub(self.offset)?))
+    }
+}
+
+/// The content of the file `replication`. It must be on disk before the batches that follow it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// The replica map that the node has followed last.
+    pub map_id: u64,
+    /// `None` while the node has no complete copy.
+    pub copy: Option<(Anchor, History)>,
+}
+
+impl Checkpoint {
+    /// Fits the checkpoint to a journal that ends at `end`, and may have lost its tail.
+    pub fn recover(&mut self, end: Position) {
+        self.copy = self.copy.take().and_then(|(anchor, mut history)| {
+            history.end = anchor.offset_at(end)?;
+            history.starts.retain(|start| start.offset <= history.end);
+            (!history.starts.is_empty()).then_some((anchor, history))
+        });
+    }
+
+    /// The anchor of a complete copy.
+    pub fn anchor(&self) -> Option<Anchor> {
+        self.copy.as_ref().map(|(anchor, _)| *anchor)
+    }
+
+    /// The bytes of the file.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut words = vec![self.map_id];
+        if let Some((anchor, History { starts, .. })) = &self.copy {
+            words.extend([starts.len() as u64, anchor.position.0, anchor.offset]);
+            words.extend(starts.iter().flat_map(|start| [start.epoch, start.offset]));
+        }
+        let mut bytes = MAGIC.to_vec();
+        bytes.extend(words.into_iter().flat_map(u64::to_le_bytes));
+        bytes.resize(CHECKPOINT_BYTES - 4, 0);
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        bytes
+    }
+
+    /// Reads the file; `None` if it is damaged. Call [`Checkpoint::recover`] next.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (body, sum) = bytes.split_last_chunk()?;
+        if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {
+            return None;
+        }
+        let mut body = Bytes(body.strip_prefix(MAGIC)?);
+        let (map_id, epochs) = (body.u64()?, body.u64()?);
+        let anchor = Anchor { position: Position(body.u64()?), offset: body.u64()? };
+        let start = |_| Some(LogPosition { epoch: body.u64()?, offset: body.u64()? });
+        let starts = (0..epochs).map(start).collect::<Option<Vec<_>>>()?;
+        let copy = (epochs > 0).then_some((anchor, History { starts, end: anchor.offset }));
+        Some(Self { map_id, copy })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_tail_takes_its_epochs_along() {
+        let at = |epoch, offset| LogPosition { epoch, offset };
+        let anchor = Anchor { position: Position(100), offset: 10 };
+        let history = History { starts: vec![at(1, 0), at(2, 15)], end: 20 };
+        let bytes = Checkpoint { map_id: 7, copy: Some((anchor, history)) }.encode();
+        let recovered = |end| {
+            let mut checkpoint = Checkpoint::decode(&bytes).unwrap();
+            checkpoint.recover(Position(end));
+            checkpoint.copy.map(|(_, history)| (history.starts.len(), history.end))
+        };
+        assert_eq!(recovered(105), Some((2, 15)));
+        assert_eq!(recovered(104), Some((1, 14)));
+        assert_eq!(recovered(99), None, "the resync had not reached the disk");
+        let mut damaged = bytes.clone();
+        damaged[20] ^= 1;
+        assert_eq!(Checkpoint::decode(&damaged), None);
+    }
+}

@@ -1,0 +1,166 @@
+//! The state that a node keeps across its roles, and the types it exchanges with its host.
+
+use std::collections::BTreeSet;
+
+use super::log::{Block, History, Log, Offset};
+use super::message::{Body, FailureDomain, Health, Message};
+use super::peers::Peers;
+use super::replicator::Counters;
+use super::{Mutant, millis};
+use crate::link::MemberId;
+use crate::replica_map::{ClusterSpec, Epoch, Incarnation, ReplicaSet};
+use crate::time::Nanos;
+
+/// Time after which a proposal is made again. The earlier one may still commit.
+const PROPOSAL_RETRY: Nanos = millis(100);
+
+/// What the control plane has committed, as far as this node knows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterView {
+    /// `spec.cluster`.
+    pub spec: ClusterSpec,
+    /// The replica set.
+    pub set: ReplicaSet,
+    /// All nodes of the cluster.
+    pub nodes: BTreeSet<MemberId>,
+    /// Whether Raft has a leader, so that a proposal is likely to commit.
+    pub has_leader: bool,
+}
+
+/// Who changes a node's stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreMode {
+    /// Clients, expiry and eviction do. The host passes each batch to the replicator.
+    Primary,
+    /// Only the replicator's actions do.
+    Replica,
+}
+
+/// What the host knows about its node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LocalState {
+    /// The mode that all shards have reached; `None` while they change it.
+    pub mode: Option<StoreMode>,
+    /// The last batch that the node vouches for: on disk with `durability: always`, otherwise in
+    /// memory. The host holds it back to slow the primary down.
+    pub confirmed: Option<Offset>,
+    /// The last batch that a restart would find. A node without a journal reports its end.
+    pub durable: Option<Offset>,
+    /// Whether the journal or the shards are too far behind for more of a full resync.
+    pub is_congested: bool,
+    /// The replicator adds the result of its clock check.
+    pub health: Health,
+    /// Where the node runs.
+    pub domain: FailureDomain,
+}
+
+/// What the host must do, in this order. It publishes the [`super::Gate`] first.
+#[derive(Debug)]
+pub enum Action {
+    /// Send a message, or drop it if there is no link.
+    Send(MemberId, Message),
+    /// Propose the next version of the replica set to Raft.
+    Propose(ReplicaSet),
+    /// Journal each batch as one batch, and apply it to the stores.
+    Apply(Block),
+    /// Journal and apply records of a full resync, in batches of any size.
+    Load(Vec<u8>),
+    /// Store a checkpoint without a copy.
+    Invalidate,
+    /// Store a checkpoint that ties the journal's current end to this offset.
+    Anchor(Offset, History),
+    /// Store a checkpoint with the same anchor and this history.
+    SaveHistory(History),
+    /// Walk through all stores for the full resync with this id, or stop walking.
+    Walk(Option<u64>),
+}
+
+/// See the module's description.
+#[derive(Debug)]
+pub(super) struct Context {
+    pub(super) me: MemberId,
+    pub(super) incarnation: Incarnation,
+    /// Hash seed and number of databases of the stores.
+    pub(super) store: (u64, u8),
+    pub(super) view: ClusterView,
+    /// The highest epoch heard of. Messages can be ahead of the view.
+    pub(super) epoch: Epoch,
+    pub(super) log: Log,
+    pub(super) local: LocalState,
+    pub(super) peers: Peers,
+    pub(super) now: Nanos,
+    /// When this node last granted a lease. A process assumes one just before its start.
+    pub(super) last_grant: Nanos,
+    /// The version that the last proposal was to replace, and when it was made.
+    pub(super) last_proposal: (u64, Nanos),
+    pub(super) counters: Counters,
+    pub(super) actions: Vec<Action>,
+}
+
+impl Context {
+    pub(super) fn send(&mut self, to: MemberId, body: Body) {
+        self.actions.push(Action::Send(to, Message { epoch: self.epoch, body }));
+    }
+
+    pub(super) fn broadcast(&mut self, body: &Body) {
+        let others = self.view.nodes.iter().filter(|node| **node != self.me);
+        let message = || Message { epoch: self.epoch, body: body.clone() };
+        self.actions.extend(others.map(|node| Action::Send(*node, message())));
+    }
+
+    pub(super) fn health(&self) -> Health {
+        let is_skewed = self.peers.clock_skew_ms(self.now).is_some();
+        self.local.health.max(if is_skewed { Health::ClockSkewed } else { Health::Good })
+    }
+
+    pub(super) fn is_in_sync(&self) -> bool {
+        self.view.set.is_in_sync(self.me, self.incarnation)
+            || Mutant::TrustsRestartedNode.is_active()
+                && self.view.set.in_sync.contains_key(&self.me)
+    }
+
+    pub(super) fn may_propose(&self) -> bool {
+        let (version, at) = self.last_proposal;
+        version != self.view.set.version || self.now >= at.after(PROPOSAL_RETRY)
+    }
+
+    pub(super) fn propose(&mut self, next: ReplicaSet) {
+        let version = self.view.set.version;
+        self.last_proposal = (version, self.now);
+        self.actions.push(Action::Propose(ReplicaSet { version: version + 1, ..next }));
+    }
+
+    /// The set of the next epoch. The old primary leaves the in-sync set unless too few would remain.
+    pub(super) fn next_epoch(&self, primary: MemberId, incarnation: Incarnation) -> ReplicaSet {
+        let mut next = self.view.set.clone();
+        next.in_sync.insert(primary, incarnation);
+        let has_enough = next.in_sync.len() > self.view.spec.min_in_sync();
+        if next.primary != primary && (has_enough || Mutant::ShrinksToOneCopy.is_active()) {
+            next.in_sync.remove(&next.primary);
+        }
+        next.members.insert(primary);
+        ReplicaSet { epoch: next.epoch + 1, primary, is_handover: false, ..next }
+    }
+
+    /// Appends a block that the stores do not have yet.
+    pub(super) fn apply(&mut self, block: Block) {
+        if self.log.append(block.clone()) {
+            self.actions.push(Action::SaveHistory(self.log.history().clone()));
+        }
+        self.actions.push(Action::Apply(block));
+    }
+
+    /// The stores now hold everything up to the log's end.
+    pub(super) fn complete_log(&mut self) {
+        self.log.is_complete = true;
+        self.actions.push(Action::Anchor(self.log.end(), self.log.history().clone()));
+    }
+
+    /// The stores no longer match the log. The new incarnation takes this node out of the in-sync set.
+    pub(super) fn invalidate_log(&mut self) {
+        self.log = Log::new(None);
+        self.incarnation = self.incarnation.wrapping_add(1);
+        (self.local.confirmed, self.local.durable) = (None, None);
+        self.actions.push(Action::Invalidate);
+    }
+}

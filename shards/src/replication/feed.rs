@@ -1,0 +1,215 @@
+//! The primary's record of one follower: its lease, its progress, and the data sent to it.
+
+use std::collections::VecDeque;
+
+use super::context::Context;
+use super::log::{LogPosition, Offset};
+use super::message::{Ack, Body, ResyncChunk, ResyncStart};
+use super::{LEASE, Mutant, millis};
+use crate::link::MemberId;
+use crate::store::ScanCursor;
+use crate::time::Nanos;
+
+/// Unconfirmed bytes that may be on their way to one follower.
+pub(super) const WINDOW_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 8 << 20 };
+/// Chunks that may wait for room in the window. The shards pause their walks beyond this.
+const QUEUED_CHUNK_BYTES: u64 = WINDOW_BYTES / 8;
+/// Silence after which a replica leaves the in-sync set. It is shorter than the failover timeout,
+/// so that the primary usually wins when only the link between the two is broken.
+const SILENCE_TIMEOUT: Nanos = millis(900);
+/// Time without progress after which a replica is stuck.
+const PROGRESS_TIMEOUT: Nanos = millis(3_000);
+/// Extra time for each outstanding byte, since a long value is confirmed only whole: 16 MB/s.
+const NANOS_PER_BYTE: u64 = 60;
+/// The same for a full resync, whose walk may have to wait for a long script.
+const RESYNC_TIMEOUT: Nanos = millis(30_000);
+
+#[derive(Debug)]
+struct OutgoingResync {
+    id: u64,
+    /// Chunks, each with the offset of the last batch before it.
+    queue: VecDeque<(Offset, ResyncChunk)>,
+    queued_bytes: u64,
+    sent_bytes: u64,
+    sent_width: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Feed {
+    pub(super) ack: Ack,
+    heard: Nanos,
+    /// Whether `ack` came over the current link.
+    is_fresh: bool,
+    /// The last batch of the primary's log that the follower has confirmed.
+    pub(super) confirmed: Option<Offset>,
+    progress_at: Nanos,
+    /// The last batch sent; `None` while nothing is being sent.
+    sent: Option<Offset>,
+    resync: Option<OutgoingResync>,
+    /// Set while the primary waits for a follower that is not in sync yet: the log's end when the
+    /// wait began. Earlier replies did not wait, so the follower must get this far before it is added.
+    pub(super) joining_at: Option<Offset>,
+}
+
+impl Feed {
+    pub(super) fn new(ack: Ack, now: Nanos) -> Self {
+        Self {
+            ack,
+            heard: now,
+            is_fresh: true,
+            confirmed: None,
+            progress_at: now,
+            sent: None,
+            resync: None,
+            joining_at: None,
+        }
+    }
+
+    pub(super) fn receive(&mut self, cx: &Context, ack: Ack) {
+        let is_resyncing = self.resync.as_ref().is_some_and(|resync| resync.id == ack.resync.0);
+        if ack.incarnation != self.ack.incarnation {
+            let expected = is_resyncing && self.ack.resync.0 != ack.resync.0;
+            (self.confirmed, self.joining_at) = (None, None);
+            if !expected {
+                self.stop();
+            }
+        }
+        let confirmed = ack.confirmed.filter(|_| self.prefix(cx, ack.position).is_some());
+        if confirmed > self.confirmed || is_resyncing && ack.resync != self.ack.resync {
+            self.progress_at = cx.now;
+        }
+        if is_resyncing && ack.position.is_some() {
+            self.resync = None;
+        }
+        self.confirmed = self.confirmed.max(confirmed);
+        (self.ack, self.heard, self.is_fresh) = (ack, cx.now, true);
+    }
+
+    /// The follower's position, if its log is a prefix of the primary's.
+    fn prefix(&self, cx: &Context, position: Option<LogPosition>) -> Option<LogPosition> {
+        position.filter(|at| cx.log.contains(*at) || Mutant::ResumesDivergedLog.is_active())
+    }
+
+    /// Stops sending. The follower's next position decides how it continues.
+    pub(super) fn stop(&mut self) {
+        (self.sent, self.resync, self.is_fresh) = (None, None, false);
+    }
+
+    pub(super) fn lease_until(&self) -> Nanos {
+        self.ack.heartbeat.after(LEASE)
+    }
+
+    pub(super) fn is_silent(&self, now: Nanos) -> bool {
+        now.since(self.heard) >= SILENCE_TIMEOUT
+    }
+
+    fn is_stuck(&self, cx: &Context) -> bool {
+        let outstanding = cx.log.bytes_after(self.confirmed.unwrap_or(0));
+        let timeout = if self.resync.is_some() { RESYNC_TIMEOUT } else { PROGRESS_TIMEOUT };
+        cx.now.since(self.progress_at) >= timeout.after(Nanos(outstanding * NANOS_PER_BYTE))
+    }
+
+    /// Whether the follower answers and makes progress.
+    pub(super) fn is_working(&self, cx: &Context) -> bool {
+        self.ack.health.can_replicate() && !self.is_silent(cx.now) && !self.is_stuck(cx)
+    }
+
+    /// Whether waiting for the follower would delay clients only briefly.
+    pub(super) fn has_caught_up(&self, cx: &Context, epoch_start: Offset) -> bool {
+        let is_near = |offset: Offset| {
+            offset >= epoch_start
+                && cx.log.can_resume(offset)
+                && cx.log.bytes_after(offset) <= WINDOW_BYTES
+        };
+        self.is_streaming() && self.is_working(cx) && self.confirmed.is_some_and(is_near)
+    }
+
+    pub(super) fn is_streaming(&self) -> bool {
+        self.sent.is_some() && self.resync.is_none()
+    }
+
+    pub(super) fn resync_id(&self) -> Option<u64> {
+        self.resync.as_ref().map(|resync| resync.id)
+    }
+
+    /// Resumes from the backlog if possible. Returns `true` if only a full resync can help.
+    pub(super) fn start(&mut self, cx: &mut Context) -> bool {
+        if self.sent.is_some() || !self.is_fresh || self.is_silent(cx.now) {
+            return false;
+        }
+        let position = self.prefix(cx, self.ack.position);
+        let Some(position) = position.filter(|at| cx.log.can_resume(at.offset)) else {
+            return self.ack.health.can_replicate();
+        };
+        self.sent = Some(position.offset);
+        cx.counters.partial_resyncs += 1;
+        false
+    }
+
+    pub(super) fn start_resync(&mut self, cx: &mut Context, to: MemberId, id: u64) {
+        let position = cx.log.tail();
+        cx.send(to, Body::Resync(ResyncStart { id, seed: cx.store.0, position }));
+        cx.counters.full_resyncs += 1;
+        let queue = VecDeque::new();
+        self.resync =
+            Some(OutgoingResync { id, queue, queued_bytes: 0, sent_bytes: 0, sent_width: 0 });
+        (self.sent, self.progress_at) = (Some(position.offset), cx.now);
+    }
+
+    pub(super) fn wants_chunks(&self) -> bool {
+        self.resync.as_ref().is_some_and(|resync| {
+            resync.queued_bytes < QUEUED_CHUNK_BYTES && resync.sent_width < ScanCursor::END.0
+        })
+    }
+
+    /// Queues a chunk that was taken after the batch `after`.
+    pub(super) fn add_chunk(&mut self, after: Offset, chunk: ResyncChunk) {
+        if let Some(resync) = &mut self.resync {
+            resync.queued_bytes += chunk.memory();
+            resync.queue.push_back((after, chunk));
+        }
+    }
+
+    /// Sends as much as the window allows.
+    pub(super) fn send(&mut self, cx: &mut Context, to: MemberId) {
+        if self.resync.is_none() && self.confirmed == Some(cx.log.end()) {
+            self.progress_at = cx.now;
+        }
+        let Some(mut sent) = self.sent else { return };
+        if !cx.log.can_resume(sent) || self.resync.is_some() && self.is_stuck(cx) {
+            return self.stop();
+        }
+        while self.in_flight(cx, sent) < WINDOW_BYTES {
+            if let Some(resync) = &mut self.resync
+                && resync.queue.front().is_some_and(|(after, _)| *after <= sent)
+                && let Some((_, chunk)) = resync.queue.pop_front()
+            {
+                resync.queued_bytes -= chunk.memory();
+                resync.sent_bytes += chunk.memory();
+                resync.sent_width += chunk.width();
+                cx.send(to, Body::Chunk(chunk));
+                continue;
+            }
+            let Some((previous, block)) = cx.log.block_after(sent) else { break };
+            if let Some(resync) = &mut self.resync {
+                resync.sent_bytes += block.memory();
+            }
+            sent = block.last();
+            cx.send(to, Body::Batches(previous, block));
+        }
+        self.sent = Some(sent);
+    }
+
+    fn in_flight(&self, cx: &Context, sent: Offset) -> u64 {
+        match (&self.resync, self.confirmed) {
+            (Some(resync), _) => {
+                let (id, processed) = self.ack.resync;
+                resync.sent_bytes.saturating_sub(if id == resync.id { processed } else { 0 })
+            }
+            (None, Some(confirmed)) => {
+                cx.log.bytes_after(confirmed).saturating_sub(cx.log.bytes_after(sent))
+            }
+            (None, None) => WINDOW_BYTES,
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! A node that is not the primary: it grants leases, applies batches, and takes over.
+
+use super::context::{Action, Context, StoreMode};
+use super::log::{Block, Log, LogPosition, Offset};
+use super::message::{Ack, Body, Health, Heartbeat, ResyncChunk, ResyncStart};
+use super::resync::IncomingResync;
+use super::{CLIENT_TIMEOUT, FAILOVER_TIMEOUT, Mutant};
+use crate::link::MemberId;
+use crate::replica_map::ReplicaSet;
+use crate::time::Nanos;
+
+#[derive(Debug)]
+pub(super) struct Follower {
+    /// The primary of the current epoch with its latest heartbeat, once it has sent one.
+    primary: Option<(MemberId, Heartbeat)>,
+    silent_since: Nanos,
+    /// The heartbeat that the last lease was granted for.
+    granted: Option<Nanos>,
+    last_ack: Option<Ack>,
+    resync: Option<IncomingResync>,
+    /// The latest full resync, and the bytes received of it.
+    resync_received: (u64, u64),
+}
+
+impl Follower {
+    pub(super) fn new(now: Nanos) -> Self {
+        Self {
+            primary: None,
+            silent_since: now,
+            granted: None,
+            last_ack: None,
+            resync: None,
+            resync_received: (0, 0),
+        }
+    }
+
+    /// Handles a message of the current epoch.
+    pub(super) fn receive(&mut self, cx: &mut Context, from: MemberId, body: Body) {
+        if let Body::Heartbeat(heartbeat) = body {
+            (self.primary, self.silent_since) = (Some((from, heartbeat)), cx.now);
+        }
+        // A former primary's log is not final until its shards have stopped writing.
+        if cx.local.mode != Some(StoreMode::Replica) {
+            return;
+        }
+        match body {
+            Body::Heartbeat(heartbeat) => {
+                (self.granted, cx.last_grant) = (Some(heartbeat.sent_at), cx.now);
+            }
+            Body::Fetch(after) => send_tail(cx, from, after),
+            Body::Batches(previous, block) => self.receive_batches(cx, previous, &block),
+            Body::Resync(start) => self.begin_resync(cx, start),
+            Body::Chunk(chunk) => self.receive_chunk(cx, chunk),
+            Body::Status(_) | Body::Ack(_) => {}
+        }
+    }
+
+    fn receive_batches(&mut self, cx: &mut Context, previous: LogPosition, block: &Block) {
+        let Some(block) = cx.log.continuation(previous, block) else { return };
+        if let Some(resync) = &self.resync {
+            self.resync_received.1 += block.memory();
+            cx.actions.push(Action::Load(resync.changes(&block)));
+            cx.log.append(block);
+        } else if cx.log.is_complete {
+            cx.apply(block);
+        }
+        cx.log.trim(Offset::MAX);
+    }
+
+    fn begin_resync(&mut self, cx: &mut Context, start: ResyncStart) {
+        cx.invalidate_log();
+        cx.log = Log::starting_at(start.position);
+        cx.actions.push(Action::Load(IncomingResync::flush_records(cx.store.1)));
+        self.resync = Some(IncomingResync::new(start.seed));
+        self.resync_received = (start.id, 0);
+    }
+
+    fn receive_chunk(&mut self, cx: &mut Context, chunk: ResyncChunk) {
+        let is_current = chunk.resync == self.resync_received.0;
+        let Some(resync) = self.resync.as_mut().filter(|_| is_current) else { return };
+        self.resync_received.1 += chunk.memory();
+        cx.actions.push(Action::Load(resync.chunk(chunk)));
+        if resync.is_done() {
+            self.resync = None;
+            cx.complete_log();
+        }
+    }
+
+    /// Gives up a full resync, because some of its messages may be lost.
+    pub(super) fn abort_resync(&mut self) {
+        self.resync = None;
+    }
+
+    pub(super) fn link_reset(&mut self, peer: MemberId) {
+        if self.primary.is_none_or(|(primary, _)| primary == peer) {
+            self.abort_resync();
+        }
+    }
+
+    pub(super) fn tick(&mut self, cx: &mut Context) {
+        self.acknowledge(cx);
+        let silence = cx.now.since(self.silent_since);
+        let is_ready = cx.local.mode == Some(StoreMode::Replica) && cx.epoch == cx.view.set.epoch;
+        if silence < FAILOVER_TIMEOUT || !is_ready || !cx.may_propose() {
+            return;
+        }
+        // Healthy replicas get a head start.
+        let may_take_over = match cx.health() {
+            Health::Good => true,
+            Health::ClockSkewed | Health::Faulted => silence.0 >= 3 * FAILOVER_TIMEOUT.0,
+            Health::Leaving => false,
+        };
+        if !may_take_over || !cx.view.nodes.contains(&cx.me) {
+            return;
+        }
+        if cx.is_in_sync() || Mutant::LaggingReplicaTakesOver.is_active() {
+            cx.propose(cx.next_epoch(cx.me, cx.incarnation));
+        } else if let Some(next) = elect_after_total_loss(cx) {
+            // This node may never have granted the leases that the old primary held.
+            cx.last_grant = cx.now;
+            cx.propose(next);
+        }
+    }
+
+    /// Tells the primary whatever has changed since the last acknowledgement.
+    fn acknowledge(&mut self, cx: &mut Context) {
+        let (Some((primary, _)), Some(heartbeat)) = (self.primary, self.granted) else { return };
+        let reported = self.last_ack.map(|ack| ack.resync);
+        let held_back = reported.filter(|(id, _)| *id == self.resync_received.0);
+        let ack = Ack {
+            incarnation: cx.incarnation,
+            heartbeat,
+            position: cx.log.position(),
+            confirmed: cx.local.confirmed.filter(|_| cx.log.is_complete),
+            resync: held_back.filter(|_| cx.local.is_congested).unwrap_or(self.resync_received),
+            health: cx.health(),
+        };
+        if self.last_ack.replace(ack) != Some(ack) {
+            cx.send(primary, Body::Ack(ack));
+        }
+    }
+
+    /// The primary that takes clients.
+    pub(super) fn serving_primary(&self, now: Nanos) -> Option<MemberId> {
+        let (primary, heartbeat) = self.primary?;
+        (heartbeat.is_serving && now.since(self.silent_since) < CLIENT_TIMEOUT).then_some(primary)
+    }
+
+    /// The end of the primary's log at its last heartbeat.
+    pub(super) fn primary_end(&self) -> Option<Offset> {
+        self.primary.map(|(_, heartbeat)| heartbeat.end)
+    }
+
+    pub(super) fn resync_percent(&self) -> Option<u8> {
+        self.resync.as_ref().map(IncomingResync::percent)
+    }
+}
+
+/// Sends a new primary the batches that it lacks, if this log continues its own.
+fn send_tail(cx: &mut Context, to: MemberId, after: LogPosition) {
+    if !cx.log.is_complete || !cx.log.contains(after) {
+        return;
+    }
+    let mut offset = after.offset;
+    while let Some((previous, block)) = cx.log.block_after(offset) {
+        offset = block.last();
+        cx.send(to, Body::Batches(previous, block));
+    }
+}
+
+/// The set with this node as its primary, if no in-sync process is left and this log is the longest.
+///
+/// Every in-sync node must report, because any of them may be the only one that kept its tail.
+fn elect_after_total_loss(cx: &Context) -> Option<ReplicaSet> {
+    let set = &cx.view.set;
+    let rank = |node: MemberId, position| (position, node == set.primary, std::cmp::Reverse(node));
+    for &node in cx.view.nodes.iter().filter(|node| **node != cx.me) {
+        let status = cx.peers.status(node, cx.now);
+        // A status with an older version could come from a process before the listed one.
+        let has_restarted = status.is_some_and(|status| {
+            status.version == set.version && !set.is_in_sync(node, status.incarnation)
+        });
+        let is_awaited = set.in_sync.contains_key(&node) && !has_restarted;
+        if is_awaited && !Mutant::ElectsWithoutAllCopies.is_active() {
+            return None;
+        }
+        let own = rank(cx.me, cx.log.position());
+        let is_better = status.is_some_and(|status| rank(node, status.position) > own);
+        if is_better && !Mutant::ElectsAnyCopy.is_active() {
+            return None;
+        }
+    }
+    Some(cx.next_epoch(cx.me, cx.incarnation))
+}

@@ -1,0 +1,198 @@
+//! The replicated log: which batches a node has, and the backlog of the latest ones.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::journal::BatchHead;
+use crate::replica_map::Epoch;
+
+/// Memory of the backlog. A replica that is further behind needs a full resync.
+pub const BACKLOG_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 64 << 20 };
+/// Memory of a block beside its batches.
+const BLOCK_OVERHEAD: u64 = 128;
+/// Epochs that a history remembers. They must fit into a checkpoint.
+pub(super) const MAX_EPOCHS: usize = 24;
+
+/// The number of a batch in the stream of a replica set. It is the same on all members.
+pub type Offset = u64;
+
+/// The last batch of a log. Two logs with the same position have the same content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogPosition {
+    /// The epoch in which the batch was written.
+    pub epoch: Epoch,
+    /// The batch's number.
+    pub offset: Offset,
+}
+
+/// Consecutive batches of one epoch, each encoded as in the journal: length, then records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Block {
+    pub(super) epoch: Epoch,
+    pub(super) first: Offset,
+    /// At least 1.
+    pub(super) count: u64,
+    pub(super) bytes: Arc<Vec<u8>>,
+}
+
+impl Block {
+    /// The records of each batch.
+    pub fn batches(&self) -> impl Iterator<Item = &[u8]> {
+        let mut rest = &self.bytes[..];
+        std::iter::from_fn(move || {
+            let (head, body) = rest.split_first_chunk()?;
+            let len = usize::try_from(BatchHead::decode(*head)?.0).ok()?;
+            let records;
+            (records, rest) = body.split_at_checked(len)?;
+            Some(records)
+        })
+    }
+
+    pub(super) fn last(&self) -> Offset {
+        self.first + self.count - 1
+    }
+
+    /// The batches after `offset`, of which there must be at least one.
+    fn after(&self, offset: Offset) -> Self {
+        let skipped = (offset + 1).saturating_sub(self.first);
+        if skipped == 0 {
+            return self.clone();
+        }
+        let batches = self.batches().take(skipped as usize);
+        let start: usize = batches.map(|records| BatchHead::BYTES + records.len()).sum();
+        let bytes = Arc::new(self.bytes[start..].to_vec());
+        Self { epoch: self.epoch, first: offset + 1, count: self.count - skipped, bytes }
+    }
+
+    pub(super) fn memory(&self) -> u64 {
+        self.bytes.len() as u64 + BLOCK_OVERHEAD
+    }
+}
+
+/// Which epoch wrote which offsets of a log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct History {
+    /// The first known position of each epoch, oldest first. Never empty.
+    pub(super) starts: Vec<LogPosition>,
+    pub(super) end: Offset,
+}
+
+impl History {
+    fn starting_at(start: LogPosition) -> Self {
+        Self { starts: vec![start], end: start.offset }
+    }
+
+    fn position_at(&self, offset: Offset) -> Option<LogPosition> {
+        let start = self.starts.iter().rfind(|start| start.offset <= offset)?;
+        (offset <= self.end).then_some(LogPosition { epoch: start.epoch, offset })
+    }
+}
+
+/// A node's log. The batches themselves are in its stores and journal, apart from the backlog.
+#[derive(Debug)]
+pub(super) struct Log {
+    history: History,
+    /// Whether the stores hold everything up to the end. False during a full resync.
+    pub(super) is_complete: bool,
+    /// Blocks, each with the value of `appended_bytes` before it.
+    backlog: VecDeque<(u64, Block)>,
+    appended_bytes: u64,
+}
+
+impl Log {
+    pub(super) fn new(history: Option<History>) -> Self {
+        let unknown = || History::starting_at(LogPosition { epoch: 0, offset: 0 });
+        Self {
+            is_complete: history.is_some(),
+            history: history.unwrap_or_else(unknown),
+            backlog: VecDeque::new(),
+            appended_bytes: 0,
+        }
+    }
+
+    /// An incomplete log that continues after `start`.
+    pub(super) fn starting_at(start: LogPosition) -> Self {
+        Self { is_complete: false, ..Self::new(Some(History::starting_at(start))) }
+    }
+
+    pub(super) fn history(&self) -> &History {
+        &self.history
+    }
+
+    pub(super) fn end(&self) -> Offset {
+        self.history.end
+    }
+
+    /// The last batch, whether or not the log is complete.
+    pub(super) fn tail(&self) -> LogPosition {
+        let epoch = self.history.starts.last().map_or(0, |start| start.epoch);
+        LogPosition { epoch, offset: self.end() }
+    }
+
+    pub(super) fn position(&self) -> Option<LogPosition> {
+        self.is_complete.then(|| self.tail())
+    }
+
+    /// Whether a log that ends at `position` is a prefix of this one.
+    pub(super) fn contains(&self, position: LogPosition) -> bool {
+        self.history.position_at(position.offset) == Some(position)
+    }
+
+    /// Whether the backlog has all batches after `offset`.
+    pub(super) fn can_resume(&self, offset: Offset) -> bool {
+        offset + 1 >= self.backlog.front().map_or(self.end() + 1, |(_, block)| block.first)
+    }
+
+    /// The part of a received block that continues this log; `previous` precedes it at its sender.
+    pub(super) fn continuation(&self, previous: LogPosition, block: &Block) -> Option<Block> {
+        let tail = self.tail();
+        let overlaps =
+            tail.epoch == block.epoch && (block.first..block.last()).contains(&tail.offset);
+        (previous == tail || overlaps).then(|| block.after(tail.offset))
+    }
+
+    /// Appends the next block; `true` if it begins an epoch.
+    pub(super) fn append(&mut self, block: Block) -> bool {
+        debug_assert_eq!(block.first, self.end() + 1, "a log has no gaps");
+        let begins_epoch = block.epoch != self.tail().epoch;
+        if begins_epoch {
+            let starts = &mut self.history.starts;
+            starts.push(LogPosition { epoch: block.epoch, offset: block.first });
+            starts.drain(..starts.len().saturating_sub(MAX_EPOCHS));
+        }
+        self.history.end = block.last();
+        let before = self.appended_bytes;
+        self.appended_bytes += block.memory();
+        self.backlog.push_back((before, block));
+        begins_epoch
+    }
+
+    /// Drops old blocks beyond [`BACKLOG_BYTES`], but none with a batch after `needed_after`.
+    pub(super) fn trim(&mut self, needed_after: Offset) {
+        while self.backlog.len() > 1
+            && self.backlog_bytes() > BACKLOG_BYTES
+            && self.backlog.front().is_some_and(|(_, block)| block.last() <= needed_after)
+        {
+            self.backlog.pop_front();
+        }
+    }
+
+    pub(super) fn backlog_bytes(&self) -> u64 {
+        self.backlog.front().map_or(0, |(before, _)| self.appended_bytes - before)
+    }
+
+    fn entry_after(&self, offset: Offset) -> Option<&(u64, Block)> {
+        self.backlog.get(self.backlog.partition_point(|(_, block)| block.last() <= offset))
+    }
+
+    /// Memory of the backlog's blocks after `offset`.
+    pub(super) fn bytes_after(&self, offset: Offset) -> u64 {
+        self.entry_after(offset).map_or(0, |(before, _)| self.appended_bytes - before)
+    }
+
+    /// The block that follows `offset`, with the position before it.
+    pub(super) fn block_after(&self, offset: Offset) -> Option<(LogPosition, Block)> {
+        let (_, block) = self.entry_after(offset).filter(|_| self.can_resume(offset))?;
+        Some((self.history.position_at(offset)?, block.after(offset)))
+    }
+}

@@ -1,0 +1,63 @@
+//! The primary's choice of members: spares fill the set and replace absent nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::context::Context;
+use super::message::FailureDomain;
+use super::millis;
+use crate::link::MemberId;
+use crate::time::Nanos;
+
+/// Absence after which a spare replaces a member. A restart should not cause a full resync.
+const REPLACE_AFTER: Nanos = millis(30_000);
+/// How long a new primary waits to hear from all spares before it chooses among some.
+const DISCOVERY: Nanos = millis(1_000);
+
+#[derive(Debug)]
+pub(super) struct Membership {
+    since: Nanos,
+    /// When each node was last able to hold a copy.
+    last_fit: BTreeMap<MemberId, Nanos>,
+}
+
+impl Membership {
+    pub(super) fn new(now: Nanos) -> Self {
+        Self { since: now, last_fit: BTreeMap::new() }
+    }
+
+    /// Whether all reachable nodes have had time to answer this primary.
+    pub(super) fn is_settled(&self, now: Nanos) -> bool {
+        now.since(self.since) >= DISCOVERY
+    }
+
+    /// The members that the set should have.
+    pub(super) fn wanted(&mut self, cx: &Context) -> BTreeSet<MemberId> {
+        let (set, nodes) = (&cx.view.set, &cx.view.nodes);
+        let status = |node: MemberId| cx.peers.status(node, cx.now);
+        let is_fit = |node: &MemberId| status(*node).is_some_and(|it| it.health.can_replicate());
+        self.last_fit.extend(nodes.iter().copied().filter(is_fit).map(|node| (node, cx.now)));
+        let is_absent = |node: &MemberId| {
+            cx.now.since(*self.last_fit.get(node).unwrap_or(&self.since)) >= REPLACE_AFTER
+        };
+        let replicas = set.members.intersection(nodes).copied().filter(|node| *node != cx.me);
+        let (absent, mut chosen): (Vec<_>, Vec<_>) = replicas.partition(is_absent);
+        chosen.sort_by_key(|node| !set.in_sync.contains_key(node));
+
+        let has_heard_all = nodes.iter().all(|node| *node == cx.me || status(*node).is_some());
+        let may_choose = has_heard_all || self.is_settled(cx.now);
+        while may_choose && chosen.len() < cx.view.spec.replicas {
+            let domains = chosen.iter().filter_map(|node| Some(status(*node)?.domain));
+            let used: Vec<FailureDomain> = domains.chain([cx.local.domain]).collect();
+            let spares =
+                nodes.iter().copied().filter(|node| is_fit(node) && !chosen.contains(node));
+            let best = spares.min_by_key(|node| {
+                let domain = status(*node).map(|it| it.domain).unwrap_or_default();
+                let shares_zone = used.iter().any(|other| other.zone == domain.zone);
+                (shares_zone, used.iter().any(|other| other.host == domain.host))
+            });
+            let Some(spare) = best else { break };
+            chosen.push(spare);
+        }
+        chosen.into_iter().chain(absent).take(cx.view.spec.replicas).chain([cx.me]).collect()
+    }
+}

@@ -1,0 +1,83 @@
+//! The replication protocol of the cache, without I/O: PacificA over the journal's batches.
+//!
+//! A [`Replicator`] is one node's state machine. Its host feeds it messages, the replica map and
+//! the time, and carries out its [`Action`]s. docs/internals/replication.md states the rules.
+//!
+//! ```text
+//! shards --batches--> primary --Batches, Heartbeat--> follower --Apply--> journal, shards
+//!        <---Gate----         <--------Ack-----------
+//!                        \----- Propose: compare-and-swap in Raft -----/
+//! ```
+
+#![forbid(unsafe_code)]
+
+mod checkpoint;
+mod context;
+mod feed;
+mod follower;
+mod log;
+mod membership;
+mod message;
+mod peers;
+mod primary;
+mod replicator;
+mod resync;
+#[cfg(test)]
+mod simulation;
+mod topology;
+mod wire;
+
+pub use checkpoint::{Anchor, CHECKPOINT_BYTES, Checkpoint};
+pub use context::{Action, ClusterView, LocalState, StoreMode};
+pub use log::{BACKLOG_BYTES, Block, History, LogPosition, Offset};
+pub use message::{Body, FailureDomain, Health, Message, ResyncChunk};
+pub use primary::Gate;
+pub use replicator::{Counters, Progress, ReplicaState, Replicator, Role};
+pub use topology::{ConfirmedPositions, Endpoint, ReplicaInfo, ShardReplication, Topology};
+pub use wire::WireError;
+
+use crate::time::Nanos;
+
+const fn millis(count: u64) -> Nanos {
+    Nanos(count * Nanos::MILLISECOND.0)
+}
+
+const HEARTBEAT_INTERVAL: Nanos = millis(100);
+/// An answered heartbeat lets the primary reply for this long, counted from its sending.
+const LEASE: Nanos = millis(800);
+/// Silence after which a replica takes over. The margin over [`LEASE`] covers clock drift.
+const FAILOVER_TIMEOUT: Nanos = millis(1_000);
+/// Time without a working primary after which clients are disconnected, so that they try elsewhere.
+const CLIENT_TIMEOUT: Nanos = millis(2_000);
+
+/// A safety rule that the simulation breaks on purpose, to prove that it notices.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mutant {
+    ServesWithoutLease,
+    RepliesBeforeConfirmation,
+    DropsReplicaBeforeCommit,
+    AddsReplicaThatLags,
+    ForgetsLateProposal,
+    LaggingReplicaTakesOver,
+    ShrinksToOneCopy,
+    SkipsLeaseWait,
+    AnswersOldEpoch,
+    TrustsRestartedNode,
+    ElectsWithoutAllCopies,
+    ElectsAnyCopy,
+    ServesDuringHandover,
+    ResumesDivergedLog,
+}
+
+impl Mutant {
+    #[cfg(not(test))]
+    #[inline(always)]
+    const fn is_active(self) -> bool {
+        false
+    }
+
+    #[cfg(test)]
+    fn is_active(self) -> bool {
+        simulation::MUTANT.get() == Some(self)
+    }
+}

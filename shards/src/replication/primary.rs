@@ -1,0 +1,360 @@
+//! The primary of one epoch: it recovers the log, feeds the followers, and decides who is in sync.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::context::{Action, Context, StoreMode};
+use super::feed::Feed;
+use super::log::{BACKLOG_BYTES, Block, Log, LogPosition, Offset};
+use super::membership::Membership;
+use super::message::{Body, Health, Heartbeat, ResyncChunk};
+use super::{CLIENT_TIMEOUT, FAILOVER_TIMEOUT, HEARTBEAT_INTERVAL, Mutant, millis};
+use crate::journal::BatchHead;
+use crate::link::MemberId;
+use crate::replica_map::{Acknowledge, Epoch, Incarnation, ReplicaSet};
+use crate::time::Nanos;
+
+/// How long a new primary waits for the next sign of a longer log at another replica.
+const FETCH_TIMEOUT: Nanos = millis(500);
+/// After this time a handover is given up, and the replicas fail over by themselves.
+const HANDOVER_TIMEOUT: Nanos = millis(3_000);
+/// How often the members are reconsidered. The in-sync set is checked more often.
+const MEMBERSHIP_INTERVAL: Nanos = millis(20);
+
+/// The conditions under which a reply may leave the node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Gate {
+    /// A reply may leave only before this time, read after its command was executed.
+    pub lease_until: Nanos,
+    /// A reply may leave only if the log ended here or earlier when it was made. `None` for no limit.
+    pub confirmed: Option<Offset>,
+    /// Whether in-sync replicas are so far behind that clients which write must wait.
+    pub is_behind: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// Waits for older leases to expire, and fetches batches that only other replicas have.
+    Recovering { leases_expire: Nanos, fetch_until: Nanos },
+    /// The epoch begins at this offset.
+    Active(Offset),
+    /// Has stopped serving for good, and names a successor.
+    HandingOver { deadline: Nanos },
+}
+
+#[derive(Debug)]
+pub(super) struct Primary {
+    pub(super) epoch: Epoch,
+    phase: Phase,
+    pub(super) feeds: BTreeMap<MemberId, Feed>,
+    /// Replicas that a proposal may still add, with the version that it would replace.
+    proposed: (u64, BTreeSet<(MemberId, Incarnation)>),
+    membership: Membership,
+    wanted_members: (Nanos, BTreeSet<MemberId>),
+    /// When the last heartbeat left, and whether it said that clients are served.
+    last_heartbeat: Option<(Nanos, bool)>,
+    last_served: Option<Nanos>,
+    walk: Option<u64>,
+}
+
+impl Primary {
+    pub(super) fn new(cx: &Context) -> Self {
+        let set = &cx.view.set;
+        let must_wait = !set.is_handover && !Mutant::SkipsLeaseWait.is_active();
+        let leases_expire = if must_wait { cx.last_grant.after(FAILOVER_TIMEOUT) } else { cx.now };
+        Self {
+            epoch: set.epoch,
+            phase: Phase::Recovering { leases_expire, fetch_until: cx.now.after(FETCH_TIMEOUT) },
+            feeds: BTreeMap::new(),
+            proposed: Default::default(),
+            membership: Membership::new(cx.now),
+            wanted_members: (cx.now, set.members.clone()),
+            last_heartbeat: None,
+            // The first primary keeps the clients that it had before.
+            last_served: (set.epoch == 1).then_some(cx.now),
+            walk: None,
+        }
+    }
+
+    pub(super) fn wanted_mode(&self, cx: &Context) -> StoreMode {
+        match self.phase {
+            Phase::Recovering { .. } if cx.log.is_complete => StoreMode::Replica,
+            Phase::HandingOver { .. } => StoreMode::Replica,
+            _ => StoreMode::Primary,
+        }
+    }
+
+    pub(super) fn is_serving(&self, now: Nanos) -> bool {
+        self.last_served.is_some_and(|at| now.since(at) < CLIENT_TIMEOUT)
+    }
+
+    /// Whether a handover has taken too long.
+    pub(super) fn has_resigned(&self, now: Nanos) -> bool {
+        matches!(self.phase, Phase::HandingOver { deadline } if now >= deadline)
+    }
+
+    /// Handles a message of the current epoch.
+    pub(super) fn receive(&mut self, cx: &mut Context, from: MemberId, body: Body) {
+        match (body, &mut self.phase) {
+            (Body::Ack(ack), phase) => {
+                let is_new = !self.feeds.contains_key(&from);
+                self.feeds.entry(from).or_insert_with(|| Feed::new(ack, cx.now)).receive(cx, ack);
+                if let (true, Phase::Recovering { .. }) = (is_new, phase)
+                    && let Some(own) = cx.log.position().filter(|own| ack.position > Some(*own))
+                {
+                    cx.send(from, Body::Fetch(own));
+                }
+            }
+            (Body::Batches(previous, block), Phase::Recovering { fetch_until, .. }) => {
+                let may_apply = cx.log.is_complete && cx.local.mode == Some(StoreMode::Replica);
+                if let Some(block) = cx.log.continuation(previous, &block).filter(|_| may_apply) {
+                    cx.apply(block);
+                    *fetch_until = cx.now.after(FETCH_TIMEOUT);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn link_reset(&mut self, peer: MemberId) {
+        self.feeds.get_mut(&peer).into_iter().for_each(Feed::stop);
+        self.last_heartbeat = None;
+    }
+
+    pub(super) fn add_chunk(&mut self, cx: &Context, chunk: ResyncChunk) {
+        let id = Some(chunk.resync);
+        if let Some(feed) = self.feeds.values_mut().find(|feed| feed.resync_id() == id) {
+            feed.add_chunk(cx.log.end(), chunk);
+        }
+    }
+
+    pub(super) fn tick(&mut self, cx: &mut Context) {
+        if self.proposed.0 != cx.view.set.version {
+            self.proposed = (cx.view.set.version, BTreeSet::new());
+        }
+        if let Phase::Recovering { leases_expire, fetch_until } = self.phase {
+            self.recover(cx, leases_expire, fetch_until);
+        }
+        match self.phase {
+            Phase::Recovering { .. } => {}
+            Phase::Active(_) if self.should_hand_over(cx) => {
+                self.phase = Phase::HandingOver { deadline: cx.now.after(HANDOVER_TIMEOUT) };
+                self.last_served = None;
+            }
+            Phase::Active(start) => {
+                self.feed_followers(cx, Some(start));
+                self.update_set(cx, start);
+            }
+            Phase::HandingOver { .. } => {
+                self.feed_followers(cx, None);
+                self.name_successor(cx);
+            }
+        }
+        if self.gate(cx).lease_until > cx.now {
+            self.last_served = Some(cx.now);
+        }
+        self.send_heartbeats(cx);
+        let needed = self.awaited(cx).flatten().filter_map(|feed| feed.confirmed).min();
+        cx.log.trim(needed.unwrap_or(Offset::MAX));
+    }
+
+    fn send_heartbeats(&mut self, cx: &mut Context) {
+        let is_serving = self.is_serving(cx.now);
+        let is_due = |(at, said): (Nanos, bool)| {
+            said != is_serving || cx.now.since(at) >= HEARTBEAT_INTERVAL
+        };
+        if self.last_heartbeat.is_none_or(is_due) {
+            self.last_heartbeat = Some((cx.now, is_serving));
+            let heartbeat = Heartbeat { sent_at: cx.now, end: cx.log.end(), is_serving };
+            cx.broadcast(&Body::Heartbeat(heartbeat));
+        }
+    }
+
+    /// Begins the epoch once no older primary can reply and no replica has more to give.
+    ///
+    /// This log has all acknowledged batches. Fetching the others spares their holders a full resync.
+    fn recover(&mut self, cx: &mut Context, leases_expire: Nanos, fetch_until: Nanos) {
+        if cx.now < leases_expire || cx.local.mode != Some(self.wanted_mode(cx)) {
+            return;
+        }
+        let Some(own) = cx.log.position() else {
+            // Nobody has a log, so this node's keys are the beginning of one.
+            cx.log = Log::starting_at(LogPosition { epoch: self.epoch, offset: 0 });
+            cx.complete_log();
+            self.phase = Phase::Active(0);
+            return;
+        };
+        let mut others = cx.view.set.in_sync.keys().filter(|node| **node != cx.me);
+        let has_no_more = |feed: &Feed| feed.ack.position <= Some(own);
+        if cx.now >= fetch_until || others.all(|node| self.feeds.get(node).is_some_and(has_no_more))
+        {
+            // An empty batch marks the epoch, so that its logs outrank longer ones of older epochs.
+            let (first, bytes) = (own.offset + 1, Arc::new(BatchHead(0).encode().to_vec()));
+            cx.apply(Block { epoch: self.epoch, first, count: 1, bytes });
+            self.phase = Phase::Active(first);
+        }
+    }
+
+    /// Streams to the members. Full resyncs run one at a time, and only in an active epoch.
+    fn feed_followers(&mut self, cx: &mut Context, epoch_start: Option<Offset>) {
+        let mut walk = self.feeds.values().find_map(Feed::resync_id);
+        // A full resync destroys a copy, so this node's disk must hold what that copy may have held.
+        let may_resync = epoch_start.is_some_and(|start| cx.local.durable >= Some(start))
+            && cx.local.mode == Some(StoreMode::Primary);
+        for (&node, feed) in &mut self.feeds {
+            let set = &cx.view.set;
+            let is_awaited = set.in_sync.contains_key(&node)
+                || self.proposed.1.contains(&(node, feed.ack.incarnation));
+            let is_lost = feed.resync_id().is_some() && !feed.ack.health.can_replicate();
+            if is_lost || !set.members.contains(&node) && !is_awaited {
+                feed.stop();
+                continue;
+            }
+            if feed.start(cx) && may_resync && walk.is_none() {
+                let id = cx.incarnation.wrapping_add(cx.counters.full_resyncs).max(1);
+                feed.start_resync(cx, node, id);
+                walk = Some(id);
+            }
+            feed.send(cx, node);
+        }
+        if std::mem::replace(&mut self.walk, walk) != walk {
+            cx.actions.push(Action::Walk(walk));
+        }
+    }
+
+    /// The feed of a listed copy, if that process still answers under this incarnation.
+    fn feed_of(&self, node: MemberId, incarnation: Incarnation) -> Option<&Feed> {
+        let is_same = |feed: &&Feed| {
+            feed.ack.incarnation == incarnation || Mutant::TrustsRestartedNode.is_active()
+        };
+        self.feeds.get(&node).filter(is_same)
+    }
+
+    /// The replicas that the map lists as in sync, each with its feed.
+    pub(super) fn in_sync<'a>(
+        &'a self,
+        cx: &'a Context,
+    ) -> impl Iterator<Item = (MemberId, Option<&'a Feed>)> {
+        let replicas = cx.view.set.in_sync.iter().filter(|(node, _)| **node != cx.me);
+        replicas.map(|(node, incarnation)| (*node, self.feed_of(*node, *incarnation)))
+    }
+
+    /// All replicas that are in sync or may become so. `None` stands for a copy that is gone.
+    fn awaited<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = Option<&'a Feed>> {
+        let is_dropped = |feed: &Option<&Feed>| {
+            Mutant::DropsReplicaBeforeCommit.is_active()
+                && feed.is_some_and(|feed| feed.is_silent(cx.now))
+        };
+        let listed = self.in_sync(cx).map(|(_, feed)| feed).filter(move |feed| !is_dropped(feed));
+        let proposed = self.proposed.1.iter().filter(|_| !Mutant::ForgetsLateProposal.is_active());
+        let proposed = proposed.map(|(node, incarnation)| self.feed_of(*node, *incarnation));
+        let joining = self.feeds.values().filter(|feed| feed.joining_at.is_some());
+        listed.chain(proposed).chain(joining.map(Some))
+    }
+
+    pub(super) fn gate(&self, cx: &Context) -> Gate {
+        let start = match self.phase {
+            Phase::Active(start) if cx.local.mode == Some(StoreMode::Primary) => start,
+            Phase::HandingOver { .. } if Mutant::ServesDuringHandover.is_active() => 0,
+            _ => return Gate::default(),
+        };
+        let (mut lease_until, mut confirmed, mut lag) = (Nanos(u64::MAX), cx.log.end(), 0);
+        for feed in self.awaited(cx) {
+            let offset = feed.and_then(|feed| feed.confirmed);
+            let lease = feed.filter(|_| offset >= Some(start)).map_or(Nanos(0), Feed::lease_until);
+            if !Mutant::ServesWithoutLease.is_active() {
+                lease_until = lease_until.min(lease);
+            }
+            confirmed = confirmed.min(offset.unwrap_or(0));
+            lag = lag.max(offset.map_or(0, |offset| cx.log.bytes_after(offset)));
+        }
+        let waits = cx.view.spec.acknowledge == Acknowledge::Replicas
+            && !Mutant::RepliesBeforeConfirmation.is_active();
+        Gate {
+            lease_until,
+            confirmed: waits.then_some(confirmed),
+            is_behind: lag > BACKLOG_BYTES / 2,
+        }
+    }
+
+    /// Proposes the members and the in-sync set that fit what the followers do.
+    fn update_set(&mut self, cx: &mut Context, epoch_start: Offset) {
+        if cx.now >= self.wanted_members.0 {
+            self.wanted_members = (cx.now.after(MEMBERSHIP_INTERVAL), self.membership.wanted(cx));
+        }
+        let (set, members) = (&cx.view.set, &self.wanted_members.1);
+        let mut in_sync = BTreeMap::from([(cx.me, cx.incarnation)]);
+        for (&node, feed) in &mut self.feeds {
+            let is_wanted = members.contains(&node) && feed.is_working(cx);
+            let is_listed = set.is_in_sync(node, feed.ack.incarnation);
+            if is_listed || !is_wanted || !feed.is_streaming() {
+                feed.joining_at = None;
+            } else if feed.has_caught_up(cx, epoch_start) {
+                feed.joining_at.get_or_insert(cx.log.end());
+            }
+            let has_joined = feed.joining_at.is_some() && feed.confirmed >= feed.joining_at
+                || Mutant::AddsReplicaThatLags.is_active();
+            if is_wanted && (is_listed || has_joined) {
+                in_sync.insert(node, feed.ack.incarnation);
+            }
+        }
+        // Replicas that have not answered yet get as long as silent ones. Then the best of the
+        // others stay listed as far as the set would become too small.
+        let min = if Mutant::ShrinksToOneCopy.is_active() { 1 } else { cx.view.spec.min_in_sync() };
+        let mut listed: Vec<_> = self.in_sync(cx).collect();
+        listed.sort_by_key(|(_, feed)| feed.is_none_or(|feed| feed.is_silent(cx.now)));
+        for (node, _) in listed {
+            let is_pending = !self.feeds.contains_key(&node) && !self.membership.is_settled(cx.now);
+            if is_pending || in_sync.len() < min {
+                in_sync.entry(node).or_insert(set.in_sync[&node]);
+            }
+        }
+        // An earlier proposal that adds a replica is settled only by a new version.
+        let is_settled = in_sync == set.in_sync && *members == set.members;
+        if is_settled && self.proposed.1.is_empty() || !cx.may_propose() {
+            return;
+        }
+        let added =
+            in_sync.iter().filter(|(node, it)| **node != cx.me && !set.is_in_sync(**node, **it));
+        self.proposed.1.extend(added.map(|(node, incarnation)| (*node, *incarnation)));
+        cx.propose(ReplicaSet { in_sync, members: members.clone(), ..set.clone() });
+    }
+
+    /// The in-sync replicas that could take over now.
+    fn successors<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = (MemberId, &'a Feed)> {
+        let feeds = self.in_sync(cx).filter_map(|(node, feed)| Some((node, feed?)));
+        feeds.filter(|(_, feed)| feed.is_working(cx))
+    }
+
+    pub(super) fn has_successor(&self, cx: &Context) -> bool {
+        self.successors(cx).next().is_some()
+    }
+
+    fn should_hand_over(&self, cx: &Context) -> bool {
+        let health = cx.health();
+        if health == Health::Good {
+            return false;
+        }
+        let has_healthy = self.successors(cx).any(|(_, feed)| feed.ack.health == Health::Good);
+        // A faulted primary still serves reads, which a set that is too small would not.
+        let remaining = self.successors(cx).count() + usize::from(health.can_replicate());
+        match health {
+            Health::Leaving => self.has_successor(cx),
+            _ => has_healthy && cx.view.has_leader && remaining >= cx.view.spec.min_in_sync(),
+        }
+    }
+
+    /// Proposes a replica that has the whole log. It need not wait, since this node has stopped.
+    fn name_successor(&self, cx: &mut Context) {
+        let is_final =
+            cx.local.mode == Some(StoreMode::Replica) || Mutant::ServesDuringHandover.is_active();
+        let best = self.successors(cx).map(|(_, feed)| feed.ack.health).min();
+        let successor = self.successors(cx).find(|(_, feed)| {
+            Some(feed.ack.health) == best && feed.confirmed == Some(cx.log.end())
+        });
+        if let Some((node, feed)) = successor.filter(|_| is_final && cx.may_propose()) {
+            let next = cx.next_epoch(node, feed.ack.incarnation);
+            cx.propose(ReplicaSet { is_handover: true, ..next });
+        }
+    }
+}

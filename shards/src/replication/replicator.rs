@@ -1,0 +1,330 @@
+//! One node's state machine: it takes the role that the replica map and the messages give it.
+
+use std::sync::Arc;
+
+use super::Mutant;
+use super::context::{Action, ClusterView, Context, LocalState, StoreMode};
+use super::feed::Feed;
+use super::follower::Follower;
+use super::log::{Block, History, Log, Offset};
+use super::message::{Body, Health, Message, ResyncChunk, Status};
+use super::peers::{Peers, STATUS_INTERVAL};
+use super::primary::{Gate, Primary};
+use crate::link::MemberId;
+use crate::replica_map::{Epoch, Incarnation};
+use crate::time::{Nanos, Now};
+
+/// A node's part in the replica set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// Executes all commands.
+    Primary,
+    /// Holds a copy, or is getting one.
+    Replica,
+    /// Holds no current copy, and can replace a member.
+    Spare,
+}
+
+/// Events since the node began to replicate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// Times that this node became the primary.
+    pub promotions: u64,
+    /// Full resyncs that it has begun to send.
+    pub full_resyncs: u64,
+    /// Streams that it has resumed from its backlog.
+    pub partial_resyncs: u64,
+}
+
+/// The primary's view of one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaState {
+    /// The replica's node.
+    pub node: MemberId,
+    /// Whether the map lists this copy as in sync.
+    pub is_in_sync: bool,
+    /// Whether the replica answers.
+    pub is_connected: bool,
+    /// The last batch that it has confirmed.
+    pub confirmed: Option<Offset>,
+}
+
+/// A node's state, for `status` and metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Progress {
+    /// The node's role.
+    pub role: Role,
+    /// The highest epoch that it knows.
+    pub epoch: Epoch,
+    /// Whether the map lists its copy as in sync.
+    pub is_in_sync: bool,
+    /// The end of its log; `None` without a complete copy.
+    pub offset: Option<Offset>,
+    /// Batches that it lacked at the primary's last heartbeat.
+    pub lag: u64,
+    /// How far a full resync of this node is.
+    pub resync_percent: Option<u8>,
+    /// Memory of the backlog.
+    pub backlog_bytes: u64,
+    /// How far the wall clock is ahead of the majority's, if that is too far.
+    pub clock_skew_ms: Option<i64>,
+    /// Events so far.
+    pub counters: Counters,
+}
+
+#[derive(Debug)]
+enum State {
+    Follower(Follower),
+    Primary(Primary),
+}
+
+/// The replication protocol of one node.
+///
+/// The host calls [`Replicator::tick`] after other calls, and at least every 20 ms. `now.mono`
+/// must keep running while the machine is suspended.
+#[derive(Debug)]
+pub struct Replicator {
+    cx: Context,
+    state: State,
+    /// The last epoch that this process was the primary of. It never serves that epoch again.
+    led_epoch: Epoch,
+    next_status: Nanos,
+}
+
+impl Replicator {
+    /// A node with the log that it has recovered. `store` is its hash seed and number of databases.
+    pub fn new(
+        (me, incarnation): (MemberId, Incarnation),
+        store: (u64, u8),
+        history: Option<History>,
+        view: ClusterView,
+        now: Nanos,
+    ) -> Self {
+        let cx = Context {
+            me,
+            incarnation,
+            store,
+            epoch: view.set.epoch,
+            view,
+            log: Log::new(history),
+            local: LocalState::default(),
+            peers: Peers::default(),
+            now,
+            last_grant: now,
+            last_proposal: (0, now),
+            counters: Counters::default(),
+            actions: Vec::new(),
+        };
+        let state = State::Follower(Follower::new(now));
+        let mut replicator = Self { cx, state, led_epoch: 0, next_status: now };
+        replicator.update_role();
+        replicator
+    }
+
+    /// The control plane has news. Call [`Replicator::tick`] before the gate is used again.
+    pub fn set_view(&mut self, view: ClusterView, now: Nanos) {
+        if view.set.version >= self.cx.view.set.version {
+            self.cx.now = now;
+            self.observe_epoch(view.set.epoch);
+            self.cx.view = view;
+            self.update_role();
+        }
+    }
+
+    fn observe_epoch(&mut self, epoch: Epoch) {
+        if epoch > self.cx.epoch {
+            self.cx.epoch = epoch;
+            self.step_down();
+        }
+    }
+
+    fn step_down(&mut self) {
+        if matches!(self.state, State::Primary(_)) {
+            self.cx.actions.push(Action::Walk(None));
+        }
+        self.state = State::Follower(Follower::new(self.cx.now));
+    }
+
+    fn update_role(&mut self) {
+        let (cx, set) = (&self.cx, &self.cx.view.set);
+        let is_named = set.primary == cx.me
+            && set.epoch == cx.epoch
+            && cx.is_in_sync()
+            && cx.view.nodes.contains(&cx.me);
+        match &self.state {
+            State::Primary(primary) if !is_named || primary.has_resigned(cx.now) => {
+                self.step_down()
+            }
+            State::Follower(_) if is_named && set.epoch > self.led_epoch => {
+                self.led_epoch = set.epoch;
+                self.state = State::Primary(Primary::new(cx));
+                self.cx.counters.promotions += 1;
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles a message from a member of the cluster.
+    pub fn receive(&mut self, from: MemberId, Message { epoch, body }: Message, now: Now) {
+        self.cx.now = now.mono;
+        self.observe_epoch(epoch);
+        if let Body::Status(status) = body {
+            return self.cx.peers.receive(from, status, now.mono, now.unix_ms());
+        }
+        if Mutant::AnswersOldEpoch.is_active() && matches!(self.state, State::Follower(_)) {
+            self.cx.epoch = epoch;
+        }
+        match &mut self.state {
+            _ if epoch < self.cx.epoch => {}
+            State::Follower(follower) => follower.receive(&mut self.cx, from, body),
+            State::Primary(primary) => primary.receive(&mut self.cx, from, body),
+        }
+    }
+
+    /// The link to a node has broken or is new, so messages may have been lost.
+    pub fn link_reset(&mut self, peer: MemberId) {
+        self.next_status = self.cx.now;
+        match &mut self.state {
+            State::Follower(follower) => follower.link_reset(peer),
+            State::Primary(primary) => primary.link_reset(peer),
+        }
+    }
+
+    /// Appends batches that this node's shards have written, each as its length and records.
+    pub fn append(&mut self, bytes: Vec<u8>, count: u64) {
+        let tail = self.cx.log.tail();
+        let bytes = Arc::new(bytes);
+        self.cx.log.append(Block { epoch: tail.epoch, first: tail.offset + 1, count, bytes });
+    }
+
+    /// Whether the shards should continue their walk.
+    pub fn wants_chunks(&self) -> bool {
+        matches!(&self.state, State::Primary(primary) if primary.feeds.values().any(Feed::wants_chunks))
+    }
+
+    /// Adds a chunk of a walk, after all batches that it contains and before all others on its keys.
+    pub fn add_chunk(&mut self, chunk: ResyncChunk) {
+        if let State::Primary(primary) = &mut self.state {
+            primary.add_chunk(&self.cx, chunk);
+        }
+    }
+
+    /// The stores no longer match the log, for example because a batch could not be applied.
+    pub fn invalidate(&mut self) {
+        self.cx.invalidate_log();
+        if let State::Follower(follower) = &mut self.state {
+            follower.abort_resync();
+        }
+        self.update_role();
+    }
+
+    /// Sends what is due and makes proposals.
+    pub fn tick(&mut self, local: LocalState, now: Now) {
+        (self.cx.local, self.cx.now) = (local, now.mono);
+        self.update_role();
+        let cx = &mut self.cx;
+        match &mut self.state {
+            State::Follower(follower) => follower.tick(cx),
+            State::Primary(primary) => primary.tick(cx),
+        }
+        if cx.now >= self.next_status {
+            self.next_status = cx.now.after(STATUS_INTERVAL);
+            cx.broadcast(&Body::Status(Status {
+                version: cx.view.set.version,
+                incarnation: cx.incarnation,
+                position: cx.log.position(),
+                health: cx.health(),
+                domain: local.domain,
+                wall_clock: now.unix_ms(),
+            }));
+        }
+    }
+
+    /// Takes what the host must do. It must be done before the next [`LocalState`] is determined.
+    pub fn take_actions(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.cx.actions)
+    }
+
+    /// The mode that the host must bring the shards into.
+    pub fn wanted_mode(&self) -> StoreMode {
+        match &self.state {
+            State::Follower(_) => StoreMode::Replica,
+            State::Primary(primary) => primary.wanted_mode(&self.cx),
+        }
+    }
+
+    /// When replies may leave this node.
+    pub fn gate(&self) -> Gate {
+        match &self.state {
+            State::Follower(_) => Gate::default(),
+            State::Primary(primary) => primary.gate(&self.cx),
+        }
+    }
+
+    /// The node that takes clients, with its epoch. Clients are disconnected when this changes.
+    pub fn serving_primary(&self) -> Option<(MemberId, Epoch)> {
+        let node = match &self.state {
+            State::Follower(follower) => follower.serving_primary(self.cx.now),
+            State::Primary(primary) => primary.is_serving(self.cx.now).then_some(self.cx.me),
+        };
+        node.map(|node| (node, self.cx.epoch))
+    }
+
+    /// Whether a node that is [`Health::Leaving`] can stop without making others wait.
+    pub fn can_leave(&self) -> bool {
+        let (cx, set) = (&self.cx, &self.cx.view.set);
+        match &self.state {
+            State::Primary(primary) => !primary.has_successor(cx),
+            // The successor may need this node's Raft vote or leadership to learn of the handover.
+            State::Follower(follower) if follower.primary_end().is_none() => self.led_epoch == 0,
+            State::Follower(_) => {
+                cx.local.health == Health::Leaving
+                    && (!cx.is_in_sync() || set.in_sync.len() <= cx.view.spec.min_in_sync())
+            }
+        }
+    }
+
+    /// The current incarnation of this node's copy.
+    pub fn incarnation(&self) -> Incarnation {
+        self.cx.incarnation
+    }
+
+    /// The other members of the set, if this node is the primary.
+    pub fn replicas(&self) -> impl Iterator<Item = ReplicaState> {
+        let (cx, set) = (&self.cx, &self.cx.view.set);
+        set.members.iter().filter(|node| **node != cx.me).filter_map(move |&node| {
+            let State::Primary(primary) = &self.state else { return None };
+            let feed = primary.feeds.get(&node);
+            Some(ReplicaState {
+                node,
+                is_in_sync: feed.is_some_and(|feed| set.is_in_sync(node, feed.ack.incarnation)),
+                is_connected: feed.is_some_and(|feed| !feed.is_silent(cx.now)),
+                confirmed: feed.and_then(|feed| feed.confirmed),
+            })
+        })
+    }
+
+    /// The node's state, for people.
+    pub fn progress(&self) -> Progress {
+        let cx = &self.cx;
+        let (role, follower) = match &self.state {
+            State::Primary(_) => (Role::Primary, None),
+            State::Follower(it) if cx.view.set.members.contains(&cx.me) => {
+                (Role::Replica, Some(it))
+            }
+            State::Follower(_) => (Role::Spare, None),
+        };
+        let primary_end = follower.and_then(Follower::primary_end);
+        Progress {
+            role,
+            epoch: cx.epoch,
+            is_in_sync: cx.is_in_sync(),
+            offset: cx.log.position().map(|position| position.offset),
+            lag: primary_end.map_or(0, |end| end.saturating_sub(cx.log.end())),
+            resync_percent: follower.and_then(Follower::resync_percent),
+            backlog_bytes: cx.log.backlog_bytes(),
+            clock_skew_ms: cx.peers.clock_skew_ms(cx.now),
+            counters: cx.counters,
+        }
+    }
+}

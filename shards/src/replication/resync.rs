@@ -1,0 +1,87 @@
+//! The receiving side of a full resync.
+//!
+//! The primary sends chunks and batches in the order in which they arose. A change of a key whose
+//! chunk is still to come is dropped, because that chunk will contain it. Nothing is spooled.
+
+use std::collections::BTreeMap;
+
+use super::log::Block;
+use super::message::ResyncChunk;
+use crate::ids::{DbId, SlotId};
+use crate::journal::Record;
+use crate::store::{Hasher, ScanCursor};
+
+/// What has come from one shard of the primary.
+#[derive(Debug, Default)]
+struct ShardProgress {
+    loaded: Option<(ScanCursor, ScanCursor)>,
+    /// The parts of a chunk that continues. They wait, since a SWAPDB between them would move half a key.
+    unfinished: Vec<u8>,
+}
+
+#[derive(Debug)]
+pub(super) struct IncomingResync {
+    /// Hashes keys as the primary does.
+    hasher: Hasher,
+    shards: BTreeMap<u16, ShardProgress>,
+    loaded_width: u64,
+}
+
+impl IncomingResync {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { hasher: Hasher::new(seed), shards: BTreeMap::new(), loaded_width: 0 }
+    }
+
+    /// Records that remove all keys.
+    pub(super) fn flush_records(databases: u8) -> Vec<u8> {
+        let mut records = Vec::new();
+        for db in (0..databases).map(DbId) {
+            Record::Emptied { db, slots: SlotId::FIRST..=SlotId::LAST }.encode(&mut records);
+        }
+        records
+    }
+
+    /// The records to load for a chunk.
+    pub(super) fn chunk(&mut self, chunk: ResyncChunk) -> Vec<u8> {
+        self.loaded_width = self.loaded_width.saturating_add(chunk.width());
+        let shard = self.shards.entry(chunk.shard).or_default();
+        if shard.unfinished.is_empty() {
+            shard.unfinished = chunk.records;
+        } else {
+            shard.unfinished.extend_from_slice(&chunk.records);
+        }
+        let Some((from, to)) = chunk.range else { return Vec::new() };
+        shard.loaded = Some((shard.loaded.map_or(from, |(first, _)| first), to));
+        std::mem::take(&mut shard.unfinished)
+    }
+
+    /// The records of a block that concern loaded keys or whole databases.
+    pub(super) fn changes(&self, block: &Block) -> Vec<u8> {
+        let mut kept = Vec::new();
+        for mut records in block.batches() {
+            while !records.is_empty() {
+                let before = records;
+                // An unreadable record is kept, so that loading it reports the error.
+                let key = Record::next(&mut records).ok().flatten().and_then(|record| record.key());
+                if key.is_none_or(|(_, _, key)| self.is_loaded(key)) {
+                    kept.extend_from_slice(&before[..before.len() - records.len()]);
+                }
+            }
+        }
+        kept
+    }
+
+    fn is_loaded(&self, key: &[u8]) -> bool {
+        let at = ScanCursor(self.hasher.hash(key).short());
+        let mut ranges = self.shards.values().filter_map(|shard| shard.loaded);
+        ranges.any(|(from, to)| (from..to).contains(&at))
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.loaded_width >= ScanCursor::END.0
+    }
+
+    pub(super) fn percent(&self) -> u8 {
+        (self.loaded_width.min(ScanCursor::END.0) * 100 / ScanCursor::END.0) as u8
+    }
+}

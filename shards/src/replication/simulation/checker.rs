@@ -1,0 +1,72 @@
+//! Judges the replies that leave the simulated nodes.
+
+use std::collections::BTreeMap;
+
+use crate::journal::LoadError;
+use crate::link::MemberId;
+use crate::replica_map::Epoch;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Violation {
+    #[error("a command ran in epoch {0} after epoch {1} had replied")]
+    TwoPrimaries(Epoch, Epoch),
+    #[error("a reply about list {0} lacks an acknowledged element")]
+    LostWrite(u8),
+    #[error("two replies about list {0} contradict each other")]
+    Diverged(u8),
+    #[error("node {0} cannot apply its primary's records: {1}")]
+    Unloadable(MemberId, LoadError),
+    #[error("node {0} is in sync, but has other keys than its primary")]
+    UnequalStores(MemberId),
+    #[error("the set did not recover after the faults had ended")]
+    NoRecovery,
+}
+
+/// A reply that a node holds: the whole list after the command.
+#[derive(Debug)]
+pub(super) struct Reply {
+    pub(super) key: u8,
+    pub(super) list: Vec<u8>,
+    pub(super) epoch: Epoch,
+    /// What clients knew when the command ran: the list's length, and the newest epoch.
+    pub(super) known: (usize, Epoch),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Checker {
+    /// Whether acknowledged writes must survive a failover.
+    pub(super) is_lossless: bool,
+    pub(super) replies: u64,
+    acknowledged: BTreeMap<u8, Vec<u8>>,
+    epoch: Epoch,
+}
+
+impl Checker {
+    pub(super) fn known(&self, key: u8) -> (usize, Epoch) {
+        (self.acknowledged.get(&key).map_or(0, Vec::len), self.epoch)
+    }
+
+    /// Lists only grow, so the history is linearizable if all replies are prefixes of one list
+    /// and none is shorter than a reply that had left before its command ran.
+    pub(super) fn check(&mut self, reply: Reply) -> Result<(), Violation> {
+        self.replies += 1;
+        if reply.epoch < reply.known.1 {
+            return Err(Violation::TwoPrimaries(reply.epoch, reply.known.1));
+        }
+        self.epoch = self.epoch.max(reply.epoch);
+        if !self.is_lossless {
+            return Ok(());
+        }
+        let longest = self.acknowledged.entry(reply.key).or_default();
+        if reply.list.len() < reply.known.0 {
+            Err(Violation::LostWrite(reply.key))
+        } else if reply.list.starts_with(longest) {
+            *longest = reply.list;
+            Ok(())
+        } else if longest.starts_with(&reply.list) {
+            Ok(())
+        } else {
+            Err(Violation::Diverged(reply.key))
+        }
+    }
+}

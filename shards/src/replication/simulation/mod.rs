@@ -1,0 +1,79 @@
+//! A seeded simulation of a replica set with real stores.
+//!
+//! Each node has its own clock and journal. Raft is a register whose proposals and news can be
+//! late. Clients append to lists, which shows every lost, repeated or reordered write.
+
+mod checker;
+mod node;
+mod world;
+
+use std::cell::Cell;
+
+use super::Mutant;
+use checker::Violation;
+use world::World;
+
+thread_local! {
+    /// The rule that is broken on this thread.
+    pub(super) static MUTANT: Cell<Option<Mutant>> = const { Cell::new(None) };
+}
+
+/// `SIM_SEEDS=0..1000` selects other seeds.
+fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
+    let Ok(text) = std::env::var("SIM_SEEDS") else { return default };
+    let (first, end) = text.split_once("..").expect("SIM_SEEDS=FIRST..END");
+    first.parse().unwrap()..end.parse().unwrap()
+}
+
+#[test]
+fn no_acknowledged_write_is_lost_and_the_set_recovers() {
+    let (mut replies, mut promotions, mut full, mut partial) = (0, 0, 0, 0);
+    for seed in seeds(0..30) {
+        let mut world = World::new(seed);
+        if let Err(violation) = world.run() {
+            panic!("seed {seed} failed: {violation}\n{}", world.trace());
+        }
+        replies += world.checker.replies;
+        promotions += world.totals.promotions;
+        full += world.totals.full_resyncs;
+        partial += world.totals.partial_resyncs;
+    }
+    println!(
+        "{replies} replies, {promotions} promotions, {full} full and {partial} partial resyncs"
+    );
+    assert!(replies > 0 && promotions > 1 && full > 0 && partial > 0, "the runs did something");
+}
+
+/// Each seed is the first that is known to find its mutant. If it no longer does, the test searches on.
+#[test]
+fn breaking_any_safety_rule_is_noticed() {
+    let mutants = [
+        (Mutant::ServesWithoutLease, 0),
+        (Mutant::RepliesBeforeConfirmation, 0),
+        (Mutant::DropsReplicaBeforeCommit, 0),
+        (Mutant::AddsReplicaThatLags, 0),
+        (Mutant::ForgetsLateProposal, 0),
+        (Mutant::LaggingReplicaTakesOver, 0),
+        (Mutant::ShrinksToOneCopy, 0),
+        (Mutant::SkipsLeaseWait, 0),
+        (Mutant::AnswersOldEpoch, 0),
+        (Mutant::TrustsRestartedNode, 0),
+        (Mutant::ElectsWithoutAllCopies, 0),
+        (Mutant::ElectsAnyCopy, 0),
+        (Mutant::ServesDuringHandover, 0),
+        (Mutant::ResumesDivergedLog, 0),
+    ];
+    let mut missed = Vec::new();
+    for (mutant, first_seed) in mutants {
+        MUTANT.set(Some(mutant));
+        let fails = |seed| {
+            let violation = World::new(seed).run().err()?;
+            (!matches!(violation, Violation::NoRecovery)).then_some((seed, violation))
+        };
+        match (first_seed..first_seed + 150).find_map(fails) {
+            Some((seed, violation)) => println!("{mutant:?}: seed {seed}: {violation}"),
+            None => missed.push(mutant),
+        }
+    }
+    assert!(missed.is_empty(), "not noticed: {missed:?}");
+}

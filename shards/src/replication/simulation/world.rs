@@ -1,0 +1,346 @@
+//! The simulated cluster: clocks, network, Raft and faults.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::checker::{Checker, Violation};
+use super::node::{Disk, KEYS, Process};
+use crate::link::MemberId;
+use crate::replica_map::{Acknowledge, ClusterSpec, ReplicaSet};
+use crate::replication::{Action, ClusterView, Counters, Health, Message, Role};
+use crate::rng::Rng;
+use crate::time::{Nanos, Now};
+
+/// Times are milliseconds on the world's true clock.
+const STEP: usize = 20;
+const FAULTS_END: usize = 20_000;
+const RECOVERY_END: usize = 90_000;
+
+/// Each `*_until` is the end of a fault.
+#[derive(Default)]
+struct Machine {
+    process: Option<Process>,
+    disk: Disk,
+    /// Speed of the monotonic clock, in percent.
+    clock_rate: usize,
+    wall_offset_ms: usize,
+    /// Index of the replica set's version that the node knows.
+    knows: usize,
+    down_until: usize,
+    paused_until: usize,
+    /// The node hears nothing from Raft, and its proposals commit only afterwards.
+    raft_cut_until: usize,
+    unhealthy_until: usize,
+}
+
+/// One direction of a link, with a lane for control messages and one for bulk.
+#[derive(Default)]
+struct Channel {
+    lanes: [VecDeque<Vec<u8>>; 2],
+    blocked_until: [usize; 2],
+}
+
+pub(super) struct World {
+    rng: Rng,
+    time: usize,
+    spec: ClusterSpec,
+    always: bool,
+    machines: Vec<Machine>,
+    channels: BTreeMap<(usize, usize), Channel>,
+    versions: Vec<ReplicaSet>,
+    /// Proposals with the time at which they reach Raft.
+    proposals: Vec<(usize, ReplicaSet)>,
+    next_element: u32,
+    trace: Vec<String>,
+    pub(super) checker: Checker,
+    pub(super) totals: Counters,
+}
+
+impl World {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut rng = Rng::new(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
+        let acknowledge = if rng.chance(75) { Acknowledge::Replicas } else { Acknowledge::Primary };
+        let spec = ClusterSpec { primaries: 1, replicas: *rng.pick(&[1, 2, 2, 2]), acknowledge };
+        let (always, count) = (rng.chance(50), rng.between(3, 4));
+        let machine = |n| Machine {
+            clock_rate: rng.between(92, 108),
+            wall_offset_ms: if n == 1 && rng.chance(20) { 60_000 } else { 0 },
+            ..Machine::default()
+        };
+        let machines = (0..count).map(machine).collect();
+        let mut checker = Checker::default();
+        checker.is_lossless = acknowledge == Acknowledge::Replicas;
+        Self {
+            rng,
+            time: 0,
+            spec,
+            always,
+            machines,
+            channels: BTreeMap::new(),
+            versions: vec![ReplicaSet::new(0, 0)],
+            proposals: Vec::new(),
+            next_element: 0,
+            trace: vec![format!("{spec:?}, always: {always}, {count} nodes")],
+            checker,
+            totals: Counters::default(),
+        }
+    }
+
+    pub(super) fn trace(&self) -> String {
+        let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
+        let states = processes.map(|process| format!("{:?}", process.replicator.progress()));
+        self.trace.iter().cloned().chain(states).collect::<Vec<_>>().join("\n")
+    }
+
+    fn note(&mut self, text: &str) {
+        self.trace.push(format!("{:>6} {text}", self.time));
+    }
+
+    fn set(&self) -> &ReplicaSet {
+        self.versions.last().unwrap()
+    }
+
+    pub(super) fn run(&mut self) -> Result<(), Violation> {
+        while self.time < RECOVERY_END {
+            let is_faulty = self.time < FAULTS_END;
+            // Until the first replica is in sync there is one copy, as before the opt-in.
+            let is_formed = self.versions.iter().any(|set| set.in_sync.len() > 1);
+            if is_faulty && is_formed && self.rng.chance(3) {
+                self.inject_fault();
+            }
+            self.commit_proposals();
+            for node in 0..self.machines.len() {
+                self.step(node, is_faulty)?;
+            }
+            self.time += STEP;
+            if !is_faulty && self.has_recovered() {
+                return self.finish();
+            }
+        }
+        Err(Violation::NoRecovery)
+    }
+
+    fn now(&self, node: usize) -> Now {
+        let machine = &self.machines[node];
+        let mono = Nanos(((self.time + 1_000 * node) * machine.clock_rate * 10_000) as u64);
+        Now { mono, wall_us: ((self.time + machine.wall_offset_ms) * 1_000) as u64 }
+    }
+
+    fn view(&self, node: usize) -> ClusterView {
+        let set = self.versions[self.machines[node].knows].clone();
+        let nodes = (0..self.machines.len() as MemberId).collect();
+        ClusterView { spec: self.spec, set, nodes, has_leader: true }
+    }
+
+    fn step(&mut self, node: usize, has_clients: bool) -> Result<(), Violation> {
+        let (time, now) = (self.time, self.now(node));
+        let machine = &mut self.machines[node];
+        if time < machine.down_until || time < machine.paused_until {
+            return Ok(());
+        }
+        if time >= machine.raft_cut_until && self.rng.chance(60) {
+            machine.knows = self.versions.len() - 1;
+        }
+        let view = self.view(node);
+        let mut process = match self.machines[node].process.take() {
+            Some(process) => process,
+            None => {
+                self.reset_links(node);
+                let id = (node as MemberId, (time as u64) << 16);
+                Process::start(id, &mut self.machines[node].disk, view.clone(), now)?
+            }
+        };
+        // Clients come first: after a pause the node does not know yet that it has been replaced.
+        let disk = &mut self.machines[node].disk;
+        if has_clients && self.rng.chance(70) {
+            self.next_element += 1;
+            let element = self.rng.chance(60).then_some(self.next_element);
+            process.execute(disk, &self.checker, self.rng.below(KEYS.into()) as u8, element)?;
+        }
+        process.release(disk, &mut self.checker, self.always, now)?;
+        if self.rng.chance(if self.always { 70 } else { 4 }) {
+            disk.synced = disk.journal.len();
+        }
+        process.replicator.set_view(view, now.mono);
+        self.deliver(node, &mut process);
+        let machine = &mut self.machines[node];
+        if time >= machine.unhealthy_until {
+            process.health = Health::Good;
+        }
+        let actions = process.turn(&mut machine.disk, self.always, self.rng.chance(60), now)?;
+        process.release(&machine.disk, &mut self.checker, self.always, now)?;
+        machine.process = Some(process);
+        actions.into_iter().for_each(|action| self.dispatch(node, action));
+        Ok(())
+    }
+
+    fn deliver(&mut self, to: usize, process: &mut Process) {
+        let now = self.now(to);
+        for (&(from, _), channel) in self.channels.iter_mut().filter(|((_, it), _)| *it == to) {
+            for (lane, blocked_until) in channel.lanes.iter_mut().zip(channel.blocked_until) {
+                while self.time >= blocked_until
+                    && self.rng.chance(95)
+                    && let Some(bytes) = lane.pop_front()
+                {
+                    let message = Message::decode(&bytes).unwrap();
+                    process.replicator.receive(from as MemberId, message, now);
+                }
+            }
+        }
+    }
+
+    fn dispatch(&mut self, from: usize, action: Action) {
+        match action {
+            Action::Send(to, message) => {
+                let mut bytes = Vec::new();
+                message.encode_head(&mut bytes);
+                bytes.extend_from_slice(message.records());
+                let channel = self.channels.entry((from, to as usize)).or_default();
+                channel.lanes[usize::from(message.is_bulk())].push_back(bytes);
+            }
+            Action::Propose(next) => {
+                let sent = self.time.max(self.machines[from].raft_cut_until);
+                let is_late = self.time < FAULTS_END && self.rng.chance(30);
+                let delay = self.rng.below(if is_late { 3_000 } else { 60 });
+                // A late proposal holds up the node's next ones, like a stalled connection.
+                if is_late {
+                    self.machines[from].raft_cut_until = sent.max(self.time + delay);
+                }
+                self.proposals.push((sent.max(self.time + delay), next));
+            }
+            _ => unreachable!("the process has done the others"),
+        }
+    }
+
+    fn commit_proposals(&mut self) {
+        let time = self.time;
+        let due: Vec<_> = self.proposals.extract_if(.., |(at, _)| *at <= time).collect();
+        for (_, next) in due {
+            if next.version == self.set().version + 1 {
+                self.note(&format!("{next:?}"));
+                self.versions.push(next);
+            }
+        }
+    }
+
+    fn reset_link(&mut self, a: usize, b: usize) {
+        for (node, peer) in [(a, b), (b, a)] {
+            self.channels.entry((node, peer)).or_default().lanes = Default::default();
+            if let Some(process) = &mut self.machines[node].process {
+                process.replicator.link_reset(peer as MemberId);
+            }
+        }
+    }
+
+    fn reset_links(&mut self, node: usize) {
+        (0..self.machines.len()).for_each(|peer| self.reset_link(node, peer));
+    }
+
+    fn block(&mut self, from: usize, to: usize, until: usize) {
+        self.channels.entry((from, to)).or_default().blocked_until = [until; 2];
+    }
+
+    fn inject_fault(&mut self) {
+        let count = self.machines.len();
+        let primary = self.set().primary as usize;
+        let node = if self.rng.chance(40) { primary } else { self.rng.below(count) };
+        let other = (node + self.rng.between(1, count - 1)) % count;
+        let until = self.time + self.rng.between(100, 3_000);
+        let kind = self.rng.below(11);
+        self.note(&format!("fault {kind} of node {node} (and {other}) until {until}"));
+        match kind {
+            0 => self.machines[node].paused_until = until,
+            1 => self.block(node, other, until),
+            2 => (0..count).for_each(|peer| self.block(node, peer, until)),
+            3 => {
+                (0..count).for_each(|peer| self.block(peer, node, until));
+                (0..count).for_each(|peer| self.block(node, peer, until));
+                self.machines[node].raft_cut_until = until;
+            }
+            4 => self.machines[node].raft_cut_until = until,
+            5 => self.channels.entry((primary, other)).or_default().blocked_until[1] = until,
+            6 => self.reset_link(node, other),
+            7 => {
+                let health = *self.rng.pick(&[Health::Leaving, Health::Leaving, Health::Faulted]);
+                self.machines[node].unhealthy_until = until;
+                self.machines[node].process.iter_mut().for_each(|process| process.health = health);
+            }
+            8 if self.always => (0..count).for_each(|node| self.crash(node)),
+            _ if self.always || !self.checker.is_lossless || self.survives_crash() => {
+                self.crash(node)
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether all copies are alive that are in sync or may become so. Without `durability: always`
+    /// the cache promises to survive only one crash at a time.
+    fn survives_crash(&self) -> bool {
+        let is_alive = |(node, incarnation): (&MemberId, &u64)| {
+            let process = self.machines[*node as usize].process.as_ref();
+            process.is_some_and(|process| process.replicator.incarnation() == *incarnation)
+        };
+        let pending = self.proposals.iter().map(|(_, next)| next);
+        let possible = pending.filter(|next| next.version > self.set().version);
+        possible.chain([self.set()]).all(|set| set.in_sync.iter().all(is_alive))
+    }
+
+    fn crash(&mut self, node: usize) {
+        self.add_counters(node);
+        let machine = &mut self.machines[node];
+        machine.process = None;
+        let disk = &mut machine.disk;
+        disk.journal.truncate(self.rng.between(disk.synced, disk.journal.len()));
+        machine.down_until = self.time + self.rng.between(50, 2_500);
+        machine.paused_until = 0;
+        self.reset_links(node);
+    }
+
+    fn add_counters(&mut self, node: usize) {
+        let Some(process) = &self.machines[node].process else { return };
+        let counters = process.replicator.progress().counters;
+        self.totals.promotions += counters.promotions;
+        self.totals.full_resyncs += counters.full_resyncs;
+        self.totals.partial_resyncs += counters.partial_resyncs;
+    }
+
+    /// Whether the set is whole, serves, and has no primary with a wrong clock.
+    fn has_recovered(&self) -> bool {
+        let set = self.set();
+        let process = |node: MemberId| self.machines[node as usize].process.as_ref();
+        let Some(primary) = process(set.primary).map(|process| &process.replicator) else {
+            return false;
+        };
+        let is_level = |node: &MemberId| {
+            let progress = process(*node).map(|process| process.replicator.progress());
+            progress.is_some_and(|it| it.is_in_sync && it.offset == primary.progress().offset)
+        };
+        set.in_sync.len() == self.spec.replicas + 1
+            && set.in_sync.keys().all(is_level)
+            && primary.progress().role == Role::Primary
+            && primary.serving_primary() == Some((set.primary, set.epoch))
+            && primary.gate().lease_until > self.now(set.primary as usize).mono
+            && self.machines[set.primary as usize].wall_offset_ms == 0
+    }
+
+    /// Reads every list once more, and compares the stores of all members.
+    fn finish(&mut self) -> Result<(), Violation> {
+        (0..self.machines.len()).for_each(|node| self.add_counters(node));
+        let set = self.set().clone();
+        let now = self.now(set.primary as usize);
+        let Machine { process: Some(primary), disk, .. } = &mut self.machines[set.primary as usize]
+        else {
+            return Err(Violation::NoRecovery);
+        };
+        (0..KEYS).try_for_each(|key| primary.execute(disk, &self.checker, key, None))?;
+        primary.release(disk, &mut self.checker, false, now)?;
+        let lists =
+            |process: &mut Process| (0..KEYS).map(|key| process.list(key)).collect::<Vec<_>>();
+        let expected = Some(lists(primary));
+        for &node in set.in_sync.keys() {
+            if self.machines[node as usize].process.as_mut().map(lists) != expected {
+                return Err(Violation::UnequalStores(node));
+            }
+        }
+        Ok(())
+    }
+}

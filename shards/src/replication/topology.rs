@@ -1,0 +1,82 @@
+//! What commands know about replication: for WAIT, ROLE, INFO and SENTINEL.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::log::Offset;
+use super::replicator::{Progress, ReplicaState};
+use crate::journal::Position;
+use crate::replica_map::{Acknowledge, MAX_REPLICAS};
+
+/// Where Redis clients reach a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Endpoint {
+    /// An IP address or a host name.
+    pub host: String,
+    /// The port for Redis clients.
+    pub port: u16,
+}
+
+/// One replica of the primary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaInfo {
+    /// Where clients reach the replica's node.
+    pub endpoint: Endpoint,
+    /// The replica's progress.
+    pub state: ReplicaState,
+}
+
+/// The replica set as its primary sees it. Offsets are a fraction of a second old.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Topology {
+    /// Where clients reach the primary.
+    pub primary: Endpoint,
+    /// The primary's state.
+    pub progress: Progress,
+    /// `spec.cluster.acknowledge`.
+    pub acknowledge: Acknowledge,
+    /// The other members of the set.
+    pub replicas: Vec<ReplicaInfo>,
+    /// All other nodes that are reachable. Each of them answers as a Sentinel.
+    pub sentinels: Vec<Endpoint>,
+}
+
+impl Topology {
+    /// The end of the primary's log.
+    pub fn offset(&self) -> Offset {
+        self.progress.offset.unwrap_or(0)
+    }
+}
+
+/// For each in-sync replica, one more than the journal position that it has confirmed.
+#[derive(Debug, Default)]
+pub struct ConfirmedPositions([AtomicU64; MAX_REPLICAS]);
+
+impl ConfirmedPositions {
+    /// Replaces all positions.
+    pub fn set(&self, positions: impl Iterator<Item = Position>) {
+        let mut sorted = [0; MAX_REPLICAS];
+        sorted.iter_mut().zip(positions).for_each(|(slot, position)| *slot = position.0 + 1);
+        // Sorted, so that a reader between two stores never counts one replica twice.
+        sorted.sort_unstable_by(|a, b| b.cmp(a));
+        self.0.iter().zip(sorted).for_each(|(slot, value)| slot.store(value, Ordering::Release));
+    }
+
+    /// How many in-sync replicas have all batches up to `position`.
+    pub fn count(&self, position: Position) -> usize {
+        self.0.iter().take_while(|slot| slot.load(Ordering::Acquire) > position.0).count()
+    }
+}
+
+/// One shard's view of replication, while its node is the primary.
+#[derive(Debug)]
+pub struct ShardReplication {
+    /// The replica set.
+    pub topology: Arc<Topology>,
+    /// The progress of the in-sync replicas.
+    pub confirmed: Arc<ConfirmedPositions>,
+    /// Counts how often the shard has numbered its changes.
+    pub batch_ends: u64,
+    /// The node's last batch at the latest of those times.
+    pub end: Position,
+}

@@ -1,0 +1,191 @@
+//! The encoding of messages: little-endian 64-bit words, followed by records in bulk messages.
+
+use std::sync::Arc;
+
+use super::log::{Block, LogPosition};
+use super::message::{
+    Ack, Body, FailureDomain, Health, Heartbeat, Message, ResyncChunk, ResyncStart, Status,
+};
+use crate::journal::{BatchHead, Bytes};
+use crate::store::ScanCursor;
+use crate::time::{Nanos, UnixMs};
+
+const STATUS: u64 = 1;
+const HEARTBEAT: u64 = 2;
+const ACK: u64 = 3;
+const FETCH: u64 = 4;
+const BATCHES: u64 = 5;
+const RESYNC: u64 = 6;
+const CHUNK: u64 = 7;
+
+/// Stands for an absent offset, epoch or cursor.
+const NONE: u64 = u64::MAX;
+/// Larger offsets are rejected, so that arithmetic on them cannot overflow.
+const MAX_OFFSET: u64 = 1 << 62;
+
+/// A message that is truncated, inconsistent or of an unknown kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed replication message")]
+pub struct WireError;
+
+fn position_words(position: Option<LogPosition>) -> [u64; 2] {
+    position.map_or([NONE; 2], |position| [position.epoch, position.offset])
+}
+
+impl Message {
+    /// Appends the fixed part of the message. [`Message::records`] follow it on the wire.
+    pub fn encode_head(&self, out: &mut Vec<u8>) {
+        let mut put = |words: &[u64]| out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
+        put(&[self.epoch]);
+        match &self.body {
+            Body::Status(status) => {
+                put(&[STATUS, status.version, status.incarnation]);
+                put(&position_words(status.position));
+                let FailureDomain { zone, host } = status.domain;
+                put(&[status.health as u64, zone, host, status.wall_clock.0]);
+            }
+            Body::Heartbeat(beat) => {
+                put(&[HEARTBEAT, beat.sent_at.0, beat.end, beat.is_serving.into()]);
+            }
+            Body::Ack(ack) => {
+                put(&[ACK, ack.incarnation, ack.heartbeat.0]);
+                put(&position_words(ack.position));
+                put(&[ack.confirmed.unwrap_or(NONE), ack.resync.0, ack.resync.1]);
+                put(&[ack.health as u64]);
+            }
+            Body::Fetch(after) => put(&[FETCH, after.epoch, after.offset]),
+            Body::Batches(previous, block) => {
+                put(&[BATCHES, previous.epoch, previous.offset, block.epoch]);
+            }
+            Body::Resync(ResyncStart { id, seed, position }) => {
+                put(&[RESYNC, *id, *seed, position.epoch, position.offset]);
+            }
+            Body::Chunk(chunk) => {
+                put(&[CHUNK, chunk.resync, chunk.shard.into()]);
+                put(&chunk.range.map_or([NONE; 2], |(from, to)| [from.0, to.0]));
+            }
+        }
+    }
+
+    /// The variable part of the message.
+    pub fn records(&self) -> &[u8] {
+        match &self.body {
+            Body::Batches(_, block) => &block.bytes,
+            Body::Chunk(chunk) => &chunk.records,
+            _ => &[],
+        }
+    }
+
+    /// Reads a whole message.
+    ///
+    /// # Errors
+    /// When the bytes are no message of this version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        let mut reader = Reader(Bytes(bytes));
+        let epoch = reader.word()?;
+        Ok(Self { epoch, body: reader.body()? })
+    }
+}
+
+struct Reader<'a>(Bytes<'a>);
+
+impl Reader<'_> {
+    fn word(&mut self) -> Result<u64, WireError> {
+        self.0.u64().ok_or(WireError)
+    }
+
+    fn offset(&mut self) -> Result<Option<u64>, WireError> {
+        match self.word()? {
+            NONE => Ok(None),
+            offset @ ..MAX_OFFSET => Ok(Some(offset)),
+            _ => Err(WireError),
+        }
+    }
+
+    fn position(&mut self) -> Result<Option<LogPosition>, WireError> {
+        let epoch = self.word()?;
+        Ok(self.offset()?.map(|offset| LogPosition { epoch, offset }))
+    }
+
+    fn health(&mut self) -> Result<Health, WireError> {
+        let all = [Health::Good, Health::ClockSkewed, Health::Faulted, Health::Leaving];
+        let number = self.word()?;
+        all.into_iter().find(|health| *health as u64 == number).ok_or(WireError)
+    }
+
+    fn body(&mut self) -> Result<Body, WireError> {
+        Ok(match self.word()? {
+            STATUS => Body::Status(Status {
+                version: self.word()?,
+                incarnation: self.word()?,
+                position: self.position()?,
+                health: self.health()?,
+                domain: FailureDomain { zone: self.word()?, host: self.word()? },
+                wall_clock: UnixMs(self.word()?),
+            }),
+            HEARTBEAT => Body::Heartbeat(Heartbeat {
+                sent_at: Nanos(self.word()?),
+                end: self.word()?,
+                is_serving: self.word()? != 0,
+            }),
+            ACK => Body::Ack(Ack {
+                incarnation: self.word()?,
+                heartbeat: Nanos(self.word()?),
+                position: self.position()?,
+                confirmed: self.offset()?,
+                resync: (self.word()?, self.word()?),
+                health: self.health()?,
+            }),
+            FETCH => Body::Fetch(self.position()?.ok_or(WireError)?),
+            BATCHES => self.batches()?,
+            RESYNC => Body::Resync(ResyncStart {
+                id: self.word()?,
+                seed: self.word()?,
+                position: self.position()?.ok_or(WireError)?,
+            }),
+            CHUNK => Body::Chunk(ResyncChunk {
+                resync: self.word()?,
+                shard: self.word()?.try_into().map_err(|_| WireError)?,
+                range: self.offset()?.map(ScanCursor).zip(self.offset()?.map(ScanCursor)),
+                records: self.0.0.to_vec(),
+            }),
+            _ => return Err(WireError),
+        })
+    }
+
+    fn batches(&mut self) -> Result<Body, WireError> {
+        let (previous, epoch) = (self.position()?.ok_or(WireError)?, self.word()?);
+        let bytes = Arc::new(self.0.0.to_vec());
+        let mut block = Block { epoch, first: previous.offset + 1, count: 0, bytes };
+        let (count, len) = block.batches().fold((0, 0), |(count, len), records| {
+            (count + 1, len + BatchHead::BYTES + records.len())
+        });
+        block.count = count;
+        let is_whole = count > 0 && len == block.bytes.len();
+        is_whole.then_some(Body::Batches(previous, block)).ok_or(WireError)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// The simulation sends every message through the codec, so this covers only bad input.
+        #[test]
+        fn arbitrary_words_decode_to_an_error_or_round_trip(
+            kind in 0..9u64,
+            words in prop::collection::vec(prop_oneof![0..4u64, Just(NONE), any::<u64>()], 0..12),
+        ) {
+            let bytes: Vec<u8> = [1, kind].iter().chain(&words).flat_map(|word| word.to_le_bytes()).collect();
+            if let Ok(message) = Message::decode(&bytes) {
+                let mut again = Vec::new();
+                message.encode_head(&mut again);
+                again.extend_from_slice(message.records());
+                prop_assert_eq!(Message::decode(&again), Ok(message));
+            }
+        }
+    }
+}

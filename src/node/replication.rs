@@ -1,0 +1,189 @@
+//! The node's part in a replicated cache: how it starts, and what `status` and metrics show of it.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use controlplane::admin::exposition::Page;
+use controlplane::configuration::ConfigState;
+use controlplane::placement::{self, CacheRole, CacheStatus};
+use controlplane::resources::model::Keyspace;
+use dataplane::peer::PeerDirectory;
+use dataplane::publish::Publisher;
+use dataplane::replication::{
+    CHECKPOINT_FILE, Replication, ReplicationSetup, ReplicationStatus, ThreadPorts, read_checkpoint,
+};
+use shards::replication::Role;
+
+use crate::cli::args::ServeOptions;
+use crate::node::data_dir;
+use crate::node::serve::random;
+use crate::node::shard_threads::ShardThreads;
+use crate::node::storage::NodeStorage;
+
+/// Where Sentinel clients are told that a node is.
+#[derive(Clone, Debug)]
+pub(crate) struct Announced {
+    pub(crate) host: Option<String>,
+    pub(crate) port: u16,
+}
+
+impl Announced {
+    /// Parses `--resp-announce`.
+    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
+        let is_host = |host: &str| {
+            !host.is_empty()
+                && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-_".contains(&byte))
+        };
+        let parts = text.rsplit_once(':').and_then(|(host, port)| {
+            let host = host.trim_matches(['[', ']']);
+            Some(Self {
+                host: Some(is_host(host).then(|| host.to_owned())?),
+                port: port.parse().ok()?,
+            })
+        });
+        parts.ok_or("expected HOST:PORT, such as cache-1.example.com:6379")
+    }
+
+    /// The flag, or else the Redis port with its own address if it listens on only one.
+    pub(crate) fn of(options: &ServeOptions, resp: Option<SocketAddr>) -> Self {
+        options.resp_announce.clone().unwrap_or_else(|| {
+            let ip = resp.map(|address| address.ip()).filter(|ip| !ip.is_unspecified());
+            Self {
+                host: ip.map(|ip| ip.to_string()),
+                port: resp.map_or(0, |address| address.port()),
+            }
+        })
+    }
+}
+
+/// The revision that the cluster must have reached before this node may serve keys, if it must wait.
+///
+/// A node that may belong to a replica set must not serve its own copy, which can be stale.
+pub(crate) fn awaited_revision(
+    options: &ServeOptions,
+    directory: Option<&Path>,
+    applied: Option<&ConfigState>,
+) -> Option<u64> {
+    let directory = directory?;
+    let follows_cluster = options.config.is_empty() && options.proxy.is_empty();
+    if !follows_cluster || !data_dir::is_of_cluster(directory) {
+        // Its keys will change on their own, so the checkpoint would misname them.
+        let _ = std::fs::remove_file(directory.join(CHECKPOINT_FILE));
+        return (follows_cluster && options.join.is_some()).then_some(0);
+    }
+    let replicated = applied.filter(|state| placement::spec_of(state).is_some());
+    read_checkpoint(directory)
+        .map(|checkpoint| checkpoint.map_id)
+        .max(replicated.map(ConfigState::revision))
+}
+
+/// Prepares the replication thread, which starts only when the cache is replicated.
+pub(crate) fn set_up(
+    ports: ThreadPorts,
+    shards: &ShardThreads,
+    storage: &NodeStorage,
+    directory: Publisher<PeerDirectory>,
+    announced: Announced,
+) -> Result<Arc<Replication>, String> {
+    Ok(Arc::new(Replication::new(ReplicationSetup {
+        ports,
+        shards: (shards.handles.clone(), shards.wakers.clone()),
+        settings: shards.settings.clone(),
+        directory,
+        data_dir: storage.path.clone().unwrap_or_default(), // every node of a cluster has one
+        seed: storage.seed,
+        incarnation: u64::from_ne_bytes(random()?),
+        announced_host: announced.host,
+        announced_port: announced.port,
+    })))
+}
+
+/// Files configure one node, so they cannot replicate the cache.
+pub(crate) fn refuse_in_files(
+    options: &ServeOptions,
+    keyspace: &Keyspace,
+) -> Result<(), &'static str> {
+    match keyspace.cluster {
+        Some(_) if !options.config.is_empty() => Err(
+            "Keyspace default: spec.cluster does not work with --config; start the nodes without it, \
+             join them, and use `corelane apply`",
+        ),
+        _ => Ok(()),
+    }
+}
+
+fn role(role: Role) -> (CacheRole, &'static str) {
+    match role {
+        Role::Primary => (CacheRole::Primary, "primary"),
+        Role::Replica => (CacheRole::Replica, "replica"),
+        Role::Spare => (CacheRole::Spare, "spare"),
+    }
+}
+
+pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
+    let progress = status.progress;
+    CacheStatus {
+        role: role(progress.role).0,
+        epoch: progress.epoch,
+        primary: status.primary,
+        in_sync: progress.is_in_sync,
+        copies: status.in_sync,
+        offset: progress.offset,
+        lag: progress.lag,
+        resync_percent: progress.resync_percent,
+        problems: status.problems,
+        saved_keys: status.saved_keys.map(|path| data_dir::absolute(&path).display().to_string()),
+    }
+}
+
+/// All values are 0 while the cache is not replicated.
+pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) {
+    type Read = fn(&ReplicationStatus) -> u64;
+    const METRICS: [(&str, &str, Read); 12] = [
+        ("epoch", "Number of the cache's current primary, counted from 1.", |it| it.progress.epoch),
+        ("has_primary", "Whether a primary serves this node's Redis clients.", |it| {
+            it.primary.is_some().into()
+        }),
+        ("in_sync", "Whether this node's copy is in sync.", |it| it.progress.is_in_sync.into()),
+        ("in_sync_copies", "Copies that are in sync, including the primary's.", |it| {
+            it.in_sync as u64
+        }),
+        ("offset", "The last batch of changes that this node has.", |it| {
+            it.progress.offset.unwrap_or(0)
+        }),
+        ("lag_batches", "Batches that this replica lacked at the last heartbeat.", |it| {
+            it.progress.lag
+        }),
+        ("resync_percent", "Progress of this node's full resync; 0 without one.", |it| {
+            it.progress.resync_percent.unwrap_or(0).into()
+        }),
+        ("backlog_bytes", "Memory of the backlog.", |it| it.progress.backlog_bytes),
+        ("problems", "Replication problems of this node, as `corelane status` lists them.", |it| {
+            it.problems.len() as u64
+        }),
+        ("promotions_total", "Times that this node became the primary.", |it| {
+            it.progress.counters.promotions
+        }),
+        ("full_resyncs_total", "Full resyncs that this node has begun to send.", |it| {
+            it.progress.counters.full_resyncs
+        }),
+        ("partial_resyncs_total", "Replicas that resumed from this node's backlog.", |it| {
+            it.progress.counters.partial_resyncs
+        }),
+    ];
+    page.family(
+        "corelane_replication_role",
+        "gauge",
+        "1 for this node's role in the replicated cache.",
+    );
+    for each in [Role::Primary, Role::Replica, Role::Spare] {
+        let has_role = status.is_some_and(|status| status.progress.role == each);
+        page.sample("", &[("role", role(each).1)], u8::from(has_role));
+    }
+    for (name, help, read) in METRICS {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        page.family(&format!("corelane_replication_{name}"), kind, help);
+        page.sample("", &[], status.map_or(0, read));
+    }
+}
