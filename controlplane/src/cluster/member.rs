@@ -137,7 +137,6 @@ impl Member {
             faults,
             trust,
             feature_level: LEVEL,
-            cache: self.cache_status(),
             ..served
         }
     }
@@ -256,7 +255,6 @@ impl Member {
                 let report = self.report();
                 (node.serves, node.refused) = (report.serves, report.refused);
                 node.faults = report.faults;
-                node.cache = report.cache;
             } else {
                 node.silent = Some("not known here".into());
             }

@@ -37,9 +37,6 @@ pub(crate) struct Report {
     /// See [`super::features::LEVEL`].
     #[serde(default)]
     pub(crate) feature_level: u32,
-    /// Its part in a replicated cache.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) cache: Option<crate::placement::CacheStatus>,
 }
 
 /// Where a node finds what it says of itself.
@@ -109,7 +106,6 @@ impl MemberReports {
             status.serves = heard.report.serves;
             status.refused = heard.report.refused.clone();
             status.faults = heard.report.faults.clone();
-            status.cache = heard.report.cache.clone().filter(|_| !heard.detector.is_gone(now));
             if heard.report.feature_level < feature_level {
                 status.faults.push("its version lacks features that the cluster uses".into());
             }

@@ -31,7 +31,7 @@ pub struct NodeStatus {
     /// When its certificate ends, in milliseconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certified_until_ms: Option<u64>,
-    /// Its part in the cache, if that is replicated and the node is heard.
+    /// Its part in the cache, if that is replicated and the node answers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cache: Option<crate::placement::CacheStatus>,
 }

@@ -13,7 +13,8 @@ use tokio::runtime::Handle;
 use super::Cluster;
 use super::machine::Command;
 use super::member::{CACHE_REPORT, CACHE_STATUS, Member, SHORT};
-use crate::placement::{self, CacheReport, CacheStatus, TopologyError};
+use super::node_status::NodeStatus;
+use crate::placement::{self, CacheReport, CacheRole, CacheStatus, TopologyError};
 
 /// After this time a proposal is abandoned. The data plane has repeated it long before.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,16 +51,29 @@ impl Member {
         call: u8,
         own: Option<A>,
     ) -> BTreeMap<NodeId, Option<A>> {
+        // A report waits for the shards.
+        let limit = if call == CACHE_REPORT { 4 * SHORT } else { SHORT };
         let members = self.group.status().members;
         let others = members.iter().filter(|(node, _)| **node != self.id());
         let ask = async |(node, address): (&NodeId, &String)| {
-            (*node, self.ask((*node, address), call, &(), 2 * SHORT).await.ok().flatten())
+            (*node, self.ask((*node, address), call, &(), limit).await.ok().flatten())
         };
         join_all(others.map(ask)).await.into_iter().chain([(self.id(), own)]).collect()
     }
 }
 
 impl Cluster {
+    /// Adds what each node says about the replicated cache just now. This needs no leader.
+    pub(crate) fn add_cache_status(&self, nodes: &mut [NodeStatus]) {
+        let member = &self.member;
+        let Some(own) = member.cache_status() else { return };
+        for (node, cache) in self.runtime.block_on(member.ask_all(CACHE_STATUS, Some(own))) {
+            if let Some(status) = nodes.iter_mut().find(|status| status.name == node.to_string()) {
+                status.cache = cache;
+            }
+        }
+    }
+
     /// Checks a new or changed `spec.cluster`. Returns the first set if there is no map yet.
     pub(crate) fn plan_replication(
         &self,
@@ -88,7 +102,11 @@ impl Cluster {
     pub(crate) fn wait_for_replicas(&self, spec: ClusterSpec) -> bool {
         let member = &self.member;
         let is_ready = |status: &Option<CacheStatus>| {
-            status.as_ref().is_some_and(|it| it.primary.is_some() && it.copies > spec.replicas)
+            status.as_ref().is_some_and(|it| {
+                it.primary.is_some()
+                    && it.copies > spec.replicas
+                    && (it.in_sync || it.role == CacheRole::Spare)
+            })
         };
         let wait = async {
             while !member.ask_all(CACHE_STATUS, member.cache_status()).await.values().all(is_ready)

@@ -107,7 +107,10 @@ impl ControlPlane {
     }
 
     pub(crate) fn status(&self) -> Status {
-        let (nodes, stale) = self.nodes();
+        let (mut nodes, stale) = self.nodes();
+        if let Some(cluster) = self.cluster.get() {
+            cluster.add_cache_status(&mut nodes);
+        }
         Status {
             version: env!("CARGO_PKG_VERSION").into(),
             token_file: self.home.token_file(),

@@ -146,6 +146,10 @@ impl Links {
         }
     }
 
+    pub(super) fn disconnect(&mut self, peer: MemberId) {
+        self.close_where(|link| link.peer == Some(peer));
+    }
+
     pub(super) fn send(&mut self, to: MemberId, message: Message) {
         if let Some(link) = self.established.get(&to).and_then(|key| self.links.get_mut(key)) {
             link.outbox.add(message);

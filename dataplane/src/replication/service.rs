@@ -21,7 +21,7 @@ use super::port::{Mode, Route};
 use super::report;
 use super::session::{GATHER_TIME, Resources, Session};
 use super::stores::Stores;
-use crate::driver::{Wait, clock};
+use crate::driver::Wait;
 use crate::peer::PeerDirectory;
 use crate::publish::{Publisher, Subscriber};
 use crate::shard::{Owner, RunState, ShardHandle};
@@ -54,7 +54,8 @@ pub(super) struct Service {
 }
 
 fn now() -> Now {
-    Now { mono: lease_clock(), ..clock::now() }
+    let wall = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    Now { mono: lease_clock(), wall_us: wall.as_micros() as u64 }
 }
 
 impl Service {

@@ -203,7 +203,9 @@ impl Session {
         let has_anchor = actions.iter().any(|action| matches!(action, Action::Anchor(..)));
         for action in actions {
             match action {
-                Action::Send(..) | Action::Propose(_) if is_silent => {}
+                // Messages may be lost only together with their link.
+                Action::Send(to, _) if is_silent => node.links.disconnect(to),
+                Action::Propose(_) if is_silent => {}
                 Action::Send(to, message) => node.links.send(to, message),
                 Action::Propose(next) => self.propose(next),
                 Action::Apply(block) => {

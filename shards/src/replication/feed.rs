@@ -95,6 +95,12 @@ impl Feed {
         (self.sent, self.resync, self.is_fresh) = (None, None, false);
     }
 
+    /// Does not count a pause of the primary against the follower. The lease is not extended.
+    pub(super) fn excuse(&mut self, pause: Nanos, now: Nanos) {
+        self.heard = self.heard.after(pause).min(now);
+        self.progress_at = self.progress_at.after(pause).min(now);
+    }
+
     pub(super) fn lease_until(&self) -> Nanos {
         self.ack.heartbeat.after(LEASE)
     }

@@ -86,6 +86,11 @@ impl Follower {
         }
     }
 
+    /// Does not count a pause of this node as the primary's silence.
+    pub(super) fn excuse(&mut self, pause: Nanos, now: Nanos) {
+        self.silent_since = self.silent_since.after(pause).min(now);
+    }
+
     /// Gives up a full resync, because some of its messages may be lost.
     pub(super) fn abort_resync(&mut self) {
         self.resync = None;

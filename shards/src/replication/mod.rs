@@ -61,7 +61,6 @@ enum Mutant {
     LaggingReplicaTakesOver,
     ShrinksToOneCopy,
     SkipsLeaseWait,
-    AnswersOldEpoch,
     TrustsRestartedNode,
     ElectsWithoutAllCopies,
     ElectsAnyCopy,

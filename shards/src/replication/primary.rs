@@ -79,7 +79,9 @@ impl Primary {
     pub(super) fn wanted_mode(&self, cx: &Context) -> StoreMode {
         match self.phase {
             Phase::Recovering { .. } if cx.log.is_complete => StoreMode::Replica,
-            Phase::HandingOver { .. } => StoreMode::Replica,
+            Phase::HandingOver { .. } if !Mutant::ServesDuringHandover.is_active() => {
+                StoreMode::Replica
+            }
             _ => StoreMode::Primary,
         }
     }

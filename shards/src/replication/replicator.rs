@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::Mutant;
 use super::context::{Action, ClusterView, Context, LocalState, StoreMode};
 use super::feed::Feed;
 use super::follower::Follower;
@@ -13,6 +12,9 @@ use super::primary::{Gate, Primary};
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation};
 use crate::time::{Nanos, Now};
+
+/// A gap between two ticks that shows that this node was paused. Others are not to blame for it.
+const PAUSE: Nanos = super::millis(200);
 
 /// A node's part in the replica set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,6 +91,7 @@ pub struct Replicator {
     /// The last epoch that this process was the primary of. It never serves that epoch again.
     led_epoch: Epoch,
     next_status: Nanos,
+    last_tick: Nanos,
 }
 
 impl Replicator {
@@ -116,7 +119,7 @@ impl Replicator {
             actions: Vec::new(),
         };
         let state = State::Follower(Follower::new(now));
-        let mut replicator = Self { cx, state, led_epoch: 0, next_status: now };
+        let mut replicator = Self { cx, state, led_epoch: 0, next_status: now, last_tick: now };
         replicator.update_role();
         replicator
     }
@@ -171,9 +174,6 @@ impl Replicator {
         if let Body::Status(status) = body {
             return self.cx.peers.receive(from, status, now.mono, now.unix_ms());
         }
-        if Mutant::AnswersOldEpoch.is_active() && matches!(self.state, State::Follower(_)) {
-            self.cx.epoch = epoch;
-        }
         match &mut self.state {
             _ if epoch < self.cx.epoch => {}
             State::Follower(follower) => follower.receive(&mut self.cx, from, body),
@@ -222,6 +222,14 @@ impl Replicator {
     pub fn tick(&mut self, local: LocalState, now: Now) {
         (self.cx.local, self.cx.now) = (local, now.mono);
         self.update_role();
+        let gap = now.mono.since(std::mem::replace(&mut self.last_tick, now.mono));
+        match &mut self.state {
+            _ if gap < PAUSE => {}
+            State::Follower(follower) => follower.excuse(gap, now.mono),
+            State::Primary(primary) => {
+                primary.feeds.values_mut().for_each(|feed| feed.excuse(gap, now.mono))
+            }
+        }
         let cx = &mut self.cx;
         match &mut self.state {
             State::Follower(follower) => follower.tick(cx),

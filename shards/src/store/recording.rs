@@ -141,3 +141,38 @@ impl Store {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::ShardId;
+    use crate::journal::{Loader, Position, put_string};
+    use crate::store::StoreConfig;
+    use crate::time::Now;
+
+    #[test]
+    fn an_expired_field_is_recorded_as_removed() {
+        let (db, key, slots) = (DbId(0), &b"hash"[..], SlotId::FIRST..=SlotId::LAST);
+        let record = |part, head: &[u8], strings: &[&str]| {
+            let (mut items, mut bytes) = (head.to_vec(), Vec::new());
+            strings.iter().for_each(|string| put_string(&mut items, string.as_bytes()));
+            Record::Part { db, slot: crate::slot::slot_of(key), key, part, items: &items }
+                .encode(&mut bytes);
+            bytes
+        };
+        let mut store =
+            Store::new(StoreConfig { databases: 1, seed: 1, stats: Default::default() });
+        let fields = record(Part::FieldsSet, &[], &["gone", "1", "kept", "2"]);
+        let records = [fields, record(Part::FieldsExpire, &5u64.to_le_bytes(), &["gone"])].concat();
+        Loader::new(slots.clone())
+            .batch(&mut store, Position(1), &records, Now::default())
+            .unwrap();
+
+        store.record_changes(Recorder::new(ShardId(0)), slots);
+        store.tick(Now { wall_us: 60_000_000, ..Now::default() }, 1_000);
+        let mut recorder = store.recorder.take().unwrap();
+        recorder.end_batch(Position(2));
+        let batches = recorder.take(Box::default());
+        assert_eq!(batches.iter().next().unwrap().1, record(Part::FieldsRemoved, &[], &["gone"]));
+    }
+}

@@ -7,6 +7,7 @@ pub(crate) mod cluster_isolation;
 pub(crate) mod crashes;
 pub(crate) mod durability;
 pub(crate) mod memory_limit;
+pub(crate) mod replication;
 pub(crate) mod shards;
 pub(crate) mod stalled_shard;
 pub(crate) mod throttle;

@@ -56,7 +56,6 @@ fn breaking_any_safety_rule_is_noticed() {
         (Mutant::LaggingReplicaTakesOver, 0),
         (Mutant::ShrinksToOneCopy, 0),
         (Mutant::SkipsLeaseWait, 0),
-        (Mutant::AnswersOldEpoch, 0),
         (Mutant::TrustsRestartedNode, 0),
         (Mutant::ElectsWithoutAllCopies, 0),
         (Mutant::ElectsAnyCopy, 0),

@@ -217,6 +217,12 @@ impl World {
         for (_, next) in due {
             if next.version == self.set().version + 1 {
                 self.note(&format!("{next:?}"));
+                // The worst moment for a partition: the old primary does not learn that it is replaced.
+                if next.epoch != self.set().epoch && time < FAULTS_END && self.rng.chance(40) {
+                    let (old, until) = (self.set().primary as usize, time + 1_000);
+                    (0..self.machines.len()).for_each(|peer| self.block(peer, old, until));
+                    self.machines[old].raft_cut_until = until;
+                }
                 self.versions.push(next);
             }
         }

@@ -31,7 +31,7 @@ const LATER: usize = NODES;
 /// The node with a small disk.
 const SMALL: usize = NODES - 1;
 /// The library that gives a program another wall clock; the clock that never jumps stays.
-const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+pub(crate) const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 /// All that is there. Nodes end before their disks and networks go.
 struct Cluster {

@@ -1,0 +1,30 @@
+//! Unchanged applications through a failover: Sentinel clients of redis-py and ioredis, and Celery.
+
+use std::process::Command;
+use std::time::Duration;
+
+use support::{root, tools};
+
+use super::Cluster;
+
+/// Runs a client that gets `PORT:PID` of each node, and kills the primary itself.
+fn run(mut command: Command, script: &str) {
+    let cluster = Cluster::start(|_, options| options);
+    cluster.replicate("");
+    command.arg(root().join("tests/clients").join(script));
+    command.args(cluster.running().map(|(_, node)| format!("{}:{}", node.resp.port(), node.pid())));
+    let text = tools::must(&mut command, Duration::from_secs(60));
+    assert!(text.lines().any(|line| line == "ok"), "{text}");
+}
+
+#[test]
+fn redis_py_sentinel_and_celery_go_on_after_a_failover() {
+    run(Command::new(tools::python()), "failover.py");
+}
+
+#[test]
+fn ioredis_sentinel_goes_on_after_a_failover() {
+    let mut node = Command::new("node");
+    node.env("NODE_PATH", tools::node_modules());
+    run(node, "ioredis_sentinel.js");
+}

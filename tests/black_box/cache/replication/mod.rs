@@ -1,0 +1,165 @@
+//! The replicated cache on real nodes.
+//!
+//! A busy machine can delay heartbeats enough for a failover at any time. So these tests ask who
+//! the primary is when they need to know, and repeat what a failover has interrupted.
+
+mod clients;
+mod failover;
+mod history;
+mod set_up;
+mod shared_keys;
+
+use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use support::commands::apply;
+use support::http_node::{Folder, counter};
+use support::{Client, Node, Options, Value, eventually, resp};
+
+use crate::control::control_plane::{settled, token};
+
+const SOON: Duration = Duration::from_secs(20);
+
+fn keyspace(cluster: &str) -> String {
+    format!(
+        "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {{name: default}}\nspec: {{cluster: {{{cluster}}}}}\n"
+    )
+}
+
+/// Sends one command on a new connection; `None` if its outcome is unknown.
+fn try_call(address: SocketAddr, words: &str) -> Option<Value> {
+    let mut client = Client::try_connect(address).ok()?;
+    client.send(&resp::request(&words.split(' ').collect::<Vec<_>>()));
+    client.try_reply().ok()?.filter(|reply| !reply.is_error())
+}
+
+/// Sends a command that may be repeated, until it has a reply.
+#[track_caller]
+fn call(node: &Node, words: &str) -> Value {
+    let mut reply = None;
+    eventually(words, SOON, || {
+        reply = try_call(node.resp, words);
+        reply.is_some()
+    });
+    reply.expect("a reply")
+}
+
+fn gauge(node: &Node, name: &str) -> u64 {
+    counter(node, &format!("corelane_replication_{name}"), &[])
+}
+
+/// Runs a function where a node is: on its machine, if it has one.
+type Place<'a> = &'a dyn Fn(usize, &(dyn Fn() -> Node + Sync)) -> Node;
+
+/// Three joined nodes with one, two and three shards.
+struct Cluster {
+    nodes: Vec<Option<Node>>,
+    options: Vec<Options>,
+    folder: Folder,
+}
+
+impl Cluster {
+    fn start(adjust: impl Fn(usize, Options) -> Options) -> Self {
+        Self::start_in(Folder::new(), &|_, start| start(), adjust)
+    }
+
+    fn start_in(
+        folder: Folder,
+        place: Place<'_>,
+        adjust: impl Fn(usize, Options) -> Options,
+    ) -> Self {
+        let mut cluster = Self { nodes: Vec::new(), options: Vec::new(), folder };
+        for n in 0..3 {
+            let directory = cluster.folder.path(&n.to_string()).display().to_string();
+            let options = Options::default().arg("--data-dir").arg(directory);
+            let mut options = adjust(n, options.arg("--shards").arg((n + 1).to_string()));
+            if !options.args.iter().any(|arg| arg == "--peer") {
+                options = options.arg("--peer").arg("127.0.0.1:0");
+            }
+            if n > 0 {
+                options = options.arg("--join").arg(token(cluster.node(0)));
+            }
+            cluster.nodes.push(Some(place(n, &|| Node::start_with(options.clone()))));
+            cluster.options.push(options);
+        }
+        settled(cluster.node(0), 3);
+        cluster
+    }
+
+    fn node(&self, n: usize) -> &Node {
+        self.nodes[n].as_ref().expect("the node runs")
+    }
+
+    fn running(&self) -> impl Iterator<Item = (usize, &Node)> {
+        self.nodes.iter().enumerate().filter_map(|(n, node)| Some((n, node.as_ref()?)))
+    }
+
+    /// Applies `spec.cluster` and waits until all three nodes are in sync.
+    fn replicate(&self, cluster: &str) {
+        apply(self.node(0).admin, &keyspace(cluster));
+        self.wait_until_in_sync();
+    }
+
+    /// Waits until all running nodes are in sync under one primary, and returns that one.
+    #[track_caller]
+    fn wait_until_in_sync(&self) -> usize {
+        let mut primary = None;
+        eventually("all running nodes are in sync", SOON, || {
+            let is_primary = |node| counter(node, "corelane_replication_role", &["primary"]) == 1;
+            primary = self.running().find(|(_, node)| is_primary(node)).map(|(n, _)| n);
+            let count = self.running().count() as u64;
+            let state = |node| {
+                ["epoch", "in_sync", "has_primary", "in_sync_copies"].map(|name| gauge(node, name))
+            };
+            primary.is_some_and(|primary| {
+                let epoch = gauge(self.node(primary), "epoch");
+                self.running().all(|(_, node)| state(node) == [epoch, 1, 1, count])
+            })
+        });
+        primary.expect("a primary")
+    }
+
+    /// Runs a check with the current primary, again if clients were disconnected meanwhile.
+    fn undisturbed<T>(&self, check: impl Fn(usize) -> T) -> T {
+        let disturbances = || -> u64 {
+            let of_node = |node| {
+                counter(node, "corelane_closed_connections_total", &["failover"])
+                    + ["epoch", "partial_resyncs_total", "full_resyncs_total"]
+                        .map(|name| gauge(node, name))
+                        .iter()
+                        .sum::<u64>()
+                    + (node.output().matches("no longer in sync").count()
+                        + node.output().matches("no primary").count()) as u64
+            };
+            self.running().map(|(_, node)| of_node(node)).sum()
+        };
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let primary = self.wait_until_in_sync();
+            let before = disturbances();
+            let panic = match catch_unwind(AssertUnwindSafe(|| check(primary))) {
+                Ok(value) => return value,
+                Err(panic) => panic,
+            };
+            self.wait_until_in_sync();
+            if disturbances() == before || attempts == 5 {
+                resume_unwind(panic);
+            }
+        }
+    }
+
+    fn stop(&mut self, n: usize, signal: Signal) {
+        let mut node = self.nodes[n].take().expect("the node runs");
+        node.signal(signal);
+        let status = node.wait(SOON);
+        assert!(signal == Signal::KILL || status.success(), "{status}:\n{}", node.output());
+    }
+
+    /// Starts a node again. Its Redis port may be another one.
+    fn restart(&mut self, n: usize) {
+        self.nodes[n] = Some(Node::try_start(self.options[n].clone()).expect("the node starts"));
+    }
+}
