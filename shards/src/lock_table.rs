@@ -53,6 +53,16 @@ pub enum LockRequest {
     Slots(SlotSet),
 }
 
+impl LockRequest {
+    /// Whether the request covers `slot`.
+    pub fn contains(&self, slot: SlotId) -> bool {
+        match self {
+            Self::All => true,
+            Self::Slots(slots) => slots.0.binary_search(&slot).is_ok(),
+        }
+    }
+}
+
 /// Slots in ascending order, each once, at least one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotSet(Arc<[SlotId]>);
@@ -129,6 +139,16 @@ impl LockTable {
     #[inline]
     pub fn is_locked(&self, slot: SlotId) -> bool {
         self.locked.has(slot) || self.barrier.is_some_and(|barrier| barrier.granted)
+    }
+
+    /// Whether `op` has asked for `slot` and holds its lock.
+    pub fn is_granted_to(&self, op: OpId, slot: SlotId) -> bool {
+        match self.numbers.get(&op) {
+            Some(number) => {
+                self.head(slot) == Some(*number) && self.numbered(*number).blocked_queues == 0
+            }
+            None => self.barrier.is_some_and(|barrier| barrier.op == op && barrier.granted),
+        }
     }
 
     /// Requests that are granted.

@@ -7,7 +7,7 @@ use std::sync::atomic::{Ordering, fence};
 
 use shards::command::Shard;
 use shards::ids::{DbId, SlotId};
-use shards::journal::{Batches, Loader, Position, Recorder};
+use shards::journal::{Batches, Loader, Position, Recorder, WholeValues};
 use shards::replication::{ResyncChunk, ShardReplication};
 use shards::snapshot::{Chunk, Walk};
 use shards::time::{Nanos, Now};
@@ -42,6 +42,9 @@ pub(super) struct Replica {
     /// Batches that have not gone to the replication thread yet.
     parcel: Option<Box<Parcel>>,
     walk: Option<OutgoingWalk>,
+    /// Keeps records that copy one key from another out of the stream. The receiver's snapshot or
+    /// full resync may have taken the two keys at different times.
+    whole_values: Option<WholeValues>,
     pub(super) gated: VecDeque<HeldReply>,
 }
 
@@ -52,7 +55,7 @@ impl Replica {
             false => (Mode::Standalone, Route::Local),
         };
         let gated = VecDeque::new();
-        Self { port, mode, route, unsettled: None, applied: None, parcel: None, walk: None, gated }
+        Self { port, mode, route, unsettled: None, applied: None, parcel: None, walk: None, whole_values: None, gated }
     }
 
     /// Takes the state of a directive. The caller closes the clients that the new route affects.
@@ -70,6 +73,8 @@ impl Replica {
             let slots = shard.partition.slots(shard.id);
             shard.store.record_changes(Recorder::without_lending(shard.id), slots);
         }
+        let recorder = shard.store.recorder.as_ref().filter(|_| mode != Mode::Standalone);
+        self.whole_values = recorder.map(|recorder| recorder.require_whole_values());
         let since =
             self.unsettled.filter(|_| mode == self.mode).map_or(now.mono, |(_, since)| since);
         self.unsettled = Some((generation, since));

@@ -18,6 +18,7 @@ use crate::store::{
 };
 use crate::time::UnixMs;
 
+use super::isolation::Isolation;
 use super::request_list::RequestList;
 use super::{ClientInfo, ShardTask, SubCommand, SubReply, Visitor, Work};
 
@@ -32,6 +33,8 @@ pub struct SendTask {
     uninterrupted: bool,
     wants_answer: bool,
     grouped: bool,
+    yields_to_waiters: bool,
+    isolation: Isolation,
 }
 
 #[derive(Debug)]
@@ -46,6 +49,7 @@ enum SendWork {
     Put(Box<[u8]>, Box<SendEntry>, Option<&'static str>),
     Return(Box<[u8]>, Box<SendEntry>),
     WatchesUnbroken,
+    BeginDump,
     Pause(bool),
     Subscribe(bool, Topic, Vec<Box<[u8]>>, Subscriber),
 }
@@ -145,6 +149,7 @@ impl ToThread<'_> {
                 Work::Put { key, entry, event } => SendWork::Put(key, self.entry(*entry), event),
                 Work::Return { key, entry } => SendWork::Return(key, self.entry(*entry)),
                 Work::WatchesUnbroken => SendWork::WatchesUnbroken,
+                Work::BeginDump => SendWork::BeginDump,
                 Work::Pause(turn) => SendWork::Pause(turn),
                 Work::Subscribe { listens, topic, names, subscriber } => {
                     SendWork::Subscribe(listens, topic, names, subscriber)
@@ -161,6 +166,8 @@ impl ToThread<'_> {
             uninterrupted: task.uninterrupted,
             wants_answer: task.wants_answer,
             grouped: task.grouped,
+            yields_to_waiters: task.yields_to_waiters,
+            isolation: task.isolation,
         }
     }
 
@@ -235,6 +242,7 @@ impl FromThread<'_> {
                 }
                 SendWork::Return(key, entry) => Work::Return { key, entry: self.entry(*entry) },
                 SendWork::WatchesUnbroken => Work::WatchesUnbroken,
+                SendWork::BeginDump => Work::BeginDump,
                 SendWork::Pause(turn) => Work::Pause(turn),
                 SendWork::Subscribe(listens, topic, names, subscriber) => {
                     Work::Subscribe { listens, topic, names, subscriber }
@@ -251,6 +259,8 @@ impl FromThread<'_> {
             uninterrupted: task.uninterrupted,
             wants_answer: task.wants_answer,
             grouped: task.grouped,
+            yields_to_waiters: task.yields_to_waiters,
+            isolation: task.isolation,
             held: None,
         }
     }

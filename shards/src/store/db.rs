@@ -23,7 +23,9 @@ use super::object::{Kind, Object, WrongKind};
 use super::size_classes::{MAX_BYTES, SizeClass};
 use super::slab::{Slab, SlabPtr};
 use super::use_count::NEW_KEY;
-use super::{EntryHint, EntryInfo, Expiry, Hasher, Key, KeyHash, NewValue, OutOfMemory, Value};
+use super::{
+    EntryHint, EntryInfo, Expiry, Hasher, Key, KeyHash, NewValue, OutOfMemory, ScanCursor, Value,
+};
 
 /// See the module's text.
 pub(super) struct Db {
@@ -44,6 +46,8 @@ pub(super) struct Db {
     pub(super) names: FieldNames,
     /// Where values are put together before they are stored.
     pub(super) scratch: Vec<u8>,
+    /// Where the running compaction pass continues.
+    pub(super) compaction: Option<ScanCursor>,
 }
 
 impl Db {
@@ -61,6 +65,7 @@ impl Db {
             expired_parts: Vec::new(),
             created: false,
             scratch: Vec::new(),
+            compaction: None,
         }
     }
 
