@@ -386,6 +386,10 @@ pub(crate) struct ServeOptions {
     /// File with the output of `corelane cluster token`. Unlike --join, it hides the token from other users.
     #[arg(long, help_heading = CONTROL, value_name = "FILE", conflicts_with = "join", value_parser = join_file)]
     pub(crate) join_file: Option<Join>,
+    /// Address of this node's Redis port that Sentinel clients are told. Default: the address of --resp,
+    /// with the host of the peer address if it listens on all addresses.
+    #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::replication::Announced::parse)]
+    pub(crate) resp_announce: Option<crate::node::replication::Announced>,
     /// Kernel interface for network I/O.
     #[arg(long, help_heading = CPU, value_enum, default_value_t = DriverFlag::Auto)]
     pub(crate) driver: DriverFlag,

@@ -13,6 +13,7 @@ use super::{ControlPlane, WriteError, now_ms};
 use crate::api::{Action, Outcome, Written};
 use crate::configuration::{AuditEntry, ConfigState, Writer};
 use crate::jobs::Refused;
+use crate::placement::{REPLICATION_DROPPED, without_replication};
 use crate::plan::{PlanError, plan_documents};
 use crate::resources::Key;
 use crate::schedule::JobName;
@@ -80,23 +81,38 @@ impl ControlPlane {
     /// Restores the documents and the pauses of a backup. Fencing tokens continue above all earlier ones.
     pub(crate) fn restore(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
         if backup.state.documents().jobs().is_empty() {
-            return self.restore_documents(writer, backup);
+            return self.restore_unreplicated(writer, backup);
         }
         let tell_scheduler =
             |paused, is_applied| self.jobs.restore(backup.at_ms, paused, is_applied);
         match tell_scheduler(backup.paused.clone(), false) {
             Err(Refused { status: 501, .. }) => {
-                let mut written = self.restore_documents(writer, backup)?;
+                let mut written = self.restore_unreplicated(writer, backup)?;
                 let text = "an older release schedules jobs, and restores neither pauses nor fencing tokens";
                 written.warnings.push(super::not_served(text.into()));
                 return Ok(written);
             }
             told => told.map_err(unavailable)?,
         }
-        let restored = self.restore_documents(writer, backup);
+        let restored = self.restore_unreplicated(writer, backup);
         let paused = if restored.is_ok() { backup.paused.clone() } else { BTreeSet::new() };
         let told = tell_scheduler(paused, true);
         restored.and_then(|written| told.map(|()| written).map_err(unavailable))
+    }
+
+    /// Drops `spec.cluster`, because the replica map is not in a backup and its nodes may be gone.
+    fn restore_unreplicated(
+        &self,
+        writer: &Writer,
+        backup: &Backup,
+    ) -> Result<Written, WriteError> {
+        let Some(state) = without_replication(&backup.state, now_ms()) else {
+            return self.restore_documents(writer, backup);
+        };
+        let backup = Backup { at_ms: backup.at_ms, state: state.into(), paused: BTreeSet::new() };
+        let mut written = self.restore_documents(writer, &backup)?;
+        written.warnings.push(super::replication::warning(REPLICATION_DROPPED));
+        Ok(written)
     }
 
     /// Has the documents of a backup, and no others: as a new revision, or with all revisions where

@@ -33,6 +33,7 @@ mod pause;
 mod pipelines;
 mod pubsub;
 mod receive;
+mod relayed;
 mod remote;
 mod reservations;
 mod route;

@@ -8,7 +8,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::{DbId, SlotId};
-use crate::journal::{Record, Recorder, SlotRange};
+use crate::journal::{Part, Record, Recorder, SlotRange};
 use crate::time::UnixMs;
 
 use super::slab::SlabPtr;
@@ -72,10 +72,19 @@ impl Store {
         }
     }
 
-    /// A key or parts of its value have expired: the key may have gone.
-    pub(super) fn note_if_gone(&mut self, db: DbId, key: Key<'_>) {
-        if self.recorder.is_some() && !self.db(db).contains(key) {
-            self.note_removed(db, key);
+    /// A key or fields of its hash have expired. Replicas expire nothing, so both are recorded.
+    pub(super) fn note_expired_key(&mut self, db: DbId, key: Key<'_>) {
+        if self.recorder.is_none() {
+            return;
+        }
+        if !self.db(db).contains(key) {
+            return self.note_removed(db, key);
+        }
+        let (items, mut record) = (std::mem::take(&mut self.db_mut(db).expired_parts), Vec::new());
+        let (slot, part) = (key.at.slot, Part::FieldsRemoved);
+        Record::Part { db, slot, key: key.bytes, part, items: &items }.encode(&mut record);
+        if let Some(recorder) = self.recorder_of(slot) {
+            recorder.record_encoded(slot, &record, 1);
         }
     }
 
@@ -130,5 +139,40 @@ impl Store {
         if let Some(recorder) = &mut self.recorder {
             recorder.record(&Record::Swapped { db, with, slots });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::ShardId;
+    use crate::journal::{Loader, Position, put_string};
+    use crate::store::StoreConfig;
+    use crate::time::Now;
+
+    #[test]
+    fn an_expired_field_is_recorded_as_removed() {
+        let (db, key, slots) = (DbId(0), &b"hash"[..], SlotId::FIRST..=SlotId::LAST);
+        let record = |part, head: &[u8], strings: &[&str]| {
+            let (mut items, mut bytes) = (head.to_vec(), Vec::new());
+            strings.iter().for_each(|string| put_string(&mut items, string.as_bytes()));
+            Record::Part { db, slot: crate::slot::slot_of(key), key, part, items: &items }
+                .encode(&mut bytes);
+            bytes
+        };
+        let mut store =
+            Store::new(StoreConfig { databases: 1, seed: 1, stats: Default::default() });
+        let fields = record(Part::FieldsSet, &[], &["gone", "1", "kept", "2"]);
+        let records = [fields, record(Part::FieldsExpire, &5u64.to_le_bytes(), &["gone"])].concat();
+        Loader::new(slots.clone())
+            .batch(&mut store, Position(1), &records, Now::default())
+            .unwrap();
+
+        store.record_changes(Recorder::new(ShardId(0)), slots);
+        store.tick(Now { wall_us: 60_000_000, ..Now::default() }, 1_000);
+        let mut recorder = store.recorder.take().unwrap();
+        recorder.end_batch(Position(2));
+        let batches = recorder.take(Box::default());
+        assert_eq!(batches.iter().next().unwrap().1, record(Part::FieldsRemoved, &[], &["gone"]));
     }
 }
