@@ -119,7 +119,7 @@ fn run_connection(
     stream.set_read_timeout(Some(CLIENT_TIMEOUT)).ok()?;
     while !shared.is_stopped.load(Ordering::Relaxed) {
         *count += 1;
-        let (element, is_write) = (format!("{name}-{count}"), *count % 2 == 0);
+        let (element, is_write) = (format!("{name}-{count}"), count.is_multiple_of(2));
         let words = if is_write { vec!["RPUSH", "log", &element] } else { vec!["LLEN", "log"] };
         let known = shared.longest() + usize::from(is_write);
         stream.write_all(&resp::request(&words)).ok()?;
