@@ -14,6 +14,9 @@ use dataplane::shard::ShardHandle;
 
 use crate::node::{metrics, replication};
 
+/// How often a busy shard is asked for its keys, for half a second each time.
+const ASK_ATTEMPTS: usize = 6;
+
 /// The data plane, as the cluster sees it.
 #[derive(Debug)]
 pub(crate) struct ClusterBridge {
@@ -52,7 +55,8 @@ impl DataPlane for ClusterBridge {
         let (handles, wakers) = &self.shards;
         let mut has_keys = false;
         for shard in handles.iter().zip(wakers) {
-            metrics::ask(shard)?; // brings the shard's gauges up to date
+            // An answer brings the shard's gauges up to date.
+            (0..ASK_ATTEMPTS).find_map(|_| metrics::ask(shard))?;
             has_keys |= shard.0.shard_stats.keys.get() > 0;
         }
         Some(CacheReport { has_keys, incarnation: self.replication.first_incarnation() })

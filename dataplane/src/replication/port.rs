@@ -7,6 +7,7 @@ use shards::journal::{Batches, Position};
 use shards::link::MemberId;
 use shards::replica_map::Epoch;
 use shards::replication::{ConfirmedPositions, ResyncChunk, Topology};
+use shards::store::{DumpChunk, DumpError};
 
 use crate::driver::Waker;
 use crate::mesh::ring::{Receiver, Sender, ring};
@@ -57,9 +58,11 @@ pub(crate) enum Command {
     Apply(Batches),
     /// Begin a walk through the store with this id, or stop it.
     Walk(Option<u64>),
+    /// Begin a dump of the store for a backup, or stop it.
+    Dump(bool),
 }
 
-/// From a shard to the thread: batches, or one chunk of a walk.
+/// From a shard to the thread: batches, or one chunk of a walk or dump.
 #[derive(Debug, Default)]
 pub(crate) struct Parcel {
     /// The batches, each as its length and records.
@@ -68,6 +71,7 @@ pub(crate) struct Parcel {
     pub(crate) marks: Vec<(Position, usize)>,
     /// A chunk, with the node's last batch when it was taken.
     pub(crate) chunk: Option<(Position, ResyncChunk)>,
+    pub(crate) dump: Option<Result<DumpChunk, DumpError>>,
 }
 
 /// What one shard and the thread tell each other outside the rings.
@@ -80,6 +84,8 @@ pub(crate) struct ShardFlags {
     pub(crate) settled: AtomicU64,
     /// Its keys at that time.
     pub(crate) keys: AtomicU64,
+    /// Whether hashes among them have fields that expire.
+    pub(crate) fields_expire: AtomicBool,
     /// Chunks that it may still send.
     pub(crate) chunk_credit: AtomicU32,
     /// Whether it sleeps with replies at the gate.

@@ -142,6 +142,7 @@ impl Service {
             );
             session.flush(&mut self.node);
             self.node.stores.walk(None);
+            self.node.stores.dump(false);
             self.node.stores.next_batch = None;
             self.node.links.set_hello(None);
             self.node.disk.save(None);
@@ -198,11 +199,11 @@ impl Service {
             }
             None => self.stand_alone(now.mono),
         };
+        self.node.stores.send_commands(now.mono);
         if now.mono >= self.next_housekeeping {
             self.next_housekeeping = now.mono.after(TICK);
             self.keep_house(now.mono);
         }
-        self.node.stores.send_commands(now.mono);
         self.node.links.flush();
         match wait {
             _ if !self.node.links.news.is_empty() => Wait::Poll,

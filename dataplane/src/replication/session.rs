@@ -20,8 +20,6 @@ const GATHER_BYTES: usize = 128 << 10;
 pub(super) const GATHER_TIME: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
 /// How long a node rests after it could not apply a batch or save its keys.
 const FAULT_TIME: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// The id of a backup's walk. No full resync has it.
-const BACKUP_WALK: u64 = 0;
 
 /// The parts of the node that outlive a session.
 pub(super) struct Resources {
@@ -78,12 +76,14 @@ impl Session {
     pub(super) fn collect(&mut self, node: &mut Resources, now: Nanos) {
         let (outputs, has_discarded) = node.stores.collect();
         for output in outputs {
-            match (output, &self.backup) {
-                (Output::Batches(bytes, count), _) => self.replicator.append(bytes, count),
-                (Output::Chunk(chunk), Some(backup)) if chunk.resync == BACKUP_WALK => {
-                    backup.add(chunk)
+            match output {
+                Output::Batches(bytes, count) => self.replicator.append(bytes, count),
+                Output::Chunk(chunk) => self.replicator.add_chunk(chunk),
+                Output::Dump(chunk) => {
+                    if let Some(backup) = &self.backup {
+                        backup.add(chunk);
+                    }
                 }
-                (Output::Chunk(chunk), _) => self.replicator.add_chunk(chunk),
             }
         }
         if node.stores.take_failure() {
@@ -141,7 +141,7 @@ impl Session {
     fn save_own_keys(&mut self, node: &mut Resources, now: Nanos) {
         let saved = match self.backup.take_if(|backup| backup.is_finished()) {
             Some(backup) => {
-                node.stores.walk(None);
+                node.stores.dump(false);
                 backup.finish().map(|path| {
                     tracing::warn!(file = %path.display(), "saved this node's own keys, which the primary's keys replace");
                     self.saved_keys = Some(path);
@@ -149,10 +149,14 @@ impl Session {
             }
             None if self.backup.is_some() || self.fault.is_some() => return,
             None if node.stores.keys() == 0 => Ok(()),
-            None => match Backup::start(backup_path(&node.data_dir, self.checkpoint.map_id)) {
+            None => match Backup::start(
+                backup_path(&node.data_dir, self.checkpoint.map_id),
+                node.stores.shared.shards.len(),
+                node.stores.fields_expire(),
+            ) {
                 Ok(backup) => {
                     self.backup = Some(backup);
-                    return node.stores.walk(Some(BACKUP_WALK));
+                    return node.stores.dump(true);
                 }
                 Err(error) => Err(error.into()),
             },

@@ -7,6 +7,7 @@ use std::sync::atomic::{Ordering, fence};
 use shards::journal::{Batches, Position, Record, RecordError};
 use shards::partition::Partition;
 use shards::replication::{ResyncChunk, Topology};
+use shards::store::{DumpChunk, DumpError};
 use shards::time::Nanos;
 
 use super::port::{Command, Directive, Mode, Parcel, Route, ShardFlags, ShardRings, Shared};
@@ -26,6 +27,7 @@ pub(super) enum Output {
     /// So many batches, each as its length and records.
     Batches(Vec<u8>, u64),
     Chunk(ResyncChunk),
+    Dump(Result<DumpChunk, DumpError>),
 }
 
 struct Lane {
@@ -56,6 +58,8 @@ impl Lane {
         let mut after = next;
         if let Some((_, chunk)) = parcel.chunk.take_if(|(end, _)| *end < next) {
             out.push(Output::Chunk(chunk));
+        } else if let Some(chunk) = parcel.dump.take() {
+            out.push(Output::Dump(chunk));
         } else {
             let &(_, end) =
                 parcel.marks.get(*index).filter(|(at, _)| *at == next && next < limit)?;
@@ -155,6 +159,10 @@ impl Stores {
         self.running().map(|flags| flags.keys.load(Ordering::Relaxed)).sum()
     }
 
+    pub(super) fn fields_expire(&self) -> bool {
+        self.running().any(|flags| flags.fields_expire.load(Ordering::Relaxed))
+    }
+
     /// Whether a shard could not apply a batch since the last call.
     pub(super) fn take_failure(&self) -> bool {
         let failed = self.running().filter(|flags| flags.has_failed.swap(false, Ordering::AcqRel));
@@ -240,7 +248,11 @@ impl Stores {
         self.lanes.iter_mut().for_each(|lane| lane.send(Command::Walk(id)));
     }
 
-    /// Lets the shards continue their walks.
+    pub(super) fn dump(&mut self, is_on: bool) {
+        self.lanes.iter_mut().for_each(|lane| lane.send(Command::Dump(is_on)));
+    }
+
+    /// Lets the shards continue their walks or dumps.
     pub(super) fn grant_chunks(&self) {
         for (lane, flags) in self.lanes.iter().zip(&self.shared.shards) {
             if flags.chunk_credit.swap(CHUNK_CREDIT, Ordering::AcqRel) == 0 {

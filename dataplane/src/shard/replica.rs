@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{Ordering, fence};
 
 use shards::command::Shard;
-use shards::ids::{DbId, SlotId};
+use shards::ids::{ClientId, DbId, SlotId};
 use shards::journal::{Batches, Loader, Position, Recorder, WholeValues};
 use shards::replication::{ResyncChunk, ShardReplication};
 use shards::snapshot::{Chunk, Walk};
@@ -18,6 +18,9 @@ use crate::replication::{ReplicationPort, lease_clock};
 
 /// How soon a shard looks again when a ring is full, or a slot or its own work is not free yet.
 const RETRY_NS: u64 = Nanos::MILLISECOND.0;
+
+/// Stands for the backup among the clients of dumps. Real clients are numbered from 1.
+const BACKUP: ClientId = ClientId(0);
 
 /// A reply with the node's last batch when it was made.
 pub(super) type HeldReply = (Position, ConnKey, Payload);
@@ -42,6 +45,7 @@ pub(super) struct Replica {
     /// Batches that have not gone to the replication thread yet.
     parcel: Option<Box<Parcel>>,
     walk: Option<OutgoingWalk>,
+    is_dumping: bool,
     /// Keeps records that copy one key from another out of the stream. The receiver's snapshot or
     /// full resync may have taken the two keys at different times.
     whole_values: Option<WholeValues>,
@@ -55,7 +59,18 @@ impl Replica {
             false => (Mode::Standalone, Route::Local),
         };
         let gated = VecDeque::new();
-        Self { port, mode, route, unsettled: None, applied: None, parcel: None, walk: None, whole_values: None, gated }
+        Self {
+            port,
+            mode,
+            route,
+            unsettled: None,
+            applied: None,
+            parcel: None,
+            walk: None,
+            is_dumping: false,
+            whole_values: None,
+            gated,
+        }
     }
 
     /// Takes the state of a directive. The caller closes the clients that the new route affects.
@@ -103,6 +118,9 @@ impl Replica {
         let (flags, store) = (self.port.flags(), &shard.store);
         let keys = (0..store.databases()).map(|db| store.len(DbId(db)) as u64).sum();
         flags.keys.store(keys, Ordering::Relaxed);
+        let fields_expire =
+            (0..store.databases()).any(|db| store.with_expiring_fields(DbId(db)) > 0);
+        flags.fields_expire.store(fields_expire, Ordering::Relaxed);
         flags.settled.store(generation, Ordering::Release);
         self.port.shared.notify_thread();
     }
@@ -184,18 +202,33 @@ impl Replica {
         }
     }
 
+    pub(super) fn set_dump(&mut self, is_on: bool, shard: &mut Shard, now: Now) {
+        shard.store.end_dump(BACKUP);
+        self.is_dumping = is_on;
+        if is_on {
+            let _ = shard.store.begin_dump(BACKUP, now); // otherwise the first read reports an error
+        }
+    }
+
     /// Whether the walk uses the recorder, so that a snapshot must wait.
     pub(super) fn is_following(&self) -> bool {
         self.walk.as_ref().is_some_and(|walk| walk.is_following)
     }
 
     fn may_walk(&self) -> bool {
-        self.walk.is_some() && self.port.flags().chunk_credit.load(Ordering::Acquire) > 0
+        (self.walk.is_some() || self.is_dumping)
+            && self.port.flags().chunk_credit.load(Ordering::Acquire) > 0
     }
 
-    /// Sends the walk's next chunk. Returns its slot if an operation over several shards holds it.
+    /// Sends the next chunk of the walk or dump. Returns its slot if an operation over several shards holds it.
     pub(super) fn step_walk(&mut self, shard: &mut Shard, end: Position) -> Option<SlotId> {
         if !self.may_walk() || self.parcel.is_some() || self.port.parcels.is_full() {
+            return None;
+        }
+        if self.is_dumping {
+            let chunk = shard.store.read_dump(BACKUP);
+            self.is_dumping = chunk.as_ref().is_ok_and(|chunk| !chunk.is_last);
+            self.send_chunk(Parcel { dump: Some(chunk), ..Parcel::default() });
             return None;
         }
         let walk = self.walk.as_mut()?;
@@ -215,16 +248,20 @@ impl Replica {
         let range = (!chunk.goes_on).then_some((chunk.head.from, chunk.head.to));
         let chunk = ResyncChunk { resync: walk.id, shard: shard.id.0, range, records };
         self.walk.take_if(|walk| walk.walk.is_done());
-        self.port.flags().chunk_credit.fetch_sub(1, Ordering::AcqRel);
-        self.parcel = Some(Box::new(Parcel { chunk: Some((end, chunk)), ..Parcel::default() }));
-        self.flush();
+        self.send_chunk(Parcel { chunk: Some((end, chunk)), ..Parcel::default() });
         None
+    }
+
+    fn send_chunk(&mut self, parcel: Parcel) {
+        self.port.flags().chunk_credit.fetch_sub(1, Ordering::AcqRel);
+        self.parcel = Some(Box::new(parcel));
+        self.flush();
     }
 
     /// How long the shard may sleep as far as replication is concerned.
     pub(super) fn wait(&self, wait: Wait) -> Wait {
         let is_free =
-            self.walk.as_ref().is_some_and(|walk| !walk.is_held) && !self.port.parcels.is_full();
+            self.walk.as_ref().is_none_or(|walk| !walk.is_held) && !self.port.parcels.is_full();
         if !self.port.commands.is_empty() || self.may_walk() && is_free {
             Wait::Poll
         } else if self.parcel.is_some() || self.unsettled.is_some() || self.may_walk() {

@@ -45,6 +45,7 @@ impl<D: Driver> EventLoop<D> {
                 }
                 Some(Command::Apply(batches)) => replica.apply(&batches, &mut self.shard, self.now),
                 Some(Command::Walk(id)) => replica.set_walk(id, &mut self.shard),
+                Some(Command::Dump(is_on)) => replica.set_dump(is_on, &mut self.shard, self.now),
                 None => break,
             }
             if replica.route != route {

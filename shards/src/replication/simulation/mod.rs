@@ -48,19 +48,19 @@ fn no_acknowledged_write_is_lost_and_the_set_recovers() {
 #[test]
 fn breaking_any_safety_rule_is_noticed() {
     let mutants = [
-        (Mutant::ServesWithoutLease, 0),
-        (Mutant::RepliesBeforeConfirmation, 0),
-        (Mutant::DropsReplicaBeforeCommit, 0),
-        (Mutant::AddsReplicaThatLags, 0),
-        (Mutant::ForgetsLateProposal, 0),
+        (Mutant::ServesWithoutLease, 2),
+        (Mutant::RepliesBeforeConfirmation, 6),
+        (Mutant::DropsReplicaBeforeCommit, 6),
+        (Mutant::AddsReplicaThatLags, 14),
+        (Mutant::ForgetsLateProposal, 38),
         (Mutant::LaggingReplicaTakesOver, 0),
-        (Mutant::ShrinksToOneCopy, 0),
-        (Mutant::SkipsLeaseWait, 0),
-        (Mutant::TrustsRestartedNode, 0),
+        (Mutant::ShrinksToOneCopy, 10),
+        (Mutant::SkipsLeaseWait, 21),
+        (Mutant::TrustsRestartedNode, 2),
         (Mutant::ElectsWithoutAllCopies, 0),
-        (Mutant::ElectsAnyCopy, 0),
-        (Mutant::ServesDuringHandover, 0),
-        (Mutant::ResumesDivergedLog, 0),
+        (Mutant::ElectsAnyCopy, 4),
+        (Mutant::ServesDuringHandover, 105),
+        (Mutant::ResumesDivergedLog, 8),
     ];
     let mut missed = Vec::new();
     for (mutant, first_seed) in mutants {

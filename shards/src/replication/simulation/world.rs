@@ -251,7 +251,7 @@ impl World {
         let node = if self.rng.chance(40) { primary } else { self.rng.below(count) };
         let other = (node + self.rng.between(1, count - 1)) % count;
         let until = self.time + self.rng.between(100, 3_000);
-        let kind = self.rng.below(11);
+        let kind = self.rng.below(12);
         self.note(&format!("fault {kind} of node {node} (and {other}) until {until}"));
         match kind {
             0 => self.machines[node].paused_until = until,
@@ -269,6 +269,12 @@ impl World {
                 let health = *self.rng.pick(&[Health::Leaving, Health::Leaving, Health::Faulted]);
                 self.machines[node].unhealthy_until = until;
                 self.machines[node].process.iter_mut().for_each(|process| process.health = health);
+            }
+            // A replica asks to take over, and grants leases again before its proposal commits.
+            11 => {
+                self.block(primary, other, self.time + 1_300);
+                self.machines[other].raft_cut_until = self.time + 1_700;
+                self.machines[primary].raft_cut_until = self.time + 2_500;
             }
             8 if self.always => (0..count).for_each(|node| self.crash(node)),
             _ if self.always || !self.checker.is_lossless || self.survives_crash() => {

@@ -5,16 +5,20 @@ use std::time::Duration;
 
 use support::{root, tools};
 
-use super::Cluster;
+use super::{Cluster, isolated};
 
 /// Runs a client that gets `PORT:PID` of each node, and kills the primary itself.
 fn run(mut command: Command, script: &str) {
-    let cluster = Cluster::start(|_, options| options);
-    cluster.replicate("");
-    command.arg(root().join("tests/clients").join(script));
-    command.args(cluster.running().map(|(_, node)| format!("{}:{}", node.resp.port(), node.pid())));
-    let text = tools::must(&mut command, Duration::from_secs(60));
-    assert!(text.lines().any(|line| line == "ok"), "{text}");
+    isolated(|| {
+        let cluster = Cluster::start(|_, options| options);
+        cluster.replicate("");
+        // The first primary comes last, because redis-py spends seconds on each dead Sentinel.
+        let nodes = [2, 1, 0].map(|n| cluster.node(n));
+        command.arg(root().join("tests/clients").join(script));
+        command.args(nodes.map(|node| format!("{}:{}", node.resp.port(), node.pid())));
+        let text = tools::must(&mut command, Duration::from_secs(60));
+        assert!(text.lines().any(|line| line == "ok"), "{text}");
+    });
 }
 
 #[test]

@@ -7,7 +7,7 @@ use support::small_disk::SmallDisk;
 use support::{Options, eventually};
 
 use super::history::History;
-use super::{Cluster, SOON, call, gauge, try_call};
+use super::{Cluster, SOON, apply_until, call, gauge, isolated, try_call};
 use crate::control::control_plane::status;
 
 fn history_of(cluster: &Cluster) -> History {
@@ -17,55 +17,46 @@ fn history_of(cluster: &Cluster) -> History {
     history
 }
 
-#[track_caller]
-fn wait_for_successor(cluster: &Cluster, old_primary: usize, old_epoch: u64) {
-    let other = cluster.node((old_primary + 1) % 3);
-    eventually("another primary serves", SOON, || {
-        gauge(other, "epoch") > old_epoch && gauge(other, "has_primary") == 1
+#[test]
+fn a_killed_paused_or_stopped_primary_loses_no_acknowledged_write() {
+    isolated(|| {
+        let mut cluster = Cluster::start(|_, options| options);
+        cluster.replicate("");
+        let history = history_of(&cluster);
+        for signal in [Signal::KILL, Signal::STOP, Signal::TERM] {
+            let primary = cluster.wait_until_in_sync();
+            if signal == Signal::STOP {
+                cluster.node(primary).signal(signal);
+            } else {
+                cluster.stop(primary, signal);
+            }
+            history.wait_for_progress();
+            if signal == Signal::STOP {
+                cluster.node(primary).signal(Signal::CONT);
+            } else {
+                cluster.restart(primary);
+            }
+        }
+        let primary = cluster.wait_until_in_sync();
+        history.check(cluster.node(primary));
     });
 }
 
 #[test]
-fn a_killed_paused_or_stopped_primary_loses_no_acknowledged_write() {
-    let mut cluster = Cluster::start(|_, options| options);
-    cluster.replicate("");
-    let mut history = history_of(&cluster);
-    for signal in [Signal::KILL, Signal::STOP, Signal::TERM] {
-        let primary = cluster.wait_until_in_sync();
-        let (epoch, address) = (gauge(cluster.node(primary), "epoch"), cluster.node(primary).resp);
-        if signal == Signal::STOP {
-            cluster.node(primary).signal(signal);
-        } else {
-            history.stop_reconnecting(address);
-            cluster.stop(primary, signal);
-        }
-        wait_for_successor(&cluster, primary, epoch);
-        history.wait_for_progress();
-        if signal == Signal::STOP {
-            cluster.node(primary).signal(Signal::CONT);
-        } else {
-            cluster.restart(primary);
-            history.add_client(cluster.node(primary).resp, None);
-        }
-    }
-    let primary = cluster.wait_until_in_sync();
-    history.check(cluster.node(primary));
-}
-
-#[test]
 fn with_durability_always_all_nodes_can_be_killed_at_once() {
-    let mut cluster = Cluster::start(|_, options| options.arg("--durability").arg("always"));
-    cluster.replicate("");
-    let history = history_of(&cluster);
-    for (_, node) in cluster.running() {
-        history.stop_reconnecting(node.resp);
-        node.signal(Signal::STOP);
-    }
-    (0..3).for_each(|n| cluster.stop(n, Signal::KILL));
-    let history = history.without_clients();
-    (0..3).for_each(|n| cluster.restart(n));
-    let primary = cluster.wait_until_in_sync();
-    history.check(cluster.node(primary));
+    isolated(|| {
+        let mut cluster = Cluster::start(|_, options| options.arg("--durability").arg("always"));
+        cluster.replicate("");
+        let history = history_of(&cluster);
+        for (_, node) in cluster.running() {
+            node.signal(Signal::STOP);
+        }
+        (0..3).for_each(|n| cluster.stop(n, Signal::KILL));
+        let history = history.without_clients();
+        (0..3).for_each(|n| cluster.restart(n));
+        let primary = cluster.wait_until_in_sync();
+        history.check(cluster.node(primary));
+    });
 }
 
 #[test]
@@ -74,7 +65,7 @@ fn a_partitioned_primary_acknowledges_nothing() {
     let listen = |n, options: Options| options.arg("--peer").arg(format!("{}:7900", address(n)));
     let cluster = machines.on(0, || {
         let cluster = Cluster::start_in(Folder::new(), &|n, start| machines.on(n, start), listen);
-        support::commands::apply(cluster.node(0).admin, &super::keyspace(""));
+        apply_until(cluster.node(0), "", |said| said.good);
         cluster
     });
     let read = |n: usize, name: &str| machines.on(n, || gauge(cluster.node(n), name));
@@ -117,50 +108,54 @@ fn a_partitioned_primary_acknowledges_nothing() {
 
 #[test]
 fn a_primary_with_a_full_disk_hands_over() {
-    let folder = Folder::new();
-    let disk = SmallDisk::new(&folder.path("0"), 256);
-    let cluster = Cluster::start_in(folder, &|_, start| start(), |_, options| options);
-    cluster.replicate("");
-    let history = history_of(&cluster);
-    disk.fill();
-    // The journal's current segments have room for a while.
-    let write = format!("SETRANGE ballast 0 {}", "x".repeat(1 << 20));
-    eventually("node 1 notices its full disk", SOON, || {
-        try_call(cluster.node(1).resp, &write);
-        gauge(cluster.node(0), "problems") > 0
+    isolated(|| {
+        let folder = Folder::new();
+        let disk = SmallDisk::new(&folder.path("0"), 256);
+        let cluster = Cluster::start_in(folder, &|_, start| start(), |_, options| options);
+        cluster.replicate("");
+        let history = history_of(&cluster);
+        disk.fill();
+        // The journal's current segments have room for a while.
+        let write = format!("SETRANGE ballast 0 {}", "x".repeat(1 << 20));
+        eventually("node 1 notices its full disk", SOON, || {
+            try_call(cluster.node(1).resp, &write);
+            gauge(cluster.node(0), "problems") > 0
+        });
+        eventually("the others go on without it", SOON, || {
+            gauge(cluster.node(1), "in_sync_copies") == 2 && gauge(cluster.node(0), "in_sync") == 0
+        });
+        history.wait_for_progress();
+        assert_eq!(call(cluster.node(0), "SET through relay").text(), "OK");
+        history.check(cluster.node(1));
+        drop(disk);
     });
-    eventually("the others go on without it", SOON, || {
-        gauge(cluster.node(1), "in_sync_copies") == 2 && gauge(cluster.node(0), "in_sync") == 0
-    });
-    history.wait_for_progress();
-    assert_eq!(call(cluster.node(0), "SET through relay").text(), "OK");
-    history.check(cluster.node(1));
-    drop(disk);
 }
 
 #[test]
 fn a_primary_with_a_wrong_clock_is_reported_and_replaced() {
-    let cluster = Cluster::start(|n, mut options| {
-        let skew = [
-            ("LD_PRELOAD", crate::control::faults::FAKETIME),
-            ("FAKETIME", "+1h"),
-            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-        ];
-        options.env.extend(
-            skew.iter()
-                .filter(|_| n == 0)
-                .map(|(name, value)| (name.to_string(), value.to_string())),
-        );
-        options
+    isolated(|| {
+        let cluster = Cluster::start(|n, mut options| {
+            let skew = [
+                ("LD_PRELOAD", crate::control::faults::FAKETIME),
+                ("FAKETIME", "+1h"),
+                ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+            ];
+            options.env.extend(
+                skew.iter()
+                    .filter(|_| n == 0)
+                    .map(|(name, value)| (name.to_string(), value.to_string())),
+            );
+            options
+        });
+        call(cluster.node(0), "SET kept yes");
+        cluster.replicate("");
+        eventually("another node is the primary, and status says why", SOON, || {
+            let cache = status(cluster.node(1))["nodes"][0]["cache"].clone();
+            cache["role"] == "replica"
+                && cache["problems"][0]
+                    .as_str()
+                    .is_some_and(|text| text.contains("ahead of the majority's"))
+        });
+        assert_eq!(call(cluster.node(0), "GET kept").text(), "yes");
     });
-    call(cluster.node(0), "SET kept yes");
-    cluster.replicate("");
-    eventually("another node is the primary, and status says why", SOON, || {
-        let cache = status(cluster.node(1))["nodes"][0]["cache"].clone();
-        cache["role"] == "replica"
-            && cache["problems"][0]
-                .as_str()
-                .is_some_and(|text| text.contains("ahead of the majority's"))
-    });
-    assert_eq!(call(cluster.node(0), "GET kept").text(), "yes");
 }

@@ -19,8 +19,6 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Default)]
 struct Shared {
     is_stopped: AtomicBool,
-    /// Ports of stopped nodes. Another test may get them next.
-    retired: Mutex<Vec<SocketAddr>>,
     /// Each acknowledged element with the length that RPUSH returned for it.
     acknowledged: Mutex<Vec<(String, usize)>>,
     /// Replies that did not include a write which had been acknowledged before they were asked for.
@@ -52,18 +50,11 @@ impl History {
         self.clients.push(std::thread::spawn(move || {
             network.iter().for_each(Network::enter);
             let mut count = 0;
-            while !shared.is_stopped.load(Ordering::Relaxed)
-                && !shared.retired.lock().expect("no panic").contains(&address)
-            {
+            while !shared.is_stopped.load(Ordering::Relaxed) {
                 run_connection(&shared, address, name, &mut count);
                 std::thread::sleep(Duration::from_millis(50));
             }
         }));
-    }
-
-    /// The client of this address ends with its current connection.
-    pub(super) fn stop_reconnecting(&self, address: SocketAddr) {
-        self.shared.retired.lock().expect("no panic").push(address);
     }
 
     /// Waits until further writes have been acknowledged.

@@ -14,8 +14,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use rustix::process::Signal;
-use support::commands::apply;
+use support::commands::{Said, run_with};
 use support::http_node::{Folder, counter};
+use support::machines::Machines;
 use support::{Client, Node, Options, Value, eventually, resp};
 
 use crate::control::control_plane::{settled, token};
@@ -26,6 +27,22 @@ fn keyspace(cluster: &str) -> String {
     format!(
         "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {{name: default}}\nspec: {{cluster: {{{cluster}}}}}\n"
     )
+}
+
+/// Applies `spec.cluster` until the outcome is the expected one. A busy node can miss a deadline.
+#[track_caller]
+fn apply_until(node: &Node, cluster: &str, is_expected: impl Fn(&Said) -> bool) {
+    eventually(&format!("`{cluster}` has its outcome"), SOON, || {
+        let said = run_with(node.admin, &["apply", "-f", "-"], &keyspace(cluster));
+        println!("{said:?}");
+        is_expected(&said)
+    });
+}
+
+/// Runs a test in its own network. Nodes keep dialling the ports of those that are down, and no
+/// other test may get these ports meanwhile.
+fn isolated(test: impl FnOnce() + Send) {
+    Machines::new(1).on(0, test);
 }
 
 /// Sends one command on a new connection; `None` if its outcome is unknown.
@@ -76,8 +93,9 @@ impl Cluster {
             let options = Options::default().arg("--data-dir").arg(directory);
             let mut options = adjust(n, options.arg("--shards").arg((n + 1).to_string()));
             if !options.args.iter().any(|arg| arg == "--peer") {
-                options = options.arg("--peer").arg("127.0.0.1:0");
+                options = options.arg("--peer").arg(format!("127.0.0.1:{}", 7901 + n));
             }
+            options = options.arg("--resp").arg(format!("127.0.0.1:{}", 6381 + n));
             if n > 0 {
                 options = options.arg("--join").arg(token(cluster.node(0)));
             }
@@ -98,7 +116,7 @@ impl Cluster {
 
     /// Applies `spec.cluster` and waits until all three nodes are in sync.
     fn replicate(&self, cluster: &str) {
-        apply(self.node(0).admin, &keyspace(cluster));
+        apply_until(self.node(0), cluster, |said| said.good);
         self.wait_until_in_sync();
     }
 
@@ -123,18 +141,13 @@ impl Cluster {
 
     /// Runs a check with the current primary, again if clients were disconnected meanwhile.
     fn undisturbed<T>(&self, check: impl Fn(usize) -> T) -> T {
-        let disturbances = || -> u64 {
-            let of_node = |node| {
-                counter(node, "corelane_closed_connections_total", &["failover"])
-                    + ["epoch", "partial_resyncs_total", "full_resyncs_total"]
-                        .map(|name| gauge(node, name))
-                        .iter()
-                        .sum::<u64>()
-                    + (node.output().matches("no longer in sync").count()
-                        + node.output().matches("no primary").count()) as u64
-            };
-            self.running().map(|(_, node)| of_node(node)).sum()
+        // A node logs each change of its primary, and when it leaves the in-sync set.
+        let changes = |node: &Node| {
+            let log = node.output();
+            ["the cache's primary", "no primary", "no longer in sync"]
+                .map(|text| log.matches(text).count())
         };
+        let disturbances = || self.running().map(|(_, node)| changes(node)).collect::<Vec<_>>();
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -158,7 +171,6 @@ impl Cluster {
         assert!(signal == Signal::KILL || status.success(), "{status}:\n{}", node.output());
     }
 
-    /// Starts a node again. Its Redis port may be another one.
     fn restart(&mut self, n: usize) {
         self.nodes[n] = Some(Node::try_start(self.options[n].clone()).expect("the node starts"));
     }

@@ -5,117 +5,122 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use rustix::process::Signal;
-use support::commands::{apply, must, run_with};
+use support::commands::{must, run_with};
 use support::http_node::Folder;
 use support::node::binary;
 use support::{Node, Options, eventually, tools};
 
-use super::{Cluster, SOON, call, gauge, keyspace, try_call};
+use super::{Cluster, SOON, apply_until, call, gauge, isolated, keyspace, try_call};
 use crate::control::control_plane::{start, status, token};
 
 #[track_caller]
 fn assert_refused(node: &Node, cluster: &str, reason: &str) {
-    let said = run_with(node.admin, &["apply", "-f", "-"], &keyspace(cluster));
-    assert!(!said.good && said.err.contains(reason), "{said:?}");
+    apply_until(node, cluster, |said| !said.good && said.err.contains(reason));
 }
 
 #[test]
 fn an_impossible_topology_is_refused_with_the_reason() {
-    let folder = Folder::new();
-    assert_refused(&start(&folder, "alone", &[]), "", "this node is alone");
-    let file = folder.write("keyspace.yaml", &keyspace(""));
-    let from_file =
-        Node::try_start(Options::default().arg("--config").arg(file.display().to_string()));
-    assert!(from_file.err().is_some_and(|said| said.contains("does not work with --config")));
+    isolated(|| {
+        let folder = Folder::new();
+        assert_refused(&start(&folder, "alone", &[]), "", "this node is alone");
+        let file = folder.write("keyspace.yaml", &keyspace(""));
+        let from_file =
+            Node::try_start(Options::default().arg("--config").arg(file.display().to_string()));
+        assert!(from_file.err().is_some_and(|said| said.contains("does not work with --config")));
 
-    let cluster = Cluster::start(|_, options| options);
-    let node = cluster.node(0);
-    assert_refused(node, "primaries: 2", "cannot shard the cache");
-    assert_refused(node, "replicas: 0", "needs `acknowledge: primary`");
-    assert_refused(node, "replicas: 3", "needs 4 nodes");
-    for n in [0, 2] {
-        call(cluster.node(n), "SET own 1");
-    }
-    assert_refused(node, "", "nodes 1, 3 hold keys");
-    call(node, "FLUSHALL");
-    apply(node.admin, &keyspace("replicas: 0, acknowledge: primary"));
-    eventually("the other nodes relay to the one with keys", SOON, || {
-        try_call(node.resp, "EXISTS own").is_some_and(|reply| reply.int() == 1)
+        let cluster = Cluster::start(|_, options| options);
+        let node = cluster.node(0);
+        assert_refused(node, "primaries: 2", "cannot shard the cache");
+        assert_refused(node, "replicas: 0", "needs `acknowledge: primary`");
+        assert_refused(node, "replicas: 3", "needs 4 nodes");
+        for n in [0, 2] {
+            call(cluster.node(n), "SET own 1");
+        }
+        assert_refused(node, "", "nodes 1, 3 hold keys");
+        call(node, "FLUSHALL");
+        apply_until(node, "replicas: 0, acknowledge: primary", |said| said.good);
+        eventually("the other nodes relay to the one with keys", SOON, || {
+            try_call(node.resp, "EXISTS own").is_some_and(|reply| reply.int() == 1)
+        });
     });
 }
 
 #[test]
 fn a_node_that_brings_keys_saves_them_first() {
-    let cluster = Cluster::start(|_, options| options);
-    cluster.replicate("");
-    call(cluster.node(0), "SET shared 1");
-    let mut newcomer = start(&cluster.folder, "newcomer", &[]);
-    for words in [
-        "SET own 1",
-        "HSET hash a 1",
-        "HEXPIRE hash 100000 FIELDS 1 a",
-        "ZADD zset 1.5 a",
-        "RPUSH list a b",
-    ] {
-        call(&newcomer, words);
-    }
-    newcomer.signal(Signal::TERM);
-    newcomer.wait(SOON);
-    let newcomer = start(&cluster.folder, "newcomer", &["--join", &token(cluster.node(0))]);
-    assert_eq!(call(&newcomer, "EXISTS shared own").int(), 1, "it never serves its own keys");
-    assert_eq!(call(&newcomer, "GET shared").text(), "1");
-    let mut file = None;
-    eventually("status names the file", SOON, || {
-        file =
-            status(cluster.node(0))["nodes"][3]["cache"]["savedKeys"].as_str().map(str::to_owned);
-        file.is_some()
-    });
-    let other = Node::start_with(Options::default());
-    let mut import = Command::new(binary());
-    tools::must(
-        import.args(["import", &file.expect("a file"), "--to", &other.resp.to_string()]),
-        SOON,
-    );
-    assert_eq!(call(&other, "EXISTS own hash zset list").int(), 4);
-    assert_eq!(call(&other, "ZSCORE zset a").text(), "1.5");
-    assert!(call(&other, "HTTL hash FIELDS 1 a").items()[0].int() > 0);
+    isolated(|| {
+        let cluster = Cluster::start(|_, options| options);
+        cluster.replicate("");
+        call(cluster.node(0), "SET shared 1");
+        let mut newcomer = start(&cluster.folder, "newcomer", &[]);
+        for words in [
+            "SET own 1",
+            "HSET hash a 1",
+            "HEXPIRE hash 100000 FIELDS 1 a",
+            "ZADD zset 1.5 a",
+            "RPUSH list a b",
+        ] {
+            call(&newcomer, words);
+        }
+        newcomer.signal(Signal::TERM);
+        newcomer.wait(SOON);
+        let newcomer = start(&cluster.folder, "newcomer", &["--join", &token(cluster.node(0))]);
+        assert_eq!(call(&newcomer, "EXISTS shared own").int(), 1, "it never serves its own keys");
+        assert_eq!(call(&newcomer, "GET shared").text(), "1");
+        let mut file = None;
+        eventually("status names the file", SOON, || {
+            file = status(cluster.node(0))["nodes"][3]["cache"]["savedKeys"]
+                .as_str()
+                .map(str::to_owned);
+            file.is_some()
+        });
+        let other = Node::start_with(Options::default());
+        let mut import = Command::new(binary());
+        tools::must(
+            import.args(["import", &file.expect("a file"), "--to", &other.resp.to_string()]),
+            SOON,
+        );
+        assert_eq!(call(&other, "EXISTS own hash zset list").int(), 4);
+        assert_eq!(call(&other, "ZSCORE zset a").text(), "1.5");
+        assert!(call(&other, "HTTL hash FIELDS 1 a").items()[0].int() > 0);
 
-    // The spare takes the place of a replica that is removed.
-    let mut leaving = None;
-    eventually("a replica does not lead", SOON, || {
-        let nodes = status(cluster.node(0))["nodes"].as_array().expect("nodes").clone();
-        let is_plain = |node: &&serde_json::Value| {
-            node["role"] == "voter" && node["cache"]["role"] == "replica" && node["name"] != "1"
-        };
-        leaving =
-            nodes.iter().find(is_plain).and_then(|node| node["name"].as_str().map(str::to_owned));
-        leaving.is_some()
+        // The spare takes the place of a replica that is removed.
+        let mut leaving = String::new();
+        eventually("a replica is removed", SOON, || {
+            let nodes = status(&newcomer)["nodes"].as_array().expect("nodes").clone();
+            let is_replica = |node: &&serde_json::Value| {
+                node["role"] == "voter" && node["cache"]["role"] == "replica"
+            };
+            let name = nodes.iter().find(is_replica).and_then(|node| node["name"].as_str());
+            leaving = name.unwrap_or("0").to_owned();
+            run_with(newcomer.admin, &["cluster", "remove", &leaving], "").good
+        });
+        eventually("the spare is in sync", SOON, || gauge(&newcomer, "in_sync") == 1);
+        let removed = cluster.node(leaving.parse::<usize>().expect("a number") - 1);
+        eventually("the removed node has lost its links", SOON, || {
+            gauge(removed, "has_primary") == 0
+        });
     });
-    let leaving = leaving.expect("a node");
-    must(cluster.node(0).admin, &["cluster", "remove", &leaving]);
-    eventually("the spare is in sync", SOON, || gauge(&newcomer, "in_sync") == 1);
-    let removed = cluster.node(leaving.parse::<usize>().expect("a number") - 1);
-    eventually("the removed node has lost its links", SOON, || gauge(removed, "has_primary") == 0);
 }
 
 #[test]
 fn neither_another_password_nor_a_stranger_reaches_the_keys() {
-    let cluster = Cluster::start(|n, options| Options {
-        password: (n == 2).then(|| "secret".into()),
-        ..options
-    });
-    call(cluster.node(0), "SET kept 1");
-    apply(cluster.node(0).admin, &keyspace("replicas: 1, acknowledge: primary"));
-    eventually("status names the password", SOON, || {
-        must(cluster.node(0).admin, &["status"])
-            .contains("its Redis password differs from that of node 3")
-    });
-    assert_eq!(gauge(cluster.node(2), "has_primary"), 0);
+    isolated(|| {
+        let cluster = Cluster::start(|n, options| Options {
+            password: (n == 2).then(|| "secret".into()),
+            ..options
+        });
+        call(cluster.node(0), "SET kept 1");
+        apply_until(cluster.node(0), "replicas: 1, acknowledge: primary", |said| said.good);
+        eventually("status names the password", SOON, || {
+            must(cluster.node(0).admin, &["status"])
+                .contains("its Redis password differs from that of node 3")
+        });
+        assert_eq!(gauge(cluster.node(2), "has_primary"), 0);
 
-    // A relay link whose TLS client has no certificate.
-    let peer =
-        status(cluster.node(0))["nodes"][0]["address"].as_str().expect("an address").to_owned();
-    let script = "import socket, ssl, sys
+        // A relay link whose TLS client has no certificate.
+        let peer =
+            status(cluster.node(0))["nodes"][0]["address"].as_str().expect("an address").to_owned();
+        let script = "import socket, ssl, sys
 host, port = sys.argv[1].split(':')
 plain = socket.create_connection((host, int(port)))
 plain.sendall(b'CL\\x02\\x01')
@@ -125,8 +130,12 @@ try:
     print(len(link.recv(100)))
 except OSError:
     print(0)";
-    assert_eq!(tools::must(Command::new(tools::python()).args(["-c", script, &peer]), SOON), "0\n");
-    let mut unknown = TcpStream::connect(&peer).expect("the peer port");
-    unknown.write_all(b"CL\xff\x01").expect("a preface");
-    assert_eq!(unknown.read(&mut [0]).unwrap_or(0), 0, "a link of an unknown kind is closed");
+        assert_eq!(
+            tools::must(Command::new(tools::python()).args(["-c", script, &peer]), SOON),
+            "0\n"
+        );
+        let mut unknown = TcpStream::connect(&peer).expect("the peer port");
+        unknown.write_all(b"CL\xff\x01").expect("a preface");
+        assert_eq!(unknown.read(&mut [0]).unwrap_or(0), 0, "a link of an unknown kind is closed");
+    });
 }

@@ -7,7 +7,7 @@ use support::commands::{apply, must};
 use support::resp::{render, request};
 use support::{Node, Value, eventually};
 
-use super::{Cluster, SOON, call, gauge};
+use super::{Cluster, SOON, call, gauge, isolated};
 
 /// Writes of all types, with values and collections that take several steps of a walk.
 fn write_everything(node: &Node, tag: &str) {
@@ -73,107 +73,120 @@ fn dump(node: &Node) -> BTreeMap<String, (i64, Vec<String>)> {
 /// Both kinds of resync, between different shard counts, and to a node without a journal.
 #[test]
 fn all_members_end_up_with_the_same_keys() {
-    let mut cluster =
-        Cluster::start(
-            |n, options| if n == 2 { options.arg("--durability").arg("none") } else { options },
+    isolated(|| {
+        let mut cluster =
+            Cluster::start(
+                |n, options| if n == 2 { options.arg("--durability").arg("none") } else { options },
+            );
+        write_everything(cluster.node(1), "before:");
+        let before = dump(cluster.node(1));
+        cluster.replicate("");
+        cluster.undisturbed(|_| {
+            assert!(dump(cluster.node(0)).keys().eq(before.keys()), "keys from before stay")
+        });
+        cluster.undisturbed(|_| write_everything(cluster.node(0), "streamed:"));
+
+        let resumed = |cluster: &Cluster| -> u64 {
+            (1..3).map(|n| gauge(cluster.node(n), "partial_resyncs_total")).sum()
+        };
+        cluster.stop(0, Signal::TERM);
+        cluster.undisturbed(|_| write_everything(cluster.node(2), "missed:"));
+        let partial_resyncs = resumed(&cluster);
+        cluster.restart(0);
+        cluster.wait_until_in_sync();
+        assert!(
+            resumed(&cluster) > partial_resyncs,
+            "the restarted replica resumed from the backlog"
         );
-    write_everything(cluster.node(1), "before:");
-    let before = dump(cluster.node(1));
-    cluster.replicate("");
-    cluster.undisturbed(|_| {
-        assert!(dump(cluster.node(0)).keys().eq(before.keys()), "keys from before stay")
-    });
-    cluster.undisturbed(|_| write_everything(cluster.node(0), "streamed:"));
 
-    let resumed = |cluster: &Cluster| -> u64 {
-        (1..3).map(|n| gauge(cluster.node(n), "partial_resyncs_total")).sum()
-    };
-    cluster.stop(0, Signal::TERM);
-    cluster.undisturbed(|_| write_everything(cluster.node(2), "missed:"));
-    let partial_resyncs = resumed(&cluster);
-    cluster.restart(0);
-    cluster.wait_until_in_sync();
-    assert!(resumed(&cluster) > partial_resyncs, "the restarted replica resumed from the backlog");
-
-    let expected = cluster.undisturbed(|primary| dump(cluster.node(primary)));
-    eventually("all have the same offset", SOON, || {
-        (1..3).all(|n| gauge(cluster.node(n), "offset") == gauge(cluster.node(0), "offset"))
+        let expected = cluster.undisturbed(|primary| dump(cluster.node(primary)));
+        eventually("all have the same offset", SOON, || {
+            (1..3).all(|n| gauge(cluster.node(n), "offset") == gauge(cluster.node(0), "offset"))
+        });
+        apply(
+            cluster.node(0).admin,
+            "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {name: default}\nspec: {}\n",
+        );
+        eventually("replication has ended", SOON, || {
+            cluster.running().all(|(_, node)| gauge(node, "epoch") == 0)
+        });
+        for (n, node) in cluster.running() {
+            assert!(dump(node) == expected, "node {n} has kept a complete copy");
+            assert_eq!(call(node, "INCR own").int(), 1, "each node has its own keys again");
+        }
+        cluster.stop(0, Signal::TERM);
+        cluster.restart(0);
+        call(cluster.node(0), "DEL own");
+        assert!(dump(cluster.node(0)) == expected, "the replica's journal has the same keys");
     });
-    apply(
-        cluster.node(0).admin,
-        "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {name: default}\nspec: {}\n",
-    );
-    eventually("replication has ended", SOON, || {
-        cluster.running().all(|(_, node)| gauge(node, "epoch") == 0)
-    });
-    for (n, node) in cluster.running() {
-        assert!(dump(node) == expected, "node {n} has kept a complete copy");
-        assert_eq!(call(node, "INCR own").int(), 1, "each node has its own keys again");
-    }
-    cluster.stop(0, Signal::TERM);
-    cluster.restart(0);
-    call(cluster.node(0), "DEL own");
-    assert!(dump(cluster.node(0)) == expected, "the replica's journal has the same keys");
 }
 
 #[test]
 fn a_relayed_client_can_do_what_a_direct_one_can() {
-    let cluster = Cluster::start(|n, mut options| {
-        options.driver = Some(support::DRIVERS[n % 2].into());
-        options
-    });
-    cluster.replicate("");
-    cluster.undisturbed(|primary| {
-        let [mut one, mut other] = [1, 2].map(|step| cluster.node((primary + step) % 3).client());
-        let mut direct = cluster.node(primary).client();
-        direct.call("FLUSHALL");
-        for words in ["MULTI", "INCR a", "INCR b"] {
-            one.call(words);
-        }
-        assert_eq!(
-            render(&one.call("EXEC")),
-            render(&direct.command(&["EVAL", "return {1, 1}", "0"]))
-        );
-        assert_eq!(
-            other.command(&["EVAL", "return redis.call('incr', KEYS[1])", "1", "a"]).int(),
-            2
-        );
-        one.send(&request(&["BLPOP", "queue", "0"]));
-        other.call("RPUSH queue job");
-        assert_eq!(one.reply().items()[1].text(), "job");
-        let long = "x".repeat(3 << 20);
-        one.command(&["SET", "long", &long]);
-        assert!(other.call("GET long").text() == long);
-        assert!(one.call("SHUTDOWN").text().contains("would stop the primary"));
-        assert_eq!(other.call("WAIT 2 0").int(), 2);
-        assert_eq!(other.call("WAIT 3 20").int(), 2);
-        one.call("SUBSCRIBE news");
-        assert_eq!(other.call("PUBLISH news hello").int(), 1);
-        assert_eq!(one.reply().items()[2].text(), "hello");
-        let port = cluster.node(primary).resp.port().to_string();
-        assert_eq!(other.call("SENTINEL get-master-addr-by-name default").items()[1].text(), port);
-    });
-    eventually("ROLE, INFO and status list the replicas", SOON, || {
-        let (node, status) = (cluster.node(1), must(cluster.node(1).admin, &["status"]));
-        call(node, "ROLE").items()[2].items().len() == 2
-            && call(node, "INFO replication").text().matches("state=online").count() == 2
-            && status.matches("in sync").count() == 2
+    isolated(|| {
+        let cluster = Cluster::start(|n, mut options| {
+            options.driver = Some(support::DRIVERS[n % 2].into());
+            options
+        });
+        cluster.replicate("");
+        cluster.undisturbed(|primary| {
+            let [mut one, mut other] =
+                [1, 2].map(|step| cluster.node((primary + step) % 3).client());
+            let mut direct = cluster.node(primary).client();
+            direct.call("FLUSHALL");
+            for words in ["MULTI", "INCR a", "INCR b"] {
+                one.call(words);
+            }
+            assert_eq!(
+                render(&one.call("EXEC")),
+                render(&direct.command(&["EVAL", "return {1, 1}", "0"]))
+            );
+            assert_eq!(
+                other.command(&["EVAL", "return redis.call('incr', KEYS[1])", "1", "a"]).int(),
+                2
+            );
+            one.send(&request(&["BLPOP", "queue", "0"]));
+            other.call("RPUSH queue job");
+            assert_eq!(one.reply().items()[1].text(), "job");
+            let long = "x".repeat(3 << 20);
+            one.command(&["SET", "long", &long]);
+            assert!(other.call("GET long").text() == long);
+            assert!(one.call("SHUTDOWN").text().contains("would stop the primary"));
+            assert_eq!(other.call("WAIT 2 0").int(), 2);
+            assert_eq!(other.call("WAIT 3 20").int(), 2);
+            one.call("SUBSCRIBE news");
+            assert_eq!(other.call("PUBLISH news hello").int(), 1);
+            assert_eq!(one.reply().items()[2].text(), "hello");
+            let port = cluster.node(primary).resp.port().to_string();
+            assert_eq!(
+                other.call("SENTINEL get-master-addr-by-name default").items()[1].text(),
+                port
+            );
+        });
+        eventually("ROLE, INFO and status list the replicas", SOON, || {
+            let (node, status) = (cluster.node(1), must(cluster.node(1).admin, &["status"]));
+            call(node, "ROLE").items()[2].items().len() == 2
+                && call(node, "INFO replication").text().matches("state=online").count() == 2
+                && status.matches("in sync").count() == 2
+        });
     });
 }
 
 #[test]
 fn with_acknowledge_primary_wait_protects_a_write() {
-    let mut cluster = Cluster::start(|_, options| options);
-    cluster.replicate("acknowledge: primary");
-    cluster.undisturbed(|primary| {
-        let mut client = cluster.node(primary).client();
-        client.send(
-            &[request(&["MSET", "a", "1", "b", "2", "c", "3"]), request(&["WAIT", "2", "0"])]
-                .concat(),
-        );
-        assert_eq!(client.replies(2)[1].int(), 2);
+    isolated(|| {
+        let mut cluster = Cluster::start(|_, options| options);
+        cluster.replicate("acknowledge: primary");
+        cluster.undisturbed(|primary| {
+            let mut client = cluster.node(primary).client();
+            client.send(
+                &[request(&["MSET", "a", "1", "b", "2", "c", "3"]), request(&["WAIT", "2", "0"])]
+                    .concat(),
+            );
+            assert_eq!(client.replies(2)[1].int(), 2);
+        });
+        let primary = cluster.wait_until_in_sync();
+        cluster.stop(primary, Signal::KILL);
+        assert_eq!(call(cluster.node((primary + 1) % 3), "EXISTS a b c").int(), 3);
     });
-    let primary = cluster.wait_until_in_sync();
-    cluster.stop(primary, Signal::KILL);
-    assert_eq!(call(cluster.node((primary + 1) % 3), "EXISTS a b c").int(), 3);
 }
