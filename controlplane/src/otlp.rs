@@ -25,7 +25,7 @@ const MAX_RESPONSE_BYTES: usize = 64 << 10;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Collector {
     is_tls: bool,
-    /// An IPv6 address has its brackets.
+    /// The host of the URL. An IPv6 address keeps its brackets.
     host: String,
     port: u16,
     path: String,
@@ -51,7 +51,7 @@ pub enum ExportError {
     Rejected {
         /// The status of the response.
         status: StatusCode,
-        /// Its `Retry-After`.
+        /// The `Retry-After` header of the response.
         retry_after: Option<Duration>,
     },
 }

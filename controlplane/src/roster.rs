@@ -16,7 +16,7 @@ use serde::de::IgnoredAny;
 use crate::resources::{JobDifference, JobDocuments, duration, read_spec};
 use crate::schedule::{Action, Expression, Job, JobName, JobSpec, Schedule, jitter, zone};
 
-/// Which places a job takes: of programs, or of requests.
+/// The kind of worker capacity that a job uses: for commands or for HTTP requests.
 pub(crate) fn kind(spec: &JobSpec) -> usize {
     match spec.action {
         Action::Command(_) => 0,

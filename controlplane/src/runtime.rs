@@ -4,7 +4,7 @@ use std::io;
 
 use tokio::runtime::Handle;
 
-/// A thread that runs what is given to it.
+/// Starts a single-threaded tokio runtime on a new thread with this name.
 pub(crate) fn start_runtime(name: &str) -> io::Result<Handle> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
@@ -13,7 +13,7 @@ pub(crate) fn start_runtime(name: &str) -> io::Result<Handle> {
     Ok(handle)
 }
 
-/// For checksums and numbers of changes, not for secrets.
+/// A random number for checksums and change IDs. Not suitable for secrets.
 pub(crate) fn random() -> u64 {
     use std::hash::{BuildHasher, Hasher, RandomState};
     RandomState::new().build_hasher().finish()

@@ -1,44 +1,43 @@
 //! "Did you mean" suggestions for misspelt names.
 
-/// The candidate that is closest to the word, if any is close: one letter in three may differ.
+/// The candidate closest to `word`, if at most one letter in three differs.
 #[must_use]
 pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let word = word.to_lowercase();
     let scored = candidates.into_iter().map(|one| (distance(&word, &one.to_lowercase()), one));
-    // The first of equals, so that the same words get the same answer.
+    // The first candidate wins a tie, so that the suggestion is deterministic.
     let (distance, one) = scored.min_by_key(|(distance, _)| *distance)?;
     (distance <= word.chars().count().max(3) / 3).then_some(one)
 }
 
-/// The only candidate that has the word in it, or is in it: `host` for hostnames, `servicePort` for port.
+/// The only candidate that contains `word` or is part of it: `host` for hostnames, `servicePort` for port.
 pub(crate) fn part_of<'a>(
     word: &str,
     candidates: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
-    /// Shorter words are in too many others.
-    const LEAST: usize = 4;
+    /// Shorter words match too many candidates.
+    const MIN_LEN: usize = 4;
     let word = word.to_lowercase();
     let is_near = |one: &&str| {
         let one = one.to_lowercase();
-        one.len().min(word.len()) >= LEAST && (one.contains(&word) || word.contains(&one))
+        one.len().min(word.len()) >= MIN_LEN && (one.contains(&word) || word.contains(&one))
     };
     let mut near = candidates.into_iter().filter(is_near);
     near.next().filter(|_| near.next().is_none())
 }
 
-/// `; did you mean X?`, or the list of what there is, or nothing.
+/// The suffix of an error message: a suggestion, the list of candidates, or nothing.
 pub(crate) fn hint<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> String {
-    /// More than these are no help.
-    const LISTED: usize = 16;
+    const MAX_LISTED: usize = 16;
     let candidates: Vec<&str> = candidates.into_iter().collect();
     match nearest(word, candidates.iter().copied()) {
         Some(one) => format!("; did you mean {one}?"),
-        None if candidates.is_empty() || candidates.len() > LISTED => String::new(),
+        None if candidates.is_empty() || candidates.len() > MAX_LISTED => String::new(),
         None => format!("; there is {}", candidates.join(", ")),
     }
 }
 
-/// Letters to insert, delete, replace or swap with the next one (optimal string alignment).
+/// Edit distance, counting a swap of adjacent letters as one edit (optimal string alignment).
 fn distance(a: &str, b: &str) -> usize {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
     let mut before = vec![0; b.len() + 1];

@@ -40,7 +40,7 @@ impl Usage {
     }
 }
 
-/// What one shard holds.
+/// The memory use and key counts of one shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ShardUsage {
     /// Bytes that count against `maxmemory`.
@@ -61,7 +61,7 @@ impl MemoryBudget {
         Self((0..shards).map(|_| Usage::default()).collect())
     }
 
-    /// Publishes what `shard` holds. Only the shard's own thread may call this.
+    /// Publishes the usage of `shard`. Only the shard's own thread may call this.
     pub fn set_usage(&self, shard: ShardId, usage: ShardUsage) {
         let published = &self.0[usize::from(shard.0)];
         published.bytes.set(usage.bytes);

@@ -101,7 +101,7 @@ pub struct Session {
     pub last_command: Option<&'static CommandSpec>,
     /// Commands so far.
     pub commands: u64,
-    /// Whether it comes through the relay of another node.
+    /// Whether the client is connected through the relay of another node.
     pub is_relayed: bool,
     /// Whether it stands for a client of another shard.
     pub is_remote: bool,

@@ -14,7 +14,7 @@ use dataplane::shard::ShardHandle;
 
 use crate::node::{metrics, replication};
 
-/// How often a busy shard is asked for its keys, for half a second each time.
+/// Attempts to get the key count of a busy shard. Each waits for half a second.
 const ASK_ATTEMPTS: usize = 6;
 
 /// The data plane, as the cluster sees it.

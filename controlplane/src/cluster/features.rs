@@ -25,12 +25,12 @@ pub(crate) const LEVEL: u32 = 1;
 /// How often members are asked whose level is unknown or lower than this node's.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Something that nodes below a level do not understand.
+/// A feature that nodes below its level do not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Feature {
-    /// The name in errors.
+    /// The feature's name in error messages.
     pub(crate) name: &'static str,
-    /// The level of the first release that has it.
+    /// The level of the first release with this feature.
     pub(crate) level: u32,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Feature {
 struct DocumentFeature {
     feature: Feature,
     kind: &'static str,
-    /// Whether a document, as canonical JSON, uses it. `|_| true` for a new kind.
+    /// Whether a document, as canonical JSON, uses the feature. `|_| true` for a new kind.
     is_used: fn(&Value) -> bool,
 }
 
@@ -140,7 +140,8 @@ impl Member {
         }
     }
 
-    /// Call this before a feature's first Raft command. It is free once the cluster has the level.
+    /// Raises the cluster's level for a feature. Call this before the feature's first Raft command.
+    /// It is free once the cluster has the level.
     pub(super) async fn require_feature(&self, feature: Feature) -> Result<(), FeatureError> {
         if self.replicated.borrow().feature_level >= feature.level {
             return Ok(());

@@ -28,7 +28,7 @@ pub struct NamedAddress {
     pub ip: IpAddr,
     /// The port of its SRV record.
     pub port: Option<u16>,
-    /// Its share of the requests, relative to the other addresses of the name. At least 1.
+    /// The address's share of the requests, relative to the other addresses of the name. At least 1.
     pub weight: u32,
 }
 

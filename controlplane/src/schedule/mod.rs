@@ -1,4 +1,4 @@
-//! What a job asks for and when it is due: job specs, cron expressions, time zones and graphs.
+//! Job definitions and their due times: job specs, cron expressions, time zones and graphs.
 //!
 //! Plain values and computation. `resources` reads documents into these types, and `jobs` runs them.
 

@@ -46,7 +46,7 @@ pub(super) fn served_file(directory: &Path) -> PathBuf {
 pub enum LeaveOutcome {
     /// This revision of the configuration.
     With(u64),
-    /// The same, after `spec.cluster` was removed from the Keyspace.
+    /// This revision of the configuration, which removed `spec.cluster` from the Keyspace.
     WithoutReplication(u64),
     /// No configuration: the other nodes have it.
     Empty,

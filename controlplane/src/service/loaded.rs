@@ -5,21 +5,21 @@ use std::sync::Arc;
 use crate::configuration::ConfigState;
 use crate::resources::listed::ListedDocument;
 
-/// The documents in force.
+/// The documents of the active configuration.
 #[derive(Clone, Debug, Default)]
 pub struct LoadedDocuments {
-    /// The number of the configuration that they are.
+    /// The generation of the active configuration.
     pub generation: u64,
-    /// Where they are.
+    /// The origin and content of the documents.
     pub source: DocumentSource,
 }
 
-/// Documents that somebody may want to see.
+/// The origin of the active documents, kept so that the admin API can list them.
 #[derive(Clone, Debug)]
 pub enum DocumentSource {
-    /// Those of files, in their order.
+    /// Documents from configuration files, in file order.
     Files(Arc<[ListedDocument]>),
-    /// Those that were applied. They are written down when somebody asks.
+    /// Documents from `apply`. They are rendered on demand.
     Applied(Arc<ConfigState>),
 }
 
@@ -30,7 +30,7 @@ impl Default for DocumentSource {
 }
 
 impl LoadedDocuments {
-    /// All of them in the order in which they are compiled.
+    /// All documents, in the order of compilation.
     pub(crate) fn iter(&self) -> Box<dyn ExactSizeIterator<Item = ListedDocument> + '_> {
         let state = match &self.source {
             DocumentSource::Files(documents) => return Box::new(documents.iter().cloned()),

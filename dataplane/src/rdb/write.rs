@@ -38,10 +38,10 @@ impl Envelope {
     }
 }
 
-/// See the module's text.
+/// Writes entries as an RDB file, and chooses its version at the end.
 pub struct Writer<W: Write + Seek> {
     out: BufWriter<W>,
-    /// Of the file with each of the two beginnings: which it is shows at the end.
+    /// The checksum for each of the two headers, because the version is known only at the end.
     sums: [Digest; 2],
     db: Option<u32>,
     fields_expire: bool,

@@ -65,7 +65,7 @@ enum Waiter {
     Elsewhere {
         awaited: AwaitedKeys,
         offered: bool,
-        /// Whether its first operation has locked its keys here. Before that, the operation could itself
+        /// Whether the client's first operation has locked its keys here. Before that, it could itself
         /// wait for a reservation, so none is made for it.
         has_looked: bool,
         reservation: Option<ReservationId>,
@@ -218,7 +218,7 @@ impl RespServer {
         Some(waiter)
     }
 
-    /// Keys have changed for which somebody waits. The lock of `holder` keeps no client waiting.
+    /// Serves the clients that are blocked on changed keys, ignoring the lock of `holder`.
     pub(super) fn serve_blocked<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

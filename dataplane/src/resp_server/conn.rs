@@ -96,7 +96,7 @@ pub(super) struct Conn {
     /// Whether it has to take some of its replies before anything more is done for it.
     pub(super) over_output_limit: bool,
     pub(super) stall: OutputStall,
-    /// Its running SYNC or CL.EXPORT.
+    /// The connection's running SYNC or CL.EXPORT.
     pub(super) export: Option<Box<Export>>,
     /// Whether it has written while the journal was behind: its next commands wait.
     pub(super) awaits_journal: bool,

@@ -9,7 +9,7 @@ use crate::shard::Context;
 /// Keys evicted in one turn while the node is above `maxmemory`: about 100 us.
 const EVICTIONS_PER_TURN: usize = 128;
 
-/// How far eviction has come, as of the last turn.
+/// The progress of eviction, as of the last turn.
 #[derive(Debug, Default)]
 pub(super) struct EvictionProgress {
     /// Whether this shard has more keys to evict.

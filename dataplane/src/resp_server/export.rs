@@ -34,7 +34,7 @@ pub(super) struct Export {
     /// `None` before the dumps have begun, and after their last chunk.
     envelope: Option<Envelope>,
     unsent: Vec<u8>,
-    /// The 40 characters that end a stream.
+    /// The random EOF mark of a SYNC transfer: 40 characters.
     eof_mark: String,
 }
 

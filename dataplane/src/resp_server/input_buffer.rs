@@ -26,7 +26,7 @@ pub(super) struct Input {
     pub(super) blobs: Vec<(u32, Blob)>,
     /// The long bulk being collected.
     pub(super) large: Option<Box<Large>>,
-    /// Bytes behind all of the above.
+    /// Received bytes that follow all other input, and that the parser has not seen.
     pub(super) backlog: Backlog,
 }
 

@@ -129,11 +129,11 @@ type Candidates = Vec<Arc<CertifiedKey>>;
 #[derive(Debug, Default)]
 pub struct Certificates {
     by_name: HashMap<String, Candidates>,
-    /// By what follows `*.` in a certificate: a name that has one label more (RFC 9525 section 6.3).
+    /// Wildcard certificates by their suffix. `*` matches exactly one label (RFC 9525 section 6.3).
     by_parent: HashMap<String, Candidates>,
-    /// By what follows `*.` in the hostname of a Gateway's listener.
+    /// Certificates by the suffix of a wildcard hostname of a Gateway's listener.
     by_suffix: HashMap<String, Candidates>,
-    /// For all other names, and for clients that send none.
+    /// The default certificates: for all other names, and for clients without SNI.
     default: Candidates,
 }
 

@@ -1,6 +1,6 @@
 //! One shard: its data, and what decides about it.
 //!
-//! What commands do to it is theirs, and `eviction` makes room for writes.
+//! The commands are in the sibling modules, and `eviction` makes room for writes.
 
 #![forbid(unsafe_code)]
 

@@ -105,7 +105,7 @@ impl Records {
         self.push_entry_with(entry, Some(lender));
     }
 
-    /// The same, but without a lender a long value is copied.
+    /// Appends the record of an entry. Without a lender, a long value is copied.
     #[inline]
     pub(super) fn push_entry_with(
         &mut self,

@@ -97,9 +97,9 @@ pub enum Record<'a> {
         /// The key.
         key: &'a [u8],
     },
-    /// A key has the value and expiry of another key of its slot, which has gone.
+    /// A key was renamed within its slot, keeping its value and expiry.
     Renamed {
-        /// Where.
+        /// The database of both keys.
         db: DbId,
         /// The slot of both keys.
         slot: SlotId,

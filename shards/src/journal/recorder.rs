@@ -31,7 +31,7 @@ pub struct Recorder {
     /// The operation over several shards that does something here at the moment.
     running: Option<OpId>,
     lender: BlobExports,
-    /// Whether long values are lent. Only a journal brings them home again.
+    /// Whether long values are lent instead of copied. This needs a journal, which returns them.
     lends: bool,
     changes: Changes,
     /// Collections that a snapshot is writing down.
@@ -161,7 +161,7 @@ impl Recorder {
         self.followed = None;
     }
 
-    /// Whether a walk is amid a large collection. Only one walk at a time can be.
+    /// Whether a snapshot or resync is partway through a large collection. Only one at a time can be.
     pub fn is_following(&self) -> bool {
         self.followed.is_some()
     }

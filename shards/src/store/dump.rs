@@ -49,7 +49,7 @@ pub struct DumpChunk {
 pub(super) struct Dump {
     client: ClientId,
     started: UnixMs,
-    /// Keys before this place have been encoded.
+    /// Keys before this cursor have been encoded.
     cursor: ScanCursor,
     /// The number that each database had at the start; `None` once it has been flushed.
     origins: Vec<Option<DbId>>,

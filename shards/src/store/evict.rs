@@ -19,7 +19,7 @@ use super::{KeyHash, Store};
 /// Entries looked at for one eviction, in search of those that expire: about 30 us. Where they
 /// are rarer still, writes go on above the limit until one is met.
 const HUNT_ENTRIES: usize = 1_024;
-/// Lines drawn by key in search of keys that expire, before slots with timers are searched.
+/// Index lines that are sampled for keys with an expiry time, before slots with timers are searched.
 const VOLATILE_DRAWS: usize = 8;
 /// Candidates kept between calls.
 const KEPT: usize = 16;

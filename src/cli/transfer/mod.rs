@@ -1,7 +1,6 @@
 //! `corelane import` and `corelane export`: keys on their way between servers and RDB files.
 //!
-//! Owns the order of the work and what is said of it. An import uses ordinary commands only, so that
-//! any Redis or Valkey will do on either side.
+//! An import uses only ordinary commands, so either side can be any Redis or Valkey.
 //!
 //! ```text
 //! redis://HOST:PORT --SCAN--+--> Target --> node
@@ -17,7 +16,6 @@ mod target;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Seek};
-
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -31,8 +29,8 @@ use server::Server;
 use source::Scan;
 use target::{OnExisting, SEVERAL_DATABASES, Target};
 
-/// Standard input or output, instead of a file's name.
-const STANDARD: &str = "-";
+/// The file name that stands for standard input or output.
+const STDIO_PATH: &str = "-";
 
 /// Where the node is.
 #[derive(Debug, Args)]
@@ -84,7 +82,7 @@ pub(crate) struct ExportOptions {
     access: Access,
 }
 
-/// Keys that could not be taken along, by what they hold.
+/// Counts of unsupported keys, by type, and of function libraries.
 #[derive(Default)]
 struct LeftOut {
     keys: BTreeMap<&'static str, u64>,
@@ -93,7 +91,7 @@ struct LeftOut {
 }
 
 impl LeftOut {
-    /// Takes out what the other side has no type for.
+    /// Removes and counts the entries of unsupported types.
     fn remove_unsupported(&mut self, entries: &mut Vec<Entry>) {
         entries.retain(|entry| match entry.value {
             Value::Foreign(what) => {
@@ -178,7 +176,7 @@ fn import_server(
 /// One line that says what is wrong; the file is as it was then.
 pub(crate) fn export(options: &ExportOptions) -> Result<(), String> {
     let path = &options.file;
-    let is_stdout = path == Path::new(STANDARD);
+    let is_stdout = path == Path::new(STDIO_PATH);
     if is_stdout && io::stdout().is_terminal() {
         return Err("standard output is a terminal: redirect it, or name a file".into());
     }
@@ -211,14 +209,13 @@ fn export_to_file(path: &Path, node: &Address, left_out: &mut LeftOut) -> Result
     };
     let written = write();
     if written.is_err() {
-        // It may not even have been made.
+        // The file may not have been created.
         let _ = fs::remove_file(&unfinished);
     }
     written
 }
 
-/// The first bytes depend on the last keys, so that all of it is in a file before any of it leaves. That file
-/// has no name: it is gone with this process.
+/// Spools the export to an unlinked temporary file, because the RDB header depends on the last keys.
 fn export_to_stdout(node: &Address, left_out: &mut LeftOut) -> Result<u64, String> {
     let name = std::env::temp_dir().join(format!("corelane-export-{}", std::process::id()));
     let failed = |error: io::Error| format!("{}: {error}", name.display());
@@ -233,7 +230,7 @@ fn export_to_stdout(node: &Address, left_out: &mut LeftOut) -> Result<u64, Strin
     Ok(count)
 }
 
-/// Writes all keys to a file; how many, and the file.
+/// Writes all keys to `file`. Returns their number and the file.
 fn write_keys(
     file: File,
     node: &Address,

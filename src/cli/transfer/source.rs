@@ -11,12 +11,12 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::address::Address;
 use super::keys::Keys;
 use super::server::{Server, string};
-use super::{LeftOut, STANDARD};
+use super::{LeftOut, STDIO_PATH};
 
-/// Keys of a file that are passed on together.
-const KEYS_AT_ONCE: usize = 512;
-/// Bytes of their values, about.
-const BYTES_AT_ONCE: usize = 1 << 20;
+/// Maximum number of keys in one batch for the sink.
+const BATCH_KEYS: usize = 512;
+/// Approximate size at which a batch ends.
+const BATCH_BYTES: usize = 1 << 20;
 /// Length of the mark that `redis-cli --rdb -` leaves behind a file.
 const EOF_MARK_BYTES: usize = 40;
 
@@ -93,7 +93,7 @@ impl Read for ExportChunks {
 
 /// Reads an RDB file. Fails after its last key if it is only the first part of an append-only file.
 pub(super) fn read_file(path: &Path, left_out: &mut LeftOut, sink: Sink<'_>) -> Result<(), String> {
-    let is_stdin = path == Path::new(STANDARD);
+    let is_stdin = path == Path::new(STDIO_PATH);
     let name = if is_stdin { "standard input".into() } else { path.display().to_string() };
     let failed = |error: io::Error| format!("{name}: {error}");
     let opened = match is_stdin {
@@ -148,7 +148,7 @@ fn read_rdb<R: Read>(
         let ended = entry.is_none();
         bytes += entry.as_ref().map_or(0, size);
         entries.extend(entry);
-        if ended || entries.len() >= KEYS_AT_ONCE || bytes >= BYTES_AT_ONCE {
+        if ended || entries.len() >= BATCH_KEYS || bytes >= BATCH_BYTES {
             left_out.remove_unsupported(&mut entries);
             sink(&entries)?;
             entries.clear();
@@ -163,11 +163,11 @@ fn read_rdb<R: Read>(
     }
 }
 
-/// A bar on standard error, where that is a terminal.
+/// A progress bar on standard error, shown only on a terminal.
 fn progress(total: u64, unit: &str) -> ProgressBar {
     let bar = ProgressBar::new(total);
     let template = match (unit, total) {
-        ("bytes", 0) => "{bytes}", // nobody knows how much comes out of a pipe
+        ("bytes", 0) => "{bytes}", // the length of a pipe is unknown
         ("bytes", _) => "{bar:40} {bytes} of {total_bytes}, {eta} left",
         _ => "{bar:40} {human_pos} of {human_len} keys, {eta} left",
     };
@@ -177,7 +177,7 @@ fn progress(total: u64, unit: &str) -> ProgressBar {
     bar
 }
 
-/// Bytes of what a key holds, about.
+/// Approximate size of a key and its value, in bytes.
 fn size(entry: &Entry) -> usize {
     let value = match &entry.value {
         Value::String(bytes) => bytes.len(),

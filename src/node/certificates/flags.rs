@@ -38,7 +38,7 @@ type Authorities = (Vec<u8>, Arc<tls::RootCertStore>);
 /// What the flags stand for.
 #[derive(Clone)]
 pub(super) struct NodeCertificate {
-    /// In the order of the flags; the first one is for names that none of them has. `None` for one that
+    /// The certificates in the order of the flags; the first is the default. `None` for one that
     /// has not been valid since the start.
     identities: Vec<Option<Identity>>,
     /// Where clients need a certificate.

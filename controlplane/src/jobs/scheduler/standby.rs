@@ -23,7 +23,7 @@ pub(crate) struct Standby {
     pub(crate) jobs: Jobs,
     /// The revision of the configuration that has these jobs.
     pub(crate) revision: u64,
-    /// As [`crate::jobs::Scheduler`] has them. What is in them may be too early, and never too late.
+    /// The same due times as in [`crate::jobs::Scheduler`]. An entry may be too early, but never too late.
     pub(crate) timetables: [Timetable; 2],
 }
 

@@ -40,12 +40,12 @@ impl fmt::Display for Key {
     }
 }
 
-/// A text and the name that errors give it.
+/// The text of a configuration file, and its name in errors.
 #[derive(
     Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema,
 )]
 pub struct SourceText {
-    /// As the user has named the file.
+    /// The file name as the user gave it.
     pub name: String,
     /// YAML or JSON.
     pub text: String,
@@ -56,11 +56,11 @@ pub struct SourceText {
 pub struct Stored {
     /// Canonical JSON.
     pub text: Arc<str>,
-    /// When it came.
+    /// The revision that created the document.
     pub created: u64,
-    /// When it was last changed.
+    /// The revision that last changed the document.
     pub changed: u64,
-    /// What it was read as, if it was.
+    /// The parsed form of the document, if it has been parsed.
     #[serde(skip)]
     pub read: ReadOnce,
 }
