@@ -89,6 +89,9 @@ impl DisturbOptions {
             return Err("--disturb: expected a command, and at least one time".into());
         }
         let prepare = self.disturb_prepare.as_deref().map(prepare).transpose()?;
+        if matches!(&plan.work, Work::Redis { work, .. } if work.is_cluster) {
+            return Err("--disturb: not with --cluster".into());
+        }
         let (Pace::Open(Arrivals { steps, .. }), Work::Redis { .. }) = (&mut plan.pace, &plan.work)
         else {
             return Err("--disturb: only for redis:// servers, and not with --closed".into());

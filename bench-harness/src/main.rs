@@ -24,7 +24,9 @@ mod progress;
 mod record;
 mod report;
 mod run;
+mod script;
 mod target;
+mod thresholds;
 mod tls;
 mod units;
 mod verdict;
@@ -33,11 +35,15 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
+use commands::wrk::WrkOptions;
 use verdict::Verdict;
+
+const WRK_HELP: &str = "Without a command, the options and Lua scripts of wrk2 work:
+  corelane-bench -t2 -c100 -d30s -R2000 [-s SCRIPT] [-H HEADER] [-L] [-U] [-B] URL [-- ARGS]";
 
 /// Measures the latency and throughput of any HTTP or Redis server.
 #[derive(Debug, Parser)]
-#[command(name = "corelane-bench", version)]
+#[command(name = "corelane-bench", version, after_help = WRK_HELP)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -63,24 +69,46 @@ enum Command {
     Report(commands::report::ReportOptions),
 }
 
+impl Command {
+    fn run(self) -> Result<Verdict, String> {
+        match self {
+            Command::Run(options) => options.run(),
+            Command::Curve(options) => options.run(),
+            Command::Compare(options) => options.run(),
+            Command::Floor(options) => options.run().map(|never| match never {}),
+            Command::Peers(options) => options.run(),
+            Command::Accuracy => commands::accuracy::run(),
+            Command::Profile(options) => options.run(),
+            Command::Report(options) => options.run(),
+        }
+    }
+}
+
+/// Whether the command line starts with an option or a URL, where a subcommand would be.
+fn is_wrk_command_line() -> bool {
+    std::env::args_os().nth(1).is_some_and(|first| match &*first.to_string_lossy() {
+        "-h" | "--help" | "-V" | "--version" => false,
+        first => first.starts_with('-') || first.contains("://"),
+    })
+}
+
 fn main() -> ExitCode {
-    let command = Cli::parse().command;
     if let Err(error) = interrupt::end_with_reader() {
         eprintln!("corelane-bench: signals: {error}");
     }
-    let done = match command {
-        Command::Run(options) => options.run(),
-        Command::Curve(options) => options.run(),
-        Command::Compare(options) => options.run(),
-        Command::Floor(options) => options.run().map(|never| match never {}),
-        Command::Peers(options) => options.run(),
-        Command::Accuracy => commands::accuracy::run(),
-        Command::Profile(options) => options.run(),
-        Command::Report(options) => options.run(),
+    let done = match is_wrk_command_line().then(WrkOptions::try_parse) {
+        None => Cli::parse().command.run(),
+        Some(Ok(options)) => options.run(),
+        Some(Err(usage)) => {
+            // wrk2 exits with 1 after a usage error, and clap would with 2.
+            let _ = usage.print();
+            return ExitCode::from(u8::from(usage.use_stderr()));
+        }
     };
     match done {
         Ok(Verdict::Valid) => ExitCode::SUCCESS,
         Ok(Verdict::Invalid) => ExitCode::from(2),
+        Ok(Verdict::ThresholdMissed) => ExitCode::from(3),
         Err(message) => {
             eprintln!("corelane-bench: {message}");
             ExitCode::FAILURE

@@ -16,7 +16,8 @@ use crate::arrivals::Spread;
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 #[command(arg(mistaken_rate()))]
 pub(crate) struct LoadOptions {
-    /// The server: http://HOST[:PORT]/PATH or redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE];
+    /// The server: http://[USER:PASSWORD@]HOST[:PORT]/PATH or
+    /// redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE];
     /// https:// and rediss:// are within TLS.
     #[arg(value_name = "URL")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,7 +48,7 @@ pub(crate) struct LoadOptions {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) threads: Option<String>,
     /// Reconnect when a reply is overdue by this time [default: 10s].
-    #[arg(long, value_name = "TIME")]
+    #[arg(short = 'T', long, value_name = "TIME")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) timeout: Option<String>,
     /// Distribution of the send times [default: uniform].
@@ -113,6 +114,18 @@ pub(crate) struct LoadOptions {
     #[arg(long, value_name = "CODE", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) status: Option<u16>,
+    /// Lua script with the API of wrk.
+    #[arg(short, long, value_name = "FILE", help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) script: Option<PathBuf>,
+    /// Arguments for the script's init(). Put -- before them if one starts with a dash.
+    #[arg(value_name = "ARGS")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) script_args: Vec<String>,
+    /// Record one latency for each batch of requests that the script pipelines.
+    #[arg(short = 'B', long, alias = "batch_latency", help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "is_off")]
+    pub(crate) batch_latency: bool,
     /// Requests that differ in more than the path; in scenario files only.
     #[arg(skip)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -143,6 +156,24 @@ pub(crate) struct LoadOptions {
     #[arg(long, help_heading = "Redis")]
     #[serde(skip_serializing_if = "is_off")]
     pub(crate) fill: bool,
+    /// The server is a node of a Redis Cluster: send each command to the owner of its key.
+    #[arg(long, help_heading = "Redis")]
+    #[serde(skip_serializing_if = "is_off")]
+    pub(crate) cluster: bool,
+
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) dialect: Dialect,
+}
+
+/// Whose conventions a run follows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    /// Those of the subcommands.
+    #[default]
+    Native,
+    /// Those of wrk2: its report, all requested threads, and timeouts that close no connection.
+    Wrk,
 }
 
 /// One of a scenario's `requests`. What it leaves out is as for all.
@@ -239,7 +270,7 @@ fn read(path: &Path) -> Result<LoadOptions, String> {
 }
 
 /// Text as editors save it: UTF-8 or UTF-16, with a mark or without.
-fn decode(bytes: &[u8]) -> Option<String> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|two| unit([two[0], two[1]])).collect();
         bytes.len().is_multiple_of(2).then(|| String::from_utf16(&units).ok()).flatten()

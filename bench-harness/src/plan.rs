@@ -9,9 +9,10 @@ use shards::time::Nanos;
 
 use crate::arrivals::{Arrivals, Spread, Step, steps};
 use crate::clients::{http, redis};
-use crate::options::{Driver, LoadOptions};
+use crate::options::{Dialect, Driver, LoadOptions};
 use crate::record::Window;
-use crate::target::{Scheme, Target};
+use crate::script::Script;
+use crate::target::{self, Scheme, Target};
 use crate::tls::{ClientTls, Trust};
 use crate::units;
 
@@ -26,7 +27,7 @@ pub(crate) struct Plan {
     pub(crate) target: Target,
     /// How TLS is spoken, if it is.
     pub(crate) tls: Option<ClientTls>,
-    /// As it was typed.
+    /// As it was typed, without credentials.
     pub(crate) url: String,
     pub(crate) pace: Pace,
     pub(crate) warmup: Nanos,
@@ -38,9 +39,12 @@ pub(crate) struct Plan {
     pub(crate) timeout: Nanos,
     pub(crate) work: Work,
     pub(crate) seed: u64,
-    /// One for each thread.
+    /// One for each thread. Cores repeat if there are more threads than cores.
     pub(crate) cores: Vec<CoreId>,
     pub(crate) driver: DriverChoice,
+    /// Whether only the last response to a batch of pipelined requests is recorded.
+    pub(crate) batch_latency: bool,
+    pub(crate) dialect: Dialect,
 }
 
 /// What decides when a request is sent.
@@ -56,6 +60,7 @@ pub(crate) enum Pace {
 #[derive(Clone, Debug)]
 pub(crate) enum Work {
     Http(http::Workload),
+    Script(Script),
     Redis {
         work: redis::Workload,
         /// Keys to set before the run; 0 for none.
@@ -69,6 +74,11 @@ impl Plan {
         Window { from: self.warmup, to: self.warmup.after(self.duration) }
     }
 
+    /// Whether there are more threads than cores. Such threads are not pinned and never spin.
+    pub(crate) fn is_oversubscribed(&self) -> bool {
+        self.cores[1..].contains(&self.cores[0])
+    }
+
     /// Checks the options.
     ///
     /// # Errors
@@ -76,7 +86,7 @@ impl Plan {
     pub(crate) fn new(options: &LoadOptions) -> Result<Self, String> {
         let typed = options.target.as_deref().unwrap_or("127.0.0.1:6379");
         let url = options.url.clone().unwrap_or_else(|| format!("redis://{typed}"));
-        let target = Target::parse(&url)?;
+        let mut target = Target::parse(&url)?;
         let tls = tls(options, &target)?;
         let warmup = time("--warmup", &options.warmup, "1s")?;
         let timeout = time("--timeout", &options.timeout, "10s")?;
@@ -86,7 +96,7 @@ impl Plan {
         let seed = count("--seed", &options.seed, 1, 0..=u64::MAX)?;
         let (pace, duration) = pace(options, warmup, seed)?;
         let work = match target.scheme {
-            Scheme::Http => work::http(options, &target)?,
+            Scheme::Http => work::http(options, &target, &url)?,
             Scheme::Redis => work::redis(options, &target)?,
         };
         let connections = count("--connections", &options.connections, 50, 1..=MAX_CONNECTIONS)?;
@@ -96,6 +106,11 @@ impl Plan {
             (_, Pace::Closed { .. }, _) | (None, _, Scheme::Redis) => None,
             (depth, _, _) => Some(count("--pipeline", depth, 1, 1..=100_000)? as usize),
         };
+        // Scripts divide their data by the number of threads, so they need all of them.
+        let cores =
+            cores(options.cpu.as_deref(), threads as usize, matches!(work, Work::Script(_)))?;
+        let url = target::redact(&url);
+        target.select_address().map_err(|error| format!("{url}: {error}"))?;
         Ok(Self {
             target,
             tls,
@@ -108,7 +123,9 @@ impl Plan {
             timeout,
             work,
             seed,
-            cores: cores(options.cpu.as_deref(), threads as usize)?,
+            cores,
+            batch_latency: options.batch_latency,
+            dialect: options.dialect,
             driver: driver(options.driver.unwrap_or(Driver::Auto))?,
         })
     }
@@ -173,7 +190,7 @@ fn pace(options: &LoadOptions, warmup: Nanos, seed: u64) -> Result<(Pace, Nanos)
 }
 
 /// A core for each thread: those named, or the last ones that the process may use.
-fn cores(typed: Option<&str>, threads: usize) -> Result<Vec<CoreId>, String> {
+fn cores(typed: Option<&str>, threads: usize, may_share: bool) -> Result<Vec<CoreId>, String> {
     let allowed = core_affinity::get_core_ids().unwrap_or_default();
     let numbers: Vec<usize> = allowed.iter().map(|core| core.id).collect();
     let mut cores = match typed {
@@ -189,6 +206,9 @@ fn cores(typed: Option<&str>, threads: usize) -> Result<Vec<CoreId>, String> {
     };
     if cores.is_empty() {
         return Err("the system does not say which cores may be used".into());
+    }
+    if may_share {
+        return Ok(cores.into_iter().cycle().take(threads).collect());
     }
     if cores.len() < threads {
         eprintln!(
@@ -263,6 +283,10 @@ mod tests {
             ("{url: 'http://127.0.0.1', path: [a]}", "'a': expected a path"),
             ("{url: 'http://127.0.0.1', body: '@/no/such'}", "--body @/no/such"),
             ("url: redis://127.0.0.1/x", "number of a database"),
+            ("script: a.lua", "--script: only for http://"),
+            ("{cluster: true, pipeline: 2}", "--pipeline: with --cluster"),
+            ("{url: 'http://127.0.0.1', script: a.lua, path: [/]}", "--path: not with --script"),
+            ("{url: 'http://127.0.0.1', script-args: [a]}", "unexpected argument 'a'"),
             ("insecure: true", "--insecure: only for https://"),
             ("{url: 'https://127.0.0.1', cacert: /no/such}", "--cacert /no/such"),
         ] {

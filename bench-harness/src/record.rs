@@ -3,6 +3,7 @@
 //! A request belongs to the moment when it was due. Recording allocates nothing.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use hdrhistogram::Histogram;
 use shards::time::Nanos;
@@ -69,6 +70,10 @@ pub(crate) struct Counts {
     pub(crate) unsent: u64,
     /// Lost connections that were reopened.
     pub(crate) reopened: u64,
+    /// MOVED and ASK replies that were followed.
+    pub(crate) redirected: u64,
+    /// Time spent in the script's `request` and `response`.
+    pub(crate) script_ns: u64,
     pub(crate) sockets: SocketErrors,
 }
 
@@ -79,6 +84,13 @@ pub(crate) struct SocketErrors {
     pub(crate) read: u64,
     pub(crate) write: u64,
     pub(crate) timeout: u64,
+}
+
+impl fmt::Display for SocketErrors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { connect, read, write, timeout } = self;
+        write!(f, "connect {connect}, read {read}, write {write}, timeout {timeout}")
+    }
 }
 
 impl Counts {
@@ -93,6 +105,17 @@ impl Counts {
         self.wrong.values().sum()
     }
 
+    /// HTTP responses with a wrong status.
+    pub(crate) fn wrong_statuses(&self) -> u64 {
+        self.wrong.iter().filter(|(kind, _)| kind.starts_with("status ")).map(|(_, n)| n).sum()
+    }
+
+    /// The fraction of the requests that got a wrong reply or none.
+    pub(crate) fn error_rate(&self) -> f64 {
+        let not_in_time = self.wrong_later + self.unanswered + self.unsent;
+        (self.all_wrong() + not_in_time) as f64 / (self.answered + not_in_time).max(1) as f64
+    }
+
     fn add(&mut self, other: Self) {
         self.sent += other.sent;
         self.answered += other.answered;
@@ -104,6 +127,8 @@ impl Counts {
         self.unanswered += other.unanswered;
         self.unsent += other.unsent;
         self.reopened += other.reopened;
+        self.redirected += other.redirected;
+        self.script_ns += other.script_ns;
         self.sockets.connect += other.sockets.connect;
         self.sockets.read += other.sockets.read;
         self.sockets.write += other.sockets.write;
@@ -125,6 +150,12 @@ pub(crate) struct Record {
     pub(crate) slices: Vec<Histogram<u64>>,
     /// How much later than due requests were handed to the kernel that found a free connection.
     pub(crate) lateness: Histogram<u64>,
+    /// Latencies from the actual send time, as a closed-loop tool would report them.
+    pub(crate) uncorrected: Histogram<u64>,
+    /// For each thread, the number of replies that arrived in each slice.
+    replies: Vec<Vec<u64>>,
+    /// When the script stopped the thread; of several threads the latest, if all were stopped.
+    pub(crate) stopped_at: Option<Nanos>,
     /// All requests, where asked for.
     pub(crate) samples: Option<Vec<Sample>>,
     pub(crate) counts: Counts,
@@ -147,6 +178,9 @@ impl Record {
             slice,
             slices: (0..span.0.div_ceil(slice.0)).map(|_| histogram()).collect(),
             lateness: histogram(),
+            uncorrected: histogram(),
+            replies: vec![vec![0; span.0.div_ceil(slice.0) as usize]],
+            stopped_at: None,
             samples: keep.then(Vec::new),
             counts: Counts::default(),
         }
@@ -156,7 +190,10 @@ impl Record {
     pub(crate) fn note_reply(&mut self, at: Nanos, verdict: Verdict) {
         self.counts.behind += u64::from(at > self.measured.to.after(BEHIND));
         let is_measured = self.measured.holds(at);
-        self.counts.answered += u64::from(is_measured);
+        if is_measured {
+            self.counts.answered += 1;
+            self.replies[0][(at.since(self.measured.from).0 / self.slice.0) as usize] += 1;
+        }
         match verdict {
             Verdict::Missing if is_measured => self.counts.missing += 1,
             Verdict::Wrong(kind) if is_measured => self.counts.note_wrong(kind),
@@ -184,6 +221,26 @@ impl Record {
         }
     }
 
+    /// Records the latency from the actual send time of a request that was due at `due`.
+    pub(crate) fn note_uncorrected(&mut self, due: Nanos, latency: Nanos) {
+        if self.measured.holds(due) {
+            self.uncorrected.saturating_record(latency.0.max(1));
+        }
+    }
+
+    /// Replies a second of single threads, sampled in each slice of the first `span` of the
+    /// measured time. A partial slice counts only if it is the only one.
+    pub(crate) fn thread_rates(&self, span: Nanos) -> Histogram<u64> {
+        let (whole_slices, length) = (span.0 / self.slice.0, span.min(self.slice).0.max(1));
+        let mut rates = histogram();
+        for thread in &self.replies {
+            for replies in thread.iter().take(whole_slices.max(1) as usize) {
+                rates.saturating_record(replies.saturating_mul(Nanos::SECOND.0) / length);
+            }
+        }
+        rates
+    }
+
     /// Latencies of the whole measured time.
     pub(crate) fn latency(&self) -> Histogram<u64> {
         let mut all = histogram();
@@ -207,6 +264,9 @@ impl Record {
         assert_eq!(self.measured, other.measured, "threads of one run");
         self.slices.iter_mut().zip(&other.slices).for_each(|(ours, theirs)| add(ours, theirs));
         add(&mut self.lateness, &other.lateness);
+        add(&mut self.uncorrected, &other.uncorrected);
+        self.replies.extend(other.replies);
+        self.stopped_at = self.stopped_at.zip(other.stopped_at).map(|(a, b)| a.max(b));
         if let (Some(ours), Some(theirs)) = (&mut self.samples, other.samples) {
             ours.extend(theirs);
         }

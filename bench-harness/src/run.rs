@@ -11,7 +11,7 @@ use dataplane::net;
 use hdrhistogram::Histogram;
 use shards::time::Nanos;
 
-use crate::clients::redis::BlockingClient;
+use crate::clients::redis::{BlockingClient, Topology};
 use crate::disturb::{Disturb, Windows};
 use crate::interrupt::Interrupt;
 use crate::machine::LostTime;
@@ -20,6 +20,7 @@ use crate::progress::{LiveCounts, Progress};
 use crate::record::Record;
 #[cfg(test)]
 use crate::record::Window;
+use crate::script::{ScriptThread, Session};
 use thread::LoadThread;
 
 /// Descriptors besides the load's connections.
@@ -44,6 +45,10 @@ pub(crate) struct Outcome {
     pub(crate) measured: Nanos,
     pub(crate) interrupted: bool,
     pub(crate) windows: Option<Windows>,
+    /// Whether there were cores left for more load threads.
+    pub(crate) has_spare_cores: bool,
+    /// The script of the run, whose `done` has not been called yet.
+    pub(crate) script: Option<Session>,
 }
 
 /// What one thread of load has seen.
@@ -61,6 +66,9 @@ struct Shared<'a> {
     keep: bool,
     stop: AtomicBool,
     live: Vec<LiveCounts>,
+    /// The script of each thread; empty without a script.
+    scripts: Vec<ScriptThread>,
+    cluster: Option<Topology>,
 }
 
 /// Fills the server where that was asked for.
@@ -69,11 +77,14 @@ struct Shared<'a> {
 /// One line, when it does not take the keys.
 pub(crate) fn prepare(plan: &Plan) -> Result<(), String> {
     match &plan.work {
-        Work::Redis { work, fill } if *fill > 0 => BlockingClient::connect(plan, work)
-            .and_then(|mut client| client.fill(*fill, &work.sizes, plan.seed))
-            .map_err(|error| format!("--fill: {}: {error}", plan.url)),
-        Work::Redis { .. } | Work::Http(_) => Ok(()),
+        Work::Redis { fill: 0, .. } | Work::Http(_) | Work::Script(_) => Ok(()),
+        Work::Redis { work, fill } if work.is_cluster => {
+            BlockingClient::fill_cluster(plan, work, *fill)
+        }
+        Work::Redis { work, fill } => BlockingClient::connect(plan, work)
+            .and_then(|mut client| client.fill(*fill, &work.sizes, plan.seed)),
     }
+    .map_err(|error| format!("--fill: {}: {error}", plan.url))
 }
 
 /// Runs the load to its end.
@@ -93,19 +104,46 @@ pub(crate) fn run(
             plan.connections
         ));
     }
+    let (mut script, mut cluster) = (None, None);
+    match &plan.work {
+        Work::Script(source) => {
+            let session = Session::start(source, &plan.target, plan.cores.len(), plan.seed);
+            script = Some(session.map_err(|error| error.to_string())?);
+        }
+        Work::Redis { work, .. } if work.is_cluster => {
+            let topology = BlockingClient::discover(plan, work);
+            cluster = Some(topology.map_err(|error| format!("--cluster: {}: {error}", plan.url))?);
+        }
+        Work::Redis { .. } | Work::Http(_) => {}
+    }
     let shared = Shared {
         plan,
         keep: disturb.is_some(),
         stop: AtomicBool::new(false),
         live: plan.cores.iter().map(|_| LiveCounts::default()).collect(),
+        scripts: script.as_ref().map_or_else(Vec::new, |script| script.threads().to_vec()),
+        cluster,
     };
+    let outcome = run_threads(&shared, disturb, interrupt, quiet)?;
+    script.iter().try_for_each(Session::flush_output).map_err(|error| error.to_string())?;
+    let cores = core_affinity::get_core_ids().map_or(0, |cores| cores.len());
+    Ok(Outcome { script, has_spare_cores: plan.cores.len() < cores, ..outcome })
+}
+
+fn run_threads(
+    shared: &Shared<'_>,
+    disturb: Option<&Disturb>,
+    interrupt: &Interrupt,
+    quiet: bool,
+) -> Result<Outcome, String> {
+    let plan = shared.plan;
     std::thread::scope(|scope| {
         let (messages, finished) = channel();
         let mut starts = Vec::new();
         for number in 0..plan.cores.len() {
             let (sender, start) = channel();
             starts.push(sender);
-            let thread = LoadThread { shared: &shared, number, start, messages: messages.clone() };
+            let thread = LoadThread { shared, number, start, messages: messages.clone() };
             scope.spawn(move || thread.run());
         }
         drop(messages);
@@ -122,7 +160,6 @@ pub(crate) fn run(
             let _ = thread.send(start);
         }
         let disturbing = disturb.map(|disturb| {
-            let shared = &shared;
             scope.spawn(move || {
                 let windows = disturb.run(plan, start, interrupt);
                 shared.stop.store(true, Ordering::Relaxed);
@@ -130,7 +167,7 @@ pub(crate) fn run(
             })
         });
         // How long disturbances take is not known beforehand.
-        let mut outcome = wait(&shared, &finished, interrupt, start, quiet || disturb.is_some())?;
+        let mut outcome = wait(shared, &finished, interrupt, start, quiet || disturb.is_some())?;
         outcome.began = began;
         if let Some(disturbing) = disturbing {
             if !shared.stop.load(Ordering::Relaxed) {
@@ -191,6 +228,9 @@ fn wait(
     }
     let mut outcome = all.ok_or("no thread of load has run")?;
     outcome.lost.stolen = LostTime::so_far().since(before).stolen;
+    if let Some(at) = outcome.record.stopped_at.filter(|at| *at < measured.to) {
+        outcome.measured = at.since(measured.from);
+    }
     if let Some(at) = cut_at.filter(|at| *at < measured.to) {
         outcome.interrupted = true;
         outcome.measured = at.since(measured.from);
@@ -218,6 +258,8 @@ impl Outcome {
             measured: second,
             interrupted: false,
             windows: None,
+            has_spare_cores: false,
+            script: None,
         }
     }
 }
@@ -241,6 +283,8 @@ impl Outcome {
             measured,
             interrupted: false,
             windows: None,
+            has_spare_cores: false,
+            script: None,
         }
     }
 

@@ -1,6 +1,18 @@
 //! Whom to ask: a URL, taken apart.
 
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::io;
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+/// How long an address may take to accept a connection before the next one is tried.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// No address of a host accepts connections. Holds the error of each address.
+#[derive(Debug, thiserror::Error)]
+#[error("no address accepts connections: {}", .0.join("; "))]
+pub(crate) struct Unreachable(Vec<String>);
 
 /// Protocols that can be spoken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +29,10 @@ pub(crate) struct Target {
     pub(crate) scheme: Scheme,
     /// Whether it is spoken within TLS.
     pub(crate) is_secured: bool,
+    /// The address that gets the load.
     pub(crate) address: SocketAddr,
+    /// All addresses of the host, in the resolver's order.
+    pub(crate) addresses: Vec<SocketAddr>,
     /// Host and port as the URL has them, for the Host field.
     pub(crate) authority: String,
     /// Path and query; for Redis the number of the database, if any.
@@ -32,7 +47,7 @@ impl Target {
     /// # Errors
     /// One line that says what was expected.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
-        let wrong = |why: &str| format!("{url}: {why}");
+        let wrong = |why: &str| format!("{}: {why}", redact(url));
         let (scheme, rest) = url.split_once("://").ok_or_else(|| {
             wrong("expected a URL, such as http://127.0.0.1:8080/ or redis://127.0.0.1:6379")
         })?;
@@ -49,23 +64,53 @@ impl Target {
             Some((login, authority)) => (Some(login), authority),
             None => (None, authority),
         };
-        if login.is_some() && scheme == Scheme::Http {
-            return Err(wrong("a user in the URL is not sent; use -H 'Authorization: ...'"));
-        }
         let bare = authority.rsplit_once(':').is_none_or(|(_, port)| port.contains(']'));
         let full = if bare { format!("{authority}:{port}") } else { authority.to_owned() };
-        let address = full
+        let addresses: Vec<SocketAddr> = full
             .to_socket_addrs()
             .map_err(|error| wrong(&format!("no such host or port: {error}")))?
-            .next()
-            .ok_or_else(|| wrong("the host has no address"))?;
+            .collect();
+        let address = *addresses.first().ok_or_else(|| wrong("the host has no address"))?;
         let login = login.map(|login| {
-            let (user, password) = login.split_once(':').unwrap_or(("", login));
+            let alone = if scheme == Scheme::Http { (login, "") } else { ("", login) };
+            let (user, password) = login.split_once(':').unwrap_or(alone);
             (unescape(user), unescape(password))
         });
         let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
         let authority = authority.to_owned();
-        Ok(Self { scheme, is_secured, address, authority, path, login })
+        Ok(Self { scheme, is_secured, address, addresses, authority, path, login })
+    }
+
+    /// Chooses the first address that accepts a connection, if the host has several.
+    pub(crate) fn select_address(&mut self) -> Result<(), Unreachable> {
+        if self.addresses.len() == 1 {
+            return Ok(());
+        }
+        let mut errors = Vec::new();
+        for address in &self.addresses {
+            match probe(*address) {
+                Ok(()) => {
+                    self.address = *address;
+                    return Ok(());
+                }
+                Err(error) => errors.push(format!("{address}: {error}")),
+            }
+        }
+        Err(Unreachable(errors))
+    }
+
+    /// The `Authorization` header for the credentials of the URL (RFC 7617).
+    pub(crate) fn authorization(&self) -> Option<String> {
+        let (user, password) = self.login.as_ref()?;
+        Some(format!(
+            "Authorization: Basic {}",
+            BASE64_STANDARD.encode(format!("{user}:{password}"))
+        ))
+    }
+
+    /// The port, if the URL names one.
+    pub(crate) fn explicit_port(&self) -> Option<&str> {
+        self.authority.rsplit_once(':').map(|(_, port)| port).filter(|port| !port.contains(']'))
     }
 
     /// The server's name or address, without its port.
@@ -76,6 +121,18 @@ impl Target {
         };
         host.trim_start_matches('[').trim_end_matches(']')
     }
+}
+
+/// Opens a connection and closes it again.
+pub(crate) fn probe(address: SocketAddr) -> io::Result<()> {
+    TcpStream::connect_timeout(&address, PROBE_TIMEOUT).map(drop)
+}
+
+/// A URL without its credentials, for reports and error messages.
+pub(crate) fn redact(url: &str) -> String {
+    let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
+    let authority = &rest[..rest.find(['/', '?', '#']).unwrap_or(rest.len())];
+    format!("{scheme}://{}", &rest[authority.rfind('@').map_or(0, |at| at + 1)..])
 }
 
 /// Undoes percent-encoding; what is none stays as it is.
@@ -141,12 +198,33 @@ mod tests {
     }
 
     #[test]
+    fn http_credentials_are_sent_and_not_shown() {
+        let header = |url| Target::parse(url).unwrap().authorization().unwrap();
+        assert_eq!(header("http://me:p%40ss@127.0.0.1"), "Authorization: Basic bWU6cEBzcw==");
+        assert_eq!(header("http://me@127.0.0.1"), "Authorization: Basic bWU6");
+        assert_eq!(redact("http://me:secret@host/a@b"), "http://host/a@b");
+    }
+
+    #[test]
+    fn an_address_that_refuses_is_skipped() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        // The port of an established connection is reserved, and nothing listens on it.
+        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (open, closed) = (client.peer_addr().unwrap(), client.local_addr().unwrap());
+        let mut target = Target::parse("http://127.0.0.1").unwrap();
+        target.addresses = vec![closed, open];
+        target.select_address().unwrap();
+        assert_eq!(target.address, open);
+        target.addresses = vec![closed, closed];
+        assert!(target.select_address().unwrap_err().to_string().contains(&closed.to_string()));
+    }
+
+    #[test]
     fn what_is_no_target_is_said() {
         for (url, why) in [
             ("127.0.0.1:80", "expected a URL"),
             ("ftp://127.0.0.1", "expected http://"),
             ("http://127.0.0.1:x", "no such host or port"),
-            ("http://me:x@127.0.0.1", "Authorization"),
         ] {
             let said = Target::parse(url).unwrap_err();
             assert!(said.contains(why), "{url}: {said}");

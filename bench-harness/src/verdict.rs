@@ -16,6 +16,12 @@ const BUSY: f64 = 0.97;
 /// The share of requests, or of time, that may go wrong before figures up to the 99th
 /// percentile are touched.
 const ONE_IN: u64 = 100;
+/// Lateness up to this fraction of the latency at the same percentile is negligible.
+const NEGLIGIBLE: f64 = 0.05;
+/// A client that was busy for less than this fraction of the time was not overloaded.
+const IDLE: f64 = 0.25;
+/// A script that ran for more than this fraction of the time has limited the rate.
+const SCRIPT_BOUND: f64 = 0.5;
 
 /// Whether the figures hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +30,8 @@ pub(crate) enum Verdict {
     Valid,
     /// They do not; the reasons have been shown.
     Invalid,
+    /// The run has missed a threshold, whether or not it is valid.
+    ThresholdMissed,
 }
 
 /// A reason not to believe figures.
@@ -73,6 +81,7 @@ pub(crate) fn objections(pace: &Pace, outcome: &Outcome) -> Vec<Objection> {
             format!("interrupted: the figures are of the first {measured}"),
         );
     }
+    why.0.extend(failed_requests(outcome));
     plan_not_achieved(outcome, &mut why);
     let stolen = outcome.lost.stolen;
     if stolen.0 > outcome.wall.0 / ONE_IN {
@@ -85,6 +94,14 @@ pub(crate) fn objections(pace: &Pace, outcome: &Outcome) -> Vec<Objection> {
         );
     }
     match pace {
+        _ if script_was_slow(pace, outcome) => why.push(
+            Fault::Client,
+            format!(
+                "the client was the bottleneck: its script took {} a request and made it late; {}",
+                show_ns(script_ns_per_request(outcome)),
+                advice("simplify the script or lower the load", outcome)
+            ),
+        ),
         Pace::Open(_) => sent_late(outcome, &mut why),
         Pace::Closed { .. } if core_was_shared(outcome) => why.push(
             Fault::Machine,
@@ -100,8 +117,13 @@ pub(crate) fn objections(pace: &Pace, outcome: &Outcome) -> Vec<Objection> {
                     Fault::Client,
                     format!(
                         "the client was the bottleneck: it was busy {:.0} % of the time, and the \
-                     server may do more; add --threads",
-                        busy * 100.0
+                     server may do more; {}",
+                        busy * 100.0,
+                        if outcome.has_spare_cores {
+                            "add --threads"
+                        } else {
+                            "it needs more cores"
+                        }
                     ),
                 );
             }
@@ -110,9 +132,9 @@ pub(crate) fn objections(pace: &Pace, outcome: &Outcome) -> Vec<Objection> {
     why.0
 }
 
-/// What was planned and has not come to a right end.
-fn plan_not_achieved(outcome: &Outcome, why: &mut Why) {
-    let counts = &outcome.record.counts;
+/// The objections about requests that got a wrong reply or none.
+pub(crate) fn failed_requests(outcome: &Outcome) -> Vec<Objection> {
+    let (counts, mut why) = (&outcome.record.counts, Why::default());
     // First: an error may take no time, or be why the server is slow.
     match (counts.all_wrong(), counts.wrong_later) {
         (0, 0) => {}
@@ -138,6 +160,12 @@ fn plan_not_achieved(outcome: &Outcome, why: &mut Why) {
             ),
         );
     }
+    why.0
+}
+
+/// Signs that the server could not keep the planned rate.
+fn plan_not_achieved(outcome: &Outcome, why: &mut Why) {
+    let counts = &outcome.record.counts;
     if counts.unsent > 0 {
         why.push(
             Fault::Server,
@@ -168,12 +196,44 @@ fn core_was_shared(outcome: &Outcome) -> bool {
     outcome.lost.waited.0 > outcome.wall.0 / ONE_IN
 }
 
+/// Whether lateness exceeds the fixed limit and is more than negligible beside the latency.
+fn lateness_matters(outcome: &Outcome) -> bool {
+    let latency = outcome.latency();
+    [0.5, 0.9, 0.99].into_iter().any(|quantile| {
+        let late = outcome.record.lateness.value_at_quantile(quantile);
+        late > LATE_P99.0 && late as f64 > NEGLIGIBLE * latency.value_at_quantile(quantile) as f64
+    })
+}
+
+fn script_ns_per_request(outcome: &Outcome) -> f64 {
+    outcome.record.counts.script_ns as f64 / outcome.record.counts.sent.max(1) as f64
+}
+
+/// Whether the script's own time has distorted the result.
+fn script_was_slow(pace: &Pace, outcome: &Outcome) -> bool {
+    let counts = &outcome.record.counts;
+    let share = counts.script_ns as f64 / outcome.wall.0.max(1) as f64;
+    if matches!(pace, Pace::Closed { .. }) {
+        return share > SCRIPT_BOUND;
+    }
+    // While requests wait for a connection, the delays of the script add up in their latency.
+    let has_backlog = counts.queued > counts.sent / ONE_IN;
+    let is_slow = script_ns_per_request(outcome) > LATE_P99.0 as f64 / 2.0;
+    (has_backlog && share > SCRIPT_BOUND)
+        || (is_slow && (has_backlog && share > NEGLIGIBLE || lateness_matters(outcome)))
+}
+
+/// Adds more threads to a remedy, if there are cores for them.
+fn advice(remedy: &str, outcome: &Outcome) -> String {
+    format!("{remedy}{}", if outcome.has_spare_cores { ", or use more --threads" } else { "" })
+}
+
 /// Requests that left late, and whose doing that was.
 fn sent_late(outcome: &Outcome, why: &mut Why) {
-    let late = outcome.record.lateness.value_at_quantile(0.99);
-    if late <= LATE_P99.0 {
+    if !lateness_matters(outcome) {
         return;
     }
+    let late = outcome.record.lateness.value_at_quantile(0.99);
     let (late, limit) = (show_ns(late as f64), show_ns(LATE_P99.0 as f64));
     if core_was_shared(outcome) {
         why.push(
@@ -184,10 +244,21 @@ fn sent_late(outcome: &Outcome, why: &mut Why) {
                 show_ns(outcome.lost.waited.0 as f64)
             ),
         );
+    } else if (outcome.cpu.0.max(outcome.record.counts.script_ns) as f64)
+        < IDLE * outcome.wall.0 as f64
+    {
+        why.push(
+            Fault::Machine,
+            format!(
+                "the machine was disturbed: the client was mostly idle, but one request in a \
+                 hundred left more than {late} late (limit {limit})"
+            ),
+        );
     } else {
         why.push(Fault::Client, format!(
             "the client was the bottleneck: one request in a hundred left more than {late} late \
-             (limit {limit}); use a lower --rate or more --threads"
+             (limit {limit}); {}",
+            advice("use a lower --rate", outcome)
         ));
     }
 }
@@ -238,6 +309,38 @@ mod tests {
             of.lost.waited = Nanos(SECOND.0 / 10);
         };
         check(open(), shared, "the machine was disturbed");
+    }
+
+    #[test]
+    fn more_threads_are_advised_only_to_a_busy_client_with_spare_cores() {
+        for (cpu, has_spare_cores, is_advised) in
+            [(SECOND, true, true), (SECOND, false, false), (Nanos(1_000), true, false)]
+        {
+            let mut outcome = Outcome { cpu, has_spare_cores, ..Outcome::without_fault() };
+            late(&mut outcome);
+            assert_eq!(objections(&open(), &outcome)[0].text.contains("--threads"), is_advised);
+        }
+    }
+
+    fn slow_server(outcome: &mut Outcome) {
+        (0..900).for_each(|at| outcome.record.note_latency(Nanos(at), Nanos(50_000_000)));
+    }
+
+    #[test]
+    fn lateness_that_is_negligible_beside_the_latency_is_accepted() {
+        let mut outcome = Outcome::without_fault();
+        late(&mut outcome);
+        slow_server(&mut outcome);
+        assert_eq!(objections(&open(), &outcome), []);
+    }
+
+    #[test]
+    fn a_backlog_behind_a_slow_script_is_not_blamed_on_the_server() {
+        let backlog = |of: &mut Outcome| {
+            slow_server(of);
+            (of.record.counts.queued, of.record.counts.script_ns) = (90, SECOND.0 / 5);
+        };
+        check(open(), backlog, "its script took 2.00ms a request");
     }
 
     #[test]

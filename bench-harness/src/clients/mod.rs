@@ -6,6 +6,10 @@
 pub(crate) mod http;
 pub(crate) mod redis;
 
+use std::net::SocketAddr;
+
+use crate::script::ScriptError;
+
 /// A protocol from the client's side.
 pub(crate) trait Client {
     /// What the check of a reply needs to know of its request.
@@ -17,8 +21,8 @@ pub(crate) trait Client {
     /// none of them may be wrong.
     fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Self::Asked>;
 
-    /// Appends the next request.
-    fn ask(&mut self, out: &mut Vec<u8>) -> Self::Asked;
+    /// Appends the next request to `out` and to `asked`. A script may append several, or none.
+    fn ask(&mut self, out: &mut Vec<u8>, asked: &mut Vec<Self::Asked>) -> Result<(), ScriptError>;
 
     /// Takes bytes of the reply to `asked`, at most to its end; says how many, and once the
     /// reply is whole, what it was.
@@ -33,6 +37,46 @@ pub(crate) trait Client {
     fn end(&self, _reader: &mut Self::Reader) -> Option<Answer> {
         None
     }
+
+    /// Whether `ask` or `deliver` run a user's script, whose time has to be measured.
+    fn runs_script(&self) -> bool {
+        false
+    }
+
+    /// Hands the reply that `reader` has just completed to the script.
+    fn deliver(&mut self, _reader: &mut Self::Reader) -> Result<(), ScriptError> {
+        Ok(())
+    }
+
+    /// Whether the script has stopped this thread.
+    fn is_stopped(&self) -> bool {
+        false
+    }
+
+    /// The address that the script has chosen for new connections.
+    fn address(&self) -> Option<SocketAddr> {
+        None
+    }
+
+    /// The router, if each request has to go to a particular node.
+    fn router(&mut self) -> Option<&mut dyn Router<Self::Asked, Self::Reader>> {
+        None
+    }
+}
+
+/// Chooses the node for each request of a cluster client. `A` is a request and `R` a reply reader.
+pub(crate) trait Router<A, R> {
+    /// Chooses the next request.
+    fn draw(&mut self) -> A;
+
+    /// The node that a request goes to.
+    fn destination(&self, request: A) -> SocketAddr;
+
+    /// Appends a request. Returns the command that was written before it, if it needs one.
+    fn encode(&mut self, request: A, out: &mut Vec<u8>) -> Option<A>;
+
+    /// The request to send again, if the error that `reader` has just read is a redirection.
+    fn redirect(&mut self, reader: &mut R, request: A) -> Option<A>;
 }
 
 /// A whole reply.
@@ -95,13 +139,20 @@ impl<T> Weighted<T> {
     }
 
     pub(crate) fn pick(&self, rng: &mut fastrand::Rng) -> &T {
-        if let [(_, only)] = &self.choices[..] {
-            return only;
-        }
+        self.get(self.pick_index(rng))
+    }
+
+    pub(crate) fn pick_index(&self, rng: &mut fastrand::Rng) -> usize {
         let last = self.choices.len() - 1;
+        if last == 0 {
+            return 0;
+        }
         let pick = rng.u32(..self.choices[last].0);
-        let at = self.choices.iter().position(|(sum, _)| pick < *sum);
-        &self.choices[at.unwrap_or(last)].1
+        self.choices.iter().position(|(sum, _)| pick < *sum).unwrap_or(last)
+    }
+
+    pub(crate) fn get(&self, index: usize) -> &T {
+        &self.choices[index].1
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {

@@ -85,6 +85,7 @@ impl CurveOptions {
         }
         self.outputs.check(true)?;
         let mut plan = Plan::new(&self.scenario.load()?)?;
+        self.outputs.reserve_stdout(&mut plan);
         let Pace::Open(arrivals) = &plan.pace else {
             return Err("--closed: a curve is made of open loops".into());
         };

@@ -8,3 +8,4 @@ pub(crate) mod peers;
 pub(crate) mod profile;
 pub(crate) mod report;
 pub(crate) mod run;
+pub(crate) mod wrk;

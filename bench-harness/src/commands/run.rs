@@ -4,21 +4,24 @@ use clap::Args;
 
 use crate::disturb::DisturbOptions;
 use crate::interrupt::Interrupt;
-use crate::options::Scenario;
+use crate::options::{LoadOptions, Scenario};
 use crate::plan::Plan;
 use crate::report::Outputs;
 use crate::run;
+use crate::thresholds::{ThresholdOptions, Thresholds};
 use crate::verdict::{self, Verdict};
 
 /// Flags of `corelane-bench run`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RunOptions {
     #[command(flatten)]
-    scenario: Scenario,
+    pub(super) scenario: Scenario,
     #[command(flatten)]
     disturb: DisturbOptions,
     #[command(flatten)]
     outputs: Outputs,
+    #[command(flatten)]
+    thresholds: ThresholdOptions,
 }
 
 impl RunOptions {
@@ -27,14 +30,35 @@ impl RunOptions {
     /// # Errors
     /// One line, when there is nothing to report.
     pub(crate) fn run(self) -> Result<Verdict, String> {
-        let mut plan = Plan::new(&self.scenario.load()?)?;
+        let load = self.scenario.load()?;
+        self.run_load(&load)
+    }
+
+    /// Runs and reports `load`, in place of the scenario of these options.
+    pub(super) fn run_load(self, load: &LoadOptions) -> Result<Verdict, String> {
+        let mut plan = Plan::new(load)?;
         self.outputs.check(false)?;
+        self.outputs.reserve_stdout(&mut plan);
+        let thresholds =
+            Thresholds::new(self.thresholds, &plan).map_err(|error| error.to_string())?;
         let disturb = self.disturb.validate(&mut plan)?;
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
         run::prepare(&plan)?;
         let outcome = run::run(&plan, disturb.as_ref(), &interrupt, self.outputs.quiet)?;
-        let objections = verdict::objections(&plan.pace, &outcome);
-        self.outputs.show(&plan, &outcome, &objections)?;
-        Ok(if objections.is_empty() { Verdict::Valid } else { Verdict::Invalid })
+        let mut objections = verdict::objections(&plan.pace, &outcome);
+        if thresholds.judges_errors() {
+            let errors = verdict::failed_requests(&outcome);
+            objections.retain(|objection| !errors.contains(objection));
+        }
+        let failures = thresholds.failures(&outcome);
+        self.outputs.show(&plan, &outcome, &objections, &failures)?;
+        if let Some(script) = &outcome.script {
+            script.finish(&outcome).map_err(|error| error.to_string())?;
+        }
+        Ok(match (failures.is_empty(), objections.is_empty()) {
+            (false, _) => Verdict::ThresholdMissed,
+            (true, false) => Verdict::Invalid,
+            (true, true) => Verdict::Valid,
+        })
     }
 }

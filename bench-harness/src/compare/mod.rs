@@ -1,8 +1,8 @@
 //! Compares servers that it starts itself: the same load on each in turn, in pairs.
 //!
 //! A machine's figures drift by more than most servers differ, so only runs next to each other are
-//! compared. Each round starts every server once, and the first one twice; the next round reverses
-//! the order. Where the first server differs from itself, the comparison decides nothing.
+//! compared. Each round starts every server once, and the first one twice, in an order that
+//! changes from round to round. Where the first server differs from itself, the comparison decides nothing.
 
 mod core_distance;
 mod cpu_clock;
@@ -18,7 +18,7 @@ use shards::time::Nanos;
 use crate::interrupt::Interrupt;
 use crate::options::LoadOptions;
 use session::Session;
-use statistics::median;
+use statistics::{median, round_order};
 
 pub(crate) use statistics::Ratio;
 pub(crate) use system_calls::check_counting;
@@ -107,9 +107,9 @@ impl Comparison {
         note: &mut dyn FnMut(&str),
     ) -> Result<Results, String> {
         let mut session = Session::new(self, interrupt, note)?;
-        let mut order: Vec<usize> = (0..self.servers.len()).chain([0]).collect();
+        let servers: Vec<usize> = (0..self.servers.len()).chain([0]).collect();
         let mut results = Results {
-            found: order
+            found: servers
                 .iter()
                 .map(|n| ServerResults {
                     name: self.servers[*n].name.clone(),
@@ -120,8 +120,9 @@ impl Comparison {
             disturbed: Vec::new(),
             interrupted: false,
         };
-        let mut places: Vec<usize> = (0..order.len()).collect();
         for round in 1..=self.rounds {
+            let places = round_order(servers.len(), round as usize - 1);
+            let order: Vec<usize> = places.iter().map(|place| servers[*place]).collect();
             let (samples, trips) = session.round(&order)?;
             if interrupt.is_set() {
                 results.interrupted = true;
@@ -133,8 +134,6 @@ impl Comparison {
                 results.disturbed.extend(sample.disturbed.clone());
                 results.found[*place].samples.push(sample);
             }
-            order.reverse();
-            places.reverse();
         }
         if self.calls && !interrupt.is_set() {
             for (server, found) in self.servers.iter().zip(&mut results.found) {

@@ -1,9 +1,8 @@
-//! Ratios of paired measurements, with their interval.
+//! Ratios of paired measurements, with their confidence interval.
 
-/// How often the pairs are resampled.
-const RESAMPLES: usize = 5_000;
+use std::f64::consts::FRAC_PI_2;
 
-/// A ratio: the median of the pairs', and where it lies with some confidence.
+/// The median of the ratios of all pairs, and its confidence interval.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Ratio {
     pub(crate) median: f64,
@@ -12,32 +11,80 @@ pub(crate) struct Ratio {
 }
 
 impl Ratio {
-    /// Of `other` to `base`, pair by pair; `confidence` is 0.95, say. The interval is the
-    /// bootstrap's: whole pairs are drawn again and again.
+    /// The ratio of `other` to `base`, pair by pair. `confidence` is 0.95, for example.
+    ///
+    /// The interval is that of the sign test, which holds for noise of any distribution. With too
+    /// few pairs for that test (under six at 95 %), it is Student's interval of the logarithms,
+    /// widened to include every pair.
     pub(crate) fn of(base: &[f64], other: &[f64], confidence: f64) -> Option<Self> {
         let pairs = base.iter().zip(other).filter(|(base, other)| **base > 0.0 && **other > 0.0);
-        let ratios: Vec<f64> = pairs.map(|(base, other)| other / base).collect();
-        if ratios.is_empty() {
-            return None;
-        }
-        let mut rng = fastrand::Rng::with_seed(1);
-        let mut drawn = vec![0.0; ratios.len()];
-        let mut medians: Vec<f64> = (0..RESAMPLES)
-            .map(|_| {
-                drawn.iter_mut().for_each(|one| *one = ratios[rng.usize(..ratios.len())]);
-                median(&mut drawn)
-            })
-            .collect();
-        medians.sort_unstable_by(f64::total_cmp);
-        let at = |share: f64| medians[((RESAMPLES - 1) as f64 * share).round() as usize];
-        let tail = (1.0 - confidence) / 2.0;
-        Some(Self { median: median(&mut ratios.clone()), low: at(tail), high: at(1.0 - tail) })
+        let mut ratios: Vec<f64> = pairs.map(|(base, other)| other / base).collect();
+        let last = ratios.len().checked_sub(1)?;
+        let median = median(&mut ratios);
+        let (low, high) = match sign_test_rank(ratios.len(), confidence) {
+            Some(rank) => (ratios[rank], ratios[last - rank]),
+            None if last == 0 => (0.0, f64::INFINITY),
+            None => {
+                let (low, high) = student_interval(&ratios, confidence);
+                (low.min(ratios[0]), high.max(ratios[last]))
+            }
+        };
+        Some(Self { median, low, high })
     }
 
     /// Whether there may be no difference at all.
     pub(crate) fn spans_one(self) -> bool {
         self.low <= 1.0 && 1.0 <= self.high
     }
+}
+
+/// How many of `count` sorted samples can be dropped at each end, so that the rest still enclose the
+/// median with this confidence. `None` if not even all of them do.
+fn sign_test_rank(count: usize, confidence: f64) -> Option<usize> {
+    let (mut probability, mut tail) = (0.5f64.powi(count as i32), 0.0);
+    let is_confident = |rank: &usize| {
+        tail += probability;
+        probability *= (count - rank) as f64 / (rank + 1) as f64;
+        2.0 * tail <= 1.0 - confidence
+    };
+    (0..count / 2).take_while(is_confident).last()
+}
+
+/// The confidence interval of the geometric mean of at least two ratios.
+fn student_interval(ratios: &[f64], confidence: f64) -> (f64, f64) {
+    let count = ratios.len() as f64;
+    let mean = ratios.iter().map(|ratio| ratio.ln()).sum::<f64>() / count;
+    let squares: f64 = ratios.iter().map(|ratio| (ratio.ln() - mean).powi(2)).sum();
+    let standard_error = (squares / (count - 1.0) / count).sqrt();
+    let margin = student_quantile(ratios.len() - 1, confidence) * standard_error;
+    ((mean - margin).exp(), (mean + margin).exp())
+}
+
+/// The two-sided quantile of Student's distribution. After substituting `t = sqrt(degrees) * tan(x)`
+/// its density is proportional to `cos(x)^(degrees - 1)`, which is integrated numerically.
+fn student_quantile(degrees: usize, confidence: f64) -> f64 {
+    const STEPS: usize = 10_000;
+    let angle = |step: usize| FRAC_PI_2 * (step as f64 + 0.5) / STEPS as f64;
+    let density = |step: usize| angle(step).cos().powi(degrees as i32 - 1);
+    let mut left = confidence * (0..STEPS).map(density).sum::<f64>();
+    let step = (0..STEPS).find(|step| {
+        left -= density(*step);
+        left <= 0.0
+    });
+    (degrees as f64).sqrt() * angle(step.unwrap_or(STEPS - 1)).tan()
+}
+
+/// The order of `count` servers in a round, counted from 0.
+///
+/// Every second round reverses the one before, which cancels drift. The order also rotates, so
+/// that no server always runs in the middle, or always directly after itself.
+pub(super) fn round_order(count: usize, round: usize) -> Vec<usize> {
+    let mut order: Vec<usize> = (0..count).collect();
+    order.rotate_left(round / 2 % count);
+    if round % 2 == 1 {
+        order.reverse();
+    }
+    order
 }
 
 /// Sorts, and says what is in the middle; 0 for nothing.
@@ -63,15 +110,50 @@ mod tests {
         assert_eq!(Ratio::of(&[], &[], 0.95), None);
     }
 
-    /// In 300 experiments of ten pairs without a difference, about 95 % of the intervals hold 1.
     #[test]
-    fn the_interval_holds_the_truth_about_as_often_as_it_says() {
+    fn quantiles_match_the_tables() {
+        assert_eq!(
+            [5, 6, 10, 20].map(|n| sign_test_rank(n, 0.95)),
+            [None, Some(0), Some(1), Some(5)]
+        );
+        for (degrees, confidence, expected) in [(1, 0.95, 12.71), (3, 0.95, 3.18), (6, 0.99, 3.71)]
+        {
+            assert!((student_quantile(degrees, confidence) - expected).abs() < 0.03, "{degrees}");
+        }
+    }
+
+    #[test]
+    fn the_interval_covers_the_truth_for_any_number_of_rounds() {
+        let uniform: fn(f64) -> f64 = |u| 1.0 + 0.1 * u;
+        let heavy_tailed: fn(f64) -> f64 = |u| (1.0 - u).powf(-0.3);
         let mut rng = fastrand::Rng::with_seed(3);
-        let mut noise = |n| (0..n).map(|_| 1.0 + 0.1 * (rng.f64() - 0.5)).collect::<Vec<_>>();
-        let held = (0..300)
-            .filter(|_| Ratio::of(&noise(10), &noise(10), 0.95).unwrap().spans_one())
-            .count();
-        assert!((270..=297).contains(&held), "{held} of 300");
+        for noise in [uniform, heavy_tailed] {
+            for rounds in [1, 2, 4, 5, 6, 10, 30] {
+                let mut runs = || (0..rounds).map(|_| noise(rng.f64())).collect::<Vec<_>>();
+                let covers = |_: &u32| Ratio::of(&runs(), &runs(), 0.95).unwrap().spans_one();
+                let covered = (0..400).filter(covers).count();
+                assert!(covered >= 370, "{rounds} rounds: {covered} of 400");
+            }
+        }
+    }
+
+    #[test]
+    fn a_slow_position_in_the_round_is_not_blamed_on_a_server() {
+        let mut rng = fastrand::Rng::with_seed(5);
+        for slow_position in 0..3 {
+            let is_false_alarm = |_: &u32| {
+                let mut costs = [Vec::new(), Vec::new(), Vec::new()];
+                for round in 0..10 {
+                    for (position, server) in round_order(3, round).into_iter().enumerate() {
+                        let bias = if position == slow_position { 1.11 } else { 1.0 };
+                        costs[server].push(bias + 0.05 * rng.f64());
+                    }
+                }
+                !Ratio::of(&costs[0], &costs[1], 0.95).unwrap().spans_one()
+            };
+            let false_alarms = (0..200).filter(is_false_alarm).count();
+            assert!(false_alarms <= 10, "position {slow_position}: {false_alarms} of 200");
+        }
     }
 
     #[test]

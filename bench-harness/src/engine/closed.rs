@@ -28,7 +28,12 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             if over && (self.outstanding == 0 || now > end.after(self.share.timeout)) {
                 return Ok(self.finish());
             }
-            if !over && now >= start {
+            if !over && now >= start && self.client.router().is_some() {
+                // A batch is split among the nodes, so only the total in flight is fixed.
+                while self.outstanding as usize + batch <= self.share.connections * batch {
+                    self.send_routed(batch, clock::monotonic())?;
+                }
+            } else if !over && now >= start {
                 // A batch goes when the one before is answered whole, as redis-benchmark does.
                 while let Some(index) = self.next_ready() {
                     if self.links[index].waiting.is_empty() {
@@ -37,8 +42,12 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                 }
                 self.driver.hint_sends(idle.len());
                 for index in idle.drain(..) {
-                    let due = clock::monotonic();
-                    (0..batch).for_each(|_| self.write(index, due));
+                    let now = clock::monotonic();
+                    for _ in 0..batch {
+                        if !self.client.is_stopped() {
+                            self.write(index, None, now)?;
+                        }
+                    }
                     self.flush(index);
                 }
             }

@@ -1,15 +1,17 @@
 //! Events of connections: replies, closes and failures, and reconnecting.
 
-use dataplane::driver::{ConnKey, Driver, Event, RecvBuffer};
+use dataplane::driver::{ConnKey, Driver, Event, RecvBuffer, clock};
 use shards::time::Nanos;
 
-use super::Engine;
-use super::link::{Link, LinkState, Waiting};
+use super::link::{Link, LinkState, Role, Waiting};
+use super::{Engine, ThreadLoad};
 use crate::clients::{Client, Verdict};
 use crate::record::Record;
 
 /// How long a server is left alone that refused a connection or closed it unused.
 const RETRY_AFTER: Nanos = Nanos(100_000_000);
+/// A script's `response()` that takes longer is recorded as lateness.
+const SLOW_CALLBACK: Nanos = Nanos(50_000);
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
     pub(super) fn handle(&mut self, event: Event, now: Nanos) -> Result<(), String> {
@@ -62,11 +64,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         (link.state, link.last_reply) = (LinkState::Open, now);
         let asked = self.client.write_handshake(&mut link.queued);
         self.outstanding += asked.len() as u64;
-        link.waiting.extend(asked.into_iter().map(|asked| Waiting {
-            asked,
-            due: now,
-            is_handshake: true,
-        }));
+        link.waiting.extend(asked.into_iter().map(|asked| Waiting::handshake(asked, now)));
+        self.unrouted.pending.append(&mut self.unrouted.parked);
         self.flush(index);
         self.mark_ready(index, now);
     }
@@ -80,20 +79,27 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         }
         while !bytes.is_empty() {
             let Some(waiting) = link.waiting.front() else {
-                return Err(format!(
-                    "{}: the server sent what nobody asked for",
-                    self.share.address
-                ));
+                return Err(format!("{}: the server sent what nobody asked for", link.address));
             };
             let (used, answer) = self
                 .client
                 .read(&mut link.reader, waiting.asked, bytes)
-                .map_err(|why| format!("{}: {}", self.share.address, why.0))?;
+                .map_err(|why| format!("{}: {}", link.address, why.0))?;
             bytes = &bytes[used..];
             let Some(answer) = answer else { continue };
             let closes = answer.closes;
-            complete(link, answer.verdict, &mut self.record, now, self.start)?;
+            if matches!(answer.verdict, Verdict::Wrong(_))
+                && let Some(router) = self.client.router()
+                && let Some(asked) = router.redirect(&mut link.reader, waiting.asked)
+            {
+                let redirected = link.waiting.pop_front();
+                self.unrouted.pending.extend(redirected.map(|old| Waiting { asked, ..old }));
+                self.record.counts.redirected += 1;
+                continue;
+            }
+            complete(link, answer.verdict, &self.share, &mut self.record, now, self.start)?;
             self.outstanding -= 1;
+            deliver(&mut self.client, link, &mut self.record, self.outstanding, self.start)?;
             if closes {
                 self.reconnect(index, now);
                 return Ok(());
@@ -109,8 +115,9 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         if !link.waiting.is_empty()
             && let Some(answer) = self.client.end(&mut link.reader)
         {
-            complete(link, answer.verdict, &mut self.record, now, self.start)?;
+            complete(link, answer.verdict, &self.share, &mut self.record, now, self.start)?;
             self.outstanding -= 1;
+            deliver(&mut self.client, link, &mut self.record, self.outstanding, self.start)?;
         }
         if !self.links[index].waiting.is_empty() {
             self.record.counts.sockets.read += 1;
@@ -125,10 +132,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         self.driver.close(link.key);
         for waiting in link.waiting.drain(..) {
             self.outstanding -= 1;
-            if !waiting.is_handshake {
-                self.record.counts.unanswered += 1;
-                self.record.note_latency(waiting.due.since(self.start), now.since(waiting.due));
-            }
+            waiting.abandon(&mut self.record, now, self.start);
         }
         let served = std::mem::take(&mut link.served);
         link.reset();
@@ -140,7 +144,9 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
 
     fn reopen(&mut self, index: usize, now: Nanos) {
         self.record.counts.reopened += 1;
-        match self.dial() {
+        let address = self.client.address().unwrap_or(self.links[index].address);
+        self.links[index].address = address;
+        match self.dial(address) {
             Ok(key) => {
                 self.name(key, index);
                 let link = &mut self.links[index];
@@ -155,6 +161,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
 
     /// Gives up what has waited too long, and tries again where a server had refused.
     pub(super) fn close_overdue(&mut self, now: Nanos) {
+        self.expire_parked(now.since(self.share.timeout), now);
         for index in 0..self.links.len() {
             let link = &self.links[index];
             match link.state {
@@ -165,7 +172,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                     self.record.counts.sockets.connect += 1;
                     self.reconnect(index, now);
                 }
-                LinkState::Open => {
+                LinkState::Open if self.share.closes_on_timeout => {
                     let oldest =
                         link.waiting.front().map(|waiting| waiting.due.max(link.last_reply));
                     if oldest.is_some_and(|since| now > since.after(self.share.timeout)) {
@@ -173,7 +180,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                         self.reconnect(index, now);
                     }
                 }
-                LinkState::Connecting | LinkState::Backoff(_) => {}
+                LinkState::Open | LinkState::Connecting | LinkState::Backoff(_) => {}
             }
         }
     }
@@ -183,19 +190,43 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
 fn complete<C: Client>(
     link: &mut Link<C>,
     verdict: Verdict,
+    share: &ThreadLoad,
     record: &mut Record,
     now: Nanos,
     start: Nanos,
 ) -> Result<(), String> {
     let Some(waiting) = link.waiting.pop_front() else { return Ok(()) };
     (link.served, link.last_reply) = (true, now);
-    if waiting.is_handshake {
+    if waiting.role == Role::Handshake {
         return match verdict {
             Verdict::Wrong(why) => Err(format!("the server refuses the login or database: {why}")),
             Verdict::Right | Verdict::Missing => Ok(()),
         };
     }
     record.note_reply(now.since(start), verdict);
-    record.note_latency(waiting.due.since(start), now.since(waiting.due));
+    record.counts.sockets.timeout += share.kept_timeouts(&waiting, now);
+    waiting.record_latency(record, now, start);
+    Ok(())
+}
+
+/// Runs the script's `response()`. The replies to the `outstanding` requests cannot be read
+/// meanwhile, so a slow call is recorded as lateness of the client.
+fn deliver<C: Client>(
+    client: &mut C,
+    link: &mut Link<C>,
+    record: &mut Record,
+    outstanding: u64,
+    start: Nanos,
+) -> Result<(), String> {
+    if !client.runs_script() {
+        return Ok(());
+    }
+    let called = clock::monotonic();
+    client.deliver(&mut link.reader).map_err(|error| error.to_string())?;
+    let took = clock::monotonic().since(called);
+    record.counts.script_ns += took.0;
+    if outstanding > 0 && took > SLOW_CALLBACK {
+        record.note_lateness(called.since(start), took);
+    }
     Ok(())
 }

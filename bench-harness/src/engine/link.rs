@@ -9,11 +9,13 @@
 //! ```
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 
 use dataplane::driver::ConnKey;
 use shards::time::Nanos;
 
 use crate::clients::Client;
+use crate::record::Record;
 
 /// See the module's text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,12 +30,49 @@ pub(super) enum LinkState {
 pub(super) struct Waiting<A> {
     pub(super) asked: A,
     pub(super) due: Nanos,
-    /// Whether it is part of setting up the connection, and no request of the plan.
-    pub(super) is_handshake: bool,
+    /// When the request was first written, which is the start of its uncorrected latency.
+    pub(super) sent: Nanos,
+    pub(super) role: Role,
+}
+
+/// How the reply to a request is recorded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    /// Sets up the connection, and is no request of the plan.
+    Handshake,
+    /// Counted, with its latency.
+    Timed,
+    /// Counted without a latency, because the last request of its batch is timed.
+    Untimed,
+}
+
+impl<A> Waiting<A> {
+    pub(super) fn request(asked: A, due: Nanos, sent: Nanos) -> Self {
+        Self { asked, due, sent, role: Role::Timed }
+    }
+
+    pub(super) fn handshake(asked: A, now: Nanos) -> Self {
+        Self { asked, due: now, sent: now, role: Role::Handshake }
+    }
+
+    /// Records the time that the request has waited until `now`, in a run that began at `start`.
+    pub(super) fn record_latency(&self, record: &mut Record, now: Nanos, start: Nanos) {
+        if self.role == Role::Timed {
+            record.note_latency(self.due.since(start), now.since(self.due));
+            record.note_uncorrected(self.due.since(start), now.since(self.sent));
+        }
+    }
+
+    /// Records that the request will get no reply.
+    pub(super) fn abandon(&self, record: &mut Record, now: Nanos, start: Nanos) {
+        record.counts.unanswered += u64::from(self.role != Role::Handshake);
+        self.record_latency(record, now, start);
+    }
 }
 
 pub(super) struct Link<C: Client> {
     pub(super) key: ConnKey,
+    pub(super) address: SocketAddr,
     pub(super) state: LinkState,
     /// Whether it is in the ready queue.
     pub(super) is_queued: bool,
@@ -51,9 +90,10 @@ pub(super) struct Link<C: Client> {
 }
 
 impl<C: Client> Link<C> {
-    pub(super) fn new(key: ConnKey) -> Self {
+    pub(super) fn new(key: ConnKey, address: SocketAddr) -> Self {
         Self {
             key,
+            address,
             state: LinkState::Connecting,
             is_queued: false,
             queued: Vec::new(),

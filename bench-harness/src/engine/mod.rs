@@ -8,6 +8,7 @@ mod closed;
 mod events;
 mod link;
 mod open;
+mod routing;
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,7 +24,8 @@ use crate::clients::Client;
 use crate::progress::LiveCounts;
 use crate::record::{Record, Window};
 use crate::tls::{self, ClientTls};
-use link::{Link, LinkState, Waiting};
+use link::{Link, LinkState, Role, Waiting};
+use routing::Unrouted;
 
 /// How long a first connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +35,8 @@ const CHECK_INTERVAL: Nanos = Nanos(50_000_000);
 /// What a thread has to do.
 #[derive(Clone, Debug)]
 pub(crate) struct ThreadLoad {
-    pub(crate) address: SocketAddr,
+    /// The server, or the nodes of a cluster. The connections are divided among them.
+    pub(crate) nodes: Vec<SocketAddr>,
     /// How TLS is spoken there, if it is.
     pub(crate) tls: Option<ClientTls>,
     pub(crate) connections: usize,
@@ -41,9 +44,26 @@ pub(crate) struct ThreadLoad {
     pub(crate) depth: Option<usize>,
     /// How long a reply is waited for.
     pub(crate) timeout: Nanos,
+    /// Whether a timeout closes the connection. Otherwise it is only counted.
+    pub(crate) closes_on_timeout: bool,
+    /// Whether the thread has a core of its own, and may poll instead of sleeping.
+    pub(crate) may_spin: bool,
+    /// Whether only the last request of a pipelined batch is timed.
+    pub(crate) batch_latency: bool,
     pub(crate) measured: Window,
     /// Whether each request is kept in the record.
     pub(crate) keep: bool,
+}
+
+impl ThreadLoad {
+    fn node(&self, connection: usize) -> SocketAddr {
+        self.nodes[connection % self.nodes.len()]
+    }
+
+    /// 1 if a request has timed out on a connection that was kept open, otherwise 0.
+    fn kept_timeouts<A>(&self, waiting: &Waiting<A>, now: Nanos) -> u64 {
+        u64::from(!self.closes_on_timeout && now > waiting.sent.after(self.timeout))
+    }
 }
 
 /// See the module's text.
@@ -58,6 +78,9 @@ pub(crate) struct Engine<'a, D, C: Client> {
     ready: VecDeque<u32>,
     /// Since when there has been one.
     ready_since: Nanos,
+    unrouted: Unrouted<C::Asked>,
+    /// Reused buffer for the requests of one `Client::ask`.
+    batch: Vec<C::Asked>,
     outstanding: u64,
     last_sent: Nanos,
     checked_at: Nanos,
@@ -85,6 +108,8 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             by_key: Vec::new(),
             ready: VecDeque::with_capacity(share.connections),
             ready_since: Nanos(0),
+            unrouted: Unrouted::default(),
+            batch: Vec::new(),
             outstanding: 0,
             last_sent: Nanos(0),
             checked_at: Nanos(0),
@@ -99,11 +124,12 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             return Ok(engine);
         }
         for index in 0..engine.share.connections {
-            let stream = TcpStream::connect_timeout(&engine.share.address, CONNECT_TIMEOUT)?;
+            let address = engine.share.node(index);
+            let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
             stream.set_nodelay(true)?;
             stream.set_nonblocking(true)?;
             let key = engine.driver.open(OwnedFd::from(stream).into())?;
-            engine.links.push(Link::new(key));
+            engine.links.push(Link::new(key, address));
             engine.name(key, index);
             engine.opened(index, clock::monotonic());
         }
@@ -113,8 +139,9 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     /// Connects all, and returns once their handshakes are over.
     fn connect_secured(&mut self) -> io::Result<()> {
         for index in 0..self.share.connections {
-            let key = self.dial()?;
-            self.links.push(Link::new(key));
+            let address = self.share.node(index);
+            let key = self.dial(address)?;
+            self.links.push(Link::new(key, address));
             self.name(key, index);
         }
         let (begun, mut events) = (clock::monotonic(), Vec::new());
@@ -135,8 +162,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     }
 
     /// Begins to connect.
-    fn dial(&mut self) -> io::Result<ConnKey> {
-        let address = self.share.address;
+    fn dial(&mut self, address: SocketAddr) -> io::Result<ConnKey> {
         let key = self.driver.connect(address)?;
         if let Some(tls) = &self.share.tls {
             self.driver.secure(key, tls.security(address))?;
@@ -145,7 +171,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     }
 
     fn stopped(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
+        self.stop.load(Ordering::Relaxed) || self.client.is_stopped()
     }
 
     /// When that was, counted from the start of the run.
@@ -190,13 +216,26 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         }
     }
 
-    /// Writes a request that was due then.
-    fn write(&mut self, index: usize, due: Nanos) {
+    /// Writes the next request, or a script's next batch, and returns the number of requests.
+    /// Without a `due` time, latency counts from when the request is ready.
+    fn write(&mut self, index: usize, due: Option<Nanos>, now: Nanos) -> Result<usize, String> {
         let link = &mut self.links[index];
-        let asked = self.client.ask(&mut link.queued);
-        link.waiting.push_back(Waiting { asked, due, is_handshake: false });
-        self.outstanding += 1;
-        self.record.counts.sent += 1;
+        let script_start = self.client.runs_script().then(clock::monotonic);
+        self.client.ask(&mut link.queued, &mut self.batch).map_err(|error| error.to_string())?;
+        let mut sent = now;
+        if let Some(script_start) = script_start {
+            sent = clock::monotonic();
+            self.record.counts.script_ns += sent.since(script_start).0;
+        }
+        let count = self.batch.len();
+        for (position, asked) in self.batch.drain(..).enumerate() {
+            let is_timed = !self.share.batch_latency || position + 1 == count;
+            let role = if is_timed { Role::Timed } else { Role::Untimed };
+            link.waiting.push_back(Waiting { asked, due: due.unwrap_or(sent), sent, role });
+        }
+        self.outstanding += count as u64;
+        self.record.counts.sent += count as u64;
+        Ok(count)
     }
 
     /// Hands what is written to the kernel.
@@ -219,6 +258,9 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         for event in events.drain(..) {
             self.handle(event, now)?;
         }
+        if !self.unrouted.pending.is_empty() {
+            self.route_pending(now)?;
+        }
         if now > self.checked_at.after(CHECK_INTERVAL) {
             self.checked_at = now;
             self.close_overdue(now);
@@ -230,10 +272,14 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     /// Ends the run: what is still under way has waited at least until now.
     fn finish(mut self) -> Record {
         let now = clock::monotonic();
+        self.expire_parked(now, now);
+        if self.client.is_stopped() {
+            self.record.stopped_at = Some(now.since(self.start));
+        }
         for link in &mut self.links {
-            for waiting in link.waiting.drain(..).filter(|waiting| !waiting.is_handshake) {
-                self.record.counts.unanswered += 1;
-                self.record.note_latency(waiting.due.since(self.start), now.since(waiting.due));
+            for waiting in link.waiting.drain(..) {
+                self.record.counts.sockets.timeout += self.share.kept_timeouts(&waiting, now);
+                waiting.abandon(&mut self.record, now, self.start);
             }
             self.driver.close(link.key);
         }

@@ -36,7 +36,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             let now = clock::monotonic();
             let over = self.stopped() || now > end.after(GRACE);
             if !over {
-                self.send_due(&mut times, now);
+                self.send_due(&mut times, now)?;
                 sent_until = now;
             }
             let next = times.peek().filter(|_| !over).map(|at| start.after(*at));
@@ -54,7 +54,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         }
         // What was due and not sent has waited until now. What was due after an early end is not missing.
         let now = self.since_start(clock::monotonic());
-        let sent_until = self.since_start(sent_until);
+        let sent_until =
+            if self.client.is_stopped() { Nanos(0) } else { self.since_start(sent_until) };
         for due in times.take_while(|due| *due < sent_until) {
             self.record.counts.unsent += 1;
             self.record.note_latency(due, now.since(due));
@@ -67,15 +68,22 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         &mut self,
         times: &mut std::iter::Peekable<impl Iterator<Item = Nanos>>,
         mut now: Nanos,
-    ) {
+    ) -> Result<(), String> {
         for _ in 0..BURST {
-            let Some(due) = times.peek().map(|at| self.start.after(*at)).filter(|due| *due <= now)
-            else {
-                return;
+            let next = times.peek().map(|at| self.start.after(*at));
+            let Some(due) = next.filter(|due| *due <= now && !self.client.is_stopped()) else {
+                break;
             };
-            let Some(index) = self.next_ready() else { return };
-            times.next();
-            self.write(index, due);
+            if self.client.router().is_some() {
+                times.next();
+                self.send_routed(1, due)?;
+                self.record.note_lateness(self.since_start(due), self.last_sent.since(due));
+                continue;
+            }
+            let Some(index) = self.next_ready() else { break };
+            // The rate counts requests, so a pipelined batch uses up one send time for each.
+            let count = self.write(index, Some(due), now)?;
+            times.nth(count.saturating_sub(1));
             self.last_sent = clock::monotonic();
             // Waiting for a connection is the server's time, not ours.
             let free = self.ready_since.max(due);
@@ -85,17 +93,19 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             now = clock::monotonic();
             self.mark_ready(index, self.ready_since);
         }
+        Ok(())
     }
 
     /// Sleeps until shortly before a point in time, and polls from then on.
     fn until(&self, due: Nanos, now: Nanos) -> Wait {
-        if self.outstanding > 0 && now < self.last_sent.after(AWAKE_AFTER) {
+        if self.share.may_spin && self.outstanding > 0 && now < self.last_sent.after(AWAKE_AFTER) {
             return Wait::Poll;
         }
         if due <= now && self.ready.is_empty() {
             return Wait::AtMost(super::CHECK_INTERVAL.0); // a reply frees a connection, and wakes us
         }
-        let sleep = due.since(now).0.saturating_sub(AWAKE_BEFORE.0);
+        let margin = if self.share.may_spin { AWAKE_BEFORE.0 } else { 0 };
+        let sleep = due.since(now).0.saturating_sub(margin);
         if sleep == 0 { Wait::Poll } else { Wait::AtMost(sleep.min(super::CHECK_INTERVAL.0)) }
     }
 }

@@ -2,11 +2,12 @@
 
 use super::{Work, count};
 use crate::clients::{Weighted, http, redis};
-use crate::options::{LoadOptions, RequestOptions};
+use crate::options::{Dialect, LoadOptions, RequestOptions};
+use crate::script::Script;
 use crate::target::Target;
 use crate::units;
 
-pub(super) fn http(options: &LoadOptions, target: &Target) -> Result<Work, String> {
+pub(super) fn http(options: &LoadOptions, target: &Target, url: &str) -> Result<Work, String> {
     let redis = [
         ("--mix", options.mix.is_some()),
         ("--command", !options.command.is_empty()),
@@ -14,27 +15,54 @@ pub(super) fn http(options: &LoadOptions, target: &Target) -> Result<Work, Strin
         ("--popularity", options.popularity.is_some()),
         ("--value-bytes", options.value_bytes.is_some()),
         ("--fill", options.fill),
+        ("--cluster", options.cluster),
     ];
     reject(&redis, "redis://")?;
     let mut requests = Vec::new();
     for typed in &options.path {
         let (weight, path) = units::weighted(typed);
-        requests.push((weight, request(options, &RequestOptions::default(), path)?));
+        requests.push((weight, request(options, target, &RequestOptions::default(), path)?));
     }
     for one in &options.requests {
         let path = one.path.as_deref().unwrap_or(&target.path);
-        requests.push((one.weight.unwrap_or(1), request(options, one, path)?));
+        requests.push((one.weight.unwrap_or(1), request(options, target, one, path)?));
     }
     if requests.is_empty() {
-        requests.push((1, request(options, &RequestOptions::default(), &target.path)?));
+        requests.push((1, request(options, target, &RequestOptions::default(), &target.path)?));
     }
     let (status, verify) = (options.status, options.verify);
-    http::Workload::new(&target.authority, &requests, status, verify).map(Work::Http)
+    let workload = http::Workload::new(&target.authority, &requests, status, verify)?;
+    let unscripted = [
+        ("--path", !options.path.is_empty()),
+        ("requests", !options.requests.is_empty()),
+        ("--verify", verify),
+    ];
+    match (&options.script, unscripted.iter().find(|(_, given)| *given)) {
+        (Some(_), Some((name, _))) => Err(format!("{name}: not with --script")),
+        (None, given) if given.is_some() || options.dialect == Dialect::Native => {
+            reject_script_args(options).map(|()| Work::Http(workload))
+        }
+        (file, _) => Ok(Work::Script(Script {
+            file: file.clone(),
+            args: [&[url.to_owned()], &options.script_args[..]].concat(),
+            request: requests.swap_remove(0).1,
+            status,
+            prints_to_stderr: false,
+        })),
+    }
+}
+
+fn reject_script_args(options: &LoadOptions) -> Result<(), String> {
+    match options.script_args.first() {
+        Some(arg) => Err(format!("unexpected argument '{arg}': only a --script takes arguments")),
+        None => Ok(()),
+    }
 }
 
 /// A request: what `one` says, and for the rest what is said for all.
 fn request(
     options: &LoadOptions,
+    target: &Target,
     one: &RequestOptions,
     path: &str,
 ) -> Result<http::Request, String> {
@@ -46,10 +74,14 @@ fn request(
         },
         None => Vec::new(),
     };
+    let mut headers: Vec<String> = options.header.iter().chain(&one.header).cloned().collect();
+    if !headers.iter().any(|header| header.to_ascii_lowercase().starts_with("authorization:")) {
+        headers.extend(target.authorization());
+    }
     Ok(http::Request {
         method: method.map_or("GET", String::as_str).to_owned(),
         path: path.to_owned(),
-        headers: options.header.iter().chain(&one.header).cloned().collect(),
+        headers,
         body,
     })
 }
@@ -62,8 +94,14 @@ pub(super) fn redis(options: &LoadOptions, target: &Target) -> Result<Work, Stri
         ("--path", !options.path.is_empty()),
         ("--status", options.status.is_some()),
         ("requests", !options.requests.is_empty()),
+        ("--script", options.script.is_some()),
+        ("--batch-latency", options.batch_latency),
     ];
     reject(&http, "http://")?;
+    reject_script_args(options)?;
+    if options.cluster && options.pipeline.is_some() && !options.closed {
+        return Err("--pipeline: with --cluster only in a closed loop".into());
+    }
     let number = target.path.trim_start_matches('/');
     let database = if number.is_empty() { Ok(0) } else { number.parse() };
     let database =
@@ -87,6 +125,7 @@ pub(super) fn redis(options: &LoadOptions, target: &Target) -> Result<Work, Stri
         verify: options.verify,
         login: target.login.clone(),
         database,
+        is_cluster: options.cluster,
     };
     Ok(Work::Redis { work, fill: if options.fill { keys } else { 0 } })
 }

@@ -41,18 +41,23 @@ fn warmup(outcome: &Outcome) -> Duration {
 
 /// The table of percentiles that HdrHistogram's plotter reads, in milliseconds.
 pub(super) fn percentiles(histogram: &Histogram<u64>) -> String {
-    let mut out = String::from("       Value     Percentile TotalCount 1/(1-Percentile)\n\n");
+    let rows = table(histogram, |value, quantile, count| {
+        let row = format!("{value:12.3} {quantile:.12} {count:10}");
+        if quantile < 1.0 { format!("{row} {:14.2}", 1.0 / (1.0 - quantile)) } else { row }
+    });
+    format!("       Value     Percentile TotalCount 1/(1-Percentile)\n\n{rows}")
+}
+
+/// The rows and the footer of a table of percentiles. `row` formats a value in milliseconds, its
+/// quantile and the cumulative count.
+pub(super) fn table(histogram: &Histogram<u64>, row: fn(f64, f64, u64) -> String) -> String {
+    let mut out = String::new();
     let mut seen = 0;
     for point in histogram.iter_quantiles(TICKS) {
         seen += point.count_since_last_iteration();
         let value = point.value_iterated_to() as f64 / MILLISECOND;
-        let quantile = point.quantile_iterated_to();
         // Writing to a string cannot fail.
-        let _ = write!(out, "{value:12.3} {quantile:.12} {seen:10}");
-        if quantile < 1.0 {
-            let _ = write!(out, " {:14.2}", 1.0 / (1.0 - quantile));
-        }
-        out.push('\n');
+        let _ = writeln!(out, "{}", row(value, point.quantile_iterated_to(), seen));
     }
     let scaled = |ns: f64| ns / MILLISECOND;
     let _ = writeln!(

@@ -7,13 +7,15 @@ mod hdr;
 mod page;
 mod summary;
 mod text;
+mod wrk;
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::Value;
 
-use crate::plan::Plan;
+use crate::options::Dialect;
+use crate::plan::{Plan, Work};
 use crate::run::Outcome;
 use crate::verdict::Objection;
 
@@ -24,6 +26,15 @@ pub(crate) use summary::{model, rate, summary};
 pub(crate) const QUANTILES: [(&str, f64); 6] =
     [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999), ("max", 1.0)];
 
+/// How much of the latency distribution a report shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Detail {
+    Summary,
+    Distribution,
+    /// The distribution, and also that of the uncorrected latencies.
+    Uncorrected,
+}
+
 /// Where results go besides the screen.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Results")]
@@ -31,6 +42,9 @@ pub(crate) struct Outputs {
     /// Also shows the whole distribution, as wrk2 does.
     #[arg(short = 'L', long)]
     pub(crate) latency: bool,
+    /// Like -L, and also shows the latencies from the actual send times.
+    #[arg(short = 'U', long = "u_latency", alias = "u-latency")]
+    uncorrected: bool,
     /// Writes the result as JSON to this file, - for standard output.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -71,7 +85,14 @@ impl Outputs {
         self.json.as_ref().is_some_and(|path| path.as_os_str() == "-")
     }
 
-    /// Shows a run and writes what was asked for.
+    /// Keeps a script's output away from standard output, if the document goes there.
+    pub(crate) fn reserve_stdout(&self, plan: &mut Plan) {
+        if let Work::Script(script) = &mut plan.work {
+            script.prints_to_stderr = self.json_to_stdout();
+        }
+    }
+
+    /// Shows a run with the thresholds that it has missed, and writes what was asked for.
     ///
     /// # Errors
     /// When a file cannot be written.
@@ -80,15 +101,27 @@ impl Outputs {
         plan: &Plan,
         outcome: &Outcome,
         objections: &[Objection],
+        failures: &[String],
     ) -> Result<(), String> {
+        let detail = match (self.uncorrected, self.latency) {
+            (true, _) => Detail::Uncorrected,
+            (false, true) => Detail::Distribution,
+            (false, false) => Detail::Summary,
+        };
         if self.json_to_stdout() {
             objections.iter().for_each(|why| eprintln!("INVALID: {why}"));
+            failures.iter().for_each(|why| eprintln!("FAILED: {why}"));
         } else {
-            print!("{}", text::text(plan, outcome, objections, self.latency));
+            let is_wrk = plan.dialect == Dialect::Wrk && outcome.windows.is_none();
+            let report = if is_wrk { wrk::text } else { text::text };
+            print!("{}", report(plan, outcome, objections, detail));
+            failures.iter().for_each(|why| println!("FAILED: {why}"));
         }
         write("--hlog", &self.hlog, || hdr::log(outcome))?;
         write("--hgrm", &self.hgrm, || Ok(hdr::percentiles(&outcome.latency()).into_bytes()))?;
-        self.write_documents(&[summary(plan, outcome, objections)], false)
+        let mut document = summary(plan, outcome, objections);
+        document["failed_thresholds"] = failures.into();
+        self.write_documents(&[document], false)
     }
 
     /// Writes the documents of one or several runs: as they are, and as a page.
@@ -137,6 +170,7 @@ mod tests {
     fn files_that_cannot_be_written_are_found_before_a_run() {
         let outputs = |json: &str| Outputs {
             latency: false,
+            uncorrected: false,
             json: Some(json.into()),
             html: None,
             hlog: None,

@@ -4,17 +4,22 @@ use std::fmt::Write;
 
 use hdrhistogram::Histogram;
 
-use super::{QUANTILES, hdr, summary};
+use super::{Detail, QUANTILES, hdr, summary, wrk};
 use crate::plan::Plan;
 use crate::run::Outcome;
 use crate::units::{show_bytes, show_ns};
 use crate::verdict::Objection;
 
 /// The quantiles that wrk2 lists.
-const LISTED: [f64; 8] = [0.5, 0.75, 0.9, 0.99, 0.999, 0.9999, 0.99999, 1.0];
+pub(super) const LISTED: [f64; 8] = [0.5, 0.75, 0.9, 0.99, 0.999, 0.9999, 0.99999, 1.0];
 
-/// The whole report. `all`: with every percentile.
-pub(super) fn text(plan: &Plan, outcome: &Outcome, objections: &[Objection], all: bool) -> String {
+/// The whole report.
+pub(super) fn text(
+    plan: &Plan,
+    outcome: &Outcome,
+    objections: &[Objection],
+    detail: Detail,
+) -> String {
     // Writing to a string cannot fail.
     let mut out = String::new();
     let latency = outcome.latency();
@@ -36,19 +41,27 @@ pub(super) fn text(plan: &Plan, outcome: &Outcome, objections: &[Objection], all
         None => statistics(&mut out, outcome, &latency),
         Some(_) => disturbance(&mut out, outcome, &latency),
     }
-    if all {
+    if detail >= Detail::Distribution {
         let _ = writeln!(out, "\n  Detailed Percentile spectrum:\n{}", hdr::percentiles(&latency));
+    }
+    if detail == Detail::Uncorrected {
+        out += &wrk::distribution(wrk::UNCORRECTED, &outcome.record.uncorrected);
     }
     if outcome.windows.is_none() {
         totals(&mut out, outcome);
     }
+    verdict(&mut out, objections);
+    out
+}
+
+/// Appends `VALID`, or a line for each objection.
+pub(super) fn verdict(out: &mut String, objections: &[Objection]) {
     if objections.is_empty() {
-        out += "VALID\n";
+        *out += "VALID\n";
     }
     for why in objections {
         let _ = writeln!(out, "INVALID: {why}");
     }
-    out
 }
 
 fn statistics(out: &mut String, outcome: &Outcome, latency: &Histogram<u64>) {
@@ -63,11 +76,17 @@ fn statistics(out: &mut String, outcome: &Outcome, latency: &Histogram<u64>) {
         show_ns(latency.max() as f64),
         near as f64 * 100.0 / latency.len().max(1) as f64,
     );
+    *out += &wrk::rate_row(outcome);
     let _ = writeln!(out, "  Latency Distribution (HdrHistogram - Recorded Latency)");
     for quantile in LISTED {
         let value = latency.value_at_quantile(quantile) as f64;
         let _ = writeln!(out, "{:7.3}%{:>10}", quantile * 100.0, show_ns(value));
     }
+    lateness(out, outcome);
+}
+
+/// Appends how late the client sent its requests.
+pub(super) fn lateness(out: &mut String, outcome: &Outcome) {
     let late = &outcome.record.lateness;
     if !late.is_empty() {
         let _ = writeln!(
@@ -121,16 +140,10 @@ fn totals(out: &mut String, outcome: &Outcome) {
         counts.answered,
         show_bytes(received)
     );
-    let sockets = counts.sockets;
-    if sockets != Default::default() {
-        let _ = writeln!(
-            out,
-            "  Socket errors: connect {}, read {}, write {}, timeout {}",
-            sockets.connect, sockets.read, sockets.write, sockets.timeout
-        );
+    if counts.sockets != Default::default() {
+        let _ = writeln!(out, "  Socket errors: {}", counts.sockets);
     }
-    let statuses = counts.wrong.iter().filter(|(kind, _)| kind.starts_with("status "));
-    let statuses: u64 = statuses.map(|(_, count)| count).sum();
+    let statuses = counts.wrong_statuses();
     if statuses > 0 {
         let _ = writeln!(out, "  Non-2xx or 3xx responses: {statuses}");
     }
@@ -138,6 +151,7 @@ fn totals(out: &mut String, outcome: &Outcome) {
         ("Wrong replies", counts.all_wrong() - statuses),
         ("Keys that were not there", counts.missing),
         ("Requests that waited for a free connection", counts.queued),
+        ("Redirections that were followed", counts.redirected),
     ] {
         if count > 0 {
             let _ = writeln!(out, "  {what}: {count}");

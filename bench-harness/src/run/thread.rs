@@ -10,10 +10,12 @@ use dataplane::driver::{Driver, DriverKind, Tls, clock};
 use shards::time::Nanos;
 
 use super::{Message, Shared, ThreadResult};
-use crate::clients::redis::Redis;
-use crate::clients::{Client, http::Http};
+use crate::clients::Client;
+use crate::clients::http::{Http, Scripted};
+use crate::clients::redis::{Cluster, Redis};
 use crate::engine::{Engine, ThreadLoad};
 use crate::machine::LostTime;
+use crate::options::Dialect;
 use crate::plan::{Pace, Work};
 
 /// See the module's text.
@@ -30,7 +32,7 @@ impl LoadThread<'_> {
     /// Runs its part of the plan, and sends what it has seen.
     pub(super) fn run(self) {
         let core = self.shared.plan.cores[self.number];
-        if !core_affinity::set_for_current(core) {
+        if !self.shared.plan.is_oversubscribed() && !core_affinity::set_for_current(core) {
             eprintln!("corelane-bench: not pinned to core {}; figures may be noisy", core.id);
         }
         let result = match self.shared.plan.driver.kind {
@@ -52,7 +54,17 @@ impl LoadThread<'_> {
         let seed = self.shared.plan.seed ^ 0x6b65_7973 ^ (self.number as u64) << 32;
         match &self.shared.plan.work {
             Work::Http(work) => self.with_client(driver, Http::new(work.clone(), seed)),
-            Work::Redis { work, .. } => self.with_client(driver, Redis::new(work.clone(), seed)),
+            Work::Script(script) => {
+                let thread = &self.shared.scripts[self.number];
+                self.with_client(driver, Scripted::new(thread, script.status))
+            }
+            Work::Redis { work, .. } => {
+                let redis = Redis::new(work.clone(), seed);
+                match self.shared.cluster.clone() {
+                    Some(topology) => self.with_client(driver, Cluster::new(redis, topology)),
+                    None => self.with_client(driver, redis),
+                }
+            }
         }
     }
 
@@ -75,11 +87,19 @@ impl LoadThread<'_> {
     ) -> Result<Box<ThreadResult>, String> {
         let (shared, number) = (self.shared, self.number);
         let (plan, threads) = (shared.plan, shared.plan.cores.len());
+        let nodes = match &shared.cluster {
+            Some(topology) => topology.nodes().to_vec(),
+            None => vec![client.address().unwrap_or(plan.target.address)],
+        };
+        let connections =
+            plan.connections / threads + usize::from(number < plan.connections % threads);
         let load = ThreadLoad {
-            address: plan.target.address,
+            connections: connections.max(nodes.len()),
+            nodes,
             tls: plan.tls.clone(),
-            connections: plan.connections / threads
-                + usize::from(number < plan.connections % threads),
+            closes_on_timeout: plan.dialect == Dialect::Native,
+            may_spin: !plan.is_oversubscribed(),
+            batch_latency: plan.batch_latency,
             depth: plan.depth,
             timeout: plan.timeout,
             measured: plan.measured(),

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used)]
 
+mod cluster;
 mod compare;
 mod curve;
 mod page;
@@ -12,3 +13,4 @@ mod redis;
 mod run;
 mod support;
 mod tls;
+mod wrk;

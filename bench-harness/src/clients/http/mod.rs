@@ -2,11 +2,15 @@
 
 mod chunks;
 mod reply;
+mod scripted;
 
 use std::cell::Cell;
 
 use super::{Answer, Client, ProtocolError, Verdict, Weighted};
+use crate::script::ScriptError;
 use reply::{Head, Reader};
+
+pub(crate) use scripted::Scripted;
 
 /// One kind of request, as typed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -124,18 +128,19 @@ impl Http {
         Self { work, rng: fastrand::Rng::with_seed(seed), bodies }
     }
 
+    fn next_request(&mut self, out: &mut Vec<u8>) -> Asked {
+        let request = self.work.requests.pick(&mut self.rng);
+        out.extend_from_slice(&request.bytes);
+        Asked { number: request.number, bodiless: request.bodiless }
+    }
+
     fn check(&self, reading: &mut Reading, head: Head) -> Answer {
         let fingerprint = std::mem::take(&mut reading.fingerprint);
-        let right = match self.work.status {
-            Some(status) => head.status == status,
-            None => matches!(head.status, 200..=399),
-        };
-        let verdict = if !right {
-            Verdict::Wrong(format!("status {}", head.status))
-        } else if self.work.verify && !self.as_before(reading.number, fingerprint) {
-            Verdict::Wrong("a body unlike the first".into())
-        } else {
-            Verdict::Right
+        let verdict = match status_verdict(self.work.status, head.status) {
+            Verdict::Right if self.work.verify && !self.as_before(reading.number, fingerprint) => {
+                Verdict::Wrong("a body unlike the first".into())
+            }
+            verdict => verdict,
         };
         Answer { verdict, closes: head.closes }
     }
@@ -157,10 +162,9 @@ impl Client for Http {
         Vec::new()
     }
 
-    fn ask(&mut self, out: &mut Vec<u8>) -> Asked {
-        let request = self.work.requests.pick(&mut self.rng);
-        out.extend_from_slice(&request.bytes);
-        Asked { number: request.number, bodiless: request.bodiless }
+    fn ask(&mut self, out: &mut Vec<u8>, asked: &mut Vec<Asked>) -> Result<(), ScriptError> {
+        asked.push(self.next_request(out));
+        Ok(())
     }
 
     fn read(
@@ -182,6 +186,15 @@ impl Client for Http {
     fn end(&self, reading: &mut Reading) -> Option<Answer> {
         let head = reading.reader.end()?;
         Some(self.check(reading, head))
+    }
+}
+
+/// Judges a status. Without an `expected` one, all from 200 to 399 are correct.
+fn status_verdict(expected: Option<u16>, status: u16) -> Verdict {
+    if expected.map_or(matches!(status, 200..=399), |expected| expected == status) {
+        Verdict::Right
+    } else {
+        Verdict::Wrong(format!("status {status}"))
     }
 }
 

@@ -8,7 +8,7 @@ use super::chunks::Chunks;
 /// Longest head.
 const MAX_HEAD_BYTES: usize = 64 << 10;
 /// Most fields of a head.
-const MAX_FIELDS: usize = 128;
+pub(super) const MAX_FIELDS: usize = 128;
 
 /// What a head says that matters here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,6 +106,11 @@ impl Reader {
         matches!(self.state, State::UntilClose).then(|| self.finish()).flatten()
     }
 
+    /// The bytes of the most recent head.
+    pub(super) fn last_head(&self) -> &[u8] {
+        self.last.as_ref().map_or(&[], |(bytes, ..)| bytes)
+    }
+
     fn finish(&mut self) -> Option<Head> {
         self.state = State::Head;
         self.head.take()
@@ -138,6 +143,7 @@ impl Reader {
             return Err(ProtocolError("the head of an HTTP response is longer than 64 KiB"));
         }
         Ok(parsed.map(|(n, head)| {
+            self.last = Some((self.partial[..n].to_vec(), bodiless, head));
             self.partial.clear();
             (n - before, head)
         }))

@@ -9,7 +9,7 @@ fn client(method: &str, status: Option<u16>, verify: bool) -> Http {
 
 /// Verdicts on the responses in `bytes`; see [`check`].
 fn read(client: &mut Http, bytes: &[u8], piece: usize) -> Result<String, ProtocolError> {
-    let asked = client.ask(&mut Vec::new());
+    let asked = client.next_request(&mut Vec::new());
     let (mut reading, mut found) = (Reading::default(), String::new());
     let mut note = |answer: Answer| {
         found.push(if answer.verdict == Verdict::Right { 'r' } else { 'w' });

@@ -1,11 +1,13 @@
 //! A blocking client on a connection of its own: fills keys, and sends single commands.
 
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use shards::slot::slot_of;
+
 use super::super::Client;
-use super::{Redis, Scanner, Sizes, Values, Workload, key_name, request};
+use super::{Redis, Scanner, Sizes, Topology, Values, Workload, key_name, request};
 use crate::plan::Plan;
 
 /// Requests sent before their replies are read.
@@ -35,7 +37,26 @@ pub(crate) struct BlockingClient {
 impl BlockingClient {
     /// Connects, logs in and chooses the database, as the load's connections do.
     pub(crate) fn connect(plan: &Plan, work: &Workload) -> io::Result<Self> {
-        let stream = TcpStream::connect(plan.target.address)?;
+        Self::connect_to(plan.target.address, plan, work)
+    }
+
+    /// Asks the plan's server for the nodes of its cluster.
+    pub(crate) fn discover(plan: &Plan, work: &Workload) -> io::Result<Topology> {
+        let reply = Self::connect(plan, work)?.bulk_reply(&[b"CLUSTER", b"NODES"])?;
+        Topology::parse(&reply, plan.target.address.ip()).map_err(io::Error::other)
+    }
+
+    /// Sets each key on the node of the cluster that owns it.
+    pub(crate) fn fill_cluster(plan: &Plan, work: &Workload, keys: u64) -> io::Result<()> {
+        let topology = Self::discover(plan, work)?;
+        topology.nodes().iter().try_for_each(|node| {
+            let owned = (0..keys).filter(|key| topology.owner(slot_of(&key_name(*key))) == *node);
+            Self::connect_to(*node, plan, work)?.set_keys(owned, &work.sizes, plan.seed)
+        })
+    }
+
+    fn connect_to(address: SocketAddr, plan: &Plan, work: &Workload) -> io::Result<Self> {
+        let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
@@ -53,10 +74,10 @@ impl BlockingClient {
     }
 
     /// Sets a key as soon as the server has loaded those that it had stored.
-    fn await_loaded(&mut self, value: &[u8]) -> io::Result<()> {
+    fn await_loaded(&mut self, key: u64, value: &[u8]) -> io::Result<()> {
         let until = Instant::now() + REPLY_TIMEOUT;
         loop {
-            match self.command(&[b"SET", &key_name(0), value]) {
+            match self.command(&[b"SET", &key_name(key), value]) {
                 Err(error) if is_loading(&error) && Instant::now() < until => {
                     std::thread::sleep(LOADING_POLL);
                 }
@@ -67,16 +88,26 @@ impl BlockingClient {
 
     /// Sets keys, those the load asks for, to values of such lengths.
     pub(crate) fn fill(&mut self, keys: u64, sizes: &Sizes, seed: u64) -> io::Result<()> {
+        self.set_keys(0..keys, sizes, seed)
+    }
+
+    fn set_keys(
+        &mut self,
+        keys: impl Iterator<Item = u64>,
+        sizes: &Sizes,
+        seed: u64,
+    ) -> io::Result<()> {
+        let mut keys = keys.peekable();
+        let Some(&first) = keys.peek() else { return Ok(()) };
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut values = Values::new(sizes);
-        let mut out = Vec::new();
-        self.await_loaded(values.value(0, sizes.pick(&mut rng.clone())))?;
-        let (mut next, mut unread) = (0, 0);
-        while next < keys {
+        let (mut out, mut unread) = (Vec::new(), 0);
+        self.await_loaded(first, values.value(first, sizes.pick(&mut rng.clone())))?;
+        while let Some(key) = keys.next() {
             let len = sizes.pick(&mut rng);
-            request(&mut out, &[b"SET", &key_name(next), values.value(next, len)]);
-            (next, unread) = (next + 1, unread + 1);
-            if unread == PIPELINE || out.len() >= CHUNK || next == keys {
+            request(&mut out, &[b"SET", &key_name(key), values.value(key, len)]);
+            unread += 1;
+            if unread == PIPELINE || out.len() >= CHUNK || keys.peek().is_none() {
                 self.stream.write_all(&out)?;
                 out.clear();
                 self.replies(std::mem::take(&mut unread))?;
@@ -106,6 +137,22 @@ impl BlockingClient {
         request(&mut out, args);
         self.stream.write_all(&out)?;
         self.replies(1)
+    }
+
+    /// Sends a command whose reply is a bulk string, and returns that string.
+    fn bulk_reply(&mut self, args: &[&[u8]]) -> io::Result<String> {
+        let mut out = Vec::new();
+        request(&mut out, args);
+        self.stream.write_all(&out)?;
+        let (mut reader, mut line) = (BufReader::new(&mut self.stream), String::new());
+        reader.read_line(&mut line)?;
+        let line = line.trim_end();
+        let length = line.strip_prefix('$').and_then(|digits| digits.parse::<u32>().ok());
+        let length =
+            length.ok_or_else(|| io::Error::other(format!("the server answered {line}")))?;
+        let mut text = String::new();
+        reader.take(u64::from(length) + 2).read_to_string(&mut text)?;
+        Ok(text)
     }
 
     fn replies(&mut self, count: u64) -> io::Result<()> {

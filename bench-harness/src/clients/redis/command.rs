@@ -1,5 +1,8 @@
 //! Commands as they are typed, encoded but for the key's number and the value.
 
+use shards::ids::SlotId;
+use shards::slot::slot_of;
+
 use super::Sizes;
 use super::resp;
 
@@ -11,6 +14,16 @@ pub(super) const DIGITS: usize = 12;
 pub(crate) struct Command {
     pub(super) pieces: Vec<Piece>,
     pub(super) expects: Expects,
+    first_key: FirstKey,
+}
+
+/// The key that decides which node of a cluster gets a command.
+#[derive(Clone, Copy, Debug)]
+enum FirstKey {
+    /// This prefix and the number of the request's key.
+    Numbered(&'static [u8; 4]),
+    /// A literal key in this slot.
+    Literal(SlotId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +60,26 @@ impl Command {
         let mut pieces = Pieces::default();
         resp::head(&mut pieces.bytes, b'*', words.len());
         words.iter().try_for_each(|word| pieces.word(word))?;
-        Ok(Self { pieces: pieces.finish(), expects })
+        let is_script = ["EVAL", "FCALL"].iter().any(|s| name.to_ascii_uppercase().starts_with(s));
+        let first_key = match words.get(if is_script { 3 } else { 1 }).copied() {
+            // Commands without a key are spread over the nodes like the keys.
+            None | Some("{key}") => FirstKey::Numbered(b"key:"),
+            Some("{counter}") => FirstKey::Numbered(b"num:"),
+            Some(literal) => FirstKey::Literal(slot_of(literal.as_bytes())),
+        };
+        Ok(Self { pieces: pieces.finish(), expects, first_key })
+    }
+
+    /// The cluster slot of this command when it is sent with key number `key`.
+    pub(super) fn slot(&self, key: u64) -> SlotId {
+        match self.first_key {
+            FirstKey::Literal(slot) => slot,
+            FirstKey::Numbered(prefix) => {
+                let mut name = key_name(key);
+                name[..4].copy_from_slice(prefix);
+                slot_of(&name)
+            }
+        }
     }
 }
 

@@ -3,18 +3,23 @@
 //! Requests are encoded once; a run fills in the number of the key, and the value.
 
 mod blocking;
+mod cluster;
 mod command;
 mod keys;
 mod resp;
+mod topology;
 
 pub(crate) use blocking::BlockingClient;
+pub(crate) use cluster::Cluster;
 pub(crate) use command::Command;
 pub(crate) use keys::{Keys, Popularity, Sizes};
 pub(crate) use resp::{Scanner, request};
+pub(crate) use topology::Topology;
 
 use command::{DIGITS, Expects, Piece, Values, digits, key_name};
 
 use super::{Answer, Client, ProtocolError, Verdict, Weighted};
+use crate::script::ScriptError;
 
 /// What to ask for, validated.
 #[derive(Clone, Debug)]
@@ -28,6 +33,8 @@ pub(crate) struct Workload {
     pub(crate) verify: bool,
     pub(crate) login: Option<(String, String)>,
     pub(crate) database: u32,
+    /// Whether the server is a node of a Redis Cluster.
+    pub(crate) is_cluster: bool,
 }
 
 /// See the module's text.
@@ -48,6 +55,32 @@ impl Redis {
     pub(crate) fn new(work: Workload, seed: u64) -> Self {
         let values = Values::new(&work.sizes);
         Self { work, values, rng: fastrand::Rng::with_seed(seed) }
+    }
+
+    /// Chooses a command, by its index in the workload, and a key.
+    fn draw(&mut self) -> (usize, Asked) {
+        let command = self.work.commands.pick_index(&mut self.rng);
+        let key = self.work.keys.pick(&mut self.rng);
+        (command, Asked { expects: self.work.commands.get(command).expects, key })
+    }
+
+    fn encode(&mut self, command: usize, key: u64, out: &mut Vec<u8>) {
+        for piece in &self.work.commands.get(command).pieces {
+            match piece {
+                Piece::Bytes(bytes) => out.extend_from_slice(bytes),
+                Piece::KeyDigits => out.extend_from_slice(&digits(key)),
+                Piece::Value => {
+                    let len = self.work.sizes.pick(&mut self.rng);
+                    resp::bulk(out, self.values.value(key, len));
+                }
+            }
+        }
+    }
+
+    fn next_request(&mut self, out: &mut Vec<u8>) -> Asked {
+        let (command, asked) = self.draw();
+        self.encode(command, asked.key, out);
+        asked
     }
 
     fn check(&self, asked: Asked, reply: &resp::Reply) -> Verdict {
@@ -104,20 +137,9 @@ impl Client for Redis {
         asked
     }
 
-    fn ask(&mut self, out: &mut Vec<u8>) -> Asked {
-        let command = self.work.commands.pick(&mut self.rng);
-        let key = self.work.keys.pick(&mut self.rng);
-        for piece in &command.pieces {
-            match piece {
-                Piece::Bytes(bytes) => out.extend_from_slice(bytes),
-                Piece::KeyDigits => out.extend_from_slice(&digits(key)),
-                Piece::Value => {
-                    let len = self.work.sizes.pick(&mut self.rng);
-                    resp::bulk(out, self.values.value(key, len));
-                }
-            }
-        }
-        Asked { expects: command.expects, key }
+    fn ask(&mut self, out: &mut Vec<u8>, asked: &mut Vec<Asked>) -> Result<(), ScriptError> {
+        asked.push(self.next_request(out));
+        Ok(())
     }
 
     fn read(
@@ -145,6 +167,7 @@ mod tests {
             verify,
             login: None,
             database: 0,
+            is_cluster: false,
         };
         Redis::new(work, 1)
     }
@@ -161,7 +184,7 @@ mod tests {
             ("PING", "*1\r\n$4\r\nPING\r\n"),
         ] {
             let mut out = Vec::new();
-            client(command, false, false).ask(&mut out);
+            client(command, false, false).next_request(&mut out);
             assert_eq!(String::from_utf8(out).unwrap(), bytes);
         }
         assert!(Command::parse(" ").is_err());
@@ -170,7 +193,7 @@ mod tests {
 
     /// The verdict on the only reply within `bytes`.
     fn verdict_on(client: &mut Redis, bytes: &str) -> Verdict {
-        let asked = client.ask(&mut Vec::new());
+        let asked = client.next_request(&mut Vec::new());
         let (used, answer) = client.read(&mut Scanner::default(), asked, bytes.as_bytes()).unwrap();
         assert_eq!(used, bytes.len());
         answer.unwrap().verdict

@@ -83,9 +83,16 @@ pub(crate) struct Scanner {
     elements: u64,
     in_reply: bool,
     reply: Reply,
+    /// The whole text of the latest error reply.
+    error: Vec<u8>,
 }
 
 impl Scanner {
+    /// Removes and returns the text of the latest error reply.
+    pub(super) fn take_error(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.error)
+    }
+
     /// Takes bytes, at most to the end of a reply; says how many, and the reply if it is whole.
     pub(crate) fn take(&mut self, bytes: &[u8]) -> Result<(usize, Option<Reply>), NotResp> {
         let mut used = 0;
@@ -152,6 +159,9 @@ impl Scanner {
             b'+' | b':' | b'_' | b',' | b'#' | b'(' | b'-' => {
                 if outermost {
                     self.reply.keep(rest);
+                    if kind == b'-' {
+                        rest.clone_into(&mut self.error);
+                    }
                 }
                 Ok(self.element())
             }

@@ -1,0 +1,112 @@
+//! A Redis Cluster client: sends each command to the owner of its key, and follows MOVED and ASK.
+
+use std::net::SocketAddr;
+
+use shards::ids::SlotId;
+
+use super::command::Expects;
+use super::{Asked, Redis, Scanner, Topology, request};
+use crate::clients::{Answer, Client, ProtocolError, Router};
+use crate::script::ScriptError;
+
+/// Redirections of one command, after which the reply counts as an error.
+const MAX_REDIRECTS: u8 = 5;
+
+/// The client of one load thread.
+pub(crate) struct Cluster {
+    redis: Redis,
+    topology: Topology,
+}
+
+/// A command, with everything that is needed to send it again.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Routed {
+    asked: Asked,
+    /// Index of the command in the workload.
+    command: usize,
+    node: SocketAddr,
+    redirects: u8,
+    /// Whether the command follows an ASK redirection.
+    needs_asking: bool,
+}
+
+impl Cluster {
+    pub(crate) fn new(redis: Redis, topology: Topology) -> Self {
+        Self { redis, topology }
+    }
+
+    /// Wraps a command that prepares a connection and is never redirected.
+    fn preamble(&self, asked: Asked) -> Routed {
+        let node = self.topology.nodes()[0];
+        Routed { asked, command: 0, node, redirects: MAX_REDIRECTS, needs_asking: false }
+    }
+}
+
+impl Client for Cluster {
+    type Asked = Routed;
+    type Reader = Scanner;
+
+    fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Routed> {
+        self.redis.write_handshake(out).into_iter().map(|asked| self.preamble(asked)).collect()
+    }
+
+    fn ask(&mut self, out: &mut Vec<u8>, asked: &mut Vec<Routed>) -> Result<(), ScriptError> {
+        let routed = self.draw();
+        self.encode(routed, out);
+        asked.push(routed);
+        Ok(())
+    }
+
+    fn read(
+        &self,
+        reader: &mut Scanner,
+        routed: Routed,
+        bytes: &[u8],
+    ) -> Result<(usize, Option<Answer>), ProtocolError> {
+        self.redis.read(reader, routed.asked, bytes)
+    }
+
+    fn router(&mut self) -> Option<&mut dyn Router<Routed, Scanner>> {
+        Some(self)
+    }
+}
+
+impl Router<Routed, Scanner> for Cluster {
+    fn draw(&mut self) -> Routed {
+        let (command, asked) = self.redis.draw();
+        let node = self.topology.owner(self.redis.work.commands.get(command).slot(asked.key));
+        Routed { asked, command, node, redirects: 0, needs_asking: false }
+    }
+
+    fn destination(&self, routed: Routed) -> SocketAddr {
+        routed.node
+    }
+
+    fn encode(&mut self, routed: Routed, out: &mut Vec<u8>) -> Option<Routed> {
+        let asking = routed.needs_asking.then(|| {
+            request(out, &[b"ASKING"]);
+            self.preamble(Asked { expects: Expects::Simple("OK"), key: 0 })
+        });
+        self.redis.encode(routed.command, routed.asked.key, out);
+        asking
+    }
+
+    fn redirect(&mut self, reader: &mut Scanner, routed: Routed) -> Option<Routed> {
+        let error = String::from_utf8(reader.take_error()).ok()?;
+        let mut words = error.split(' ');
+        let (kind, slot, endpoint) = (words.next()?, words.next()?, words.next()?);
+        if !matches!(kind, "MOVED" | "ASK") || routed.redirects == MAX_REDIRECTS {
+            return None;
+        }
+        let node = self.topology.node_at(endpoint, routed.node.ip())?;
+        if kind == "MOVED" {
+            self.topology.assign(SlotId::new(slot.parse().ok()?)?, node);
+        }
+        Some(Routed {
+            node: self.topology.nodes()[node],
+            redirects: routed.redirects + 1,
+            needs_asking: kind == "ASK",
+            ..routed
+        })
+    }
+}

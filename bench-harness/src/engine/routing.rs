@@ -1,0 +1,98 @@
+//! Requests that must go to a particular node of a cluster.
+//!
+//! The request chooses its connection here, and not the other way round, so that each node gets
+//! the share of the load that its keys have. A redirected request keeps its due time.
+
+use std::net::SocketAddr;
+
+use dataplane::driver::{Driver, clock};
+use shards::time::Nanos;
+
+use super::Engine;
+use super::link::{Link, LinkState, Waiting};
+use crate::clients::Client;
+
+/// Requests that are not on a connection yet. They count as outstanding.
+pub(super) struct Unrouted<A> {
+    /// New and redirected requests.
+    pub(super) pending: Vec<Waiting<A>>,
+    /// Requests whose node has no open connection.
+    pub(super) parked: Vec<Waiting<A>>,
+    /// The link at which the search for a node's connection starts.
+    cursor: usize,
+    /// Links that have been written to and not flushed.
+    written: Vec<usize>,
+}
+
+impl<A> Default for Unrouted<A> {
+    fn default() -> Self {
+        Self { pending: Vec::new(), parked: Vec::new(), cursor: 0, written: Vec::new() }
+    }
+}
+
+impl<D: Driver, C: Client> Engine<'_, D, C> {
+    /// Draws `count` requests and sends them, with one write for each node.
+    pub(super) fn send_routed(&mut self, count: usize, due: Nanos) -> Result<(), String> {
+        let Some(router) = self.client.router() else { return Ok(()) };
+        let now = clock::monotonic();
+        self.unrouted.pending.extend((0..count).map(|_| Waiting::request(router.draw(), due, now)));
+        self.outstanding += count as u64;
+        self.record.counts.sent += count as u64;
+        self.last_sent = now;
+        self.route_pending(now)
+    }
+
+    /// Sends the pending requests, and parks those whose node is not connected.
+    pub(super) fn route_pending(&mut self, now: Nanos) -> Result<(), String> {
+        let mut pending = std::mem::take(&mut self.unrouted.pending);
+        for waiting in pending.drain(..) {
+            self.route(waiting, now)?;
+        }
+        self.unrouted.pending = pending;
+        while let Some(index) = self.unrouted.written.pop() {
+            self.flush(index);
+        }
+        // Links alternate between the nodes, so this step selects the next link of each node.
+        self.unrouted.cursor = (self.unrouted.cursor + self.share.nodes.len()) % self.links.len();
+        Ok(())
+    }
+
+    fn route(&mut self, waiting: Waiting<C::Asked>, now: Nanos) -> Result<(), String> {
+        let Some(router) = self.client.router() else { return Ok(()) };
+        let (node, cursor) = (router.destination(waiting.asked), self.unrouted.cursor);
+        let is_usable = |link: &Link<C>| link.address == node && link.state == LinkState::Open;
+        let mut indexes = (cursor..self.links.len()).chain(0..cursor);
+        let Some(index) = indexes.find(|index| is_usable(&self.links[*index])) else {
+            self.unrouted.parked.push(waiting);
+            return self.connect_if_new(node, now);
+        };
+        let link = &mut self.links[index];
+        if link.queued.is_empty() {
+            self.unrouted.written.push(index);
+        }
+        if let Some(preamble) = router.encode(waiting.asked, &mut link.queued) {
+            link.waiting.push_back(Waiting::handshake(preamble, now));
+            self.outstanding += 1;
+        }
+        link.waiting.push_back(waiting);
+        Ok(())
+    }
+
+    /// Opens a connection to a node that a redirection has named for the first time.
+    fn connect_if_new(&mut self, node: SocketAddr, now: Nanos) -> Result<(), String> {
+        if self.links.iter().all(|link| link.address != node) {
+            let key = self.dial(node).map_err(|error| format!("{node}: {error}"))?;
+            self.name(key, self.links.len());
+            self.links.push(Link { connecting_since: now, ..Link::new(key, node) });
+        }
+        Ok(())
+    }
+
+    /// Gives up the parked requests that were due before `deadline`.
+    pub(super) fn expire_parked(&mut self, deadline: Nanos, now: Nanos) {
+        for waiting in self.unrouted.parked.extract_if(.., |waiting| waiting.due < deadline) {
+            self.outstanding -= 1;
+            waiting.abandon(&mut self.record, now, self.start);
+        }
+    }
+}
