@@ -41,6 +41,8 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     /// One for each thread. Cores repeat if there are more threads than cores.
     pub(crate) cores: Vec<CoreId>,
+    /// Whether the threads share their cores. Such threads are not pinned and never spin.
+    pub(crate) shares_cores: bool,
     pub(crate) driver: DriverChoice,
     /// Whether only the last response to a batch of pipelined requests is recorded.
     pub(crate) batch_latency: bool,
@@ -72,11 +74,6 @@ impl Plan {
     /// The time that is measured, from the start of the run.
     pub(crate) fn measured(&self) -> Window {
         Window { from: self.warmup, to: self.warmup.after(self.duration) }
-    }
-
-    /// Whether there are more threads than cores. Such threads are not pinned and never spin.
-    pub(crate) fn is_oversubscribed(&self) -> bool {
-        self.cores[1..].contains(&self.cores[0])
     }
 
     /// Checks the options.
@@ -112,6 +109,7 @@ impl Plan {
         let url = target::redact(&url);
         target.select_address().map_err(|error| format!("{url}: {error}"))?;
         Ok(Self {
+            shares_cores: shares_cores(options, &target, &cores),
             target,
             tls,
             url,
@@ -219,6 +217,15 @@ fn cores(typed: Option<&str>, threads: usize, may_share: bool) -> Result<Vec<Cor
     }
     cores.truncate(threads);
     Ok(cores)
+}
+
+/// Whether there are more threads than cores, or a command line of wrk2 leaves no core to a server
+/// on this machine. Spinning threads would then delay each other or the server.
+fn shares_cores(options: &LoadOptions, target: &Target, cores: &[CoreId]) -> bool {
+    let allowed = core_affinity::get_core_ids().map_or(0, |allowed| allowed.len());
+    let takes_all = options.cpu.is_none() && allowed > 1 && cores.len() == allowed;
+    cores[1..].contains(&cores[0])
+        || (options.dialect == Dialect::Wrk && takes_all && target.address.ip().is_loopback())
 }
 
 fn driver(wanted: Driver) -> Result<DriverChoice, String> {

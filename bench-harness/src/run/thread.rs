@@ -32,7 +32,7 @@ impl LoadThread<'_> {
     /// Runs its part of the plan, and sends what it has seen.
     pub(super) fn run(self) {
         let core = self.shared.plan.cores[self.number];
-        if !self.shared.plan.is_oversubscribed() && !core_affinity::set_for_current(core) {
+        if !self.shared.plan.shares_cores && !core_affinity::set_for_current(core) {
             eprintln!("corelane-bench: not pinned to core {}; figures may be noisy", core.id);
         }
         let result = match self.shared.plan.driver.kind {
@@ -98,7 +98,7 @@ impl LoadThread<'_> {
             nodes,
             tls: plan.tls.clone(),
             closes_on_timeout: plan.dialect == Dialect::Native,
-            may_spin: !plan.is_oversubscribed(),
+            may_spin: !plan.shares_cores,
             batch_latency: plan.batch_latency,
             depth: plan.depth,
             timeout: plan.timeout,
