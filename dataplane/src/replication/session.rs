@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use shards::journal::{Position, split_records};
 use shards::replica_map::{Proposal, ReplicaSet};
-use shards::replication::{Action, Anchor, Checkpoint, LocalState, Offset, Replicator, StoreMode};
+use shards::replication::{
+    Action, Anchor, Checkpoint, LocalState, Offset, Replicator, StoreMode, join_ranges,
+};
 use shards::time::{Nanos, Now};
 
 use super::backup::Backup;
@@ -257,6 +259,7 @@ impl Session {
 
     /// Journals one batch and queues it for the shards.
     fn store(&mut self, node: &mut Resources, records: &[u8], now: Nanos) {
+        let records = &*join_ranges(records);
         let position = node.disk.append(records);
         if let Err(error) = node.stores.apply(position, records) {
             self.fail(format!("it cannot read the primary's changes: {error}"), now);

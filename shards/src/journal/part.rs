@@ -97,8 +97,7 @@ pub(crate) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
     out.extend_from_slice(string);
 }
 
-/// Takes the next string off the items of a record.
-pub fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
+pub(super) fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
     let len = match items.u8()? {
         u8::MAX => items.u32()? as usize,
         short => short.into(),

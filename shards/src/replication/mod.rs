@@ -20,6 +20,7 @@ mod membership;
 mod message;
 mod peers;
 mod primary;
+mod ranges;
 mod replicator;
 mod resync;
 #[cfg(test)]
@@ -32,6 +33,7 @@ pub use context::{Action, ClusterView, LocalState, StoreMode};
 pub use log::{BACKLOG_BYTES, Block, History, LogPosition, Offset};
 pub use message::{Body, FailureDomain, Health, Message, ResyncChunk};
 pub use primary::Gate;
+pub use ranges::join_ranges;
 pub use replicator::{Counters, Progress, ReplicaState, Replicator, Role};
 pub use topology::{ConfirmedPositions, Endpoint, ReplicaInfo, ShardReplication, Topology};
 pub use wire::WireError;
