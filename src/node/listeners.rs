@@ -242,8 +242,13 @@ impl Listeners {
     /// Where requests of jobs go whose host is a name: the default one, or else a Gateway's.
     pub(crate) fn for_names(&self) -> Option<SocketAddr> {
         let is_http = |one: &&Listener| one.protocol == Protocol::Http && !one.is_secured;
-        let open = self.0.iter().filter(|one| !one.is_closed()).filter(is_http);
+        let open = self.0.iter().filter(|one| one.socket().is_some()).filter(is_http);
         open.max_by_key(|one| one.is_default).map(|one| one.address)
+    }
+
+    /// The addresses of the listeners that are bound.
+    pub(crate) fn bound(&self) -> impl Iterator<Item = SocketAddr> {
+        self.0.iter().filter(|one| one.socket().is_some()).map(|one| one.address)
     }
 
     /// Where they are, or are going to be.

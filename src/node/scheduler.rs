@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use controlplane::api::{AdminToken, TOKEN_FILE};
-use controlplane::jobs::{self, JobService, Offer, ServiceOptions};
+use controlplane::jobs::{self, JobService, Offer, OwnListeners, ServiceOptions};
 use dataplane::shard::{RunState, ShardHandle};
 
 use crate::cli::args::ServeOptions;
@@ -20,12 +20,36 @@ const COMMANDS_DRY: u32 = 100 * COMMANDS;
 /// Requests that are under way at a time.
 const REQUESTS: u32 = 1_024;
 
+fn machine_memory() -> u64 {
+    let machine = rustix::system::sysinfo();
+    // Its type depends on the processor.
+    (machine.totalram as u64).saturating_mul(u64::from(machine.mem_unit))
+}
+
+/// The memory limit of the node's control group, if that is below the memory of the machine.
+fn container_memory() -> Option<u64> {
+    jobs::memory_limit().filter(|limit| *limit < machine_memory())
+}
+
+/// Warns if the kernel would kill the node before the cache reaches its own limit.
+pub(crate) fn check_memory_limit(maxmemory: u64) {
+    if let Some(limit) = container_memory().filter(|limit| maxmemory == 0 || maxmemory >= *limit) {
+        tracing::warn!(
+            "the kernel kills this node at {} MiB of memory, and the cache has no lower limit; set --maxmemory",
+            limit >> 20
+        );
+    }
+}
+
+/// The listeners to which jobs send requests for host names.
+pub(crate) fn own_listeners(listeners: &Listeners) -> OwnListeners {
+    OwnListeners { default: listeners.for_names(), all: listeners.bound().collect() }
+}
+
 /// What this node offers to jobs: all that the machine has, unless flags say otherwise.
 fn offer(options: &ServeOptions) -> Offer {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
-    let machine = rustix::system::sysinfo();
-    // Its type depends on the processor.
-    let memory = (machine.totalram as u64).saturating_mul(u64::from(machine.mem_unit));
+    let memory = container_memory().unwrap_or_else(machine_memory);
     Offer {
         commands: match (options.worker, options.worker_dry_run) {
             (false, _) => 0,
@@ -73,13 +97,14 @@ impl Jobs {
         let service = JobService::new(ServiceOptions {
             directory: directory.map(|path| path.join(jobs::FOLDER)),
             offer: offer(options),
-            own_http: listeners.for_names(),
+            worker_timeout: Duration::from_secs(options.worker_timeout.into()),
             trusted: upstream_tls::trusted(options.upstream_ca.clone()),
             starts_nothing: options.worker_dry_run,
             output_limit: options.worker_output,
             random: u64::from_ne_bytes(random()?),
             is_ending: Arc::new(is_ending),
         });
+        service.set_listeners(own_listeners(listeners));
         let token = directory.map(|path| {
             AdminToken::open(path, &random_hex()?)
                 .map_err(|error| data_dir::explained(path, &path.join(TOKEN_FILE), &error))

@@ -70,6 +70,9 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         has_configuration: control.applied.is_some(),
     };
     let mut storage = NodeStorage::open(options, wanted, addresses.resp, cores.len())?;
+    if addresses.resp.is_some() {
+        crate::node::scheduler::check_memory_limit(shards.settings.maxmemory);
+    }
     let jobs = Jobs::new(options, storage.path.as_deref(), &control.listeners, &shards.handles)?;
     let proxies = ProxySetups::new(
         &control.listeners,
@@ -304,6 +307,7 @@ impl ControlSetup {
         stats.set_faults(&self.listeners, &self.certificates);
         stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
         let (orders, queue) = self.orders;
+        let join = options.join.clone().or_else(|| options.join_file.clone());
         self.links.wake_by(shards.wakers.clone());
         let claimant = replication.clone();
         self.links.claim(LinkKind::REPLICATION, move |link| claimant.accept(link));
@@ -314,11 +318,7 @@ impl ControlSetup {
             first_revision: awaited_revision.max(served_revision).unwrap_or(0),
             shards: (shards.handles.clone(), shards.wakers.clone()),
         });
-        let peer = PeerOptions {
-            listen: options.peer,
-            join: options.join.clone(),
-            data_plane: Some(bridge),
-        };
+        let peer = PeerOptions { address: options.peer.clone(), join, data_plane: Some(bridge) };
         let known = self.applied.clone().unwrap_or_default();
         let revision = known.revision();
         let home = control::home(options, storage.path.clone(), jobs.token.clone());
@@ -330,7 +330,8 @@ impl ControlSetup {
             Arc::new(orders),
             jobs.service.clone(),
         );
-        let plane = Arc::new(plane);
+        let journal = storage.journal.clone();
+        let plane = Arc::new(plane.with_journal(Arc::new(move || journal.failure())));
         let ports = AdminListeners {
             plain: self.admin,
             secure: self.admin_tls.map(|listener| (listener, self.certificates.for_admin())),

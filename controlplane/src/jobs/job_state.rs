@@ -1,6 +1,7 @@
 //! What a node's scheduler, its worker and its API have in common: the documents, orders for workers,
 //! and the way to whoever schedules.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,16 +18,18 @@ use tokio::time::{Instant, sleep};
 use super::conductor::Input;
 use super::outbox::{Outboxes, WAIT};
 use super::protocol::{
-    ASK, CONTACT, Channel, Contact, FETCH, Fetch, OUTPUT, Orders, OutputWanted, Question, Refused,
-    Reply,
+    ASK, CONTACT, Channel, Contact, FETCH, Fetch, MAX_UNCONFIRMED, OUTPUT, Orders, OutputWanted,
+    Question, Refused, Reply,
 };
 use super::replication::member::Member;
+use super::results::JobResults;
 use super::scheduler::Counts;
 use super::service::ServiceOptions;
 use super::state::WorkerId;
-use super::worker::read_output;
+use super::worker::{OwnListeners, read_output};
 use crate::peer_services::JOB_CALLS;
 use crate::roster::Jobs;
+use crate::schedule::JobName;
 
 /// How long somebody who asks waits for a scheduler: an election takes about a second.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -67,6 +70,12 @@ pub(super) struct JobState {
     /// Whether the node has found its jobs: it answers questions before that.
     has_begun: AtomicBool,
     figures: Mutex<Figures>,
+    pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
+    /// The paused jobs of a node without a cluster, so that a backup works even if its scheduler is stuck.
+    pub(super) paused: Mutex<BTreeSet<JobName>>,
+    pub(super) results: Mutex<JobResults>,
+    /// Why the scheduler on this node cannot commit changes.
+    pub(super) failure: Mutex<Option<String>>,
     /// In a cluster.
     pub(super) member: OnceLock<Arc<Member>>,
 }
@@ -109,6 +118,10 @@ impl JobState {
             outboxes: Outboxes::default(),
             has_begun: AtomicBool::new(false),
             figures: Mutex::default(),
+            own_listeners: Arc::default(),
+            paused: Mutex::default(),
+            results: Mutex::default(),
+            failure: Mutex::default(),
             member: OnceLock::new(),
         }
     }
@@ -174,6 +187,8 @@ impl JobState {
         if is_gone {
             self.outboxes.close_all();
             self.show(Figures::default());
+            lock(&self.results).0.clear();
+            *lock(&self.failure) = None;
         }
     }
 
@@ -224,6 +239,10 @@ impl JobState {
         worker: WorkerId,
         contact: Contact,
     ) -> Result<Channel, String> {
+        // A response renews leases, which a leader without a majority must not do.
+        if self.member.get().is_some_and(|member| member.group.leaderless_for() > MAX_UNCONFIRMED) {
+            return Err("this node has no majority".into());
+        }
         let (reply, answer) = oneshot::channel();
         if !self.tell(Input::Contact(worker, contact, reply)) {
             return Err("this node schedules no jobs".into());
@@ -253,6 +272,9 @@ impl JobState {
         self.begun().await?;
         let end = Instant::now() + PATIENCE;
         while Instant::now() < end {
+            if let Some(reply) = self.read_local_copy(&question) {
+                return reply;
+            }
             match self.lead() {
                 Some(Lead::Here) => match self.ask_here(question.clone()).await {
                     None => {}

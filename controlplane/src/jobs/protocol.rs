@@ -14,9 +14,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::api::JobRequest;
-use super::scheduler::{Launch, Offer};
+use super::scheduler::{Launch, Offer, Restore};
 use super::state::{Ending, FencingToken, Part, RunId, WorkerId, instant};
-use crate::schedule::{Action, JobName};
+use crate::schedule::{Action, ConcurrencyPolicy, Delivery, JobName};
 
 /// Calls of one node to another. Numbers are part of the protocol.
 pub(super) const CONTACT: u8 = 1;
@@ -24,6 +24,12 @@ pub(super) const FETCH: u8 = 2;
 pub(super) const ASK: u8 = 3;
 pub(super) const OUTPUT: u8 = 4;
 pub(super) const HAND_OVER: u8 = 5;
+
+/// How long a scheduler responds to workers without confirmation by a majority.
+pub(super) const MAX_UNCONFIRMED: Duration = Duration::from_secs(2);
+
+/// The error for a worker whose node number another process uses.
+pub(super) const NUMBER_IN_USE: &str = "another process uses this node number";
 
 /// Orders of one scheduler to one worker that has not begun anew since.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +56,9 @@ pub(super) struct Contact {
     pub(super) kept: Vec<RunId>,
     /// Tries that have ended.
     pub(super) reports: Vec<Report>,
+    /// Its `--worker-timeout`; none from older releases.
+    #[serde(default)]
+    pub(super) timeout: Option<Duration>,
 }
 
 /// How a try ended.
@@ -96,13 +105,18 @@ pub(super) struct Task {
     pub(super) part: Option<Part>,
     pub(super) action: Action,
     pub(super) timeout: Option<Duration>,
+    /// Whether the worker must kill it before the scheduler can give it up.
+    #[serde(default)]
+    pub(super) needs_lease: bool,
 }
 
 impl From<Launch> for Task {
     fn from(launch: Launch) -> Self {
         let Launch { run, attempt, token, scheduled, part, spec } = launch;
         let (job, action, timeout) = (spec.name.clone(), spec.action.clone(), spec.timeout);
-        Self { job, run, attempt, token, scheduled, part, action, timeout }
+        let needs_lease = spec.delivery == Delivery::AtMostOnce
+            && spec.policy.concurrency != ConcurrencyPolicy::Allow;
+        Self { job, run, attempt, token, scheduled, part, action, timeout, needs_lease }
     }
 }
 
@@ -119,6 +133,7 @@ pub(super) enum Question {
     /// Who has the output of a run.
     Tries(RunId),
     Act(JobRequest),
+    Restore(Restore),
 }
 
 /// What there is to say of a run's output.

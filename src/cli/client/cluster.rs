@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use controlplane::api::{Invitation, Management, MembersRequest};
+use controlplane::api::{Invitation, Management, MembersRequest, Written};
 use controlplane::placement::REPLICATION_DROPPED;
 use controlplane::{Backup, LeaveOutcome, leave_cluster};
 
@@ -101,7 +101,9 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
     say(&match change {
         Management::Promote(node) => format!("node {node} is a voter\n"),
         Management::Remove(node) => format!(
-            "node {node} is removed; stop it, because it continues to serve its last configuration\n"
+            "node {node} is removed; stop it, because it continues to serve its last configuration. \
+             It keeps its join token, and a voter keeps the key of the CA: if you no longer trust the machine, run \
+             `corelane cluster rotate`\n"
         ),
         Management::Transfer(node) => format!("node {node} becomes the leader\n"),
         Management::Rotate => {
@@ -121,7 +123,9 @@ fn backup(BackupFile { file, server }: &BackupFile) -> Result<(), String> {
 
 fn restore(BackupFile { file, server }: &BackupFile) -> Result<(), String> {
     let backup = Backup::read(file).map_err(|error| error.to_string())?;
-    let restored = server.client()?.post("/api/v1/cluster/restore", &backup).map_err(told)?;
+    let restored: Written =
+        server.client()?.post("/api/v1/cluster/restore", &backup).map_err(told)?;
+    restored.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
     report(&restored, false)
 }
 

@@ -218,6 +218,31 @@ fn nodes_come_back_with_other_addresses() {
 }
 
 #[test]
+fn all_nodes_get_new_addresses_at_once() {
+    let folder = Folder::new();
+    let first = start(&folder, "a", &[]);
+    let join = token(&first);
+    let others = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
+    settled(&first, 3);
+    kill(first);
+    others.into_iter().for_each(kill);
+    let port = support::held_port::HeldPort::new();
+    let address = |n: u8| format!("127.0.0.{}:{}", 30 + n, port.addr.port());
+    let join = format!("{}@{}", join.split_once('@').expect("a token").0, address(0));
+    let nodes = [(0, "a"), (1, "b"), (2, "c")].map(|(n, name)| {
+        let options =
+            Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
+        Node::start_with(options.arg("--peer").arg(address(n)).arg("--join").arg(&join))
+    });
+    eventually("all new addresses are written", SOON, || {
+        (0..3).all(|n| address_of(&nodes[2], usize::from(n) + 1) == address(n))
+    });
+    eventually("a change is accepted", SOON, || {
+        run_with(nodes[1].admin, &["apply", "-f", "-"], &service("a")).good
+    });
+}
+
+#[test]
 fn a_member_of_another_cluster_does_not_join() {
     let folder = Folder::new();
     let (old, new) = (start(&folder, "a", &[]), start(&folder, "b", &[]));

@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
+use super::naming::{INTERPRETERS, STARTERS, name};
 use super::{ImportOptions, Imported, document, fault};
 
 /// The zone of a job that does not say.
@@ -41,16 +42,16 @@ pub(super) fn import(text: &str, options: &ImportOptions) -> Imported {
             continue;
         }
         let (line, is_detached) = attached(line);
-        match job(line, &settings, has_users) {
+        match job(&line, &settings, has_users) {
             Ok(job) => {
                 if is_detached {
                     imported.notes.push(format!(
                         "line {number}: without the & at its end: a job ends what its command leaves behind"
                     ));
                 }
-                if !has_users && argument(&job).split_whitespace().next() == Some("root") {
+                if let Some(user) = possible_user(argument(&job)).filter(|_| !has_users) {
                     imported.notes.push(format!(
-                        "line {number}: is 'root' the user of the command? Then use --users"
+                        "line {number}: is '{user}' the user of the command? Then use --users"
                     ));
                 }
                 imported.jobs.push(job);
@@ -78,14 +79,87 @@ fn names_users(text: &str) -> bool {
         && words.iter().all(|(user, rest)| !user.contains('/') && begins_command(rest))
 }
 
-/// A command without the `&` at its end, and whether it has had one.
-fn attached(line: &str) -> (&str, bool) {
-    match line.strip_suffix('&') {
-        Some(rest) if !rest.ends_with(['&', '\\', '>', '<']) && !rest.contains('%') => {
-            (rest.trim_end(), true)
+/// The first word of a command, if it looks like a user before a program.
+fn possible_user(command: &str) -> Option<&str> {
+    const TOOLS: [&str; 24] = [
+        "cat",
+        "cd",
+        "chmod",
+        "cp",
+        "df",
+        "du",
+        "env",
+        "exec",
+        "find",
+        "fstrim",
+        "gzip",
+        "logrotate",
+        "ls",
+        "mkdir",
+        "mv",
+        "rm",
+        "rsync",
+        "run-parts",
+        "source",
+        "sudo",
+        "tar",
+        "test",
+        "touch",
+        "umount",
+    ];
+    let is_program = |word: &str| {
+        [&TOOLS[..], &STARTERS, &INTERPRETERS].iter().any(|known| known.contains(&word))
+    };
+    let mut words = command.split_whitespace();
+    let (first, second) = (words.next()?, words.next().unwrap_or_default());
+    let is_name =
+        first.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_.".contains(c))
+            && !first.starts_with('.');
+    let precedes_program = second.starts_with(['/', '[', '('])
+        || second.starts_with("~/")
+        || second.starts_with("./")
+        || second.starts_with("$HOME/")
+        || is_program(second);
+    (first == "root" || is_name && !is_program(first) && precedes_program).then_some(first)
+}
+
+/// A line without the `&` at the end of its command, and whether it had one. The command ends at the first `%`
+/// that is not escaped.
+fn attached(line: &str) -> (String, bool) {
+    let input = line.match_indices('%').find(|(at, _)| !line[..*at].ends_with('\\'));
+    let (command, input) = line.split_at(input.map_or(line.len(), |(at, _)| at));
+    match command.trim_end().strip_suffix('&') {
+        Some(rest) if !rest.ends_with(['&', '\\', '>', '<']) => {
+            (format!("{}{input}", rest.trim_end()), true)
         }
-        _ => (line, false),
+        _ => (line.into(), false),
     }
+}
+
+/// Whether a command has an `&` that puts a part of it in the background. In a POSIX shell `&>` does, too.
+fn has_background(command: &str) -> bool {
+    let (mut quote, mut previous, mut letters) = (None, ' ', command.chars().peekable());
+    while let Some(letter) = letters.next() {
+        match (letter, quote) {
+            ('\\', None | Some('"')) => _ = letters.next(),
+            ('\'' | '"', None) => quote = Some(letter),
+            (_, Some(open)) if letter == open => quote = None,
+            ('&', None) if !"&><|".contains(previous) && letters.peek() != Some(&'&') => {
+                return true;
+            }
+            _ => {}
+        }
+        previous = letter;
+    }
+    false
+}
+
+/// Whether the first word of a command is rather a further field of the schedule.
+fn is_field(word: &str) -> bool {
+    const DAYS: [&str; 7] = ["MON", "TUE", "WED", "THU", "FRI", "SAT", "SUN"];
+    let rest = DAYS.iter().fold(word.to_ascii_uppercase(), |word, day| word.replace(day, "0"));
+    rest.starts_with(|c: char| c.is_ascii_digit() || "*?".contains(c))
+        && rest.chars().all(|c| c.is_ascii_digit() || "*?/,-#L".contains(c))
 }
 
 /// Words before the command.
@@ -143,6 +217,9 @@ fn job(line: &str, settings: &Settings, has_user: bool) -> Result<Value, String>
     if let Some(why) = fault(schedule) {
         return Err(why);
     }
+    if rest.split_whitespace().next().is_some_and(is_field) {
+        return Err("expected five fields, without seconds or a year; the schedule of a ScheduledJob can have seconds".into());
+    }
     let (user, command) = match has_user {
         true => split(rest, 1).map(|(user, rest)| (Some(user), rest)),
         false => Some((None, rest)),
@@ -168,7 +245,7 @@ fn job(line: &str, settings: &Settings, has_user: bool) -> Result<Value, String>
     if !settings.env.is_empty() {
         spec["command"]["env"] = settings.env.clone().into();
     }
-    Ok(document(&name(command), spec))
+    Ok(document(&name(user, command), spec))
 }
 
 /// So many words, and what follows them.
@@ -194,6 +271,10 @@ fn script(command: &str) -> String {
             _ => {}
         }
     }
+    if has_background(&parts[0]) {
+        // A job kills what its command leaves behind, and cron does not.
+        parts[0].insert_str(0, "trap wait EXIT; ");
+    }
     match &parts[..] {
         [command, input @ ..] if !input.is_empty() => {
             // After a comment, the bracket would be part of it.
@@ -205,52 +286,10 @@ fn script(command: &str) -> String {
     }
 }
 
-fn is_digit(text: &str) -> bool {
+pub(super) fn is_digit(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_digit())
 }
 
 fn is_path(value: &Value) -> bool {
     value.as_str().is_some_and(|path| path.starts_with('/'))
-}
-
-/// The program that a simple command starts, if need be by others as in `nice -n 10 backup`.
-fn first_program(command: &str) -> Option<&str> {
-    const STARTERS: [&str; 8] =
-        ["chronic", "flock", "ionice", "nice", "nohup", "setsid", "time", "timeout"];
-    let mut words = command.split_whitespace().filter(|word| !word.contains('='));
-    let mut program = words.next()?;
-    loop {
-        let name = program.rsplit('/').next().unwrap_or_default();
-        if !STARTERS.contains(&name) {
-            return Some(program);
-        }
-        let mut rest = words.by_ref().filter(|word| !word.starts_with('-') && !is_digit(word));
-        // Its first word is a file.
-        let Some(next) = rest.nth(usize::from(name == "flock")) else { return Some(program) };
-        program = next;
-    }
-}
-
-/// The first program that a command for a shell is about.
-fn program(command: &str) -> &str {
-    /// They prepare something, or ask for it.
-    const BEFORE: [&str; 15] = [
-        ".", "[", "[[", "cd", "command", "env", "exec", "export", "if", "set", "sleep", "source",
-        "sudo", "test", "umask",
-    ];
-    let parts = command.split(['&', '|', ';', '{', '(']);
-    let mut words = parts.filter_map(first_program);
-    let any = command.split_whitespace().next().unwrap_or_default();
-    words.find(|word| !BEFORE.contains(word)).unwrap_or(any)
-}
-
-/// A name after the program.
-fn name(command: &str) -> String {
-    let program = program(command);
-    let program = program.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
-    let program = program.split(['.', '%']).next().unwrap_or_default();
-    let good = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
-    let name: String = program.chars().take(50).map(good).collect();
-    let name = name.trim_matches('-');
-    if name.is_empty() { "job".into() } else { name.into() }
 }

@@ -89,7 +89,7 @@ impl Scheduler {
         }
         if progress.is_done() {
             self.record(Change::Open(first, false));
-            graph.jobs.iter().for_each(|job| self.trim(job));
+            self.trim(&graph.jobs);
         }
     }
 

@@ -10,6 +10,7 @@
 
 mod due;
 mod graphs;
+mod history;
 mod known;
 pub(super) mod listing;
 mod missed;
@@ -17,6 +18,8 @@ mod places;
 mod queue;
 mod reasons;
 mod requests;
+mod restore;
+mod returning;
 pub(super) mod standby;
 pub(super) mod timetable;
 mod watched;
@@ -33,7 +36,10 @@ use self::graphs::Graph;
 use self::known::SharedKnownJobs;
 pub use self::places::Presence;
 use self::queue::{Queue, Turn};
+pub(super) use self::reasons::NO_WORKER;
 pub use self::reasons::{JobStatus, RunStatus, WorkerStatus};
+use self::restore::PendingPauses;
+pub(super) use self::restore::{Restore, token_floor};
 use self::watched::Watched;
 pub use self::workers::Offer;
 use self::workers::{Need, Workers, kind};
@@ -79,6 +85,19 @@ pub struct Launch {
     pub part: Option<Part>,
     /// What to do.
     pub spec: Arc<JobSpec>,
+}
+
+/// A run that has ended. The history may have dropped it already.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EndedRun {
+    /// The run's job.
+    pub job: JobName,
+    /// The run's number.
+    pub run: RunId,
+    /// The result.
+    pub ending: Ending,
+    /// The cause of a failure.
+    pub detail: String,
 }
 
 /// What has happened since the start.
@@ -161,11 +180,14 @@ pub struct Scheduler {
     ended_jobs: BTreeSet<JobName>,
     ended_graphs: BTreeSet<RunId>,
     watched: Watched,
+    pending_pauses: PendingPauses,
     /// The latest time that was passed in.
     clock: Timestamp,
     changes: Vec<Change>,
     effects: Vec<Effect>,
     counts: Counts,
+    /// Runs that have ended since the last [`Self::take`], and those of the changes that it returned.
+    ended_runs: (Vec<EndedRun>, Vec<EndedRun>),
 }
 
 impl std::fmt::Debug for Scheduler {
@@ -200,6 +222,11 @@ impl Scheduler {
         scheduler
     }
 
+    /// A scheduler that only answers questions about a copy of the state.
+    pub(super) fn for_reading(state: State, jobs: Jobs, now: Timestamp) -> Self {
+        Self { jobs, ..Self::without_jobs(state, now) }
+    }
+
     fn without_jobs(state: State, now: Timestamp) -> Self {
         let mut unconfirmed: HashMap<WorkerId, Vec<RunId>> = HashMap::new();
         let mut running: HashMap<JobName, BTreeMap<RunId, usize>> = HashMap::new();
@@ -225,10 +252,12 @@ impl Scheduler {
             ended_jobs: BTreeSet::new(),
             ended_graphs: BTreeSet::new(),
             watched: Watched::default(),
+            pending_pauses: PendingPauses::default(),
             clock: now,
             changes: Vec::new(),
             effects: Vec::new(),
             counts: Counts::default(),
+            ended_runs: Default::default(),
         }
     }
 
@@ -249,6 +278,7 @@ impl Scheduler {
         });
         let tables = self.timetables.iter_mut().zip(looks);
         tables.for_each(|(table, looks)| table.insert_all(looks));
+        self.apply_pending_pauses(now);
         // Last: who goes on from here knows all of these jobs.
         if self.state.documents() != revision {
             self.record(Change::Documents(revision));
@@ -301,7 +331,14 @@ impl Scheduler {
     /// What has changed since the last call, and what to do once that is on the disk.
     pub fn take(&mut self) -> (Vec<Change>, Vec<Effect>) {
         self.settle(self.clock);
+        self.ended_runs.1 = std::mem::take(&mut self.ended_runs.0);
         (std::mem::take(&mut self.changes), std::mem::take(&mut self.effects))
+    }
+
+    /// The runs that the changes of the last [`Self::take`] end.
+    #[must_use]
+    pub fn ended_runs(&self) -> &[EndedRun] {
+        &self.ended_runs.1
     }
 
     /// When to come back, if nothing else happens; it may be too early.
@@ -471,7 +508,10 @@ impl Scheduler {
                 let why = run.detail.clone();
                 return self.end(id, Ending::Cancelled, why, now);
             }
-            Ending::Unknown if spec.delivery == Delivery::AtLeastOnce => Some((now, run.failures)),
+            Ending::Unknown if spec.delivery == Delivery::AtLeastOnce => Some((
+                now.saturating_add(returning::backoff(run)).unwrap_or(Timestamp::MAX),
+                run.failures,
+            )),
             Ending::Failed | Ending::TimedOut if failures <= spec.retries.limit => {
                 let wait = spec.retries.wait_after(failures, &salt(&spec.name, id));
                 Some((now.saturating_add(wait).unwrap_or(Timestamp::MAX), failures))
@@ -503,10 +543,9 @@ impl Scheduler {
         while let Some(first) = self.ended_graphs.pop_first() {
             self.follow(first, now);
         }
-        for job in std::mem::take(&mut self.ended_jobs) {
-            self.trim(&job);
-            self.give_turn(&job);
-        }
+        let jobs = std::mem::take(&mut self.ended_jobs);
+        self.trim(&jobs);
+        jobs.iter().for_each(|job| self.give_turn(job));
     }
 
     /// Who waits for its turn has it now, with all of its batch.
@@ -525,35 +564,14 @@ impl Scheduler {
 
     fn finish(&mut self, run: RunId, ending: Ending, detail: String, at: Timestamp) {
         self.counts.ended[ending as usize] += 1;
+        let job = self.state.run(run).map(|run| run.job.clone());
+        self.ended_runs.0.extend(job.map(|job| EndedRun {
+            job,
+            run,
+            ending,
+            detail: detail.clone(),
+        }));
         self.record(Change::End { run, ending, at, detail });
-    }
-
-    /// Forgets ended runs beyond those that the job wants to be remembered.
-    fn trim(&mut self, name: &JobName) {
-        let Some(known) = self.known(name) else { return };
-        let limits = known.spec.history;
-        let (mut succeeded, mut skipped, mut others) = ((0, None), (0, None), (0, None));
-        let mut gone = Vec::new();
-        for id in self.state.runs_of(name).ended.iter().rev() {
-            let Some(run) = self.state.run(*id) else { continue };
-            let ((count, latest), limit) = match run.ending() {
-                Some(Ending::Succeeded) => (&mut succeeded, limits.succeeded),
-                // Those that never ran leave the output of the others there.
-                Some(Ending::Skipped) => (&mut skipped, limits.succeeded),
-                _ => (&mut others, limits.failed),
-            };
-            // Runs of several items count as one.
-            *count += usize::from(latest.replace(run.batch(*id)) != Some(run.batch(*id)));
-            // What follows in its graph depends on how it ended.
-            let is_needed = self.state.run(run.graph(*id)).is_some_and(|first| first.open);
-            if *count > limit && !is_needed && !self.watched.has(run.batch(*id)) {
-                gone.push(*id);
-            }
-        }
-        for run in gone {
-            self.discard(run);
-            self.record(Change::Forget(run));
-        }
     }
 
     /// Looks at all runs that wait, as if they had just been created.
@@ -577,7 +595,7 @@ impl Scheduler {
                 0 => Duration::ZERO,
                 failures => spec.retries.wait_after(failures, &salt(&spec.name, id)),
             };
-            let longest = longest.max(Duration::from_secs(1));
+            let longest = longest.max(returning::backoff(run)).max(Duration::from_secs(1));
             let latest = self.clock.saturating_add(longest).unwrap_or(Timestamp::MAX);
             let turn = Turn { place: at.min(latest), since: self.clock };
             self.later.insert((self.turns.entry(id).or_insert(turn).place, id));

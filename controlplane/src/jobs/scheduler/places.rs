@@ -7,6 +7,7 @@ use std::collections::HashSet;
 
 use jiff::{SignedDuration, Timestamp};
 
+use super::queue::Head;
 use super::workers::{Need, Worker};
 use super::{Effect, LATE, Launch, Offer, Scheduler, Try};
 use crate::jobs::state::{
@@ -53,6 +54,7 @@ impl Scheduler {
                 }
             }
         }
+        self.readopt(id, tries, now);
         let stale = tries.iter().filter(|token| !self.tries.contains_key(token));
         self.effects.extend(stale.map(|token| Effect::Stop(id, *token)));
         let gone = presence.kept.iter().filter(|run| self.state.run(**run).is_none());
@@ -142,7 +144,7 @@ impl Scheduler {
     }
 
     /// It runs there, as was known.
-    fn confirm(&mut self, id: RunId, token: FencingToken, worker: WorkerId) {
+    pub(super) fn confirm(&mut self, id: RunId, token: FencingToken, worker: WorkerId) {
         let Some(run) = self.state.run(id) else { return };
         let Some(known) = self.known(&run.job) else { return };
         let need = Need::of(&known.spec);
@@ -171,17 +173,23 @@ impl Scheduler {
         while let Some((at, id)) = self.later.first().copied().filter(|(at, _)| *at <= now) {
             self.later.pop_first();
             let run = self.state.run(id).filter(|_| self.has_place(id, at));
-            let known = run.and_then(|run| self.known(&run.job));
-            if let Some(spec) = known.map(|known| known.spec.clone()) {
-                self.queue.insert(Need::of(&spec), spec.placement.priority, at, id);
+            if let Some((run, known)) = run.and_then(|run| Some((run, self.known(&run.job)?))) {
+                let need = Need::of(&known.spec).avoiding(&run.workers);
+                self.queue.insert(need, known.spec.placement.priority, at, id);
             }
         }
+        self.workers.release_reservations();
+        // Capacity only shrinks in this loop, so a need without a place is not tried again.
         let mut full = HashSet::new();
-        while let Some((at, run, worker)) =
-            self.queue.next(&mut full, |need| self.workers.place(need))
-        {
-            if self.has_place(run, at) {
+        while let Some(Head { need, priority, since, run }) = self.queue.first(&full) {
+            if !self.has_place(run, since) {
+                self.queue.pop(&need);
+            } else if let Some(worker) = self.workers.place(&need, priority) {
+                self.queue.pop(&need);
                 self.launch(run, worker, now);
+            } else {
+                self.workers.reserve(&need, priority, run);
+                full.insert(need);
             }
         }
     }

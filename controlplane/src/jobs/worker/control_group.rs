@@ -37,12 +37,29 @@ impl ControlGroup {
         let settings = settings(limits);
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let why = match unified(name, &settings, &own, &mounts) {
-            Ok(group) => return Ok(group),
-            Err(why) => why,
-        };
-        separate(name, &settings, &own, &mounts)
-            .map_err(|error| format!("{error}; cgroup v2: {why}"))
+        let group = unified(name, &settings, &own, &mounts).or_else(|why| {
+            separate(name, &settings, &own, &mounts)
+                .map_err(|error| format!("{error}; cgroup v2: {why}"))
+        })?;
+        limits.memory.into_iter().for_each(|bytes| group.forbid_swap(bytes));
+        Ok(group)
+    }
+
+    /// A memory limit does not count swap. These files exist only where the kernel accounts for swap.
+    fn forbid_swap(&self, memory: u64) {
+        for folder in &self.folders {
+            for (file, bytes) in [("memory.swap.max", 0), ("memory.memsw.limit_in_bytes", memory)] {
+                let file = folder.join(file);
+                if file.exists()
+                    && let Err(error) = fs::write(&file, bytes.to_string())
+                {
+                    tracing::warn!(
+                        "a command may use swap beyond its limit: {}: {error}",
+                        file.display()
+                    );
+                }
+            }
+        }
     }
 
     /// Whether a process was ended since the group had no memory left.
@@ -93,6 +110,26 @@ pub(super) fn remove_left_over(mark: &str) {
             }
         }
     }
+}
+
+/// The lowest memory limit among the control groups of this process, as in a container.
+#[must_use]
+pub fn memory_limit() -> Option<u64> {
+    let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
+    lowest_memory_limit(&read("/proc/self/cgroup"), &read("/proc/self/mounts"))
+}
+
+fn lowest_memory_limit(own: &str, mounts: &str) -> Option<u64> {
+    let unified = unified_parents(own, mounts).into_iter().map(|group| group.join("memory.max"));
+    let separate = separate_parent("memory", own, mounts).unwrap_or_default();
+    let separate = separate
+        .ancestors()
+        .filter(|group| group.is_absolute())
+        .map(|group| group.join("memory.limit_in_bytes"));
+    unified
+        .chain(separate)
+        .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
+        .min()
 }
 
 /// The name of a try's groups.
@@ -276,6 +313,20 @@ fn separate_parent(controller: &str, own: &str, mounts: &str) -> Option<PathBuf>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_lowest_memory_limit_of_all_ancestors_counts() {
+        let mount =
+            std::env::temp_dir().join(format!("corelane-limit-{}", crate::runtime::random()));
+        fs::create_dir_all(mount.join("a/b")).unwrap();
+        let mounts = format!("cgroup2 {} cgroup2 rw 0 0", mount.display());
+        fs::write(mount.join("a/b/memory.max"), "max\n").unwrap();
+        assert_eq!(lowest_memory_limit("0::/a/b", &mounts), None);
+        fs::write(mount.join("a/memory.max"), "2000\n").unwrap();
+        fs::write(mount.join("memory.max"), "3000\n").unwrap();
+        assert_eq!(lowest_memory_limit("0::/a/b", &mounts), Some(2_000));
+        fs::remove_dir_all(mount).unwrap();
+    }
 
     struct Folder(PathBuf);
 

@@ -36,6 +36,11 @@ pub(super) fn reap(group: Pid) {
     while let Ok(Some(_)) = waitpgid(group, WaitOptions::NOHANG) {}
 }
 
+/// Blocks until all children in a group have ended, and reaps them.
+pub(super) fn wait_for_group(group: Pid) {
+    while waitpgid(group, WaitOptions::empty()).is_ok() {}
+}
+
 /// Ends what is left of a group.
 pub(super) fn kill_group(group: Pid) {
     let _ = kill_process_group(group, Signal::KILL);

@@ -1,0 +1,96 @@
+//! Attempts of a worker that was given up and returns. They count unless a newer attempt has started.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::{Effect, Scheduler};
+use crate::jobs::state::{Change, Ending, FencingToken, Phase, Run, RunId, WorkerId};
+use crate::schedule::ConcurrencyPolicy;
+
+/// The detail of a run whose worker was given up. It is stored, and marks the attempts that may still count.
+const SILENT: &str = "its node was silent for too long";
+/// Lost attempts of a run that are repeated at once.
+const IMMEDIATE_REPEATS: u32 = 2;
+/// The backoff doubles from one second to 32.
+const MAX_BACKOFF_EXPONENT: u32 = 5;
+
+/// The wait before a lost attempt is repeated. A run may itself be what brings its nodes down.
+pub(super) fn backoff(run: &Run) -> Duration {
+    let lost = run.tries.map_or(0, |tries| tries.count).saturating_sub(run.failures);
+    let exponent = lost.checked_sub(IMMEDIATE_REPEATS + 1);
+    exponent.map_or(Duration::ZERO, |exponent| {
+        Duration::from_secs(1 << exponent.min(MAX_BACKOFF_EXPONENT))
+    })
+}
+
+impl Scheduler {
+    /// Gives up a silent worker. Its attempts count again if it returns before they are repeated.
+    pub fn give_up(&mut self, worker: WorkerId, now: Timestamp) {
+        self.lose(worker, SILENT, now);
+    }
+
+    /// Takes back the given-up attempts among `tokens`, which `worker` still runs or has results of.
+    pub(super) fn readopt(
+        &mut self,
+        worker: WorkerId,
+        tokens: &HashSet<FencingToken>,
+        now: Timestamp,
+    ) {
+        if tokens.iter().all(|token| self.tries.contains_key(token)) {
+            return;
+        }
+        let is_given_up = |run: &Run| {
+            matches!(run.phase, Phase::Waiting(_) | Phase::Ended(Ending::Unknown, _))
+                && run.detail == SILENT
+        };
+        let runs = self.state.runs().filter(|(_, run)| is_given_up(run) && run.worker() == worker);
+        let runs = runs.filter_map(|(id, run)| {
+            Some((id, run.clone(), run.token.filter(|token| tokens.contains(token))?))
+        });
+        for (id, run, token) in runs.collect::<Vec<_>>() {
+            let must_stop = self.would_overlap(id, &run);
+            if run.ending().is_some() {
+                self.reopen_graph(run.graph(id), id);
+            }
+            // `Retry` makes an ended run active, which `Run` alone does not. Older releases know both.
+            let (job, failures) = (run.job.clone(), run.failures);
+            self.record(Change::Retry { run: id, at: now, failures, detail: String::new() });
+            let Some(active) = self.state.run(id).cloned() else { continue };
+            self.record(Change::Run(id, Run { phase: Phase::Running, ..active }));
+            self.confirm(id, token, worker);
+            self.has_changed(&job);
+            if must_stop {
+                // If it has ended already, its result still counts.
+                self.effects.push(Effect::Stop(worker, token));
+            }
+        }
+    }
+
+    /// Whether another run has started that this one must not run beside.
+    fn would_overlap(&self, id: RunId, run: &Run) -> bool {
+        let is_exclusive = self
+            .known(&run.job)
+            .is_some_and(|known| known.spec.policy.concurrency != ConcurrencyPolicy::Allow);
+        is_exclusive
+            && self
+                .running
+                .get(&run.job)
+                .is_some_and(|batches| batches.keys().any(|batch| *batch != run.batch(id)))
+    }
+
+    /// Withdraws the decisions to leave out steps of a graph, so that they are made again when `step` ends.
+    fn reopen_graph(&mut self, first: RunId, step: RunId) {
+        let later = self.again(first).later;
+        let is_left_out = |id: &RunId| {
+            let ending = self.state.run(*id).and_then(Run::ending);
+            *id != step && matches!(ending, Some(Ending::UpstreamFailed | Ending::Skipped))
+        };
+        let left_out: Vec<RunId> = later.into_iter().filter(is_left_out).collect();
+        if !left_out.is_empty() {
+            self.record(Change::Open(first, true));
+        }
+        left_out.into_iter().for_each(|id| self.forget(id));
+    }
+}
