@@ -368,6 +368,10 @@ impl Member {
                 "node {node} is the leader; make another node the leader first with `corelane \
                  cluster transfer`"
             )),
+            Management::Remove(_) if is_here && self.has_only_copy(node) => Err(format!(
+                "node {node} has the only current copy of the cache; wait until a replica is in sync, \
+                 or stop the node first to give its keys up"
+            )),
             Management::Remove(_) => {
                 // First, so that it is not given its vote back.
                 self.decide(&Command::Removed(node)).await.map_err(text)?;

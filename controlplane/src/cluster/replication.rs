@@ -40,6 +40,13 @@ impl Member {
         self.own.data_plane.as_ref()?.cache_status()
     }
 
+    /// Whether the replicated cache would lose its keys with this node.
+    pub(super) fn has_only_copy(&self, node: NodeId) -> bool {
+        let state = self.replicated.borrow();
+        let mut sets = state.replica_map.iter().flat_map(|map| &map.sets);
+        sets.any(|set| set.in_sync.keys().eq([&node]))
+    }
+
     pub(super) async fn cache_report(&self) -> Option<CacheReport> {
         let data_plane = self.own.data_plane.clone()?;
         tokio::task::spawn_blocking(move || data_plane.cache_report()).await.ok()?

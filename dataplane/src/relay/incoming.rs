@@ -10,14 +10,17 @@ use crate::peer::IncomingLink;
 use crate::replication::port::Route;
 use crate::shard::{Context, Owner, RunState};
 
-/// Longer than any socket address.
-const MAX_HEADER_BYTES: usize = 128;
+/// Longer than any two socket addresses.
+const MAX_HEADER_BYTES: usize = 256;
+
+type Addresses = (Option<SocketAddr>, Option<SocketAddr>);
 
 /// A client of another node, on a link that is secured and authenticated.
 pub(crate) struct RelayedClient {
     pub(crate) key: ConnKey,
     pub(crate) id: ClientId,
-    pub(crate) address: Option<SocketAddr>,
+    /// The client's address, and the one that it has connected to.
+    pub(crate) addresses: Addresses,
 }
 
 fn takes_clients<D: Driver>(cx: &Context<'_, D>) -> bool {
@@ -52,8 +55,12 @@ impl Relay {
             (State::Incoming(Some(header)), Event::Received(_, buffer)) if takes_clients(cx) => {
                 header.extend_from_slice(cx.driver.bytes(buffer));
                 if let Some(text) = header.strip_suffix(b"\n") {
-                    let address = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-                    return self.admit(cx, key, address);
+                    let (client, local) = std::str::from_utf8(text)
+                        .ok()
+                        .and_then(|text| text.split_once(' '))
+                        .unwrap_or_default();
+                    let addresses = (client.parse().ok(), local.parse().ok());
+                    return self.admit(cx, key, addresses);
                 } else if header.len() < MAX_HEADER_BYTES {
                     return None;
                 }
@@ -68,7 +75,7 @@ impl Relay {
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
-        address: Option<SocketAddr>,
+        addresses: Addresses,
     ) -> Option<RelayedClient> {
         self.conns.take(key);
         cx.loop_stats().accepted_connections.add(1);
@@ -81,6 +88,6 @@ impl Relay {
         };
         cx.loop_stats().relay_links.add(1);
         cx.set_owner(key, Owner::Resp);
-        Some(RelayedClient { key, id, address })
+        Some(RelayedClient { key, id, addresses })
     }
 }

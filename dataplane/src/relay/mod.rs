@@ -4,7 +4,7 @@
 //! accepted the link, so dialling can be repeated and no command is ever sent twice.
 //!
 //! ```text
-//! relay --> primary   "CLIENT-ADDRESS\n"
+//! relay --> primary   "CLIENT-ADDRESS LOCAL-ADDRESS\n"
 //! relay <-- primary   '+' (accepted) or '-' (too many clients), then Redis replies
 //! ```
 
@@ -146,8 +146,11 @@ impl Relay {
                 self.close(cx, key)
             }
             (State::Dialling(waiting), Event::Connected(_)) => {
-                let client = waiting.conn.socket.addresses().0.map(|address| address.to_string());
-                let header = client.unwrap_or_default() + "\n";
+                let (client, local) = waiting.conn.socket.addresses();
+                let text = |address: Option<std::net::SocketAddr>| {
+                    address.map(|it| it.to_string()).unwrap_or_default()
+                };
+                let header = format!("{} {}\n", text(client), text(local));
                 cx.driver.send(key, Payload::new(header.into_bytes(), Vec::new()));
             }
             (State::Dialling(_), Event::Received(_, buffer)) => {

@@ -150,7 +150,8 @@ impl Replication {
                 }
             }
         }
-        if thread.running.is_some() {
+        // Also while the node closes: a handover needs the news.
+        if thread.setup.is_none() {
             lock(&self.mailbox).update = Some(update);
             self.shared.wake_thread();
         }

@@ -69,6 +69,10 @@ impl Lane {
                     bytes.extend_from_slice(&parcel.bytes[start..end]);
                     *count += 1;
                 }
+                // A long value is not copied again, which would delay the heartbeats.
+                _ if parcel.marks.len() == 1 && end > KEPT_PARCEL_BYTES => {
+                    out.push(Output::Batches(std::mem::take(&mut parcel.bytes), 1));
+                }
                 _ => out.push(Output::Batches(parcel.bytes[start..end].to_vec(), 1)),
             }
             (*index, after) = (*index + 1, next.next());

@@ -18,9 +18,10 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         client: RelayedClient,
     ) {
-        let RelayedClient { key, id, address } = client;
+        let RelayedClient { key, id, addresses } = client;
         let mut session = Session::new(id, cx.shard.settings.requirepass.is_empty(), cx.now);
-        (session.peer, session.is_relayed, session.connection) = (address, true, number_of(key));
+        (session.peer, session.local) = addresses;
+        (session.is_relayed, session.connection) = (true, number_of(key));
         let mut conn = Box::new(Conn::new(key, session));
         conn.reply.bytes.push(ACCEPTED);
         conn.send.enlist(key, &mut self.dirty);
