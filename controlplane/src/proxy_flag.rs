@@ -34,6 +34,8 @@ enum Upstream {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Security {
     Plain,
+    /// HTTP/2 without TLS.
+    H2c,
     /// The address itself.
     Address,
     Name(String),
@@ -95,7 +97,7 @@ impl ProxyFlag {
             flags[..n].iter().any(|one| one.place == flag.place && one.security != flag.security)
         };
         flags.iter().enumerate().any(differs).then(|| {
-            "--proxy: the backends of one place are spoken to in one way: all with http://, or all \
+            "--proxy: the backends of one place are spoken to in one way: all with http://, all with h2c://, or all \
              with https:// and the same name"
                 .into()
         })
@@ -105,12 +107,12 @@ impl ProxyFlag {
 /// The server of `http://SERVER[:PORT]`, the same with `https`, or `tcp://SERVER:PORT`.
 fn upstream(url: &str) -> Result<(Upstream, Security), String> {
     let (rest, default) = match url.split_once("://") {
-        Some(("http", rest)) => (rest, Some(80)),
+        Some(("http" | "h2c", rest)) => (rest, Some(80)),
         Some(("tcp", rest)) => (rest, None),
         Some(("https", rest)) => (rest, Some(443)),
         Some((scheme, _)) => {
             return Err(format!(
-                "expected http://, https:// or tcp://, not {scheme}:// in '{url}'"
+                "expected http://, https://, h2c:// or tcp://, not {scheme}:// in '{url}'"
             ));
         }
         None => return Err(format!("expected {GRAMMAR}, not '{url}'")),
@@ -135,9 +137,10 @@ fn upstream(url: &str) -> Result<(Upstream, Security), String> {
         None => host.parse().map(IpAddr::V4).ok(),
     };
     let is_secured = url.starts_with("https://");
+    let plain = if url.starts_with("h2c://") { Security::H2c } else { Security::Plain };
     if let Some(ip) = ip {
         let port = port.or(default).ok_or_else(wrong)?;
-        let security = if is_secured { Security::Address } else { Security::Plain };
+        let security = if is_secured { Security::Address } else { plain };
         return Ok((Upstream::Address(SocketAddr::new(ip, port)), security));
     }
     let name = host.to_ascii_lowercase();
@@ -151,7 +154,7 @@ fn upstream(url: &str) -> Result<(Upstream, Security), String> {
         true => None,
         false => Some(port.or(default).ok_or_else(wrong)?),
     };
-    let security = if is_secured { Security::Name(certified(&name)) } else { Security::Plain };
+    let security = if is_secured { Security::Name(certified(&name)) } else { plain };
     Ok((Upstream::Name(name, port), security))
 }
 
@@ -274,7 +277,11 @@ spec:
 
 /// A Service, and a slice for each family and port of its endpoints.
 fn service(text: &mut String, name: &str, security: &Security, upstreams: &[&Upstream]) {
-    let protocol = if *security == Security::Plain { "" } else { ", appProtocol: https" };
+    let protocol = match security {
+        Security::Plain => "",
+        Security::H2c => ", appProtocol: kubernetes.io/h2c",
+        Security::Address | Security::Name(_) => ", appProtocol: https",
+    };
     let _ = write!(
         text,
         "---
@@ -391,13 +398,13 @@ mod tests {
         check("http://[::1]", Ok(("", "/", "[::1]:80")));
         check("example.com=http://10.0.0.1", Ok(("example.com", "/", "10.0.0.1:80")));
         check("/api=http://[fd00::1]:81", Ok(("", "/api", "[fd00::1]:81")));
-        check("*.a.com/b=c=http://1.2.3.4", Err("https:// or tcp://, not c=http://"));
+        check("*.a.com/b=c=http://1.2.3.4", Err("https://, h2c:// or tcp://, not c=http://"));
         check("*.example.com/api=http://1.2.3.4", Ok(("*.example.com", "/api", "1.2.3.4:80")));
         check("http://127.0.0.1/x", Err("a path in the URL"));
         check("http://127.0.0.1/?a=b", Err("a path in the URL"));
         check("https://127.0.0.1", Ok(("", "/", "127.0.0.1:443")));
         check("a.com=https://localhost:8443", Ok(("a.com", "/", "localhost:8443")));
-        check("ftp://127.0.0.1", Err("https:// or tcp://, not ftp://"));
+        check("ftp://127.0.0.1", Err("https://, h2c:// or tcp://, not ftp://"));
         check("http://Backend:9000", Ok(("", "/", "backend:9000")));
         check("https://shop.internal", Ok(("", "/", "shop.internal:443")));
         check("http://_http._tcp.shop.internal", Ok(("", "/", "_http._tcp.shop.internal")));

@@ -105,7 +105,7 @@ impl Tickets {
 /// What is spoken within TLS, and so what a client is told that names protocols (ALPN, RFC 7301).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InnerProtocol {
-    /// HTTP/1.1; clients that know other protocols alone are refused.
+    /// HTTP/2 or HTTP/1; clients that know other protocols alone are refused.
     Http,
     /// That of Redis, which has no name: clients may name any, and hear of none.
     Redis,
@@ -159,7 +159,8 @@ pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, Strin
         };
         let mut config = builder.with_cert_resolver(certificates.clone());
         if within == InnerProtocol::Http {
-            config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+            config.alpn_protocols =
+                vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         }
         // Sessions are with the clients, so that all shards know them.
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -194,6 +195,7 @@ struct UpstreamSettings {
     identity: ServerIdentity,
     name: Option<ServerName<'static>>,
     http: Arc<ClientConfig>,
+    http2: Arc<ClientConfig>,
     /// Names no protocol, since nobody here knows it.
     tcp: Arc<ClientConfig>,
 }
@@ -224,10 +226,13 @@ impl UpstreamTls {
             None => builder.with_no_client_auth(),
         };
         tcp.resumption = Resumption::store(sessions);
-        let mut http = tcp.clone();
-        http.alpn_protocols = vec![b"http/1.1".to_vec()];
-        let (http, tcp) = (Arc::new(http), Arc::new(tcp));
-        Ok(Self(Arc::new(UpstreamSettings { identity, name, http, tcp })))
+        let offering = |protocol: &[u8]| {
+            let mut config = tcp.clone();
+            config.alpn_protocols = vec![protocol.to_vec()];
+            Arc::new(config)
+        };
+        let (http, http2, tcp) = (offering(b"http/1.1"), offering(b"h2"), Arc::new(tcp));
+        Ok(Self(Arc::new(UpstreamSettings { identity, name, http, http2, tcp })))
     }
 
     pub(crate) fn identity(&self) -> &ServerIdentity {
@@ -235,8 +240,8 @@ impl UpstreamTls {
     }
 
     /// For HTTP with that address.
-    pub(crate) fn for_http(&self, peer: SocketAddr, preface: Vec<u8>) -> Security {
-        self.security(&self.0.http, peer, preface)
+    pub(crate) fn for_http(&self, peer: SocketAddr, is_http2: bool, preface: Vec<u8>) -> Security {
+        self.security(if is_http2 { &self.0.http2 } else { &self.0.http }, peer, preface)
     }
 
     /// Whether TLS is also added to connections of TCP clients. Only a policy asks for that, which

@@ -336,7 +336,7 @@ pub(crate) struct ServeOptions {
     #[arg(long, help_heading = PROXY, value_name = "FILE_OR_DIR")]
     pub(crate) config: Vec<PathBuf>,
     /// Forward requests to a backend: http://127.0.0.1:9000 gets all of them, and
-    /// example.com/api=http://127.0.0.1:9000 those for a host and path.
+    /// example.com/api=http://127.0.0.1:9000 those for a host and path. h2c:// is for HTTP/2 and gRPC backends.
     /// :5432=tcp://127.0.0.1:5433 forwards the TCP connections of port 5432. Can be repeated; flags for
     /// the same place share the load.
     #[arg(long, help_heading = PROXY, value_name = "[HOST/PATH=]URL")]

@@ -197,6 +197,10 @@ impl NodeView {
                 page.sample("", &labels, count);
             }
         }
+        family(page, "grpc_requests", true, "Finished gRPC calls, by their grpc-status.");
+        for (shard, control) in self.shards() {
+            show_grpc_calls(page, ("shard", &shard), control.protocols.http_errors.grpc_calls());
+        }
         let calls: fn(&ShardHandle) -> &CommandCounts = |control| &control.shard_stats.calls;
         let failed: fn(&ShardHandle) -> &CommandCounts =
             |control| &control.shard_stats.failed_calls;
@@ -278,6 +282,11 @@ fn show_requests<'n>(
             page.sample("", &[(label, name), ("class", class)], count);
         }
     }
+    let help = format!("Finished gRPC calls of each {label}, by their grpc-status.");
+    family(page, &format!("{label}_grpc_requests"), true, &help);
+    for (name, figures) in &all {
+        show_grpc_calls(page, (label, name), figures.grpc_calls);
+    }
     let help = format!("Duration of the requests of each {label} that had a backend.");
     page.family(&format!("corelane_{label}_request_seconds"), "histogram", &help);
     for (name, figures) in &all {
@@ -328,4 +337,14 @@ fn show_summary(page: &mut Page, labels: &[(&str, &str)], histogram: &Histogram<
     let sum = histogram.mean() * histogram.len() as f64 / 1e9;
     page.sample("_sum", &label(None), sum);
     page.sample("_count", &label(None), histogram.len());
+}
+
+fn show_grpc_calls(
+    page: &mut Page,
+    label: (&str, &str),
+    calls: [u64; dataplane::proxy::GRPC_CODES],
+) {
+    for (code, count) in calls.into_iter().enumerate().filter(|(_, count)| *count > 0) {
+        page.sample("", &[label, ("grpc_status", &code.to_string())], count);
+    }
 }

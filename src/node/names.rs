@@ -38,7 +38,7 @@ pub(crate) fn resolved(
     let mut resolved = HashMap::new();
     for (name, port) in all(config) {
         let Some(answer) = answers.get(name) else { continue };
-        let addresses = |list: &[NamedAddress]| -> Vec<SocketAddr> {
+        let addresses = |list: &[NamedAddress]| -> Vec<(SocketAddr, u32)> {
             let address = |one: &NamedAddress| SocketAddr::new(one.ip, one.port.unwrap_or(port));
             let is_foreign = |at: &SocketAddr| {
                 let own = listeners.reached_by(*at);
@@ -50,9 +50,11 @@ pub(crate) fn resolved(
                 }
                 own.is_none()
             };
-            list.iter().map(address).filter(is_foreign).collect()
+            let weighted = list.iter().map(|one| (address(one), one.weight));
+            weighted.filter(|(at, _)| is_foreign(at)).collect()
         };
-        let (first, reserve) = (addresses(&answer.first), addresses(&answer.reserve));
+        let first = addresses(&answer.first);
+        let reserve = addresses(&answer.reserve).into_iter().map(|(at, _)| at).collect();
         resolved.insert((name.to_owned(), port), ResolvedName { first, reserve });
     }
     resolved

@@ -5,14 +5,14 @@ use std::collections::HashMap;
 use routing::config::access::Access;
 
 use super::limits::{resolve, routes_by_id};
-use crate::resources::model::{Id, Model, RouteRule};
+use crate::resources::model::{HttpRoute, Id, Model, RouteKind, RouteRule};
 use crate::resources::{Diagnostic, Known};
 
 /// What policies say of routes.
 #[derive(Default)]
 pub(super) struct AccessRules<'m> {
     /// Of each route: the rule or all, and what holds there.
-    targets: HashMap<Id, Vec<(Option<String>, &'m Access)>>,
+    targets: HashMap<Id, Vec<(RouteKind, Option<String>, &'m Access)>>,
     /// Of all routes of a namespace.
     namespaces: Vec<(&'m str, &'m Access)>,
 }
@@ -35,7 +35,7 @@ impl<'m> AccessRules<'m> {
             for target in targets {
                 if let Some(id) = resolve(&policy.id, target, &routes, known, faults) {
                     let section = target.section.as_ref().map(|section| section.value.clone());
-                    all.targets.entry(id).or_default().push((section, &policy.access));
+                    all.targets.entry(id).or_default().push((target.kind, section, &policy.access));
                 }
             }
         }
@@ -48,12 +48,15 @@ impl<'m> AccessRules<'m> {
     }
 
     /// What holds for a rule.
-    pub(super) fn of_rule(&self, route: &Id, rule: &RouteRule) -> Vec<Access> {
-        let own = self.targets.get(route).into_iter().flatten();
-        let own = own.filter(|(section, _)| section.is_none() || *section == rule.name);
-        let of_all = self.namespaces.iter().filter(|(namespace, _)| *namespace == route.namespace);
+    pub(super) fn of_rule(&self, route: &HttpRoute, rule: &RouteRule) -> Vec<Access> {
+        let own = self.targets.get(&route.id).into_iter().flatten();
+        let own = own.filter(|(kind, section, _)| {
+            *kind == route.kind && (section.is_none() || *section == rule.name)
+        });
+        let of_all =
+            self.namespaces.iter().filter(|(namespace, _)| *namespace == route.id.namespace);
         let mut list: Vec<&Access> = of_all.map(|(_, it)| *it).collect();
-        list.extend(own.map(|(_, it)| *it));
+        list.extend(own.map(|(.., it)| *it));
         list.dedup_by(|one, other| std::ptr::eq(*one, *other));
         list.into_iter().cloned().collect()
     }

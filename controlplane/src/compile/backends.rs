@@ -64,6 +64,7 @@ impl<'m> Backends<'m> {
             let policy = policies.get(&service.id);
             all.inputs.extend(service.ports.iter().map(|port| Backend {
                 name: format!("{}:{}", service.id, port.port),
+                is_http2: port.is_http2,
                 balance: service.balance,
                 endpoints: Vec::new(),
                 names: Vec::new(),

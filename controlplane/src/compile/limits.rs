@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use routing::config::input::Limit;
 
-use crate::resources::model::{HttpRoute, Id, Model, RateLimitPolicy, TargetRef};
+use crate::resources::model::{HttpRoute, Id, Model, RateLimitPolicy, RouteKind, TargetRef};
 use crate::resources::{Diagnostic, Known, SourceLocation};
 use crate::suggest::hint;
 
@@ -12,7 +12,7 @@ use crate::suggest::hint;
 pub(super) struct Limits {
     pub(super) inputs: Vec<Limit>,
     /// Of each route: the rule or all, and a limit.
-    targets: HashMap<Id, Vec<(Option<String>, usize)>>,
+    targets: HashMap<RouteKind, HashMap<Id, Vec<(Option<String>, usize)>>>,
 }
 
 impl Limits {
@@ -35,7 +35,12 @@ impl Limits {
                     let section = target.section.as_ref().map(|section| section.value.clone());
                     let limits = first..all.inputs.len();
                     let taken = limits.map(|limit| (section.clone(), limit));
-                    all.targets.entry(id).or_default().extend(taken);
+                    all.targets
+                        .entry(target.kind)
+                        .or_default()
+                        .entry(id)
+                        .or_default()
+                        .extend(taken);
                 }
             }
         }
@@ -48,8 +53,11 @@ impl Limits {
     }
 
     /// The limits of a route, and of which of its rules; `None` is all of them.
-    pub(super) fn of_route(&self, id: &Id) -> &[(Option<String>, usize)] {
-        self.targets.get(id).map_or(&[], Vec::as_slice)
+    pub(super) fn of_route(&self, route: &HttpRoute) -> &[(Option<String>, usize)] {
+        self.targets
+            .get(&route.kind)
+            .and_then(|routes| routes.get(&route.id))
+            .map_or(&[], Vec::as_slice)
     }
 }
 
@@ -84,28 +92,29 @@ pub(super) fn routes_by_id<'m>(
     model: &'m Model,
     partial: &'m Model,
     are_wanted: bool,
-) -> HashMap<&'m Id, &'m HttpRoute> {
+) -> HashMap<(RouteKind, &'m Id), &'m HttpRoute> {
     if !are_wanted {
         return HashMap::new();
     }
     let routes = model.routes.iter().chain(&partial.routes).filter(|route| route.is_target);
-    routes.map(|route| (&route.id, &**route)).collect()
+    routes.map(|route| ((route.kind, &route.id), &**route)).collect()
 }
 
 /// The route that a target of a policy means; nothing when that is wrong.
 pub(super) fn resolve(
     policy: &Id,
     target: &TargetRef,
-    routes: &HashMap<&Id, &HttpRoute>,
+    routes: &HashMap<(RouteKind, &Id), &HttpRoute>,
     known: &Known,
     faults: &mut Vec<Diagnostic>,
 ) -> Option<Id> {
     let path = &target.path;
     let id = Id { namespace: policy.namespace.clone(), name: target.name.value.clone() };
-    let Some(route) = routes.get(&id) else {
-        if !known.has("HTTPRoute", &id) {
-            let hint = known.hint("HTTPRoute", &id);
-            let text = format!("{path}.name: there is no HTTPRoute {id}{hint}");
+    let kind = target.kind.name();
+    let Some(route) = routes.get(&(target.kind, &id)) else {
+        if !known.has(kind, &id) {
+            let hint = known.hint(kind, &id);
+            let text = format!("{path}.name: there is no {kind} {id}{hint}");
             faults.push(Diagnostic::new(&target.name.location, text));
         }
         return None;
@@ -114,8 +123,7 @@ pub(super) fn resolve(
         && !route.rules.iter().any(|rule| rule.name.as_ref() == Some(&section.value))
     {
         let hint = hint(&section.value, route.rules.iter().filter_map(|rule| rule.name.as_deref()));
-        let text =
-            format!("{path}.sectionName: HTTPRoute {id} has no rule {}{hint}", section.value);
+        let text = format!("{path}.sectionName: {kind} {id} has no rule {}{hint}", section.value);
         faults.push(Diagnostic::new(&section.location, text));
         return None;
     }

@@ -57,7 +57,7 @@ pub(crate) fn compile(
     let mut own = ResolvedRoutes::default();
     let resolved = resolved.unwrap_or(&mut own);
     let all = resolved.follow(model, listeners.implicit, |route| {
-        routes::resolve(route, &context, limits.of_route(&route.id), &mut faults)
+        routes::resolve(route, &context, limits.of_route(route), &mut faults)
     });
     let mut routes: Vec<&Route> = all.iter().map(|it| &*it.route).collect();
     for route in &partial.routes {

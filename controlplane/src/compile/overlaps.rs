@@ -7,8 +7,6 @@ use routing::config::{CompiledConfig, RouteRow, RuleView};
 use crate::resources::model::Id;
 use crate::resources::{Diagnostic, Known, PROXY_FLAG, SourceLocation};
 
-const KIND: &str = "HTTPRoute";
-
 /// Requests that a rule does not get, since another one asks for the same and comes first.
 #[derive(Clone, Debug)]
 pub(crate) struct Overlap {
@@ -16,6 +14,8 @@ pub(crate) struct Overlap {
     route: Id,
     /// The route that gets them.
     first: Id,
+    /// The kinds of `route` and `first`.
+    kinds: [&'static str; 2],
     /// The rules, where it is one route.
     rules: Option<[String; 2]>,
     /// As in `example.com/api`.
@@ -37,8 +37,11 @@ fn id(rule: RuleView<'_>) -> Id {
 impl Overlap {
     fn of(row: &RouteRow<'_>, rule: RuleView<'_>, first: RuleView<'_>) -> Self {
         let host = if row.host == "*" { "" } else { &row.host };
-        let is_one = rule.route() == first.route();
+        let kinds =
+            [rule, first].map(|rule| if rule.is_grpc() { "GRPCRoute" } else { "HTTPRoute" });
+        let is_one = rule.route() == first.route() && kinds[0] == kinds[1];
         Self {
+            kinds,
             route: id(rule),
             first: id(first),
             rules: is_one.then(|| [rule, first].map(|rule| rule.name().to_owned())),
@@ -48,17 +51,18 @@ impl Overlap {
 
     /// The warning for whoever has written one of both routes.
     pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
-        let [own, first] = [&self.route, &self.first].map(|route| known.place(KIND, route));
+        let [kind, first_kind] = self.kinds;
+        let (own, first) = (known.place(kind, &self.route), known.place(first_kind, &self.first));
         let location = match own.or(first)? {
             place if *place.file == *PROXY_FLAG => SourceLocation::file(PROXY_FLAG),
             place => place.clone(),
         };
-        let Self { route, first, rules, requests } = self;
+        let Self { route, first, rules, requests, .. } = self;
         let (who, other) = match rules {
             Some([rule, first]) => {
-                (format!("rule {rule} of {KIND} {route}"), format!("rule {first}"))
+                (format!("rule {rule} of {kind} {route}"), format!("rule {first}"))
             }
-            None => (format!("{KIND} {route}"), format!("{KIND} {first}")),
+            None => (format!("{kind} {route}"), format!("{first_kind} {first}")),
         };
         let text = format!(
             "{who} gets no requests for {requests}, since {other} has the same match and comes first"

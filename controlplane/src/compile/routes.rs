@@ -7,7 +7,7 @@ use routing::config::input::{Route, Rule};
 use super::access::AccessRules;
 use super::backends::Backends;
 use super::listeners::Listeners;
-use crate::resources::model::{BackendRef, HttpRoute, RouteRule, TcpRoute};
+use crate::resources::model::{BackendRef, HttpRoute, RouteKind, RouteRule, TcpRoute};
 use crate::resources::{Diagnostic, Known};
 
 /// What routes refer to.
@@ -42,7 +42,7 @@ fn resolve_rule(
     faults: &mut Vec<Diagnostic>,
 ) -> Rule {
     let backends =
-        resolve_backends(("HTTPRoute", &route.id.namespace), &rule.backends, context, faults);
+        resolve_backends((route.kind.name(), &route.id.namespace), &rule.backends, context, faults);
     let mut taken: Vec<usize> = limits
         .iter()
         .filter(|(section, _)| section.is_none() || *section == rule.name)
@@ -51,7 +51,7 @@ fn resolve_rule(
     taken.sort_unstable();
     taken.dedup();
     let mut filters = rule.filters.clone();
-    let access = context.access.of_rule(&route.id, rule);
+    let access = context.access.of_rule(route, rule);
     if !access.is_empty() {
         filters.get_or_insert_default().access = access;
     }
@@ -62,6 +62,7 @@ fn resolve_rule(
         request_timeout: rule.request_timeout,
         backend_timeout: rule.backend_timeout,
         limits: taken,
+        is_grpc: route.kind == RouteKind::Grpc,
         filters,
     }
 }

@@ -37,7 +37,7 @@ impl Conflict {
                 let location =
                     known.place("AccessPolicy", policy).or(known.place("TCPRoute", route))?;
                 let text = format!(
-                    "AccessPolicy {policy} applies to HTTPRoutes only; TCPRoute {route} accepts all clients"
+                    "AccessPolicy {policy} applies to HTTP and gRPC only; TCPRoute {route} accepts all clients"
                 );
                 Some(Diagnostic::new(location, text))
             }

@@ -228,6 +228,12 @@ pub(crate) static CERTIFICATE_URI: Format = Format {
     },
 };
 
+/// The service that a gRPC health check asks about.
+pub(crate) static GRPC_SERVICE: Format = Format {
+    expect: "the name of a gRPC service, as in shop.v1.Cart",
+    accepts: |text| text.len() <= 1024,
+};
+
 /// The Host of a health check.
 pub(crate) static CHECKED_HOST: Format = Format {
     expect: "a DNS name or an address, with a port or without, as in example.com:8080",

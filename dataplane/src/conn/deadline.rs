@@ -8,8 +8,6 @@
 use shards::time::Nanos;
 use shards::timer_wheel::{TimerId, TimerWheel};
 
-use crate::driver::ConnKey;
-
 /// When a connection is to be looked at, and the timer that does so no later.
 #[derive(Debug, Default)]
 pub(crate) struct Deadline {
@@ -25,7 +23,7 @@ impl Deadline {
 
     /// Moves it, and sets a timer when the one there is would be too late.
     #[inline]
-    pub(crate) fn set(&mut self, wheel: &mut TimerWheel<ConnKey>, key: ConnKey, at: Nanos) {
+    pub(crate) fn set<K: Copy>(&mut self, wheel: &mut TimerWheel<K>, key: K, at: Nanos) {
         self.at = at;
         if self.armed.is_none_or(|(_, armed)| armed > at) {
             self.arm(wheel, key, at);
@@ -33,16 +31,16 @@ impl Deadline {
     }
 
     #[cold]
-    fn arm(&mut self, wheel: &mut TimerWheel<ConnKey>, key: ConnKey, at: Nanos) {
+    fn arm<K: Copy>(&mut self, wheel: &mut TimerWheel<K>, key: K, at: Nanos) {
         self.disarm(wheel);
         self.armed = Some((wheel.insert(at.0, key), at));
     }
 
     /// Its timer has fired: whether it has come. If not, the timer is set anew.
-    pub(crate) fn has_come(
+    pub(crate) fn has_come<K: Copy>(
         &mut self,
-        wheel: &mut TimerWheel<ConnKey>,
-        key: ConnKey,
+        wheel: &mut TimerWheel<K>,
+        key: K,
         now: Nanos,
     ) -> bool {
         self.armed = None;
@@ -53,7 +51,7 @@ impl Deadline {
     }
 
     /// No timer names the connection any more.
-    pub(crate) fn disarm(&mut self, wheel: &mut TimerWheel<ConnKey>) {
+    pub(crate) fn disarm<K: Copy>(&mut self, wheel: &mut TimerWheel<K>) {
         if let Some((timer, _)) = self.armed.take() {
             wheel.cancel(timer);
         }

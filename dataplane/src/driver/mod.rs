@@ -213,6 +213,11 @@ pub trait Driver {
         None
     }
 
+    /// The protocol that the TLS handshake has selected (ALPN), if any.
+    fn alpn_protocol(&self, _conn: ConnKey) -> Option<&[u8]> {
+        None
+    }
+
     /// Begins to connect to a server. `Connected` follows and receiving starts, or `Reset`;
     /// nothing can be sent before. It may take as long as the kernel tries: who does not
     /// want to wait for that closes.

@@ -9,6 +9,8 @@
 //!       -> Body::next() -> Data, Data, ..., End           -> write::chunk, write::last_chunk
 //! ```
 //!
+//! [`h2`] translates HTTP/2 to and from the same text.
+//!
 //! Offsets are into the slice given to the call that returned them, and so are good until the
 //! caller drops bytes before them.
 
@@ -20,8 +22,10 @@ mod bytes;
 mod error;
 mod fields;
 mod h1;
+pub mod h2;
 mod names;
 pub mod path;
+mod status;
 mod target;
 
 pub use body::{Body, BodyEvent};
@@ -33,6 +37,7 @@ pub use h1::response::{RequestInfo, ResponseHead, response};
 pub use h1::scan::Scan;
 pub use h1::write;
 pub use names::KnownHeader;
+pub use status::reason_phrase;
 pub use target::{Form, Target};
 
 /// How much of a peer's head is looked at.
@@ -76,12 +81,15 @@ pub enum Sender {
 }
 
 /// The versions spoken here, oldest first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
     /// HTTP/1.0: no chunks, and connections end unless both sides say otherwise.
     Http10,
     /// HTTP/1.1.
+    #[default]
     Http11,
+    /// HTTP/2. Its heads are parsed as HTTP/1.1 text, and the caller then sets this version.
+    Http2,
 }
 
 /// Where a message's body ends (RFC 9112 section 6.3).

@@ -23,7 +23,7 @@ use shards::limit::{Policies, Rate};
 use super::backend::endpoint_failure::{Failure, LastFailure};
 use super::backend::members::Members;
 use super::backend::share::IdleCount;
-use super::h1::conns::{AddressText, Target};
+use super::backend::target::{AddressText, Target};
 use super::observe::request_counts::RequestCounts;
 use super::policy::rule_plan::RulePlan;
 use crate::driver::clock;
@@ -268,6 +268,8 @@ impl ActiveConfig {
         Target {
             address: endpoint.address,
             secured: endpoint.tls.is_some(),
+            is_http2: self.config.backend(backend).is_http2()
+                || rule.0 < self.config.rules() && self.config.rule(rule).is_grpc(),
             slot: endpoint.slot,
             index: place,
             list: self.list,

@@ -8,6 +8,7 @@
 
 use shards::stats::Counter;
 
+use super::grpc::{GRPC_CODES, GrpcStatus};
 use crate::http::ParseError;
 
 macro_rules! causes {
@@ -89,30 +90,46 @@ causes! {
     Draining 503 "draining": "The node is shutting down.";
     Truncated 0 "truncated": "The backend ended its response too early.";
     Stalled 0 "stalled": "The backend stopped sending in the middle of its response.";
+    StreamError 0 "stream_error": "The client broke a rule of HTTP/2 on this stream.";
     ClientGone 0 "client_gone": "The client disconnected before the response.";
     SlowReader 0 "slow_reader": "The client read the response too slowly.";
 }
 
-/// How often each cause came up.
+/// How often each error, and each status of a gRPC call, has occurred on a shard.
 #[derive(Debug)]
-pub struct ErrorCounts(Box<[Counter]>);
+pub struct ErrorCounts {
+    errors: Box<[Counter]>,
+    grpc: [Counter; GRPC_CODES],
+}
 
 impl Default for ErrorCounts {
     fn default() -> Self {
-        Self((0..ERRORS.len() + ParseError::ALL.len()).map(|_| Counter::default()).collect())
+        Self {
+            errors: ProxyError::all().map(|_| Counter::default()).collect(),
+            grpc: Default::default(),
+        }
     }
 }
 
 impl ErrorCounts {
     /// One more. Only the shard may call this.
     pub(super) fn add(&self, error: ProxyError) {
-        self.0[error.index()].add(1);
+        self.errors[error.index()].add(1);
+    }
+
+    pub(super) fn add_grpc(&self, status: GrpcStatus) {
+        self.grpc[usize::from(status.code())].add(1);
+    }
+
+    /// Finished gRPC calls, by their status.
+    pub fn grpc_calls(&self) -> [u64; GRPC_CODES] {
+        self.grpc.each_ref().map(Counter::get)
     }
 
     /// All causes by name, with their status and how often they came up.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, u16, u64)> + '_ {
         ProxyError::all()
-            .zip(&self.0)
+            .zip(&self.errors)
             .map(|(error, count)| (error.label(), error.status(), count.get()))
     }
 }
@@ -121,6 +138,21 @@ impl ProxyError {
     /// All of them, in the order of [`ProxyError::index`].
     pub fn all() -> impl Iterator<Item = Self> {
         ERRORS.iter().copied().chain(ParseError::ALL.iter().copied().map(Self::Malformed))
+    }
+
+    /// The error for a connection that could not be opened.
+    pub(super) fn of_connect(error: &std::io::Error) -> Self {
+        if error.kind() == std::io::ErrorKind::InvalidData {
+            Self::UpstreamTls
+        } else {
+            Self::ConnectFailed
+        }
+    }
+
+    /// Whether the start of an HTTP/1 client's next request is unknown after this error. The body
+    /// was cut short, or the client believes that it has a tunnel (RFC 9931).
+    pub(super) fn loses_framing(self) -> bool {
+        matches!(self, Self::Malformed(_) | Self::SlowBody | Self::BodyTooLarge | Self::NoConnect)
     }
 
     /// Position in a table of counters: first [`ERRORS`], then the malformed ones.

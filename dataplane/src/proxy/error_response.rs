@@ -13,10 +13,11 @@
 use std::sync::LazyLock;
 
 use super::error::ProxyError;
+use super::grpc::GrpcStatus;
 use super::observe::access_log::text;
 use super::policy::filters::HeadChanges;
-use crate::http::ParseError;
 use crate::http::write::decimal;
+use crate::http::{ParseError, reason_phrase};
 
 /// For clients that speak HTTP on a port for HTTPS.
 pub(crate) const PLAIN_REFUSAL: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n\
@@ -24,6 +25,7 @@ pub(crate) const PLAIN_REFUSAL: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Ty
     This port speaks HTTPS. Use an https:// URL.\r\n";
 
 /// What a client needs to know of its connection and request.
+#[derive(Default)]
 pub(super) struct ResponseContext<'a> {
     pub(super) id: &'a [u8],
     /// Whether the answer has a head only.
@@ -70,12 +72,25 @@ pub(super) fn write_empty(out: &mut Vec<u8>, status: u16, asked: &ResponseContex
     0
 }
 
+/// Writes an error as gRPC's "Trailers-Only" response. Returns the length of its body, which is 0.
+pub(super) fn write_grpc(
+    out: &mut Vec<u8>,
+    status: GrpcStatus,
+    error: ProxyError,
+    context: &ResponseContext<'_>,
+) -> u64 {
+    start(out, 200, b"Content-Type: application/grpc\r\n", context);
+    status.write_lines(out, error);
+    put(out, b"\r\n");
+    0
+}
+
 /// What all answers have.
 fn start(out: &mut Vec<u8>, status: u16, kind: &[u8], asked: &ResponseContext<'_>) {
     put(out, b"HTTP/1.1 ");
     decimal(out, status.into());
     out.push(b' ');
-    put(out, reason(status));
+    put(out, reason_phrase(status));
     put(out, b"\r\nDate: ");
     put(out, asked.date);
     put(out, b"\r\n");
@@ -107,7 +122,7 @@ fn content(
     put(out, b"{\"type\":\"urn:corelane:");
     put(out, cause.label().as_bytes());
     put(out, b"\",\"title\":\"");
-    put(out, reason(status));
+    put(out, reason_phrase(status));
     put(out, b"\",\"status\":");
     decimal(out, status.into());
     put(out, b",\"detail\":\"");
@@ -136,7 +151,7 @@ fn rejection(cause: ProxyError) -> Vec<u8> {
     let (mut content, status) = (Vec::new(), cause.status());
     self::content(&mut content, cause, None, b"-", TRY_AGAIN);
     let mut out = format!("HTTP/1.1 {status} ").into_bytes();
-    put(&mut out, reason(status));
+    put(&mut out, reason_phrase(status));
     let rest = "Content-Type: application/problem+json\r\nCache-Control: no-store\r\n\
         Retry-After: 1\r\nConnection: close\r\nContent-Length: ";
     put(&mut out, format!("\r\n{rest}{}\r\n\r\n", content.len()).as_bytes());
@@ -151,34 +166,4 @@ const TRY_AGAIN: &[u8] = b"Try again in a few seconds.";
 
 fn put(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
-}
-
-/// The usual reason of a status (RFC 9110 section 15, RFC 5842, RFC 6585).
-pub(super) fn reason(status: u16) -> &'static [u8] {
-    match status {
-        200 => b"OK",
-        301 => b"Moved Permanently",
-        302 => b"Found",
-        303 => b"See Other",
-        307 => b"Temporary Redirect",
-        308 => b"Permanent Redirect",
-        400 => b"Bad Request",
-        403 => b"Forbidden",
-        404 => b"Not Found",
-        408 => b"Request Timeout",
-        413 => b"Content Too Large",
-        414 => b"URI Too Long",
-        417 => b"Expectation Failed",
-        421 => b"Misdirected Request",
-        429 => b"Too Many Requests",
-        431 => b"Request Header Fields Too Large",
-        500 => b"Internal Server Error",
-        501 => b"Not Implemented",
-        502 => b"Bad Gateway",
-        503 => b"Service Unavailable",
-        504 => b"Gateway Timeout",
-        505 => b"HTTP Version Not Supported",
-        508 => b"Loop Detected",
-        _ => b"Error",
-    }
 }

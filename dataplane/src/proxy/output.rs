@@ -6,8 +6,15 @@
 
 use shards::time::Nanos;
 
+use super::buffers::{Buffers, LARGE_BUFFER_BYTES};
+use super::input::{BodyData, SPLICE_FROM_BYTES};
+use super::state::Io;
 use crate::conn::{SendList, SendState};
 use crate::driver::{ConnKey, Driver, Payload, RetainedBuffer};
+use crate::http;
+
+/// An upper bound of the bytes around a chunk.
+const CHUNK_FRAMING_BYTES: usize = 24;
 
 /// Output of one connection: what is encoded and not yet handed over, and what is on its way.
 #[derive(Debug, Default)]
@@ -28,6 +35,46 @@ impl Output {
     /// Bytes that wait for the next send.
     pub(crate) fn encoded(&self) -> usize {
         self.bytes.len() + self.kept_bytes
+    }
+
+    /// The buffer to append to. It is sent at the end of the turn.
+    #[inline]
+    pub(super) fn prepare(&mut self, key: ConnKey, io: &mut Io) -> &mut Vec<u8> {
+        io.buffers.fill(&mut self.bytes);
+        self.send.enlist(key, &mut io.dirty);
+        &mut self.bytes
+    }
+
+    /// Appends a piece of an HTTP/1 body: in place if it is long, otherwise as a copy.
+    #[inline]
+    pub(super) fn push_body(
+        &mut self,
+        buffers: &mut Buffers,
+        data: BodyData<'_>,
+        is_chunked: bool,
+    ) {
+        let len = data.bytes.len();
+        let Some((buffer, start)) = data.retained.filter(|_| len >= SPLICE_FROM_BYTES) else {
+            buffers.make_room(&mut self.bytes, len + CHUNK_FRAMING_BYTES, LARGE_BUFFER_BYTES);
+            return match is_chunked {
+                true => http::write::chunk(&mut self.bytes, data.bytes),
+                false => self.bytes.extend_from_slice(data.bytes),
+            };
+        };
+        if is_chunked {
+            http::write::chunk_size(&mut self.bytes, len as u64);
+        }
+        buffers.fill_list(&mut self.kept);
+        self.splice(buffer.slice(start..start + len));
+        if is_chunked {
+            self.bytes.extend_from_slice(b"\r\n");
+        }
+    }
+
+    /// Drops the unsent bytes, and takes the connection out of the sum of pending bytes.
+    pub(super) fn release(&mut self, io: &mut Io) {
+        io.buffers.put(&mut self.take().0);
+        self.send.account(0, &mut io.pending);
     }
 
     /// Where it ends now; [`Output::each_since`] reads what is added behind.

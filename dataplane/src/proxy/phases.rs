@@ -1,83 +1,86 @@
-//! From a request's head to its endpoint, in phases.
-//!
-//! Owns the order of the phases, which is the same for all requests. What a filter of a route
-//! does has its place between two of them: what changes the request comes before `balance`.
+//! The phases between a request's head and its endpoint, in the order that all requests take.
 //!
 //! ```text
 //! admit --> match --> access --> limits --> filters --> balance --> endpoint
-//!             ^                    |           \--redirect, preflight--> answer
-//!             |                    \--another shard decides--> waits, and begins anew
-//!             \----------------------------------------------------/
+//!   ^                              |           |           \--the Service is full--> waits
+//!   |                              |           \--redirect, preflight--> local response
+//!   \----------- waits <--another shard decides
 //! ```
-
-#![forbid(unsafe_code)]
 
 use routing::config::{BackendId, PortId, RuleId};
 use routing::route::{self, Headers, NoRoute, RouteMatch};
 use shards::command::Shard;
 
 use super::HttpProxy;
+use super::backend::target::Target;
 use super::error::ProxyError;
-use super::h1::conns::{Client, Target};
-use super::observe::access_log;
-use super::observe::traces::Traces;
+use super::exchange::{Downstream, ExchangeId, Wait};
+use super::peer::Peer;
 use super::policy::filters::Asked;
 use super::policy::gate::Refusal;
 use super::policy::limit_headers::ThrottleReply;
-use super::policy::limits::{self, Buckets, KeySource, LimitProgress};
+use super::policy::limits::{self, Buckets, KeySource};
 use super::policy::rule_plan::Shortcut;
 use crate::http::write::Scheme;
 use crate::http::{self, Fields, Framing, KnownHeader, Method, RequestHead};
 
-/// So often a request may have passed proxies of our kind (RFC 9110 section 7.6: a message is
-/// not forwarded in circles for ever).
+/// How often a request may have passed a Corelane proxy (RFC 9110 section 7.6).
 const MAX_HOPS: usize = 10;
 
-/// Where a request goes.
+/// A request whose head is at hand. `scratch.fields` points into `bytes`.
+#[derive(Clone, Copy)]
+pub(super) struct Incoming<'a> {
+    pub(super) id: ExchangeId,
+    pub(super) peer: &'a Peer,
+    pub(super) bytes: &'a [u8],
+    pub(super) head: &'a RequestHead,
+}
+
+/// A request with the rule that handles it.
+pub(super) struct Routed<'a> {
+    pub(super) incoming: Incoming<'a>,
+    pub(super) port: PortId,
+    /// What the rule was found by.
+    pub(super) query: route::Request<'a>,
+    /// The normalized path. Unlike the one in `query`, it can be `*`.
+    pub(super) path: &'a [u8],
+    pub(super) rule: RuleId,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Destination {
     pub(super) target: Target,
-    /// Whether the path to forward is the one in `HttpProxy::path`.
-    pub(super) rewritten: bool,
+    /// Whether the path to forward is the one in `scratch.path`.
+    pub(super) is_path_normalized: bool,
 }
 
-/// What becomes of a request.
+/// The result of the phases.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Next {
-    Server(Destination),
-    /// It is answered here, with this status and what its filters have added.
-    Answer(u16),
-    /// Another shard decides on a limit, or its service has as many as it may.
-    Wait,
+    Forward(Destination),
+    /// A filter responds with this status.
+    Respond(u16),
+    Wait(Wait),
 }
 
-/// What other shards have said of a request before it goes on from its head.
+/// What a request has learned while it waited.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Resume {
-    Nothing,
-    /// The reply to the latest limit check; `None` if that shard has no free bucket.
-    LimitChecked(Option<ThrottleReply>),
-    /// Where it goes, its limits having been asked.
+    Start,
+    /// The reply to the latest limit check, or the error in its place.
+    LimitChecked(Result<ThrottleReply, ProxyError>),
+    /// All phases are passed, and this endpoint is chosen.
     Target(Target),
 }
 
-/// The input of a route search.
-#[derive(Clone, Copy)]
-pub(super) struct RouteQuery<'a> {
-    pub(super) port: PortId,
-    pub(super) request: route::Request<'a>,
-    /// The request head that `HttpProxy::fields` points into.
-    pub(super) bytes: &'a [u8],
-}
-
-/// The fields of a head, for the matcher.
-struct Received<'a> {
+/// A request's headers as routes see them.
+struct Forwarded<'a> {
     bytes: &'a [u8],
     fields: &'a Fields,
 }
 
-impl Headers for Received<'_> {
-    /// Of several lines nobody can tell which one the server behind takes: they match nothing.
+impl Headers for Forwarded<'_> {
+    /// A repeated header matches nothing, since nobody knows which line the backend takes.
     fn get(&self, name: &[u8]) -> Option<&[u8]> {
         let mut lines = self.fields.forwarded(self.bytes, name);
         let only = lines.next().filter(|_| lines.next().is_none());
@@ -85,338 +88,265 @@ impl Headers for Received<'_> {
     }
 }
 
-/// What the phase `balance` has come to.
-enum Balanced {
-    Chosen(Target),
-    /// The request waits until its service may get it.
-    Pending,
-}
-
-/// What the rule of a request was found by.
-struct Matched<'a> {
-    rule: RuleId,
-    /// The path in the form that routes know.
-    path: &'a [u8],
-    query: RouteQuery<'a>,
-    /// Whether that is another one than the one received.
-    rewritten: bool,
-}
-
 impl HttpProxy {
-    /// Where a request goes.
-    pub(super) fn destination(
+    /// `path` receives the normalized path, if that differs from the received one.
+    #[inline]
+    pub(super) fn run_phases(
         &mut self,
         shard: &mut Shard,
-        client: &mut Client,
-        bytes: &[u8],
-        head: &RequestHead,
-        scratch: &mut Vec<u8>,
-        (heard, server_name): (Resume, Option<&str>),
+        incoming: &Incoming<'_>,
+        path: &mut Vec<u8>,
+        resume: Resume,
     ) -> Result<Next, ProxyError> {
-        self.admit(bytes, head)?;
-        if !client.is_trusted {
-            self.fields.omit_forwarding_headers(bytes);
-        }
-        let matched = self.match_rule(client, bytes, head, scratch, server_name)?;
-        let next = self.apply_rule(shard, client, (bytes, head), &matched, heard);
-        if next.is_err() {
-            self.add_rule_headers(client, &matched, head);
-        }
-        next
+        self.admit(incoming)?;
+        let routed = self.match_rule(incoming, path)?;
+        self.apply_rule(shard, &routed, resume).inspect_err(|_| self.add_rule_headers(&routed))
     }
 
-    /// Gives an error response the CORS headers and header changes of its rule.
-    #[cold]
-    fn add_rule_headers(&mut self, client: &Client, matched: &Matched<'_>, head: &RequestHead) {
-        let (bytes, path) = (matched.query.bytes, matched.path);
-        let (scheme, port) = self.entrance(client, bytes, head);
-        if let Some(plan) = &self.served.get().rule_plans[matched.rule.0 as usize].filters
-            && let Some(exchange) = self.exchanges.get(client.exchange)
-            && exchange.filters.is_none()
-        {
-            let asked = Asked { bytes, head, fields: &self.fields, path, scheme, port };
-            plan.write_cors_headers(&asked, &mut exchange.extra);
-            exchange.filters = Some(plan.clone());
-        }
-    }
-
-    fn apply_rule(
+    /// Rejects the requests that no route can take, and drops headers that the peer may not send.
+    fn admit(
         &mut self,
-        shard: &mut Shard,
-        client: &mut Client,
-        (bytes, head): (&[u8], &RequestHead),
-        matched: &Matched<'_>,
-        heard: Resume,
-    ) -> Result<Next, ProxyError> {
-        let Matched { rule, rewritten, .. } = *matched;
-        if self.served.get().has_access_policies {
-            self.check_access(client, rule, &matched.query)?;
-        }
-        if matches!(head.body, Framing::Length(bytes) if bytes > self.settings.max_body_bytes) {
-            return Err(ProxyError::BodyTooLarge);
-        }
-        let target = match self.served.get().rule_plans[rule.0 as usize].shortcut {
-            Some(Shortcut::Endpoint(target)) => target,
-            Some(Shortcut::Backend(backend)) => match heard {
-                Resume::Target(target) if self.leads_to(rule, &target) => target,
-                _ => self
-                    .balancer()
-                    .choose((rule, backend), 0)
-                    .ok_or_else(|| self.no_endpoint(backend))?,
-            },
-            None => {
-                return self.ask_phases(shard, client, (bytes, head), matched, heard);
-            }
-        };
-        Ok(Next::Server(Destination { target, rewritten }))
-    }
-
-    /// The phases from `access` on, where a rule has more to say than where its requests go.
-    fn ask_phases(
-        &mut self,
-        shard: &mut Shard,
-        client: &mut Client,
-        (bytes, head): (&[u8], &RequestHead),
-        &Matched { rule, path, rewritten, .. }: &Matched<'_>,
-        heard: Resume,
-    ) -> Result<Next, ProxyError> {
-        let target = match heard {
-            Resume::Target(target) if self.leads_to(rule, &target) => target,
-            _ => {
-                let said = if let Resume::LimitChecked(said) = heard { Some(said) } else { None };
-                match self.limit(Buckets::of(shard), client, (rule, path), bytes, said)? {
-                    LimitProgress::Asked => return Ok(Next::Wait),
-                    LimitProgress::Passed => {}
-                }
-                if let Some(status) = self.filter(client, (rule, path), bytes, head) {
-                    return Ok(Next::Answer(status));
-                }
-                match self.balance(client, (rule, path), bytes)? {
-                    Balanced::Chosen(target) => target,
-                    Balanced::Pending => {
-                        self.limit_pending(client, rule);
-                        return Ok(Next::Wait);
-                    }
-                }
-            }
-        };
-        Ok(Next::Server(Destination { target, rewritten }))
-    }
-
-    /// Refuses what goes nowhere, whatever the routes are.
-    fn admit(&self, bytes: &[u8], head: &RequestHead) -> Result<(), ProxyError> {
+        &Incoming { peer, bytes, head, .. }: &Incoming<'_>,
+    ) -> Result<(), ProxyError> {
+        let fields = &mut self.scratch.fields;
         if head.method == Method::Connect {
             return Err(ProxyError::NoConnect);
         }
         if head.max_forwards == Some(0) {
             return Err(ProxyError::MaxForwards);
         }
-        let passed = self.fields.has(KnownHeader::Via);
-        if passed && http::write::own_hops(bytes, &self.fields) >= MAX_HOPS {
+        if fields.has(KnownHeader::Via) && http::write::own_hops(bytes, fields) >= MAX_HOPS {
             return Err(ProxyError::Loop);
+        }
+        if !peer.is_trusted {
+            fields.omit_forwarding_headers(bytes);
         }
         Ok(())
     }
 
-    /// The phase `match`: the rule whose route and match have the request.
+    #[inline]
     fn match_rule<'a>(
         &mut self,
-        client: &Client,
-        bytes: &'a [u8],
-        head: &RequestHead,
+        &incoming: &Incoming<'a>,
         scratch: &'a mut Vec<u8>,
-        server_name: Option<&str>,
-    ) -> Result<Matched<'a>, ProxyError> {
-        let received = head.target.path(bytes);
-        let path = http::path::routable(received, scratch).map_err(ProxyError::Malformed)?;
-        let rewritten = path.as_ptr() != received.as_ptr();
+    ) -> Result<Routed<'a>, ProxyError> {
+        let Incoming { id, peer, bytes, head } = incoming;
+        let path = http::path::routable(head.target.path(bytes), scratch)
+            .map_err(ProxyError::Malformed)?;
         let served = self.served.get();
-        let port = served.ports.get(usize::from(client.listener)).copied().flatten();
-        let Some(port) = port else { return Err(self.no_port(client)) };
-        let request = route::Request {
+        let port = served.ports.get(usize::from(peer.listener)).copied().flatten();
+        let Some(port) = port else { return Err(self.listener_without_routes(&incoming)) };
+        let query = route::Request {
             host: head.host.of(bytes),
-            // OPTIONS for the whole server (RFC 9112 section 3.2.4) goes where all of it goes.
+            // OPTIONS for the whole server (RFC 9112 section 3.2.4) goes where `/` goes.
             path: if path == b"*" { b"/" } else { path },
             query: head.target.query.map_or(b"", |query| query.of(bytes)),
             method: head.name.of(bytes),
         };
-        if let Some(name) = server_name
-            && route::is_misdirected(&served.config, port, name.as_bytes(), request.host)
-        {
+        if peer.server_name().is_some_and(|name| {
+            route::is_misdirected(&served.config, port, name.as_bytes(), query.host)
+        }) {
             return Err(ProxyError::Misdirected);
         }
-        let query = RouteQuery { port, request, bytes };
-        let found = self.find_rule(&query).map_err(|why| match why {
+        let found = self.find_rule(port, &query, bytes).map_err(|why| match why {
             _ if served.config.rules() == 0 => ProxyError::NotConfigured,
             NoRoute::Host => ProxyError::NoHost,
             NoRoute::Path => ProxyError::NoPath,
             NoRoute::Match => ProxyError::NoMatch,
         })?;
-        if let Some(exchange) = self.exchanges.get(client.exchange) {
-            exchange.matched = Some((served.config.generation(), found.rule));
-            if !exchange.record.is_empty() && !exchange.route_is_recorded {
-                let route = served.config.rule(found.rule).route_bytes();
-                access_log::text_field(&mut exchange.record, b",\"route\":\"", route);
-            }
-            if !exchange.trace.is_empty() && !exchange.route_is_recorded {
-                Traces::set_route(&mut exchange.trace, found.path(&served.config));
-            }
-            exchange.route_is_recorded = true;
-        }
-        Ok(Matched { rule: found.rule, path, query, rewritten })
+        self.record_route(id, found);
+        Ok(Routed { incoming, port, query, path, rule: found.rule })
     }
 
     #[inline]
-    pub(super) fn find_rule(&self, query: &RouteQuery<'_>) -> Result<RouteMatch, NoRoute> {
-        let served = self.served.get();
-        let fields = Received { bytes: query.bytes, fields: &self.fields };
-        route::find_match(&served.config, &served.patterns, query.port, &query.request, &fields)
+    pub(super) fn find_rule(
+        &self,
+        port: PortId,
+        query: &route::Request<'_>,
+        bytes: &[u8],
+    ) -> Result<RouteMatch, NoRoute> {
+        let (served, fields) = (self.served.get(), &self.scratch.fields);
+        route::find_match(
+            &served.config,
+            &served.patterns,
+            port,
+            query,
+            &Forwarded { bytes, fields },
+        )
     }
 
-    /// Why a listener has no routes.
+    /// If the listener has been closed, the client is told to reconnect to whoever has its port now.
     #[cold]
-    fn no_port(&mut self, client: &Client) -> ProxyError {
+    fn listener_without_routes(&mut self, incoming: &Incoming<'_>) -> ProxyError {
+        let is_closed = !self.served.get().is_open(incoming.peer.listener);
+        match self.exchanges.peek(incoming.id).filter(|_| is_closed).map(|it| it.downstream) {
+            Some(Downstream::Http1(key)) => {
+                if let Some(client) = self.h1.clients.get(key) {
+                    client.response.keep_alive = false;
+                }
+            }
+            Some(Downstream::Http2(key, _)) => self.shut_down_h2_client(key),
+            _ => {}
+        }
+        if self.served.get().config.rules() == 0 {
+            ProxyError::NotConfigured
+        } else {
+            ProxyError::NotAttached
+        }
+    }
+
+    /// The phases from `access` on.
+    #[inline]
+    fn apply_rule(
+        &mut self,
+        shard: &mut Shard,
+        routed: &Routed<'_>,
+        resume: Resume,
+    ) -> Result<Next, ProxyError> {
+        let (Incoming { bytes, head, .. }, rule) = (routed.incoming, routed.rule);
+        if self.served.get().has_access_policies {
+            self.check_access(routed)?;
+        }
+        if matches!(head.body, Framing::Length(len) if len > self.settings.max_body_bytes) {
+            return Err(ProxyError::BodyTooLarge);
+        }
         let served = self.served.get();
-        if !served.is_open(client.listener)
-            && let Some(exchange) = self.exchanges.get(client.exchange)
+        let target = match (served.rule_plans[rule.0 as usize].shortcut, resume) {
+            (Some(Shortcut::Endpoint(target)), _) => target,
+            (_, Resume::Target(target))
+                if (target.rule, target.generation) == (rule, served.config.generation()) =>
+            {
+                target
+            }
+            (Some(Shortcut::Backend(backend)), _) => self.choose_endpoint(rule, backend, 0)?,
+            (None, _) => {
+                let reply =
+                    if let Resume::LimitChecked(reply) = resume { Some(reply) } else { None };
+                if !self.check_limits(Buckets::of(shard), routed, reply)? {
+                    return Ok(Next::Wait(Wait::LimitCheck));
+                }
+                if let Some(status) = self.filter(routed) {
+                    return Ok(Next::Respond(status));
+                }
+                let Some(target) = self.balance(routed)? else {
+                    return Ok(Next::Wait(Wait::ServiceQueue));
+                };
+                target
+            }
+        };
+        let is_path_normalized = routed.path.as_ptr() != head.target.path(bytes).as_ptr();
+        Ok(Next::Forward(Destination { target, is_path_normalized }))
+    }
+
+    /// The `filters` phase. Returns the status if a filter responds itself.
+    fn filter(&mut self, routed: &Routed<'_>) -> Option<u16> {
+        let served = self.served.get();
+        let plan =
+            served.rule_plans[routed.rule.0 as usize].filters.as_ref().filter(|it| it.acts)?;
+        let exchange = self.exchanges.get(routed.incoming.id)?;
+        exchange.routing.filters = Some(plan.clone());
+        plan.answer(
+            &routed.for_filters(served, &self.scratch.fields),
+            &mut exchange.response.extra_headers,
+        )
+    }
+
+    /// Gives an error response the CORS headers and header changes of its rule.
+    #[cold]
+    fn add_rule_headers(&mut self, routed: &Routed<'_>) {
+        let served = self.served.get();
+        if let Some(plan) = &served.rule_plans[routed.rule.0 as usize].filters
+            && let Some(exchange) = self.exchanges.get(routed.incoming.id)
+            && exchange.routing.filters.replace(plan.clone()).is_none()
         {
-            exchange.close = true; // so that it looks for who has that address now
-        }
-        match served.config.rules() {
-            0 => ProxyError::NotConfigured,
-            _ => ProxyError::NotAttached,
+            let request = routed.for_filters(served, &self.scratch.fields);
+            plan.write_cors_headers(&request, &mut exchange.response.extra_headers);
         }
     }
 
-    /// Whether an endpoint that was chosen before is still where the rule leads.
-    fn leads_to(&self, rule: RuleId, target: &Target) -> bool {
-        target.rule == rule && target.generation == self.served.get().config.generation()
-    }
-
-    /// The phase `limits`: takes from the rule's buckets, after what the one that was asked last
-    /// has said.
-    fn limit(
-        &mut self,
-        buckets: Buckets<'_>,
-        client: &mut Client,
-        (rule, path): (RuleId, &[u8]),
-        bytes: &[u8],
-        said: Option<Option<ThrottleReply>>,
-    ) -> Result<LimitProgress, ProxyError> {
-        let generation = self.served.get().config.generation();
-        if let Some(said) = self.same_limits(client, generation, said) {
-            self.note_said(client, rule, said.ok_or(ProxyError::NoBucket)?)?;
+    /// The `balance` phase: a backend of the rule by weight, and one of its endpoints. Returns
+    /// `None` if the request has to wait for its Service.
+    fn balance(&mut self, routed: &Routed<'_>) -> Result<Option<Target>, ProxyError> {
+        let (id, rule, served) = (routed.incoming.id, routed.rule, self.served.get());
+        if let Some(target) = served.rule_plans[rule.0 as usize].only {
+            return Ok(self.enter(id, (rule, target.backend), 0)?.then_some(target));
         }
-        self.ask_limits(buckets, client, rule, bytes, path)
-    }
-
-    /// The phase `filters`: says with which status the request is answered here, if it is.
-    fn filter(
-        &mut self,
-        client: &Client,
-        (rule, path): (RuleId, &[u8]),
-        bytes: &[u8],
-        head: &RequestHead,
-    ) -> Option<u16> {
-        let plan = self.served.get().rule_plans[rule.0 as usize].filters.as_ref()?;
-        if !plan.acts {
-            return None;
-        }
-        let (scheme, port) = self.entrance(client, bytes, head);
-        let exchange = self.exchanges.get(client.exchange)?;
-        let asked = Asked { bytes, head, fields: &self.fields, path, scheme, port };
-        let status = plan.answer(&asked, &mut exchange.extra);
-        exchange.filters = Some(plan.clone());
-        status
-    }
-
-    /// What a client has spoken, and at which port: to a trusted proxy, if there is one in front of this
-    /// node. A Gateway says which port it has. That of `--http` may be known to clients by another number,
-    /// as from a container, and so may a proxy's: there the one counts that they name.
-    fn entrance(&self, client: &Client, bytes: &[u8], head: &RequestHead) -> (Scheme, Option<u16>) {
-        let said = |known| {
-            let mut lines = self.fields.all(known).filter(|_| client.is_trusted);
-            lines.next().map(|line| line.of(bytes))
-        };
-        let scheme = match said(KnownHeader::XForwardedProto) {
-            Some(b"https") => Scheme::Https,
-            Some(b"http") => Scheme::Http,
-            _ => {
-                let served = self.served.get();
-                let port = served.ports.get(usize::from(client.listener)).copied().flatten();
-                let number = port.and_then(|port| served.config.number(port));
-                return (client.scheme(), number.or(head.port));
-            }
-        };
-        let port = said(KnownHeader::XForwardedPort);
-        let port = port.and_then(|port| std::str::from_utf8(port).ok()?.parse().ok());
-        (scheme, port.or(head.port))
-    }
-
-    /// The phase `balance`: a backend of the rule by weight, and one of its endpoints.
-    fn balance(
-        &mut self,
-        client: &Client,
-        (rule, path): (RuleId, &[u8]),
-        bytes: &[u8],
-    ) -> Result<Balanced, ProxyError> {
-        if let Some(target) = self.served.get().rule_plans[rule.0 as usize].only {
-            let is_in = self.enter(client, (rule, target.backend), 0)?;
-            return Ok(if is_in { Balanced::Chosen(target) } else { Balanced::Pending });
-        }
-        let random = self.random.next();
-        let served = self.served.get();
         let config = &served.config;
-        let backend = route::pick(config, rule, random).map_err(|_| ProxyError::NoBackend)?;
-        let key = match config.backend(backend).hash_key() {
-            Some(part) => {
-                let (ip, ip_text) = (client.ip, client.address.text());
-                let about =
-                    KeySource { ip, ip_text, path, route: config.rule(rule).route_bytes(), bytes };
-                limits::key_hash(&mut self.scratch, part, &about, &self.fields)
+        let backend =
+            route::pick(config, rule, self.random.next()).map_err(|_| ProxyError::NoBackend)?;
+        let key = config.backend(backend).hash_key().zip(self.exchanges.peek(id)).map_or(
+            0,
+            |(part, exchange)| {
+                let source = KeySource::new(exchange, routed, config.rule(rule).route_bytes());
+                limits::key_hash(&mut self.scratch.text, part, &source, &self.scratch.fields)
+            },
+        );
+        self.enter(id, (rule, backend), key)?
+            .then(|| self.choose_endpoint(rule, backend, key))
+            .transpose()
+    }
+
+    #[inline]
+    pub(super) fn choose_endpoint(
+        &mut self,
+        rule: RuleId,
+        backend: BackendId,
+        key: u64,
+    ) -> Result<Target, ProxyError> {
+        self.balancer().choose((rule, backend), key).ok_or_else(|| {
+            match self.served.get().is_unresolved(backend) {
+                true => ProxyError::Unresolved,
+                false => ProxyError::NoEndpoint,
             }
-            None => 0,
-        };
-        if served.breaker(backend).is_some() && !self.enter(client, (rule, backend), key)? {
-            return Ok(Balanced::Pending);
-        }
-        self.balancer()
-            .choose((rule, backend), key)
-            .map(Balanced::Chosen)
-            .ok_or_else(|| self.no_endpoint(backend))
+        })
     }
 
-    /// Why a backend has no endpoint.
-    pub(super) fn no_endpoint(&self, backend: BackendId) -> ProxyError {
-        match self.served.get().is_unresolved(backend) {
-            true => ProxyError::Unresolved,
-            false => ProxyError::NoEndpoint,
-        }
-    }
-
-    /// Lets a request in at a backend with a policy; `false` when it has to wait.
+    /// Admits a request at a backend with a TrafficPolicy. Returns `false` if it has been queued.
     fn enter(
         &mut self,
-        client: &Client,
+        id: ExchangeId,
         to: (RuleId, BackendId),
         key: u64,
     ) -> Result<bool, ProxyError> {
         let (served, now) = (self.served.get(), self.now.mono);
-        let Some(breaker) = served.breaker(to.1) else { return Ok(true) };
-        let Some(exchange) = self.exchanges.get(client.exchange) else { return Ok(true) };
-        if exchange.ticket.as_ref().is_some_and(|ticket| ticket.is_of(breaker)) {
-            return Ok(true); // it has waited, and another configuration has come meanwhile
+        let (Some(breaker), Some(exchange)) = (served.breaker(to.1), self.exchanges.get(id)) else {
+            return Ok(true);
+        };
+        let ticket = &mut exchange.routing.ticket;
+        if ticket.as_ref().is_some_and(|ticket| ticket.is_of(breaker)) {
+            return Ok(true); // it has waited, and the configuration has changed meanwhile
         }
         breaker.retry_budget.deposit(served.config.backend(to.1).retry_budget_percent(), now);
-        exchange.ticket = None; // of another backend, under an earlier configuration
+        *ticket = None; // for another backend of an earlier configuration
         match served.enter(to.1, now) {
-            Ok(ticket) => exchange.ticket = ticket,
+            Ok(granted) => *ticket = granted,
             Err(Refusal::Open) => return Err(ProxyError::CircuitOpen),
-            Err(Refusal::Full) => {
-                let is_pending = self.pending_requests.add(served, client, to, key, now);
-                return if is_pending { Ok(false) } else { Err(ProxyError::Overloaded) };
+            Err(Refusal::Full) if self.pending_requests.add(served, id, to, key, now) => {
+                // The route's timeout runs in the queue, but no backend is late.
+                exchange.deadlines.apply(served.rule_plans[to.0.0 as usize].timeouts);
+                exchange.deadlines.idle_timeout = super::exchange::FOREVER;
+                return Ok(false);
             }
+            Err(Refusal::Full) => return Err(ProxyError::Overloaded),
         }
         Ok(true)
+    }
+}
+
+impl<'a> Routed<'a> {
+    /// The request with the scheme and port that its client has used, as a trusted proxy reports
+    /// them. A Gateway knows its port. That of `--http` may be mapped, so the client's Host counts.
+    fn for_filters(&self, served: &super::ActiveConfig, fields: &'a Fields) -> Asked<'a> {
+        let Incoming { peer, bytes, head, .. } = self.incoming;
+        let reported =
+            |name| fields.all(name).next().filter(|_| peer.is_trusted).map(|it| it.of(bytes));
+        let reported_port =
+            || std::str::from_utf8(reported(KnownHeader::XForwardedPort)?).ok()?.parse().ok();
+        let (scheme, port) = match reported(KnownHeader::XForwardedProto) {
+            Some(b"https") => (Scheme::Https, reported_port()),
+            Some(b"http") => (Scheme::Http, reported_port()),
+            _ => (peer.scheme, served.config.number(self.port)),
+        };
+        Asked { bytes, head, fields, path: self.path, scheme, port: port.or(head.port) }
     }
 }

@@ -1,8 +1,4 @@
-//! The proxy as a protocol on the shard's loop.
-//!
-//! Owns what it says to other shards: which idle connections travel, and which limits are asked.
-
-#![forbid(unsafe_code)]
+//! The HTTP proxy as a protocol of the shard's event loop, and its messages to other shards.
 
 use std::io;
 
@@ -12,8 +8,9 @@ use shards::reply::Protocol as RespVersion;
 use shards::reply_queue::Seq;
 use shards::time::Now;
 
+use super::exchange::ExchangeId;
 use super::{HttpProxy, ProxyError, ShareMessage};
-use crate::driver::{Driver, Event, Socket, Wait};
+use crate::driver::{ConnKey, Driver, Event, Socket, Wait};
 use crate::shard::message::{AcceptedConn, CommandInfo, Message, ReplyTo};
 use crate::shard::{Context, Listener, Owner, Protocol, RemoteReply, Service};
 
@@ -30,12 +27,12 @@ impl<D: Driver> Protocol<D> for HttpProxy {
         let first = &cx.node[0];
         if draining {
             let counted = first.clients(Owner::Http).admit(u64::MAX).is_some();
-            self.refuse(cx, (socket, listener), ProxyError::Draining, counted);
+            self.reject_client(cx, (socket, listener), ProxyError::Draining, counted);
             return None;
         }
-        let most = self.most_clients(first.other_clients(Owner::Http));
+        let most = self.admission.max_clients(first.other_clients(Owner::Http));
         let Some(client) = first.clients(Owner::Http).admit(most) else {
-            self.refuse(cx, (socket, listener), ProxyError::TooManyClients, false);
+            self.reject_client(cx, (socket, listener), ProxyError::TooManyClients, false);
             return None;
         };
         Some((socket, client))
@@ -43,8 +40,9 @@ impl<D: Driver> Protocol<D> for HttpProxy {
 
     fn adopt(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         let Service::Http(number) = conn.listener.service else { return };
-        let now = cx.now;
-        if !self.take_over(cx, (conn.socket, conn.origin), (conn.listener, number), now) {
+        self.now = cx.now;
+        let forwarded_for = conn.origin.map(|origin| origin.client);
+        if !self.accept_client(cx, conn.socket, forwarded_for, (conn.listener, number)) {
             cx.node[0].clients(Owner::Http).leave();
         }
     }
@@ -62,16 +60,17 @@ impl<D: Driver> Protocol<D> for HttpProxy {
     fn reply(&mut self, _: &mut Context<'_, D>, to: ReplyTo, reply: RemoteReply<'_>) {
         match reply {
             RemoteReply::Ready(part) | RemoteReply::Late(part) => {
-                self.decided(to.conn, to.seq.number(), part.bytes);
+                let ConnKey { index, generation } = to.conn;
+                self.limit_checks.add_reply(ExchangeId { index, generation }, part.bytes);
             }
             RemoteReply::Deferred => {}
         }
     }
 
     fn work(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
-        let gone = self.turn(cx);
-        (0..gone).for_each(|_| cx.node[0].clients(Owner::Http).leave());
-        self.ask_others(cx);
+        self.turn(cx);
+        self.report_departures(cx);
+        self.send_messages(cx);
         Ok(())
     }
 
@@ -84,45 +83,62 @@ impl<D: Driver> Protocol<D> for HttpProxy {
     }
 
     fn drain(&mut self, cx: &mut Context<'_, D>) {
-        let gone = self.close_idle_clients(cx);
-        (0..gone).for_each(|_| cx.node[0].clients(Owner::Http).leave());
+        self.draining = true;
+        self.close_idle_h1_clients(cx);
+        self.shut_down_h2_clients();
+        // The shard may sleep after this call, so GOAWAY cannot wait for the next turn.
+        self.flush(cx);
+        self.report_departures(cx);
     }
 }
 
 impl HttpProxy {
-    /// Sends what there is for other shards. What is to be known of their buckets travels as
-    /// CL.THROTTLE does.
-    fn ask_others<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    fn report_departures<D: Driver>(&mut self, cx: &Context<'_, D>) {
+        let departed = std::mem::take(&mut self.admission.departed);
+        (0..departed).for_each(|_| cx.node[0].clients(Owner::Http).leave());
+    }
+
+    /// Whether a limit check waits for room in the ring to another shard.
+    pub(crate) fn has_unsent_limit_checks(&self) -> bool {
+        !self.limit_checks.unsent.is_empty()
+    }
+
+    /// Sends the messages for other shards. A limit check travels as a CL.THROTTLE command.
+    fn send_messages<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Some(mesh) = &mut cx.mesh else { return };
-        while let Some((shard, said)) = self.next_share_message() {
-            mesh.post(shard, Message::Http(said));
+        while let Some((shard, message)) = self.backends.shares.next_message() {
+            mesh.post(shard, Message::Http(message));
         }
-        if self.questions() == 0 {
+        if !self.has_unsent_limit_checks() {
             return;
         }
         let Some(spec) = lookup(b"cl.throttle") else { return };
-        for _ in 0..self.questions() {
-            let Some(question) = self.question() else { return };
-            let Some(open) = mesh.open(question.home) else {
-                self.ask_later(question); // until a batch comes back
+        let checks = &mut self.limit_checks;
+        for _ in 0..checks.unsent.len() {
+            let Some(check) = checks.unsent.pop_front() else { return };
+            let Some(batch) = mesh.open(check.home) else {
+                checks.unsent.push_back(check); // until a batch returns
                 continue;
             };
             let command = CommandInfo {
                 spec,
-                at: Some(question.at),
+                at: Some(check.at),
                 db: DbId(0),
                 protocol: RespVersion::Resp2,
                 no_touch: false,
             };
+            // The other shard only echoes `conn`, so it can name the exchange.
+            let ExchangeId { index, generation } = check.exchange;
+            let conn = ConnKey { index, generation };
             let reply_to = ReplyTo {
-                conn: question.client,
+                conn,
                 asker: Owner::Http,
-                seq: Seq::numbered(question.number),
+                seq: Seq::numbered(0),
                 write: true,
                 silent: false,
             };
-            open.push_words(command, &question.args, reply_to);
-            self.asked(question);
+            batch.push_words(command, &check.args, reply_to);
+            checks.spare.push(check.args);
         }
     }
 }

@@ -380,7 +380,7 @@ impl Protocols {
         }
         self.resp.batch_returned();
         // It may have something to ask for which no batch was there.
-        if let Some(http) = self.http.as_mut().filter(|http| http.get().questions() > 0) {
+        if let Some(http) = self.http.as_mut().filter(|http| http.get().has_unsent_limit_checks()) {
             http.wake();
         }
     }

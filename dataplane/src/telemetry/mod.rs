@@ -173,6 +173,7 @@ counts! {
     counter answered_4xx ["http_responses", "class" = "4xx"]: "Responses, by class of their status.";
     counter answered_5xx ["http_responses", "class" = "5xx"]: "Responses, by class of their status.";
     counter retries_died ["http_retries", "why" = "died"]: "Requests sent again, by reason.";
+    counter retries_refused ["http_retries", "why" = "refused"]: "Requests sent again, by reason.";
     counter retries_connect ["http_retries", "why" = "connect"]: "Requests sent again, by reason.";
     counter retries_status ["http_retries", "why" = "status"]: "Requests sent again, by reason.";
     counter retries_timeout ["http_retries", "why" = "timeout"]: "Requests sent again, by reason.";
@@ -187,6 +188,9 @@ counts! {
     counter pauses ["http_pauses", "side" = "client"]: "Times that the node stopped receiving from one side because the other side read too slowly.";
     counter upstream_pauses ["http_pauses", "side" = "upstream"]: "Times that the node stopped receiving from one side because the other side read too slowly.";
     counter tunnels ["http_tunnels"]: "HTTP connections upgraded to another protocol.";
+    counter http2_requests ["http2_requests"]: "Requests of HTTP/2 clients.";
+    counter http2_errors ["http2_closed_connections", "cause" = "protocol_error"]: "HTTP/2 connections that the node closed with an error, by cause.";
+    counter http2_limits ["http2_closed_connections", "cause" = "limit"]: "HTTP/2 connections that the node closed with an error, by cause.";
     counter would_deny ["http_dry_run_denials"]: "Requests that an AccessPolicy with dryRun would have refused.";
     counter spans ["trace_spans", "fate" = "passed_on"]: "Trace spans by result: passed on to the exporter, lost because of a full queue, or failed to send.";
     counter lost_spans ["trace_spans", "fate" = "lost"]: "Trace spans by result: passed on to the exporter, lost because of a full queue, or failed to send.";

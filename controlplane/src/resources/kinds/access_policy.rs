@@ -10,7 +10,7 @@ static TARGET: FieldType = FieldType::Object(&[
         one_of(&["gateway.networking.k8s.io"]),
         "API group of the object.",
     ),
-    with_default("kind", "HTTPRoute", one_of(&["HTTPRoute"]), "Kind of the object."),
+    with_default("kind", "HTTPRoute", one_of(&["HTTPRoute", "GRPCRoute"]), "Kind of the object."),
     required("name", FieldType::Text(&NAME), "Name of a route in the policy's namespace."),
     optional(
         "sectionName",
@@ -49,7 +49,7 @@ pub(super) static KIND: Kind = Kind {
     name: "AccessPolicy",
     api: "corelane.dev/v1",
     older: &[],
-    description: "Allows or refuses requests to HTTPRoutes. A refused request gets 403. A rule matches a \
+    description: "Allows or refuses requests to HTTPRoutes and GRPCRoutes. A refused request gets 403. A rule matches a \
         request if all fields of the rule match. The first matching rule decides. If a route has several \
         policies, all of them must allow the request.",
     fields: &[required(
@@ -58,7 +58,7 @@ pub(super) static KIND: Kind = Kind {
             optional(
                 "targetRefs",
                 FieldType::List { of: &TARGET, least: 1 },
-                "Routes that use the policy; by default all HTTPRoutes of its namespace.",
+                "Routes that use the policy; by default all HTTPRoutes and GRPCRoutes of its namespace.",
             ),
             optional(
                 "rules",

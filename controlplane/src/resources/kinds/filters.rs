@@ -16,7 +16,7 @@ static FIELD: FieldType = FieldType::Object(&[
     required("value", FieldType::Text(&HEADER_VALUE), "Value of the header."),
 ]);
 
-static HEADERS: &[Field] = &[
+pub(super) static HEADERS: &[Field] = &[
     optional(
         "set",
         FieldType::List { of: &FIELD, least: 0 },

@@ -24,7 +24,7 @@ pub(super) static LISTENERS: FieldType = FieldType::Object(&[
         "protocol",
         FieldType::OneOf { supported: &["HTTP", "HTTPS", "TCP", "TLS"], unsupported: &["UDP"] },
         "Protocol, which must be the same for all listeners of a port. HTTP and HTTPS listeners \
-         accept HTTPRoutes. A TCP or TLS listener accepts one TCPRoute. A TLS listener decrypts the \
+         accept HTTPRoutes and GRPCRoutes. A TCP or TLS listener accepts one TCPRoute. A TLS listener decrypts the \
          connections.",
     ),
     optional(

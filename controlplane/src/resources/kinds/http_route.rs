@@ -40,7 +40,7 @@ static TYPE: FieldType =
 const PATTERNS: &str =
     "How to compare the value. A RegularExpression (RE2 syntax) must match the complete value.";
 
-static HEADER_MATCH: FieldType = FieldType::Object(&[
+pub(super) static HEADER_MATCH: FieldType = FieldType::Object(&[
     with_default("type", "Exact", one_of(&["Exact", "RegularExpression"]), PATTERNS),
     required(
         "name",
@@ -93,7 +93,7 @@ static MATCH: FieldType = FieldType::Object(&[
     ),
 ]);
 
-static BACKEND: FieldType = FieldType::Object(&[
+pub(super) static BACKEND: FieldType = FieldType::Object(&[
     with_default(
         "group",
         "",

@@ -4,6 +4,7 @@ mod access_policy;
 mod backend_tls_policy;
 mod filters;
 mod gateway;
+mod grpc_route;
 mod http_route;
 mod keyspace;
 mod proxy_settings;
@@ -20,9 +21,10 @@ use super::schema::{Field, FieldType, Kind, optional, required, with_default};
 use crate::suggest::nearest;
 
 /// All kinds, in the order in which they are explained.
-pub static KINDS: [&Kind; 15] = [
+pub static KINDS: [&Kind; 16] = [
     &gateway::KIND,
     &http_route::KIND,
+    &grpc_route::KIND,
     &tcp_route::KIND,
     &service::KIND,
     &service::SLICE,
@@ -130,7 +132,7 @@ mod tests {
     fn words_for_kinds() {
         assert_eq!(kind_called("TrafficPolicies"), Some("TrafficPolicy"));
         for (word, hint) in [
-            ("routes", "did you mean HTTPRoute or TCPRoute?"),
+            ("routes", "did you mean HTTPRoute or GRPCRoute or TCPRoute?"),
             ("htproutes", "did you mean HTTPRoute?"),
             ("pod", "`corelane explain` lists them"),
         ] {

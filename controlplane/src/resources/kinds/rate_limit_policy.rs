@@ -12,7 +12,7 @@ static TARGET: FieldType = FieldType::Object(&[
         one_of(&["gateway.networking.k8s.io"]),
         "API group of the object.",
     ),
-    with_default("kind", "HTTPRoute", one_of(&["HTTPRoute"]), "Kind of the object."),
+    with_default("kind", "HTTPRoute", one_of(&["HTTPRoute", "GRPCRoute"]), "Kind of the object."),
     required("name", FieldType::Text(&NAME), "Name of a route in the policy's namespace."),
     optional(
         "sectionName",

@@ -9,8 +9,8 @@ use crate::resources::schema::{
 const TCP: FieldType = FieldType::OneOf { supported: &["TCP"], unsupported: &["UDP", "SCTP"] };
 
 const HTTP: FieldType = FieldType::OneOf {
-    supported: &["http", "https", "HTTP", "HTTPS"],
-    unsupported: &["kubernetes.io/h2c", "kubernetes.io/ws", "kubernetes.io/wss"],
+    supported: &["http", "https", "HTTP", "HTTPS", "kubernetes.io/h2c", "grpc"],
+    unsupported: &["kubernetes.io/ws", "kubernetes.io/wss"],
 };
 
 static SERVICE_PORT: FieldType = FieldType::Object(&[
@@ -32,7 +32,8 @@ static SERVICE_PORT: FieldType = FieldType::Object(&[
         "http",
         HTTP,
         "Protocol of the endpoints. With https, the certificate must be valid for the address of \
-         the endpoint, or for the hostname of a BackendTLSPolicy.",
+         the endpoint, or for the hostname of a BackendTLSPolicy. kubernetes.io/h2c and grpc select \
+         HTTP/2, which a BackendTLSPolicy puts inside TLS.",
     ),
     not_yet_but("nodePort", &["0"], "open the port with a Gateway"),
 ]);

@@ -1,6 +1,6 @@
 //! TrafficPolicy: how requests to a Service are treated.
 
-use crate::resources::formats::{CHECKED_HOST, CHECKED_PATH, DURATION, KEY, NAME};
+use crate::resources::formats::{CHECKED_HOST, CHECKED_PATH, DURATION, GRPC_SERVICE, KEY, NAME};
 use crate::resources::schema::{Field, FieldType, Kind, one_of, optional, required, with_default};
 
 static TARGET: FieldType = FieldType::Object(&[
@@ -21,15 +21,20 @@ static HEALTH_CHECK: &[Field] = &[
     with_default(
         "type",
         "HTTP",
-        one_of(&["HTTP", "TCP"]),
+        one_of(&["HTTP", "TCP", "GRPC"]),
         "HTTP sends a GET request and expects a status from 200 to 399. TCP only opens a \
-         connection.",
+         connection. GRPC calls grpc.health.v1.Health/Check and expects SERVING.",
+    ),
+    optional(
+        "service",
+        FieldType::Text(&GRPC_SERVICE),
+        "Service to ask about with GRPC; by default the whole server.",
     ),
     with_default("path", "/", FieldType::Text(&CHECKED_PATH), "Path and query of the GET request."),
     optional(
         "host",
         FieldType::Text(&CHECKED_HOST),
-        "Host header of the GET request; by default the address of the endpoint.",
+        "Host header of the request; by default the address of the endpoint.",
     ),
     with_default("interval", "5s", FieldType::Text(&DURATION), "Time between two checks."),
     with_default("timeout", "1s", FieldType::Text(&DURATION), "Time limit for a check."),

@@ -145,7 +145,10 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Gateway 
         let kinds = node.get("allowedRoutes").and_then(|allowed| allowed.get("kinds"));
         let kinds: Vec<_> = kinds.map_or(&[][..], Node::items).iter().collect();
         let own = if protocol(node) == Protocol::Tcp { "TCPRoute" } else { "HTTPRoute" };
-        let is_own = |kind: &&Node| kind.get("kind").and_then(Node::text) == Some(own);
+        let is_own = |kind: &&Node| {
+            let kind = kind.get("kind").and_then(Node::text);
+            kind == Some(own) || (own, kind) == ("HTTPRoute", Some("GRPCRoute"))
+        };
         if let (Some(first), false) = (kinds.first(), kinds.iter().any(is_own)) {
             let path = format!("spec.listeners[{n}].allowedRoutes.kinds");
             reader.error(first.at, format!("{path}: expected {own}, which its protocol takes"));

@@ -1,18 +1,44 @@
-//! HTTPRoute.
+//! HTTPRoute, and GRPCRoute, which differs only in its matches.
 
 use base::time::Nanos;
 use routing::config::input::{Filters, Match, Path};
 use routing::config::{RoutePathError, route_path};
 use routing::route::check_pattern;
 
-use super::{Id, Reader, SourceLocation, Spanned, filters, is_misspelt, named};
+use super::{Id, Reader, SourceLocation, Spanned, filters, grpc_route, is_misspelt, named};
 use crate::resources::advice::{of_format, pattern_of};
 use crate::resources::formats::{PATH, duration};
 use crate::resources::tree::{Node, Value, shortened};
 
+/// The kinds of documents that become an [`HttpRoute`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum RouteKind {
+    /// HTTPRoute.
+    Http,
+    /// GRPCRoute.
+    Grpc,
+}
+
+impl RouteKind {
+    pub(super) fn named(kind: &str) -> Self {
+        if kind == "GRPCRoute" { Self::Grpc } else { Self::Http }
+    }
+
+    /// The `kind` of the document.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Http => "HTTPRoute",
+            Self::Grpc => "GRPCRoute",
+        }
+    }
+}
+
 /// Which requests go where.
 #[derive(Clone, Debug)]
 pub struct HttpRoute {
+    /// The kind of its document. Routes of different kinds can have the same name.
+    pub kind: RouteKind,
     /// Who it is.
     pub id: Id,
     /// Where its name stands.
@@ -79,6 +105,7 @@ pub struct BackendRef {
 }
 
 pub(super) fn read(
+    kind: RouteKind,
     id: Id,
     location: SourceLocation,
     document: &Node,
@@ -102,7 +129,7 @@ pub(super) fn read(
     reader.ensure_unique("spec.rules", "name", named(list("rules"), "name"));
     let mut rules = Vec::new();
     for (n, node) in list("rules").iter().enumerate() {
-        rules.push(rule(&format!("spec.rules[{n}]"), node, reader));
+        rules.push(rule(kind, &format!("spec.rules[{n}]"), node, reader));
     }
     if rules.is_empty() {
         // Gateway API's default: everything, to nobody.
@@ -116,6 +143,7 @@ pub(super) fn read(
         });
     }
     Some(HttpRoute {
+        kind,
         id,
         location,
         created_us,
@@ -152,11 +180,16 @@ pub(super) fn parent(n: usize, node: &Node, reader: &Reader<'_>) -> Option<Paren
     })
 }
 
-fn rule(path: &str, node: &Node, reader: &mut Reader<'_>) -> RouteRule {
+fn rule(kind: RouteKind, path: &str, node: &Node, reader: &mut Reader<'_>) -> RouteRule {
     let list = |field: &str| node.get(field).map_or(&[][..], Node::items);
     let mut matches = Vec::new();
     for (n, one) in list("matches").iter().enumerate() {
-        matches.push(a_match(&format!("{path}.matches[{n}]"), one, reader));
+        let path = format!("{path}.matches[{n}]");
+        let mut read = a_match(&path, one, reader);
+        if let (RouteKind::Grpc, Some(method)) = (kind, one.get("method")) {
+            read.path = grpc_route::method_path(&path, method, reader);
+        }
+        matches.push(read);
     }
     let mut backends = Vec::new();
     for (n, one) in list("backendRefs").iter().enumerate() {

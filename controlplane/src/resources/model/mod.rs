@@ -9,6 +9,7 @@ mod backend_tls_policy;
 mod endpoint_slice;
 mod filters;
 mod gateway;
+mod grpc_route;
 mod http_route;
 mod keyspace;
 mod policy;
@@ -28,7 +29,7 @@ pub use access_policy::AccessPolicy;
 pub use backend_tls_policy::{BackendTlsPolicy, ConfigMap};
 pub use endpoint_slice::{EndpointSlice, SlicePort};
 pub use gateway::{CertificateRef, Gateway, GatewayListener};
-pub use http_route::{BackendRef, HttpRoute, ParentRef, RouteRule};
+pub use http_route::{BackendRef, HttpRoute, ParentRef, RouteKind, RouteRule};
 pub use keyspace::Keyspace;
 pub use policy::{RateLimitPolicy, TargetRef};
 pub use reference_grant::ReferenceGrant;
@@ -185,7 +186,9 @@ pub(super) fn read(
 ) -> Option<Document> {
     Some(match kind {
         "Gateway" => Document::Gateway(gateway::read(id, document, reader).into()),
-        "HTTPRoute" => Document::Route(http_route::read(id, location, document, reader)?.into()),
+        "HTTPRoute" | "GRPCRoute" => Document::Route(
+            http_route::read(RouteKind::named(kind), id, location, document, reader)?.into(),
+        ),
         "TCPRoute" => Document::TcpRoute(tcp_route::read(id, location, document, reader)?.into()),
         "Service" => Document::Service(service::read(id, location, document, reader).into()),
         "EndpointSlice" => Document::Slice(endpoint_slice::read(id, document, reader)?.into()),
@@ -310,14 +313,14 @@ impl Reader<'_> {
 pub(super) fn are_parts_valid(kind: &str, document: &Node, wrong: &HashSet<Mark>) -> bool {
     let field = match kind {
         "Gateway" => "listeners",
-        "HTTPRoute" => "rules",
+        "HTTPRoute" | "GRPCRoute" => "rules",
         "Service" => "ports",
         _ => return false,
     };
     let Some(spec) = document.get("spec") else { return false };
     let is_sound = |node: &Node| !node.any(&mut |at| wrong.contains(&at));
     // Only rules may be missing.
-    spec.get(field).map_or(kind == "HTTPRoute" && !is_misspelt(spec, field), is_sound)
+    spec.get(field).map_or(field == "rules" && !is_misspelt(spec, field), is_sound)
 }
 
 /// Whether a map has a key that is meant to be this field, which it lacks.

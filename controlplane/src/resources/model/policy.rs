@@ -4,7 +4,7 @@ use base::rate::{LONGEST_NAME, MOST_TOKENS, Rate, RateError, Tokens};
 use base::time::Nanos;
 use routing::config::input::{Key, Limit};
 
-use super::{Id, Reader, Spanned, named};
+use super::{Id, Reader, RouteKind, Spanned, named};
 use crate::resources::formats::duration;
 use crate::resources::tree::Node;
 
@@ -26,6 +26,8 @@ pub struct RateLimitPolicy {
 pub struct TargetRef {
     /// As in errors: `spec.targetRefs[0]`.
     pub path: String,
+    /// The route's kind.
+    pub kind: RouteKind,
     /// The route's name.
     pub name: Spanned<String>,
     /// One of its rules.
@@ -53,7 +55,8 @@ pub(super) fn targets(items: &[Node], reader: &Reader<'_>) -> Vec<TargetRef> {
         let name = reader.text(node, "name")?;
         let section = reader.is_valid(reader.text(node, "sectionName"));
         let is_sound = reader.are_valid(node, &["group", "kind", "name"]);
-        is_sound.then_some(TargetRef { path, name, section })
+        let kind = RouteKind::named(node.get("kind").and_then(Node::text).unwrap_or_default());
+        is_sound.then_some(TargetRef { path, kind, name, section })
     });
     targets.collect()
 }

@@ -43,6 +43,8 @@ pub struct ServicePort {
     pub port: u16,
     /// Whether it is spoken to over TLS.
     pub is_https: bool,
+    /// Whether its endpoints speak HTTP/2.
+    pub is_http2: bool,
     /// The number that slices must have.
     pub target: Option<Spanned<u16>>,
 }
@@ -69,13 +71,12 @@ pub(super) fn read(
         .filter_map(|(n, node)| Some((n, node, node.get("port")?.whole()?.to_string())));
     reader.ensure_unique("spec.ports", "port", numbers);
     let ports = items.iter().filter_map(|node| {
+        let protocol = node.get("appProtocol").and_then(Node::text);
         Some(ServicePort {
             name: reader.text(node, "name").map_or_else(String::new, |name| name.value),
             port: reader.port(node, "port")?.value,
-            is_https: matches!(
-                node.get("appProtocol").and_then(Node::text),
-                Some("https" | "HTTPS")
-            ),
+            is_https: matches!(protocol, Some("https" | "HTTPS")),
+            is_http2: matches!(protocol, Some("kubernetes.io/h2c" | "grpc")),
             target: reader.port(node, "targetPort"),
         })
     });

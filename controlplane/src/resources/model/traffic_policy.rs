@@ -120,6 +120,16 @@ fn health_check(node: &Node, reader: &mut Reader<'_>) -> HealthCheck {
             reader.error(there.at, text);
         }
     }
+    let is_grpc = text("type") == Some("GRPC");
+    let (unused, why) = if is_grpc {
+        ("path", "has no path; use service")
+    } else {
+        ("service", "needs type: GRPC")
+    };
+    if let Some(there) = node.get(unused) {
+        reader.error(there.at, format!("spec.healthCheck.{unused}: this check {why}"));
+    }
+    let target = if is_grpc { text("service").unwrap_or("") } else { text("path").unwrap_or("/") };
     let (interval, timeout) = (span("interval", 5), span("timeout", 1));
     for (field, span) in [("interval", interval), ("timeout", timeout)] {
         if span < Nanos(10 * Nanos::MILLISECOND.0) {
@@ -129,7 +139,8 @@ fn health_check(node: &Node, reader: &mut Reader<'_>) -> HealthCheck {
     }
     let number = |field: &str, default| reader.number(node, field).map_or(default, |it| it.value);
     HealthCheck {
-        target: (!is_tcp).then(|| text("path").unwrap_or("/").to_owned()),
+        target: (!is_tcp).then(|| target.to_owned()),
+        is_grpc,
         host: text("host").unwrap_or_default().to_owned(),
         interval,
         timeout,

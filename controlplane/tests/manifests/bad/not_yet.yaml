@@ -30,7 +30,7 @@ metadata: {name: shop}
 spec:
   type: LoadBalancer
   selector: {app: shop}
-  ports: [{port: 80, protocol: UDP, appProtocol: kubernetes.io/h2c, nodePort: 30000}]
+  ports: [{port: 80, protocol: UDP, appProtocol: kubernetes.io/ws, nodePort: 30000}]
 ---
 apiVersion: discovery.k8s.io/v1
 kind: EndpointSlice
@@ -40,5 +40,5 @@ endpoints: [{addresses: [shop.internal], zone: a}]
 ports: [{port: 80}]
 ---
 apiVersion: gateway.networking.k8s.io/v1
-kind: GRPCRoute
+kind: UDPRoute
 metadata: {name: shop}

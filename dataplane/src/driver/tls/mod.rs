@@ -306,6 +306,10 @@ impl<D: Driver> Driver for Tls<D> {
         self.sessions.peek(conn)?.server_name()
     }
 
+    fn alpn_protocol(&self, conn: ConnKey) -> Option<&[u8]> {
+        self.sessions.peek(conn)?.alpn_protocol()
+    }
+
     fn pause(&mut self, conn: ConnKey) {
         self.inner.pause(conn);
     }

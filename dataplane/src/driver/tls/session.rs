@@ -145,6 +145,10 @@ impl Session {
         }
     }
 
+    pub(super) fn alpn_protocol(&self) -> Option<&[u8]> {
+        self.tls.alpn_protocol()
+    }
+
     /// Whether the handshake goes on.
     pub(super) fn is_shaking(&self) -> bool {
         !self.is_open && !self.is_broken

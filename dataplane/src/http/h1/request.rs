@@ -13,9 +13,10 @@ const MAX_METHOD: usize = 32;
 const _: () = assert!(2 + MAX_METHOD < scan::PREFIX, "a method is judged within the prefix");
 
 /// The methods that somebody here treats differently; names are case-sensitive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each is the method it is called after")]
 pub enum Method {
+    #[default]
     Get,
     Head,
     Post,

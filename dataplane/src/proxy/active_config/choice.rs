@@ -9,8 +9,8 @@ use routing::config::{BackendId, Balance, RuleId};
 use shards::time::Nanos;
 
 use super::{ActiveConfig, Endpoint};
+use crate::proxy::backend::target::Target;
 use crate::proxy::backend::upstream_pool::UpstreamPool;
-use crate::proxy::h1::conns::Target;
 
 /// What drawing an endpoint needs beside the configuration.
 pub(in crate::proxy) struct Draw<'a> {
@@ -71,7 +71,10 @@ impl ActiveConfig {
             let chosen = balance::choose(policy, &list, turn, random, not)?;
             Some((places[chosen], Some(chosen) != not && !list.is_ejected(chosen)))
         };
-        let (mut place, is_sound) = of(members.first, policy)?;
+        // A Maglev table refers to positions in `first`.
+        let places =
+            if matches!(policy, Policy::Key(_)) { members.first } else { members.weighted };
+        let (mut place, is_sound) = of(places, policy)?;
         if !is_sound && let Some((other, true)) = of(members.reserve, Policy::LeastLoad) {
             place = other;
         }

@@ -21,7 +21,7 @@ use crate::driver::clock;
 use crate::proxy::backend::endpoint_failure::LastFailure;
 use crate::proxy::backend::members::{ActiveInputs, Members};
 use crate::proxy::backend::share::IdleCount;
-use crate::proxy::h1::conns::AddressText;
+use crate::proxy::backend::target::AddressText;
 use crate::proxy::observe::request_counts::CountRegistry;
 use crate::proxy::policy::filters::FilterPlan;
 use crate::proxy::policy::limit_headers::{self, QuotaWindow};
@@ -152,28 +152,28 @@ impl EndpointRegistry {
                     endpoints.len() as u32 - 1
                 })
             };
-            let own = view.endpoints().map(|endpoint| place(config.endpoint(endpoint)));
-            if view.names().len() == 0 {
-                members.push(own, &[]);
-                continue;
-            }
-            let (mut first, mut reserve): (Vec<u32>, Vec<u32>) = (own.collect(), Vec::new());
+            let own = view.endpoints().map(|endpoint| (place(config.endpoint(endpoint)), 1.0));
+            let (mut first, mut reserve): (Vec<(u32, f64)>, Vec<u32>) = (own.collect(), Vec::new());
             let resolved = view
                 .names()
                 .filter_map(|(name, port)| inputs.resolved.get(&(name.to_owned(), port)));
             for name in resolved {
-                for (list, addresses) in [(&mut first, &name.first), (&mut reserve, &name.reserve)]
-                {
-                    for address in addresses {
-                        let place = place(*address);
-                        if !list.contains(&place) {
-                            list.push(place);
-                        }
+                // Weights only compare within a name, so they are scaled to a mean of 1.
+                let total: f64 = name.first.iter().map(|(_, weight)| f64::from(*weight)).sum();
+                for &(address, weight) in &name.first {
+                    let place = place(address);
+                    if first.iter().all(|(other, _)| *other != place) {
+                        first.push((place, f64::from(weight) * name.first.len() as f64 / total));
+                    }
+                }
+                for place in name.reserve.iter().map(|address| place(*address)) {
+                    if !reserve.contains(&place) {
+                        reserve.push(place);
                     }
                 }
             }
-            reserve.retain(|place| !first.contains(place));
-            members.push(first, &reserve);
+            reserve.retain(|place| first.iter().all(|(other, _)| other != place));
+            members.push(&first, &reserve);
         }
         members
     }

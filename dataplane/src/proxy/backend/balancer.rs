@@ -9,7 +9,7 @@ use shards::time::Nanos;
 
 use super::upstream_pool::UpstreamPool;
 use crate::proxy::active_config::{ActiveConfig, Draw};
-use crate::proxy::h1::conns::Target;
+use crate::proxy::backend::target::Target;
 use crate::proxy::observe::request_id::Random;
 
 /// See the module's text.

@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 
 use crate::driver::{ConnKey, Driver, Security};
 use crate::proxy::active_config::ActiveConfig;
+use crate::proxy::backend::target::Target;
 use crate::proxy::error::ProxyError;
-use crate::proxy::h1::conns::Target;
 use crate::shard::{Context, Owner};
 use crate::tls::UpstreamTls;
 

@@ -11,22 +11,28 @@ use routing::balance::FAILURES;
 use shards::time::Nanos;
 
 use crate::proxy::active_config::ActiveConfig;
+use crate::proxy::backend::target::Target;
 use crate::proxy::error::ProxyError;
-use crate::proxy::h1::conns::Target;
 
 const LOG_TARGET: &str = "dataplane::proxy::endpoint_failure";
 
 /// How long the log is silent about an endpoint after it has told a failure: one of many requests may
 /// fail, and each success begins a new row of failures.
 const SILENCE: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// Numbers below it are statuses, others [`ProxyError`]s.
-const FIRST_ERROR: u32 = 1_000;
+/// A stored failure is an HTTP status, a gRPC status, [`NOT_SERVING`] or a [`ProxyError`].
+const FIRST_GRPC_STATUS: u32 = 1_000;
+const NOT_SERVING: u32 = 1_999;
+const FIRST_ERROR: u32 = 2_000;
 
 /// What went wrong with a request at an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// It answered with a gateway's error.
     Status(u16),
+    /// A gRPC call ended with this status.
+    GrpcStatus(u8),
+    /// A gRPC health check got another answer than SERVING.
+    NotServing,
     /// It gave no answer that can be passed on.
     Error(ProxyError),
 }
@@ -42,6 +48,8 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status(status) => write!(f, "status {status}"),
+            Self::GrpcStatus(code) => write!(f, "grpc-status {code}"),
+            Self::NotServing => f.write_str("not_serving"),
             Self::Error(error) => f.write_str(error.label()),
         }
     }
@@ -60,7 +68,11 @@ impl LastFailure {
     pub(crate) fn get(&self) -> Option<Failure> {
         match self.number.load(Ordering::Relaxed) {
             0 => None,
-            status @ 1..FIRST_ERROR => Some(Failure::Status(status as u16)),
+            status @ 1..FIRST_GRPC_STATUS => Some(Failure::Status(status as u16)),
+            code @ FIRST_GRPC_STATUS..NOT_SERVING => {
+                Some(Failure::GrpcStatus((code - FIRST_GRPC_STATUS) as u8))
+            }
+            NOT_SERVING => Some(Failure::NotServing),
             error => ProxyError::all().nth((error - FIRST_ERROR) as usize).map(Failure::Error),
         }
     }
@@ -68,6 +80,8 @@ impl LastFailure {
     pub(crate) fn set(&self, failure: Failure) {
         let number = match failure {
             Failure::Status(status) => status.into(),
+            Failure::GrpcStatus(code) => FIRST_GRPC_STATUS + u32::from(code),
+            Failure::NotServing => NOT_SERVING,
             Failure::Error(error) => FIRST_ERROR + error.index() as u32,
         };
         self.number.store(number, Ordering::Relaxed);

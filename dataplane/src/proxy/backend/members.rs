@@ -16,8 +16,8 @@ use crate::tls::UpstreamTls;
 /// What a name of the configuration stands for, with its port there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolvedName {
-    /// Endpoints as any others.
-    pub first: Vec<SocketAddr>,
+    /// Regular endpoints, each with its weight among them.
+    pub first: Vec<(SocketAddr, u32)>,
     /// Those that get requests while none of the backend's others does.
     pub reserve: Vec<SocketAddr>,
 }
@@ -40,32 +40,57 @@ pub struct ActiveInputs {
 pub(crate) struct BackendMembers<'a> {
     pub(crate) first: &'a [u32],
     pub(crate) reserve: &'a [u32],
+    /// The endpoints of `first`, repeated in proportion to their weights.
+    pub(crate) weighted: &'a [u32],
+}
+
+/// Slots that the endpoints of a backend share by weight. Each endpoint gets at least one.
+const WEIGHTED_SLOTS: f64 = 1_024.0;
+
+/// Repeats each endpoint in proportion to its weight, evenly interleaved. Empty if all weights are equal.
+fn weighted_slots(endpoints: &[(u32, f64)]) -> Vec<u32> {
+    if endpoints.windows(2).all(|pair| pair[0].1 == pair[1].1) {
+        return Vec::new();
+    }
+    let total: f64 = endpoints.iter().map(|(_, weight)| weight).sum();
+    let mut slots = Vec::new();
+    for &(place, weight) in endpoints {
+        let count = ((weight / total * WEIGHTED_SLOTS).round() as u32).max(1);
+        slots.extend((0..count).map(|n| ((f64::from(n) + 0.5) / f64::from(count), place)));
+    }
+    slots.sort_by(|a, b| a.0.total_cmp(&b.0));
+    slots.into_iter().map(|(_, place)| place).collect()
 }
 
 /// See the module's text.
 #[derive(Debug, Default)]
 pub(crate) struct Members {
     places: Vec<u32>,
-    /// Where those of each backend end: the first ones, the reserve.
-    ends: Vec<(u32, u32)>,
+    /// For each backend, where its regular endpoints, its reserve and its weighted slots end.
+    ends: Vec<[u32; 3]>,
 }
 
 impl Members {
-    /// Adds the next backend.
-    pub(crate) fn push(&mut self, first: impl IntoIterator<Item = u32>, reserve: &[u32]) {
-        self.places.extend(first);
-        let end = self.places.len() as u32;
-        self.places.extend_from_slice(reserve);
-        self.ends.push((end, self.places.len() as u32));
+    /// Adds the next backend: its regular endpoints with their weights, and its reserve.
+    pub(crate) fn push(&mut self, first: &[(u32, f64)], reserve: &[u32]) {
+        let places: Vec<u32> = first.iter().map(|(place, _)| *place).collect();
+        self.ends.push([&places, reserve, &weighted_slots(first)].map(|list| {
+            self.places.extend_from_slice(list);
+            self.places.len() as u32
+        }));
     }
 
     #[inline]
     pub(crate) fn of(&self, backend: BackendId) -> BackendMembers<'_> {
         let index = backend.0 as usize;
-        let start = index.checked_sub(1).map_or(0, |before| self.ends[before].1 as usize);
-        let (end, all) = self.ends[index];
-        let (end, all) = (end as usize, all as usize);
-        BackendMembers { first: &self.places[start..end], reserve: &self.places[end..all] }
+        let start = index.checked_sub(1).map_or(0, |before| self.ends[before][2] as usize);
+        let [first_end, reserve_end, end] = self.ends[index].map(|end| end as usize);
+        let first = &self.places[start..first_end];
+        BackendMembers {
+            first,
+            reserve: &self.places[first_end..reserve_end],
+            weighted: if end == reserve_end { first } else { &self.places[reserve_end..end] },
+        }
     }
 }
 
@@ -76,10 +101,19 @@ mod tests {
     #[test]
     fn each_backend_has_its_own() {
         let mut members = Members::default();
-        members.push([3, 1], &[]);
-        members.push([], &[]);
-        members.push([2], &[5, 4]);
+        members.push(&[(3, 1.0), (1, 2.0)], &[]);
+        members.push(&[], &[]);
+        members.push(&[(2, 1.0)], &[5, 4]);
         let of = |n| (members.of(BackendId(n)).first, members.of(BackendId(n)).reserve);
         assert_eq!([of(0), of(1), of(2)], [(&[3, 1][..], &[][..]), (&[], &[]), (&[2], &[5, 4])]);
+        assert_eq!(members.of(BackendId(2)).weighted, [2]);
+    }
+
+    #[test]
+    fn slots_follow_the_weights_and_are_interleaved() {
+        let slots = weighted_slots(&[(0, 3.0), (1, 1.0), (2, 1e-9)]);
+        let count = |slots: &[u32], place| slots.iter().filter(|it| **it == place).count();
+        assert_eq!([0, 1, 2].map(|place| count(&slots, place)), [768, 256, 1]);
+        assert!(slots.windows(6).all(|window| count(window, 1) > 0));
     }
 }

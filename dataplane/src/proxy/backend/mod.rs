@@ -6,5 +6,7 @@ pub(super) mod dial;
 pub(super) mod endpoint_failure;
 pub(super) mod health_checks;
 pub(super) mod members;
+pub(super) mod probe;
 pub(super) mod share;
+pub(super) mod target;
 pub(super) mod upstream_pool;

@@ -18,12 +18,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use shards::ids::ShardId;
 use shards::time::Nanos;
 
-use crate::conn::Deadline;
+use super::target::Target;
 use crate::driver::{ConnKey, Driver, Socket};
-use crate::http::Scan;
 use crate::proxy::HttpProxy;
-use crate::proxy::h1::conns::{Client, Target, Upstream, UpstreamState};
-use crate::proxy::output::Output;
+use crate::proxy::exchange::{ExchangeId, Wait};
+use crate::proxy::h1::backend::{BackendConn, State};
 use crate::proxy::phases::Resume;
 use crate::shard::Context;
 use crate::shard::Owner;
@@ -90,7 +89,7 @@ struct Leaving {
 #[derive(Debug, Default)]
 pub(crate) struct PendingShares {
     /// Own questions: their numbers, who waits, and for what.
-    asked: Vec<(u32, ConnKey, Target)>,
+    asked: Vec<(u32, ExchangeId, Target)>,
     /// Connections that are being let go.
     leaving: Vec<(ConnKey, Leaving)>,
     /// What is to be said.
@@ -98,38 +97,43 @@ pub(crate) struct PendingShares {
     number: u32,
 }
 
+impl PendingShares {
+    /// The next message for another shard.
+    pub(crate) fn next_message(&mut self) -> Option<(ShardId, ShareMessage)> {
+        self.out.pop()
+    }
+}
+
 impl HttpProxy {
     /// A shard that has an idle connection to an endpoint, if this one has none.
-    pub(crate) fn shard_with_idle(&self, target: &Target, me: ShardId) -> Option<ShardId> {
-        if self.draining || self.pool.has(target.slot) {
+    #[inline]
+    pub(crate) fn shard_with_idle(&self, target: &Target) -> Option<ShardId> {
+        if self.draining || self.backends.pool.has(target.slot) {
             return None;
         }
         let endpoint = self.served.get().find(target)?;
-        let others = endpoint.shared.idle.iter().zip(0..).filter(|(_, n)| *n != me.0);
+        let others = endpoint.shared.idle.iter().zip(0..).filter(|(_, n)| *n != self.shard.0);
         others.filter(|(idle, _)| idle.any()).map(|(_, n)| ShardId(n)).next()
     }
 
-    /// Asks for it; the client's head is kept meanwhile.
-    pub(crate) fn request_share(&mut self, client: &mut Client, target: Target, from: ShardId) {
-        let shares = &mut self.shares;
+    /// Asks `lender` for an idle connection, and holds the request's head meanwhile.
+    pub(in crate::proxy) fn borrow_connection(
+        &mut self,
+        id: ExchangeId,
+        head: &[u8],
+        target: Target,
+        lender: ShardId,
+    ) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        exchange.routing.has_borrowed = true;
+        let shares = &mut self.backends.shares;
         shares.number = shares.number.wrapping_add(1);
-        shares.asked.push((shares.number, client.key, target));
-        let wanted =
-            ConnRequest { slot: target.slot, address: target.address, number: shares.number };
-        shares.out.push((from, ShareMessage::Request(wanted)));
-        if let Some(exchange) = self.exchanges.get(client.exchange) {
-            (exchange.borrowing, exchange.borrowed) = (Some(shares.number), true);
-        }
-    }
-
-    /// How long a request waits for another shard.
-    pub(crate) fn await_share(&mut self, client: &mut Client) {
-        self.alarm_client(client, SHARE_TIMEOUT);
-    }
-
-    /// The next thing to be said to another shard.
-    pub fn next_share_message(&mut self) -> Option<(ShardId, ShareMessage)> {
-        self.shares.out.pop()
+        let number = shares.number;
+        shares.asked.push((number, id, target));
+        let request = ConnRequest { slot: target.slot, address: target.address, number };
+        shares.out.push((lender, ShareMessage::Request(request)));
+        self.hold_head(id, head, Wait::SharedConnection(number));
+        self.exchanges.set_timer(id, self.now.mono.after(SHARE_TIMEOUT));
     }
 
     /// Another shard has said something.
@@ -152,27 +156,27 @@ impl HttpProxy {
         to: ShardId,
         wanted: &ConnRequest,
     ) {
-        let wants = |one: &&mut Upstream| one.target.address == wanted.address;
-        let key = self.pool.oldest(wanted.slot);
-        let key = key.filter(|key| self.upstreams.get(*key).as_ref().is_some_and(wants));
-        let Some(mut upstream) = key.and_then(|key| self.upstreams.take(key)) else {
+        let is_wanted = |backend: &BackendConn| backend.target.address == wanted.address;
+        let key = self.backends.pool.oldest(wanted.slot);
+        // It leaves the table now, since its index may be reused before the driver has answered.
+        let Some(mut backend) = key.and_then(|key| self.h1.backends.take_if(key, is_wanted)) else {
             return self.refuse_share(to, wanted.number);
         };
-        self.pool.forget(wanted.slot, upstream.key);
-        // Out of the table: its place there may serve again before the driver has answered.
-        self.disarm(&mut upstream.alarm);
-        let idle_timeout = upstream.alarm.at().since(self.now.mono);
-        self.shares
+        self.backends.pool.forget(wanted.slot, backend.key);
+        backend.timer.disarm(&mut self.io.wheel);
+        let idle_timeout = backend.timer.at().since(self.now.mono);
+        self.backends
+            .shares
             .leaving
-            .push((upstream.key, Leaving { to, number: wanted.number, idle_timeout }));
+            .push((backend.key, Leaving { to, number: wanted.number, idle_timeout }));
         self.stats.upstreams.set(self.stats.upstreams.get() - 1);
-        self.stats.idle_upstreams.set(self.pool.idle() as u64);
-        cx.driver.detach(upstream.key);
+        self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
+        cx.driver.detach(backend.key);
     }
 
     fn refuse_share(&mut self, to: ShardId, number: u32) {
         let reply = ConnReply { number, socket: None, idle_timeout: Nanos(0) };
-        self.shares.out.push((to, ShareMessage::Reply(reply)));
+        self.backends.shares.out.push((to, ShareMessage::Reply(reply)));
     }
 
     /// The driver has let a connection go.
@@ -180,13 +184,13 @@ impl HttpProxy {
         if let Some(Leaving { to, number, idle_timeout }) = self.share_of(key) {
             self.stats.lent.add(1);
             let reply = ConnReply { number, socket: Some(socket), idle_timeout };
-            self.shares.out.push((to, ShareMessage::Reply(reply)));
+            self.backends.shares.out.push((to, ShareMessage::Reply(reply)));
         }
     }
 
     fn share_of(&mut self, key: ConnKey) -> Option<Leaving> {
-        let at = self.shares.leaving.iter().position(|(leaving, ..)| *leaving == key)?;
-        Some(self.shares.leaving.swap_remove(at).1)
+        let at = self.backends.shares.leaving.iter().position(|(leaving, ..)| *leaving == key)?;
+        Some(self.backends.shares.leaving.swap_remove(at).1)
     }
 
     /// Something has happened to a connection that is none of ours: if it was to be let go, it
@@ -200,53 +204,23 @@ impl HttpProxy {
 
     /// The answer to an own question: the client's request goes on, over what has come or not.
     fn share_received<D: Driver>(&mut self, cx: &mut Context<'_, D>, lent: ConnReply) {
-        let asked = &mut self.shares.asked;
+        let asked = &mut self.backends.shares.asked;
         let Some(at) = asked.iter().position(|(number, ..)| *number == lent.number) else { return };
-        let (number, client, target) = asked.swap_remove(at);
+        let (number, id, target) = asked.swap_remove(at);
         if let Some(socket) = lent.socket {
             self.take_in(cx, socket, target, lent.idle_timeout);
         }
-        let Some(mut client) = self.clients.take(client) else { return };
-        if let Some(exchange) = self.exchanges.get(client.exchange)
-            && exchange.borrowing == Some(number)
-            && !exchange.held.is_empty()
+        self.resume_request(cx, id, Wait::SharedConnection(number), Resume::Target(target));
+    }
+
+    /// The other shard takes too long. A connection that it still sends will be idle here.
+    pub(crate) fn share_timed_out<D: Driver>(&mut self, cx: &mut Context<'_, D>, number: u32) {
+        if let Some(&(_, id, target)) =
+            self.backends.shares.asked.iter().find(|(asked, ..)| *asked == number)
         {
-            self.stop_waiting(cx, &mut client, target);
+            self.stats.late_loans.add(1);
+            self.resume_request(cx, id, Wait::SharedConnection(number), Resume::Target(target));
         }
-        self.clients.put(client);
-    }
-
-    /// A request goes on, over what has come meanwhile or else over a connection of its own.
-    fn stop_waiting<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        client: &mut Client,
-        target: Target,
-    ) {
-        let Some(exchange) = self.exchanges.get(client.exchange) else { return };
-        exchange.borrowing = None;
-        let held = std::mem::take(&mut exchange.held);
-        self.resume_request(cx, client, held, Resume::Target(target));
-        // What came behind the head waits in the client's input.
-        if !client.input.is_empty() {
-            self.parse_input(cx, client);
-        }
-    }
-
-    /// The other shard takes too long; what it still sends will be idle here.
-    pub(crate) fn share_timed_out<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        client: &mut Client,
-    ) -> bool {
-        let waits =
-            self.exchanges.peek(client.exchange).filter(|exchange| !exchange.held.is_empty());
-        let Some(number) = waits.and_then(|exchange| exchange.borrowing) else { return false };
-        let asked = self.shares.asked.iter().find(|(asked, ..)| *asked == number);
-        let Some((.., target)) = asked else { return false };
-        self.stats.late_loans.add(1);
-        self.stop_waiting(cx, client, *target);
-        true
     }
 
     /// A connection that another shard has had.
@@ -260,47 +234,11 @@ impl HttpProxy {
         let Ok(key) = cx.open(socket, Owner::Http) else { return };
         self.stats.borrowed.add(1);
         self.stats.upstreams.set(self.stats.upstreams.get() + 1);
-        let mut upstream = Box::new(Upstream::new(key, target, UpstreamState::Idle));
-        let endpoint = self.served.get().find(&target);
-        let kept = endpoint.is_some_and(|endpoint| {
-            self.pool.hold(target.slot, &endpoint.shared, Some(cx.shard.id));
-            self.pool.put(target.slot, key)
-        });
-        if self.draining || !kept {
-            return self.close_server(cx, upstream);
-        }
-        self.alarm_upstream(&mut upstream, idle_timeout);
-        self.stats.idle_upstreams.set(self.pool.idle() as u64);
-        self.upstreams.put(upstream);
-    }
-}
-
-impl Upstream {
-    /// A connection without a request.
-    pub(crate) fn new(key: ConnKey, target: Target, state: UpstreamState) -> Self {
-        Self {
-            key,
-            target,
-            state,
-            exchange: None,
-            answering: false,
-            reused: false,
-            replayable: false,
-            kept: Vec::new(),
-            input: Vec::new(),
-            scan: Scan::default(),
-            response: None,
-            keep_alive: false,
-            idle_timeout: Nanos(0), // until it has answered
-            out: Output::default(),
-            alarm: Deadline::default(),
-            paused: false,
-            held_since: None,
-            pieces: false,
-            send_failed: false,
-            broken: false,
-            ended: false,
-            finishing: false,
-        }
+        let backend = BackendConn::new(key, target, State::Idle);
+        let Some(endpoint) = self.served.get().find(&target) else {
+            return self.close_backend(cx, backend);
+        };
+        self.backends.pool.hold(target.slot, &endpoint.shared, Some(cx.shard.id));
+        self.add_idle_backend(cx, backend, idle_timeout);
     }
 }

@@ -72,10 +72,10 @@ impl UpstreamPool {
         self.entry(slot).time.note(span, now);
     }
 
-    /// Records the status of an endpoint's response.
+    /// Records whether an endpoint's response was a server error.
     #[inline]
-    pub(crate) fn note_status(&mut self, slot: u32, status: u16, now: Nanos) {
-        self.entry(slot).errors.note(status >= 500, now);
+    pub(crate) fn note_response(&mut self, slot: u32, is_error: bool, now: Nanos) {
+        self.entry(slot).errors.note(is_error, now);
     }
 
     /// Extra load of an endpoint whose latest responses were server errors.

@@ -1,133 +1,164 @@
-//! Connections that speak another protocol after `101 Switching Protocols` (RFC 9110 section 7.8):
-//! bytes go both ways as they come, and each side may end for itself.
-
-#![forbid(unsafe_code)]
+//! Connections that speak another protocol after `101 Switching Protocols` (RFC 9110 section 7.8).
+//!
+//! Bytes pass unchanged in both directions, and each side may end on its own.
 
 use shards::time::Nanos;
 
-use super::conns::{Client, Stage, Upstream};
-use crate::driver::Driver;
+use super::backend::{BackendConn, State};
+use super::client::{ClientConn, Stage};
+use crate::driver::{ConnKey, Driver};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
+use crate::proxy::exchange::{Downstream, Exchange, ExchangeId, Upstream};
+use crate::proxy::state::Io;
+use crate::proxy::timers::HALF_TUNNEL;
 use crate::shard::Context;
 
+/// The parts of a tunnel, borrowed together.
+struct Tunnel<'a> {
+    exchange: &'a mut Exchange,
+    client: &'a mut ClientConn,
+    backend: &'a mut BackendConn,
+    io: &'a mut Io,
+    now: Nanos,
+    timeout: Nanos,
+}
+
+impl Tunnel<'_> {
+    /// How long the tunnel may be silent.
+    fn timeout(&self) -> Nanos {
+        let is_half_closed = self.client.input.has_ended || self.backend.has_ended;
+        if is_half_closed { self.timeout.min(HALF_TUNNEL) } else { self.timeout }
+    }
+
+    fn restart_timer(&mut self) {
+        let deadline = self.now.after(self.timeout());
+        self.client.set_timer(self.io, deadline);
+    }
+
+    fn is_finished(&self) -> bool {
+        self.client.input.has_ended && self.backend.has_ended && self.backend.out.pending() == 0
+    }
+}
+
 impl HttpProxy {
-    /// A server has agreed to another protocol.
-    pub(crate) fn tunnel_begun<D: Driver>(
+    fn tunnel(&mut self, id: ExchangeId) -> Option<Tunnel<'_>> {
+        let exchange = self.exchanges.get(id)?;
+        let (Downstream::Http1(client), Some(Upstream::Http1(backend))) =
+            (exchange.downstream, exchange.attempt.upstream)
+        else {
+            return None;
+        };
+        let (client, backend) = (self.h1.clients.get(client)?, self.h1.backends.get(backend)?);
+        Some(Tunnel {
+            exchange,
+            client,
+            backend,
+            io: &mut self.io,
+            now: self.now.mono,
+            timeout: self.settings.tunnel_timeout,
+        })
+    }
+
+    pub(super) fn begin_tunnel<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        mut upstream: Box<Upstream>,
-        client: &mut Client,
+        backend: ConnKey,
+        id: ExchangeId,
     ) {
         self.stats.tunnels.add(1);
-        (client.stage, client.tunnelled) = (Stage::Tunnel, true);
-        self.alarm_tunnel(client, false);
-        if std::mem::take(&mut upstream.pieces) {
-            cx.driver.set_bulk_receive(upstream.key, false);
-            upstream.paused = false;
-            cx.driver.resume(upstream.key);
+        let Some(mut tunnel) = self.tunnel(id) else { return };
+        (tunnel.client.stage, tunnel.backend.state) = (Stage::Tunnel(id), State::Tunnel(id));
+        tunnel.client.close.was_tunnel = true;
+        tunnel.restart_timer();
+        if std::mem::take(&mut tunnel.backend.is_bulk) {
+            cx.driver.set_bulk_receive(backend, false);
+            tunnel.backend.is_paused = false;
+            cx.driver.resume(backend);
         }
-        self.upstreams.put(upstream);
-        if !client.input.is_empty() {
-            self.parse_input(cx, client); // what the client has not waited with
+        let (client, has_ended) = (tunnel.client.key, tunnel.client.input.has_ended);
+        if tunnel.client.has_input() {
+            self.parse_buffered(cx, client); // the client has not waited for the response
         }
-        if client.ended {
-            self.tunnel_up_ended(cx, client);
+        if has_ended {
+            self.tunnel_client_ended(cx, id);
         }
     }
 
-    /// Until when a tunnel may be silent. It is not while a side still takes what has come before.
-    pub(crate) fn tunnel_until<D: Driver>(
-        &mut self,
-        cx: &Context<'_, D>,
-        client: &Client,
-    ) -> Nanos {
-        let (mut since, mut half) = (client.out.send.since(), client.ended);
-        let key = self.upstream_of(client);
-        if let Some(upstream) = key.and_then(|key| self.upstreams.get(key)) {
-            let send = &mut upstream.out.send;
-            if send.in_flight() > 0 {
-                send.look(cx.driver, upstream.key, self.now.mono);
-            }
-            since = since.max(send.since());
-            half |= upstream.ended;
-        }
-        since.after(self.tunnel_timeout(half))
+    pub(super) fn tunnel_to_backend(&mut self, id: ExchangeId, bytes: &[u8]) {
+        let Some(mut tunnel) = self.tunnel(id) else { return };
+        tunnel.backend.out.prepare(tunnel.backend.key, tunnel.io).extend_from_slice(bytes);
+        tunnel.exchange.request.body_bytes += bytes.len() as u64;
+        tunnel.restart_timer();
     }
 
-    /// Bytes of a client that speaks another protocol by now.
-    pub(crate) fn tunnel_up(&mut self, client: &mut Client, bytes: &[u8]) -> usize {
-        let key = self.upstream_of(client);
-        let mut half = client.ended;
-        if let Some(upstream) = key.and_then(|key| self.upstreams.get(key)) {
-            half |= upstream.ended;
-            self.buffers.fill(&mut upstream.out.bytes);
-            upstream.out.bytes.extend_from_slice(bytes);
-            Self::make_dirty_upstream(&mut self.dirty, upstream);
-        }
-        if let Some(exchange) = self.exchanges.get(client.exchange) {
-            exchange.request_bytes += bytes.len() as u64;
-        }
-        self.alarm_tunnel(client, half);
-        bytes.len()
+    pub(super) fn tunnel_to_client(&mut self, id: ExchangeId, bytes: &[u8]) {
+        let Some(mut tunnel) = self.tunnel(id) else { return };
+        tunnel.client.output(tunnel.io).extend_from_slice(bytes);
+        tunnel.exchange.response.body_bytes += bytes.len() as u64;
+        tunnel.restart_timer();
     }
 
-    /// Bytes of a server that does.
-    pub(crate) fn tunnel_down(&mut self, client: &mut Client, bytes: &[u8]) {
-        self.buffers.fill(&mut client.out.bytes);
-        client.out.bytes.extend_from_slice(bytes);
-        if let Some(exchange) = self.exchanges.get(client.exchange) {
-            exchange.response_bytes += bytes.len() as u64;
-        }
-        self.alarm_tunnel(client, client.ended);
-        self.make_dirty_client(client);
-    }
-
-    /// A client will send no more.
-    pub(crate) fn tunnel_up_ended<D: Driver>(
+    pub(super) fn tunnel_client_ended<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        client: &mut Client,
+        id: ExchangeId,
     ) {
-        let key = self.upstream_of(client);
-        let Some(upstream) = key.and_then(|key| self.upstreams.get(key)) else { return };
-        let drained = upstream.out.pending() == 0;
-        if drained && upstream.ended {
-            self.detach(cx, client);
-            return self.finish_client(client);
+        let Some(mut tunnel) = self.tunnel(id) else { return };
+        if tunnel.is_finished() {
+            return self.finish_tunnel(cx, id);
         }
-        if drained {
-            cx.driver.shutdown_write(upstream.key);
+        if tunnel.backend.out.pending() == 0 {
+            cx.driver.shutdown_write(tunnel.backend.key);
         } else {
-            upstream.finishing = true;
+            tunnel.backend.shutdown_pending = true;
         }
-        self.alarm_tunnel(client, true);
+        tunnel.restart_timer();
     }
 
-    /// A server will send no more, or has broken the connection off.
-    pub(crate) fn tunnel_down_ended<D: Driver>(
+    pub(super) fn tunnel_backend_ended<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        mut upstream: Box<Upstream>,
-        mut client: Box<Client>,
-        in_order: bool,
+        id: ExchangeId,
+        is_orderly: bool,
     ) {
-        upstream.ended = true;
-        let over = client.ended && upstream.out.pending() == 0;
-        self.upstreams.put(upstream);
-        if !in_order {
+        let Some(mut tunnel) = self.tunnel(id) else { return };
+        tunnel.backend.has_ended = true;
+        if !is_orderly {
             // The client gets the data that came before the reset, and then a reset.
-            self.note_cause(&mut client, ProxyError::UpstreamReset);
-            client.broken = true;
+            tunnel.client.close.needs_reset = true;
+            self.note_error(id, ProxyError::UpstreamReset);
+            self.finish_tunnel(cx, id);
+        } else if tunnel.is_finished() {
+            self.finish_tunnel(cx, id);
+        } else if !tunnel.client.input.has_ended {
+            tunnel.client.close.shutdown_pending = true;
+            tunnel.client.output(tunnel.io);
+            tunnel.restart_timer();
         }
-        if over || !in_order {
-            self.detach(cx, &mut client);
-            self.finish_client(&mut client);
-        } else if !client.ended {
-            client.finishing = true;
-            self.make_dirty_client(&mut client);
-            self.alarm_tunnel(&mut client, true);
+    }
+
+    /// Closes a silent tunnel. It is not silent while one side still reads earlier data.
+    pub(super) fn tunnel_due<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: ConnKey,
+        id: ExchangeId,
+    ) {
+        let Some(tunnel) = self.tunnel(id) else { return };
+        let send = &mut tunnel.backend.out.send;
+        if send.in_flight() > 0 {
+            send.look(cx.driver, tunnel.backend.key, tunnel.now);
         }
-        self.clients.put(client);
+        let deadline = send.since().max(tunnel.client.out.send.since()).after(tunnel.timeout());
+        if deadline > tunnel.now {
+            return tunnel.client.set_timer(tunnel.io, deadline);
+        }
+        self.close_h1_client(cx, client, Some(ProxyError::Stalled));
+    }
+
+    pub(super) fn finish_tunnel<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
+        self.detach_upstream(cx, id);
+        self.finish_exchange(id);
     }
 }

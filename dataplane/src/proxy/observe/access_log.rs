@@ -22,6 +22,7 @@ use shards::swar::{HIGH, ONES, mark};
 use shards::time::Nanos;
 
 use super::access_writer::{LineBatch, LogSender};
+use crate::http::Version;
 use crate::http::write::{PAIRS, decimal};
 
 /// Bytes of lines after which a batch leaves.
@@ -80,7 +81,11 @@ impl AccessLog {
         text(line, asked.path);
         put(line, b"\",\"agent\":\"");
         text(line, asked.agent);
-        put(line, if asked.old { b"\",\"version\":\"1.0\"" } else { b"\",\"version\":\"1.1\"" });
+        match asked.version {
+            Version::Http10 => put(line, b"\",\"version\":\"1.0\""),
+            Version::Http11 => put(line, b"\",\"version\":\"1.1\""),
+            Version::Http2 => put(line, b"\",\"version\":\"2\""),
+        }
     }
 
     /// Adds a line that [`Self::begin`] has begun; the second part is written straight into the batch.
@@ -158,13 +163,15 @@ pub(crate) struct RequestFields<'a> {
     /// A name or an address, with its port.
     pub(crate) host: &'a [u8],
     pub(crate) path: &'a [u8],
-    pub(crate) old: bool,
+    pub(crate) version: Version,
     pub(crate) agent: &'a [u8],
 }
 
 /// What became of it.
+#[derive(Default)]
 pub(crate) struct ResponseFields<'a> {
     pub(crate) status: u16,
+    pub(crate) grpc_status: Option<u8>,
     pub(crate) bytes_in: u64,
     pub(crate) bytes_out: u64,
     pub(crate) us: u64,
@@ -190,6 +197,9 @@ pub(crate) fn main_identity(identities: &[Box<str>]) -> Option<&str> {
 /// The second part of a line.
 fn finish(line: &mut Vec<u8>, became: &ResponseFields<'_>) {
     number(line, b",\"status\":", became.status.into());
+    if let Some(code) = became.grpc_status {
+        number(line, b",\"grpc_status\":", code.into());
+    }
     number(line, b",\"bytes_in\":", became.bytes_in);
     number(line, b",\"bytes_out\":", became.bytes_out);
     number(line, b",\"us\":", became.us);
@@ -390,7 +400,7 @@ mod tests {
                 method: b"GET",
                 host: b"shop.example",
                 path: b"/x",
-                old: false,
+                version: Version::Http11,
                 agent: b"curl/8.5",
             },
         );
@@ -398,6 +408,7 @@ mod tests {
             &mut line,
             &ResponseFields {
                 status: 200,
+                grpc_status: None,
                 bytes_in: 0,
                 bytes_out: 128,
                 us: 10_412,

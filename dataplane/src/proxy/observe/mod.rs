@@ -2,6 +2,7 @@
 
 pub(super) mod access_log;
 pub(super) mod access_writer;
+pub(super) mod record;
 pub(super) mod request_counts;
 pub(super) mod request_id;
 pub(super) mod traces;

@@ -15,6 +15,7 @@ use shards::time::Nanos;
 
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::exchange::Exchange;
+use crate::proxy::grpc::GRPC_CODES;
 
 /// Routes that are counted, and as many services: each has a line of its own for every number.
 const MOST: usize = 1_000;
@@ -27,15 +28,14 @@ pub const BOUNDS_MS: [u64; 8] = [1, 5, 10, 25, 100, 250, 1_000, 5_000];
 
 /// What one shard has counted.
 #[derive(Debug, Default)]
-#[repr(align(128))]
+#[repr(C, align(128))]
 struct ShardCounts {
     classes: [Counter; CLASSES.len()],
     /// Of those that a server has had; each request is in one bucket.
     buckets: [Counter; BOUNDS_MS.len() + 1],
     micros: Counter,
+    grpc_calls: [Counter; GRPC_CODES],
 }
-
-const _: () = assert!(size_of::<ShardCounts>() == 128, "a pair of cache lines");
 
 /// Those of all shards.
 type Counts = Arc<[ShardCounts]>;
@@ -49,6 +49,8 @@ pub struct RequestFigures {
     pub within: [u64; BOUNDS_MS.len() + 1],
     /// What they have taken together.
     pub micros: u64,
+    /// The gRPC calls among them, by their status.
+    pub grpc_calls: [u64; GRPC_CODES],
 }
 
 /// By name; the control side has one.
@@ -108,16 +110,20 @@ impl ShardCounts {
 
 impl ActiveConfig {
     /// Counts a request that is over, for its route and the service that had it.
-    pub(crate) fn count_request(&self, exchange: &Exchange, shard: ShardId, took: Nanos) {
+    pub(in crate::proxy) fn count_request(&self, exchange: &Exchange, shard: ShardId, took: Nanos) {
         let own = self.config.generation();
-        let rule = exchange.matched.filter(|(generation, _)| *generation == own);
-        let endpoint = exchange.endpoint.as_ref().filter(|target| target.generation == own);
+        let rule = exchange.routing.matched.filter(|(generation, _)| *generation == own);
+        let endpoint = exchange.attempt.target.as_ref().filter(|target| target.generation == own);
         let rule = rule.and_then(|(_, rule)| self.counts.rules.get(rule.0 as usize));
         let backend = endpoint.and_then(|it| self.counts.backends.get(it.backend.0 as usize));
         // Others are refused within no time, and would hide how long servers take.
-        let took = exchange.endpoint.is_some().then_some(took);
+        let took = exchange.attempt.target.is_some().then_some(took);
         for counts in rule.into_iter().chain(backend).flatten() {
-            counts[usize::from(shard.0)].add(exchange.status, took);
+            let counts = &counts[usize::from(shard.0)];
+            counts.add(exchange.response.status, took);
+            if let Some(status) = exchange.response.grpc_status {
+                counts.grpc_calls[usize::from(status.code())].add(1);
+            }
         }
     }
 
@@ -154,6 +160,7 @@ fn sum(shards: &[ShardCounts]) -> RequestFigures {
             within += bucket.get();
             *sum += within;
         }
+        all.grpc_calls.iter_mut().zip(&shard.grpc_calls).for_each(|(sum, one)| *sum += one.get());
         all.micros += shard.micros.get();
     }
     all
@@ -181,6 +188,7 @@ mod tests {
             classes: [1, 0, 2, 0, 1, 2],
             within: [1, 2, 2, 2, 3, 3, 3, 3, 4],
             micros: 9_103_000,
+            grpc_calls: [0; GRPC_CODES],
         };
         assert_eq!(sum(&shards), expected);
     }

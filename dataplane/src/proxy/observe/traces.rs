@@ -21,13 +21,14 @@ use super::access_writer::LogSender;
 use super::request_id::{Random, RequestId, digits};
 use crate::http::write::decimal;
 use crate::http::{Fields, KnownHeader};
+use crate::proxy::grpc::GrpcStatus;
 
 /// Bytes of a traceparent.
 const PARENT: usize = 55;
 const TRACE: std::ops::Range<usize> = 3..35;
 const SPAN: std::ops::Range<usize> = 36..52;
 /// What a server gets: a whole field.
-const LINE: usize = NAME.len() + PARENT + 2;
+pub(crate) const LINE: usize = NAME.len() + PARENT + 2;
 const NAME: &[u8] = b"traceparent: ";
 /// The text between a span's name and its first attribute.
 const ATTRIBUTES: &[u8] = b"\",\"attributes\":[";
@@ -65,6 +66,7 @@ pub(crate) struct SpanEnd<'a> {
     pub(crate) wall_us: u64,
     pub(crate) us: u64,
     pub(crate) status: u16,
+    pub(in crate::proxy) grpc_status: Option<GrpcStatus>,
     pub(crate) endpoint: &'a [u8],
     pub(crate) cause: Option<&'a str>,
 }
@@ -137,6 +139,13 @@ impl Traces {
         );
         decimal(span, end.status.into());
         span.extend_from_slice(b"\"}}");
+        if let Some(status) = end.grpc_status {
+            span.extend_from_slice(
+                b",{\"key\":\"rpc.grpc.status_code\",\"value\":{\"intValue\":\"",
+            );
+            decimal(span, status.code().into());
+            span.extend_from_slice(b"\"}}");
+        }
         if !end.endpoint.is_empty() {
             span.push(b',');
             attribute(span, "upstream.address", end.endpoint);
@@ -149,7 +158,9 @@ impl Traces {
         decimal(span, end.wall_us.saturating_sub(end.us) * 1_000);
         span.extend_from_slice(b"\",\"endTimeUnixNano\":\"");
         decimal(span, end.wall_us * 1_000);
-        let has_failed = end.status >= 500 || end.status == 0;
+        let has_failed = end.status >= 500
+            || end.status == 0
+            || end.grpc_status.is_some_and(GrpcStatus::is_server_error);
         span.extend_from_slice(if has_failed {
             b"\",\"status\":{\"code\":2}}\n"
         } else {
@@ -267,8 +278,14 @@ mod tests {
         assert!(line.starts_with("traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-"), "{line}");
         assert!(line.ends_with("-01\r\n") && !line.contains("00f067aa0ba902b7"));
         assert!(is_parent(line["traceparent: ".len()..].trim_end().as_bytes()));
-        let end =
-            SpanEnd { wall_us: 5_000, us: 3_000, status: 502, endpoint: b"", cause: Some("x") };
+        let end = SpanEnd {
+            wall_us: 5_000,
+            us: 3_000,
+            status: 502,
+            grpc_status: None,
+            endpoint: b"",
+            cause: Some("x"),
+        };
         Traces::default().finish(&mut span, &end, Nanos(0));
         let span = String::from_utf8(span).unwrap();
         for part in [

@@ -11,7 +11,7 @@ use routing::config::BackendId;
 use shards::time::Nanos;
 
 use crate::proxy::active_config::ActiveConfig;
-use crate::proxy::h1::conns::Target;
+use crate::proxy::backend::target::Target;
 
 const LOG_TARGET: &str = "dataplane::proxy::gate";
 

@@ -17,7 +17,7 @@ use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use routing::balance;
-use routing::config::{KeyPart, LimitView, RuleId};
+use routing::config::{KeyPart, LimitView};
 use shards::command::Shard;
 use shards::fault;
 use shards::ids::ShardId;
@@ -29,13 +29,14 @@ use shards::time::Nanos;
 use super::limit_headers::{
     LimitStatus, ThrottleReply, ceil_seconds, parse_throttle_reply, write_fields,
 };
-use crate::driver::{ConnKey, Driver};
+use crate::driver::Driver;
 use crate::http::Fields;
 use crate::http::write::decimal;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
-use crate::proxy::h1::conns::{Client, KnownBucket};
-use crate::proxy::phases::Resume;
+use crate::proxy::exchange::{Exchange, ExchangeId, Wait};
+use crate::proxy::peer::KnownBucket;
+use crate::proxy::phases::{Resume, Routed};
 use crate::shard::Context;
 
 /// Bytes of a value that are part of a bucket's name; of a longer one the hash is.
@@ -44,28 +45,24 @@ const VALUE: usize = 128;
 /// The value of a header that is there more than once.
 const SEVERAL: &[u8] = b",";
 
-/// A decision that another shard is to make.
+/// A limit check for the shard that owns the bucket.
 #[derive(Debug)]
-pub struct RemoteLimitCheck {
-    /// Whose request.
-    pub client: ConnKey,
-    /// Which question of it.
-    pub number: u32,
-    /// Where the bucket is at home.
-    pub home: ShardId,
-    /// Where that is in the index.
-    pub at: KeyHash,
-    /// The bucket, and the limit's numbers, as CL.THROTTLE takes them.
-    pub args: [Vec<u8>; 5],
+pub(in crate::proxy) struct RemoteLimitCheck {
+    pub(in crate::proxy) exchange: ExchangeId,
+    pub(in crate::proxy) home: ShardId,
+    /// The hash of the bucket's name.
+    pub(in crate::proxy) at: KeyHash,
+    /// The bucket and the limit's numbers, as CL.THROTTLE takes them.
+    pub(in crate::proxy) args: [Vec<u8>; 5],
 }
 
-/// Questions to other shards, and their answers.
+/// Limit checks on their way to other shards, and the replies.
 #[derive(Debug, Default)]
 pub(crate) struct PendingLimitChecks {
-    open: VecDeque<RemoteLimitCheck>,
-    spare: Vec<[Vec<u8>; 5]>,
-    answers: Vec<(ConnKey, u32, Option<ThrottleReply>)>,
-    asked: u32,
+    pub(in crate::proxy) unsent: VecDeque<RemoteLimitCheck>,
+    /// The memory of checks that have been sent.
+    pub(in crate::proxy) spare: Vec<[Vec<u8>; 5]>,
+    replies: Vec<(ExchangeId, Result<ThrottleReply, ProxyError>)>,
 }
 
 /// Buckets that are at home here, and where others are.
@@ -84,168 +81,85 @@ impl<'a> Buckets<'a> {
     }
 }
 
-/// How far the limits of a request have come.
-pub(crate) enum LimitProgress {
-    /// It may go on.
-    Passed,
-    /// Another shard has been asked.
-    Asked,
-}
-
 impl HttpProxy {
-    /// Asks the limits of a rule, from the first that has not been asked.
-    pub(crate) fn ask_limits(
+    /// The `limits` phase: takes from the rule's buckets, beginning with the first unchecked one.
+    /// `reply` answers the latest check at another shard. Returns `false` if the request has to wait
+    /// for such a reply.
+    pub(in crate::proxy) fn check_limits(
         &mut self,
         buckets: Buckets<'_>,
-        client: &mut Client,
-        rule: RuleId,
-        bytes: &[u8],
-        path: &[u8],
-    ) -> Result<LimitProgress, ProxyError> {
-        let Some(exchange) = self.exchanges.get(client.exchange) else {
-            return Ok(LimitProgress::Passed);
-        };
-        loop {
-            let served = self.served.get();
-            let view = served.config.rule(rule);
-            let Some(id) = view.limits().nth(exchange.limits) else {
-                return Ok(LimitProgress::Passed);
-            };
-            let (limit, generation) = (served.config.limit(id), served.config.generation());
-            let rate = &served.rates[id.0 as usize];
-            let (cost, now) = (Tokens(limit.cost()), self.now.mono);
-            exchange.limits += 1;
-            let known = client.bucket.filter(|it| (it.generation, it.limit) == (generation, id));
-            if let Some(it) = known
-                && let Some(decision) = buckets.limiter.hit_at(it.handle, rate, cost, now)
+        routed: &Routed<'_>,
+        reply: Option<Result<ThrottleReply, ProxyError>>,
+    ) -> Result<bool, ProxyError> {
+        let Some(exchange) = self.exchanges.get(routed.incoming.id) else { return Ok(true) };
+        let (served, now, peer) = (self.served.get(), self.now.mono, routed.incoming.peer);
+        let (rule, generation) = (served.config.rule(routed.rule), served.config.generation());
+        let (progress, headers) = (&mut exchange.routing, &mut exchange.response.extra_headers);
+        if progress.limits_generation != generation {
+            // The limits of a new configuration are checked from the first one.
+            (progress.limits_generation, progress.limits_checked, progress.filters) =
+                (generation, 0, None);
+            headers.clear();
+        } else if let Some(reply) = reply.transpose()?
+            && let Some(id) = rule.limits().take(progress.limits_checked).last()
+        {
+            write_fields(
+                headers,
+                &served.constant_fields[id.0 as usize],
+                reply.status(served.config.limit(id)),
+            );
+            if reply.limited && !fault::is_active("remote_limit_ignored") {
+                return Err(ProxyError::Limited);
+            }
+        }
+        for id in rule.limits().skip(exchange.routing.limits_checked) {
+            exchange.routing.limits_checked += 1;
+            let (limit, rate) = (served.config.limit(id), &served.rates[id.0 as usize]);
+            let (cost, constant) = (Tokens(limit.cost()), &served.constant_fields[id.0 as usize]);
+            let known =
+                peer.bucket.get().filter(|it| (it.generation, it.limit) == (generation, id));
+            if let Some(decision) =
+                known.and_then(|it| buckets.limiter.hit_at(it.handle, rate, cost, now))
             {
-                note_decision(
-                    &mut exchange.extra,
-                    &served.constant_fields[id.0 as usize],
-                    &decision,
-                )?;
+                note_decision(&mut exchange.response.extra_headers, constant, &decision)?;
                 continue;
             }
-            self.scratch.clear();
-            self.scratch.extend_from_slice(limit.name_bytes());
-            for part in limit.keys() {
-                let (ip, ip_text) = (client.ip, client.address.text());
-                let about = KeySource { ip, ip_text, path, route: view.route_bytes(), bytes };
-                value(&mut self.scratch, part, &about, &self.fields, buckets.hasher);
-            }
-            shorten(&mut self.scratch, buckets.hasher);
-            let at = buckets.hasher.hash(&self.scratch);
+            let name = &mut self.scratch.text;
+            name.extend_from_slice(limit.name_bytes());
+            let source = KeySource::new(exchange, routed, rule.route_bytes());
+            limit
+                .keys()
+                .for_each(|part| value(name, part, &source, &self.scratch.fields, buckets.hasher));
+            shorten(name, buckets.hasher);
+            let at = buckets.hasher.hash(name);
             let home = buckets.partition.home(at.slot);
             if home != buckets.me {
-                exchange.asked = self.limit_checks.ask(client.key, home, at, &self.scratch, limit);
-                self.scratch.clear();
-                return Ok(LimitProgress::Asked);
+                self.limit_checks.push(routed.incoming.id, home, at, name, limit);
+                name.clear();
+                return Ok(false);
             }
-            let decision = BucketName::new(&self.scratch, at)
-                .map(|name| buckets.limiter.hit(name, rate, cost, now));
-            self.scratch.clear();
+            let decision =
+                BucketName::new(name, at).map(|name| buckets.limiter.hit(name, rate, cost, now));
+            name.clear();
             let decision = decision.ok_or(ProxyError::NoBucket)?;
-            // A proxy asks for many, each with a bucket of its own.
-            let is_same = exchange.limits == 1 && !client.is_trusted && has_one_bucket(limit);
+            // A trusted proxy sends the requests of many clients, each with its own bucket.
+            let is_same =
+                exchange.routing.limits_checked == 1 && !peer.is_trusted && has_one_bucket(limit);
             if let Some(handle) = decision.place.filter(|_| is_same) {
-                client.bucket = Some(KnownBucket { generation, limit: id, handle });
+                peer.bucket.set(Some(KnownBucket { generation, limit: id, handle }));
             }
-            note_decision(&mut exchange.extra, &served.constant_fields[id.0 as usize], &decision)?;
+            note_decision(&mut exchange.response.extra_headers, constant, &decision)?;
         }
+        Ok(true)
     }
 
-    /// The next decision that another shard is to make.
-    pub fn question(&mut self) -> Option<RemoteLimitCheck> {
-        self.limit_checks.open.pop_front()
-    }
-
-    /// How many there are.
-    pub fn questions(&self) -> usize {
-        self.limit_checks.open.len()
-    }
-
-    /// A question that could not be sent now: it is the last again.
-    pub fn ask_later(&mut self, question: RemoteLimitCheck) {
-        self.limit_checks.open.push_back(question);
-    }
-
-    /// A question that has been sent: its memory serves again.
-    pub fn asked(&mut self, question: RemoteLimitCheck) {
-        self.limit_checks.spare.push(question.args);
-    }
-
-    /// Another shard has decided; `reply` is CL.THROTTLE's.
-    pub fn decided(&mut self, client: ConnKey, number: u32, reply: &[u8]) {
-        self.limit_checks.answers.push((client, number, parse_throttle_reply(reply)));
-    }
-
-    /// Requests that waited for a decision go on.
-    pub(crate) fn hear_limits<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let mut answers = std::mem::take(&mut self.limit_checks.answers);
-        for (key, number, said) in answers.drain(..) {
-            let Some(mut client) = self.clients.take(key) else { continue };
-            let open = |e: &crate::proxy::exchange::Exchange| {
-                !e.held.is_empty() && e.borrowing.is_none() && e.asked == number
-            };
-            if self.exchanges.peek(client.exchange).is_some_and(open) {
-                self.limit_decided(cx, &mut client, said);
-            }
-            self.clients.put(client);
+    /// Continues with the requests whose limit checks have been answered.
+    pub(crate) fn resume_limited_requests<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let mut replies = std::mem::take(&mut self.limit_checks.replies);
+        for (id, reply) in replies.drain(..) {
+            self.resume_request(cx, id, Wait::LimitCheck, Resume::LimitChecked(reply));
         }
-        self.limit_checks.answers = answers;
-    }
-
-    /// The answer for one request.
-    fn limit_decided<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        client: &mut Client,
-        said: Option<ThrottleReply>,
-    ) {
-        let Some(exchange) = self.exchanges.get(client.exchange) else { return };
-        let held = std::mem::take(&mut exchange.held);
-        self.resume_request(cx, client, held, Resume::LimitChecked(said));
-        // What came behind the head waits in the client's input.
-        if !client.input.is_empty() {
-            self.parse_input(cx, client);
-        }
-    }
-
-    /// Another configuration may have come since limits were asked: its own are asked from the
-    /// first, and what has been said counts no more.
-    pub(crate) fn same_limits(
-        &mut self,
-        client: &Client,
-        generation: u64,
-        said: Option<Option<ThrottleReply>>,
-    ) -> Option<Option<ThrottleReply>> {
-        let exchange = self.exchanges.get(client.exchange)?;
-        if exchange.generation == generation {
-            return said;
-        }
-        (exchange.generation, exchange.limits) = (generation, 0);
-        exchange.extra.clear();
-        exchange.filters = None;
-        None
-    }
-
-    /// Notes what the limit that was asked last has said.
-    pub(crate) fn note_said(
-        &mut self,
-        client: &Client,
-        rule: RuleId,
-        said: ThrottleReply,
-    ) -> Result<(), ProxyError> {
-        let Some(exchange) = self.exchanges.get(client.exchange) else { return Ok(()) };
-        let served = self.served.get();
-        let mut limits = served.config.rule(rule).limits();
-        let asked = exchange.limits.checked_sub(1).and_then(|n| limits.nth(n));
-        if let Some(id) = asked {
-            let status = said.status(served.config.limit(id));
-            write_fields(&mut exchange.extra, &served.constant_fields[id.0 as usize], status);
-        }
-        let limited = said.limited && !fault::is_active("remote_limit_ignored");
-        if limited { Err(ProxyError::Limited) } else { Ok(()) }
+        self.limit_checks.replies = replies;
     }
 }
 
@@ -273,16 +187,19 @@ fn note_decision(
 }
 
 impl PendingLimitChecks {
-    /// Puts a question, and says which it is.
-    fn ask(
+    /// Keeps CL.THROTTLE's reply until the events of the turn have been handled.
+    pub(in crate::proxy) fn add_reply(&mut self, id: ExchangeId, reply: &[u8]) {
+        self.replies.push((id, parse_throttle_reply(reply).ok_or(ProxyError::NoBucket)));
+    }
+
+    fn push(
         &mut self,
-        client: ConnKey,
+        exchange: ExchangeId,
         home: ShardId,
         at: KeyHash,
         name: &[u8],
         limit: LimitView<'_>,
-    ) -> u32 {
-        self.asked = self.asked.wrapping_add(1);
+    ) {
         let mut args = self.spare.pop().unwrap_or_default();
         args.iter_mut().for_each(Vec::clear);
         args[0].extend_from_slice(name);
@@ -292,8 +209,7 @@ impl PendingLimitChecks {
         for (arg, n) in args[1..].iter_mut().zip(numbers) {
             decimal(arg, n);
         }
-        self.open.push_back(RemoteLimitCheck { client, number: self.asked, home, at, args });
-        self.asked
+        self.unsent.push_back(RemoteLimitCheck { exchange, home, at, args });
     }
 }
 
@@ -305,6 +221,17 @@ pub(crate) struct KeySource<'a> {
     pub(crate) path: &'a [u8],
     pub(crate) route: &'a [u8],
     pub(crate) bytes: &'a [u8],
+}
+
+impl<'a> KeySource<'a> {
+    pub(in crate::proxy) fn new(
+        exchange: &'a Exchange,
+        routed: &Routed<'a>,
+        route: &'a [u8],
+    ) -> Self {
+        let (ip, ip_text) = (exchange.client_ip, exchange.client_address.text());
+        Self { ip, ip_text, path: routed.path, route, bytes: routed.incoming.bytes }
+    }
 }
 
 /// A hash of a value, the same on every node.

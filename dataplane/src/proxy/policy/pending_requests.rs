@@ -19,13 +19,11 @@ use routing::config::{BackendId, RuleId};
 use shards::time::Nanos;
 
 use super::gate::Ticket;
-use crate::driver::{ConnKey, Driver};
+use crate::driver::Driver;
 use crate::proxy::HttpProxy;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange_slab::ExchangeId;
-use crate::proxy::h1::body::FOR_EVER;
-use crate::proxy::h1::conns::Client;
+use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::phases::Resume;
 use crate::shard::Context;
 
@@ -38,7 +36,7 @@ const PER_TURN: usize = 32;
 #[derive(Clone, Copy, Debug)]
 struct PendingRequest {
     number: QueueNumber,
-    client: ConnKey,
+
     exchange: ExchangeId,
     /// Where it goes, in the configuration of that generation.
     to: (RuleId, BackendId),
@@ -81,10 +79,10 @@ impl PendingRequests {
     }
 
     /// Adds a request to its service's queue; `false` when as many wait as may.
-    pub(crate) fn add(
+    pub(in crate::proxy) fn add(
         &mut self,
         served: &ActiveConfig,
-        client: &Client,
+        exchange: ExchangeId,
         to: (RuleId, BackendId),
         key: u64,
         now: Nanos,
@@ -93,12 +91,12 @@ impl PendingRequests {
         let (Some(breaker), Some(queue)) = (served.breaker(to.1), backend.queue()) else {
             return false;
         };
-        let Some(exchange) = client.exchange else { return false };
+
         let most = backend.most_requests().unwrap_or(u32::MAX);
         let Some(number) = breaker.enqueue(most, queue.most) else { return false };
         let request = PendingRequest {
             number,
-            client: client.key,
+
             exchange,
             to,
             key,
@@ -181,14 +179,6 @@ impl ActiveConfig {
 }
 
 impl HttpProxy {
-    /// The time-outs of a request that waits: its route's counts from the beginning, and no server
-    /// is to blame.
-    pub(crate) fn limit_pending(&mut self, client: &Client, rule: RuleId) {
-        let Some(exchange) = self.exchanges.get(client.exchange) else { return };
-        exchange.limit(self.served.get().rule_plans[rule.0 as usize].spans);
-        exchange.patience = FOR_EVER;
-    }
-
     /// Whether any request waits for its service.
     pub(crate) fn has_pending(&self) -> bool {
         !self.pending_requests.queues.is_empty()
@@ -204,12 +194,7 @@ impl HttpProxy {
             && let Some((request, outcome)) = self.pending_requests.next(self.served.get(), now)
         {
             left -= 1;
-            let Some(mut client) = self.clients.take(request.client) else { continue };
-            let exchange = self.exchanges.get(Some(request.exchange));
-            if exchange.is_some_and(|exchange| !exchange.held.is_empty()) {
-                self.end_waiting(cx, &mut client, request, outcome);
-            }
-            self.clients.put(client);
+            self.end_waiting(cx, request, outcome);
         }
         self.pending_requests.plan(now, cx.node.len() == 1);
         if left == 0 && self.pending_requests.next_look.is_some() {
@@ -222,43 +207,34 @@ impl HttpProxy {
     fn next_step(&mut self, request: &PendingRequest) -> Result<Resume, ProxyError> {
         let served = self.served.get();
         if served.config.generation() != request.generation {
-            return Ok(Resume::Nothing); // its route may lead elsewhere by now
+            return Ok(Resume::Start); // its route may lead elsewhere by now
         }
         if served.is_circuit_open(request.to.1, self.now.mono) {
             return Err(ProxyError::CircuitOpen);
         }
-        let target = self.balancer().choose(request.to, request.key);
-        target.map(Resume::Target).ok_or_else(|| self.no_endpoint(request.to.1))
+        self.choose_endpoint(request.to.0, request.to.1, request.key).map(Resume::Target)
     }
 
     fn end_waiting<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        client: &mut Client,
         request: PendingRequest,
         outcome: Outcome,
     ) {
-        let Some(exchange) = self.exchanges.get(client.exchange) else { return };
-        match outcome {
-            Outcome::TooLate => self.answer(client, ProxyError::PendingTimeout),
-            Outcome::Admitted(ticket) => {
-                exchange.ticket = Some(ticket);
-                exchange.patience = self.settings.response_timeout;
-                exchange.progress = self.now.mono;
-                exchange.look_at_speed(self.now.mono);
-                let mut held = std::mem::take(&mut exchange.held);
-                match self.next_step(&request) {
-                    Ok(heard) => self.resume_request(cx, client, held, heard),
-                    Err(cause) => {
-                        self.buffers.put(&mut held);
-                        self.answer(client, cause);
-                    }
-                }
-            }
-        }
-        // What came behind the head waits in the client's input.
-        if !client.input.is_empty() {
-            self.parse_input(cx, client);
+        let id = request.exchange;
+        let exchange =
+            self.exchanges.get(id).filter(|it| it.routing.wait == Some(Wait::ServiceQueue));
+        let Some(exchange) = exchange else { return };
+        let Outcome::Admitted(ticket) = outcome else {
+            return self.respond_with_error(id, ProxyError::PendingTimeout);
+        };
+        exchange.routing.ticket = Some(ticket);
+        exchange.deadlines.idle_timeout = self.settings.response_timeout;
+        exchange.deadlines.last_progress = self.now.mono;
+        exchange.restart_body_check(self.now.mono);
+        match self.next_step(&request) {
+            Ok(resume) => self.resume_request(cx, id, Wait::ServiceQueue, resume),
+            Err(error) => self.respond_with_error(id, error),
         }
     }
 }

@@ -12,9 +12,8 @@ use shards::time::Nanos;
 
 use super::filters::FilterPlan;
 use crate::proxy::active_config::ActiveConfig;
-use crate::proxy::exchange::Exchange;
-use crate::proxy::h1::body::FOR_EVER;
-use crate::proxy::h1::conns::Target;
+use crate::proxy::backend::target::Target;
+use crate::proxy::exchange::RuleTimeouts;
 
 /// How a request of a rule finds its endpoint.
 #[derive(Clone, Copy, Debug)]
@@ -25,60 +24,31 @@ pub(crate) enum Shortcut {
     Backend(BackendId),
 }
 
-/// How long the parts of an exchange may take; [`FOR_EVER`] without a limit.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Spans {
-    request: Nanos,
-    backend: Nanos,
-    /// How long a server may be silent: as long as the rule lets a request take, where that is longer
-    /// than the default.
-    patience: Nanos,
-}
-
-/// See the module's text.
+/// What is precomputed for one rule.
 #[derive(Debug)]
 pub(crate) struct RulePlan {
     /// None where limits, filters or policies have to be asked.
     pub(crate) shortcut: Option<Shortcut>,
     /// The endpoint that all its requests go to, whatever has to be asked before.
     pub(crate) only: Option<Target>,
-    pub(crate) spans: Spans,
+    pub(in crate::proxy) timeouts: RuleTimeouts,
     /// What it changes, if anything.
     pub(crate) filters: Option<Arc<FilterPlan>>,
 }
 
-impl Spans {
-    fn of(timeouts: Timeouts, patience: Nanos) -> Self {
-        let span = |time: Option<Nanos>| match time {
-            None | Some(Nanos(0)) => FOR_EVER,
-            Some(span) => span,
-        };
-        let said = [timeouts.request, timeouts.backend].into_iter().flatten();
-        let longest = said.map(|time| span(Some(time))).max().unwrap_or_default();
-        Self {
-            request: span(timeouts.request),
-            backend: span(timeouts.backend),
-            patience: longest.max(patience),
-        }
-    }
-}
-
-impl Exchange {
-    /// From here on the time-outs of its rule count, from its beginning.
-    pub(crate) fn limit(&mut self, spans: Spans) {
-        self.until = self.started.after(spans.request);
-        (self.backend, self.patience) = (spans.backend, spans.patience);
-    }
-}
-
 impl RulePlan {
-    /// Without shortcuts. `patience` is how long any server may be silent.
+    /// A plan without shortcuts.
     pub(crate) fn new(
         timeouts: Timeouts,
-        patience: Nanos,
+        response_timeout: Nanos,
         filters: Option<Arc<FilterPlan>>,
     ) -> Self {
-        Self { shortcut: None, only: None, spans: Spans::of(timeouts, patience), filters }
+        Self {
+            shortcut: None,
+            only: None,
+            timeouts: RuleTimeouts::new(timeouts, response_timeout),
+            filters,
+        }
     }
 }
 
@@ -115,25 +85,5 @@ impl ActiveConfig {
         };
         let asks = has_filters || view.limits().len() > 0 || self.breaker(backend).is_some();
         Some((shortcut, asks))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn spans_without_a_limit_last_for_ever() {
-        let second = Nanos::SECOND;
-        let patience = Nanos(60 * second.0);
-        let spans = |request, backend| {
-            let spans = Spans::of(Timeouts { request, backend }, patience);
-            (spans.request, spans.backend, spans.patience)
-        };
-        assert_eq!(spans(None, None), (FOR_EVER, FOR_EVER, patience));
-        assert_eq!(spans(Some(second), Some(Nanos(0))), (second, FOR_EVER, FOR_EVER));
-        assert_eq!(spans(Some(second), None), (second, FOR_EVER, patience));
-        let long = Nanos(90 * second.0);
-        assert_eq!(spans(Some(long), Some(second)), (long, second, long));
     }
 }

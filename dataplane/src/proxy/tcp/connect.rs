@@ -16,7 +16,7 @@ use crate::net::proxy_protocol::{self, ForwardedAddresses, Version};
 use crate::proxy::ProxyError;
 use crate::proxy::backend::balancer::Balancer;
 use crate::proxy::backend::dial::dial;
-use crate::proxy::h1::conns::Target;
+use crate::proxy::backend::target::Target;
 use crate::proxy::observe::access_log;
 use crate::proxy::policy::gate::Refusal;
 use crate::shard::{Context, Listener, Owner};

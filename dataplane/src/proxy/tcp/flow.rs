@@ -11,7 +11,7 @@ use super::relay::{CloseReason, End, Relay, Side};
 use crate::driver::{ConnKey, Driver, Payload, RecvBuffer};
 use crate::proxy::buffers::LARGE_BUFFER_BYTES;
 use crate::proxy::credit_of;
-use crate::proxy::h1::body::SPLICE_FROM_BYTES;
+use crate::proxy::input::SPLICE_FROM_BYTES;
 use crate::shard::Context;
 
 impl TcpProxy {

@@ -10,7 +10,7 @@ use shards::time::Nanos;
 
 use crate::conn::{Deadline, Keyed};
 use crate::driver::ConnKey;
-use crate::proxy::h1::conns::Target;
+use crate::proxy::backend::target::Target;
 use crate::proxy::output::Output;
 use crate::proxy::policy::gate::Ticket;
 

@@ -151,6 +151,7 @@ impl Builder {
         };
         self.config.backends.push(Backend {
             name,
+            is_http2: backend.is_http2,
             balance,
             members,
             names,
@@ -174,6 +175,7 @@ impl Builder {
         let target = check.target.as_ref().map_or(Range::default(), |target| self.text(target));
         let row = HealthCheck {
             target,
+            is_grpc: check.is_grpc,
             host: self.text(&check.host),
             interval_ns: check.interval.0,
             timeout_ns: check.timeout.0,
@@ -308,6 +310,7 @@ impl Builder {
         let request_ns = rule.request_timeout.map(|span| span.0);
         let backend_ns = rule.backend_timeout.map(|span| span.0);
         self.config.rules.push(Rule {
+            is_grpc: rule.is_grpc,
             route,
             name,
             request_ns,

@@ -80,6 +80,8 @@ pub struct Rule {
     pub backend_timeout: Option<Nanos>,
     /// Positions of the limits that it takes from.
     pub limits: Vec<usize>,
+    /// Whether it belongs to a GRPCRoute, whose backends always get HTTP/2.
+    pub is_grpc: bool,
     /// What it changes, if anything.
     pub filters: Option<Filters>,
 }
@@ -121,6 +123,8 @@ impl Default for Path {
 pub struct Backend {
     /// `namespace/name:port`.
     pub name: String,
+    /// Whether its endpoints speak HTTP/2.
+    pub is_http2: bool,
     /// How endpoints are chosen.
     pub balance: Balance,
     /// Where it can be reached.
@@ -170,6 +174,8 @@ pub struct Retry {
 pub struct HealthCheck {
     /// Path and query of a GET; none where being able to connect is enough.
     pub target: Option<String>,
+    /// Whether it is a gRPC health check. `target` then is the name of the gRPC service.
+    pub is_grpc: bool,
     /// The Host of that request; the endpoint's address where it is empty.
     pub host: String,
     /// Between two checks.

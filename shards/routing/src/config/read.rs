@@ -37,6 +37,8 @@ pub struct BackendView<'a> {
 pub struct HealthCheckView<'a> {
     /// Path and query of a GET; empty where being able to connect is enough.
     pub target: &'a str,
+    /// Whether it is a gRPC health check. `target` then is the name of the gRPC service.
+    pub is_grpc: bool,
     /// Empty for the endpoint's address.
     pub host: &'a str,
     /// Between two checks.
@@ -233,6 +235,12 @@ impl<'a> RuleView<'a> {
         self.config.name(&self.row.name)
     }
 
+    /// Whether it belongs to a GRPCRoute.
+    #[must_use]
+    pub fn is_grpc(self) -> bool {
+        self.row.is_grpc
+    }
+
     /// How long it may take.
     #[must_use]
     pub fn timeouts(self) -> Timeouts {
@@ -288,6 +296,12 @@ impl<'a> BackendView<'a> {
         self.config.name(&self.row.name)
     }
 
+    /// Whether its endpoints speak HTTP/2.
+    #[must_use]
+    pub fn is_http2(self) -> bool {
+        self.row.is_http2
+    }
+
     /// How its endpoints are chosen.
     #[must_use]
     pub fn balance(self) -> Balance {
@@ -327,6 +341,7 @@ impl<'a> BackendView<'a> {
         let row = self.config.health_checks.get(self.row.health_check.to_native() as usize)?;
         Some(HealthCheckView {
             target: self.config.name(&row.target),
+            is_grpc: row.is_grpc,
             host: self.config.name(&row.host),
             interval: Nanos(row.interval_ns.to_native()),
             timeout: Nanos(row.timeout_ns.to_native()),

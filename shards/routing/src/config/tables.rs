@@ -173,6 +173,7 @@ pub(crate) struct FieldPattern {
 
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct Rule {
+    pub(crate) is_grpc: bool,
     /// The route's `namespace/name`.
     pub(crate) route: Range,
     /// The rule's own name, or its number in the route.
@@ -223,6 +224,7 @@ pub enum Announcement {
 
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct Backend {
+    pub(crate) is_http2: bool,
     /// `namespace/name:port`.
     pub(crate) name: Range,
     pub(crate) balance: Balance,
@@ -251,6 +253,7 @@ pub(crate) struct Backend {
 
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct HealthCheck {
+    pub(crate) is_grpc: bool,
     /// Of a GET; empty where being able to connect is enough.
     pub(crate) target: Range,
     pub(crate) host: Range,

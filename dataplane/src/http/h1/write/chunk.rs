@@ -41,6 +41,17 @@ pub fn chunk_size(out: &mut Vec<u8>, size: u64) {
 pub fn last_chunk(out: &mut Vec<u8>, trailers: &[u8], named: &[u8]) -> usize {
     out.reserve(trailers.len() + 5);
     out.extend_from_slice(b"0\r\n");
+    let dropped = self::trailers(out, trailers, named);
+    out.extend_from_slice(b"\r\n");
+    dropped
+}
+
+/// Appends the lines of a trailer section that [`last_chunk`] would forward, without the empty line.
+#[inline]
+pub fn trailers(out: &mut Vec<u8>, trailers: &[u8], named: &[u8]) -> usize {
+    if trailers.is_empty() {
+        return 0;
+    }
     let (mut at, mut dropped) = (0, 0);
     let mut keeps = false;
     // It has been read by the rules of its sender before: those of a server take both.
@@ -65,9 +76,7 @@ pub fn last_chunk(out: &mut Vec<u8>, trailers: &[u8], named: &[u8]) -> usize {
                 }
                 at = next;
             }
-            _ => break,
+            _ => return dropped,
         }
     }
-    out.extend_from_slice(b"\r\n");
-    dropped
 }

@@ -18,7 +18,7 @@ use crate::http::fields::{Fields, Span};
 use crate::http::names::KnownHeader;
 use crate::http::{Framing, Version};
 
-pub use chunk::{chunk, chunk_size, last_chunk};
+pub use chunk::{chunk, chunk_size, last_chunk, trailers};
 pub use request::{RequestRewrite, Scheme, request};
 pub use response::{ResponseFraming, ResponseRewrite, response};
 
@@ -78,8 +78,11 @@ fn list(out: &mut Vec<u8>, name: &[u8], bytes: &[u8], values: impl Iterator<Item
 /// a gateway MUST send it in requests and MAY in responses.
 fn via(out: &mut Vec<u8>, bytes: &[u8], fields: &Fields, version: Version) {
     list(out, b"Via", bytes, fields.all(KnownHeader::Via));
-    let version: &[u8] = if version == Version::Http11 { b"1.1 " } else { b"1.0 " };
-    out.extend_from_slice(version);
+    out.extend_from_slice(match version {
+        Version::Http10 => b"1.0 ",
+        Version::Http11 => b"1.1 ",
+        Version::Http2 => b"2.0 ",
+    });
     out.extend_from_slice(PSEUDONYM);
     out.extend_from_slice(b"\r\n");
 }

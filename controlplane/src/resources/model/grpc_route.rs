@@ -1,0 +1,54 @@
+//! The method matches of a GRPCRoute, as paths. The rest is read like an HTTPRoute.
+
+use routing::config::input::Path;
+use routing::config::route_path;
+use routing::route::check_pattern;
+
+use super::Reader;
+use crate::resources::tree::{Node, shortened};
+
+/// Matches any service or method.
+const ANY_NAME: &str = "[^/]+";
+
+/// The paths of the calls that `node` matches. A call's path is `/SERVICE/METHOD`.
+pub(super) fn method_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> Path {
+    let is_pattern = node.get("type").and_then(Node::text) == Some("RegularExpression");
+    let [service, method] = ["service", "method"].map(|field| {
+        let value = node.get(field)?;
+        let text = value.text()?;
+        if let Some(why) = problem(text, is_pattern) {
+            reader
+                .error(value.at, format!("{path}.method.{field}: '{}' is {why}", shortened(text)));
+        }
+        Some(if is_pattern { unanchored(text) } else { text.trim_start_matches('.') })
+    });
+    match (service, method) {
+        (None, None) => {
+            reader.error(node.at, format!("{path}.method: expected service, method or both"));
+            Path::default()
+        }
+        (Some(service), Some(method)) if !is_pattern => Path::Exact(format!("/{service}/{method}")),
+        (Some(service), None) if !is_pattern => Path::Prefix(format!("/{service}")),
+        _ => Path::Pattern(format!(
+            "/(?:{})/(?:{})",
+            service.unwrap_or(ANY_NAME),
+            method.unwrap_or(ANY_NAME)
+        )),
+    }
+}
+
+fn problem(text: &str, is_pattern: bool) -> Option<String> {
+    if is_pattern {
+        return check_pattern(text).err().map(|why| why.to_string());
+    }
+    let is_name = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.".contains(&byte))
+        && text.bytes().any(|byte| byte != b'.')
+        && route_path(&format!("/{text}")).is_ok();
+    (!is_name).then(|| "no name of letters, digits, _ and dots, as in shop.v1.Cart".into())
+}
+
+/// Anchors would never match inside the path, and a pattern matches the complete name anyway.
+fn unanchored(pattern: &str) -> &str {
+    let pattern = pattern.strip_prefix('^').unwrap_or(pattern);
+    pattern.strip_suffix('$').filter(|rest| !rest.ends_with('\\')).unwrap_or(pattern)
+}

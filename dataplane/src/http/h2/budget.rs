@@ -1,0 +1,83 @@
+//! Limits on frames that cost us work without moving a request forward.
+
+use shards::time::Nanos;
+
+use super::ConnectionError;
+
+/// Frames of one class that a peer may send in a burst.
+const BURST: u32 = 1_000;
+/// One more is allowed after each such interval.
+const REFILL_INTERVAL: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
+
+/// A token bucket that time and useful work refill.
+#[derive(Debug, Default)]
+struct Bucket {
+    spent: u32,
+    refilled_at: Nanos,
+}
+
+impl Bucket {
+    fn spend(&mut self, tokens: u32, now: Nanos) -> bool {
+        let intervals = now.since(self.refilled_at).0 / REFILL_INTERVAL.0;
+        if intervals > 0 {
+            self.refund(u32::try_from(intervals).unwrap_or(u32::MAX));
+            self.refilled_at = now;
+        }
+        self.spent = self.spent.saturating_add(tokens);
+        self.spent <= BURST
+    }
+
+    fn refund(&mut self, tokens: u32) {
+        self.spent = self.spent.saturating_sub(tokens);
+    }
+}
+
+/// The flood limits of one connection.
+#[derive(Debug, Default)]
+pub(super) struct FloodBudget {
+    resets: Bucket,
+    control: Bucket,
+    /// WINDOW_UPDATE frames that the data we have sent justifies.
+    window_updates: u32,
+}
+
+impl FloodBudget {
+    /// Charges a stream that the peer has cancelled, or has made us reset.
+    pub(super) fn charge_reset(&mut self, now: Nanos) -> Result<(), ConnectionError> {
+        self.resets.spend(1, now).then_some(()).ok_or(ConnectionError::Limit("stream resets"))
+    }
+
+    /// Charges PING, SETTINGS, PRIORITY, empty DATA and other frames without a request's content.
+    pub(super) fn charge_control(
+        &mut self,
+        tokens: u32,
+        now: Nanos,
+    ) -> Result<(), ConnectionError> {
+        self.control
+            .spend(tokens, now)
+            .then_some(())
+            .ok_or(ConnectionError::Limit("control frames"))
+    }
+
+    pub(super) fn charge_window_update(&mut self, now: Nanos) -> Result<(), ConnectionError> {
+        match self.window_updates.checked_sub(1) {
+            Some(left) => self.window_updates = left,
+            None => self.charge_control(1, now)?,
+        }
+        Ok(())
+    }
+
+    /// Credits a response that was sent. Clients add PRIORITY, WINDOW_UPDATE and PING to requests.
+    #[inline]
+    pub(super) fn credit_response(&mut self) {
+        self.resets.refund(1);
+        self.control.refund(4);
+    }
+
+    /// Credits data that was sent. gRPC answers data with a PING to estimate the bandwidth.
+    #[inline]
+    pub(super) fn credit_data(&mut self, bytes: usize) {
+        self.control.refund(2);
+        self.window_updates = self.window_updates.saturating_add(2 + (bytes / 512) as u32);
+    }
+}

@@ -1,0 +1,250 @@
+//! The state of one HTTP/2 connection, and its life cycle.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use shards::time::Nanos;
+
+use super::budget::FloodBudget;
+use super::frame::{self, setting};
+use super::receive::Reader;
+use super::stream::{DEFAULT_WINDOW, RecentResets, Stream};
+use super::{ConnectionError, ErrorCode, PREFACE, StreamId};
+
+/// Streams that a client may have open on one connection.
+pub const MAX_STREAMS: u32 = 128;
+/// The receive window of a connection. It is refilled on receipt, so that the data of a stalled
+/// stream never blocks the other streams. Only the streams' windows bound memory.
+pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
+/// The payload of the PING that follows the first GOAWAY of a graceful shutdown.
+pub(super) const SHUTDOWN_PING: [u8; 8] = *b"shutdown";
+
+/// Which end of the connection we are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// We receive requests.
+    Server,
+    /// We send requests.
+    Client,
+}
+
+/// What the peer has sent. `T` is the context that the user has attached to the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "`end` is END_STREAM in all variants")]
+pub enum Event<T> {
+    /// A new stream, whose head is in the [`super::HeadText`]. Call [`Connection::attach`].
+    Request { stream: StreamId, end: bool },
+    /// An interim or final response, whose head is in the [`super::HeadText`].
+    Response { context: T, end: bool },
+    /// Body data at `range` of the input. Call [`Connection::grant_credit`] once it is consumed.
+    Data { context: T, range: Range<usize>, end: bool },
+    /// The message has ended with the trailers in the [`super::HeadText`].
+    Trailers { context: T },
+    /// The stream is closed. Either the peer has reset it, or we have after the peer's error.
+    Reset { context: T, code: ErrorCode, by_peer: bool },
+    /// The peer's first SETTINGS have arrived.
+    Ready,
+    /// The peer accepts no more streams. See [`Connection::pop_unprocessed`].
+    GoAway,
+}
+
+/// What the peer has told us in SETTINGS and GOAWAY.
+#[derive(Debug)]
+pub(super) struct PeerSettings {
+    pub(super) has_arrived: bool,
+    pub(super) initial_window: u32,
+    pub(super) max_streams: u32,
+    pub(super) table_size: TableSize,
+    /// The last stream that the peer may have processed, once it has sent GOAWAY.
+    pub(super) goaway: Option<StreamId>,
+}
+
+/// The size of the peer's HPACK table, which our encoder never fills.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TableSize {
+    Default,
+    /// The next header block must confirm a smaller size (RFC 7541 section 4.2).
+    Lowered,
+    Zero,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shutdown {
+    None,
+    /// The first GOAWAY is sent. Streams in flight are accepted until the PING returns.
+    Announced,
+    /// The final GOAWAY is sent, with this last stream.
+    Final(StreamId),
+}
+
+/// Flow control of the whole connection.
+#[derive(Debug)]
+pub(super) struct Windows {
+    pub(super) send: i64,
+    /// Bytes received since the last WINDOW_UPDATE of the connection.
+    pub(super) received: u32,
+    /// The sum by which the receive windows of open streams have grown.
+    pub(super) growth: u32,
+}
+
+/// One HTTP/2 connection. Methods append frames to `out`, and ignore streams that are closed.
+#[derive(Debug)]
+pub struct Connection<T> {
+    pub(super) role: Role,
+    pub(super) reader: Reader,
+    pub(super) peer: PeerSettings,
+    pub(super) windows: Windows,
+    pub(super) budget: FloodBudget,
+    pub(super) shutdown: Shutdown,
+    /// Open streams by ascending identifier.
+    pub(super) streams: VecDeque<Stream<T>>,
+    /// The highest identifier that has been used.
+    pub(super) last_stream: StreamId,
+    pub(super) recent_resets: RecentResets,
+    /// Bytes in the queues of all streams.
+    pub(super) queued: usize,
+    /// The stream that [`Connection::pump`] has served last.
+    pub(super) last_pumped: StreamId,
+}
+
+impl<T: Copy> Connection<T> {
+    /// Starts a connection and writes our preface. `max_head_bytes` is the advertised limit of
+    /// header lists; one of more than twice that size is a connection error.
+    pub fn new(role: Role, max_head_bytes: usize, out: &mut Vec<u8>) -> Self {
+        let own = match role {
+            Role::Server => (setting::MAX_CONCURRENT_STREAMS, MAX_STREAMS),
+            Role::Client => {
+                out.extend_from_slice(PREFACE);
+                (setting::ENABLE_PUSH, 0)
+            }
+        };
+        frame::write_settings(out, &[own, (setting::MAX_HEADER_LIST_SIZE, max_head_bytes as u32)]);
+        frame::write_window_update(out, StreamId::CONNECTION, CONNECTION_WINDOW - DEFAULT_WINDOW);
+        Self {
+            role,
+            reader: Reader::new(role, 2 * max_head_bytes),
+            peer: PeerSettings {
+                has_arrived: false,
+                initial_window: DEFAULT_WINDOW,
+                max_streams: u32::MAX,
+                table_size: TableSize::Default,
+                goaway: None,
+            },
+            windows: Windows { send: DEFAULT_WINDOW.into(), received: 0, growth: 0 },
+            budget: FloodBudget::default(),
+            shutdown: Shutdown::None,
+            streams: VecDeque::new(),
+            last_stream: StreamId::CONNECTION,
+            recent_resets: RecentResets::default(),
+            queued: 0,
+            last_pumped: StreamId::CONNECTION,
+        }
+    }
+
+    /// Whether the peer's first SETTINGS have arrived.
+    pub fn is_ready(&self) -> bool {
+        self.peer.has_arrived
+    }
+
+    /// The number of open streams.
+    pub fn open_streams(&self) -> usize {
+        self.streams.len()
+    }
+
+    /// How many concurrent streams the peer accepts.
+    pub fn peer_max_streams(&self) -> u32 {
+        self.peer.max_streams
+    }
+
+    /// Whether no new stream will ever be opened.
+    pub fn is_exhausted(&self) -> bool {
+        self.peer.goaway.is_some()
+            || matches!(self.shutdown, Shutdown::Final(_))
+            || self.last_stream.0 >= StreamId::MAX.0 - 1
+    }
+
+    /// Attaches the context by which later events name a request's stream.
+    #[inline]
+    pub fn attach(&mut self, id: StreamId, context: T) {
+        if let Some(index) = self.position(id) {
+            self.streams[index].context = Some(context);
+        }
+    }
+
+    /// The contexts of all open streams.
+    pub fn contexts(&self) -> impl Iterator<Item = T> {
+        self.streams.iter().filter_map(|stream| stream.context)
+    }
+
+    /// Closes the oldest stream that the peer's GOAWAY excludes. Its request is safe to retry.
+    pub fn pop_unprocessed(&mut self) -> Option<T> {
+        let last = self.peer.goaway.filter(|_| self.role == Role::Client)?;
+        loop {
+            let index = self.streams.iter().position(|stream| stream.id > last)?;
+            if let Some(context) = self.remove(index) {
+                return Some(context);
+            }
+        }
+    }
+
+    /// Begins a graceful shutdown (RFC 9113 section 6.8). The final GOAWAY follows one round trip later.
+    pub fn announce_shutdown(&mut self, out: &mut Vec<u8>) {
+        if self.shutdown == Shutdown::None {
+            self.shutdown = Shutdown::Announced;
+            frame::write_goaway(out, StreamId::MAX, ErrorCode::NO_ERROR, "");
+            frame::write(out, frame::PING, 0, StreamId::CONNECTION, &SHUTDOWN_PING);
+        }
+    }
+
+    /// Sends the final GOAWAY. Open streams continue, and later ones are ignored.
+    pub fn shut_down(&mut self, out: &mut Vec<u8>) {
+        if !matches!(self.shutdown, Shutdown::Final(_)) {
+            self.write_goaway(out, ErrorCode::NO_ERROR, "");
+        }
+    }
+
+    /// Reports an error and closes all streams. Nothing may be received afterwards.
+    pub fn fail(&mut self, out: &mut Vec<u8>, error: ConnectionError) {
+        self.write_goaway(out, error.code(), &error.to_string());
+        (self.streams, self.queued) = (VecDeque::new(), 0);
+    }
+
+    fn write_goaway(&mut self, out: &mut Vec<u8>, code: ErrorCode, debug: &str) {
+        let last = match (self.shutdown, self.role) {
+            (Shutdown::Final(last), _) => last,
+            (_, Role::Server) => self.last_stream,
+            (_, Role::Client) => StreamId::CONNECTION,
+        };
+        self.shutdown = Shutdown::Final(last);
+        frame::write_goaway(out, last, code, debug);
+    }
+
+    /// A stream whose queue has not moved for `timeout`, as seen by regular calls of this method.
+    pub fn stalled_stream(&mut self, now: Nanos, timeout: Nanos) -> Option<(StreamId, Option<T>)> {
+        let mut blocked = self.streams.iter_mut().filter(|stream| !stream.send.queue.is_empty());
+        blocked.find_map(|stream| {
+            let since = *stream.send.stalled_since.get_or_insert(now);
+            (since.after(timeout) <= now).then_some((stream.id, stream.context))
+        })
+    }
+
+    /// Frees the memory that only a busy connection needs.
+    pub fn shrink(&mut self) {
+        self.streams.shrink_to_fit();
+        self.reader.shrink();
+    }
+
+    #[inline]
+    pub(super) fn position(&self, id: StreamId) -> Option<usize> {
+        self.streams.binary_search_by_key(&id, |stream| stream.id).ok()
+    }
+
+    /// Closes a stream and returns its context.
+    #[inline]
+    pub(super) fn remove(&mut self, index: usize) -> Option<T> {
+        let stream = self.streams.remove(index)?;
+        self.queued -= stream.send.queue.len();
+        self.windows.growth -= stream.recv.target - DEFAULT_WINDOW;
+        stream.context
+    }
+}

@@ -1,0 +1,231 @@
+//! Sends messages within the peer's flow-control windows, and refills our own windows.
+//!
+//! Data goes straight to the output if it can. Otherwise it waits in its stream's queue, and
+//! [`Connection::pump`] serves the queues in turn. A stream without a window blocks no other.
+
+use super::connection::TableSize;
+use super::frame::{self, MAX_PAYLOAD, flag};
+use super::stream::{RecvState, SendState, Stream};
+use super::{Connection, ErrorCode, StreamId, from_text, hpack};
+use crate::http::write::Scheme;
+
+/// No DATA is added to an output of this length, so that new streams do not wait behind much.
+const MAX_OUTPUT_BYTES: usize = 256 << 10;
+/// The size to which a stream's receive window can grow.
+const MAX_STREAM_WINDOW: u32 = 1 << 20;
+/// The sum by which the receive windows of one connection's streams can grow.
+const MAX_WINDOW_GROWTH: u32 = 8 << 20;
+
+impl<T: Copy> Connection<T> {
+    /// Opens a stream with the request head in `text`.
+    pub fn send_request(
+        &mut self,
+        out: &mut Vec<u8>,
+        context: T,
+        text: &[u8],
+        scheme: Scheme,
+        end: bool,
+    ) -> StreamId {
+        let id = StreamId((self.last_stream.0 + 1) | 1);
+        self.last_stream = id;
+        let state = RecvState::Head { is_head_request: text.starts_with(b"HEAD ") };
+        self.streams.push_back(Stream::new(id, Some(context), state, self.peer.initial_window));
+        self.write_block(out, self.streams.len() - 1, end, |out| {
+            from_text::request(out, text, scheme)
+        });
+        id
+    }
+
+    /// Sends the interim or final response head in `text`.
+    pub fn send_response(&mut self, out: &mut Vec<u8>, id: StreamId, text: &[u8], end: bool) {
+        if let Some(index) = self.sendable(id) {
+            self.budget.credit_response();
+            self.write_block(out, index, end, |out| from_text::response(out, text));
+        }
+    }
+
+    /// Sends body data, and queues the part that cannot be sent now.
+    pub fn send_data(&mut self, out: &mut Vec<u8>, id: StreamId, mut data: &[u8], end: bool) {
+        let Some(index) = self.sendable(id) else { return };
+        while self.streams[index].send.queue.is_empty() {
+            let len = self.reserve(out, index, data.len());
+            let is_last = end && len == data.len();
+            if len == 0 && !is_last {
+                break;
+            }
+            frame::write(out, frame::DATA, u8::from(is_last) * flag::END_STREAM, id, &data[..len]);
+            if is_last {
+                return self.close_send(out, index);
+            }
+            data = &data[len..];
+        }
+        let send = &mut self.streams[index].send;
+        send.queue.extend(data);
+        self.queued += data.len();
+        if end {
+            send.state = SendState::Ending;
+        }
+    }
+
+    /// Ends the message, with the header lines in `trailers` if there are any.
+    pub fn send_end(&mut self, out: &mut Vec<u8>, id: StreamId, trailers: &[u8]) {
+        if trailers.is_empty() {
+            return self.send_data(out, id, &[], true);
+        }
+        let Some(index) = self.sendable(id) else { return };
+        let send = &mut self.streams[index].send;
+        if send.queue.is_empty() {
+            return self.write_block(out, index, true, |out| from_text::fields(out, trailers));
+        }
+        (send.state, send.trailers) = (SendState::Ending, trailers.to_vec());
+    }
+
+    /// Resets a stream and drops its queue. Returns whether it was open.
+    pub fn reset(&mut self, out: &mut Vec<u8>, id: StreamId, code: ErrorCode) -> bool {
+        let Some(index) = self.position(id) else { return false };
+        frame::write_reset(out, id, code);
+        self.recent_resets.add(id);
+        self.remove(index);
+        true
+    }
+
+    /// Lets go of a stream, which causes no more events. A complete message is still sent, and
+    /// then the peer is asked to stop its own. An incomplete one is reset with `code`.
+    #[inline]
+    pub fn detach(&mut self, out: &mut Vec<u8>, id: StreamId, code: ErrorCode) {
+        let Some(index) = self.position(id) else { return };
+        self.streams[index].context = None;
+        match self.streams[index].send.state {
+            SendState::Open => _ = self.reset(out, id, code),
+            SendState::Ending => {}
+            SendState::Closed => self.close_send(out, index),
+        }
+    }
+
+    /// Lets the peer send more on a stream whose data has been consumed.
+    #[inline]
+    pub fn grant_credit(&mut self, out: &mut Vec<u8>, id: StreamId) {
+        let Some(index) = self.position(id) else { return };
+        let recv = &mut self.streams[index].recv;
+        if recv.state == RecvState::Closed || recv.window > recv.target / 2 {
+            return;
+        }
+        // A small window would limit a transfer to 64 KiB per round trip.
+        let growth = recv
+            .target
+            .min(MAX_STREAM_WINDOW - recv.target)
+            .min(MAX_WINDOW_GROWTH - self.windows.growth);
+        self.windows.growth += growth;
+        recv.target += growth;
+        frame::write_window_update(out, id, recv.target - recv.window);
+        recv.window = recv.target;
+    }
+
+    /// Bytes in the queue of one stream.
+    #[inline]
+    pub fn backlog(&self, id: StreamId) -> usize {
+        if self.queued == 0 {
+            return 0;
+        }
+        self.position(id).map_or(0, |index| self.streams[index].send.queue.len())
+    }
+
+    /// Bytes in the queues of all streams.
+    pub fn queued(&self) -> usize {
+        self.queued
+    }
+
+    /// Sends queued data, one frame per stream in turn. Calls `drained` for each emptied queue.
+    pub fn pump(&mut self, out: &mut Vec<u8>, mut drained: impl FnMut(T)) {
+        let mut index = self.streams.partition_point(|stream| stream.id <= self.last_pumped);
+        let mut skipped = 0;
+        while self.queued > 0 && skipped < self.streams.len() {
+            index %= self.streams.len();
+            let len = self.reserve(out, index, self.streams[index].send.queue.as_slices().0.len());
+            if len == 0 {
+                (index, skipped) = (index + 1, skipped + 1);
+                continue;
+            }
+            let open_streams = self.streams.len();
+            self.send_queued(out, index, len).into_iter().for_each(&mut drained);
+            (index, skipped) = (index + usize::from(self.streams.len() == open_streams), 0);
+        }
+    }
+
+    /// Sends one frame from a queue. Returns the stream's context if the queue is now empty.
+    fn send_queued(&mut self, out: &mut Vec<u8>, index: usize, len: usize) -> Option<T> {
+        let Stream { id, context, ref mut send, .. } = self.streams[index];
+        let is_empty = send.queue.len() == len;
+        let ends = is_empty && send.state == SendState::Ending;
+        let flags = u8::from(ends && send.trailers.is_empty()) * flag::END_STREAM;
+        frame::write(out, frame::DATA, flags, id, &send.queue.as_slices().0[..len]);
+        send.queue.drain(..len);
+        send.stalled_since = None;
+        self.queued -= len;
+        self.last_pumped = id;
+        if is_empty {
+            send.queue.shrink_to(0); // a quiet stream keeps no memory
+        }
+        if flags != 0 {
+            self.close_send(out, index);
+        } else if ends {
+            let trailers = std::mem::take(&mut send.trailers);
+            self.write_block(out, index, true, |out| from_text::fields(out, &trailers));
+        }
+        context.filter(|_| is_empty)
+    }
+
+    /// Takes up to one frame's worth of `wanted` bytes from both send windows.
+    #[inline]
+    fn reserve(&mut self, out: &[u8], index: usize, wanted: usize) -> usize {
+        let send = &mut self.streams[index].send;
+        let window = send.window.min(self.windows.send).max(0) as usize;
+        let len =
+            if out.len() < MAX_OUTPUT_BYTES { wanted.min(window).min(MAX_PAYLOAD) } else { 0 };
+        if len > 0 {
+            send.window -= len as i64;
+            self.windows.send -= len as i64;
+            self.budget.credit_data(len);
+        }
+        len
+    }
+
+    #[inline]
+    fn sendable(&self, id: StreamId) -> Option<usize> {
+        self.position(id).filter(|index| self.streams[*index].send.state == SendState::Open)
+    }
+
+    #[inline]
+    fn write_block(
+        &mut self,
+        out: &mut Vec<u8>,
+        index: usize,
+        end: bool,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) {
+        frame::write_headers(out, self.streams[index].id, end, |out| {
+            if self.peer.table_size == TableSize::Lowered {
+                self.peer.table_size = TableSize::Zero;
+                hpack::encode::empty_table(out);
+            }
+            encode(out);
+        });
+        if end {
+            self.close_send(out, index);
+        }
+    }
+
+    /// We have sent END_STREAM.
+    #[inline]
+    fn close_send(&mut self, out: &mut Vec<u8>, index: usize) {
+        let stream = &mut self.streams[index];
+        stream.send.state = SendState::Closed;
+        if stream.recv.state == RecvState::Closed {
+            self.remove(index);
+        } else if stream.context.is_none() {
+            // RFC 9113 section 8.1: the response is complete, so the rest of the request is not needed.
+            let id = stream.id;
+            self.reset(out, id, ErrorCode::NO_ERROR);
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! The state of open streams (RFC 9113 section 5.1). A closed stream has no entry.
+
+use std::collections::VecDeque;
+
+/// The initial window of streams and connections.
+pub(super) const DEFAULT_WINDOW: u32 = 65_535;
+pub(super) const MAX_WINDOW: i64 = (1 << 31) - 1;
+/// Streams that we have reset, and whose frames in flight we can still tell from errors.
+const REMEMBERED_RESETS: usize = 32;
+
+/// The identifier of a stream on its connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StreamId(pub u32);
+
+impl StreamId {
+    /// The identifier in frames that concern the whole connection.
+    pub const CONNECTION: Self = Self(0);
+    pub(super) const MAX: Self = Self(0x7fff_ffff);
+}
+
+#[derive(Debug)]
+pub(super) struct Stream<T> {
+    pub(super) id: StreamId,
+    /// `None` once the user has let go of the stream, which then only sends what is queued.
+    pub(super) context: Option<T>,
+    pub(super) recv: RecvHalf,
+    pub(super) send: SendHalf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RecvState {
+    /// Awaits the final response to a request.
+    Head {
+        is_head_request: bool,
+    },
+    Body,
+    Closed,
+}
+
+#[derive(Debug)]
+pub(super) struct RecvHalf {
+    pub(super) state: RecvState,
+    /// Bytes that the peer may still send.
+    pub(super) window: u32,
+    /// The size to which the window is refilled. It grows while the data is consumed.
+    pub(super) target: u32,
+    /// Bytes that Content-Length still announces.
+    pub(super) remaining: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SendState {
+    Open,
+    /// END_STREAM follows the queued data.
+    Ending,
+    Closed,
+}
+
+#[derive(Debug)]
+pub(super) struct SendHalf {
+    pub(super) state: SendState,
+    /// Negative if the peer has lowered SETTINGS_INITIAL_WINDOW_SIZE.
+    pub(super) window: i64,
+    /// Data that waits for a window or for room in the output.
+    pub(super) queue: VecDeque<u8>,
+    /// Trailers, as text, that follow the queued data.
+    pub(super) trailers: Vec<u8>,
+    /// When [`super::Connection::stalled_stream`] first found the queue unmoved.
+    pub(super) stalled_since: Option<shards::time::Nanos>,
+}
+
+impl<T> Stream<T> {
+    pub(super) fn new(
+        id: StreamId,
+        context: Option<T>,
+        state: RecvState,
+        send_window: u32,
+    ) -> Self {
+        let recv =
+            RecvHalf { state, window: DEFAULT_WINDOW, target: DEFAULT_WINDOW, remaining: None };
+        let send = SendHalf {
+            state: SendState::Open,
+            window: send_window.into(),
+            queue: VecDeque::new(),
+            trailers: Vec::new(),
+            stalled_since: None,
+        };
+        Self { id, context, recv, send }
+    }
+}
+
+/// Streams that we have reset. The peer may have sent frames on them before it knew.
+#[derive(Debug, Default)]
+pub(super) struct RecentResets {
+    streams: VecDeque<StreamId>,
+    /// Any stream up to this one may have been reset.
+    forgotten: StreamId,
+}
+
+impl RecentResets {
+    pub(super) fn add(&mut self, id: StreamId) {
+        if self.streams.len() == REMEMBERED_RESETS {
+            self.forgotten = self.forgotten.max(self.streams.pop_front().unwrap_or_default());
+        }
+        self.streams.push_back(id);
+    }
+
+    pub(super) fn may_contain(&self, id: StreamId) -> bool {
+        id <= self.forgotten || self.streams.contains(&id)
+    }
+}

@@ -1,0 +1,95 @@
+//! Accepts and rejects client connections.
+
+use std::net::SocketAddr;
+
+use super::error::ProxyError;
+use super::h1::client::{ClientConn, Rejected};
+use super::peer::Peer;
+use super::{HttpProxy, MAX_CLIENTS, error_response};
+use crate::driver::{Driver, Socket};
+use crate::http::write::Scheme;
+use crate::shard::{Context, Listener};
+
+/// Rejected clients that may wait for their response to be sent. Others are closed at once.
+const MAX_REJECTED: u64 = 256;
+
+/// Counts of client connections.
+#[derive(Debug, Default)]
+pub(super) struct Admission {
+    /// The node's descriptors for connections of all kinds.
+    pub(super) descriptors: u64,
+    /// Clients that have left in this turn and are still in the node's count.
+    pub(super) departed: u64,
+    /// Rejected clients that are still connected.
+    pub(super) rejected: u64,
+}
+
+impl Admission {
+    /// The node's limit of HTTP clients while `others` use a descriptor each. Some descriptors
+    /// stay free for backends.
+    pub(super) fn max_clients(&self, others: u64) -> u64 {
+        (self.descriptors - self.descriptors / 16).saturating_sub(others).min(MAX_CLIENTS)
+    }
+}
+
+impl HttpProxy {
+    /// Starts to serve a connection as HTTP/1. Returns `false` if it is already gone.
+    pub(super) fn accept_client<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        socket: Socket,
+        forwarded_for: Option<SocketAddr>,
+        (listener, number): (Listener, u16),
+    ) -> bool {
+        self.stats.accepted.add(1);
+        let address = forwarded_for.or_else(|| socket.addresses().0);
+        let opened = address.and_then(|address| Some((address, cx.accept(socket, listener).ok()?)));
+        let Some((address, key)) = opened else {
+            self.stats.departed.add(1);
+            return false;
+        };
+        let ip = address.ip().to_canonical();
+        let scheme = if listener.tls.is_some() { Scheme::Https } else { Scheme::Http };
+        let peer = Peer::new(number, ip, scheme, self.served.get().trusted().has(ip));
+        let mut client = Box::new(ClientConn::new(key, peer));
+        client.become_idle(&mut self.io, self.now.mono, self.settings.idle_timeout);
+        self.h1.clients.put(client);
+        self.stats.connections.set(self.stats.connections.get() + 1);
+        true
+    }
+
+    /// Sends an error and closes in stages, since closing over the unread request would discard
+    /// the response. `is_counted` says whether the node counts the client until then.
+    pub(super) fn reject_client<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        (socket, listener): (Socket, Listener),
+        error: ProxyError,
+        is_counted: bool,
+    ) {
+        self.observers.errors.add(error);
+        let response = error_response::rejected_conn(error);
+        let admission = &mut self.admission;
+        if !is_counted && admission.rejected >= (admission.descriptors / 32).min(MAX_REJECTED) {
+            return listener.refuse(socket, response);
+        }
+        let Ok(key) = cx.accept(socket, listener) else {
+            admission.departed += u64::from(is_counted);
+            return;
+        };
+        admission.rejected += 1;
+        let mut client = Box::new(ClientConn::new(key, Peer::none()));
+        client.rejected = Some(Rejected { is_counted });
+        self.io.buffers.fill(&mut client.out.bytes);
+        client.out.bytes.extend_from_slice(response);
+        client.close_after_output(&mut self.io, self.now.mono);
+        self.h1.clients.put(client);
+    }
+
+    /// Counts the end of a connection that was served.
+    pub(super) fn count_departure(&mut self) {
+        self.stats.departed.add(1);
+        self.stats.connections.set(self.stats.connections.get() - 1);
+        self.admission.departed += 1;
+    }
+}

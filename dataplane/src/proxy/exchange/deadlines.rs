@@ -1,0 +1,124 @@
+//! The timeouts of one exchange.
+
+use routing::config::Timeouts;
+use shards::time::Nanos;
+
+/// Longer than anybody waits, yet safe to add to the current time.
+pub(in crate::proxy) const FOREVER: Nanos = Nanos(u64::MAX / 4);
+
+/// The timeouts of a rule. [`FOREVER`] means no limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::proxy) struct RuleTimeouts {
+    request: Nanos,
+    attempt: Nanos,
+    /// How long a backend may be silent: `responseTimeout`, or a longer timeout of the rule.
+    idle: Nanos,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::proxy) struct Deadlines {
+    /// When the request's head was complete.
+    pub(in crate::proxy) started: Nanos,
+    /// Deadline of the whole request, including retries.
+    pub(in crate::proxy) request: Nanos,
+    /// The client's own deadline, from `grpc-timeout`.
+    pub(in crate::proxy) client: Nanos,
+    /// Deadline of the current attempt. It moves back by the time that the client causes.
+    pub(in crate::proxy) attempt: Nanos,
+    pub(in crate::proxy) attempt_timeout: Nanos,
+    /// How long after `last_progress` the backend counts as stalled.
+    pub(in crate::proxy) idle_timeout: Nanos,
+    pub(in crate::proxy) last_progress: Nanos,
+    /// Since when the backend has taken the whole body so far and waits for more.
+    pub(in crate::proxy) awaiting_client_since: Option<Nanos>,
+    /// Since when the response is held back because the client reads slowly.
+    pub(in crate::proxy) paused_since: Option<Nanos>,
+    /// The start of the interval in which the body's speed is measured, and its length then.
+    pub(in crate::proxy) body_checked_at: Nanos,
+    pub(in crate::proxy) body_checked_bytes: u64,
+}
+
+impl RuleTimeouts {
+    pub(in crate::proxy) fn new(timeouts: Timeouts, response_timeout: Nanos) -> Self {
+        let limit = |timeout: Option<Nanos>| timeout.filter(|it| *it > Nanos(0)).unwrap_or(FOREVER);
+        let configured = [timeouts.request, timeouts.backend].into_iter().filter(Option::is_some);
+        Self {
+            request: limit(timeouts.request),
+            attempt: limit(timeouts.backend),
+            idle: configured.map(limit).fold(response_timeout, Nanos::max),
+        }
+    }
+}
+
+impl Deadlines {
+    /// The deadlines of a request whose rule is not known yet.
+    #[inline]
+    pub(in crate::proxy) fn new(now: Nanos, client_timeout: Nanos, idle_timeout: Nanos) -> Self {
+        Self {
+            started: now,
+            request: now.after(client_timeout),
+            client: now.after(client_timeout),
+            attempt: now.after(FOREVER),
+            attempt_timeout: FOREVER,
+            idle_timeout,
+            last_progress: now,
+            body_checked_at: now,
+            ..Self::default()
+        }
+    }
+
+    /// Applies a rule's timeouts, which count from the start of the request.
+    #[inline]
+    pub(in crate::proxy) fn apply(&mut self, timeouts: RuleTimeouts) {
+        self.request = self.started.after(timeouts.request).min(self.client);
+        (self.attempt_timeout, self.idle_timeout) = (timeouts.attempt, timeouts.idle);
+    }
+
+    #[inline]
+    pub(in crate::proxy) fn start_attempt(&mut self, now: Nanos) {
+        self.attempt = now.after(self.attempt_timeout);
+        (self.awaiting_client_since, self.paused_since) = (None, None);
+    }
+
+    /// The duration of the current attempt, without the time that the client has caused.
+    pub(in crate::proxy) fn attempt_duration(&self, now: Nanos) -> Nanos {
+        now.since(self.attempt.since(self.attempt_timeout))
+    }
+
+    /// The client has sent more. Returns whether an attempt's timeout runs again.
+    #[inline]
+    pub(in crate::proxy) fn client_has_sent(&mut self, now: Nanos) -> bool {
+        self.last_progress = now;
+        let Some(since) = self.awaiting_client_since.take() else { return false };
+        self.attempt = self.attempt.after(now.since(since));
+        self.attempt_timeout < FOREVER
+    }
+
+    /// The client has read enough for the response to continue.
+    pub(in crate::proxy) fn client_has_read(&mut self, now: Nanos) {
+        self.last_progress = now;
+        if let Some(since) = self.paused_since.take() {
+            self.attempt = self.attempt.after(now.since(since));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_or_zero_timeout_is_no_limit() {
+        let (second, minute, long) =
+            (Nanos::SECOND, Nanos(60 * Nanos::SECOND.0), Nanos(90 * Nanos::SECOND.0));
+        for (request, backend, expected) in [
+            (None, None, (FOREVER, FOREVER, minute)),
+            (Some(second), Some(Nanos(0)), (second, FOREVER, FOREVER)),
+            (Some(second), None, (second, FOREVER, minute)),
+            (Some(long), Some(second), (long, second, long)),
+        ] {
+            let timeouts = RuleTimeouts::new(Timeouts { request, backend }, minute);
+            assert_eq!((timeouts.request, timeouts.attempt, timeouts.idle), expected);
+        }
+    }
+}

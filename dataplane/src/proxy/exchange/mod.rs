@@ -1,0 +1,254 @@
+//! One request and its response, independent of the HTTP version on either side.
+//!
+//! Holds state only. Connections refer to an exchange by its [`ExchangeId`], and the exchange
+//! refers to them by [`Downstream`] and [`Upstream`].
+
+mod deadlines;
+mod replay;
+mod slab;
+
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use routing::config::RuleId;
+use shards::time::Nanos;
+
+pub(super) use deadlines::{Deadlines, FOREVER, RuleTimeouts};
+pub(super) use replay::Replay;
+pub(super) use slab::{ExchangeId, Exchanges};
+
+use super::backend::probe::CheckKind;
+use super::backend::target::Target;
+use super::buffers::Buffers;
+use super::error::ProxyError;
+use super::grpc::GrpcStatus;
+use super::observe::record::Record;
+use super::observe::request_id::RequestId;
+use super::peer::Peer;
+use super::policy::filters::FilterPlan;
+use super::policy::gate::Ticket;
+use crate::driver::ConnKey;
+use crate::http::h2::StreamId;
+use crate::http::write::Address;
+use crate::http::{Method, ParseError, Version};
+
+/// Where the request comes from and the response goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Downstream {
+    Http1(ConnKey),
+    Http2(ConnKey, StreamId),
+    HealthCheck(CheckKind),
+}
+
+/// The connection that carries the current attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Upstream {
+    Http1(ConnKey),
+    /// The request has no stream yet. The connection may still await the backend's SETTINGS.
+    Http2Pending(ConnKey),
+    Http2(ConnKey, StreamId),
+}
+
+#[derive(Debug)]
+pub(super) struct Exchange {
+    pub(super) downstream: Downstream,
+    pub(super) peer: Rc<Peer>,
+    /// The peer, or the client that a trusted proxy names.
+    pub(super) client_ip: IpAddr,
+    pub(super) client_address: Address,
+    pub(super) request: Request,
+    pub(super) routing: Routing,
+    pub(super) attempt: Attempt,
+    pub(super) response: Response,
+    pub(super) deadlines: Deadlines,
+    pub(super) record: Record,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Request {
+    pub(super) id: RequestId,
+    /// The client's own `X-Request-Id`, if it is acceptable.
+    pub(super) client_id: Vec<u8>,
+    pub(super) head: HeadInfo,
+    pub(super) body_bytes: u64,
+    /// Body bytes that arrived after the response and were dropped.
+    pub(super) discarded_bytes: u64,
+    /// Whether the whole body has been passed on.
+    pub(super) is_complete: bool,
+    /// The headers that `Connection` names, which must not be forwarded as trailers either.
+    pub(super) hop_headers: Vec<u8>,
+    pub(super) early_body: EarlyBody,
+    /// Whether an HTTP/2 client gets no more window until the backend has caught up.
+    pub(super) is_credit_withheld: bool,
+}
+
+/// What is remembered of a request's head.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct HeadInfo {
+    pub(super) method: Method,
+    pub(super) version: Version,
+    pub(super) is_idempotent: bool,
+    /// Whether the body has no Content-Length, so that HTTP/1.1 needs chunks for it.
+    pub(super) is_chunked: bool,
+    pub(super) is_grpc: bool,
+    pub(super) wants_upgrade: bool,
+    pub(super) expects_continue: bool,
+    pub(super) accepts_trailers: bool,
+}
+
+/// The part of an HTTP/2 request that arrived while the exchange was waiting. The stream's window
+/// bounds it. An HTTP/1 client keeps such bytes in its input instead.
+#[derive(Debug, Default)]
+pub(super) struct EarlyBody {
+    pub(super) data: Vec<u8>,
+    pub(super) trailers: Vec<u8>,
+    pub(super) has_ended: bool,
+}
+
+/// The progress of a request through the phases.
+#[derive(Debug, Default)]
+pub(super) struct Routing {
+    /// The generation of the configuration, and the matching rule in it.
+    pub(super) matched: Option<(u64, RuleId)>,
+    pub(super) filters: Option<Arc<FilterPlan>>,
+    /// The request's place among the parallel requests of its Service.
+    pub(super) ticket: Option<Ticket>,
+    /// How many rate limits of the rule have been checked, and in which generation.
+    pub(super) limits_checked: usize,
+    pub(super) limits_generation: u64,
+    /// What the request waits for. Its head is in `held_head` meanwhile.
+    pub(super) wait: Option<Wait>,
+    pub(super) held_head: Vec<u8>,
+    /// Whether another shard has already been asked for an idle connection.
+    pub(super) has_borrowed: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// The decision of the shard that owns a rate limit's bucket.
+    LimitCheck,
+    /// A free place at a Service that has reached `maxParallelRequests`.
+    ServiceQueue,
+    /// An idle connection of another shard, by the number of the request for it.
+    SharedConnection(u32),
+}
+
+/// The latest attempt to get a response from a backend.
+#[derive(Debug, Default)]
+pub(super) struct Attempt {
+    pub(super) upstream: Option<Upstream>,
+    pub(super) target: Option<Target>,
+    /// All attempts so far, including connections that could not be opened.
+    pub(super) count: u8,
+    /// How often the request was sent again after a backend may have processed it.
+    pub(super) retries: u32,
+    /// How often an HTTP/2 backend refused the request without processing it.
+    pub(super) refusals: u8,
+    /// Whether the response is passed on even if a retry policy names its status.
+    pub(super) is_final: bool,
+    /// The verdict for the circuit breaker. `None` if the backend is not to blame.
+    pub(super) has_failed: Option<bool>,
+    pub(super) replay: Replay,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Response {
+    /// 0 until the final head has been sent to the client.
+    pub(super) status: u16,
+    pub(super) grpc_status: Option<GrpcStatus>,
+    pub(super) body_bytes: u64,
+    /// When the backend's final head arrived.
+    pub(super) head_received: Option<Nanos>,
+    pub(super) interim_count: u16,
+    /// Whether the backend has sent `100 Continue`.
+    pub(super) has_continued: bool,
+    /// Header lines from rate limits, CORS and redirects.
+    pub(super) extra_headers: Vec<u8>,
+    /// The headers that `Connection` names, which must not be forwarded as trailers either.
+    pub(super) hop_headers: Vec<u8>,
+    /// Why the proxy responded itself or aborted the response.
+    pub(super) error: Option<ProxyError>,
+    /// What was wrong with the backend's head.
+    pub(super) parse_error: Option<ParseError>,
+}
+
+impl Exchange {
+    fn new(downstream: Downstream, peer: Rc<Peer>) -> Self {
+        Self {
+            downstream,
+            client_ip: peer.ip,
+            client_address: peer.address,
+            peer,
+            request: Request::default(),
+            routing: Routing::default(),
+            attempt: Attempt::default(),
+            response: Response::default(),
+            deadlines: Deadlines::default(),
+            record: Record::default(),
+        }
+    }
+
+    /// Starts the next exchange in the same place, and keeps the memory of short texts.
+    #[inline]
+    fn reopen(&mut self, downstream: Downstream, peer: Rc<Peer>) {
+        let client_id = std::mem::take(&mut self.request.client_id);
+        let extra_headers = std::mem::take(&mut self.response.extra_headers);
+        *self = Self::new(downstream, peer);
+        (self.request.client_id, self.response.extra_headers) = (client_id, extra_headers);
+        self.request.client_id.clear();
+        self.response.extra_headers.clear();
+    }
+
+    /// Gives back all that other requests may be waiting for.
+    #[inline]
+    fn release(&mut self, buffers: &mut Buffers) {
+        self.record.release(buffers);
+        self.attempt.replay.discard(buffers);
+        buffers.put(&mut self.routing.held_head);
+        buffers.put(&mut self.request.early_body.data);
+        buffers.put(&mut self.request.early_body.trailers);
+        (self.routing.ticket, self.routing.filters) = (None, None);
+    }
+
+    pub(super) fn is_health_check(&self) -> bool {
+        matches!(self.downstream, Downstream::HealthCheck(_))
+    }
+
+    /// Whether the request has no way to a backend yet, so that its body is not read.
+    #[inline]
+    pub(super) fn is_waiting(&self) -> bool {
+        self.routing.wait.is_some()
+            || matches!(self.attempt.upstream, Some(Upstream::Http2Pending(_)))
+    }
+
+    /// Whether the client is expected to send body bytes now.
+    pub(super) fn awaits_body(&self) -> bool {
+        let Request { head, body_bytes, is_complete, .. } = &self.request;
+        let awaits_continue =
+            head.expects_continue && *body_bytes == 0 && !self.response.has_continued;
+        !is_complete && !awaits_continue && !self.is_waiting()
+    }
+
+    /// The backend has taken all that the client has sent, so the attempt's clock may stop.
+    #[inline]
+    pub(super) fn await_client(&mut self, now: Nanos) {
+        if self.awaits_body() {
+            self.deadlines.awaiting_client_since.get_or_insert(now);
+        }
+    }
+
+    /// Starts a new interval in which the client must send a minimum of body bytes.
+    pub(super) fn restart_body_check(&mut self, now: Nanos) {
+        (self.deadlines.body_checked_at, self.deadlines.body_checked_bytes) =
+            (now, self.request.body_bytes);
+    }
+}
+
+impl Request {
+    /// The value of `X-Request-Id`.
+    #[inline]
+    pub(super) fn id_text(&self) -> &[u8] {
+        if self.client_id.is_empty() { self.id.text() } else { &self.client_id }
+    }
+}

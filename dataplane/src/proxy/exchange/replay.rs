@@ -1,0 +1,70 @@
+//! A copy of the request, from which a retry is sent.
+
+use crate::proxy::buffers::Buffers;
+
+/// A longer request is not kept, and so cannot be retried.
+const MAX_REPLAY_BYTES: usize = 64 << 10;
+
+/// All of a request that has been sent to the backend, until the response begins.
+///
+/// For an HTTP/1 backend these are the bytes on the wire. For an HTTP/2 backend they are the head
+/// as text, the body without framing, and the trailers, since each connection needs other frames.
+#[derive(Debug, Default)]
+pub(in crate::proxy) struct Replay {
+    bytes: Vec<u8>,
+    is_kept: bool,
+    head_len: usize,
+    trailers_len: usize,
+}
+
+impl Replay {
+    pub(in crate::proxy) fn is_kept(&self) -> bool {
+        self.is_kept
+    }
+
+    /// Starts the copy with the head that `write` appends.
+    #[inline]
+    pub(in crate::proxy) fn start(
+        &mut self,
+        buffers: &mut Buffers,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        buffers.fill(&mut self.bytes);
+        write(&mut self.bytes);
+        (self.is_kept, self.head_len) = (true, self.bytes.len());
+    }
+
+    /// Adds body bytes, or gives the copy up if it would become too long.
+    #[inline]
+    pub(in crate::proxy) fn push_body(&mut self, buffers: &mut Buffers, bytes: &[u8]) {
+        if !self.is_kept {
+            return;
+        }
+        if self.bytes.len() - self.head_len + bytes.len() > MAX_REPLAY_BYTES {
+            return self.discard(buffers);
+        }
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    pub(in crate::proxy) fn push_trailers(&mut self, buffers: &mut Buffers, trailers: &[u8]) {
+        self.push_body(buffers, trailers);
+        self.trailers_len = trailers.len();
+    }
+
+    #[inline]
+    pub(in crate::proxy) fn discard(&mut self, buffers: &mut Buffers) {
+        self.is_kept = false;
+        buffers.put(&mut self.bytes);
+    }
+
+    pub(in crate::proxy) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// The head, the body and the trailers of a copy that is kept.
+    pub(in crate::proxy) fn parts(&self) -> [&[u8]; 3] {
+        let (head, rest) = self.bytes.split_at(self.head_len);
+        let (body, trailers) = rest.split_at(rest.len() - self.trailers_len);
+        [head, body, trailers]
+    }
+}

@@ -1,0 +1,138 @@
+//! The exchanges of one shard, and their timers.
+//!
+//! A closed exchange leaves its memory and its timer to the next one in the same place, so a
+//! steady stream of requests allocates nothing and sets no timers.
+
+use std::rc::Rc;
+
+use shards::time::Nanos;
+use shards::timer_wheel::TimerWheel;
+
+use super::{Downstream, Exchange};
+use crate::conn::Deadline;
+use crate::driver::make_room;
+use crate::proxy::buffers::Buffers;
+use crate::proxy::peer::Peer;
+
+/// Names one exchange of a shard, and nothing once that is closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::proxy) struct ExchangeId {
+    pub(in crate::proxy) index: u32,
+    pub(in crate::proxy) generation: u32,
+}
+
+#[derive(Debug)]
+pub(in crate::proxy) struct Exchanges {
+    entries: Vec<Entry>,
+    free: Vec<u32>,
+    /// Indices of entries.
+    wheel: TimerWheel<u32>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    generation: u32,
+    is_open: bool,
+    timer: Deadline,
+    exchange: Exchange,
+}
+
+impl Exchanges {
+    pub(in crate::proxy) fn new(now: Nanos) -> Self {
+        Self { entries: Vec::new(), free: Vec::new(), wheel: TimerWheel::new(now.0) }
+    }
+
+    #[inline]
+    pub(in crate::proxy) fn open(
+        &mut self,
+        downstream: Downstream,
+        peer: Rc<Peer>,
+    ) -> (ExchangeId, &mut Exchange) {
+        let index = if let Some(index) = self.free.pop() {
+            self.entries[index as usize].exchange.reopen(downstream, peer);
+            index
+        } else {
+            let (len, exchange) = (self.entries.len(), Exchange::new(downstream, peer));
+            make_room(&mut self.entries, len + 1);
+            self.entries.push(Entry {
+                generation: 0,
+                is_open: true,
+                timer: Deadline::default(),
+                exchange,
+            });
+            len as u32
+        };
+        let entry = &mut self.entries[index as usize];
+        entry.is_open = true;
+        (ExchangeId { index, generation: entry.generation }, &mut entry.exchange)
+    }
+
+    #[inline]
+    pub(in crate::proxy) fn get(&mut self, id: ExchangeId) -> Option<&mut Exchange> {
+        let entry = self.entries.get_mut(id.index as usize)?;
+        (entry.generation == id.generation).then_some(&mut entry.exchange)
+    }
+
+    #[inline]
+    pub(in crate::proxy) fn peek(&self, id: ExchangeId) -> Option<&Exchange> {
+        let entry = self.entries.get(id.index as usize)?;
+        (entry.generation == id.generation).then_some(&entry.exchange)
+    }
+
+    #[inline]
+    pub(in crate::proxy) fn close(&mut self, id: ExchangeId, buffers: &mut Buffers) {
+        let Some(exchange) = self.get(id) else { return };
+        exchange.release(buffers);
+        let entry = &mut self.entries[id.index as usize];
+        (entry.generation, entry.is_open) = (entry.generation.wrapping_add(1), false);
+        self.free.push(id.index);
+    }
+
+    /// Sets when an open exchange is checked next.
+    #[inline]
+    pub(in crate::proxy) fn set_timer(&mut self, id: ExchangeId, at: Nanos) {
+        self.entries[id.index as usize].timer.set(&mut self.wheel, id.index, at);
+    }
+
+    pub(in crate::proxy) fn next_deadline(&self) -> Option<u64> {
+        self.wheel.next_deadline()
+    }
+
+    /// Takes one timer that has fired. Returns `Some(None)` if it needs no action.
+    pub(in crate::proxy) fn pop_due(&mut self, now: Nanos) -> Option<Option<ExchangeId>> {
+        self.wheel.next_deadline().filter(|next| *next <= now.0)?;
+        let mut fired = None;
+        self.wheel.expire(now.0, 1, |index| fired = Some(index));
+        Some(fired.and_then(|index| {
+            let entry = &mut self.entries[index as usize];
+            if !entry.is_open {
+                entry.timer = Deadline::default();
+                return None;
+            }
+            let id = ExchangeId { index, generation: entry.generation };
+            entry.timer.has_come(&mut self.wheel, index, now).then_some(id)
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proxy::backend::probe::CheckKind;
+
+    #[test]
+    fn an_id_names_nothing_once_its_exchange_is_closed() {
+        let (mut exchanges, mut buffers) = (Exchanges::new(Nanos(0)), Buffers::default());
+        let open =
+            |all: &mut Exchanges| all.open(Downstream::HealthCheck(CheckKind::Tcp), Peer::none()).0;
+        let (first, second) = (open(&mut exchanges), open(&mut exchanges));
+        exchanges.get(first).unwrap().response.status = 200;
+        exchanges.close(first, &mut buffers);
+        exchanges.close(first, &mut buffers);
+        let third = open(&mut exchanges);
+        assert_eq!(third.index, first.index, "the place is reused");
+        assert!(exchanges.peek(first).is_none() && exchanges.peek(second).is_some());
+        assert_eq!(exchanges.peek(third).unwrap().response.status, 0);
+        assert_eq!(open(&mut exchanges).index, 2, "no place is handed out twice");
+    }
+}

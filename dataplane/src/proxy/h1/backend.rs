@@ -1,0 +1,239 @@
+//! HTTP/1 connections to backends: their state, how they are opened and reused, and their output.
+//!
+//! ```text
+//! Connecting --> Busy <--response, request--> Idle --lent--> Idle on another shard
+//!                  \--101--> Tunnel
+//! ```
+
+use shards::time::Nanos;
+
+use crate::conn::{Deadline, Keyed};
+use crate::driver::{ConnKey, Driver, Event, Payload};
+use crate::http::{Body, Scan};
+use crate::proxy::HttpProxy;
+use crate::proxy::backend::target::Target;
+use crate::proxy::buffers::Buffers;
+use crate::proxy::error::ProxyError;
+use crate::proxy::exchange::{ExchangeId, FOREVER, Replay};
+use crate::proxy::output::Output;
+use crate::proxy::state::Io;
+use crate::shard::Context;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::proxy) enum State {
+    Connecting(ExchangeId),
+    Busy(ExchangeId),
+    Tunnel(ExchangeId),
+    Idle,
+}
+
+#[derive(Debug)]
+pub(in crate::proxy) struct BackendConn {
+    pub(in crate::proxy) key: ConnKey,
+    pub(in crate::proxy) target: Target,
+    pub(super) state: State,
+    pub(super) response: ResponseState,
+    pub(in crate::proxy) out: Output,
+    pub(in crate::proxy) timer: Deadline,
+    /// Whether the connection was idle before its current request.
+    pub(super) is_reused: bool,
+    pub(in crate::proxy) is_paused: bool,
+    /// Whether it receives a long body in large pieces, and is paused after each.
+    pub(in crate::proxy) is_bulk: bool,
+    /// Whether the backend takes no more bytes.
+    pub(in crate::proxy) has_send_failed: bool,
+    /// Whether the backend has reset the connection. Its earlier bytes can still be read.
+    pub(super) is_reset: bool,
+    /// Whether the backend of a tunnel has sent EOF.
+    pub(super) has_ended: bool,
+    /// A tunnel's EOF is passed on once the output has been sent.
+    pub(super) shutdown_pending: bool,
+}
+
+/// The progress of the current response.
+#[derive(Debug, Default)]
+pub(super) struct ResponseState {
+    /// Whether any byte of it has arrived.
+    pub(super) has_begun: bool,
+    /// Received bytes that could not be parsed yet.
+    pub(super) input: Vec<u8>,
+    pub(super) scan: Scan,
+    /// The rest of the body, once the final head has arrived.
+    pub(super) body: Option<Body>,
+    /// How long the connection may be idle afterwards. `None` if it cannot be reused.
+    pub(super) keep_alive: Option<Nanos>,
+}
+
+impl Keyed for BackendConn {
+    fn key(&self) -> ConnKey {
+        self.key
+    }
+}
+
+impl BackendConn {
+    pub(in crate::proxy) fn new(key: ConnKey, target: Target, state: State) -> Box<Self> {
+        Box::new(Self {
+            key,
+            target,
+            state,
+            response: ResponseState::default(),
+            out: Output::default(),
+            timer: Deadline::default(),
+            is_reused: false,
+            is_paused: false,
+            is_bulk: false,
+            has_send_failed: false,
+            is_reset: false,
+            has_ended: false,
+            shutdown_pending: false,
+        })
+    }
+
+    /// Appends the head that `write` produces, and starts `replay` with a copy of it.
+    #[inline]
+    pub(in crate::proxy) fn write_head(
+        &mut self,
+        io: &mut Io,
+        replay: Option<&mut Replay>,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let out = self.out.prepare(self.key, io);
+        write(out);
+        if let Some(replay) = replay {
+            replay.start(&mut io.buffers, |copy| copy.extend_from_slice(out));
+        }
+    }
+
+    /// Appends what `write` produces, and adds a copy of it to `replay`.
+    pub(in crate::proxy) fn write_body(
+        &mut self,
+        io: &mut Io,
+        replay: &mut Replay,
+        write: impl FnOnce(&mut Output, &mut Buffers),
+    ) {
+        self.out.prepare(self.key, io);
+        let start = self.out.mark();
+        write(&mut self.out, &mut io.buffers);
+        self.out.each_since(start, |bytes| replay.push_body(&mut io.buffers, bytes));
+    }
+}
+
+impl HttpProxy {
+    #[inline]
+    pub(in crate::proxy) fn h1_backend_event<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        event: Event,
+    ) {
+        match event {
+            Event::Detached(key, socket) => self.released(key, socket),
+            Event::Sent(key, payload) => self.h1_backend_sent(cx, key, payload),
+            Event::Received(key, _)
+            | Event::PeerClosed(key)
+            | Event::Reset(key, _)
+            | Event::SendFailed(key, _)
+                if !self.h1.backends.has(key) =>
+            {
+                self.share_failed(cx, key);
+            }
+            Event::Received(key, loan) => self.h1_backend_received(cx, key, loan),
+            Event::PeerClosed(key) => self.h1_backend_ended(cx, key, ProxyError::UpstreamClosed),
+            Event::Reset(key, error) => self.h1_backend_reset(cx, key, &error),
+            Event::SendFailed(key, error) => self.h1_backend_send_failed(cx, key, &error),
+            Event::Connected(key) => self.h1_backend_connected(key),
+            Event::Accepted(..) | Event::AcceptFailed(_) | Event::Woken => {}
+        }
+    }
+
+    /// Takes an idle connection to the endpoint for an exchange.
+    #[inline]
+    pub(in crate::proxy) fn reuse_h1_backend(
+        &mut self,
+        id: ExchangeId,
+        target: &Target,
+    ) -> Option<ConnKey> {
+        let backend = self.h1.backends.get(self.backends.pool.take(target.slot)?)?;
+        debug_assert_eq!(backend.state, State::Idle, "the pool has only idle connections");
+        (backend.state, backend.target, backend.is_reused) = (State::Busy(id), *target, true);
+        self.stats.reused.add(1);
+        self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
+        Some(backend.key)
+    }
+
+    /// Opens a connection for an exchange. `preface` precedes everything else, also TLS.
+    pub(in crate::proxy) fn open_h1_backend<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        target: Target,
+        preface: Vec<u8>,
+    ) -> Result<ConnKey, ProxyError> {
+        let (key, out) = self.dial_backend(cx, &target, preface)?;
+        let mut backend = BackendConn::new(key, target, State::Connecting(id));
+        backend.out = out;
+        backend.timer.set(
+            &mut self.io.wheel,
+            key,
+            self.now.mono.after(self.settings.connect_timeout),
+        );
+        self.h1.backends.put(backend);
+        Ok(key)
+    }
+
+    fn h1_backend_connected(&mut self, key: ConnKey) {
+        let Some(backend) = self.h1.backends.get(key) else { return };
+        let State::Connecting(id) = backend.state else { return };
+        backend.state = State::Busy(id);
+        backend.timer.set(&mut self.io.wheel, key, FOREVER);
+        if backend.out.pending() == 0 {
+            return self.check_request_sent(id);
+        }
+        backend.out.send.enlist(key, &mut self.io.dirty);
+    }
+
+    #[inline]
+    pub(in crate::proxy) fn flush_h1_backend<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+    ) {
+        let Some(backend) = self.h1.backends.get(key) else { return };
+        backend.out.send.unlist();
+        if matches!(backend.state, State::Connecting(_)) || backend.has_send_failed {
+            return;
+        }
+        let sent = backend.out.flush(cx.driver, key, self.now.mono);
+        backend.out.account(&mut self.io.pending);
+        if let Some(payload) = sent {
+            self.h1_backend_sent(cx, key, payload);
+        }
+    }
+
+    fn h1_backend_sent<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        payload: Payload,
+    ) {
+        self.io.buffers.put_payload(payload);
+        let Some(backend) = self.h1.backends.get(key) else { return };
+        backend.out.sent(key, self.now.mono, &mut self.io.pending, &mut self.io.dirty);
+        if backend.out.encoded() == 0 && std::mem::take(&mut backend.shutdown_pending) {
+            cx.driver.shutdown_write(key);
+        }
+        let (State::Busy(id) | State::Tunnel(id)) = backend.state else { return };
+        let (pending, has_ended) = (backend.out.pending(), backend.has_ended);
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        if exchange.is_health_check() {
+            return self.check_request_sent(id);
+        }
+        if pending == 0 {
+            exchange.await_client(self.now.mono);
+        }
+        if has_ended && pending == 0 && self.client_status(id).is_half_closed {
+            self.finish_tunnel(cx, id);
+        } else if pending <= self.credit() / 2 {
+            self.resume_downstream(id);
+        }
+    }
+}

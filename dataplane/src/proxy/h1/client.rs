@@ -1,0 +1,219 @@
+//! The state of an HTTP/1 client's connection, and the operations that need nothing else.
+//!
+//! ```text
+//! Head --complete head--> Exchange --response sent--> Head ...
+//!   |                        |  \--101--> Tunnel
+//!   +--invalid, or last------+-----> Closing --EOF or timeout--> closed
+//! ```
+
+use std::rc::Rc;
+
+use shards::time::Nanos;
+
+use crate::conn::{Deadline, Keyed};
+use crate::driver::ConnKey;
+use crate::http::write::ResponseFraming;
+use crate::http::{self, Body, Framing, Scan};
+use crate::proxy::downstream::ClientStatus;
+use crate::proxy::exchange::{Exchange, ExchangeId};
+use crate::proxy::input::BodyData;
+use crate::proxy::output::Output;
+use crate::proxy::peer::Peer;
+use crate::proxy::request::MAX_DISCARD_BYTES;
+use crate::proxy::state::Io;
+use crate::proxy::timers::{HALF_CLOSED_SEND_TIMEOUT, MAX_CHECK_INTERVAL};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// Between two requests, or within a head.
+    Head,
+    Exchange(ExchangeId),
+    /// After `101 Switching Protocols`.
+    Tunnel(ExchangeId),
+    /// The last response is being sent, and further input is dropped.
+    Closing,
+}
+
+/// A client that is not served, and only gets an error.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::proxy) struct Rejected {
+    /// Whether the node counts it among its clients, and so waits for it when it shuts down.
+    pub(in crate::proxy) is_counted: bool,
+}
+
+#[derive(Debug)]
+pub(in crate::proxy) struct ClientConn {
+    pub(super) key: ConnKey,
+    pub(super) peer: Rc<Peer>,
+    pub(in crate::proxy) rejected: Option<Rejected>,
+    pub(super) stage: Stage,
+    pub(super) input: ClientInput,
+    /// The rest of the current request's body.
+    pub(super) body: Body,
+    /// The framing of the latest response, and whether the connection is reused after it.
+    pub(in crate::proxy) response: ResponseFraming,
+    pub(in crate::proxy) out: Output,
+    pub(in crate::proxy) timer: Deadline,
+    /// Since when the connection is idle, or lingers.
+    pub(super) since: Nanos,
+    /// Whether receiving is stopped.
+    pub(in crate::proxy) is_paused: bool,
+    pub(super) close: CloseState,
+}
+
+/// Received bytes that could not be used yet, and what is known of those to come.
+#[derive(Debug, Default)]
+pub(super) struct ClientInput {
+    /// Empty when nothing is left. The first `consumed` bytes have been used.
+    pub(super) bytes: Vec<u8>,
+    pub(super) consumed: usize,
+    pub(super) scan: Scan,
+    /// Whether the client has sent EOF.
+    pub(super) has_ended: bool,
+    /// Whether, during parsing, more bytes follow the current head.
+    pub(super) has_more: bool,
+    /// Whether a head has begun, and `headTimeout` runs.
+    pub(super) is_within_head: bool,
+    /// Whether the connection is in the list of those to be parsed again.
+    pub(super) is_scheduled: bool,
+    /// Whether the connection has had a request, and so cannot become HTTP/2 any more.
+    pub(super) has_had_request: bool,
+}
+
+/// How the connection is to end.
+#[derive(Debug, Default)]
+pub(super) struct CloseState {
+    /// The last response is truncated, which only a reset can tell the client.
+    pub(super) needs_reset: bool,
+    pub(super) was_tunnel: bool,
+    /// A tunnel's EOF is passed on once the output has been sent.
+    pub(super) shutdown_pending: bool,
+    /// Whether the client has sent more since the linger timer was set.
+    pub(super) has_sent_more: bool,
+}
+
+impl Keyed for ClientConn {
+    fn key(&self) -> ConnKey {
+        self.key
+    }
+}
+
+impl ClientConn {
+    pub(in crate::proxy) fn new(key: ConnKey, peer: Rc<Peer>) -> Self {
+        Self {
+            key,
+            peer,
+            rejected: None,
+            stage: Stage::Head,
+            input: ClientInput::default(),
+            body: Body::Length(0),
+            response: ResponseFraming { body: Framing::None, keep_alive: true },
+            out: Output::default(),
+            timer: Deadline::default(),
+            since: Nanos(0),
+            is_paused: false,
+            close: CloseState::default(),
+        }
+    }
+
+    pub(super) fn exchange(&self) -> Option<ExchangeId> {
+        match self.stage {
+            Stage::Exchange(id) | Stage::Tunnel(id) => Some(id),
+            Stage::Head | Stage::Closing => None,
+        }
+    }
+
+    #[inline]
+    pub(in crate::proxy) fn has_input(&self) -> bool {
+        !self.input.bytes.is_empty()
+    }
+
+    /// Whether no request can follow the current one.
+    #[inline]
+    pub(super) fn is_last(&self) -> bool {
+        self.input.has_ended && !self.has_input() && !self.input.has_more
+    }
+
+    #[inline]
+    pub(in crate::proxy) fn status(&self) -> ClientStatus {
+        ClientStatus {
+            is_paused: self.is_paused,
+            is_half_closed: self.input.has_ended,
+            is_blocked: self.out.send.in_flight() > 0,
+            last_read: self.out.send.since(),
+        }
+    }
+
+    /// Has the buffered input parsed again.
+    pub(in crate::proxy) fn schedule(&mut self, resumed: &mut Vec<ConnKey>) {
+        if !std::mem::replace(&mut self.input.is_scheduled, true) {
+            resumed.push(self.key);
+        }
+    }
+
+    /// Decides, before the final head is written, whether the connection is reused (RFC 9112
+    /// section 9.3). It is not if the rest of the request is too long to drop, or may never come.
+    #[inline]
+    pub(in crate::proxy) fn decide_reuse(&mut self, exchange: &Exchange, must_close: bool) {
+        let unread = match self.body {
+            Body::Length(left) => left,
+            _ => u64::from(!self.body.is_done()), // chunks are counted as they arrive
+        };
+        let awaits_continue =
+            exchange.request.head.expects_continue && !exchange.response.has_continued;
+        let stays_unread = unread > MAX_DISCARD_BYTES || awaits_continue && unread > 0;
+        self.response.keep_alive &= !(must_close || stays_unread || self.is_last());
+    }
+
+    /// The buffer to append to. It is sent at the end of the turn.
+    #[inline]
+    pub(in crate::proxy) fn output(&mut self, io: &mut Io) -> &mut Vec<u8> {
+        self.out.prepare(self.key, io)
+    }
+
+    #[inline]
+    pub(in crate::proxy) fn write_data(&mut self, io: &mut Io, data: BodyData<'_>) {
+        self.output(io);
+        self.out.push_body(&mut io.buffers, data, self.response.body == Framing::Chunked);
+    }
+
+    #[inline]
+    pub(in crate::proxy) fn write_end(&mut self, io: &mut Io, trailers: &[u8], hop_headers: &[u8]) {
+        if self.response.body == Framing::Chunked {
+            http::write::last_chunk(self.output(io), trailers, hop_headers);
+        }
+    }
+
+    /// The response stays incomplete, which the end of the connection has to tell.
+    pub(in crate::proxy) fn truncate_response(&mut self) {
+        self.response.keep_alive = false;
+        self.close.needs_reset = self.response.body == Framing::UntilClose;
+    }
+
+    #[inline]
+    pub(super) fn set_timer(&mut self, io: &mut Io, at: Nanos) {
+        self.timer.set(&mut io.wheel, self.key, at);
+    }
+
+    /// Waits for the next request.
+    #[inline]
+    pub(in crate::proxy) fn become_idle(&mut self, io: &mut Io, now: Nanos, idle_timeout: Nanos) {
+        (self.stage, self.since, self.input.is_within_head) = (Stage::Head, now, false);
+        self.set_timer(io, now.after(idle_timeout));
+    }
+
+    /// Drops all further input, and closes once the output has been sent.
+    pub(in crate::proxy) fn close_after_output(&mut self, io: &mut Io, now: Nanos) {
+        (self.stage, self.input.consumed) = (Stage::Closing, 0);
+        io.buffers.put(&mut self.input.bytes);
+        self.out.send.enlist(self.key, &mut io.dirty);
+        self.await_reading(io, now);
+    }
+
+    /// Sets the timer for a client that only has to read its output.
+    pub(super) fn await_reading(&mut self, io: &mut Io, now: Nanos) {
+        let timeout =
+            if self.input.has_ended { HALF_CLOSED_SEND_TIMEOUT } else { MAX_CHECK_INTERVAL };
+        self.set_timer(io, now.after(timeout));
+    }
+}

@@ -1,0 +1,290 @@
+//! Parses what HTTP/1 clients send, and pauses those that are too far ahead.
+
+use super::client::Stage;
+use crate::driver::{ConnKey, Driver, Event, RecvBuffer};
+use crate::http::write::{ResponseFraming, Scheme};
+use crate::http::{self, Body, BodyEvent, Framing, RequestHead, Sender, Version};
+use crate::proxy::HttpProxy;
+use crate::proxy::error::ProxyError;
+use crate::proxy::exchange::{Downstream, ExchangeId};
+use crate::proxy::input::{BodyData, Input, Located};
+use crate::proxy::phases::Resume;
+use crate::shard::Context;
+
+/// Requests of one client that begin before other clients get their turn.
+const MAX_PIPELINED_PER_TURN: usize = 32;
+/// Bytes that may wait behind the current request, beyond a head of the maximum size.
+const MAX_UNREAD_BYTES: usize = 8 << 10;
+/// The part of the HTTP/2 preface that looks like a request line.
+const PREFACE_LINE: &[u8] = b"PRI * HTTP/2.0\r\n";
+
+impl HttpProxy {
+    #[inline]
+    pub(in crate::proxy) fn h1_client_event<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        event: Event,
+    ) {
+        match event {
+            Event::Received(key, loan) => self.io.arrivals.push((key, Some(loan))),
+            Event::PeerClosed(key) => self.io.arrivals.push((key, None)),
+            Event::Sent(key, payload) => self.h1_client_sent(cx, key, payload),
+            Event::Reset(key, _) | Event::SendFailed(key, _) => {
+                self.close_h1_client(cx, key, Some(ProxyError::ClientGone))
+            }
+            _ => {}
+        }
+    }
+
+    pub(in crate::proxy) fn h1_client_received<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        loan: RecvBuffer,
+    ) {
+        let Some(client) = self.h1.clients.get(key) else { return };
+        self.stats.received_bytes.add(loan.len() as u64);
+        if client.stage == Stage::Closing {
+            client.close.has_sent_more = true;
+        } else if !client.has_input() {
+            let input = Input::new(cx.driver, loan, matches!(client.stage, Stage::Exchange(_)));
+            self.parse(cx, key, input);
+        } else {
+            let max_bytes = 2 * (self.limits.head_bytes + MAX_UNREAD_BYTES);
+            self.io.buffers.make_room(&mut client.input.bytes, loan.len(), max_bytes);
+            client.input.bytes.extend_from_slice(cx.driver.bytes(loan));
+            if !client.input.is_scheduled {
+                self.parse_buffered(cx, key);
+            }
+        }
+    }
+
+    /// Continues with the clients that have usable input. Each gets one request per turn, or a few
+    /// that the proxy answers itself, so that a long pipeline delays nobody.
+    pub(in crate::proxy) fn resume_h1_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let count = self.h1.resumed.len();
+        for index in 0..count {
+            let key = self.h1.resumed[index];
+            let Some(client) = self.h1.clients.get(key) else { continue };
+            client.input.is_scheduled = false;
+            if client.stage != Stage::Closing {
+                self.parse_buffered(cx, key);
+            }
+        }
+        self.h1.resumed.drain(..count);
+    }
+
+    pub(super) fn parse_buffered<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(input) = self.h1.clients.get(key).map(|client| &mut client.input) else { return };
+        let input =
+            Input::Copied(std::mem::take(&mut input.bytes), std::mem::take(&mut input.consumed));
+        self.parse(cx, key, input);
+    }
+
+    /// Uses as much of the input as is possible now, and keeps the rest.
+    fn parse<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, input: Input) {
+        let (mut at, mut requests, credit) = (0, 0, self.credit());
+        let len = input.bytes(cx.driver).len();
+        while at < len {
+            let Some(client) = self.h1.clients.get(key) else { return };
+            let data = input.data(cx.driver, at);
+            match client.stage {
+                Stage::Head if client.out.pending() > credit => break, // it reads no responses
+                Stage::Head if requests == MAX_PIPELINED_PER_TURN => {
+                    client.schedule(&mut self.h1.resumed);
+                    break;
+                }
+                Stage::Head => {
+                    let head = http::request(
+                        data.bytes,
+                        &mut client.input.scan,
+                        &self.limits,
+                        &mut self.scratch.fields,
+                    );
+                    if !client.input.has_had_request && speaks_http2(cx.driver, key, data.bytes) {
+                        return self.switch_to_http2(cx, key, input.locate(at));
+                    }
+                    match head {
+                        Ok(None) => break,
+                        Ok(Some(head)) => {
+                            client.input.has_more = len > at + head.len;
+                            self.begin_request(cx, key, input.locate(at), &head);
+                            (at, requests) = (at + head.len, requests + 1);
+                        }
+                        Err(error) => self.reject_h1_client(key, ProxyError::Malformed(error)),
+                    }
+                }
+                Stage::Exchange(_) if client.body.is_done() => break, // the next request
+                Stage::Exchange(id) => match self.read_request_body(key, id, data) {
+                    Ok(0) => break,
+                    Ok(consumed) => at += consumed,
+                    Err(error) => self.abort_exchange(cx, id, error),
+                },
+                Stage::Tunnel(id) => {
+                    self.tunnel_to_backend(id, data.bytes);
+                    at = len;
+                }
+                Stage::Closing => at = len,
+            }
+        }
+        self.keep_unparsed(cx, key, input, at);
+        self.after_parsing(cx, key, credit);
+    }
+
+    #[inline]
+    fn begin_request<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        source: Located<'_>,
+        head: &RequestHead,
+    ) {
+        let Some(client) = self.h1.clients.get(key) else { return };
+        if !std::mem::replace(&mut client.input.has_had_request, true)
+            && client.peer.scheme == Scheme::Https
+        {
+            client.peer.read_handshake(cx.driver, key);
+        }
+        client.body = Body::new(head.body, &self.limits, Sender::Client);
+        client.response = ResponseFraming { body: Framing::None, keep_alive: head.keep_alive };
+        let (origin, is_complete) =
+            ((Downstream::Http1(key), client.peer.clone()), client.body.is_done());
+        let id = self.open_exchange(origin, source.get(cx.driver), head, is_complete);
+        if let Some(client) = self.h1.clients.get(key) {
+            client.stage = Stage::Exchange(id);
+        }
+        self.route_request(cx, id, source, head, Resume::Start);
+    }
+
+    /// Passes on body bytes while the backend takes them. Returns how many were consumed.
+    fn read_request_body(
+        &mut self,
+        key: ConnKey,
+        id: ExchangeId,
+        input: BodyData<'_>,
+    ) -> Result<usize, ProxyError> {
+        let mut at = 0;
+        if self.exchanges.peek(id).is_none_or(|exchange| exchange.is_waiting()) {
+            return Ok(0);
+        }
+        while !self.request_backlog(id).is_full
+            && let Some(client) = self.h1.clients.get(key)
+        {
+            let rest = input.slice(at..input.bytes.len());
+            let (consumed, event) = client.body.next(rest.bytes).map_err(ProxyError::Malformed)?;
+            let is_done = client.body.is_done();
+            at += consumed;
+            let trailers = match event {
+                BodyEvent::More => break,
+                BodyEvent::Data(range) => {
+                    self.forward_request_data(id, rest.slice(range), is_done).map(|()| 0..0)?
+                }
+                BodyEvent::End { trailers } => trailers,
+            };
+            if is_done {
+                self.forward_request_end(id, &rest.bytes[trailers]);
+                break;
+            }
+        }
+        Ok(at)
+    }
+
+    #[inline]
+    fn keep_unparsed<D: Driver>(
+        &mut self,
+        cx: &Context<'_, D>,
+        key: ConnKey,
+        input: Input,
+        at: usize,
+    ) {
+        let Some(kept) = self.h1.clients.get(key).map(|client| &mut client.input) else { return };
+        kept.has_more = false;
+        let Input::Copied(bytes, consumed) = input else {
+            let rest = input.locate(at).get(cx.driver);
+            if !rest.is_empty() {
+                self.io.buffers.fill(&mut kept.bytes);
+                kept.bytes.extend_from_slice(rest);
+            }
+            return;
+        };
+        (kept.bytes, kept.consumed) = (bytes, consumed + at);
+        if kept.consumed == kept.bytes.len() {
+            kept.consumed = 0;
+            self.io.buffers.put(&mut kept.bytes);
+        } else if kept.consumed > kept.bytes.len() / 2 {
+            kept.bytes.drain(..std::mem::take(&mut kept.consumed));
+        }
+    }
+
+    /// Sets the timer for an incomplete head, and pauses or resumes the client.
+    fn after_parsing<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, credit: usize) {
+        let now = self.now.mono;
+        let Some(client) = self.h1.clients.get(key) else { return };
+        let reads_nothing = client.stage == Stage::Head && client.out.pending() > credit;
+        match client.stage {
+            Stage::Head if client.has_input() && !client.input.is_scheduled && !reads_nothing => {
+                if client.input.has_ended {
+                    return client.close_after_output(&mut self.io, now); // the head stays incomplete
+                }
+                if !std::mem::replace(&mut client.input.is_within_head, true) {
+                    client.set_timer(&mut self.io, now.after(self.settings.head_timeout));
+                }
+            }
+            Stage::Exchange(id) if client.is_last() && !client.body.is_done() => {
+                self.abort_exchange(cx, id, ProxyError::ClientGone);
+            }
+            _ => {}
+        }
+        let exchange = self.h1.clients.peek(key).and_then(|client| client.exchange());
+        let is_backend_full = exchange.is_some_and(|id| self.request_backlog(id).is_full);
+        let Some(client) = self.h1.clients.get(key) else { return };
+        let unread = client.input.bytes.len() - client.input.consumed;
+        let is_ahead =
+            reads_nothing || is_backend_full || unread > self.limits.head_bytes + MAX_UNREAD_BYTES;
+        let must_pause = is_ahead && client.stage != Stage::Closing;
+        if std::mem::replace(&mut client.is_paused, must_pause) == must_pause {
+            return;
+        }
+        if must_pause {
+            self.stats.pauses.add(1);
+            return cx.driver.pause(key);
+        }
+        if let Some(exchange) = exchange.and_then(|id| self.exchanges.get(id)) {
+            exchange.restart_body_check(now); // the client could not send until now
+        }
+        if !client.input.has_ended {
+            cx.driver.resume(key);
+        }
+    }
+
+    /// Responds to bytes that are no valid request, and closes afterwards.
+    pub(super) fn reject_h1_client(&mut self, key: ConnKey, error: ProxyError) {
+        let Some(peer) = self.h1.clients.peek(key).map(|client| client.peer.clone()) else {
+            return;
+        };
+        self.reject_unparsed(&peer, Version::Http11, error);
+        let Some(client) = self.h1.clients.get(key) else { return };
+        client.output(&mut self.io).extend_from_slice(&self.scratch.outgoing);
+        client.close_after_output(&mut self.io, self.now.mono);
+    }
+
+    #[cold]
+    fn switch_to_http2<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        source: Located<'_>,
+    ) {
+        let Some(mut client) = self.h1.clients.take(key) else { return };
+        client.timer.disarm(&mut self.io.wheel);
+        if client.peer.scheme == Scheme::Https {
+            client.peer.read_handshake(cx.driver, key);
+        }
+        self.serve_http2(cx, key, client.peer, source);
+    }
+}
+
+/// Whether a new client has chosen HTTP/2, by ALPN or by prior knowledge.
+fn speaks_http2(driver: &impl Driver, key: ConnKey, bytes: &[u8]) -> bool {
+    bytes.starts_with(PREFACE_LINE) || driver.alpn_protocol(key) == Some(b"h2")
+}

@@ -1,0 +1,209 @@
+//! Turns the streams of HTTP/2 clients into exchanges.
+
+use std::rc::Rc;
+
+use shards::time::Nanos;
+
+use super::{Codec, Conn, Side};
+use crate::driver::{ConnKey, Driver};
+use crate::http::h2::{ErrorCode, Event, Role, StreamId};
+use crate::http::{self, ParseError, RequestHead, Scan, Version};
+use crate::proxy::HttpProxy;
+use crate::proxy::error::ProxyError;
+use crate::proxy::exchange::{Downstream, ExchangeId};
+use crate::proxy::input::{BodyData, Located};
+use crate::proxy::output::Output;
+use crate::proxy::peer::Peer;
+use crate::proxy::phases::Resume;
+use crate::shard::Context;
+
+/// How long a client may take to answer the PING of a graceful shutdown.
+const SHUTDOWN_PING_TIMEOUT: Nanos = Nanos::SECOND;
+
+impl HttpProxy {
+    /// Serves a connection as HTTP/2. `input` is all that the client has sent so far.
+    pub(in crate::proxy) fn serve_http2<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        peer: Rc<Peer>,
+        input: Located<'_>,
+    ) {
+        let mut out = Output::default();
+        let codec =
+            Codec::new(Role::Server, self.limits.head_bytes, out.prepare(key, &mut self.io));
+        let side = Side::Client { peer, goaway_deadline: None };
+        self.h2.table.put(Conn::new(key, codec, side, out, self.now.mono));
+        self.read_frames(cx, key, input);
+    }
+
+    /// `text` is the head or the trailers of the event.
+    #[inline]
+    pub(super) fn h2_client_event<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        event: Event<ExchangeId>,
+        input: Located<'_>,
+        text: &[u8],
+    ) {
+        match event {
+            Event::Request { stream, end } => self.begin_h2_request(cx, (key, stream), text, end),
+            Event::Data { context: id, range, end } => {
+                let data = &input.get(cx.driver)[range];
+                if let Err(error) = self.request_body_received(id, data, end.then_some(&[])) {
+                    self.abort_exchange(cx, id, error);
+                }
+            }
+            Event::Trailers { context: id } => {
+                if let Err(error) = self.request_body_received(id, &[], Some(text)) {
+                    self.abort_exchange(cx, id, error);
+                }
+            }
+            Event::Reset { context: id, by_peer: true, .. } => {
+                self.cancel_exchange(cx, id, ProxyError::ClientGone)
+            }
+            Event::Reset { context: id, .. } => {
+                self.cancel_exchange(cx, id, ProxyError::StreamError)
+            }
+            Event::Response { .. } | Event::Ready | Event::GoAway => {}
+        }
+    }
+
+    fn begin_h2_request<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        (key, stream): (ConnKey, StreamId),
+        text: &[u8],
+        end: bool,
+    ) {
+        let Some(Conn { side: Side::Client { peer, .. }, idle_since, .. }) = self.h2.table.get(key)
+        else {
+            return;
+        };
+        *idle_since = None;
+        let peer = peer.clone();
+        let parsed =
+            http::request(text, &mut Scan::default(), &self.limits, &mut self.scratch.fields);
+        let head = match parsed.and_then(|head| head.ok_or(ParseError::HeadTooLarge)) {
+            Ok(head) => RequestHead { version: Version::Http2, ..head },
+            Err(error) => return self.reject_h2_request((key, stream), &peer, text, error),
+        };
+        self.stats.http2_requests.add(1);
+        let id = self.open_exchange((Downstream::Http2(key, stream), peer), text, &head, end);
+        if let Some(conn) = self.h2.table.get(key) {
+            conn.codec.attach(stream, id);
+        }
+        self.route_request(cx, id, Located::Memory(text), &head, Resume::Start);
+    }
+
+    /// Responds to a request that is well-formed HTTP/2, but that the checks of all versions reject.
+    #[cold]
+    fn reject_h2_request(
+        &mut self,
+        (key, stream): (ConnKey, StreamId),
+        peer: &Peer,
+        text: &[u8],
+        error: ParseError,
+    ) {
+        let mut body_len = self.reject_unparsed(peer, Version::Http2, ProxyError::Malformed(error));
+        let response = &mut self.scratch.outgoing;
+        if text.starts_with(b"HEAD ") {
+            response.truncate(response.len() - std::mem::take(&mut body_len) as usize);
+        }
+        self.h2.send_whole_response(&mut self.io, (key, stream), response, body_len);
+        if let Some((codec, out)) = self.h2.writer(&mut self.io, key, 0) {
+            codec.detach(out, stream, ErrorCode::INTERNAL_ERROR);
+        }
+    }
+
+    /// Passes on a piece of a body, or keeps it while the exchange waits. `trailers` is given, and
+    /// may be empty, if the request ends here.
+    fn request_body_received(
+        &mut self,
+        id: ExchangeId,
+        data: &[u8],
+        trailers: Option<&[u8]>,
+    ) -> Result<(), ProxyError> {
+        let Some(exchange) = self.exchanges.get(id) else { return Ok(()) };
+        let is_waiting = exchange.is_waiting();
+        let early = &mut exchange.request.early_body;
+        if !is_waiting && early.data.is_empty() {
+            return self.forward_stream_body(id, data, trailers);
+        }
+        self.io.buffers.fill(&mut early.data);
+        early.data.extend_from_slice(data);
+        early.trailers.extend_from_slice(trailers.unwrap_or_default());
+        early.has_ended = trailers.is_some();
+        Ok(())
+    }
+
+    fn forward_stream_body(
+        &mut self,
+        id: ExchangeId,
+        data: &[u8],
+        trailers: Option<&[u8]>,
+    ) -> Result<(), ProxyError> {
+        if !data.is_empty() {
+            self.forward_request_data(
+                id,
+                BodyData::copied(data),
+                trailers.is_some_and(<[u8]>::is_empty),
+            )?;
+        }
+        if let Some(trailers) = trailers {
+            self.forward_request_end(id, trailers);
+            return Ok(());
+        }
+        let is_full = self.request_backlog(id).is_full;
+        let Some(exchange) = self.exchanges.get(id) else { return Ok(()) };
+        if std::mem::replace(&mut exchange.request.is_credit_withheld, is_full) != is_full {
+            exchange.restart_body_check(self.now.mono);
+            self.stats.pauses.add(is_full.into());
+        }
+        if let Downstream::Http2(key, stream) = exchange.downstream
+            && !is_full
+        {
+            self.h2.grant_credit(&mut self.io, key, stream);
+        }
+        Ok(())
+    }
+
+    /// Passes on the bodies that arrived early, and refills the windows that were withheld.
+    pub(in crate::proxy) fn resume_h2_requests<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        while let Some(id) = self.h2.resumed.pop() {
+            let Some(exchange) = self.exchanges.get(id) else { continue };
+            if exchange.is_waiting() || exchange.request.is_complete {
+                continue;
+            }
+            let mut early = std::mem::take(&mut exchange.request.early_body);
+            let trailers = early.has_ended.then_some(&early.trailers[..]);
+            if let Err(error) = self.forward_stream_body(id, &early.data, trailers) {
+                self.abort_exchange(cx, id, error);
+            }
+            self.io.buffers.put(&mut early.data);
+        }
+    }
+
+    /// Asks a client to send its next requests over another connection.
+    pub(in crate::proxy) fn shut_down_h2_client(&mut self, key: ConnKey) {
+        let Some(conn) = self.h2.table.get(key) else { return };
+        if let Side::Client { goaway_deadline: deadline @ None, .. } = &mut conn.side {
+            *deadline = Some(self.now.mono.after(SHUTDOWN_PING_TIMEOUT));
+            let (codec, out) = conn.writer(&mut self.io, 0);
+            codec.announce_shutdown(out);
+        }
+    }
+
+    /// Begins the graceful shutdown of all client connections.
+    pub(in crate::proxy) fn shut_down_h2_clients(&mut self) {
+        let open = self
+            .h2
+            .table
+            .iter()
+            .filter(|it| matches!(it.side, Side::Client { goaway_deadline: None, .. }));
+        for key in open.map(|conn| conn.key).collect::<Vec<_>>() {
+            self.shut_down_h2_client(key);
+        }
+    }
+}

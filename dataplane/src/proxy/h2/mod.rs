@@ -1,0 +1,148 @@
+//! HTTP/2 connections to clients and to backends. The codec is `crate::http::h2`.
+//!
+//! A connection is never paused. A stream whose receiver is slow gets no more window instead.
+
+mod backend;
+mod client;
+mod connection;
+mod pool;
+mod timers;
+
+use std::rc::Rc;
+
+use shards::time::Nanos;
+
+use super::buffers::LARGE_BUFFER_BYTES;
+use super::exchange::ExchangeId;
+use super::output::Output;
+use super::peer::Peer;
+use super::state::Io;
+use crate::conn::{Deadline, Keyed, Table};
+use crate::driver::ConnKey;
+use crate::http::h2::{self, StreamId};
+
+const LOG_TARGET: &str = "dataplane::proxy::http2";
+
+/// Bytes by which the sender of one stream may be ahead of the receiver before it is held back.
+pub(super) const MAX_STREAM_BACKLOG: usize = 32 << 10;
+/// An upper bound of the frame headers around the bytes of one write.
+const FRAMING_BYTES: usize = 128;
+
+type Codec = h2::Connection<ExchangeId>;
+
+/// All HTTP/2 connections of a shard.
+#[derive(Debug, Default)]
+pub(super) struct Connections {
+    table: Table<Conn>,
+    pool: pool::Pool,
+    /// Exchanges of HTTP/2 clients whose request bodies may flow again.
+    pub(super) resumed: Vec<ExchangeId>,
+    /// Scratch space for the exchanges whose queues have been emptied.
+    drained: Vec<ExchangeId>,
+}
+
+#[derive(Debug)]
+struct Conn {
+    key: ConnKey,
+    codec: Codec,
+    side: Side,
+    out: Output,
+    timer: Deadline,
+    /// Since when the connection has no streams.
+    idle_since: Option<Nanos>,
+    /// Since when the peer owes the rest of its preface or of a header block.
+    head_since: Option<Nanos>,
+    closing: Option<Closing>,
+}
+
+#[derive(Debug)]
+enum Side {
+    Client {
+        peer: Rc<Peer>,
+        /// When the final GOAWAY is sent if the client does not answer our PING.
+        goaway_deadline: Option<Nanos>,
+    },
+    Backend(Box<pool::BackendSide>),
+}
+
+/// GOAWAY has been written and no stream is left. Input is dropped until the peer closes.
+#[derive(Clone, Copy, Debug)]
+struct Closing {
+    since: Nanos,
+    is_error: bool,
+}
+
+impl Keyed for Conn {
+    fn key(&self) -> ConnKey {
+        self.key
+    }
+}
+
+impl Conn {
+    fn new(key: ConnKey, codec: Codec, side: Side, out: Output, now: Nanos) -> Box<Self> {
+        let timer = Deadline::default();
+        Box::new(Self {
+            key,
+            codec,
+            side,
+            out,
+            timer,
+            idle_since: None,
+            head_since: Some(now),
+            closing: None,
+        })
+    }
+
+    /// The codec and its output, with room for `len` bytes. The output is sent at the end of the turn.
+    #[inline]
+    fn writer(&mut self, io: &mut Io, len: usize) -> (&mut Codec, &mut Vec<u8>) {
+        let out = self.out.prepare(self.key, io);
+        io.buffers.make_room(out, len + FRAMING_BYTES, LARGE_BUFFER_BYTES);
+        (&mut self.codec, out)
+    }
+}
+
+impl Connections {
+    #[inline]
+    pub(super) fn has(&self, key: ConnKey) -> bool {
+        self.table.has(key)
+    }
+
+    /// A connection's codec and output, with room for `len` bytes.
+    #[inline]
+    pub(super) fn writer(
+        &mut self,
+        io: &mut Io,
+        key: ConnKey,
+        len: usize,
+    ) -> Option<(&mut Codec, &mut Vec<u8>)> {
+        Some(self.table.get(key)?.writer(io, len))
+    }
+
+    /// Bytes that wait for a stream's window.
+    #[inline]
+    pub(super) fn backlog(&self, key: ConnKey, stream: StreamId) -> usize {
+        self.table.peek(key).map_or(0, |conn| conn.codec.backlog(stream))
+    }
+
+    #[inline]
+    pub(super) fn grant_credit(&mut self, io: &mut Io, key: ConnKey, stream: StreamId) {
+        if let Some((codec, out)) = self.writer(io, key, 0) {
+            codec.grant_credit(out, stream);
+        }
+    }
+
+    /// Sends a response in HTTP/1.1 text, whose last `body_len` bytes are its body.
+    pub(super) fn send_whole_response(
+        &mut self,
+        io: &mut Io,
+        (key, stream): (ConnKey, StreamId),
+        text: &[u8],
+        body_len: u64,
+    ) {
+        let Some((codec, out)) = self.writer(io, key, text.len()) else { return };
+        let (head, body) = text.split_at(text.len() - body_len as usize);
+        codec.send_response(out, stream, head, body.is_empty());
+        codec.send_data(out, stream, body, true);
+    }
+}

@@ -1,0 +1,91 @@
+//! Received bytes, wherever they are stored.
+
+use std::ops::Range;
+
+use crate::driver::{Driver, RecvBuffer, RetainedBuffer};
+
+/// Body data of this length is sent from the buffer that received it. Measured: for less, a copy
+/// into the single send of a turn is cheaper.
+pub(super) const SPLICE_FROM_BYTES: usize = 8 << 10;
+
+/// The bytes that a parser works on.
+#[derive(Debug)]
+pub(super) enum Input {
+    /// In the driver's buffer, until the end of the turn.
+    Loan(RecvBuffer),
+    /// In the driver's buffer, for as long as they are referenced.
+    Retained(RetainedBuffer),
+    /// A copy, and the length of its consumed part.
+    Copied(Vec<u8>, usize),
+}
+
+/// Bytes that can be named without borrowing the driver, which connecting needs mutably.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Located<'a> {
+    /// From this offset of a receive buffer.
+    Driver(RecvBuffer, usize),
+    Memory(&'a [u8]),
+}
+
+/// A piece of a body.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BodyData<'a> {
+    pub(super) bytes: &'a [u8],
+    /// The buffer that holds the bytes, and their offset in it, if it can outlive the turn.
+    pub(super) retained: Option<(&'a RetainedBuffer, usize)>,
+}
+
+impl Input {
+    /// Retains the buffer if it is long and `is_body`, since it can then be sent on in place.
+    #[inline]
+    pub(super) fn new(driver: &mut impl Driver, loan: RecvBuffer, is_body: bool) -> Self {
+        if is_body && loan.len() >= SPLICE_FROM_BYTES {
+            return driver.retain(loan).map_or(Self::Loan(loan), Self::Retained);
+        }
+        Self::Loan(loan)
+    }
+
+    #[inline]
+    pub(super) fn locate(&self, at: usize) -> Located<'_> {
+        match self {
+            Self::Loan(loan) => Located::Driver(*loan, at),
+            Self::Retained(buffer) => Located::Memory(&buffer.bytes()[at..]),
+            Self::Copied(bytes, consumed) => Located::Memory(&bytes[consumed + at..]),
+        }
+    }
+
+    #[inline]
+    pub(super) fn bytes<'a>(&'a self, driver: &'a impl Driver) -> &'a [u8] {
+        self.locate(0).get(driver)
+    }
+
+    /// The bytes from `at` on.
+    #[inline]
+    pub(super) fn data<'a>(&'a self, driver: &'a impl Driver, at: usize) -> BodyData<'a> {
+        let retained = if let Self::Retained(buffer) = self { Some((buffer, at)) } else { None };
+        BodyData { bytes: self.locate(at).get(driver), retained }
+    }
+}
+
+impl<'a> Located<'a> {
+    #[inline]
+    pub(super) fn get(self, driver: &'a impl Driver) -> &'a [u8] {
+        match self {
+            Self::Driver(loan, at) => &driver.bytes(loan)[at..],
+            Self::Memory(bytes) => bytes,
+        }
+    }
+}
+
+impl<'a> BodyData<'a> {
+    #[inline]
+    pub(super) fn copied(bytes: &'a [u8]) -> Self {
+        Self { bytes, retained: None }
+    }
+
+    #[inline]
+    pub(super) fn slice(self, range: Range<usize>) -> Self {
+        let retained = self.retained.map(|(buffer, at)| (buffer, at + range.start));
+        Self { bytes: &self.bytes[range], retained }
+    }
+}

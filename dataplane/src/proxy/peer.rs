@@ -1,0 +1,77 @@
+//! What all requests of one client connection share.
+
+use std::cell::{Cell, OnceCell};
+use std::net::{IpAddr, Ipv4Addr};
+use std::rc::Rc;
+
+use routing::config::LimitId;
+use shards::limit::BucketHandle;
+
+use crate::driver::{ConnKey, Driver};
+use crate::http::write::{Address, Scheme};
+
+/// The other end of a client connection.
+#[derive(Debug)]
+pub(super) struct Peer {
+    /// The number of the listener that accepted the connection.
+    pub(super) listener: u16,
+    pub(super) ip: IpAddr,
+    /// `ip` as text.
+    pub(super) address: Address,
+    pub(super) scheme: Scheme,
+    /// Whether the peer is a `--trusted-proxy`.
+    pub(super) is_trusted: bool,
+    /// Saves the lookup if all requests of the connection take from the same bucket.
+    pub(super) bucket: Cell<Option<KnownBucket>>,
+    tls: OnceCell<Box<Handshake>>,
+}
+
+/// The results of the TLS handshake.
+#[derive(Debug)]
+struct Handshake {
+    server_name: Option<Box<str>>,
+    identities: Box<[Box<str>]>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KnownBucket {
+    /// The generation of the configuration that has the limit.
+    pub(super) generation: u64,
+    pub(super) limit: LimitId,
+    pub(super) handle: BucketHandle,
+}
+
+impl Peer {
+    pub(super) fn new(listener: u16, ip: IpAddr, scheme: Scheme, is_trusted: bool) -> Rc<Self> {
+        let (bucket, tls) = Default::default();
+        Rc::new(Self { listener, ip, address: Address::of(ip), scheme, is_trusted, bucket, tls })
+    }
+
+    /// The peer of a request that the proxy makes itself.
+    pub(super) fn none() -> Rc<Self> {
+        Self::new(u16::MAX, Ipv4Addr::UNSPECIFIED.into(), Scheme::Http, false)
+    }
+
+    /// Copies the results of the connection's TLS handshake, which must be complete.
+    pub(super) fn read_handshake(&self, driver: &impl Driver, key: ConnKey) {
+        self.tls.get_or_init(|| {
+            let identities = driver.certificate(key).into_iter().flat_map(crate::tls::identities);
+            Box::new(Handshake {
+                server_name: driver.server_name(key).map(Box::from),
+                identities: identities.collect(),
+            })
+        });
+    }
+
+    /// The name in the client's SNI extension.
+    #[inline]
+    pub(super) fn server_name(&self) -> Option<&str> {
+        self.tls.get()?.server_name.as_deref()
+    }
+
+    /// The DNS names, URIs and mail addresses in the client's certificate.
+    #[inline]
+    pub(super) fn identities(&self) -> &[Box<str>] {
+        self.tls.get().map_or(&[], |handshake| &handshake.identities)
+    }
+}

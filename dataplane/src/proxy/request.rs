@@ -1,0 +1,265 @@
+//! The way of a request: its exchange is opened, it is routed, and it is written to a backend.
+
+use std::rc::Rc;
+
+use shards::fault;
+
+use super::backend::target::AddressText;
+use super::error::ProxyError;
+use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo, Upstream, Wait};
+use super::input::{BodyData, Located};
+use super::observe::{request_id, traces};
+use super::peer::Peer;
+use super::phases::{Destination, Incoming, Next, Resume};
+use super::state::Scratch;
+use super::{HttpProxy, grpc};
+use crate::driver::Driver;
+use crate::http::write::{Address, RequestRewrite};
+use crate::http::{self, Framing, KnownHeader, Method, RequestHead, Scan, Version};
+use crate::shard::Context;
+
+/// Body bytes that are read and dropped after an early response, so that an HTTP/1 connection can
+/// be reused. With more, the connection is closed.
+pub(super) const MAX_DISCARD_BYTES: u64 = 64 << 10;
+
+impl HttpProxy {
+    /// Opens the exchange for a head that was just parsed from `bytes`.
+    #[inline]
+    pub(super) fn open_exchange(
+        &mut self,
+        (downstream, peer): (Downstream, Rc<Peer>),
+        bytes: &[u8],
+        head: &RequestHead,
+        is_complete: bool,
+    ) -> ExchangeId {
+        self.stats.requests.add(1);
+        let fields = &self.scratch.fields;
+        let (id, exchange) = self.exchanges.open(downstream, peer);
+        let request = &mut exchange.request;
+        (request.id, request.is_complete) = (self.random.id(), is_complete);
+        request.head = HeadInfo {
+            method: head.method,
+            version: head.version,
+            is_idempotent: is_idempotent(head.method),
+            is_chunked: head.body == Framing::Chunked,
+            is_grpc: head.version == Version::Http2 && grpc::is_grpc(fields, bytes),
+            wants_upgrade: head.upgrade.is_some_and(|upgrade| may_upgrade(upgrade.of(bytes))),
+            expects_continue: head.expects_continue,
+            accepts_trailers: head.accepts_trailers,
+        };
+        let client_id = fields.all(KnownHeader::XRequestId).next().map(|span| span.of(bytes));
+        if let Some(client_id) = client_id.filter(|id| request_id::is_kept(id)) {
+            request.client_id.extend_from_slice(client_id);
+        }
+        if head.names_fields && request.head.is_chunked {
+            fields.connection_options(bytes, &mut request.hop_headers);
+        }
+        let timeout = request.head.is_grpc.then(|| fields.named(bytes, b"grpc-timeout").next());
+        let timeout = timeout.flatten().and_then(|value| grpc::parse_timeout(value.of(bytes)));
+        exchange.deadlines = Deadlines::new(
+            self.now.mono,
+            timeout.unwrap_or(FOREVER),
+            self.settings.response_timeout,
+        );
+        if exchange.peer.is_trusted
+            && let Some(ip) = self.served.get().trusted().client(bytes, fields)
+        {
+            (exchange.client_ip, exchange.client_address) = (ip, Address::of(ip));
+        }
+        self.begin_record(id, bytes, head);
+        id
+    }
+
+    /// Sends a request to its backend, responds to it, or holds it until it can continue.
+    pub(super) fn route_request<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        source: Located<'_>,
+        head: &RequestHead,
+        resume: Resume,
+    ) {
+        let Some(peer) = self.exchanges.peek(id).map(|it| it.peer.clone()) else { return };
+        let bytes = source.get(cx.driver);
+        let mut path = std::mem::take(&mut self.scratch.path);
+        let next = self.run_phases(
+            cx.shard,
+            &Incoming { id, peer: &peer, bytes, head },
+            &mut path,
+            resume,
+        );
+        self.scratch.path = path;
+        let destination = match next {
+            Ok(Next::Forward(destination)) => destination,
+            Ok(Next::Respond(status)) => return self.respond_locally(id, Ok(status)),
+            Ok(Next::Wait(wait)) => return self.hold_head(id, &bytes[..head.len], wait),
+            Err(error) => return self.respond_with_error(id, error),
+        };
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let target = destination.target;
+        exchange.deadlines.apply(self.served.get().rule_plans[target.rule.0 as usize].timeouts);
+        if !target.is_http2
+            && !exchange.routing.has_borrowed
+            && let Some(lender) = self.shard_with_idle(&target)
+        {
+            return self.borrow_connection(id, &bytes[..head.len], target, lender);
+        }
+        if let Err(error) = self.connect(cx, id, target, true) {
+            return self.respond_with_error(id, error);
+        }
+        self.write_request_head(id, source.get(cx.driver), head, &destination);
+        self.arm_exchange(id);
+    }
+
+    /// Keeps a request's head while it waits.
+    pub(super) fn hold_head(&mut self, id: ExchangeId, head: &[u8], wait: Wait) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        self.io.buffers.fill(&mut exchange.routing.held_head);
+        exchange.routing.held_head.extend_from_slice(head);
+        exchange.routing.wait = Some(wait);
+        self.arm_exchange(id);
+    }
+
+    /// Routes a held request again, if it still waits for `wait`.
+    pub(super) fn resume_request<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        wait: Wait,
+        resume: Resume,
+    ) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        if exchange.routing.wait.take_if(|it| *it == wait).is_none() {
+            return;
+        }
+        let mut held = std::mem::take(&mut exchange.routing.held_head);
+        let version = exchange.request.head.version;
+        match http::request(&held, &mut Scan::default(), &self.limits, &mut self.scratch.fields) {
+            Ok(Some(head)) => self.route_request(
+                cx,
+                id,
+                Located::Memory(&held),
+                &RequestHead { version, ..head },
+                resume,
+            ),
+            // The limit for heads has been lowered meanwhile.
+            _ => self.respond_with_error(id, ProxyError::Malformed(http::ParseError::HeadTooLarge)),
+        }
+        self.io.buffers.put(&mut held);
+        self.resume_downstream(id);
+    }
+
+    /// Writes the head, as the rule changes it, for the exchange's upstream.
+    fn write_request_head(
+        &mut self,
+        id: ExchangeId,
+        bytes: &[u8],
+        head: &RequestHead,
+        destination: &Destination,
+    ) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let Scratch { fields, path, rewritten_path, text, .. } = &mut self.scratch;
+        let mut path = if destination.is_path_normalized { path } else { head.target.path(bytes) };
+        // RFC 9112 section 3.2: an HTTP/1.0 client may omit Host, but we must send one.
+        let lacks_host = head.authority.is_empty() && head.version == Version::Http10;
+        let address = lacks_host.then(|| self.served.get().address_text(&destination.target));
+        let mut authority = address.as_ref().map(AddressText::get);
+        if let Some(filters) = &exchange.routing.filters {
+            filters.request.omit(fields, bytes);
+            text.extend_from_slice(&filters.request.added);
+            authority = filters.rewrite.hostname.as_ref().map(|name| name.as_bytes()).or(authority);
+            if let Some(change) = filters.rewrite.path.as_ref().filter(|_| path.starts_with(b"/")) {
+                rewritten_path.clear();
+                change.apply(path, rewritten_path);
+                path = rewritten_path;
+            }
+        }
+        if self.observers.traces.spans.is_on() {
+            let received = traces::received(fields, bytes);
+            fields.omit_known(KnownHeader::TraceParent);
+            if received.is_none() {
+                fields.omit_known(KnownHeader::TraceState);
+            }
+            text.extend_from_slice(&exchange.record.traceparent(&exchange.request.id, received));
+        }
+        let (peer, request) = (&exchange.peer, &exchange.request);
+        let rewrite = RequestRewrite {
+            path,
+            authority,
+            client: peer.address,
+            scheme: peer.scheme,
+            trusted: peer.is_trusted,
+            origin: Some(&exchange.client_address).filter(|_| exchange.client_ip != peer.ip),
+            request_id: request.id_text(),
+            upgrade: request.head.wants_upgrade,
+            extra: text,
+        };
+        let write = |out: &mut Vec<u8>| http::write::request(out, bytes, head, fields, &rewrite);
+        let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);
+        let Some(Upstream::Http1(key)) = exchange.attempt.upstream else {
+            replay.start(&mut io.buffers, write);
+            text.clear();
+            return self.open_h2_stream(id);
+        };
+        if let Some(backend) = self.h1.backends.get(key) {
+            backend.write_head(io, request.head.is_idempotent.then_some(replay), write);
+        }
+        text.clear();
+    }
+
+    /// Passes on a piece of the request's body. `is_last` lets HTTP/2 end the stream with it;
+    /// [`Self::forward_request_end`] must follow in any case.
+    pub(super) fn forward_request_data(
+        &mut self,
+        id: ExchangeId,
+        data: BodyData<'_>,
+        is_last: bool,
+    ) -> Result<(), ProxyError> {
+        let Some(exchange) = self.exchanges.get(id) else { return Ok(()) };
+        let (request, len) = (&mut exchange.request, data.bytes.len() as u64);
+        request.body_bytes += len;
+        if exchange.attempt.upstream.is_none() {
+            request.discarded_bytes += len;
+            exchange.deadlines.last_progress = self.now.mono;
+            return if request.discarded_bytes > MAX_DISCARD_BYTES {
+                Err(ProxyError::ClientGone)
+            } else {
+                Ok(())
+            };
+        }
+        if request.body_bytes > self.settings.max_body_bytes {
+            return Err(ProxyError::BodyTooLarge);
+        }
+        if exchange.deadlines.client_has_sent(self.now.mono) {
+            self.arm_exchange(id);
+        }
+        self.write_request_data(id, data, is_last);
+        Ok(())
+    }
+
+    /// Ends the request's body. `trailers` is a valid trailer section, or empty.
+    pub(super) fn forward_request_end(&mut self, id: ExchangeId, trailers: &[u8]) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        exchange.request.is_complete = true;
+        exchange.deadlines.client_has_sent(self.now.mono);
+        if exchange.attempt.upstream.is_none() {
+            return self.finish_exchange(id);
+        }
+        self.write_request_end(id, trailers);
+        self.arm_exchange(id);
+    }
+}
+
+/// RFC 9110 section 9.2.2.
+fn is_idempotent(method: Method) -> bool {
+    matches!(
+        method,
+        Method::Get | Method::Head | Method::Put | Method::Delete | Method::Options | Method::Trace
+    ) || fault::is_active("repeats_post") && method == Method::Post
+}
+
+/// An upgrade to h2c is not passed on, since its requests would bypass all routes.
+fn may_upgrade(offered: &[u8]) -> bool {
+    let mut names = offered.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
+    !names.any(|name| name.eq_ignore_ascii_case(b"h2c"))
+}

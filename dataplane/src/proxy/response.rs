@@ -1,0 +1,217 @@
+//! The way of a backend's response to the client, whatever version each of them speaks.
+
+use super::HttpProxy;
+use super::backend::connect::RetryReason;
+use super::backend::endpoint_failure::Failure;
+use super::error::ProxyError;
+use super::exchange::ExchangeId;
+use super::grpc::GrpcStatus;
+use super::input::BodyData;
+use super::state::Scratch;
+use crate::driver::Driver;
+use crate::http::{self, Framing, KnownHeader, RequestInfo, ResponseHead, Scan};
+use crate::shard::Context;
+
+const LOG_TARGET: &str = "dataplane::proxy::upstream";
+
+/// Interim responses (1xx) to one request that are passed on. More cause a 502.
+const MAX_INTERIM_RESPONSES: u16 = 100;
+
+/// Why a response is not passed on.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Rejection {
+    /// A retry policy names this status.
+    Retry(u16),
+    Invalid(ProxyError),
+}
+
+impl HttpProxy {
+    /// Parses and checks a response head. Returns `None` while it is incomplete.
+    #[inline]
+    pub(super) fn parse_response_head(
+        &mut self,
+        id: ExchangeId,
+        bytes: &[u8],
+        scan: &mut Scan,
+    ) -> Result<Option<ResponseHead>, Rejection> {
+        let invalid = Rejection::Invalid(ProxyError::BadResponse);
+        let exchange = self.exchanges.get(id).ok_or(invalid)?;
+        let target = exchange.attempt.target.as_ref().ok_or(invalid)?;
+        let request = exchange.request.head;
+        let info = RequestInfo { method: request.method, upgrade: request.wants_upgrade };
+        let head = match http::response(bytes, scan, &self.limits, &mut self.scratch.fields, info) {
+            Ok(Some(head)) => head,
+            Ok(None) => return Ok(None),
+            Err(error) => {
+                exchange.response.parse_error = Some(error);
+                if !exchange.is_health_check() && self.observers.may_warn(self.now.mono) {
+                    let address = target.address;
+                    tracing::warn!(target: LOG_TARGET, %address, "a backend's response is not valid HTTP: {error}");
+                }
+                return Err(invalid);
+            }
+        };
+        if head.status == 101 && !exchange.request.is_complete {
+            return Err(Rejection::Invalid(ProxyError::EarlySwitch)); // RFC 9110 section 7.8
+        }
+        exchange.response.interim_count += u16::from(head.is_interim());
+        if exchange.response.interim_count > MAX_INTERIM_RESPONSES {
+            return Err(invalid);
+        }
+        let may_retry =
+            head.status >= 400 && !exchange.attempt.is_final && exchange.attempt.replay.is_kept();
+        if may_retry
+            && self
+                .served
+                .get()
+                .policy(target)
+                .is_some_and(|(it, _)| it.retries_status(head.status))
+        {
+            return Err(Rejection::Retry(head.status));
+        }
+        Ok(Some(head))
+    }
+
+    /// Retries after a status that the policy names. If that is not possible, returns `false`, and
+    /// the same head is accepted when it is parsed again.
+    pub(super) fn retry_after_status<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        status: u16,
+    ) -> bool {
+        let Some(target) = self.exchanges.peek(id).and_then(|it| it.attempt.target) else {
+            return false;
+        };
+        let is_retried = self.retry(cx, id, RetryReason::Status);
+        if is_retried {
+            self.backends.pool.note_response(target.slot, status >= 500, self.now.mono);
+            if matches!(status, 502..=504) {
+                self.endpoint_failed(target, Failure::Status(status));
+            }
+        } else if let Some(exchange) = self.exchanges.get(id) {
+            exchange.attempt.is_final = true;
+        }
+        is_retried
+    }
+
+    /// Passes on an interim or final head. `is_last` says that nothing follows it, not even trailers.
+    pub(super) fn forward_response_head(
+        &mut self,
+        id: ExchangeId,
+        bytes: &[u8],
+        head: &ResponseHead,
+        is_last: bool,
+    ) {
+        let now = self.now.mono;
+        let is_continue = head.status == 100;
+        let has_backend_taken_all = is_continue && self.request_backlog(id).bytes == 0;
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        exchange.attempt.replay.discard(&mut self.io.buffers);
+        exchange.deadlines.last_progress = now;
+        if head.is_interim() {
+            self.stats.answered_1xx.add(1);
+            if is_continue {
+                exchange.response.has_continued = true;
+                exchange.restart_body_check(now);
+            }
+            if has_backend_taken_all {
+                exchange.await_client(now);
+            }
+            return self.write_response_head(id, bytes, head, false);
+        }
+        let (response, Scratch { fields, text, .. }) = (&mut exchange.response, &mut self.scratch);
+        (response.status, response.head_received) = (head.status, Some(now));
+        exchange.attempt.has_failed = Some(head.status >= 500);
+        if let Some(target) =
+            exchange.attempt.target.as_ref().filter(|it| it.is_timed && head.status < 500)
+        {
+            self.backends.pool.note_time(
+                target.slot,
+                exchange.deadlines.attempt_duration(now),
+                now,
+            );
+        }
+        if exchange.request.head.is_grpc {
+            let status = fields.named(bytes, b"grpc-status").next();
+            response.grpc_status = status.map(|value| GrpcStatus::parse(value.of(bytes)));
+        }
+        if head.names_fields && head.body == Framing::Chunked {
+            fields.connection_options(bytes, &mut response.hop_headers);
+        }
+        text.extend_from_slice(&response.extra_headers);
+        if let Some(filters) = &exchange.routing.filters {
+            filters.response.omit(fields, bytes);
+            text.extend_from_slice(&filters.response.added);
+        }
+        if head.status != 101 && !fields.has(KnownHeader::Date) {
+            // RFC 9110 section 6.6.1
+            text.extend_from_slice(b"Date: ");
+            text.extend_from_slice(self.date.at(self.now.unix_seconds()));
+            text.extend_from_slice(b"\r\n");
+        }
+        self.write_response_head(id, bytes, head, is_last);
+        self.scratch.text.clear();
+    }
+
+    /// Passes on a piece of the body. `is_last` lets HTTP/2 end the stream with it.
+    #[inline]
+    pub(super) fn forward_response_data(
+        &mut self,
+        id: ExchangeId,
+        data: BodyData<'_>,
+        is_last: bool,
+    ) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        exchange.response.body_bytes += data.bytes.len() as u64;
+        exchange.deadlines.last_progress = self.now.mono;
+        self.write_response_data(id, data, is_last);
+    }
+
+    /// Ends the body. `trailers` is a valid trailer section, or empty.
+    #[inline]
+    pub(super) fn forward_response_end(&mut self, id: ExchangeId, trailers: &[u8]) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        if exchange.request.head.is_grpc {
+            let response = &mut exchange.response;
+            response.grpc_status = GrpcStatus::in_trailers(trailers).or(response.grpc_status);
+        }
+        self.write_response_end(id, trailers);
+    }
+
+    /// The backend's response is complete, and its connection or stream has been released.
+    pub(super) fn attempt_completed(&mut self, id: ExchangeId) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        exchange.attempt.upstream = None;
+        let (status, grpc_status) = (exchange.response.status, exchange.response.grpc_status);
+        let is_error = status >= 500 || grpc_status.is_some_and(GrpcStatus::is_server_error);
+        exchange.attempt.has_failed = Some(is_error);
+        if let Some(target) =
+            exchange.attempt.target.as_ref().filter(|_| !exchange.is_health_check())
+        {
+            self.backends.pool.note_response(target.slot, is_error, self.now.mono);
+            let (target, started) = (*target, exchange.deadlines.started);
+            match (status, grpc_status) {
+                (502..=504, _) => self.endpoint_failed(target, Failure::Status(status)),
+                (_, Some(status @ GrpcStatus::UNAVAILABLE)) => {
+                    self.endpoint_failed(target, Failure::GrpcStatus(status.code()))
+                }
+                _ => self.served.get().endpoint_succeeded(&target, started),
+            }
+        }
+        self.response_sent(id);
+    }
+
+    /// The backend has sent something that cannot be passed on.
+    pub(super) fn response_invalid<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        error: ProxyError,
+    ) {
+        if error != ProxyError::EarlySwitch {
+            self.attempt_failed(id, error);
+        }
+        self.abort_exchange(cx, id, error);
+    }
+}

@@ -1,0 +1,142 @@
+//! Groups of state that the parts of the HTTP proxy share.
+
+use std::sync::Arc;
+
+use shards::time::Nanos;
+use shards::timer_wheel::TimerWheel;
+
+use super::backend::health_checks::HealthChecks;
+use super::backend::share::PendingShares;
+use super::backend::upstream_pool::UpstreamPool;
+use super::buffers::Buffers;
+use super::error::ErrorCounts;
+use super::observe::access_log::AccessLog;
+use super::observe::traces::Traces;
+use crate::conn::SendList;
+use crate::driver::{ConnKey, RecvBuffer};
+use crate::http::h2::HeadText;
+use crate::http::{Fields, HeadLimits};
+use crate::telemetry::{Latency, ProxyStats};
+
+/// After a burst of this many buffered bytes, memory is given back to the system.
+const BURST_BYTES: usize = 16 << 20;
+/// Buffers are freed each time a burst has shrunk by this factor, down to [`BURST_LOW_BYTES`].
+/// Some are still in use each time and return later.
+const BURST_SHRINK_FACTOR: usize = 8;
+const BURST_LOW_BYTES: usize = 32 << 10;
+const _: () = assert!(
+    BURST_BYTES / BURST_SHRINK_FACTOR.pow(3) == BURST_LOW_BYTES,
+    "2 MiB, 256 and 32 KiB, as the metric says"
+);
+
+/// What all connections need for input, output and timers.
+pub(super) struct Io {
+    pub(super) buffers: Buffers,
+    /// Bytes and EOFs of clients. They wait until all events of backends have been handled.
+    pub(super) arrivals: Vec<(ConnKey, Option<RecvBuffer>)>,
+    /// Connections with something to send.
+    pub(super) dirty: SendList,
+    pub(super) wheel: TimerWheel<ConnKey>,
+    pub(super) due: Vec<ConnKey>,
+    /// Unsent bytes of all connections.
+    pub(super) pending: usize,
+    /// The value of `pending` below which buffers are freed next. 0 without a burst.
+    next_burst_mark: usize,
+}
+
+impl Io {
+    pub(super) fn new(now: Nanos) -> Self {
+        Self {
+            buffers: Buffers::default(),
+            arrivals: Vec::new(),
+            dirty: SendList::default(),
+            wheel: TimerWheel::new(now.0),
+            due: Vec::new(),
+            pending: 0,
+            next_burst_mark: 0,
+        }
+    }
+
+    /// Frees buffers as a burst ends.
+    pub(super) fn track_burst(&mut self, stats: &ProxyStats) {
+        stats.pending.set(self.pending as u64);
+        if self.pending > BURST_BYTES {
+            self.next_burst_mark = BURST_BYTES / BURST_SHRINK_FACTOR;
+        }
+        if self.buffers.take_dropped(BURST_BYTES) {
+            stats.bursts.add(1);
+        }
+        if self.pending < self.next_burst_mark {
+            let next = self.next_burst_mark / BURST_SHRINK_FACTOR;
+            self.next_burst_mark = if next >= BURST_LOW_BYTES { next } else { 0 };
+            self.buffers.let_go();
+            stats.bursts.add(1);
+        }
+    }
+}
+
+/// This shard's view of the endpoints.
+pub(super) struct Backends {
+    pub(super) pool: UpstreamPool,
+    /// The round-robin position of each backend.
+    pub(super) turns: Vec<u64>,
+    /// Slots of endpoints that have left the configuration and may still have idle connections.
+    pub(super) removed: Vec<u32>,
+    pub(super) checks: HealthChecks,
+    pub(super) shares: PendingShares,
+}
+
+impl Backends {
+    pub(super) fn new(now: Nanos) -> Self {
+        let (pool, turns, removed, shares) = Default::default();
+        Self { pool, turns, removed, checks: HealthChecks::new(now), shares }
+    }
+}
+
+/// Memory that is reused for each message.
+pub(super) struct Scratch {
+    /// The headers of the head that was parsed last.
+    pub(super) fields: Fields,
+    /// The normalized path, if it differs from the received one.
+    pub(super) path: Vec<u8>,
+    /// The path after a URLRewrite.
+    pub(super) rewritten_path: Vec<u8>,
+    /// Short-lived text. Empty between uses.
+    pub(super) text: Vec<u8>,
+    /// A head or trailers on their way to an HTTP/2 connection.
+    pub(super) outgoing: Vec<u8>,
+    /// A head or trailers from an HTTP/2 connection.
+    pub(super) incoming: HeadText,
+}
+
+impl Scratch {
+    pub(super) fn new(limits: &HeadLimits) -> Self {
+        let (path, rewritten_path, text, outgoing, incoming) = Default::default();
+        Self { fields: Fields::new(limits), path, rewritten_path, text, outgoing, incoming }
+    }
+}
+
+/// Where finished requests are reported.
+pub(super) struct Observers {
+    pub(super) errors: Arc<ErrorCounts>,
+    pub(super) latency: Latency,
+    pub(super) log: AccessLog,
+    pub(super) traces: Traces,
+    /// When an invalid response may be logged again.
+    next_warning: Nanos,
+}
+
+impl Observers {
+    pub(super) fn new(errors: Arc<ErrorCounts>, log: AccessLog, traces: Traces) -> Self {
+        Self { errors, latency: Latency::default(), log, traces, next_warning: Nanos(0) }
+    }
+
+    /// Allows one warning per second, so that a broken backend cannot fill the log.
+    pub(super) fn may_warn(&mut self, now: Nanos) -> bool {
+        let is_allowed = now >= self.next_warning;
+        if is_allowed {
+            self.next_warning = now.after(Nanos::SECOND);
+        }
+        is_allowed
+    }
+}
