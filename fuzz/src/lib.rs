@@ -7,6 +7,7 @@
 
 mod commands;
 mod http1;
+mod http2;
 mod manifests;
 mod proxy_header;
 mod raft_wire;
@@ -17,6 +18,7 @@ mod stored;
 
 pub use commands::commands;
 pub use http1::{http1_chunked, http1_request, http1_response};
+pub use http2::{hpack, http2_frames};
 pub use manifests::manifests;
 pub use proxy_header::proxy_header;
 pub use raft_wire::raft_wire;

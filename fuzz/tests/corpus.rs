@@ -93,6 +93,16 @@ fn http1_response() {
 }
 
 #[test]
+fn http2_frames() {
+    replay("http2_frames", corelane_fuzz::http2_frames);
+}
+
+#[test]
+fn hpack() {
+    replay("hpack", corelane_fuzz::hpack);
+}
+
+#[test]
 fn http1_chunked() {
     replay("http1_chunked", corelane_fuzz::http1_chunked);
 }

@@ -7,4 +7,5 @@
 
 mod cache;
 mod counting;
+mod http2;
 mod proxy;

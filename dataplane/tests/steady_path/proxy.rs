@@ -64,7 +64,7 @@ fn serve(listener: &TcpListener) {
     }
 }
 
-fn draft(endpoint: SocketAddr) -> ConfigInput {
+fn draft(endpoint: SocketAddr, is_http2: bool) -> ConfigInput {
     let rule = |path: &str, limits| Rule {
         matches: vec![Match { path: Path::Prefix(path.into()), ..Match::default() }],
         backends: vec![(1, Some(0))],
@@ -83,6 +83,7 @@ fn draft(endpoint: SocketAddr) -> ConfigInput {
         backends: vec![Backend {
             name: "b".into(),
             endpoints: vec![endpoint],
+            is_http2,
             ..Backend::default()
         }],
         limits: vec![Limit {
@@ -96,8 +97,8 @@ fn draft(endpoint: SocketAddr) -> ConfigInput {
     }
 }
 
-struct Server {
-    http: SocketAddr,
+pub(super) struct Server {
+    pub(super) http: SocketAddr,
     control: Arc<ShardHandle>,
     waker: Waker,
     thread: Option<std::thread::JoinHandle<()>>,
@@ -105,15 +106,19 @@ struct Server {
 }
 
 impl Server {
-    fn start(driver: DriverKind) -> Self {
+    pub(super) fn start(driver: DriverKind) -> Self {
         let backend = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = backend.local_addr().unwrap();
         std::thread::spawn(move || serve(&backend));
+        Self::in_front_of(driver, endpoint, false)
+    }
+
+    pub(super) fn in_front_of(driver: DriverKind, endpoint: SocketAddr, is_http2: bool) -> Self {
         let listener = listen_on("127.0.0.1:0".parse().unwrap()).unwrap();
         let http = listener.local_addr().unwrap();
         let node: Arc<[Arc<ShardHandle>]> = Arc::new([Arc::default()]);
         let control = node[0].clone();
-        let snapshot = draft(endpoint).compile().unwrap();
+        let snapshot = draft(endpoint, is_http2).compile().unwrap();
         let served = EndpointRegistry::new(1).activate(snapshot, &[None]).unwrap();
         let served = publication(served.listening(vec![Some(Arc::new(listener.into()))]));
         let (mut senders, writer, log_handle) = access_log(1).unwrap();
@@ -192,7 +197,7 @@ fn answers(client: &mut TcpStream, count: usize, buffer: &mut Vec<u8>) {
     assert_eq!(good, count, "{}", String::from_utf8_lossy(buffer));
 }
 
-fn load(clients: &mut [TcpStream], rounds: usize, depth: usize) {
+pub(super) fn load(clients: &mut [TcpStream], rounds: usize, depth: usize) {
     let mut buffer = Vec::new();
     for request in REQUESTS {
         let many = request.repeat(depth);

@@ -8,6 +8,7 @@ pub(crate) mod costs;
 pub(crate) mod failing_backend;
 pub(crate) mod faults;
 pub(crate) mod filters;
+mod http2;
 pub(crate) mod limits;
 pub(crate) mod listeners;
 pub(crate) mod names;

@@ -6,6 +6,7 @@
 
 mod answer;
 mod client;
+mod http2;
 mod limits;
 mod plan;
 mod policies;

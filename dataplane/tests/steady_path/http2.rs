@@ -1,0 +1,22 @@
+//! The steady path of HTTP/2: one proxy multiplexes requests to a second one. Both are counted.
+
+use std::net::TcpStream;
+
+use dataplane::driver::DriverKind;
+
+use super::counting::{alone, during};
+use super::proxy::{Server, load};
+
+#[test]
+fn streams_allocate_nothing_on_either_side() {
+    let _turn = alone();
+    let inner = Server::start(DriverKind::Epoll);
+    let outer = Server::in_front_of(DriverKind::Epoll, inner.http, true);
+    let mut clients = [(); 10].map(|()| TcpStream::connect(outer.http).unwrap());
+    // Buffers and tables grow at first.
+    let mut windows = Vec::new();
+    while !windows.ends_with(&[(0, 0); 3]) {
+        windows.push(during(|| load(&mut clients, 5, 1)));
+        assert!(windows.len() < 100, "allocations never end: {windows:?}");
+    }
+}

@@ -1,0 +1,118 @@
+//! HTTP/2 and gRPC with real clients and backends. The simulator tests frames, timers and errors.
+
+use std::process::Command;
+use std::time::Duration;
+
+use support::certificates::Authority;
+use support::http_node::{Folder, configured, counter, flags, manifests};
+use support::http_server::Upstream;
+use support::peer::free_address;
+use support::{Node, Options, eventually, root, tools};
+
+use super::tls::{path, port};
+
+const LIMIT: Duration = Duration::from_secs(120);
+
+fn run(program: &str, args: &[&str]) -> String {
+    tools::must(Command::new(program).args(args), LIMIT)
+}
+
+/// Clients reach an HTTP/1.1 backend through two nodes that speak HTTP/2 to each other over TLS.
+fn clients_in_all_combinations(driver: &str) {
+    let (authority, server) = (Authority::new(), Upstream::start());
+    let secured = || {
+        let options =
+            Options::driver(driver).arg("--https=127.0.0.1:0").arg("--resp-tls=127.0.0.1:0");
+        authority.issue("node", "localhost").flags().into_iter().fold(options, Options::arg)
+    };
+    let inner = Node::start_with(flags(secured(), &[server.addr]));
+    let policy = "apiVersion: gateway.networking.k8s.io/v1\nkind: BackendTLSPolicy\nmetadata: {name: p}\n\
+                  spec: {targetRefs: [{group: '', kind: Service, name: test}], \
+                  validation: {hostname: localhost, wellKnownCACertificates: System}}\n";
+    let text = manifests(&[([127, 0, 0, 1], port(&inner, "https")).into()], "", policy)
+        .replace("[{port: 80}]", "[{port: 80, appProtocol: kubernetes.io/h2c}]");
+    let ca = authority.file();
+    let options = secured().arg("--upstream-ca").arg(path(&ca));
+    let outer = Node::start_with(configured(options, &authority.folder.write("a.yaml", &text)));
+    let plain = format!("http://{}/bytes/300000", outer.http[0]);
+    let secure = format!("https://localhost:{}/bytes/300000", port(&outer, "https"));
+    for (flag, url, version) in [
+        ("--http1.1", &plain, "1.1"),
+        ("--http2-prior-knowledge", &plain, "2"),
+        ("--http2", &secure, "2"),
+    ] {
+        let format = "-w%{http_version} %{http_code} %{size_download}";
+        let seen = run("curl", &["-sS", "-o/dev/null", "--cacert", &path(&ca), format, flag, url]);
+        assert_eq!(seen, format!("{version} 200 300000"));
+    }
+    let frames = run("nghttp", &["-nv", "-w10", "--padding=9", "--continuation", &plain]);
+    assert!(
+        frames.contains(":status: 200") && frames.contains("via: 1.1 corelane, 2.0 corelane"),
+        "{frames}"
+    );
+    let report = run("h2load", &["-n600", "-c3", "-m20", &secure.replace("300000", "5000")]);
+    assert!(report.contains("600 succeeded") && report.contains("600 2xx"), "{report}");
+    assert_eq!(counter(&inner, "corelane_http2_requests_total", &[]), 604);
+    server.expect_no_complaints();
+}
+
+fn node_js_on_both_sides(driver: &str) {
+    let backend = free_address();
+    let node =
+        Node::start_with(Options::driver(driver).arg("--proxy").arg(format!("h2c://{backend}")));
+    let ports = [backend.port(), node.http[0].port()].map(|port| port.to_string());
+    run("node", &[&path(&root().join("tests/clients/http2.js")), &ports[0], &ports[1]]);
+}
+
+const GRPC_DOCUMENTS: &str = "\
+apiVersion: gateway.networking.k8s.io/v1
+kind: GRPCRoute
+metadata: {name: test}
+spec:
+  rules:
+  - matches: [{method: {service: t.Echo}}]
+    filters: [{type: RequestHeaderModifier, requestHeaderModifier: {set: [{name: x-rule, value: echo}]}}]
+    backendRefs: [{name: test, port: 80}]
+  - {name: secret, matches: [{method: {method: Secret}}]}
+  - matches: [{method: {service: t.Nowhere, method: Unary}}]
+---
+apiVersion: corelane.dev/v1
+kind: AccessPolicy
+metadata: {name: secret}
+spec: {targetRefs: [{kind: GRPCRoute, name: test, sectionName: secret}]}
+---
+apiVersion: corelane.dev/v1
+kind: TrafficPolicy
+metadata: {name: well}
+spec: {targetRefs: [{name: test}], healthCheck: {type: GRPC, interval: 100ms, timeout: 1m}}
+---
+apiVersion: corelane.dev/v1
+kind: TrafficPolicy
+metadata: {name: sick}
+spec: {targetRefs: [{name: sick}], healthCheck: {type: GRPC, service: sick, interval: 100ms, timeout: 1m}}
+---
+";
+
+fn grpcio_on_both_sides(driver: &str) {
+    let (backend, folder) = (free_address(), Folder::new());
+    let well = manifests(&[backend], "    matches: [{path: {value: /web}}]\n", "");
+    let text = format!(
+        "{GRPC_DOCUMENTS}{well}---\n{}",
+        well.replace("test", "sick").replace("/web", "/sick")
+    );
+    let log = folder.path("access.log");
+    let options = Options::driver(driver).arg("--access-log").arg(path(&log));
+    let node = Node::start_with(configured(options, &folder.write("a.yaml", &text)));
+    let ports = [backend.port(), node.http[0].port()].map(|port| port.to_string());
+    let (script, metrics) = (
+        path(&root().join("tests/clients/grpc_calls.py")),
+        format!("http://{}/metrics", node.admin),
+    );
+    run(&path(&tools::python()), &[&script, &ports[0], &ports[1], &metrics]);
+    eventually("the status is logged", LIMIT, || {
+        std::fs::read_to_string(&log)
+            .is_ok_and(|text| text.contains("\"status\":200,\"grpc_status\":5,"))
+    });
+}
+
+on_each_driver!(clients_in_all_combinations, node_js_on_both_sides, grpcio_on_both_sides);

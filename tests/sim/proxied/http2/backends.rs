@@ -1,0 +1,115 @@
+//! HTTP/2 backends, and gRPC.
+
+use dataplane::http::h2::frame::{GOAWAY, setting};
+
+use super::raw::{GET, POST, RawPeer, WINDOW, data, frame, headers, reset};
+use super::{Scene, accept, scene};
+
+/// A client and a backend with one gRPC call between them.
+fn call(metadata: &str) -> (Scene, RawPeer, RawPeer) {
+    let mut scene = scene("grpc", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[]);
+    client.send(
+        &mut scene,
+        &[headers(1, &format!("{POST} content-type=application/grpc {metadata}"), false)],
+    );
+    let backend = RawPeer::backend(&mut scene, &[]);
+    assert_eq!(backend.receive(&mut scene), ["HEADERS 1 :path=/"]);
+    (scene, client, backend)
+}
+
+#[test]
+fn clients_share_a_connection_up_to_the_limit_of_streams() {
+    let mut scene = scene("grpc", WINDOW, 1);
+    let clients = [(); 3].map(|()| scene.connect());
+    clients.iter().for_each(|client| scene.write(*client, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"));
+    let [first, second] =
+        [(); 2].map(|()| RawPeer::backend(&mut scene, &[(setting::MAX_CONCURRENT_STREAMS, 2)]));
+    assert_eq!(first.receive(&mut scene), ["HEADERS 1 :path=/ END", "HEADERS 3 :path=/ END"]);
+    assert_eq!(second.receive(&mut scene), ["HEADERS 1 :path=/ END"]);
+    first.send(
+        &mut scene,
+        &[headers(3, ":status=200", false), data(3, b"hi", true), headers(1, ":status=404", true)],
+    );
+    let [empty, chunked] = [0, 1].map(|n| String::from_utf8(scene.read(clients[n]).0).unwrap());
+    assert!(empty.starts_with("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n"), "{empty}");
+    assert!(chunked.ends_with("\r\n\r\n2\r\nhi\r\n0\r\n\r\n"), "{chunked}");
+}
+
+#[test]
+fn only_an_unprocessed_post_is_retried() {
+    let mut scene = scene("grpc", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[]);
+    client.send(&mut scene, &[headers(1, POST, false), data(1, b"abc", true)]);
+    let first = RawPeer::backend(&mut scene, &[]);
+    assert_eq!(first.receive(&mut scene), ["HEADERS 1 :path=/", "DATA 1 3 END"]);
+    first.send(&mut scene, &[reset(1, 7)]);
+    assert_eq!(first.receive(&mut scene), ["HEADERS 3 :path=/", "DATA 3 3 END"]);
+    first.send(&mut scene, &[frame(GOAWAY, 0, 0, &[0, 0, 0, 1, 0, 0, 0, 0])]);
+    let second = RawPeer::backend(&mut scene, &[]);
+    assert_eq!(second.receive(&mut scene), ["HEADERS 1 :path=/", "DATA 1 3 END"]);
+    client.send(&mut scene, &[headers(3, GET, true)]);
+    scene.0.net.borrow_mut().reset(second.link, false);
+    scene.settle();
+    assert_eq!(client.receive(&mut scene)[0], "HEADERS 1 :status=502");
+    assert_eq!(RawPeer::backend(&mut scene, &[]).receive(&mut scene), ["HEADERS 1 :path=/ END"]);
+}
+
+#[test]
+fn an_upgrade_goes_to_the_backend_as_http1() {
+    let mut scene = scene("grpc", WINDOW, 1);
+    let client = scene.connect();
+    scene.write(
+        client,
+        b"GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n",
+    );
+    let backend = accept(&mut scene).unwrap();
+    assert!(scene.read(backend).0.starts_with(b"GET / HTTP/1.1\r\n"));
+}
+
+#[test]
+fn a_backend_that_speaks_http1_causes_an_error() {
+    let mut scene = scene("grpc", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[]);
+    client.send(&mut scene, &[headers(1, GET, true)]);
+    let backend = accept(&mut scene).unwrap();
+    scene.write(backend, b"HTTP/1.1 505 HTTP Version Not Supported\r\n\r\n");
+    assert_eq!(client.receive(&mut scene)[0], "HEADERS 1 :status=502");
+}
+
+#[test]
+fn a_quiet_call_survives_and_keeps_its_trailers() {
+    let (mut scene, client, backend) = call("");
+    scene.pass(3_600);
+    backend.send(&mut scene, &[headers(1, ":status=200", false)]);
+    scene.pass(3_600);
+    client.send(&mut scene, &[data(1, b"ping", true)]);
+    assert_eq!(backend.receive(&mut scene), ["DATA 1 4 END"]);
+    backend.send(&mut scene, &[data(1, b"pong", false), headers(1, "grpc-status=5", true)]);
+    assert_eq!(
+        client.receive(&mut scene),
+        ["HEADERS 1 :status=200", "DATA 1 4", "HEADERS 1 grpc-status=5 END"]
+    );
+}
+
+#[test]
+fn a_deadline_cancels_the_call() {
+    let (mut scene, client, backend) = call("grpc-timeout=2S");
+    scene.pass(1);
+    assert_eq!(client.receive(&mut scene), [""; 0]);
+    scene.pass(2);
+    assert_eq!(client.receive(&mut scene), ["HEADERS 1 :status=200 grpc-status=4 END", "RST 1 0"]);
+    assert_eq!(backend.receive(&mut scene)[0], "RST 1 8");
+}
+
+#[test]
+fn a_lost_backend_ends_the_call_with_unavailable() {
+    let (mut scene, client, backend) = call("");
+    backend.send(&mut scene, &[headers(1, ":status=200", false)]);
+    scene.0.net.borrow_mut().finish(backend.link);
+    scene.settle();
+    assert_eq!(
+        client.receive(&mut scene),
+        ["HEADERS 1 :status=200", "HEADERS 1 grpc-status=14 END", "RST 1 0"]
+    );
+}

@@ -1,0 +1,104 @@
+//! HTTP/2 clients in front of HTTP/1.1 backends.
+
+use dataplane::driver::sim::Read;
+use dataplane::http::h2::frame::{HEADERS, setting};
+
+use super::raw::{GET, POST, RawPeer, WINDOW, data, frame, headers, reset, window_update};
+use super::{accept, scene};
+
+const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
+
+#[test]
+fn a_request_is_downgraded_with_joined_cookies_and_chunks() {
+    let mut scene = scene("http", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[]);
+    let head = headers(1, &format!("{POST} cookie=a=1 x=y cookie=b=2"), false);
+    client.send(&mut scene, &[head, data(1, b"body", false), headers(1, "t=v", true)]);
+    let backend = accept(&mut scene).unwrap();
+    let request = String::from_utf8(scene.read(backend).0).unwrap();
+    let start = "POST / HTTP/1.1\r\nHost: a\r\nx: y\r\ncookie: a=1; b=2\r\nTransfer-Encoding: chunked\r\nVia: 2.0 corelane\r\n";
+    assert!(
+        request.starts_with(start) && request.ends_with("\r\n\r\n4\r\nbody\r\n0\r\nt: v\r\n\r\n"),
+        "{request}"
+    );
+    scene.write(backend, OK);
+    assert_eq!(client.receive(&mut scene), ["HEADERS 1 :status=200", "DATA 1 5 END"]);
+}
+
+#[test]
+fn a_stream_without_a_window_stalls_no_other_and_times_out() {
+    let mut scene = scene("http", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[(setting::INITIAL_WINDOW_SIZE, 0)]);
+    client.send(&mut scene, &[headers(1, GET, true), headers(3, GET, true), window_update(3, 5)]);
+    while let Some(backend) = accept(&mut scene) {
+        scene.write(backend, OK);
+    }
+    assert_eq!(
+        client.receive(&mut scene),
+        ["HEADERS 1 :status=200", "HEADERS 3 :status=200", "DATA 3 5 END"]
+    );
+    scene.pass(59);
+    assert_eq!(client.receive(&mut scene), [""; 0]);
+    scene.pass(3);
+    assert_eq!(client.receive(&mut scene), ["RST 1 8", "GOAWAY 3 11", "EOF"]);
+}
+
+#[test]
+fn a_reset_cancels_the_backend_and_a_truncated_response_resets_the_stream() {
+    let mut scene = scene("http", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[]);
+    client.send(&mut scene, &[headers(1, GET, true), headers(3, GET, true)]);
+    let [first, second] = [(); 2].map(|()| accept(&mut scene).unwrap());
+    client.send(&mut scene, &[reset(1, 8)]);
+    assert_ne!(scene.read(first).1, Read::Open);
+    scene.write(second, &OK[..OK.len() - 1]);
+    scene.0.net.borrow_mut().finish(second);
+    scene.settle();
+    assert_eq!(client.receive(&mut scene), ["HEADERS 3 :status=200", "DATA 3 4", "RST 3 2"]);
+}
+
+#[test]
+fn an_early_response_stops_the_upload_without_an_error() {
+    let mut scene = scene("http", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[]);
+    client.send(&mut scene, &[headers(1, POST, false)]);
+    let backend = accept(&mut scene).unwrap();
+    scene.write(backend, b"HTTP/1.1 204 No Content\r\n\r\n");
+    client.send(&mut scene, &[data(1, b"in flight", false), headers(1, "t=v", true)]);
+    assert_eq!(client.receive(&mut scene), ["HEADERS 1 :status=204 END", "RST 1 0"]);
+}
+
+#[test]
+fn slow_and_idle_clients_time_out() {
+    let mut scene = scene("http", WINDOW, 1);
+    let [idle, slow_head, slow_body] = [(); 3].map(|()| RawPeer::client(&mut scene, &[]));
+    slow_head.send(&mut scene, &[frame(HEADERS, 0, 1, b"\x82")]);
+    slow_body.send(&mut scene, &[headers(1, POST, false)]);
+    accept(&mut scene).unwrap();
+    scene.pass(11);
+    assert_eq!(slow_head.receive(&mut scene), ["GOAWAY 0 11", "EOF"]);
+    assert_eq!(slow_body.receive(&mut scene)[0], "HEADERS 1 :status=408");
+    scene.pass(63);
+    assert_eq!(idle.receive(&mut scene), [""; 0]);
+    scene.pass(2);
+    assert_eq!(idle.receive(&mut scene), ["GOAWAY 0 0", "EOF"]);
+}
+
+#[test]
+fn a_shutdown_serves_the_streams_in_flight() {
+    let mut scene = scene("http", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[]);
+    scene.0.drain();
+    scene.settle();
+    assert_eq!(client.receive(&mut scene), ["GOAWAY 2147483647 0", "PING"]);
+    client.send(
+        &mut scene,
+        &[headers(1, GET, true), frame(6, 1, 0, b"shutdown"), headers(3, GET, true)],
+    );
+    let backend = accept(&mut scene).unwrap();
+    scene.write(backend, OK);
+    assert_eq!(
+        client.receive(&mut scene),
+        ["GOAWAY 1 0", "HEADERS 1 :status=200", "DATA 1 5 END", "EOF"]
+    );
+}
