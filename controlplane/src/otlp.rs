@@ -105,16 +105,16 @@ pub struct Exporter {
 }
 
 impl Exporter {
-    /// Reads the standard `OTEL_*` variables. `service` is the default of `service.name`.
+    /// Reads the `OTEL_*` variables for headers and resource attributes. `service` is the default of `service.name`.
     ///
     /// # Errors
-    /// When a variable is malformed.
+    /// When the variable for headers is malformed.
     pub fn new(collector: Collector, service: &str, trusted: Trusted) -> Result<Self, ExportError> {
         let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         Ok(Self {
             collector,
             headers: headers(&env)?,
-            resource: resource(service, &env)?.to_string(),
+            resource: resource(service, &env).to_string(),
             trusted,
             runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
             is_failing: false,
@@ -224,7 +224,7 @@ fn headers(env: Environment<'_>) -> Result<HeaderMap, ExportError> {
     Ok(headers)
 }
 
-fn resource(service: &str, env: Environment<'_>) -> Result<Value, ExportError> {
+fn resource(service: &str, env: Environment<'_>) -> Value {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let defaults = [
         ("service.name", service.to_owned()),
@@ -234,14 +234,17 @@ fn resource(service: &str, env: Environment<'_>) -> Result<Value, ExportError> {
     ];
     let mut attributes = defaults.map(|(key, value)| (key.to_owned(), value)).to_vec();
     let named = env("OTEL_SERVICE_NAME").map(|name| ("service.name".to_owned(), name));
-    for (key, value) in pairs("OTEL_RESOURCE_ATTRIBUTES", env)?.into_iter().chain(named) {
+    // The OpenTelemetry specification says to discard a malformed value.
+    let given = pairs("OTEL_RESOURCE_ATTRIBUTES", env)
+        .inspect_err(|error| tracing::warn!("{error}; it is ignored"));
+    for (key, value) in given.unwrap_or_default().into_iter().chain(named) {
         match attributes.iter_mut().find(|(known, _)| *known == key) {
             Some((_, old)) => *old = value,
             None => attributes.push((key, value)),
         }
     }
     let attribute = |(key, value)| json!({"key": key, "value": {"stringValue": value}});
-    Ok(json!({"attributes": Vec::from_iter(attributes.into_iter().map(attribute))}))
+    json!({"attributes": Vec::from_iter(attributes.into_iter().map(attribute))})
 }
 
 #[cfg(test)]

@@ -380,7 +380,7 @@ mod tests {
             protocol: Protocol::Http,
             is_default,
             is_secured,
-            state: State::Wanted,
+            state: State::Open(Arc::new(std::fs::File::open("/dev/null").unwrap().into())),
         };
         let port = |all: &[Listener]| Listeners(all.to_vec()).for_names().map(|at| at.port());
         let (http, https) = (listener(8080, true, false), listener(8443, true, true));

@@ -188,9 +188,9 @@ impl Member {
     /// could tell it.
     pub(super) async fn address_for_others(&self) -> Result<String, String> {
         let status = self.group.status();
-        let (own, listen, saved) = {
+        let (own, listen, saved, has_name) = {
             let saved = lock(&self.saved);
-            (saved.identity.node, saved.listen, saved.address.clone())
+            (saved.identity.node, saved.listen, saved.address.clone(), saved.host.is_some())
         };
         let address = status.members.get(&own).cloned().unwrap_or(saved);
         if status.members.len() > 1 {
@@ -198,7 +198,8 @@ impl Member {
         }
         let known = address.parse().map(|known: SocketAddr| known.ip()).ok();
         let ip = match listen.ip() {
-            ip if !ip.is_unspecified() => Some(ip),
+            // With a host name, the IP address is not advertised.
+            ip if has_name || !ip.is_unspecified() => Some(ip),
             _ if known.is_some_and(|ip| !ip.is_loopback() && is_own(ip)) => known,
             _ => own_address().map(IpAddr::from).or(known),
         };

@@ -275,6 +275,12 @@ impl JobState {
             if let Some(reply) = self.read_local_copy(&question) {
                 return reply;
             }
+            // The scheduler of a single node answers nothing while it waits for its disk.
+            if let Some(failure) =
+                lock(&self.failure).clone().filter(|_| self.member.get().is_none())
+            {
+                return Err(Refused::unavailable(failure));
+            }
             match self.lead() {
                 Some(Lead::Here) => match self.ask_here(question.clone()).await {
                     None => {}

@@ -33,7 +33,7 @@ fn the_environment_names_the_service_and_adds_headers() {
         "OTEL_EXPORTER_OTLP_HEADERS" => Some("Authorization=Basic%20YQ==".to_owned()),
         _ => None,
     };
-    let body = body(&resource("corelane", &env).unwrap().to_string(), b"{\"a\":1}\n{\"b\":2}\n");
+    let body = body(&resource("corelane", &env).to_string(), b"{\"a\":1}\n{\"b\":2}\n");
     let batch = &serde_json::from_slice::<Value>(&body).unwrap()["resourceSpans"][0];
     let attributes = batch["resource"]["attributes"].as_array().unwrap();
     let value = |key: &str| &attributes.iter().find(|it| it["key"] == key).unwrap()["value"];

@@ -123,7 +123,7 @@ fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, IdentityError> {
 }
 
 /// Certificates for one name, in order of preference. They differ in their key type.
-type Candidates = Vec<Arc<CertifiedKey>>;
+type Candidates = Vec<Identity>;
 
 /// The certificates of a listener, by server name.
 #[derive(Debug, Default)]
@@ -151,10 +151,10 @@ impl Certificates {
                     Some(parent) => all.by_parent.entry(parent.to_owned()),
                     None => all.by_name.entry(name.clone()),
                 };
-                candidates.or_default().push(identity.certified.clone());
+                candidates.or_default().push(identity.clone());
             }
             if *default_names.get_or_insert_with(|| names.clone()) == names {
-                all.default.push(identity.certified.clone());
+                all.default.push(identity.clone());
             }
         }
         all
@@ -169,7 +169,7 @@ impl Certificates {
             }
             Some((name, None)) => self.by_name.entry(name.to_ascii_lowercase()).or_default(),
         };
-        candidates.push(identity.certified.clone());
+        candidates.push(identity.clone());
     }
 
     fn find(&self, name: &str) -> Option<&Candidates> {
@@ -187,9 +187,13 @@ impl ResolvesServerCert for Certificates {
         let candidates = named.unwrap_or(&self.default);
         let usable = match &candidates[..] {
             [only] => Some(only),
-            several => several.iter().find(|certified| client_supports(&hello, certified)),
+            several => {
+                let now = UnixTime::now().as_secs();
+                let mut valid = several.iter().filter(|one| one.validity.not_after >= now);
+                valid.find(|one| client_supports(&hello, &one.certified))
+            }
         };
-        usable.or(candidates.first()).cloned()
+        usable.or(candidates.first()).map(|one| one.certified.clone())
     }
 }
 
