@@ -65,8 +65,14 @@ pub(crate) struct LoadOptions {
     pub(crate) closed: bool,
     /// Maximum of requests in flight on one connection; with --closed the exact number
     /// [default: no limit for Redis, 1 for HTTP and with --closed].
-    #[arg(short = 'P', long, value_name = "N")]
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[arg(
+        short = 'P',
+        long,
+        value_name = "N",
+        visible_alias = "streams",
+        visible_short_alias = 'm'
+    )]
+    #[serde(alias = "streams", skip_serializing_if = "Option::is_none")]
     pub(crate) pipeline: Option<String>,
     /// Seed of the send times and all random choices [default: 1].
     #[arg(long, value_name = "N")]
@@ -114,6 +120,15 @@ pub(crate) struct LoadOptions {
     #[arg(long, value_name = "CODE", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) status: Option<u16>,
+    /// Speak HTTP/2: by prior knowledge to http://, by ALPN to https://. See --streams.
+    #[arg(long, alias = "h2", help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "is_off")]
+    pub(crate) http2: bool,
+    /// Make unary gRPC calls. The path is /SERVICE/METHOD, --body is the serialized message, and
+    /// --status is the expected grpc-status.
+    #[arg(long, help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "is_off")]
+    pub(crate) grpc: bool,
     /// Lua script with the API of wrk.
     #[arg(short, long, value_name = "FILE", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -217,6 +232,13 @@ pub(crate) struct Scenario {
 
 fn is_off(flag: &bool) -> bool {
     !flag
+}
+
+impl LoadOptions {
+    /// Whether the load uses HTTP/2, as gRPC always does.
+    pub(crate) fn uses_http2(&self) -> bool {
+        self.http2 || self.grpc
+    }
 }
 
 impl Scenario {

@@ -62,6 +62,7 @@ pub(crate) enum Pace {
 #[derive(Clone, Debug)]
 pub(crate) enum Work {
     Http(http::Workload),
+    Http2(http::h2::Workload),
     Script(Script),
     Redis {
         work: redis::Workload,
@@ -132,8 +133,8 @@ impl Plan {
 fn tls(options: &LoadOptions, target: &Target) -> Result<Option<ClientTls>, String> {
     if target.is_secured {
         let known = Trust::Known(options.cacert.clone());
-        return ClientTls::new(target, if options.insecure { &Trust::All } else { &known })
-            .map(Some);
+        let trust = if options.insecure { &Trust::All } else { &known };
+        return ClientTls::new(target, trust, options.uses_http2()).map(Some);
     }
     match (&options.cacert, options.insecure) {
         (Some(_), _) => Err("--cacert: only for https:// and rediss:// servers".into()),
@@ -290,6 +291,8 @@ mod tests {
             ("{url: 'http://127.0.0.1', path: [a]}", "'a': expected a path"),
             ("{url: 'http://127.0.0.1', body: '@/no/such'}", "--body @/no/such"),
             ("url: redis://127.0.0.1/x", "number of a database"),
+            ("grpc: true", "--grpc: only for http://"),
+            ("{url: 'http://127.0.0.1', http2: true, script: a}", "--script: only for HTTP/1.1"),
             ("script: a.lua", "--script: only for http://"),
             ("{cluster: true, pipeline: 2}", "--pipeline: with --cluster"),
             ("{url: 'http://127.0.0.1', script: a.lua, path: [/]}", "--path: not with --script"),

@@ -77,7 +77,7 @@ struct Shared<'a> {
 /// One line, when it does not take the keys.
 pub(crate) fn prepare(plan: &Plan) -> Result<(), String> {
     match &plan.work {
-        Work::Redis { fill: 0, .. } | Work::Http(_) | Work::Script(_) => Ok(()),
+        Work::Redis { fill: 0, .. } | Work::Http(_) | Work::Http2(_) | Work::Script(_) => Ok(()),
         Work::Redis { work, fill } if work.is_cluster => {
             BlockingClient::fill_cluster(plan, work, *fill)
         }
@@ -114,7 +114,7 @@ pub(crate) fn run(
             let topology = BlockingClient::discover(plan, work);
             cluster = Some(topology.map_err(|error| format!("--cluster: {}: {error}", plan.url))?);
         }
-        Work::Redis { .. } | Work::Http(_) => {}
+        Work::Redis { .. } | Work::Http(_) | Work::Http2(_) => {}
     }
     let shared = Shared {
         plan,

@@ -38,7 +38,7 @@ impl ClientTls {
     ///
     /// # Errors
     /// One line that names the option that is wrong.
-    pub(crate) fn new(target: &Target, trust: &Trust) -> Result<Self, String> {
+    pub(crate) fn new(target: &Target, trust: &Trust, is_http2: bool) -> Result<Self, String> {
         let wrong = |error: &dyn std::fmt::Display| format!("TLS cannot be set up: {error}");
         let provider = Arc::new(aws_lc_rs::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone())
@@ -54,7 +54,7 @@ impl ClientTls {
         };
         let mut config = builder.with_no_client_auth();
         if target.scheme == Scheme::Http {
-            config.alpn_protocols = vec![b"http/1.1".to_vec()];
+            config.alpn_protocols = vec![if is_http2 { "h2" } else { "http/1.1" }.into()];
         }
         let name = ServerName::try_from(target.host().to_owned()).map_err(|error| wrong(&error))?;
         Ok(Self { config: Arc::new(config), name })

@@ -14,28 +14,60 @@ use crate::script::ScriptError;
 pub(crate) trait Client {
     /// What the check of a reply needs to know of its request.
     type Asked: Copy;
-    /// How far a connection has read a reply.
+    /// The state of one connection, such as how far it has read a reply.
     type Reader: Default;
+
+    /// Whether replies can overtake each other, so that each request is independent.
+    const IS_MULTIPLEXED: bool = false;
 
     /// Appends what a fresh connection says first. Its replies come before all others, and
     /// none of them may be wrong.
     fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Self::Asked>;
 
     /// Appends the next request to `out` and to `asked`. A script may append several, or none.
-    fn ask(&mut self, out: &mut Vec<u8>, asked: &mut Vec<Self::Asked>) -> Result<(), ScriptError>;
-
-    /// Takes bytes of the reply to `asked`, at most to its end; says how many, and once the
-    /// reply is whole, what it was.
-    fn read(
-        &self,
+    fn ask(
+        &mut self,
         reader: &mut Self::Reader,
-        asked: Self::Asked,
+        out: &mut Vec<u8>,
+        asked: &mut Vec<Self::Asked>,
+    ) -> Result<(), ScriptError>;
+
+    /// Takes bytes, at most to the end of a reply; says how many, and once the reply is whole, what
+    /// it was. `oldest` is the oldest request in flight, and `out` takes the protocol's own frames.
+    fn read(
+        &mut self,
+        reader: &mut Self::Reader,
+        oldest: Option<Self::Asked>,
         bytes: &[u8],
+        out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Answer>), ProtocolError>;
 
     /// The peer has ended the connection: the reply that ends with it, if there is one.
     fn end(&self, _reader: &mut Self::Reader) -> Option<Answer> {
         None
+    }
+
+    /// Whether the latest reply can belong to this request. It belongs to the oldest such one.
+    fn is_answered(_reader: &Self::Reader, _asked: Self::Asked) -> bool {
+        true
+    }
+
+    /// How many requests the server currently allows in flight on a connection.
+    fn capacity(_reader: &Self::Reader) -> usize {
+        usize::MAX
+    }
+
+    /// Appends output that the protocol has held back, before each write to the socket.
+    fn write_pending(_reader: &mut Self::Reader, _out: &mut Vec<u8>) {}
+
+    /// Whether the server takes no new requests on a connection, but finishes the open ones.
+    fn is_draining(_reader: &Self::Reader) -> bool {
+        false
+    }
+
+    /// Whether a draining server has said that it will not process this request.
+    fn is_unprocessed(_reader: &Self::Reader, _asked: Self::Asked) -> bool {
+        false
     }
 
     /// Whether `ask` or `deliver` run a user's script, whose time has to be measured.
@@ -107,6 +139,11 @@ impl From<Verdict> for Answer {
 /// The server does not speak the protocol: what was expected.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ProtocolError(pub(crate) &'static str);
+
+impl ProtocolError {
+    /// Bytes have arrived while no request was in flight.
+    const UNSOLICITED: Self = Self("the server sent what nobody asked for");
+}
 
 /// Chooses by weight.
 #[derive(Clone, Debug, PartialEq, Eq)]

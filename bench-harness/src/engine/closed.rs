@@ -35,15 +35,17 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                 }
             } else if !over && now >= start {
                 // A batch goes when the one before is answered whole, as redis-benchmark does.
+                // Streams are independent, so each one is replaced as soon as it ends.
                 while let Some(index) = self.next_ready() {
-                    if self.links[index].waiting.is_empty() {
+                    if C::IS_MULTIPLEXED || self.links[index].waiting.is_empty() {
                         idle.push(index);
                     }
                 }
                 self.driver.hint_sends(idle.len());
                 for index in idle.drain(..) {
                     let now = clock::monotonic();
-                    for _ in 0..batch {
+                    let link = &self.links[index];
+                    for _ in link.waiting.len()..batch.min(C::capacity(&link.reader)) {
                         if !self.client.is_stopped() {
                             self.write(index, None, now)?;
                         }

@@ -78,19 +78,17 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             self.record.counts.received += bytes.len() as u64;
         }
         while !bytes.is_empty() {
-            let Some(waiting) = link.waiting.front() else {
-                return Err(format!("{}: the server sent what nobody asked for", link.address));
-            };
+            let oldest = link.waiting.front().map(|waiting| waiting.asked);
             let (used, answer) = self
                 .client
-                .read(&mut link.reader, waiting.asked, bytes)
+                .read(&mut link.reader, oldest, bytes, &mut link.queued)
                 .map_err(|why| format!("{}: {}", link.address, why.0))?;
             bytes = &bytes[used..];
             let Some(answer) = answer else { continue };
             let closes = answer.closes;
             if matches!(answer.verdict, Verdict::Wrong(_))
                 && let Some(router) = self.client.router()
-                && let Some(asked) = router.redirect(&mut link.reader, waiting.asked)
+                && let Some(asked) = oldest.and_then(|old| router.redirect(&mut link.reader, old))
             {
                 let redirected = link.waiting.pop_front();
                 self.unrouted.pending.extend(redirected.map(|old| Waiting { asked, ..old }));
@@ -104,6 +102,12 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                 self.reconnect(index, now);
                 return Ok(());
             }
+        }
+        if C::is_draining(&link.reader) {
+            self.drain(index, now);
+        }
+        if C::IS_MULTIPLEXED {
+            self.flush(index);
         }
         self.mark_ready(index, now);
         Ok(())
@@ -127,7 +131,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
     }
 
     /// Closes a connection, counts its open requests as unanswered, and connects again.
-    fn reconnect(&mut self, index: usize, now: Nanos) {
+    pub(super) fn reconnect(&mut self, index: usize, now: Nanos) {
         let link = &mut self.links[index];
         self.driver.close(link.key);
         for waiting in link.waiting.drain(..) {
@@ -186,7 +190,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
     }
 }
 
-/// Takes the oldest request off a link: it has its reply.
+/// Takes the request that has just got its reply off a link.
 fn complete<C: Client>(
     link: &mut Link<C>,
     verdict: Verdict,
@@ -195,7 +199,8 @@ fn complete<C: Client>(
     now: Nanos,
     start: Nanos,
 ) -> Result<(), String> {
-    let Some(waiting) = link.waiting.pop_front() else { return Ok(()) };
+    let position = link.waiting.iter().position(|one| C::is_answered(&link.reader, one.asked));
+    let Some(waiting) = position.and_then(|at| link.waiting.remove(at)) else { return Ok(()) };
     (link.served, link.last_reply) = (true, now);
     if waiting.role == Role::Handshake {
         return match verdict {

@@ -108,7 +108,8 @@ impl<C: Client> Link<C> {
 
     /// Whether it can take one more request.
     pub(super) fn takes(&self, depth: Option<usize>) -> bool {
-        self.state == LinkState::Open && depth.is_none_or(|depth| self.waiting.len() < depth)
+        let limit = C::capacity(&self.reader).min(depth.unwrap_or(usize::MAX));
+        self.state == LinkState::Open && self.waiting.len() < limit
     }
 
     /// Forgets what belonged to the connection that is gone.

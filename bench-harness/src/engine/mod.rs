@@ -5,6 +5,7 @@
 //! or with the time that it had waited when it was given up.
 
 mod closed;
+mod drain;
 mod events;
 mod link;
 mod open;
@@ -79,6 +80,8 @@ pub(crate) struct Engine<'a, D, C: Client> {
     /// Since when there has been one.
     ready_since: Nanos,
     unrouted: Unrouted<C::Asked>,
+    /// Requests that a draining connection has handed back. They count as outstanding.
+    retries: VecDeque<Waiting<C::Asked>>,
     /// Reused buffer for the requests of one `Client::ask`.
     batch: Vec<C::Asked>,
     outstanding: u64,
@@ -109,6 +112,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             ready: VecDeque::with_capacity(share.connections),
             ready_since: Nanos(0),
             unrouted: Unrouted::default(),
+            retries: VecDeque::new(),
             batch: Vec::new(),
             outstanding: 0,
             last_sent: Nanos(0),
@@ -221,7 +225,9 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     fn write(&mut self, index: usize, due: Option<Nanos>, now: Nanos) -> Result<usize, String> {
         let link = &mut self.links[index];
         let script_start = self.client.runs_script().then(clock::monotonic);
-        self.client.ask(&mut link.queued, &mut self.batch).map_err(|error| error.to_string())?;
+        self.client
+            .ask(&mut link.reader, &mut link.queued, &mut self.batch)
+            .map_err(|error| error.to_string())?;
         let mut sent = now;
         if let Some(script_start) = script_start {
             sent = clock::monotonic();
@@ -241,13 +247,16 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     /// Hands what is written to the kernel.
     fn flush(&mut self, index: usize) {
         let link = &mut self.links[index];
-        if link.sending || link.queued.is_empty() || link.state != LinkState::Open {
-            return;
-        }
-        let bytes = std::mem::take(&mut link.queued);
-        match self.driver.send(link.key, Payload::new(bytes, Vec::new())) {
-            Some(payload) => link.queued = payload.into_buffer(),
-            None => link.sending = true,
+        while !link.sending && link.state == LinkState::Open {
+            C::write_pending(&mut link.reader, &mut link.queued);
+            if link.queued.is_empty() {
+                return;
+            }
+            let bytes = std::mem::take(&mut link.queued);
+            match self.driver.send(link.key, Payload::new(bytes, Vec::new())) {
+                Some(payload) => link.queued = payload.into_buffer(),
+                None => link.sending = true,
+            }
         }
     }
 
@@ -258,6 +267,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         for event in events.drain(..) {
             self.handle(event, now)?;
         }
+        self.send_retries(now)?;
         if !self.unrouted.pending.is_empty() {
             self.route_pending(now)?;
         }
@@ -273,6 +283,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     fn finish(mut self) -> Record {
         let now = clock::monotonic();
         self.expire_parked(now, now);
+        self.retries.iter().for_each(|waiting| waiting.abandon(&mut self.record, now, self.start));
         if self.client.is_stopped() {
             self.record.stopped_at = Some(now.since(self.start));
         }

@@ -1,6 +1,7 @@
 //! What is asked, from the options: requests of one protocol, with their weights.
 
 use super::{Work, count};
+use crate::clients::http::h2;
 use crate::clients::{Weighted, http, redis};
 use crate::options::{Dialect, LoadOptions, RequestOptions};
 use crate::script::Script;
@@ -30,6 +31,9 @@ pub(super) fn http(options: &LoadOptions, target: &Target, url: &str) -> Result<
     if requests.is_empty() {
         requests.push((1, request(options, target, &RequestOptions::default(), &target.path)?));
     }
+    if options.uses_http2() {
+        return http2(options, target, requests);
+    }
     let (status, verify) = (options.status, options.verify);
     let workload = http::Workload::new(&target.authority, &requests, status, verify)?;
     let unscripted = [
@@ -50,6 +54,21 @@ pub(super) fn http(options: &LoadOptions, target: &Target, url: &str) -> Result<
             prints_to_stderr: false,
         })),
     }
+}
+
+fn http2(
+    options: &LoadOptions,
+    target: &Target,
+    requests: Vec<(u32, http::Request)>,
+) -> Result<Work, String> {
+    reject(&[("--script", options.script.is_some()), ("--verify", options.verify)], "HTTP/1.1")?;
+    reject_script_args(options)?;
+    let expected = if options.grpc {
+        h2::Expected::Grpc(options.status.unwrap_or(0))
+    } else {
+        h2::Expected::Status(options.status)
+    };
+    h2::Workload::new(target, requests, expected).map(Work::Http2)
 }
 
 fn reject_script_args(options: &LoadOptions) -> Result<(), String> {
@@ -95,6 +114,8 @@ pub(super) fn redis(options: &LoadOptions, target: &Target) -> Result<Work, Stri
         ("--status", options.status.is_some()),
         ("requests", !options.requests.is_empty()),
         ("--script", options.script.is_some()),
+        ("--http2", options.http2),
+        ("--grpc", options.grpc),
         ("--batch-latency", options.batch_latency),
     ];
     reject(&http, "http://")?;

@@ -11,6 +11,7 @@ use shards::time::Nanos;
 
 use super::{Message, Shared, ThreadResult};
 use crate::clients::Client;
+use crate::clients::http::h2::Http2;
 use crate::clients::http::{Http, Scripted};
 use crate::clients::redis::{Cluster, Redis};
 use crate::engine::{Engine, ThreadLoad};
@@ -54,6 +55,7 @@ impl LoadThread<'_> {
         let seed = self.shared.plan.seed ^ 0x6b65_7973 ^ (self.number as u64) << 32;
         match &self.shared.plan.work {
             Work::Http(work) => self.with_client(driver, Http::new(work.clone(), seed)),
+            Work::Http2(work) => self.with_client(driver, Http2::new(work.clone(), seed)),
             Work::Script(script) => {
                 let thread = &self.shared.scripts[self.number];
                 self.with_client(driver, Scripted::new(thread, script.status))

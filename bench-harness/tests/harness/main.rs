@@ -8,6 +8,7 @@
 mod cluster;
 mod compare;
 mod curve;
+mod http2;
 mod page;
 mod redis;
 mod run;

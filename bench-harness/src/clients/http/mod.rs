@@ -1,6 +1,7 @@
 //! A client of an HTTP/1.1 server: requests by weight, written once and sent as they are.
 
 mod chunks;
+pub(crate) mod h2;
 mod reply;
 mod scripted;
 
@@ -162,17 +163,24 @@ impl Client for Http {
         Vec::new()
     }
 
-    fn ask(&mut self, out: &mut Vec<u8>, asked: &mut Vec<Asked>) -> Result<(), ScriptError> {
+    fn ask(
+        &mut self,
+        _: &mut Reading,
+        out: &mut Vec<u8>,
+        asked: &mut Vec<Asked>,
+    ) -> Result<(), ScriptError> {
         asked.push(self.next_request(out));
         Ok(())
     }
 
     fn read(
-        &self,
+        &mut self,
         reading: &mut Reading,
-        asked: Asked,
+        oldest: Option<Asked>,
         bytes: &[u8],
+        _out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Answer>), ProtocolError> {
+        let asked = oldest.ok_or(ProtocolError::UNSOLICITED)?;
         reading.number = asked.number;
         let (verify, fingerprint) = (self.work.verify, &mut reading.fingerprint);
         let (used, head) = reading.reader.take(bytes, asked.bodiless, |content| {

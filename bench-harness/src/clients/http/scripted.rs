@@ -81,7 +81,12 @@ impl Client for Scripted<'_> {
         Vec::new()
     }
 
-    fn ask(&mut self, out: &mut Vec<u8>, asked: &mut Vec<Asked>) -> Result<(), ScriptError> {
+    fn ask(
+        &mut self,
+        _: &mut Response,
+        out: &mut Vec<u8>,
+        asked: &mut Vec<Asked>,
+    ) -> Result<(), ScriptError> {
         if self.is_dynamic || self.batch.is_empty() {
             self.next_batch()?;
         }
@@ -91,11 +96,13 @@ impl Client for Scripted<'_> {
     }
 
     fn read(
-        &self,
+        &mut self,
         response: &mut Response,
-        asked: Asked,
+        oldest: Option<Asked>,
         bytes: &[u8],
+        _out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Answer>), ProtocolError> {
+        let asked = oldest.ok_or(ProtocolError::UNSOLICITED)?;
         let (used, head) = response.reader.take(bytes, asked.is_head, |content| {
             if self.wants_responses {
                 response.body.extend_from_slice(content);

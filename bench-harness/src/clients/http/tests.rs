@@ -19,7 +19,7 @@ fn read(client: &mut Http, bytes: &[u8], piece: usize) -> Result<String, Protoco
     };
     for mut part in bytes.chunks(piece) {
         while !part.is_empty() {
-            let (used, answer) = client.read(&mut reading, asked, part)?;
+            let (used, answer) = client.read(&mut reading, Some(asked), part, &mut Vec::new())?;
             answer.into_iter().for_each(&mut note);
             part = &part[used..];
         }

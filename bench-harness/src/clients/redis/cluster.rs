@@ -50,7 +50,12 @@ impl Client for Cluster {
         self.redis.write_handshake(out).into_iter().map(|asked| self.preamble(asked)).collect()
     }
 
-    fn ask(&mut self, out: &mut Vec<u8>, asked: &mut Vec<Routed>) -> Result<(), ScriptError> {
+    fn ask(
+        &mut self,
+        _: &mut Scanner,
+        out: &mut Vec<u8>,
+        asked: &mut Vec<Routed>,
+    ) -> Result<(), ScriptError> {
         let routed = self.draw();
         self.encode(routed, out);
         asked.push(routed);
@@ -58,12 +63,13 @@ impl Client for Cluster {
     }
 
     fn read(
-        &self,
+        &mut self,
         reader: &mut Scanner,
-        routed: Routed,
+        oldest: Option<Routed>,
         bytes: &[u8],
+        out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Answer>), ProtocolError> {
-        self.redis.read(reader, routed.asked, bytes)
+        self.redis.read(reader, oldest.map(|routed| routed.asked), bytes, out)
     }
 
     fn router(&mut self) -> Option<&mut dyn Router<Routed, Scanner>> {

@@ -137,17 +137,24 @@ impl Client for Redis {
         asked
     }
 
-    fn ask(&mut self, out: &mut Vec<u8>, asked: &mut Vec<Asked>) -> Result<(), ScriptError> {
+    fn ask(
+        &mut self,
+        _: &mut Scanner,
+        out: &mut Vec<u8>,
+        asked: &mut Vec<Asked>,
+    ) -> Result<(), ScriptError> {
         asked.push(self.next_request(out));
         Ok(())
     }
 
     fn read(
-        &self,
+        &mut self,
         reader: &mut Scanner,
-        asked: Asked,
+        oldest: Option<Asked>,
         bytes: &[u8],
+        _out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Answer>), ProtocolError> {
+        let asked = oldest.ok_or(ProtocolError::UNSOLICITED)?;
         let (used, reply) =
             reader.take(bytes).map_err(|_| ProtocolError("no answer to a RESP request"))?;
         Ok((used, reply.map(|reply| self.check(asked, &reply).into())))
@@ -194,7 +201,9 @@ mod tests {
     /// The verdict on the only reply within `bytes`.
     fn verdict_on(client: &mut Redis, bytes: &str) -> Verdict {
         let asked = client.next_request(&mut Vec::new());
-        let (used, answer) = client.read(&mut Scanner::default(), asked, bytes.as_bytes()).unwrap();
+        let (used, answer) = client
+            .read(&mut Scanner::default(), Some(asked), bytes.as_bytes(), &mut Vec::new())
+            .unwrap();
         assert_eq!(used, bytes.len());
         answer.unwrap().verdict
     }

@@ -1,0 +1,273 @@
+//! An HTTP/2 client, which also makes unary gRPC calls. The codec is the data plane's.
+
+use dataplane::http::h2::{Connection, ErrorCode, Event, HeadText, Role, StreamId};
+use dataplane::http::write::Scheme;
+use shards::time::Nanos;
+
+use super::{Request, encode, status_verdict};
+use crate::clients::{Answer, Client, ProtocolError, Verdict, Weighted};
+use crate::script::ScriptError;
+use crate::target::Target;
+
+/// Limit of a response's header list.
+const MAX_HEAD_BYTES: usize = 64 << 10;
+
+/// The validated requests of an HTTP/2 load.
+#[derive(Clone, Debug)]
+pub(crate) struct Workload {
+    requests: Weighted<Message>,
+    scheme: Scheme,
+    expected: Expected,
+}
+
+/// What makes a response correct.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Expected {
+    /// This HTTP status, or any from 200 to 399.
+    Status(Option<u16>),
+    /// HTTP status 200 and this `grpc-status`.
+    Grpc(u16),
+}
+
+#[derive(Clone, Debug)]
+struct Message {
+    /// HTTP/1.1 text with Host as its first header, as the codec takes it.
+    head: Vec<u8>,
+    body: Vec<u8>,
+}
+
+impl Workload {
+    /// Checks and encodes the requests. For gRPC, each body is one serialized message.
+    pub(crate) fn new(
+        target: &Target,
+        requests: Vec<(u32, Request)>,
+        expected: Expected,
+    ) -> Result<Self, String> {
+        let mut messages = Vec::new();
+        for (weight, mut request) in requests {
+            if matches!(expected, Expected::Grpc(_)) {
+                make_grpc_call(&mut request)?;
+            }
+            messages.push((weight, Message::new(&target.authority, request)?));
+        }
+        let scheme = if target.is_secured { Scheme::Https } else { Scheme::Http };
+        Ok(Self { requests: Weighted::new(messages)?, scheme, expected })
+    }
+}
+
+impl Message {
+    fn new(authority: &str, mut request: Request) -> Result<Self, String> {
+        let host = request.headers.iter().find_map(|line| header_value(line, "host"));
+        let host = format!("Host: {}", host.unwrap_or(authority));
+        request.headers.retain(|line| header_value(line, "host").is_none());
+        request.headers.insert(0, host);
+        let mut head = encode(authority, &request)?;
+        head.truncate(head.len() - request.body.len());
+        Ok(Self { head, body: request.body })
+    }
+}
+
+fn header_value<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    let (found, value) = line.split_once(':')?;
+    found.eq_ignore_ascii_case(name).then_some(value)
+}
+
+/// Adds the headers and the message prefix of gRPC.
+fn make_grpc_call(request: &mut Request) -> Result<(), String> {
+    let length = u32::try_from(request.body.len()).map_err(|_| "--body: too long for gRPC")?;
+    // The first byte says that the message is not compressed.
+    request.body = [&[0][..], &length.to_be_bytes(), &request.body].concat();
+    request.method = "POST".into();
+    for (name, value) in [("content-type", "application/grpc"), ("te", "trailers")] {
+        if request.headers.iter().all(|line| header_value(line, name).is_none()) {
+            request.headers.push(format!("{name}: {value}"));
+        }
+    }
+    Ok(())
+}
+
+/// The client of one load thread.
+pub(crate) struct Http2 {
+    work: Workload,
+    rng: fastrand::Rng,
+    head: HeadText,
+}
+
+/// An index into [`Streams::slots`], which identifies a request while its stream is open.
+type Slot = usize;
+
+/// One connection and its open streams.
+pub(crate) struct Streams {
+    connection: Connection<Slot>,
+    /// The client's preface, until it is written.
+    preface: Vec<u8>,
+    slots: Vec<Response>,
+    free_slots: Vec<Slot>,
+    /// The request whose response has ended most recently.
+    completed: Slot,
+    /// Requests that the server's GOAWAY has excluded.
+    unprocessed: Vec<Slot>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Response {
+    stream: StreamId,
+    status: u16,
+    grpc_status: Option<u16>,
+}
+
+impl Default for Streams {
+    fn default() -> Self {
+        let mut preface = Vec::new();
+        let connection = Connection::new(Role::Client, MAX_HEAD_BYTES, &mut preface);
+        let (slots, free_slots, unprocessed) = Default::default();
+        Self { connection, preface, slots, free_slots, completed: 0, unprocessed }
+    }
+}
+
+impl Http2 {
+    pub(crate) fn new(work: Workload, seed: u64) -> Self {
+        Self { work, rng: fastrand::Rng::with_seed(seed), head: HeadText::default() }
+    }
+
+    /// Handles an event. Returns the request that it completes, if any, with its verdict.
+    fn handle(
+        &self,
+        streams: &mut Streams,
+        event: Event<Slot>,
+        out: &mut Vec<u8>,
+    ) -> Option<(Slot, Verdict)> {
+        let (slot, has_ended) = match event {
+            Event::Response { context, end } => {
+                let digits = self.head.text.get("HTTP/1.1 ".len().."HTTP/1.1 200".len());
+                streams.slots[context].status = digits.and_then(number).unwrap_or_default();
+                // A call that fails at once has its status in the only header block.
+                streams.slots[context].grpc_status = if end { self.grpc_status() } else { None };
+                (context, end)
+            }
+            Event::Data { context, end, .. } => {
+                streams.connection.grant_credit(out, streams.slots[context].stream);
+                (context, end)
+            }
+            Event::Trailers { context } => {
+                streams.slots[context].grpc_status = self.grpc_status();
+                (context, true)
+            }
+            Event::Reset { context, code, .. } => {
+                return Some((
+                    context,
+                    Verdict::Wrong(format!("stream reset with code {}", code.0)),
+                ));
+            }
+            Event::GoAway => {
+                let excluded = std::iter::from_fn(|| streams.connection.pop_unprocessed());
+                streams.unprocessed.extend(excluded);
+                return None;
+            }
+            Event::Ready | Event::Request { .. } => return None,
+        };
+        has_ended.then(|| (slot, self.verdict(streams.slots[slot])))
+    }
+
+    /// The `grpc-status` in the latest header block.
+    fn grpc_status(&self) -> Option<u16> {
+        let Expected::Grpc(_) = self.work.expected else { return None };
+        let mut lines = self.head.text.split(|byte| *byte == b'\n');
+        lines.find_map(|line| line.strip_prefix(b"grpc-status: ")).and_then(number)
+    }
+
+    fn verdict(&self, response: Response) -> Verdict {
+        match (self.work.expected, response.grpc_status) {
+            (Expected::Status(expected), _) => status_verdict(expected, response.status),
+            _ if response.status != 200 => status_verdict(Some(200), response.status),
+            (Expected::Grpc(expected), Some(status)) if status == expected => Verdict::Right,
+            (_, Some(status)) => Verdict::Wrong(format!("grpc-status {status}")),
+            (_, None) => Verdict::Wrong("no grpc-status".into()),
+        }
+    }
+}
+
+fn number(digits: &[u8]) -> Option<u16> {
+    std::str::from_utf8(digits.trim_ascii()).ok()?.parse().ok()
+}
+
+impl Client for Http2 {
+    type Asked = Slot;
+    type Reader = Streams;
+
+    const IS_MULTIPLEXED: bool = true;
+
+    fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<Slot> {
+        Vec::new()
+    }
+
+    fn ask(
+        &mut self,
+        streams: &mut Streams,
+        out: &mut Vec<u8>,
+        asked: &mut Vec<Slot>,
+    ) -> Result<(), ScriptError> {
+        let Message { head, body } = self.work.requests.pick(&mut self.rng);
+        let slot = streams.free_slots.pop().unwrap_or_else(|| {
+            streams.slots.push(Response::default());
+            streams.slots.len() - 1
+        });
+        let connection = &mut streams.connection;
+        let stream = connection.send_request(out, slot, head, self.work.scheme, body.is_empty());
+        if !body.is_empty() {
+            connection.send_data(out, stream, body, true);
+        }
+        streams.slots[slot] = Response { stream, ..Response::default() };
+        asked.push(slot);
+        Ok(())
+    }
+
+    fn read(
+        &mut self,
+        streams: &mut Streams,
+        _oldest: Option<Slot>,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<(usize, Option<Answer>), ProtocolError> {
+        let mut used = 0;
+        loop {
+            // The time only refills the codec's budget for a server's stream errors.
+            let received =
+                streams.connection.receive(bytes, &mut used, out, &mut self.head, Nanos(0));
+            let event = received.map_err(|_| match streams.connection.is_ready() {
+                true => ProtocolError("the server has broken the HTTP/2 protocol"),
+                false => ProtocolError("the server does not speak HTTP/2"),
+            })?;
+            let Some(event) = event else { return Ok((used, None)) };
+            if let Some((slot, verdict)) = self.handle(streams, event, out) {
+                // The request body may still be queued, and must not report to the slot's next user.
+                streams.connection.detach(out, streams.slots[slot].stream, ErrorCode::CANCEL);
+                streams.free_slots.push(slot);
+                streams.completed = slot;
+                return Ok((used, Some(verdict.into())));
+            }
+        }
+    }
+
+    fn is_answered(streams: &Streams, slot: Slot) -> bool {
+        streams.completed == slot
+    }
+
+    fn capacity(streams: &Streams) -> usize {
+        let is_open = streams.connection.is_ready() && !streams.connection.is_exhausted();
+        if is_open { streams.connection.peer_max_streams() as usize } else { 0 }
+    }
+
+    fn write_pending(streams: &mut Streams, out: &mut Vec<u8>) {
+        out.append(&mut streams.preface);
+        streams.connection.pump(out, |_| {});
+    }
+
+    fn is_draining(streams: &Streams) -> bool {
+        streams.connection.is_exhausted()
+    }
+
+    fn is_unprocessed(streams: &Streams, slot: Slot) -> bool {
+        streams.unprocessed.contains(&slot)
+    }
+}
