@@ -14,6 +14,7 @@ pub mod configuration;
 mod encoding;
 mod example;
 mod http_client;
+mod instance_guard;
 pub mod jobs;
 mod load;
 #[doc(hidden)]
@@ -22,6 +23,7 @@ pub mod names;
 pub mod otlp;
 mod packed_map;
 mod peer_services;
+pub mod placement;
 pub mod plan;
 mod proxy_flag;
 pub mod resources;
@@ -33,7 +35,7 @@ mod short_text;
 pub mod suggest;
 pub mod table;
 
-pub use cluster::{ClusterState, DataPlane, Join, PeerAddress};
+pub use cluster::{ClusterState, DataPlane, Join, PeerAddress, PeerPort};
 pub use compile::{BackendTls, ListenerCertificate};
 pub use compiler::Compiler;
 pub use example::Example;

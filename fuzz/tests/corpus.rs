@@ -93,8 +93,27 @@ fn http1_response() {
 }
 
 #[test]
+fn http2_frames() {
+    replay("http2_frames", corelane_fuzz::http2_frames);
+}
+
+#[test]
+fn hpack() {
+    replay("hpack", corelane_fuzz::hpack);
+}
+
+#[test]
 fn http1_chunked() {
     replay("http1_chunked", corelane_fuzz::http1_chunked);
+}
+
+#[test]
+fn raft_wire() {
+    assert!(
+        corpus("raft_wire").iter().all(|seed| raft::check_round_trips(seed) > 0),
+        "the seeds decode"
+    );
+    replay("raft_wire", corelane_fuzz::raft_wire);
 }
 
 #[test]

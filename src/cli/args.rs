@@ -91,6 +91,9 @@ pub(crate) enum Command {
         #[arg(last = true)]
         argv: Vec<String>,
     },
+    /// Kill the commands of a node once it has died; the node starts this itself.
+    #[command(name = controlplane::jobs::REAP, hide = true)]
+    Reap,
     /// Print a JSON Schema of the configuration, for editors.
     Schema {
         /// Only this kind.
@@ -333,7 +336,7 @@ pub(crate) struct ServeOptions {
     #[arg(long, help_heading = PROXY, value_name = "FILE_OR_DIR")]
     pub(crate) config: Vec<PathBuf>,
     /// Forward requests to a backend: http://127.0.0.1:9000 gets all of them, and
-    /// example.com/api=http://127.0.0.1:9000 those for a host and path.
+    /// example.com/api=http://127.0.0.1:9000 those for a host and path. h2c:// is for HTTP/2 and gRPC backends.
     /// :5432=tcp://127.0.0.1:5433 forwards the TCP connections of port 5432. Can be repeated; flags for
     /// the same place share the load.
     #[arg(long, help_heading = PROXY, value_name = "[HOST/PATH=]URL")]
@@ -374,12 +377,19 @@ pub(crate) struct ServeOptions {
     /// sha256: with the hash of a token, or `certificate`. Changes apply at once.
     #[arg(long, help_heading = CONTROL, value_name = "FILE")]
     pub(crate) admin_access: Option<PathBuf>,
-    /// Address for the other nodes of a cluster. Default in a cluster: 0.0.0.0:7900.
-    #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", value_parser = address_as_in("10.0.0.1:7900"))]
-    pub(crate) peer: Option<SocketAddr>,
+    /// IP address or host name, and port, for the other nodes of a cluster. Default in a cluster: 0.0.0.0:7900.
+    #[arg(long, help_heading = CONTROL, value_name = "ADDRESS")]
+    pub(crate) peer: Option<controlplane::PeerPort>,
     /// Join a cluster with a token from `corelane cluster token`. Later starts of the node do not need it.
     #[arg(long, help_heading = CONTROL, value_name = "TOKEN@HOST:PORT")]
     pub(crate) join: Option<Join>,
+    /// File with the output of `corelane cluster token`. Unlike --join, it hides the token from other users.
+    #[arg(long, help_heading = CONTROL, value_name = "FILE", conflicts_with = "join", value_parser = join_file)]
+    pub(crate) join_file: Option<Join>,
+    /// Address of this node's Redis port that Sentinel clients are told. Default: the address of --resp,
+    /// with the host of the peer address if it listens on all addresses.
+    #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::replication::Announced::parse)]
+    pub(crate) resp_announce: Option<crate::node::replication::Announced>,
     /// Kernel interface for network I/O.
     #[arg(long, help_heading = CPU, value_enum, default_value_t = DriverFlag::Auto)]
     pub(crate) driver: DriverFlag,
@@ -424,6 +434,9 @@ pub(crate) struct ServeOptions {
     /// much from the beginning, and the last 64 KiB.
     #[arg(long, help_heading = CONTROL, value_name = "BYTES", default_value = "1mb", requires = "worker", value_parser = bytes)]
     pub(crate) worker_output: u64,
+    /// Seconds without a message after which a cluster gives up the runs of this node. Use the same value on all nodes.
+    #[arg(long, help_heading = CONTROL, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(6..=86_400))]
+    pub(crate) worker_timeout: u32,
     /// Label for the nodeSelector of jobs, such as disk=ssd. Can be given several times.
     #[arg(long, help_heading = CONTROL, value_name = "NAME=VALUE", value_parser = label)]
     pub(crate) worker_label: Vec<(String, String)>,
@@ -554,6 +567,11 @@ fn address_as_in(
     move |text| {
         text.parse().map_err(|_| format!("expected an IP address and a port, as in {example}"))
     }
+}
+
+fn join_file(path: &str) -> Result<Join, String> {
+    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    text.trim_start_matches('\u{feff}').split_whitespace().last().unwrap_or_default().parse()
 }
 
 fn dns_server(text: &str) -> Result<SocketAddr, String> {

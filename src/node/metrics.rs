@@ -14,6 +14,7 @@ use controlplane::names::NameStats;
 use dataplane::driver::{DriverKind, Waker};
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestFigures};
 use dataplane::publish::Publisher;
+use dataplane::replication::Replication;
 use dataplane::shard::links::MeshStats;
 use dataplane::shard::{RunState, ShardHandle};
 use dataplane::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
@@ -22,6 +23,7 @@ use shards::command::COMMANDS;
 use shards::stats::{CommandCounts, METRICS};
 
 use crate::node::reload::ConfigStats;
+use crate::node::replication;
 use crate::node::route_list;
 use crate::node::storage::JournalView;
 
@@ -54,6 +56,7 @@ pub(crate) struct NodeView {
     pub(crate) mesh: Vec<Arc<MeshStats>>,
     pub(crate) config: Arc<ConfigStats>,
     pub(crate) journal: Arc<JournalView>,
+    pub(crate) replication: Arc<Replication>,
     pub(crate) names: Arc<NameStats>,
     pub(crate) served: Publisher<ActiveConfig>,
     pub(crate) jobs: Arc<JobService>,
@@ -71,7 +74,9 @@ impl Source for NodeView {
     }
 
     fn cache_fault(&self) -> Option<&'static str> {
-        self.journal.fault()
+        let lacks_primary =
+            self.replication.status().is_some_and(|status| status.primary.is_none());
+        self.journal.fault().or(lacks_primary.then_some("the cache has no primary"))
     }
 
     fn documents(&self) -> LoadedDocuments {
@@ -103,6 +108,7 @@ impl Source for NodeView {
         }
         show_names(&mut page, &self.names);
         show_jobs(&mut page, &self.jobs.figures());
+        replication::show_metrics(&mut page, self.replication.status().as_ref());
         self.counts(&mut page);
         let served = self.served.subscribe();
         show_requests(&mut page, "route", served.get().counted_routes());
@@ -118,7 +124,7 @@ impl Source for NodeView {
     }
 }
 
-fn ask((control, waker): (&Arc<ShardHandle>, &Waker)) -> Option<Box<Stages>> {
+pub(crate) fn ask((control, waker): (&Arc<ShardHandle>, &Waker)) -> Option<Box<Stages>> {
     let deadline = Instant::now() + PATIENCE;
     let pause = || {
         std::thread::sleep(Duration::from_micros(200));
@@ -190,6 +196,10 @@ impl NodeView {
                 let labels = [("shard", shard.as_str()), ("cause", cause), ("status", &status)];
                 page.sample("", &labels, count);
             }
+        }
+        family(page, "grpc_requests", true, "Finished gRPC calls, by their grpc-status.");
+        for (shard, control) in self.shards() {
+            show_grpc_calls(page, ("shard", &shard), control.protocols.http_errors.grpc_calls());
         }
         let calls: fn(&ShardHandle) -> &CommandCounts = |control| &control.shard_stats.calls;
         let failed: fn(&ShardHandle) -> &CommandCounts =
@@ -272,6 +282,11 @@ fn show_requests<'n>(
             page.sample("", &[(label, name), ("class", class)], count);
         }
     }
+    let help = format!("Finished gRPC calls of each {label}, by their grpc-status.");
+    family(page, &format!("{label}_grpc_requests"), true, &help);
+    for (name, figures) in &all {
+        show_grpc_calls(page, (label, name), figures.grpc_calls);
+    }
     let help = format!("Duration of the requests of each {label} that had a backend.");
     page.family(&format!("corelane_{label}_request_seconds"), "histogram", &help);
     for (name, figures) in &all {
@@ -322,4 +337,14 @@ fn show_summary(page: &mut Page, labels: &[(&str, &str)], histogram: &Histogram<
     let sum = histogram.mean() * histogram.len() as f64 / 1e9;
     page.sample("_sum", &label(None), sum);
     page.sample("_count", &label(None), histogram.len());
+}
+
+fn show_grpc_calls(
+    page: &mut Page,
+    label: (&str, &str),
+    calls: [u64; dataplane::proxy::GRPC_CODES],
+) {
+    for (code, count) in calls.into_iter().enumerate().filter(|(_, count)| *count > 0) {
+        page.sample("", &[label, ("grpc_status", &code.to_string())], count);
+    }
 }

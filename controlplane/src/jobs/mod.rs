@@ -8,15 +8,18 @@
 //! ```
 
 mod api;
+mod backup;
 mod conductor;
 mod finished_spans;
 mod import;
 mod job_record;
 mod job_state;
+mod local_copy;
 mod outbox;
 mod protocol;
 mod queries;
 mod replication;
+mod results;
 mod scheduler;
 mod service;
 mod state;
@@ -34,7 +37,7 @@ pub(crate) use replication::leave::take_jobs_along;
 pub use replication::log::{Log, LogError};
 pub use replication::log_file::{LogFile, LogFileError};
 pub use scheduler::{
-    Counts, Effect, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler,
+    Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler,
     WorkerStatus,
 };
 pub(crate) use service::Membership;
@@ -44,4 +47,6 @@ pub use state::{
     Run, RunId, State, Tries, WorkerId,
 };
 pub(crate) use worker::refused_user;
-pub use worker::{LAUNCH, Preparation, Trusted, become_command};
+pub use worker::{
+    LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, memory_limit, reap,
+};

@@ -6,7 +6,7 @@
 //! ```
 //! A node that is alone starts no thread until there is a job. The data path never waits for any.
 
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -23,13 +23,15 @@ use super::replication::group::{GroupLog, JobsMachine, adopt};
 use super::replication::log::LogError;
 use super::replication::log_file::LogFile;
 use super::replication::member::Member;
+use super::results::JobResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler};
 use super::state::State;
-use super::worker::{Place, Trusted, Worker};
+use super::worker::{OwnListeners, Place, Trusted, Worker};
 use crate::peer_services::{JOB_CALLS, JOBS};
 use crate::roster::Jobs;
 use crate::runtime::start_runtime;
+use crate::schedule::JobName;
 
 /// How long a node that leads may lack documents that the one before it had.
 const DOCUMENTS: Duration = Duration::from_secs(5);
@@ -46,8 +48,8 @@ pub struct ServiceOptions {
     pub directory: Option<PathBuf>,
     /// What runs here.
     pub offer: Offer,
-    /// Where requests for names go: the node's own HTTP port.
-    pub own_http: Option<SocketAddr>,
+    /// Silence after which the scheduler gives up this node's attempts.
+    pub worker_timeout: Duration,
     /// Whom requests with TLS trust.
     pub trusted: Trusted,
     /// Runs succeed without anything being started: to try schedules, and for measurements.
@@ -101,6 +103,7 @@ pub(crate) struct Membership {
     /// Who belongs to the cluster.
     pub(crate) config: Arc<Group>,
     pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) is_removed: raft::IsRemoved,
     /// Whether this node is the one that founds the group, if there is none.
     pub(crate) is_founder: Box<dyn Fn() -> bool + Send>,
 }
@@ -142,19 +145,44 @@ impl JobService {
 
     /// Starts to schedule on a node that is alone, once there is a job.
     fn start_if_needed(&self) -> Result<(), String> {
+        if self.shared.documents().jobs.is_empty() { Ok(()) } else { self.start_scheduler() }
+    }
+
+    /// Starts to schedule on a node that is alone, unless it does already.
+    pub(super) fn start_scheduler(&self) -> Result<(), String> {
         let mut threads = lock(&self.threads);
         // Before the node has begun, nobody knows whether it belongs to a cluster.
         let is_alone = threads.has_begun && self.shared.member.get().is_none();
-        if is_alone && threads.scheduler.is_none() && !self.shared.documents().jobs.is_empty() {
+        if is_alone && threads.scheduler.is_none() {
             self.start_alone(&mut threads)?;
         }
         Ok(())
+    }
+
+    /// Sets the listeners to which requests for host names go.
+    pub fn set_listeners(&self, listeners: OwnListeners) {
+        *lock(&self.shared.own_listeners) = listeners;
     }
 
     /// What metrics show.
     #[must_use]
     pub fn figures(&self) -> Figures {
         self.shared.figures()
+    }
+
+    /// The results of each job, on the node that schedules.
+    pub(crate) fn results(&self) -> BTreeMap<JobName, JobResult> {
+        lock(&self.shared.results).0.clone()
+    }
+
+    /// The Raft group of jobs, in a cluster.
+    pub(crate) fn group(&self) -> Option<&Group> {
+        self.shared.member.get().map(|member| &*member.group)
+    }
+
+    /// Why the scheduler on this node cannot commit changes.
+    pub(crate) fn failure(&self) -> Option<String> {
+        lock(&self.shared.failure).clone()
     }
 
     /// Waits for runs that are under way here as long as `may_wait` says, and ends the others.
@@ -196,6 +224,7 @@ impl JobService {
     fn start_alone(&self, threads: &mut Threads) -> Result<(), String> {
         let opened = LogFile::open(self.directory()?, self.shared.options.random);
         let (log, state) = opened.map_err(|error| format!("jobs: {error}"))?;
+        *lock(&self.shared.paused) = state.paused();
         self.start_worker(threads, log.identity())?;
         let (inputs, queue) = mpsc::channel();
         let Documents { jobs, revision } = self.shared.documents();
@@ -216,7 +245,8 @@ impl JobService {
             let place = Place {
                 directory: self.shared.output_folder(),
                 identity: identity.to_owned(),
-                own_http: options.own_http,
+                own_listeners: self.shared.own_listeners.clone(),
+                reaper: Default::default(),
                 trusted: options.trusted.clone(),
                 starts_nothing: options.starts_nothing,
                 output_limit: options.output_limit,
@@ -233,12 +263,13 @@ impl JobService {
     /// # Errors
     /// In words, when the disk holds what cannot be read.
     pub(crate) fn belong(&self, membership: Membership) -> Result<Services, String> {
-        let Membership { settings, config, endpoint, is_founder } = membership;
+        let Membership { settings, config, endpoint, is_removed, is_founder } = membership;
         let directory = self.directory()?.to_owned();
         let runtime = start_runtime("jobs-group").map_err(|error| format!("no thread: {error}"))?;
         let (node, machine) = (settings.node, JobsMachine::default());
         let group = Group::start(settings, endpoint.clone(), Box::new(machine.clone()));
         let group = Arc::new(runtime.block_on(group)?);
+        group.reject_removed(is_removed);
         let mut threads = lock(&self.threads);
         // What the node has decided alone is committed before the cluster decides.
         self.shared.tell(Input::Close);
@@ -372,7 +403,7 @@ mod tests {
         let service = JobService::new(ServiceOptions {
             directory: Some(directory.clone()),
             offer: Offer::default(),
-            own_http: None,
+            worker_timeout: Duration::from_secs(10),
             trusted: Arc::new(|| Err("nobody".into())),
             starts_nothing: true,
             output_limit: 0,

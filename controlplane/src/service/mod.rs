@@ -9,9 +9,11 @@
 
 mod backup;
 mod certificates;
+mod health;
 mod home;
 mod loaded;
 mod nodes;
+mod replication;
 mod views;
 
 use std::path::Path;
@@ -19,6 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::{fmt, io};
 
+use base::replica_map::ReplicaSet;
 use raft::now_ms;
 use tokio::sync::watch;
 
@@ -28,10 +31,12 @@ use crate::cluster::{Cluster, ClusterError, Files, Report};
 use crate::compiler::Compiler;
 use crate::configuration::{AuditEntry, Change, ConfigState, DocumentChange, Writer};
 use crate::jobs::{self, JobService};
-use crate::plan::{Plan, PlanError, plan_apply, plan_delete, plan_rollback};
+use crate::placement;
+use crate::plan::{Plan, PlanError, plan_apply, plan_delete, plan_delete_all, plan_rollback};
 use crate::resources::JOB;
 use crate::runtime::random;
 pub use backup::Backup;
+pub(crate) use health::GroupHealth;
 pub use home::{Home, LeaveOutcome, last_served, leave_cluster};
 pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
@@ -109,6 +114,7 @@ pub struct ControlPlane {
     is_starting: AtomicBool,
     peer: PeerOptions,
     jobs: Arc<JobService>,
+    tasks: health::Tasks,
 }
 
 impl std::fmt::Debug for ControlPlane {
@@ -145,6 +151,7 @@ impl ControlPlane {
             cluster: OnceLock::new(),
             is_starting: is_starting.into(),
             peer,
+            tasks: health::Tasks { jobs: jobs.clone(), journal: Arc::new(|| None) },
             jobs,
         }
     }
@@ -169,7 +176,13 @@ impl ControlPlane {
         writer: &Writer,
         request: &DeleteRequest,
     ) -> Result<Written, WriteError> {
-        let what = format!("delete {}", request.key);
+        let DeleteRequest { key, others, .. } = request;
+        if !others.is_empty() {
+            return self.write(writer, "delete", request.dry_run, |state| {
+                plan_delete_all(&self.compiler, state, others.iter().chain([key]))
+            });
+        }
+        let what = format!("delete {key}");
         self.write(writer, &what, request.dry_run, |state| {
             plan_delete(&self.compiler, state, &request.key)
         })
@@ -214,12 +227,15 @@ impl ControlPlane {
             }
             let Plan { changes, unchanged, warnings } = plan(&state).map_err(WriteError::Plan)?;
             self.require_features(&changes, dry_run)?;
+            let spec = placement::changed_spec(&state, &changes);
+            let first_set = spec.map(|spec| self.plan_replication(spec)).transpose()?.flatten();
             let outcome = |change| views::outcome(&state, change, dry_run);
             let mut documents: Vec<Outcome> = changes.iter().map(outcome).collect();
             let as_before =
                 |key| Outcome { key, action: Action::Unchanged, before: None, after: None };
             documents.extend(unchanged.into_iter().map(as_before));
-            let warnings = warnings.iter().map(Into::into).chain(refused_user(&changes)).collect();
+            let warnings = warnings.iter().map(Into::into).chain(refused_user(&changes));
+            let warnings = warnings.chain(spec.and_then(replication::advice)).collect();
             let revision = state.revision();
             let planned = Written { revision, documents, warnings };
             if !dry_run && !changes.is_empty() {
@@ -232,11 +248,13 @@ impl ControlPlane {
                     what: what.into(),
                     documents: changes,
                 };
-                let Some(revision) = self.commit(&state, change)? else {
+                let Some(revision) = self.commit(&state, change, first_set)? else {
                     sent = Some(planned);
                     continue;
                 };
-                return Ok(self.written(revision, planned));
+                let mut written = self.written(revision, planned);
+                written.warnings.extend(spec.and_then(|spec| self.await_replication(spec)));
+                return Ok(written);
             }
             self.compiler.forget_checked();
             return Ok(planned);
@@ -306,9 +324,14 @@ impl ControlPlane {
     }
 
     /// The new revision; none when another change came first.
-    fn commit(&self, state: &ConfigState, change: Change) -> Result<Option<u64>, WriteError> {
+    fn commit(
+        &self,
+        state: &ConfigState,
+        change: Change,
+        first_set: Option<ReplicaSet>,
+    ) -> Result<Option<u64>, WriteError> {
         if let Some(cluster) = self.cluster()? {
-            let written = cluster.write(change)?;
+            let written = cluster.write(change, first_set)?;
             // Else the next check would be against the old one again.
             cluster.wait_for(written.unwrap_or(state.revision() + 1));
             self.follow(cluster.newest());
@@ -395,7 +418,7 @@ mod tests {
         let jobs = JobService::new(ServiceOptions {
             directory: None,
             offer: Offer::default(),
-            own_http: None,
+            worker_timeout: std::time::Duration::from_secs(10),
             trusted: Arc::new(|| Err("nobody".into())),
             starts_nothing: true,
             output_limit: 0,
@@ -431,7 +454,7 @@ mod tests {
             key: Vec::new(),
         };
         let (listen, address) = (([127, 0, 0, 1], 0).into(), "127.0.0.1:7900".into());
-        let saved = Saved { identity, listen, address, trust: 0 };
+        let saved = Saved { identity, listen, address, trust: 0, host: None };
         Files::new(&path).and_then(|files| files.save(&saved)).expect("saved");
         let member = control(&path);
         assert_eq!(member.status().nodes[0].role, "starting");

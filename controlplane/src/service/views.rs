@@ -107,13 +107,17 @@ impl ControlPlane {
     }
 
     pub(crate) fn status(&self) -> Status {
-        let (nodes, stale) = self.nodes();
+        let (mut nodes, stale) = self.nodes();
+        if let Some(cluster) = self.cluster.get() {
+            cluster.add_cache_status(&mut nodes);
+        }
         Status {
             version: env!("CARGO_PKG_VERSION").into(),
             token_file: self.home.token_file(),
             read_only: self.read_only().map(str::to_owned),
             revision: self.known().revision(),
             stale,
+            scheduler: self.scheduler_status(),
             nodes,
         }
     }
@@ -133,6 +137,7 @@ impl ControlPlane {
             serves: served.serves,
             refused: served.refused.clone(),
             faults: self.data_path.faults(),
+            failures: self.tasks.failures(),
             ..NodeStatus::default()
         };
         (vec![this], is_starting.then(|| why.into()))

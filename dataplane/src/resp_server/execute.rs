@@ -283,6 +283,7 @@ impl RespServer {
                 self.long.push_back(conn.key);
             }
             Flow::Blocked => self.block(cx, conn),
+            Flow::Export(framing) => self.export(cx, conn, spec, framing),
             Flow::Paused => {
                 self.follow_pause(cx);
                 self.apply_flow(cx, conn, spec, Flow::Done);
@@ -303,6 +304,9 @@ impl RespServer {
             if conn.closing.is_none()
                 && let Gate::Long(op) = &mut conn.gate
             {
+                if conn.ended {
+                    op.stop_waiting(cx.now);
+                }
                 let out = conn.order.buffer(&mut conn.reply);
                 let (began, mark) = (cx.driver.monotonic(), out.mark());
                 let done = op.step(cx.shard, cx.now, STEP_ENTRIES, out);
@@ -338,7 +342,7 @@ impl RespServer {
         self.close_killed(cx);
         self.unblock_some(cx);
         self.send_publications(cx);
-        self.serve_blocked(cx);
+        self.serve_blocked(cx, None);
     }
 
     fn unblock_some<D: Driver>(&mut self, cx: &mut Context<'_, D>) {

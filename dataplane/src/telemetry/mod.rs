@@ -84,8 +84,11 @@ counts! {
     gauge parked_commands: "Commands that wait for an operation over several shards.";
     counter accepted_connections: "Connections accepted.";
     counter cluster_connections: "Connections accepted on the shard's cluster port.";
+    counter relayed_connections: "Redis clients that this node has relayed to the primary.";
+    counter relay_links: "Redis clients that other nodes have relayed to this primary.";
     counter departed_connections: "Connections that have ended.";
     counter refused_clients ["refused_connections", "reason" = "maxclients"]: "Connections refused, by reason.";
+    counter refused_no_primary ["refused_connections", "reason" = "no_primary"]: "Connections refused, by reason.";
     counter refused_descriptors ["refused_connections", "reason" = "descriptors"]: "Connections refused, by reason.";
     counter refused_accepts ["refused_connections", "reason" = "failed"]: "Connections refused, by reason.";
     counter refused_draining ["refused_connections", "reason" = "draining"]: "Connections refused, by reason.";
@@ -100,6 +103,7 @@ counts! {
     counter closed_failed ["closed_connections", "reason" = "failed"]: "Connections closed, by reason.";
     counter closed_peer ["closed_connections", "reason" = "peer"]: "Connections closed, by reason.";
     counter closed_quit ["closed_connections", "reason" = "quit"]: "Connections closed, by reason.";
+    counter closed_failover ["closed_connections", "reason" = "failover"]: "Connections closed, by reason.";
     counter closed_memory ["closed_connections", "reason" = "memory"]: "Connections closed, by reason.";
 }
 
@@ -169,6 +173,7 @@ counts! {
     counter answered_4xx ["http_responses", "class" = "4xx"]: "Responses, by class of their status.";
     counter answered_5xx ["http_responses", "class" = "5xx"]: "Responses, by class of their status.";
     counter retries_died ["http_retries", "why" = "died"]: "Requests sent again, by reason.";
+    counter retries_refused ["http_retries", "why" = "refused"]: "Requests sent again, by reason.";
     counter retries_connect ["http_retries", "why" = "connect"]: "Requests sent again, by reason.";
     counter retries_status ["http_retries", "why" = "status"]: "Requests sent again, by reason.";
     counter retries_timeout ["http_retries", "why" = "timeout"]: "Requests sent again, by reason.";
@@ -183,6 +188,9 @@ counts! {
     counter pauses ["http_pauses", "side" = "client"]: "Times that the node stopped receiving from one side because the other side read too slowly.";
     counter upstream_pauses ["http_pauses", "side" = "upstream"]: "Times that the node stopped receiving from one side because the other side read too slowly.";
     counter tunnels ["http_tunnels"]: "HTTP connections upgraded to another protocol.";
+    counter http2_requests ["http2_requests"]: "Requests of HTTP/2 clients.";
+    counter http2_errors ["http2_closed_connections", "cause" = "protocol_error"]: "HTTP/2 connections that the node closed with an error, by cause.";
+    counter http2_limits ["http2_closed_connections", "cause" = "limit"]: "HTTP/2 connections that the node closed with an error, by cause.";
     counter would_deny ["http_dry_run_denials"]: "Requests that an AccessPolicy with dryRun would have refused.";
     counter spans ["trace_spans", "fate" = "passed_on"]: "Trace spans by result: passed on to the exporter, lost because of a full queue, or failed to send.";
     counter lost_spans ["trace_spans", "fate" = "lost"]: "Trace spans by result: passed on to the exporter, lost because of a full queue, or failed to send.";

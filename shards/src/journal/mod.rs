@@ -26,7 +26,7 @@ mod replay;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use base::file::Bytes;
+pub use base::file::Bytes;
 pub use base::file::{
     BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, HEADER_BYTES, HeaderError,
     MAX_FRAME_BYTES, NodeId, Position, Salt, Scan, ScanEnd, Scanned, VERSION,
@@ -38,5 +38,5 @@ pub use part::Part;
 pub(crate) use part::{PartLog, put_string};
 pub(crate) use portion::{Progress, encode_change, encode_portion};
 pub use record::{Record, RecordError, SlotRange, split_records};
-pub use recorder::Recorder;
+pub use recorder::{Recorder, WholeValues};
 pub use replay::{Gap, Replay};

@@ -23,7 +23,9 @@ use super::object::{Kind, Object, WrongKind};
 use super::size_classes::{MAX_BYTES, SizeClass};
 use super::slab::{Slab, SlabPtr};
 use super::use_count::NEW_KEY;
-use super::{EntryHint, EntryInfo, Expiry, Hasher, Key, KeyHash, NewValue, OutOfMemory, Value};
+use super::{
+    EntryHint, EntryInfo, Expiry, Hasher, Key, KeyHash, NewValue, OutOfMemory, ScanCursor, Value,
+};
 
 /// See the module's text.
 pub(super) struct Db {
@@ -36,12 +38,16 @@ pub(super) struct Db {
     expires: usize,
     /// Whether part of a collection ever was to expire.
     pub(super) parts_expire: bool,
+    /// The names of the hash fields that have expired last, encoded as in the journal.
+    pub(super) expired_parts: Vec<u8>,
     /// Whether a key has come since a change was last told of.
     pub(super) created: bool,
     /// Names that its small hashes share.
     pub(super) names: FieldNames,
     /// Where values are put together before they are stored.
     pub(super) scratch: Vec<u8>,
+    /// Where the running compaction pass continues.
+    pub(super) compaction: Option<ScanCursor>,
 }
 
 impl Db {
@@ -56,8 +62,10 @@ impl Db {
             len: 0,
             expires: 0,
             parts_expire: false,
+            expired_parts: Vec::new(),
             created: false,
             scratch: Vec::new(),
+            compaction: None,
         }
     }
 
@@ -459,7 +467,10 @@ impl Db {
         if next.is_none_or(|next| next > now) {
             return Due::Nothing;
         }
-        let (parts, is_empty) = self.large_values.change(number, |it| it.expire(hasher, now));
+        let names = &mut self.expired_parts;
+        names.clear();
+        let (parts, is_empty) =
+            self.large_values.change(number, |it| it.expire(hasher, now, names));
         if is_empty {
             self.remove_found(at, found);
         }

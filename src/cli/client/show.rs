@@ -3,6 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use controlplane::api::{Action, History, Item, NodeStatus, Outcome, Status, Written};
+use controlplane::placement::{CacheRole, CacheStatus};
 use controlplane::table::table;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -125,6 +126,11 @@ pub(super) fn status(status: &Status) -> String {
     if let Some(why) = status.read_only.as_ref().or(status.stale.as_ref()) {
         text += &format!("{why}\n");
     }
+    if let Some(scheduler) = &status.scheduler {
+        let voters: Vec<_> = scheduler.voters.iter().map(u64::to_string).collect();
+        let node = scheduler.node.map_or_else(|| "no node".into(), |node| format!("node {node}"));
+        text += &format!("jobs: {node} schedules, with the votes of [{}]\n", voters.join(", "));
+    }
     let mut rows = vec![row(["NODE", "ROLE", "ADDRESS", "SERVES", "STATE"])];
     rows.extend(status.nodes.iter().map(|node| {
         let address = node.address.as_deref().unwrap_or("-");
@@ -136,12 +142,68 @@ pub(super) fn status(status: &Status) -> String {
             state(node, status.revision),
         ]
     }));
-    text + &table(&rows)
+    text + &table(&rows) + &cache(&status.nodes)
+}
+
+/// The second table of `status`, if the cache is replicated.
+fn cache(nodes: &[NodeStatus]) -> String {
+    if nodes.iter().all(|node| node.cache.is_none()) {
+        return String::new();
+    }
+    let mut rows = vec![row(["NODE", "CACHE", "SLOTS", "EPOCH", "OFFSET", "LAG", "STATE"])];
+    rows.extend(nodes.iter().map(|node| {
+        let Some(cache) = &node.cache else {
+            return row([&node.name, "-", "-", "-", "-", "-", "unknown"]);
+        };
+        let (role, slots) = match cache.role {
+            CacheRole::Primary => ("primary", "0-16383"),
+            CacheRole::Replica => ("replica", "0-16383"),
+            CacheRole::Spare => ("spare", "-"),
+        };
+        let offset = cache.offset.map_or_else(|| "-".into(), |offset| offset.to_string());
+        row([
+            &node.name,
+            role,
+            slots,
+            &cache.epoch.to_string(),
+            &offset,
+            &cache.lag.to_string(),
+            &cache_state(cache),
+        ])
+    }));
+    format!("\n{}", table(&rows))
+}
+
+fn cache_state(cache: &CacheStatus) -> String {
+    let state = match (cache.role, cache.resync_percent) {
+        (_, Some(percent)) => format!("full resync, {percent} %"),
+        (CacheRole::Primary, _) if cache.primary.is_none() => "waiting for replicas".into(),
+        _ if cache.primary.is_none() => "no primary".into(),
+        (CacheRole::Primary, _) => "serving".into(),
+        (CacheRole::Replica, _) if cache.in_sync => "in sync".into(),
+        (CacheRole::Replica, _) => "catching up".into(),
+        (CacheRole::Spare, _) => "relaying".into(),
+    };
+    let saved = cache.saved_keys.iter().map(|file| format!("its earlier keys are in {file}"));
+    [state]
+        .into_iter()
+        .chain(cache.problems.iter().cloned())
+        .chain(saved)
+        .collect::<Vec<_>>()
+        .join("; ")
+}
+
+/// Whether both Raft groups have a leader, and every node is ready.
+pub(super) fn is_healthy(status: &Status) -> bool {
+    status.stale.is_none()
+        && status.scheduler.as_ref().is_none_or(|scheduler| scheduler.node.is_some())
+        && status.nodes.iter().all(|node| state(node, status.revision) == "ready")
 }
 
 fn state(node: &NodeStatus, newest: u64) -> String {
     match (&node.silent, &node.refused) {
         (Some(silent), _) => silent.clone(),
+        _ if !node.failures.is_empty() => format!("failing: {}", node.failures.join("; ")),
         (None, Some((revision, why))) => format!("refused revision {revision}: {why}"),
         (None, None) if node.serves < newest => "behind".into(),
         (None, None) if node.faults.is_empty() => "ready".into(),

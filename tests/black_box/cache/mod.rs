@@ -1,5 +1,6 @@
 //! The cache: cluster ports, durability, memory limits, import and export.
 
+pub(crate) mod backlog;
 pub(crate) mod cluster;
 pub(crate) mod cluster_clients;
 pub(crate) mod cluster_differential;
@@ -7,7 +8,9 @@ pub(crate) mod cluster_isolation;
 pub(crate) mod crashes;
 pub(crate) mod durability;
 pub(crate) mod memory_limit;
+pub(crate) mod replication;
 pub(crate) mod shards;
 pub(crate) mod stalled_shard;
 pub(crate) mod throttle;
 pub(crate) mod transfer;
+pub(crate) mod transfer_gaps;

@@ -1,5 +1,6 @@
 //! The job scheduler.
 
 pub(crate) mod cluster;
-pub(crate) mod schedules;
+pub(crate) mod recovery;
+mod schedules;
 pub(crate) mod single_node;

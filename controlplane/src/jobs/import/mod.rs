@@ -4,6 +4,7 @@
 
 mod cron_job;
 mod crontab;
+mod naming;
 
 use std::collections::HashSet;
 

@@ -7,6 +7,7 @@ use raft::{NodeId, replay};
 
 use super::group::JobsMachine;
 use super::log_file::LogFile;
+use crate::jobs::scheduler::token_floor;
 use crate::jobs::state::{Change, State, WorkerId};
 use crate::runtime::random;
 
@@ -25,7 +26,9 @@ pub(crate) fn take_jobs_along(
 ) -> Result<(), String> {
     let machine = JobsMachine::default();
     replay(log, directory, random(), Box::new(machine.clone()))?;
-    let state = alone(&machine.state(), WorkerId(node));
+    let mut state = alone(&machine.state(), WorkerId(node));
+    // The lost voters may have issued tokens that never reached this node.
+    state.apply(state.skip_tokens(token_floor(raft::now_ms())));
     let folder = data.join(FOLDER);
     let (old, _) = LogFile::open(&folder, random()).map_err(|error| error.to_string())?;
     let text = |error: io::Error| format!("{}: {error}", folder.display());

@@ -1,7 +1,6 @@
 //! Runs that wait for a place: those with the highest priority first, and of those the oldest.
 //!
-//! Runs that need the same are in one queue, so that what has no place now is asked about once, and
-//! is in nobody's way.
+//! Runs that need the same are in one queue, so that what has no place now is asked about once.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -9,7 +8,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use jiff::Timestamp;
 
 use super::workers::Need;
-use crate::jobs::state::{RunId, WorkerId};
+use crate::jobs::state::RunId;
 
 type Place = (Reverse<i32>, Timestamp, RunId);
 
@@ -31,28 +30,30 @@ impl Queue {
         self.0.entry(need).or_default().insert((Reverse(priority), since, run));
     }
 
-    /// Takes out the first one that has a place, with its [`Turn::place`]. `full` remembers what has none, for
-    /// as long as places only get fewer.
-    pub(super) fn next(
-        &mut self,
-        full: &mut HashSet<Need>,
-        place: impl Fn(&Need) -> Option<WorkerId>,
-    ) -> Option<(Timestamp, RunId, WorkerId)> {
-        loop {
-            let open = self.0.iter().filter(|(need, _)| !full.contains(need));
-            let first = open.filter_map(|(need, runs)| Some((*runs.first()?, need))).min()?;
-            let ((_, since, run), need) = (first.0, first.1.clone());
-            let Some(worker) = place(&need) else {
-                full.insert(need);
-                continue;
-            };
-            if let Some(runs) = self.0.get_mut(&need) {
-                runs.pop_first();
-                if runs.is_empty() {
-                    self.0.remove(&need);
-                }
+    /// The first run whose need is not in `skipped`.
+    pub(super) fn first(&self, skipped: &HashSet<Need>) -> Option<Head> {
+        let open = self.0.iter().filter(|(need, _)| !skipped.contains(need));
+        let heads = open.filter_map(|(need, runs)| Some((*runs.first()?, need)));
+        let ((Reverse(priority), since, run), need) = heads.min()?;
+        Some(Head { need: need.clone(), priority, since, run })
+    }
+
+    /// Removes the first run with this need.
+    pub(super) fn pop(&mut self, need: &Need) {
+        if let Some(runs) = self.0.get_mut(need) {
+            runs.pop_first();
+            if runs.is_empty() {
+                self.0.remove(need);
             }
-            return Some((since, run, worker));
         }
     }
+}
+
+/// The run that is next to start.
+pub(super) struct Head {
+    pub(super) need: Need,
+    pub(super) priority: i32,
+    /// Its [`Turn::place`].
+    pub(super) since: Timestamp,
+    pub(super) run: RunId,
 }

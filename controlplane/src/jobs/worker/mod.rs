@@ -7,32 +7,39 @@ mod account;
 mod command;
 mod control_group;
 mod launcher;
+mod lease;
 mod output;
+mod own_listeners;
 mod process_tree;
+mod reaper;
 mod request;
 mod session;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 use self::output::Output;
 pub(super) use self::output::{PART as OUTPUT_PART, left_out, note_place, read as read_output};
+pub(super) use self::reaper::Reaper;
 use super::job_state::JobState;
 use super::protocol::{Channel, Order, Report, Task};
 use super::state::{Ending, FencingToken, RunId};
 pub use crate::http_client::Trusted;
 use crate::schedule::Action;
 pub(crate) use account::refused_user;
+pub use control_group::memory_limit;
 pub use launcher::{LAUNCH, Preparation, become_command};
+pub use own_listeners::OwnListeners;
+pub use reaper::{REAP, reap};
 
 /// What a worker needs to know of its node.
 pub(super) struct Place {
@@ -43,7 +50,8 @@ pub(super) struct Place {
     /// What no other node's processes are marked with.
     pub(super) identity: String,
     /// Where requests for names go.
-    pub(super) own_http: Option<SocketAddr>,
+    pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
+    pub(super) reaper: Reaper,
     /// Whom requests with TLS trust.
     pub(super) trusted: Trusted,
     /// Tries succeed at once, and nothing is started.
@@ -71,12 +79,15 @@ struct WorkerState {
     /// Orders that were taken from the latest channel.
     taken: Cell<(Channel, u64)>,
     count: Arc<AtomicUsize>,
+    /// When the last message was sent that the scheduler has acknowledged.
+    acknowledged: Cell<Instant>,
 }
 
 struct Running {
     /// It is to end when this is dropped.
     stop: Option<oneshot::Sender<()>>,
     task: AbortHandle,
+    needs_lease: bool,
 }
 
 impl Place {
@@ -146,6 +157,7 @@ async fn work(
         outputs,
         taken: Cell::default(),
         count,
+        acknowledged: Cell::new(Instant::now()),
     };
     let news = tokio::sync::Notify::new();
     let collect = async {
@@ -157,13 +169,14 @@ async fn work(
     tokio::select! {
         () = collect => {}
         () = session::talk(&state, &shared, &news) => {}
+        () = lease::enforce(&state, &shared) => {}
         _ = ended => {}
     }
     // What has ended by itself is not said to have been ended.
     while let Ok(report) = queue.try_recv() {
         state.end(report);
     }
-    state.end_all();
+    state.abort(|_| true, "its node has ended during the run");
     session::say_last(&state, &shared).await;
 }
 
@@ -180,7 +193,7 @@ impl WorkerState {
     }
 
     fn begin(&self, task: Task) {
-        let token = task.token;
+        let (token, needs_lease) = (task.token, task.needs_lease);
         if self.tries.borrow().contains_key(&token) {
             return;
         }
@@ -199,7 +212,9 @@ impl WorkerState {
             // Nobody listens any more when the node ends.
             let _ = reports.send(report);
         });
-        self.tries.borrow_mut().insert(token, Running { stop: Some(stop), task: abort });
+        self.tries
+            .borrow_mut()
+            .insert(token, Running { stop: Some(stop), task: abort, needs_lease });
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -220,17 +235,19 @@ impl WorkerState {
         }
     }
 
-    /// The node ends: so does all that it has started.
-    fn end_all(&self) {
-        let tries = std::mem::take(&mut *self.tries.borrow_mut());
+    /// Kills the selected attempts at once, reports them as `Unknown`, and returns their number.
+    fn abort(&self, is_selected: impl Fn(&Running) -> bool, detail: &str) -> usize {
+        let tries: HashMap<_, _> =
+            self.tries.borrow_mut().extract_if(|_, running| is_selected(running)).collect();
+        self.count.fetch_sub(tries.len(), Ordering::Relaxed);
         tries.values().for_each(|running| running.task.abort());
         let trees: HashSet<String> = tries.keys().map(|token| self.place.tree(*token)).collect();
         if !trees.is_empty() {
             process_tree::kill_marked(|value| trees.contains(value));
         }
-        let detail = || "its node has ended during the run".to_owned();
-        let report = |token| Report { token, ending: Ending::Unknown, detail: detail() };
+        let report = |token| Report { token, ending: Ending::Unknown, detail: detail.into() };
         self.ended.borrow_mut().extend(tries.into_keys().map(report));
+        trees.len()
     }
 
     /// The node was removed from its cluster, which runs elsewhere what ran here.

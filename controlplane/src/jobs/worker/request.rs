@@ -1,7 +1,7 @@
 //! A try that is an HTTP request.
 
 use std::fmt::Display;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
@@ -95,14 +95,7 @@ fn request(task: &Task, http: &HttpSpec) -> Result<Request<Full<Bytes>>, hyper::
 }
 
 fn own_port(port: Option<u16>, place: &Place) -> Result<SocketAddr, String> {
-    let own = place.own_http.ok_or(
-        "this node has no HTTP port of its own (--http), whose routes a name needs; `direct: true` \
-         calls its server instead",
-    )?;
-    let ip = match own.ip() {
-        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
-        ip => ip,
-    };
-    Ok(SocketAddr::new(ip, port.unwrap_or(own.port())))
+    crate::jobs::job_state::lock(&place.own_listeners)
+        .address(port)
+        .map_err(|error| error.to_string())
 }

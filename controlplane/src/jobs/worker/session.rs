@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::WorkerState;
 use crate::jobs::job_state::{JobState, Lead, Line, REST, TalkError};
-use crate::jobs::protocol::{Channel, Contact, Fetch, Orders};
+use crate::jobs::protocol::{Channel, Contact, Fetch, NUMBER_IN_USE, Orders};
 
 /// How often a worker is heard when nothing happens.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -30,6 +30,8 @@ pub(super) async fn talk(state: &WorkerState, shared: &Arc<JobState>, news: &Not
             if why == TalkError::Removed {
                 state.abandon_all();
                 sleep(INTERVAL).await;
+            } else if why == TalkError::Failed(NUMBER_IN_USE.into()) {
+                sleep(INTERVAL / 2).await;
             }
         }
         sleep(REST).await;
@@ -109,8 +111,10 @@ async fn say(
     }
     let (session, offer) = (state.session, shared.options.offer.clone());
     let (is_ending, count) = (shared.is_ending(), reports.len());
-    let contact = Contact { session, channel, offer, is_ending, tries, kept, reports };
+    let (timeout, sent) = (Some(shared.options.worker_timeout), Instant::now());
+    let contact = Contact { session, channel, offer, is_ending, tries, kept, reports, timeout };
     let channel = line.contact(shared.worker(), contact).await?;
+    state.acknowledged.set(sent);
     state.ended.borrow_mut().drain(..count);
     Ok(channel)
 }

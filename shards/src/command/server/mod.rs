@@ -2,10 +2,12 @@
 
 pub(super) mod cluster;
 pub(super) mod config;
+pub(super) mod export;
 pub(super) mod info;
 pub(super) mod introspect;
 pub(super) mod latency;
 pub(super) mod latency_graph;
 pub(super) mod memory;
+pub(super) mod replication;
 pub(super) mod saving;
 pub(super) mod slow_log;

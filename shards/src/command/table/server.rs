@@ -4,10 +4,13 @@
 
 use super::{SECOND_KEY, command};
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
-use crate::command::server::{config, info, introspect, latency, memory, saving, slow_log};
+use crate::command::server::{
+    config, export, info, introspect, latency, memory, replication, saving, slow_log,
+};
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
 use crate::command::types::keys;
 
+const EXPORT: &[Flags] = &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI, Flags::INCREMENTAL];
 const LATENCY: &[Flags] = &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE];
 const LATENCY_TIPS: &[&str] =
     &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"];
@@ -20,6 +23,11 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("bgsave", -1, "[ SCHEDULE ]", saving::bgsave)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI], Keys::NONE)
         .doc("1.0.0", "O(1)", "Starts a snapshot of all keys."),
+    command("cl.export", 1, "", export::next_chunk)
+        .is(Group::Server, EXPORT, Keys::NONE)
+        .tips(&["nondeterministic_output"])
+        .doc("0.1.0", "O(N) in the size of the chunk", "Returns the next chunk of an RDB file, or null \
+            after the last one. The file has all keys as they were at the first call."),
     command("command", -1, "", introspect::command)
         .is(Group::Server, &[Flags::LOADING, Flags::STALE, Flags::CONTAINER], Keys::NONE)
         .tips(&["nondeterministic_output_order"])
@@ -202,16 +210,23 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT], Keys::NONE)
         .tips(&["nondeterministic_output_order"])
         .doc("4.0.0", "O(1)", "Returns an empty list, because there are no modules."),
+    command("replconf", -1, "[ <option> <value> ... ]", export::replconf)
+        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY], Keys::NONE)
+        .doc("3.0.0", "O(1)", "Accepts the options capa and rdb-only, which backup tools send before SYNC."),
     command("replicaof", 3, "NO ONE", config::replicaof)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE], Keys::NONE)
-        .doc("5.0.0", "O(1)", "Accepts only NO ONE, because there are no replicas."),
-    command("role", 1, "", config::role)
+        .doc("5.0.0", "O(1)", "Accepts only NO ONE. The Keyspace turns replication on."),
+    command("role", 1, "", replication::role)
         .is(Group::Server, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::ADMIN, Flags::DANGEROUS], Keys::NONE)
-        .doc("2.8.12", "O(1)", "Returns the role of the node, which is always master without replicas."),
+        .doc("2.8.12", "O(1)", "Returns master, because clients always reach the primary, with its offset and replicas."),
     command("save", 1, "", saving::save)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI, Flags::INCREMENTAL], Keys::NONE)
         .doc("1.0.0", "O(N) in the number of keys", "Takes a snapshot of all keys and replies \
             when it is stored. Other clients continue meanwhile."),
+    command("sentinel", -2, "MASTERS | ( ( GET-MASTER-ADDR-BY-NAME | MASTER | REPLICAS | SENTINELS ) <name> )", replication::sentinel)
+        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], Keys::NONE)
+        .doc("2.8.4", "O(N) in the number of nodes", "Tells Sentinel clients where the primary of a \
+            replicated cache is. Its name is `default`."),
     command("shutdown", -1, "[ ABORT | ( [ NOSAVE | SAVE ] [ NOW ] [ FORCE ] [ SAFE ] ) ]", saving::shutdown)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::NO_MULTI, Flags::ALLOW_BUSY], Keys::NONE)
         .doc("1.0.0", "O(N) in the number of connections", "Ends the node like SIGTERM. Stored keys are \
@@ -245,12 +260,17 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Server, &[Flags::WRITE, Flags::FAST, Flags::DANGEROUS, Flags::KEYSPACE], Keys::NONE)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Done))
         .doc("4.0.0", "O(1), and O(N) in the number of keys watched", "Swaps two databases."),
+    command("sync", 1, "", export::sync)
+        .is(Group::Server, EXPORT, Keys::NONE)
+        .doc("1.0.0", "O(N) in the size of all keys", "Sends all keys of one point in time as an RDB \
+            file and closes the connection. No stream of changes follows."),
     command("time", 1, "", config::time)
         .is(Group::Server, &[Flags::LOADING, Flags::STALE, Flags::FAST], Keys::NONE)
         .tips(&["nondeterministic_output"])
         .doc("2.6.0", "O(1)", "Returns the time in seconds since 1970 and microseconds."),
-    command("wait", 3, "<numreplicas> <timeout>", config::wait)
-        .is(Group::Connection, &[], Keys::NONE)
+    command("wait", 3, "<numreplicas> <timeout>", replication::wait)
+        .is(Group::Connection, &[Flags::INCREMENTAL], Keys::NONE)
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
-        .doc("3.0.0", "O(1)", "Returns 0 at once, because there are no replicas."),
+        .doc("3.0.0", "O(1)", "Waits until so many in-sync replicas have all earlier writes, and returns \
+            how many do. Returns 0 at once unless the cache is replicated."),
 ];

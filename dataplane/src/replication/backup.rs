@@ -1,0 +1,85 @@
+//! Saves the keys that a node brings along as an RDB file, before a full resync replaces them.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+
+use shards::store::{DumpChunk, DumpError};
+
+use crate::rdb::Envelope;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BackupError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Dump(#[from] DumpError),
+    #[error("the backup was interrupted")]
+    Interrupted,
+}
+
+/// A backup that a helper thread is writing from the shards' dumps.
+pub(super) struct Backup {
+    path: PathBuf,
+    chunks: flume::Sender<Result<DumpChunk, DumpError>>,
+    thread: JoinHandle<Result<(), BackupError>>,
+}
+
+impl Backup {
+    /// `fields_expire` says whether a hash has fields that expire, which decides the RDB version.
+    pub(super) fn start(path: PathBuf, shards: usize, fields_expire: bool) -> io::Result<Self> {
+        let (chunks, queue) = flume::unbounded();
+        let target = path.clone();
+        let work = move || {
+            let partial = target.with_extension("part");
+            let written = write(&partial, &queue, shards, fields_expire).and_then(|()| {
+                std::fs::rename(&partial, &target)?;
+                Ok(File::open(target.parent().unwrap_or(&target))?.sync_all()?)
+            });
+            written.inspect_err(|_| drop(std::fs::remove_file(&partial)))
+        };
+        let thread = std::thread::Builder::new().name("replica-backup".into()).spawn(work)?;
+        Ok(Self { path, chunks, thread })
+    }
+
+    pub(super) fn wants_chunks(&self) -> bool {
+        self.chunks.is_empty()
+    }
+
+    pub(super) fn add(&self, chunk: Result<DumpChunk, DumpError>) {
+        let _ = self.chunks.send(chunk); // `finish` reports a thread that has failed
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.thread.is_finished()
+    }
+
+    pub(super) fn finish(self) -> Result<PathBuf, BackupError> {
+        drop(self.chunks);
+        self.thread.join().unwrap_or(Err(BackupError::Interrupted)).map(|()| self.path)
+    }
+}
+
+fn write(
+    path: &Path,
+    chunks: &flume::Receiver<Result<DumpChunk, DumpError>>,
+    mut unfinished_shards: usize,
+    fields_expire: bool,
+) -> Result<(), BackupError> {
+    let mut file =
+        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let mut bytes = Vec::new();
+    let mut envelope = Envelope::begin(fields_expire, &mut bytes);
+    while unfinished_shards > 0 {
+        let chunk = chunks.recv().map_err(|_| BackupError::Interrupted)??;
+        unfinished_shards -= usize::from(chunk.is_last);
+        envelope.append(&chunk.bytes, &mut bytes);
+        file.write_all(&bytes)?;
+        bytes.clear();
+    }
+    envelope.finish(&mut bytes);
+    file.write_all(&bytes)?;
+    Ok(file.sync_all()?)
+}
