@@ -223,7 +223,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI, Flags::INCREMENTAL], Keys::NONE)
         .doc("1.0.0", "O(N) in the number of keys", "Takes a snapshot of all keys and replies \
             when it is stored. Other clients continue meanwhile."),
-    command("sentinel", -2, "MASTERS | ( ( GET-MASTER-ADDR-BY-NAME | MASTER | REPLICAS | SENTINELS ) <name> )", replication::sentinel)
+    command("sentinel", -2, "( MASTERS | ( GET-MASTER-ADDR-BY-NAME | MASTER | REPLICAS | SENTINELS ) <name> )", replication::sentinel)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], Keys::NONE)
         .doc("2.8.4", "O(N) in the number of nodes", "Tells Sentinel clients where the primary of a \
             replicated cache is. Its name is `default`."),
