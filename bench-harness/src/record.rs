@@ -70,6 +70,8 @@ pub(crate) struct Counts {
     pub(crate) unsent: u64,
     /// Lost connections that were reopened.
     pub(crate) reopened: u64,
+    /// Correct replies that came after the timeout, on a connection that was kept open.
+    pub(crate) overdue: u64,
     /// MOVED and ASK replies that were followed.
     pub(crate) redirected: u64,
     /// Time spent in the script's `request` and `response`.
@@ -110,10 +112,11 @@ impl Counts {
         self.wrong.iter().filter(|(kind, _)| kind.starts_with("status ")).map(|(_, n)| n).sum()
     }
 
-    /// The fraction of the requests that got a wrong reply or none.
+    /// The fraction of the requests that got a wrong reply, an overdue one, or none.
     pub(crate) fn error_rate(&self) -> f64 {
         let not_in_time = self.wrong_later + self.unanswered + self.unsent;
-        (self.all_wrong() + not_in_time) as f64 / (self.answered + not_in_time).max(1) as f64
+        let failed = self.all_wrong() + self.overdue + not_in_time;
+        failed as f64 / (self.answered + not_in_time).max(failed).max(1) as f64
     }
 
     fn add(&mut self, other: Self) {
@@ -127,6 +130,7 @@ impl Counts {
         self.unanswered += other.unanswered;
         self.unsent += other.unsent;
         self.reopened += other.reopened;
+        self.overdue += other.overdue;
         self.redirected += other.redirected;
         self.script_ns += other.script_ns;
         self.sockets.connect += other.sockets.connect;

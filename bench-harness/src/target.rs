@@ -47,7 +47,11 @@ impl Target {
     /// # Errors
     /// One line that says what was expected.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
-        let wrong = |why: &str| format!("{}: {why}", redact(url));
+        // An unescaped password may reach up to the last `@`, so errors show only what follows it.
+        let wrong = |why: &str| match url.rsplit_once('@') {
+            Some((_, rest)) => format!("...@{rest}: {why} (percent-encode / ? # in credentials)"),
+            None => format!("{url}: {why}"),
+        };
         let (scheme, rest) = url.split_once("://").ok_or_else(|| {
             wrong("expected a URL, such as http://127.0.0.1:8080/ or redis://127.0.0.1:6379")
         })?;
@@ -72,8 +76,8 @@ impl Target {
             .collect();
         let address = *addresses.first().ok_or_else(|| wrong("the host has no address"))?;
         let login = login.map(|login| {
-            let alone = if scheme == Scheme::Http { (login, "") } else { ("", login) };
-            let (user, password) = login.split_once(':').unwrap_or(alone);
+            let without_colon = if scheme == Scheme::Http { (login, "") } else { ("", login) };
+            let (user, password) = login.split_once(':').unwrap_or(without_colon);
             (unescape(user), unescape(password))
         });
         let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
@@ -203,6 +207,8 @@ mod tests {
         assert_eq!(header("http://me:p%40ss@127.0.0.1"), "Authorization: Basic bWU6cEBzcw==");
         assert_eq!(header("http://me@127.0.0.1"), "Authorization: Basic bWU6");
         assert_eq!(redact("http://me:secret@host/a@b"), "http://host/a@b");
+        let error = Target::parse("http://127.0.0.1:sec/ret@host").unwrap_err();
+        assert!(error.starts_with("...@host: ") && !error.contains("ret@"), "{error}");
     }
 
     #[test]

@@ -48,6 +48,8 @@ pub(crate) enum BaselineError {
     Format(PathBuf, serde_json::Error),
     #[error("--baseline {0}: that run was interrupted or measured nothing")]
     Partial(PathBuf),
+    #[error("--baseline {0}: requests of that run failed, more than --max-error-rate allows")]
+    Errors(PathBuf),
     #[error("--baseline {path}: that run had another load ({saved}) than this one ({planned})")]
     OtherLoad { path: PathBuf, saved: String, planned: String },
 }
@@ -57,7 +59,12 @@ pub(crate) enum BaselineError {
 struct Baseline {
     model: String,
     rate: Option<f64>,
+    connections: usize,
+    valid: bool,
     partial: bool,
+    /// Missing in results of release 0.1.0.
+    #[serde(default)]
+    error_rate: f64,
     requests_per_second: f64,
     latency: BaselineLatency,
 }
@@ -69,21 +76,27 @@ struct BaselineLatency {
 }
 
 impl Baseline {
-    fn read(path: &Path, plan: &Plan) -> Result<Self, BaselineError> {
+    fn read(path: &Path, plan: &Plan, max_error_rate: f64) -> Result<Self, BaselineError> {
         let bytes = std::fs::read(path).map_err(|error| BaselineError::Read(path.into(), error))?;
         let baseline: Self = serde_json::from_str(&decode(&bytes).unwrap_or_default())
             .map_err(|error| BaselineError::Format(path.into(), error))?;
         if baseline.partial || baseline.requests_per_second == 0.0 {
             return Err(BaselineError::Partial(path.into()));
         }
-        let load = |model: &str, rate: Option<f64>| match rate {
-            Some(rate) => format!("{model}, {rate:.0} requests a second"),
-            None => model.to_owned(),
+        if baseline.error_rate * 100.0 > max_error_rate {
+            return Err(BaselineError::Errors(path.into()));
+        }
+        let load = |model: &str, rate: Option<f64>, connections: usize| {
+            let rate = rate.map(|rate| format!(", {rate:.0} requests a second"));
+            format!("{model}{}, {connections} connections", rate.unwrap_or_default())
         };
-        let saved = load(&baseline.model, baseline.rate);
-        let planned = load(&model(&plan.pace), rate(plan));
+        let saved = load(&baseline.model, baseline.rate, baseline.connections);
+        let planned = load(&model(&plan.pace), rate(plan), plan.connections);
         if saved != planned {
             return Err(BaselineError::OtherLoad { path: path.into(), saved, planned });
+        }
+        if !baseline.valid {
+            eprintln!("corelane-bench: the baseline was INVALID, so it may hide a regression");
         }
         Ok(baseline)
     }
@@ -124,7 +137,9 @@ pub(crate) struct Thresholds {
 impl Thresholds {
     /// Reads the baseline before the run, so that a wrong file costs no time.
     pub(crate) fn new(options: ThresholdOptions, plan: &Plan) -> Result<Self, BaselineError> {
-        let baseline = options.baseline.as_deref().map(|path| Baseline::read(path, plan));
+        let max_error_rate = options.max_error_rate.unwrap_or(0.0);
+        let baseline =
+            options.baseline.as_deref().map(|path| Baseline::read(path, plan, max_error_rate));
         Ok(Self { baseline: baseline.transpose()?, options })
     }
 
@@ -192,8 +207,16 @@ mod tests {
         let against = |p99_us, requests_per_second| {
             let latency = BaselineLatency { p50_us: 50.0, p99_us };
             let model = String::new();
-            let saved =
-                Baseline { model, rate: None, partial: false, requests_per_second, latency };
+            let saved = Baseline {
+                model,
+                rate: None,
+                connections: 1,
+                valid: true,
+                error_rate: 0.0,
+                partial: false,
+                requests_per_second,
+                latency,
+            };
             failures(ThresholdOptions::default(), Some(saved))
         };
         assert_eq!(against(46.0, 110.0), "");

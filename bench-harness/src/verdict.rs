@@ -17,11 +17,11 @@ const BUSY: f64 = 0.97;
 /// percentile are touched.
 const ONE_IN: u64 = 100;
 /// Lateness up to this fraction of the latency at the same percentile is negligible.
-const NEGLIGIBLE: f64 = 0.05;
+const NEGLIGIBLE_FRACTION: f64 = 0.05;
 /// A client that was busy for less than this fraction of the time was not overloaded.
-const IDLE: f64 = 0.25;
+const IDLE_FRACTION: f64 = 0.25;
 /// A script that ran for more than this fraction of the time has limited the rate.
-const SCRIPT_BOUND: f64 = 0.5;
+const SCRIPT_BOUND_FRACTION: f64 = 0.5;
 
 /// Whether the figures hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +73,15 @@ impl Why {
 
 /// Why the figures may not be believed; empty when they may.
 pub(crate) fn objections(pace: &Pace, outcome: &Outcome) -> Vec<Objection> {
+    judge(pace, outcome, failed_requests(outcome))
+}
+
+/// The objections to a run whose failed requests are judged by a threshold.
+pub(crate) fn objections_except_errors(pace: &Pace, outcome: &Outcome) -> Vec<Objection> {
+    judge(pace, outcome, Vec::new())
+}
+
+fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Objection>) -> Vec<Objection> {
     let mut why = Why::default();
     if outcome.interrupted {
         let measured = show_ns(outcome.measured.0 as f64);
@@ -81,7 +90,7 @@ pub(crate) fn objections(pace: &Pace, outcome: &Outcome) -> Vec<Objection> {
             format!("interrupted: the figures are of the first {measured}"),
         );
     }
-    why.0.extend(failed_requests(outcome));
+    why.0.extend(errors);
     plan_not_achieved(outcome, &mut why);
     let stolen = outcome.lost.stolen;
     if stolen.0 > outcome.wall.0 / ONE_IN {
@@ -133,7 +142,7 @@ pub(crate) fn objections(pace: &Pace, outcome: &Outcome) -> Vec<Objection> {
 }
 
 /// The objections about requests that got a wrong reply or none.
-pub(crate) fn failed_requests(outcome: &Outcome) -> Vec<Objection> {
+fn failed_requests(outcome: &Outcome) -> Vec<Objection> {
     let (counts, mut why) = (&outcome.record.counts, Why::default());
     // First: an error may take no time, or be why the server is slow.
     match (counts.all_wrong(), counts.wrong_later) {
@@ -186,7 +195,9 @@ fn plan_not_achieved(outcome: &Outcome, why: &mut Why) {
             ),
         );
     }
-    if outcome.record.latency().is_empty() && outcome.windows.is_none() {
+    if outcome.record.stopped_at.is_some_and(|at| at <= outcome.record.measured.from) {
+        why.push(Fault::Client, "the script stopped during the warm-up; use --warmup 0".into());
+    } else if outcome.record.latency().is_empty() && outcome.windows.is_none() {
         why.push(Fault::Server, "no request fell into the measured time".into());
     }
 }
@@ -201,7 +212,8 @@ fn lateness_matters(outcome: &Outcome) -> bool {
     let latency = outcome.latency();
     [0.5, 0.9, 0.99].into_iter().any(|quantile| {
         let late = outcome.record.lateness.value_at_quantile(quantile);
-        late > LATE_P99.0 && late as f64 > NEGLIGIBLE * latency.value_at_quantile(quantile) as f64
+        late > LATE_P99.0
+            && late as f64 > NEGLIGIBLE_FRACTION * latency.value_at_quantile(quantile) as f64
     })
 }
 
@@ -214,13 +226,13 @@ fn script_was_slow(pace: &Pace, outcome: &Outcome) -> bool {
     let counts = &outcome.record.counts;
     let share = counts.script_ns as f64 / outcome.wall.0.max(1) as f64;
     if matches!(pace, Pace::Closed { .. }) {
-        return share > SCRIPT_BOUND;
+        return share > SCRIPT_BOUND_FRACTION;
     }
     // While requests wait for a connection, the delays of the script add up in their latency.
     let has_backlog = counts.queued > counts.sent / ONE_IN;
     let is_slow = script_ns_per_request(outcome) > LATE_P99.0 as f64 / 2.0;
-    (has_backlog && share > SCRIPT_BOUND)
-        || (is_slow && (has_backlog && share > NEGLIGIBLE || lateness_matters(outcome)))
+    (has_backlog && share > SCRIPT_BOUND_FRACTION)
+        || (is_slow && (has_backlog && share > NEGLIGIBLE_FRACTION || lateness_matters(outcome)))
 }
 
 /// Adds more threads to a remedy, if there are cores for them.
@@ -245,7 +257,7 @@ fn sent_late(outcome: &Outcome, why: &mut Why) {
             ),
         );
     } else if (outcome.cpu.0.max(outcome.record.counts.script_ns) as f64)
-        < IDLE * outcome.wall.0 as f64
+        < IDLE_FRACTION * outcome.wall.0 as f64
     {
         why.push(
             Fault::Machine,
@@ -298,6 +310,7 @@ mod tests {
         check(open(), |of| of.record.counts.note_wrong("status 500".into()), "status 500: 1");
         check(open(), |of| of.record.counts.wrong_later = 1, "1 replies after the measured time");
         check(open(), |of| of.lost.stolen = Nanos(SECOND.0 / 50), "its host kept 20.00ms");
+        check(open(), |of| of.record.stopped_at = Some(Nanos(0)), "during the warm-up");
         check(open(), |of| of.record.slices.clear(), "no request");
     }
 

@@ -45,11 +45,11 @@ impl RunOptions {
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
         run::prepare(&plan)?;
         let outcome = run::run(&plan, disturb.as_ref(), &interrupt, self.outputs.quiet)?;
-        let mut objections = verdict::objections(&plan.pace, &outcome);
-        if thresholds.judges_errors() {
-            let errors = verdict::failed_requests(&outcome);
-            objections.retain(|objection| !errors.contains(objection));
-        }
+        let objections = if thresholds.judges_errors() {
+            verdict::objections_except_errors(&plan.pace, &outcome)
+        } else {
+            verdict::objections(&plan.pace, &outcome)
+        };
         let failures = thresholds.failures(&outcome);
         self.outputs.show(&plan, &outcome, &objections, &failures)?;
         if let Some(script) = &outcome.script {

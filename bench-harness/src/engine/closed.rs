@@ -31,7 +31,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             if !over && now >= start && self.client.router().is_some() {
                 // A batch is split among the nodes, so only the total in flight is fixed.
                 while self.outstanding as usize + batch <= self.share.connections * batch {
-                    self.send_routed(batch, clock::monotonic())?;
+                    self.send_routed(batch, clock::monotonic());
                 }
             } else if !over && now >= start {
                 // A batch goes when the one before is answered whole, as redis-benchmark does.

@@ -202,14 +202,20 @@ fn complete<C: Client>(
     let position = link.waiting.iter().position(|one| C::is_answered(&link.reader, one.asked));
     let Some(waiting) = position.and_then(|at| link.waiting.remove(at)) else { return Ok(()) };
     (link.served, link.last_reply) = (true, now);
+    if waiting.role == Role::Preamble {
+        return Ok(());
+    }
     if waiting.role == Role::Handshake {
         return match verdict {
             Verdict::Wrong(why) => Err(format!("the server refuses the login or database: {why}")),
             Verdict::Right | Verdict::Missing => Ok(()),
         };
     }
+    if share.is_overdue(&waiting, now) {
+        record.counts.sockets.timeout += 1;
+        record.counts.overdue += u64::from(!matches!(verdict, Verdict::Wrong(_)));
+    }
     record.note_reply(now.since(start), verdict);
-    record.counts.sockets.timeout += share.kept_timeouts(&waiting, now);
     waiting.record_latency(record, now, start);
     Ok(())
 }

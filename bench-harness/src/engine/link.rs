@@ -40,6 +40,8 @@ pub(super) struct Waiting<A> {
 pub(super) enum Role {
     /// Sets up the connection, and is no request of the plan.
     Handshake,
+    /// Precedes one request, as ASKING does. If it fails, that request shows the error.
+    Preamble,
     /// Counted, with its latency.
     Timed,
     /// Counted without a latency, because the last request of its batch is timed.
@@ -65,7 +67,7 @@ impl<A> Waiting<A> {
 
     /// Records that the request will get no reply.
     pub(super) fn abandon(&self, record: &mut Record, now: Nanos, start: Nanos) {
-        record.counts.unanswered += u64::from(self.role != Role::Handshake);
+        record.counts.unanswered += u64::from(matches!(self.role, Role::Timed | Role::Untimed));
         self.record_latency(record, now, start);
     }
 }

@@ -61,9 +61,9 @@ impl ThreadLoad {
         self.nodes[connection % self.nodes.len()]
     }
 
-    /// 1 if a request has timed out on a connection that was kept open, otherwise 0.
-    fn kept_timeouts<A>(&self, waiting: &Waiting<A>, now: Nanos) -> u64 {
-        u64::from(!self.closes_on_timeout && now > waiting.sent.after(self.timeout))
+    /// Whether a request has timed out on a connection that was kept open.
+    fn is_overdue<A>(&self, waiting: &Waiting<A>, now: Nanos) -> bool {
+        !self.closes_on_timeout && now > waiting.sent.after(self.timeout)
     }
 }
 
@@ -269,7 +269,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         }
         self.send_retries(now)?;
         if !self.unrouted.pending.is_empty() {
-            self.route_pending(now)?;
+            self.route_pending(now);
         }
         if now > self.checked_at.after(CHECK_INTERVAL) {
             self.checked_at = now;
@@ -289,7 +289,8 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         }
         for link in &mut self.links {
             for waiting in link.waiting.drain(..) {
-                self.record.counts.sockets.timeout += self.share.kept_timeouts(&waiting, now);
+                self.record.counts.sockets.timeout +=
+                    u64::from(self.share.is_overdue(&waiting, now));
                 waiting.abandon(&mut self.record, now, self.start);
             }
             self.driver.close(link.key);

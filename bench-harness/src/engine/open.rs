@@ -76,7 +76,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             };
             if self.client.router().is_some() {
                 times.next();
-                self.send_routed(1, due)?;
+                self.send_routed(1, due);
                 self.record.note_lateness(self.since_start(due), self.last_sent.since(due));
                 continue;
             }

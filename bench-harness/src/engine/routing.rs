@@ -9,7 +9,7 @@ use dataplane::driver::{Driver, clock};
 use shards::time::Nanos;
 
 use super::Engine;
-use super::link::{Link, LinkState, Waiting};
+use super::link::{Link, LinkState, Role, Waiting};
 use crate::clients::Client;
 
 /// Requests that are not on a connection yet. They count as outstanding.
@@ -32,21 +32,21 @@ impl<A> Default for Unrouted<A> {
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
     /// Draws `count` requests and sends them, with one write for each node.
-    pub(super) fn send_routed(&mut self, count: usize, due: Nanos) -> Result<(), String> {
-        let Some(router) = self.client.router() else { return Ok(()) };
+    pub(super) fn send_routed(&mut self, count: usize, due: Nanos) {
+        let Some(router) = self.client.router() else { return };
         let now = clock::monotonic();
         self.unrouted.pending.extend((0..count).map(|_| Waiting::request(router.draw(), due, now)));
         self.outstanding += count as u64;
         self.record.counts.sent += count as u64;
         self.last_sent = now;
-        self.route_pending(now)
+        self.route_pending(now);
     }
 
     /// Sends the pending requests, and parks those whose node is not connected.
-    pub(super) fn route_pending(&mut self, now: Nanos) -> Result<(), String> {
+    pub(super) fn route_pending(&mut self, now: Nanos) {
         let mut pending = std::mem::take(&mut self.unrouted.pending);
         for waiting in pending.drain(..) {
-            self.route(waiting, now)?;
+            self.route(waiting, now);
         }
         self.unrouted.pending = pending;
         while let Some(index) = self.unrouted.written.pop() {
@@ -54,11 +54,10 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         }
         // Links alternate between the nodes, so this step selects the next link of each node.
         self.unrouted.cursor = (self.unrouted.cursor + self.share.nodes.len()) % self.links.len();
-        Ok(())
     }
 
-    fn route(&mut self, waiting: Waiting<C::Asked>, now: Nanos) -> Result<(), String> {
-        let Some(router) = self.client.router() else { return Ok(()) };
+    fn route(&mut self, waiting: Waiting<C::Asked>, now: Nanos) {
+        let Some(router) = self.client.router() else { return };
         let (node, cursor) = (router.destination(waiting.asked), self.unrouted.cursor);
         let is_usable = |link: &Link<C>| link.address == node && link.state == LinkState::Open;
         let mut indexes = (cursor..self.links.len()).chain(0..cursor);
@@ -71,21 +70,26 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             self.unrouted.written.push(index);
         }
         if let Some(preamble) = router.encode(waiting.asked, &mut link.queued) {
-            link.waiting.push_back(Waiting::handshake(preamble, now));
+            link.waiting
+                .push_back(Waiting { role: Role::Preamble, ..Waiting::handshake(preamble, now) });
             self.outstanding += 1;
         }
         link.waiting.push_back(waiting);
-        Ok(())
     }
 
-    /// Opens a connection to a node that a redirection has named for the first time.
-    fn connect_if_new(&mut self, node: SocketAddr, now: Nanos) -> Result<(), String> {
-        if self.links.iter().all(|link| link.address != node) {
-            let key = self.dial(node).map_err(|error| format!("{node}: {error}"))?;
-            self.name(key, self.links.len());
-            self.links.push(Link { connecting_since: now, ..Link::new(key, node) });
+    /// Opens a connection to a node that a redirection has named for the first time. After a
+    /// failure, the next request for that node tries again.
+    fn connect_if_new(&mut self, node: SocketAddr, now: Nanos) {
+        if self.links.iter().any(|link| link.address == node) {
+            return;
         }
-        Ok(())
+        match self.dial(node) {
+            Ok(key) => {
+                self.name(key, self.links.len());
+                self.links.push(Link { connecting_since: now, ..Link::new(key, node) });
+            }
+            Err(_) => self.record.counts.sockets.connect += 1,
+        }
     }
 
     /// Gives up the parked requests that were due before `deadline`.

@@ -83,8 +83,8 @@ impl Session {
                 control: Arc::new(thread::Control::new(target.address)),
                 interpreter: Arc::new(Mutex::new(interpreter)),
             };
-            thread.lock().wrk().set("thread", ThreadHandle::inside(&thread))?;
-            session.main.call_if_defined("setup", ThreadHandle::outside(&thread))?;
+            thread.lock().wrk().set("thread", ThreadHandle::for_own_script(&thread))?;
+            session.main.call_if_defined("setup", ThreadHandle::for_setup(&thread))?;
             thread.lock().init(&script.args)?;
             session.threads.push(thread);
         }

@@ -73,12 +73,12 @@ pub(super) struct ThreadHandle {
 
 impl ThreadHandle {
     /// The handle in `wrk.thread`.
-    pub(super) fn inside(thread: &ScriptThread) -> Self {
+    pub(super) fn for_own_script(thread: &ScriptThread) -> Self {
         Self { control: thread.control.clone(), interpreter: None }
     }
 
     /// The argument of `setup`.
-    pub(super) fn outside(thread: &ScriptThread) -> Self {
+    pub(super) fn for_setup(thread: &ScriptThread) -> Self {
         Self { control: thread.control.clone(), interpreter: Some(thread.interpreter.clone()) }
     }
 

@@ -150,15 +150,29 @@ fn missed_thresholds_have_their_own_exit_status() {
     assert!(with(&["--max-p99", "0"], 3).contains("\nFAILED: p99 is "));
     let errors = with(&["-H", "X-Api-Key: key-1", "--max-error-rate", "50%"], 3);
     assert!(errors.contains("\nFAILED: the error rate is 100.000 %"), "{errors}");
-    let baseline = |rate: u32| {
+    let baseline = |rate: u32, connections: u32, error_rate: f64| {
         let saved = serde_json::json!({
             "model": "open loop, uniform arrivals", "rate": rate, "partial": false,
+            "valid": true, "connections": connections, "error_rate": error_rate,
             "requests_per_second": rate, "latency": {"p50_us": 0.001, "p99_us": 0.001},
         });
         file("baseline.json", &format!("\u{feff}{saved}"))
     };
-    assert!(with(&["--baseline", &baseline(100)], 3).contains("above the baseline's"));
-    assert!(with(&["--baseline", &baseline(200)], 1).contains("another load"));
+    assert!(with(&["--baseline", &baseline(100, 10, 0.0)], 3).contains("above the baseline's"));
+    assert!(with(&["--baseline", &baseline(200, 10, 0.0)], 1).contains("another load"));
+    assert!(with(&["--baseline", &baseline(100, 9, 0.0)], 1).contains("another load"));
+    assert!(with(&["--baseline", &baseline(100, 10, 0.5)], 1).contains("of that run failed"));
+}
+
+#[test]
+fn a_response_after_the_timeout_is_an_error() {
+    let slow = web(|_| {
+        std::thread::sleep(std::time::Duration::from_millis(20));
+        "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".into()
+    });
+    let url = format!("http://{slow}/");
+    let report = wrk2(&["-R20", "-d1s", "-T10ms", "--max-error-rate", "90", &url], 3);
+    assert!(report.contains("FAILED: the error rate is 100.000 %"), "{report}");
 }
 
 /// Runs each example with `program`, and checks what the server received.

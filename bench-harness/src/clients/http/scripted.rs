@@ -18,7 +18,7 @@ pub(crate) struct Scripted<'a> {
     interpreter: MutexGuard<'a, Interpreter>,
     /// The latest result of `request()`, which may be several pipelined requests.
     batch: Vec<u8>,
-    batch_requests: Vec<Asked>,
+    batch_requests: Vec<SentRequest>,
     is_dynamic: bool,
     wants_responses: bool,
     status: Option<u16>,
@@ -26,7 +26,7 @@ pub(crate) struct Scripted<'a> {
 
 /// A request in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct SentRequest {
     is_head: bool,
 }
 
@@ -68,16 +68,16 @@ impl<'a> Scripted<'a> {
         })
     }
 
-    fn answer(&self, head: Head) -> Answer {
+    fn judge(&self, head: Head) -> Answer {
         Answer { verdict: status_verdict(self.status, head.status), closes: head.closes }
     }
 }
 
 impl Client for Scripted<'_> {
-    type Asked = Asked;
+    type Asked = SentRequest;
     type Reader = Response;
 
-    fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<Asked> {
+    fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<SentRequest> {
         Vec::new()
     }
 
@@ -85,25 +85,25 @@ impl Client for Scripted<'_> {
         &mut self,
         _: &mut Response,
         out: &mut Vec<u8>,
-        asked: &mut Vec<Asked>,
+        sent: &mut Vec<SentRequest>,
     ) -> Result<(), ScriptError> {
         if self.is_dynamic || self.batch.is_empty() {
             self.next_batch()?;
         }
         out.extend_from_slice(&self.batch);
-        asked.extend_from_slice(&self.batch_requests);
+        sent.extend_from_slice(&self.batch_requests);
         Ok(())
     }
 
     fn read(
         &mut self,
         response: &mut Response,
-        oldest: Option<Asked>,
+        oldest: Option<SentRequest>,
         bytes: &[u8],
         _out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Answer>), ProtocolError> {
-        let asked = oldest.ok_or(ProtocolError::UNSOLICITED)?;
-        let (used, head) = response.reader.take(bytes, asked.is_head, |content| {
+        let request = oldest.ok_or(ProtocolError::UNSOLICITED)?;
+        let (used, head) = response.reader.take(bytes, request.is_head, |content| {
             if self.wants_responses {
                 response.body.extend_from_slice(content);
             }
@@ -111,11 +111,11 @@ impl Client for Scripted<'_> {
         if response.body.len() > MAX_BODY_BYTES {
             return Err(ProtocolError("a body for the script's response() is longer than 256 MiB"));
         }
-        Ok((used, head.map(|head| self.answer(head))))
+        Ok((used, head.map(|head| self.judge(head))))
     }
 
     fn end(&self, response: &mut Response) -> Option<Answer> {
-        response.reader.end().map(|head| self.answer(head))
+        response.reader.end().map(|head| self.judge(head))
     }
 
     fn runs_script(&self) -> bool {
@@ -146,13 +146,13 @@ impl Client for Scripted<'_> {
 
 /// Finds the requests in a script's output. Only their framing is checked, because scripts may
 /// send malformed requests on purpose.
-fn split_requests(mut rest: &[u8], requests: &mut Vec<Asked>) -> Result<(), &'static str> {
+fn split_requests(mut rest: &[u8], requests: &mut Vec<SentRequest>) -> Result<(), &'static str> {
     loop {
         rest = rest.trim_ascii_start();
         if rest.is_empty() {
             return if requests.is_empty() { Err("it is empty") } else { Ok(()) };
         }
-        requests.push(Asked { is_head: rest.starts_with(b"HEAD ") });
+        requests.push(SentRequest { is_head: rest.starts_with(b"HEAD ") });
         rest = skip_request(rest)?;
     }
 }

@@ -1,9 +1,12 @@
 //! The primaries of a Redis Cluster and the slots that each one serves.
 
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 use shards::ids::SlotId;
 
+/// The owner of a slot that no parsed line has listed yet.
+const UNASSIGNED: usize = usize::MAX;
 const SLOT_COUNT: usize = SlotId::LAST.get() as usize + 1;
 
 /// Why the reply to `CLUSTER NODES` cannot be used.
@@ -21,16 +24,22 @@ pub(crate) struct Topology {
     nodes: Vec<SocketAddr>,
     /// For each slot, an index into `nodes`.
     owners: Vec<usize>,
+    /// Resolved `HOST:PORT` endpoints, so that a host name blocks a load thread at most once.
+    resolved: HashMap<String, SocketAddr>,
 }
 
 impl Topology {
     /// Parses the reply to `CLUSTER NODES` from the node at `seed`.
     pub(crate) fn parse(text: &str, seed: IpAddr) -> Result<Self, TopologyError> {
-        let mut topology = Self { nodes: Vec::new(), owners: vec![usize::MAX; SLOT_COUNT] };
+        let mut topology = Self {
+            nodes: Vec::new(),
+            owners: vec![UNASSIGNED; SLOT_COUNT],
+            resolved: HashMap::new(),
+        };
         for line in text.lines() {
             topology.add_line(line, seed).ok_or_else(|| TopologyError::InvalidLine(line.into()))?;
         }
-        match topology.owners.iter().position(|owner| *owner == usize::MAX) {
+        match topology.owners.iter().position(|owner| *owner == UNASSIGNED) {
             Some(slot) => Err(TopologyError::UnassignedSlot(slot)),
             None => Ok(topology),
         }
@@ -53,7 +62,14 @@ impl Topology {
         let (host, port) = endpoint.rsplit_once(':')?;
         let address = match (host.trim_matches(['[', ']']), port.parse::<u16>().ok()?) {
             ("", port) => SocketAddr::new(seed, port),
-            named => named.to_socket_addrs().ok()?.next()?,
+            named => match self.resolved.get(endpoint) {
+                Some(address) => *address,
+                None => {
+                    let address = named.to_socket_addrs().ok()?.next()?;
+                    self.resolved.insert(endpoint.to_owned(), address);
+                    address
+                }
+            },
         };
         Some(self.nodes.iter().position(|node| *node == address).unwrap_or_else(|| {
             self.nodes.push(address);
