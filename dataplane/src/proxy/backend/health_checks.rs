@@ -92,7 +92,9 @@ impl HealthChecks {
             }
         }
         self.due = TimerWheel::new(now.0);
-        (0..self.list.len()).for_each(|index| _ = self.due.insert(now.0, index));
+        for index in 0..self.list.len() {
+            self.due.insert(now.0, index);
+        }
     }
 
     fn find(&mut self, slot: u32) -> Option<&mut Check> {

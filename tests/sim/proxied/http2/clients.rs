@@ -89,7 +89,7 @@ fn a_shutdown_serves_the_streams_in_flight() {
     let mut scene = scene("http", WINDOW, 1);
     let client = RawPeer::client(&mut scene, &[]);
     scene.0.drain();
-    scene.settle();
+    scene.pass(1);
     assert_eq!(client.receive(&mut scene), ["GOAWAY 2147483647 0", "PING"]);
     client.send(
         &mut scene,
