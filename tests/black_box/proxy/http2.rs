@@ -45,6 +45,11 @@ fn clients_in_all_combinations(driver: &str) {
         let seen = run("curl", &["-sS", "-o/dev/null", "--cacert", &path(&ca), format, flag, url]);
         assert_eq!(seen, format!("{version} 200 300000"));
     }
+    // curl must see a response that comes before the end of its upload.
+    let upload = format!("@{}", path(&authority.folder.write("upload", &"x".repeat(2_000_000))));
+    let rejected = plain.replace("/bytes", "/..");
+    let args = ["-sS", "-o/dev/null", "-w%{http_code}", "--http2-prior-knowledge", "--path-as-is"];
+    assert_eq!(run("curl", &[&args[..], &["-d", &upload, &rejected]].concat()), "400");
     let frames = run("nghttp", &["-nv", "-w10", "--padding=9", "--continuation", &plain]);
     assert!(
         frames.contains(":status: 200") && frames.contains("via: 1.1 corelane, 2.0 corelane"),

@@ -81,8 +81,8 @@ pub(super) enum Shutdown {
 #[derive(Debug)]
 pub(super) struct Windows {
     pub(super) send: i64,
-    /// Bytes received since the last WINDOW_UPDATE of the connection.
-    pub(super) received: u32,
+    /// Bytes received and not yet granted again. Negative after a grant in advance.
+    pub(super) received: i64,
     /// The sum by which the receive windows of open streams have grown.
     pub(super) growth: u32,
 }
@@ -105,6 +105,8 @@ pub struct Connection<T> {
     pub(super) queued: usize,
     /// The stream that [`Connection::pump`] has served last.
     pub(super) last_pumped: StreamId,
+    /// Whether a stream may be discarding its input.
+    pub(super) is_discarding: bool,
 }
 
 impl<T: Copy> Connection<T> {
@@ -138,6 +140,7 @@ impl<T: Copy> Connection<T> {
             recent_resets: RecentResets::default(),
             queued: 0,
             last_pumped: StreamId::CONNECTION,
+            is_discarding: false,
         }
     }
 

@@ -11,6 +11,7 @@
 
 mod budget;
 mod connection;
+mod discard;
 mod error;
 pub mod frame;
 mod from_text;

@@ -199,9 +199,9 @@ impl<T: Copy> Connection<T> {
         let (stream, end) = (header.stream, header.has(flag::END_STREAM));
         self.reader.state =
             State::Data { stream, remaining: len, padding: padding.unwrap_or(0), end };
-        self.windows.received += header.len as u32;
-        if self.windows.received >= CONNECTION_WINDOW / 2 {
-            let increment = std::mem::take(&mut self.windows.received);
+        self.windows.received += header.len as i64;
+        if self.windows.received >= i64::from(CONNECTION_WINDOW / 2) {
+            let increment = std::mem::take(&mut self.windows.received) as u32;
             frame::write_window_update(io.out, StreamId::CONNECTION, increment);
         }
         let index = self.position(stream);

@@ -223,9 +223,7 @@ impl<T: Copy> Connection<T> {
         if stream.recv.state == RecvState::Closed {
             self.remove(index);
         } else if stream.context.is_none() {
-            // RFC 9113 section 8.1: the response is complete, so the rest of the request is not needed.
-            let id = stream.id;
-            self.reset(out, id, ErrorCode::NO_ERROR);
+            self.abandon_input(out, index);
         }
     }
 }

@@ -46,6 +46,8 @@ pub(super) struct RecvHalf {
     pub(super) target: u32,
     /// Bytes that Content-Length still announces.
     pub(super) remaining: Option<u64>,
+    /// Whether the response is complete, and the rest of the request is thrown away.
+    pub(super) is_discarded: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +67,7 @@ pub(super) struct SendHalf {
     pub(super) queue: VecDeque<u8>,
     /// Trailers, as text, that follow the queued data.
     pub(super) trailers: Vec<u8>,
-    /// When [`super::Connection::stalled_stream`] first found the queue unmoved.
+    /// When a periodic check first found the queue unmoved, or the request discarded.
     pub(super) stalled_since: Option<shards::time::Nanos>,
 }
 
@@ -76,8 +78,13 @@ impl<T> Stream<T> {
         state: RecvState,
         send_window: u32,
     ) -> Self {
-        let recv =
-            RecvHalf { state, window: DEFAULT_WINDOW, target: DEFAULT_WINDOW, remaining: None };
+        let recv = RecvHalf {
+            state,
+            window: DEFAULT_WINDOW,
+            target: DEFAULT_WINDOW,
+            remaining: None,
+            is_discarded: false,
+        };
         let send = SendHalf {
             state: SendState::Open,
             window: send_window.into(),

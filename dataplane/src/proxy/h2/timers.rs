@@ -41,8 +41,10 @@ impl Conn {
     /// Moves the timer forward if necessary. It never moves back, so that constant activity cannot
     /// delay the check for stalled streams.
     pub(super) fn arm(&mut self, io: &mut Io, settings: &ProxySettings, now: Nanos) {
-        let needs_polling =
-            self.closing.is_some() || self.codec.queued() > 0 || self.out.pending() > 0;
+        let needs_polling = self.closing.is_some()
+            || self.codec.queued() > 0
+            || self.out.pending() > 0
+            || self.codec.is_discarding();
         let deadlines = [
             needs_polling.then(|| now.after(OUTPUT_CHECK_INTERVAL)),
             self.head_deadline(settings).filter(|_| self.closing.is_none()),
@@ -67,6 +69,10 @@ impl HttpProxy {
             return;
         }
         let is_client = matches!(conn.side, Side::Client { .. });
+        if conn.codec.is_discarding() {
+            let (codec, out) = conn.writer(&mut self.io, 0);
+            codec.expire_discarded(out, now);
+        }
         let last_read = conn.out.send.look(cx.driver, key, now);
         let reads_nothing = last_read.after(settings.send_timeout) <= now;
         if let Some(Closing { since, is_error }) = conn.closing {

@@ -69,6 +69,23 @@ fn an_early_response_stops_the_upload_without_an_error() {
 }
 
 #[test]
+fn an_upload_of_known_length_is_discarded_before_it_is_reset() {
+    let mut scene = scene("http", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[]);
+    for stream in [1, 3] {
+        client
+            .send(&mut scene, &[headers(stream, &format!("{POST} content-length=999999"), false)]);
+        let backend = accept(&mut scene).unwrap();
+        scene.write(backend, b"HTTP/1.1 204 No Content\r\n\r\n");
+        client.send(&mut scene, &vec![data(stream, &[0; 16_000], false); 10]);
+        assert_eq!(client.receive(&mut scene), [format!("HEADERS {stream} :status=204 END")]);
+    }
+    client.send(&mut scene, &[data(1, b"", true)]);
+    scene.pass(8);
+    assert_eq!(client.receive(&mut scene), ["RST 3 0"]);
+}
+
+#[test]
 fn slow_and_idle_clients_time_out() {
     let mut scene = scene("http", WINDOW, 1);
     let [idle, slow_head, slow_body] = [(); 3].map(|()| RawPeer::client(&mut scene, &[]));

@@ -1,0 +1,61 @@
+//! Handles the rest of a request whose response is already complete.
+//!
+//! RFC 9113 section 8.1 allows a reset with NO_ERROR, but some clients, such as curl 7.88, then drop
+//! the response. So an upload with a Content-Length may go on for a while, and is discarded.
+
+use shards::time::Nanos;
+
+use super::stream::MAX_WINDOW;
+use super::{Connection, ErrorCode, Role, StreamId, frame};
+
+/// How long the rest of an upload is discarded before its stream is reset.
+const DISCARD_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
+
+/// The most by which the connection's window is opened in advance for discarded uploads.
+const MAX_ADVANCE: i64 = 1 << 30;
+
+impl<T: Copy> Connection<T> {
+    /// Stops or discards the peer's message on a detached stream whose own message is complete.
+    #[cold]
+    pub(super) fn abandon_input(&mut self, out: &mut Vec<u8>, index: usize) {
+        let stream = &mut self.streams[index];
+        let (id, recv) = (stream.id, &mut stream.recv);
+        if recv.is_discarded {
+            return;
+        }
+        // The length is no longer checked: a client may end its upload when it sees the response.
+        if self.role == Role::Server
+            && let Some(remaining) = recv.remaining.take()
+        {
+            // Both windows open at once, since curl reads no more frames after the response.
+            let advance = remaining.min((MAX_ADVANCE + self.windows.received) as u64) as u32;
+            if advance > 0 {
+                frame::write_window_update(out, StreamId::CONNECTION, advance);
+                self.windows.received -= i64::from(advance);
+            }
+            frame::write_window_update(out, id, MAX_WINDOW as u32 - recv.window);
+            (recv.window, recv.is_discarded) = (MAX_WINDOW as u32, true);
+            self.is_discarding = true;
+        } else {
+            self.reset(out, id, ErrorCode::NO_ERROR);
+        }
+    }
+
+    /// Whether [`Self::expire_discarded`] must be called regularly.
+    pub fn is_discarding(&self) -> bool {
+        self.is_discarding
+    }
+
+    /// Resets the streams whose uploads have been discarded for long enough.
+    pub fn expire_discarded(&mut self, out: &mut Vec<u8>, now: Nanos) {
+        while let Some(id) = self.streams.iter_mut().find_map(|stream| {
+            let deadline = |since: &mut Nanos| since.after(DISCARD_TIMEOUT);
+            let is_due = stream.recv.is_discarded
+                && deadline(stream.send.stalled_since.get_or_insert(now)) <= now;
+            is_due.then_some(stream.id)
+        }) {
+            self.reset(out, id, ErrorCode::NO_ERROR);
+        }
+        self.is_discarding = self.streams.iter().any(|stream| stream.recv.is_discarded);
+    }
+}
