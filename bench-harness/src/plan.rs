@@ -9,9 +9,10 @@ use shards::time::Nanos;
 
 use crate::arrivals::{Arrivals, Spread, Step, steps};
 use crate::clients::{http, redis};
-use crate::options::{Driver, LoadOptions};
+use crate::options::{Dialect, Driver, LoadOptions};
 use crate::record::Window;
-use crate::target::{Scheme, Target};
+use crate::script::Script;
+use crate::target::{self, Scheme, Target};
 use crate::tls::{ClientTls, Trust};
 use crate::units;
 
@@ -26,7 +27,7 @@ pub(crate) struct Plan {
     pub(crate) target: Target,
     /// How TLS is spoken, if it is.
     pub(crate) tls: Option<ClientTls>,
-    /// As it was typed.
+    /// As it was typed, without credentials.
     pub(crate) url: String,
     pub(crate) pace: Pace,
     pub(crate) warmup: Nanos,
@@ -38,9 +39,14 @@ pub(crate) struct Plan {
     pub(crate) timeout: Nanos,
     pub(crate) work: Work,
     pub(crate) seed: u64,
-    /// One for each thread.
+    /// One for each thread. Cores repeat if there are more threads than cores.
     pub(crate) cores: Vec<CoreId>,
+    /// Whether the threads share their cores. Such threads are not pinned and never spin.
+    pub(crate) shares_cores: bool,
     pub(crate) driver: DriverChoice,
+    /// Whether only the last response to a batch of pipelined requests is recorded.
+    pub(crate) batch_latency: bool,
+    pub(crate) dialect: Dialect,
 }
 
 /// What decides when a request is sent.
@@ -56,6 +62,8 @@ pub(crate) enum Pace {
 #[derive(Clone, Debug)]
 pub(crate) enum Work {
     Http(http::Workload),
+    Http2(http::h2::Workload),
+    Script(Script),
     Redis {
         work: redis::Workload,
         /// Keys to set before the run; 0 for none.
@@ -76,7 +84,7 @@ impl Plan {
     pub(crate) fn new(options: &LoadOptions) -> Result<Self, String> {
         let typed = options.target.as_deref().unwrap_or("127.0.0.1:6379");
         let url = options.url.clone().unwrap_or_else(|| format!("redis://{typed}"));
-        let target = Target::parse(&url)?;
+        let mut target = Target::parse(&url)?;
         let tls = tls(options, &target)?;
         let warmup = time("--warmup", &options.warmup, "1s")?;
         let timeout = time("--timeout", &options.timeout, "10s")?;
@@ -86,7 +94,7 @@ impl Plan {
         let seed = count("--seed", &options.seed, 1, 0..=u64::MAX)?;
         let (pace, duration) = pace(options, warmup, seed)?;
         let work = match target.scheme {
-            Scheme::Http => work::http(options, &target)?,
+            Scheme::Http => work::http(options, &target, &url)?,
             Scheme::Redis => work::redis(options, &target)?,
         };
         let connections = count("--connections", &options.connections, 50, 1..=MAX_CONNECTIONS)?;
@@ -96,7 +104,13 @@ impl Plan {
             (_, Pace::Closed { .. }, _) | (None, _, Scheme::Redis) => None,
             (depth, _, _) => Some(count("--pipeline", depth, 1, 1..=100_000)? as usize),
         };
+        // Scripts divide their data by the number of threads, so they need all of them.
+        let cores =
+            cores(options.cpu.as_deref(), threads as usize, matches!(work, Work::Script(_)))?;
+        let url = target::redact(&url);
+        target.select_address().map_err(|error| format!("{url}: {error}"))?;
         Ok(Self {
+            shares_cores: shares_cores(options, &target, &cores),
             target,
             tls,
             url,
@@ -108,7 +122,9 @@ impl Plan {
             timeout,
             work,
             seed,
-            cores: cores(options.cpu.as_deref(), threads as usize)?,
+            cores,
+            batch_latency: options.batch_latency,
+            dialect: options.dialect,
             driver: driver(options.driver.unwrap_or(Driver::Auto))?,
         })
     }
@@ -117,8 +133,8 @@ impl Plan {
 fn tls(options: &LoadOptions, target: &Target) -> Result<Option<ClientTls>, String> {
     if target.is_secured {
         let known = Trust::Known(options.cacert.clone());
-        return ClientTls::new(target, if options.insecure { &Trust::All } else { &known })
-            .map(Some);
+        let trust = if options.insecure { &Trust::All } else { &known };
+        return ClientTls::new(target, trust, options.uses_http2()).map(Some);
     }
     match (&options.cacert, options.insecure) {
         (Some(_), _) => Err("--cacert: only for https:// and rediss:// servers".into()),
@@ -173,7 +189,7 @@ fn pace(options: &LoadOptions, warmup: Nanos, seed: u64) -> Result<(Pace, Nanos)
 }
 
 /// A core for each thread: those named, or the last ones that the process may use.
-fn cores(typed: Option<&str>, threads: usize) -> Result<Vec<CoreId>, String> {
+fn cores(typed: Option<&str>, threads: usize, may_share: bool) -> Result<Vec<CoreId>, String> {
     let allowed = core_affinity::get_core_ids().unwrap_or_default();
     let numbers: Vec<usize> = allowed.iter().map(|core| core.id).collect();
     let mut cores = match typed {
@@ -190,6 +206,9 @@ fn cores(typed: Option<&str>, threads: usize) -> Result<Vec<CoreId>, String> {
     if cores.is_empty() {
         return Err("the system does not say which cores may be used".into());
     }
+    if may_share {
+        return Ok(cores.into_iter().cycle().take(threads).collect());
+    }
     if cores.len() < threads {
         eprintln!(
             "corelane-bench: {threads} threads on {} cores would wait for each other: {} run",
@@ -199,6 +218,15 @@ fn cores(typed: Option<&str>, threads: usize) -> Result<Vec<CoreId>, String> {
     }
     cores.truncate(threads);
     Ok(cores)
+}
+
+/// Whether there are more threads than cores, or a command line of wrk2 leaves no core to a server
+/// on this machine. Spinning threads would then delay each other or the server.
+fn shares_cores(options: &LoadOptions, target: &Target, cores: &[CoreId]) -> bool {
+    let allowed = core_affinity::get_core_ids().map_or(0, |allowed| allowed.len());
+    let takes_all = options.cpu.is_none() && allowed > 1 && cores.len() == allowed;
+    cores[1..].contains(&cores[0])
+        || (options.dialect == Dialect::Wrk && takes_all && target.address.ip().is_loopback())
 }
 
 fn driver(wanted: Driver) -> Result<DriverChoice, String> {
@@ -263,6 +291,12 @@ mod tests {
             ("{url: 'http://127.0.0.1', path: [a]}", "'a': expected a path"),
             ("{url: 'http://127.0.0.1', body: '@/no/such'}", "--body @/no/such"),
             ("url: redis://127.0.0.1/x", "number of a database"),
+            ("grpc: true", "--grpc: only for http://"),
+            ("{url: 'http://127.0.0.1', http2: true, script: a}", "--script: only for HTTP/1.1"),
+            ("script: a.lua", "--script: only for http://"),
+            ("{cluster: true, pipeline: 2}", "--pipeline: with --cluster"),
+            ("{url: 'http://127.0.0.1', script: a.lua, path: [/]}", "--path: not with --script"),
+            ("{url: 'http://127.0.0.1', script-args: [a]}", "unexpected argument 'a'"),
             ("insecure: true", "--insecure: only for https://"),
             ("{url: 'https://127.0.0.1', cacert: /no/such}", "--cacert /no/such"),
         ] {

@@ -6,33 +6,109 @@
 pub(crate) mod http;
 pub(crate) mod redis;
 
+use std::net::SocketAddr;
+
+use crate::script::ScriptError;
+
 /// A protocol from the client's side.
 pub(crate) trait Client {
     /// What the check of a reply needs to know of its request.
     type Asked: Copy;
-    /// How far a connection has read a reply.
+    /// The state of one connection, such as how far it has read a reply.
     type Reader: Default;
+
+    /// Whether replies can overtake each other, so that each request is independent.
+    const IS_MULTIPLEXED: bool = false;
 
     /// Appends what a fresh connection says first. Its replies come before all others, and
     /// none of them may be wrong.
     fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Self::Asked>;
 
-    /// Appends the next request.
-    fn ask(&mut self, out: &mut Vec<u8>) -> Self::Asked;
-
-    /// Takes bytes of the reply to `asked`, at most to its end; says how many, and once the
-    /// reply is whole, what it was.
-    fn read(
-        &self,
+    /// Appends the next request to `out` and to `asked`. A script may append several, or none.
+    fn ask(
+        &mut self,
         reader: &mut Self::Reader,
-        asked: Self::Asked,
+        out: &mut Vec<u8>,
+        asked: &mut Vec<Self::Asked>,
+    ) -> Result<(), ScriptError>;
+
+    /// Takes bytes, at most to the end of a reply; says how many, and once the reply is whole, what
+    /// it was. `oldest` is the oldest request in flight, and `out` takes the protocol's own frames.
+    fn read(
+        &mut self,
+        reader: &mut Self::Reader,
+        oldest: Option<Self::Asked>,
         bytes: &[u8],
+        out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Answer>), ProtocolError>;
 
     /// The peer has ended the connection: the reply that ends with it, if there is one.
     fn end(&self, _reader: &mut Self::Reader) -> Option<Answer> {
         None
     }
+
+    /// Whether the latest reply can belong to this request. It belongs to the oldest such one.
+    fn is_answered(_reader: &Self::Reader, _asked: Self::Asked) -> bool {
+        true
+    }
+
+    /// How many requests the server currently allows in flight on a connection.
+    fn capacity(_reader: &Self::Reader) -> usize {
+        usize::MAX
+    }
+
+    /// Appends output that the protocol has held back, before each write to the socket.
+    fn write_pending(_reader: &mut Self::Reader, _out: &mut Vec<u8>) {}
+
+    /// Whether the server takes no new requests on a connection, but finishes the open ones.
+    fn is_draining(_reader: &Self::Reader) -> bool {
+        false
+    }
+
+    /// Whether a draining server has said that it will not process this request.
+    fn is_unprocessed(_reader: &Self::Reader, _asked: Self::Asked) -> bool {
+        false
+    }
+
+    /// Whether `ask` or `deliver` run a user's script, whose time has to be measured.
+    fn runs_script(&self) -> bool {
+        false
+    }
+
+    /// Hands the reply that `reader` has just completed to the script.
+    fn deliver(&mut self, _reader: &mut Self::Reader) -> Result<(), ScriptError> {
+        Ok(())
+    }
+
+    /// Whether the script has stopped this thread.
+    fn is_stopped(&self) -> bool {
+        false
+    }
+
+    /// The address that the script has chosen for new connections.
+    fn address(&self) -> Option<SocketAddr> {
+        None
+    }
+
+    /// The router, if each request has to go to a particular node.
+    fn router(&mut self) -> Option<&mut dyn Router<Self::Asked, Self::Reader>> {
+        None
+    }
+}
+
+/// Chooses the node for each request of a cluster client. `A` is a request and `R` a reply reader.
+pub(crate) trait Router<A, R> {
+    /// Chooses the next request.
+    fn draw(&mut self) -> A;
+
+    /// The node that a request goes to.
+    fn destination(&self, request: A) -> SocketAddr;
+
+    /// Appends a request. Returns the command that was written before it, if it needs one.
+    fn encode(&mut self, request: A, out: &mut Vec<u8>) -> Option<A>;
+
+    /// The request to send again, if the error that `reader` has just read is a redirection.
+    fn redirect(&mut self, reader: &mut R, request: A) -> Option<A>;
 }
 
 /// A whole reply.
@@ -63,6 +139,11 @@ impl From<Verdict> for Answer {
 /// The server does not speak the protocol: what was expected.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ProtocolError(pub(crate) &'static str);
+
+impl ProtocolError {
+    /// Bytes have arrived while no request was in flight.
+    const UNSOLICITED: Self = Self("the server sent what nobody asked for");
+}
 
 /// Chooses by weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,13 +176,20 @@ impl<T> Weighted<T> {
     }
 
     pub(crate) fn pick(&self, rng: &mut fastrand::Rng) -> &T {
-        if let [(_, only)] = &self.choices[..] {
-            return only;
-        }
+        self.get(self.pick_index(rng))
+    }
+
+    pub(crate) fn pick_index(&self, rng: &mut fastrand::Rng) -> usize {
         let last = self.choices.len() - 1;
+        if last == 0 {
+            return 0;
+        }
         let pick = rng.u32(..self.choices[last].0);
-        let at = self.choices.iter().position(|(sum, _)| pick < *sum);
-        &self.choices[at.unwrap_or(last)].1
+        self.choices.iter().position(|(sum, _)| pick < *sum).unwrap_or(last)
+    }
+
+    pub(crate) fn get(&self, index: usize) -> &T {
+        &self.choices[index].1
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {

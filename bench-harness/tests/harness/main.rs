@@ -5,10 +5,13 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used)]
 
+mod cluster;
 mod compare;
 mod curve;
+mod http2;
 mod page;
 mod redis;
 mod run;
 mod support;
 mod tls;
+mod wrk;

@@ -1,12 +1,17 @@
 //! A client of an HTTP/1.1 server: requests by weight, written once and sent as they are.
 
 mod chunks;
+pub(crate) mod h2;
 mod reply;
+mod scripted;
 
 use std::cell::Cell;
 
 use super::{Answer, Client, ProtocolError, Verdict, Weighted};
+use crate::script::ScriptError;
 use reply::{Head, Reader};
+
+pub(crate) use scripted::Scripted;
 
 /// One kind of request, as typed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -124,18 +129,19 @@ impl Http {
         Self { work, rng: fastrand::Rng::with_seed(seed), bodies }
     }
 
+    fn next_request(&mut self, out: &mut Vec<u8>) -> Asked {
+        let request = self.work.requests.pick(&mut self.rng);
+        out.extend_from_slice(&request.bytes);
+        Asked { number: request.number, bodiless: request.bodiless }
+    }
+
     fn check(&self, reading: &mut Reading, head: Head) -> Answer {
         let fingerprint = std::mem::take(&mut reading.fingerprint);
-        let right = match self.work.status {
-            Some(status) => head.status == status,
-            None => matches!(head.status, 200..=399),
-        };
-        let verdict = if !right {
-            Verdict::Wrong(format!("status {}", head.status))
-        } else if self.work.verify && !self.as_before(reading.number, fingerprint) {
-            Verdict::Wrong("a body unlike the first".into())
-        } else {
-            Verdict::Right
+        let verdict = match status_verdict(self.work.status, head.status) {
+            Verdict::Right if self.work.verify && !self.as_before(reading.number, fingerprint) => {
+                Verdict::Wrong("a body unlike the first".into())
+            }
+            verdict => verdict,
         };
         Answer { verdict, closes: head.closes }
     }
@@ -157,18 +163,24 @@ impl Client for Http {
         Vec::new()
     }
 
-    fn ask(&mut self, out: &mut Vec<u8>) -> Asked {
-        let request = self.work.requests.pick(&mut self.rng);
-        out.extend_from_slice(&request.bytes);
-        Asked { number: request.number, bodiless: request.bodiless }
+    fn ask(
+        &mut self,
+        _: &mut Reading,
+        out: &mut Vec<u8>,
+        asked: &mut Vec<Asked>,
+    ) -> Result<(), ScriptError> {
+        asked.push(self.next_request(out));
+        Ok(())
     }
 
     fn read(
-        &self,
+        &mut self,
         reading: &mut Reading,
-        asked: Asked,
+        oldest: Option<Asked>,
         bytes: &[u8],
+        _out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Answer>), ProtocolError> {
+        let asked = oldest.ok_or(ProtocolError::UNSOLICITED)?;
         reading.number = asked.number;
         let (verify, fingerprint) = (self.work.verify, &mut reading.fingerprint);
         let (used, head) = reading.reader.take(bytes, asked.bodiless, |content| {
@@ -182,6 +194,15 @@ impl Client for Http {
     fn end(&self, reading: &mut Reading) -> Option<Answer> {
         let head = reading.reader.end()?;
         Some(self.check(reading, head))
+    }
+}
+
+/// Judges a status. Without an `expected` one, all from 200 to 399 are correct.
+fn status_verdict(expected: Option<u16>, status: u16) -> Verdict {
+    if expected.map_or(matches!(status, 200..=399), |expected| expected == status) {
+        Verdict::Right
+    } else {
+        Verdict::Wrong(format!("status {status}"))
     }
 }
 
