@@ -11,6 +11,9 @@ pub fn proxy_header(data: &[u8]) {
     }
     let Some(addresses) = addresses else { return };
     let canonical = |at: std::net::SocketAddr| (at.ip().to_canonical(), at.port());
+    if canonical(addresses.client).0.is_ipv4() != canonical(addresses.server).0.is_ipv4() {
+        return; // a header has one address family, so this pair is written as unknown
+    }
     for version in [Version::Text, Version::Binary] {
         let mut header = Vec::new();
         write(&mut header, version, addresses);

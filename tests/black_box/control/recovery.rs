@@ -115,7 +115,8 @@ fn the_majority_is_lost() {
     assert_eq!((log.uid(), log.gid()), (SERVICE, SERVICE));
     let third = start(&folder, "c", &["--worker"]);
     assert_eq!(server(third.http[0]).as_deref(), Some("one"));
-    assert_eq!(token_of_run(&third, "2"), 2, "no number comes twice");
+    // The lost majority may have issued tokens that this node never saw.
+    assert!(token_of_run(&third, "2") > 1 << 32, "tokens continue far above all earlier ones");
     let join = token(&third);
     eventually("it runs jobs as a cluster of one", SOON, || {
         run_with(third.admin, &["job", "run", "note"], "").good
