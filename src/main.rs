@@ -32,6 +32,7 @@ fn main() -> ExitCode {
         args::Command::Status(options) => client::status(&options),
         args::Command::Cluster(options) => client::cluster(&options),
         args::Command::Certificate(options) => client::certificate(&options),
+        args::Command::Limit(options) => client::limit(&options),
         args::Command::Job { command } => return jobs::run(command),
         args::Command::Launch { enter, user, groups, argv } => {
             let preparation = Preparation { enter, user, groups };

@@ -5,6 +5,7 @@ pub use lock_free::{mesh, publish};
 mod conn;
 pub mod driver;
 pub mod http;
+pub mod limits;
 pub mod net;
 pub mod offload;
 pub mod peer;

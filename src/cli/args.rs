@@ -119,6 +119,8 @@ pub(crate) enum Command {
     Cluster(client::ClusterOptions),
     /// Issue certificates for programs with the CA of a cluster.
     Certificate(client::CertificateOptions),
+    /// Explain rate limits, and show and reset their buckets.
+    Limit(client::LimitOptions),
     /// Copy keys from a Redis server or an RDB file into a running node.
     Import(ImportOptions),
     /// Write all keys of a running node to an RDB file.

@@ -58,6 +58,7 @@ pub(crate) struct NodeView {
     pub(crate) journal: Arc<JournalView>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) names: Arc<NameStats>,
+    pub(crate) limits: Arc<crate::node::limits::NodeLimits>,
     pub(crate) served: Publisher<ActiveConfig>,
     pub(crate) jobs: Arc<JobService>,
     /// What who writes to the admin port shows.
@@ -67,6 +68,7 @@ pub(crate) struct NodeView {
 impl Source for NodeView {
     fn api(&self) -> Router {
         controlplane::admin::jobs_router(&self.jobs, self.token.clone())
+            .merge(controlplane::admin::limits::router(self.limits.clone()))
     }
 
     fn ready(&self) -> bool {

@@ -16,6 +16,7 @@ use controlplane::jobs::Jobs as KnownJobs;
 use controlplane::names::{NameStats, Names};
 use controlplane::resources::model::Keyspace;
 use controlplane::{Compiler, ControlPlane, ListedDocument, Loaded, PeerOptions};
+use dataplane::limits::{LimitService, LimitServiceSetup};
 use dataplane::peer::PeerLinks;
 use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, TraceSetup};
 use dataplane::publish::Publisher;
@@ -33,6 +34,7 @@ use crate::node::certificates::CertificateStore;
 use crate::node::cluster;
 use crate::node::control;
 use crate::node::cores;
+use crate::node::limits::NodeLimits;
 use crate::node::listeners::{Listeners, OnFault};
 use crate::node::logging::Log;
 use crate::node::metrics::NodeView;
@@ -88,6 +90,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         replication::awaited_revision(options, storage.path.as_deref(), control.applied.as_deref());
     let (ports, shard_ports) = ThreadPorts::new(cores.len(), awaited.is_some());
     shards.replication = shard_ports;
+    let limits = start_limits(&mut shards, &control.links, &served, &storage)?;
     let mut shards = shards.start(proxies, &mut storage, log)?;
     let directory = control.links.directory().clone();
     let replication = replication::set_up(
@@ -104,6 +107,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         jobs: &jobs,
         storage: &storage,
         replication: &replication,
+        limits: &limits,
     };
     let control = control.start(&node, awaited, access_log.as_ref(), early)?;
     if let Some(why) = &addresses.no_cluster {
@@ -137,6 +141,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         tracing::warn!(target: LOG_TARGET, %error, "the service manager cannot be told that the node is ready");
     }
     let outcome = shards.join();
+    limits.close();
     replication.close();
     jobs.close();
     control.plane.close();
@@ -146,6 +151,28 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
     // The last lines of the access log and spans, and then the lock of a directory without keys.
     drop((access_log, traces, storage.without_keys));
     outcome
+}
+
+/// Starts the limit service, and connects it to the shards and the peer port.
+fn start_limits(
+    shards: &mut ShardSetup,
+    links: &PeerLinks,
+    served: &Publisher<ActiveConfig>,
+    storage: &NodeStorage,
+) -> Result<Arc<LimitService>, String> {
+    let (service, ports) = LimitService::start(LimitServiceSetup {
+        shards: shards.cores.len(),
+        max_buckets: shards.settings.limit_buckets,
+        config: served.clone(),
+        directory: links.directory().clone(),
+        data_dir: storage.path.clone(),
+    })
+    .map_err(|error| format!("cannot start the limit service: {error}"))?;
+    shards.limits = ports;
+    let service = Arc::new(service);
+    let claimant = service.clone();
+    links.claim(LinkKind::LIMITS, move |link| claimant.accept(link));
+    Ok(service)
 }
 
 /// What flags and files say, checked, and the sockets that they name.
@@ -219,6 +246,7 @@ impl Prepared {
         let shards = ShardSetup {
             peers,
             replication: Vec::new(),
+            limits: Vec::new(),
             driver: options.driver,
             spin: Nanos(u64::from(options.spin) * 1_000),
             handles: cores.iter().map(|_| Arc::default()).collect(),
@@ -282,6 +310,7 @@ struct Node<'a> {
     jobs: &'a Jobs,
     storage: &'a NodeStorage,
     replication: &'a Arc<Replication>,
+    limits: &'a Arc<LimitService>,
 }
 
 /// The control side of a node that runs.
@@ -301,7 +330,13 @@ impl ControlSetup {
         access_log: Option<&LogThread>,
         early: &EarlyHangup,
     ) -> Result<Control, String> {
-        let Node { options, shards, served, jobs, storage, replication } = *node;
+        let Node { options, shards, served, jobs, storage, replication, limits } = *node;
+        let limits = Arc::new(NodeLimits {
+            service: limits.clone(),
+            config: served.clone(),
+            directory: self.links.directory().clone(),
+            wakers: shards.wakers.clone(),
+        });
         let stats = self.stats;
         stats.load(1, reload::source(self.listed, self.applied.as_ref()));
         stats.set_faults(&self.listeners, &self.certificates);
@@ -337,7 +372,7 @@ impl ControlSetup {
             secure: self.admin_tls.map(|listener| (listener, self.certificates.for_admin())),
             access: Access::new(jobs.token.clone(), options.admin_access.clone())?,
         };
-        let view = node.view(stats.clone(), self.names.stats());
+        let view = node.view(stats.clone(), self.names.stats(), limits);
         admin::spawn(ports, Arc::new(view), plane.clone())
             .map_err(|error| format!("cannot serve the admin port: {error}"))?;
         let reload = Reload {
@@ -369,7 +404,12 @@ impl ControlSetup {
 
 impl Node<'_> {
     /// What the admin port shows.
-    fn view(&self, config: Arc<ConfigStats>, names: Arc<NameStats>) -> NodeView {
+    fn view(
+        &self,
+        config: Arc<ConfigStats>,
+        names: Arc<NameStats>,
+        limits: Arc<NodeLimits>,
+    ) -> NodeView {
         NodeView {
             node: self.shards.handles.clone(),
             wakers: self.shards.wakers.clone(),
@@ -381,6 +421,7 @@ impl Node<'_> {
             token: self.jobs.token.clone(),
             journal: self.storage.journal.clone(),
             replication: self.replication.clone(),
+            limits,
             names,
         }
     }

@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 
 use dataplane::driver::select::{self, DriverPreference};
 use dataplane::driver::{DriverChoice, DriverKind, Waker};
+use dataplane::limits::LimitPort;
 use dataplane::peer::ShardPeers;
 use dataplane::publish::{Publisher, publication};
 use dataplane::replication::ReplicationPort;
@@ -50,6 +51,8 @@ pub(crate) struct ShardSetup {
     pub(crate) certificates: Publisher<TlsConfigs>,
     /// One for each shard.
     pub(crate) peers: Vec<ShardPeers>,
+    /// One for each shard, once the limit service runs.
+    pub(crate) limits: Vec<LimitPort>,
     /// One for each shard, once it is known whether the node must wait for its cluster.
     pub(crate) replication: Vec<ReplicationPort>,
 }
@@ -76,6 +79,7 @@ struct ThreadSetup {
     tls_listeners: Vec<(OwnedFd, Listener)>,
     storage: Option<ShardStorage>,
     peers: Option<ShardPeers>,
+    limits: Option<LimitPort>,
     replication: Option<ReplicationPort>,
 }
 
@@ -143,6 +147,7 @@ impl ShardSetup {
         let (mut cluster, mut links) = (self.cluster.into_iter(), links.into_iter());
         let mut cluster_tls = self.cluster_tls.into_iter();
         let (mut peers, mut replication) = (self.peers.into_iter(), self.replication.into_iter());
+        let mut limits = self.limits.into_iter();
         let mut storage = std::mem::take(&mut storage.shards).into_iter();
         let secured = |mode| Listener { service: Service::Resp(mode), tls: Some(TlsProfile::Resp) };
         let setup = |handle: &Arc<ShardHandle>| {
@@ -173,6 +178,7 @@ impl ShardSetup {
                     .collect(),
                 storage: storage.next(),
                 peers: peers.next(),
+                limits: limits.next(),
                 replication: replication.next(),
             }
         };
@@ -247,6 +253,9 @@ fn run_thread(
     };
     if let Some(port) = setup.replication {
         server.with_replication(port);
+    }
+    if let Some(port) = setup.limits {
+        server.with_limits(port);
     }
     if let Some(peers) = setup.peers {
         server.with_peers(peers);

@@ -9,6 +9,7 @@ mod control_metrics;
 pub mod exposition;
 mod gate;
 mod jobs;
+pub mod limits;
 pub mod loaded;
 mod routes;
 mod secure;

@@ -43,11 +43,39 @@ struct DocumentFeature {
 }
 
 /// Every new kind, field and value needs a line here.
-const DOCUMENT_FEATURES: &[DocumentFeature] = &[DocumentFeature {
-    feature: Feature { name: "spec.cluster of a Keyspace", level: 1 },
-    kind: "Keyspace",
-    is_used: |document| document["spec"].get("cluster").is_some(),
-}];
+const DOCUMENT_FEATURES: &[DocumentFeature] = &[
+    DocumentFeature {
+        feature: Feature { name: "spec.cluster of a Keyspace", level: 1 },
+        kind: "Keyspace",
+        is_used: |document| document["spec"].get("cluster").is_some(),
+    },
+    DocumentFeature {
+        feature: Feature {
+            name: "a RateLimitPolicy with more than token buckets per node",
+            level: 1,
+        },
+        kind: "RateLimitPolicy",
+        is_used: has_limit_options,
+    },
+];
+
+fn has_limit_options(policy: &Value) -> bool {
+    let has_any =
+        |object: &Value, fields: &[&str]| fields.iter().any(|it| object.get(it).is_some());
+    let is_new_key =
+        |key: &str| key.starts_with("query:") || ["method", "client.identity"].contains(&key);
+    let is_new = |limit: &Value| {
+        has_any(limit, &["algorithm", "scope", "consistency", "timeZone", "overrides"])
+            || limit["key"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+                .any(is_new_key)
+    };
+    has_any(&policy["spec"], &["allOrNothing", "dryRun"])
+        || policy["spec"]["limits"].as_array().into_iter().flatten().any(is_new)
+}
 
 /// The feature with the highest level that changed documents use.
 pub(crate) fn used_by(changes: &[DocumentChange]) -> Option<Feature> {

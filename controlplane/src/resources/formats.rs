@@ -267,6 +267,22 @@ pub(crate) static KEY: Format = Format {
     },
 };
 
+/// A part of the key of a rate limit.
+pub(crate) static LIMIT_KEY: Format = Format {
+    expect: "client.address, client.identity, header:NAME, query:NAME, method, path or route",
+    accepts: |text| match text.strip_prefix("query:") {
+        Some(name) => (1..=128).contains(&name.len()),
+        None => (KEY.accepts)(text) || matches!(text, "method" | "client.identity"),
+    },
+};
+
+/// The period of a rate limit.
+pub(crate) static LIMIT_PERIOD: Format = Format {
+    expect: "a duration as in 500ms, 10s or 1h30m (up to four parts of at most five digits), \
+             day or month",
+    accepts: |text| matches!(text, "day" | "month") || duration(text).is_some(),
+};
+
 /// The address or the name of an endpoint.
 pub(crate) static ADDRESS: Format = Format {
     expect: "an IP address that can be connected to, as in 10.0.0.7 or fd00::7, not multicast, \

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod choice;
+mod limit_rules;
 mod registry;
 
 use std::net::SocketAddr;

@@ -18,8 +18,7 @@ use super::exchange::{Downstream, ExchangeId, Wait};
 use super::peer::Peer;
 use super::policy::filters::Asked;
 use super::policy::gate::Refusal;
-use super::policy::limit_headers::ThrottleReply;
-use super::policy::limits::{self, Buckets, KeySource};
+use super::policy::limits::{self, Buckets, KeySource, LimitReply};
 use super::policy::rule_plan::Shortcut;
 use crate::http::write::Scheme;
 use crate::http::{self, Fields, Framing, KnownHeader, Method, RequestHead};
@@ -68,7 +67,7 @@ pub(super) enum Next {
 pub(super) enum Resume {
     Start,
     /// The reply to the latest limit check, or the error in its place.
-    LimitChecked(Result<ThrottleReply, ProxyError>),
+    LimitChecked(Result<LimitReply, ProxyError>),
     /// All phases are passed, and this endpoint is chosen.
     Target(Target),
 }

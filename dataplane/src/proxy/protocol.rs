@@ -71,6 +71,7 @@ impl<D: Driver> Protocol<D> for HttpProxy {
         self.turn(cx);
         self.report_departures(cx);
         self.send_messages(cx);
+        self.limit_checks.releases.submit(&mut cx.shard.limiter);
         Ok(())
     }
 

@@ -10,7 +10,7 @@
 use std::collections::HashMap;
 
 use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue};
-use shards::command::{ConnStats, awaited_keys, awaited_kind, resume_blocked};
+use shards::command::{ConnStats, Group, awaited_keys, awaited_kind, resume_blocked};
 use shards::ids::{ClientId, DbId};
 use shards::lock_table::{OpId, SlotSet};
 use shards::multi_shard::ReservationId;
@@ -148,6 +148,9 @@ impl RespServer {
     ) {
         if command.script.is_some() {
             return self.keep_script(cx, client, reply_to, command);
+        }
+        if command.spec.group == Group::Limits {
+            return self.submit_throttle(cx, client, reply_to, &command);
         }
         let until = command.until;
         let timer = until.map(|at| self.wheel.insert(at.0, Timer::Blocked(client)));

@@ -38,6 +38,7 @@ mod remote;
 mod reservations;
 mod route;
 mod scripts;
+mod throttle;
 mod timers;
 mod work;
 
@@ -118,6 +119,7 @@ pub(crate) struct RespServer {
     spare_batch: Option<Box<Batch>>,
     /// CL.THROTTLE, whose memory is not the store's.
     throttle: Option<&'static CommandSpec>,
+    pending_throttles: throttle::PendingThrottles,
     /// Connections with something to send.
     dirty: SendList,
     /// Connections with unread bytes that may be parsed.
@@ -209,6 +211,7 @@ impl RespServer {
             batch: Box::default(),
             spare_batch: None,
             throttle: lookup(b"cl.throttle"),
+            pending_throttles: throttle::PendingThrottles::default(),
             dirty: SendList::default(),
             waiting: Vec::new(),
             awaiting_journal: Vec::new(),

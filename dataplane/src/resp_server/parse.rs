@@ -146,6 +146,9 @@ impl RequestParser<'_> {
         let key = spans.get(first_key).filter(|_| first_key > 0 && !long);
         let keyed = key.is_some();
         let at = key.map_or(KeyHash::default(), |key| self.shard.hasher().hash(slice(*key)));
+        let may_wait_for_limit = spec
+            .is_some_and(|spec| spec.group == shards::command::Group::Limits)
+            && key.is_some_and(|key| self.shard.limiter.is_managed(slice(*key)));
         let count = spans.len() as u32;
         if len >= self.shard.large_request() || !input.blobs.is_empty() {
             let args = Args::new(bytes, spans, &input.blobs);
@@ -162,6 +165,7 @@ impl RequestParser<'_> {
             self.batch.blobs.len() as u32
         };
         if spec.is_some_and(|spec| spec.flags.has(Flags::INCREMENTAL))
+            || may_wait_for_limit
             || !conn.session.authenticated
         {
             conn.gate = Gate::Barrier;

@@ -10,8 +10,8 @@
 use std::sync::Arc;
 
 use shards::command::{
-    CommandSpec, CommandTarget, Flags, RequestPolicy, Shard, command_target, home_of_one_key,
-    resolve,
+    CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, command_target,
+    home_of_one_key, resolve,
 };
 use shards::fault;
 use shards::ids::ShardId;
@@ -57,7 +57,10 @@ fn single_home(
     spec: &'static CommandSpec,
     request: &Request<'_>,
 ) -> Option<ShardId> {
-    if may_overtake_waiter(spec, node) {
+    let may_wait_for_limit = spec.group == Group::Limits
+        && request.args.len() > 1
+        && shard.limiter.is_managed(request.args.at(1));
+    if may_wait_for_limit || may_overtake_waiter(spec, node) {
         return None;
     }
     let first = request.first.map(|at| at.slot);

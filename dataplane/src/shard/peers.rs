@@ -26,6 +26,11 @@ impl<D: Driver> EventLoop<D> {
         self.peers = Some(Peers { directory: directory.subscribe(), incoming });
     }
 
+    /// Connects the shard to the node's limit service. Call this before it runs.
+    pub fn with_limits(&mut self, port: crate::limits::LimitPort) {
+        self.protocols.limits = Some(port);
+    }
+
     /// Refreshes the member list, and gives incoming links to their protocols.
     #[inline]
     pub(super) fn take_links(&mut self) {

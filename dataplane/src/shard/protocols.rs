@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use shards::command::NodeInfo;
 use shards::ids::{ClientId, ShardId, SlotId};
+use shards::limit::managed::Waiter;
 use shards::multi_shard::SendReply;
 use shards::reply_queue::EncodedReply;
 use shards::session::ServerMode;
@@ -23,6 +24,7 @@ use super::message::{AcceptedConn, CommandBatch, ReplyEnd, ReplyTo};
 use super::resting::Resting;
 use super::{Context, Listener, Outstanding, Protocol, RemoteReply, ShardHandle};
 use crate::driver::{ConnKey, Driver, Event, RecvBuffer, Socket, Wait};
+use crate::limits::LimitPort;
 use crate::net::trusted::TrustedProxies;
 use crate::peer::IncomingLink;
 use crate::proxy::{self, ErrorCounts, HttpProxy, TcpProxy, TcpSetup};
@@ -163,6 +165,8 @@ pub(super) struct Protocols {
     tcp: Option<Resting<TcpProxy>>,
     /// None until a Redis client cannot be served here, or comes through another node.
     relay: Option<Box<Relay>>,
+    /// The way to the node's limit service; none in a simulation.
+    pub(super) limits: Option<LimitPort>,
 }
 
 impl Protocols {
@@ -190,6 +194,7 @@ impl Protocols {
         Self {
             resp: RespServer::new(resp, now),
             relay: None,
+            limits: None,
             tcp: tcp.map(|setup| Resting::new(TcpProxy::new(setup, now))),
             http: http.map(|setup| Resting::new(HttpProxy::new(setup, now))),
         }
@@ -205,6 +210,7 @@ impl Protocols {
         if !http.tell().begin_turn(&mut cx.shard.limiter, cx.now) {
             return None;
         }
+        self.limits.iter_mut().for_each(LimitPort::config_changed);
         if let Some(tcp) = &mut self.tcp {
             tcp.tell().refresh_config();
         }
@@ -397,6 +403,7 @@ impl Protocols {
 
     /// See [`Protocol::work`].
     pub(super) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
+        self.receive_limit_outcomes(cx);
         if let Some(tcp) = self.tcp.as_mut().filter(|tcp| tcp.is_due(cx.now)) {
             tcp.tell().work(cx)?;
             // A connection that has ended may have made room for a request that waits.
@@ -417,7 +424,18 @@ impl Protocols {
             }
             relay.work(cx);
         }
-        self.resp.work(cx)
+        self.resp.work(cx)?;
+        self.limits.iter_mut().for_each(|port| port.flush(cx));
+        Ok(())
+    }
+
+    #[inline]
+    fn receive_limit_outcomes<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let Self { limits: Some(port), resp, http, .. } = self else { return };
+        port.receive(cx, |cx, bucket, caller, outcome| match caller.waiter {
+            Waiter::Resp(id) => resp.throttle_decided(cx, id, &outcome),
+            _ => with(http, (), |http| http.limit_decided(bucket, caller, outcome)),
+        });
     }
 
     /// See [`Protocol::wait`].

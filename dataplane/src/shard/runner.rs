@@ -11,6 +11,7 @@ use crate::driver::epoll::Epoll;
 use crate::driver::select::OpenDriver;
 use crate::driver::uring::Uring;
 use crate::driver::{Driver, Waker};
+use crate::limits::LimitPort;
 use crate::peer::ShardPeers;
 use crate::publish::Publisher;
 use crate::replication::ReplicationPort;
@@ -73,6 +74,11 @@ impl ShardRunner {
     /// See [`EventLoop::with_peers`].
     pub fn with_peers(&mut self, peers: ShardPeers) {
         with_loop!(self, event_loop => event_loop.with_peers(peers));
+    }
+
+    /// See [`EventLoop::with_limits`].
+    pub fn with_limits(&mut self, port: LimitPort) {
+        with_loop!(self, event_loop => event_loop.with_limits(port));
     }
 
     /// See [`EventLoop::with_replication`].

@@ -93,6 +93,7 @@ fn draft(endpoint: SocketAddr, is_http2: bool) -> ConfigInput {
             burst: 1_000_000,
             cost: 1,
             keys: vec![Key::ClientAddress { v4: 32, v6: 64 }, Key::Path],
+            ..Limit::default()
         }],
     }
 }

@@ -14,6 +14,8 @@ impl LinkKind {
     pub const REPLICATION: Self = Self(1);
     /// One Redis client, relayed to the primary.
     pub const RELAY: Self = Self(2);
+    /// Rate limits with `scope: cluster`.
+    pub const LIMITS: Self = Self(3);
 }
 
 /// Tells the peer port who gets a connection, and which version of that protocol follows.

@@ -61,6 +61,7 @@ pub(crate) use server::memory::joined_memory;
 pub use shard::{STARTUP_BYTES, Shard};
 pub use spec::{CommandSpec, Flags, Group, Keys};
 pub use table::COMMANDS;
+pub use throttle::{throttle_cost, throttle_reply};
 pub use timing::{OperationTimer, large_request};
 pub use types::blocking::{awaited_keys, awaited_kind, resume_blocked, waits_until};
 pub(crate) use types::keys::copy_options;

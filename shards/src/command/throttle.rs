@@ -15,15 +15,21 @@
 
 #![forbid(unsafe_code)]
 
+use crate::blocking::BlockedCommand;
+use crate::limit::managed::Outcome;
 use crate::limit::{BucketName, Rate, RateError, Tokens, Verdict};
+use crate::reply::Reply;
+use crate::session::ReplyMode;
 use crate::time::Nanos;
 
-use super::{CommandError, Context};
+use super::{Args, CommandError, Context, Flow};
 
 type Done = Result<(), CommandError>;
 
 /// Most arguments, the command's name included.
 const MOST_ARGS: usize = 6;
+
+const FULL: &str = "ERR no room for another rate limit: too many are in use (limit-buckets)";
 
 pub(super) fn throttle(c: &mut Context<'_>) -> Done {
     if c.args.len() > MOST_ARGS {
@@ -35,6 +41,9 @@ pub(super) fn throttle(c: &mut Context<'_>) -> Done {
         .ok_or(CommandError::Text("ERR the name of a rate limit has at most 512 bytes"))?;
     let (max_burst, count, period) = (number(c, 2)?, number(c, 3)?, number(c, 4)?);
     let quantity = if c.args.len() == MOST_ARGS { number(c, 5)? } else { 1 };
+    if c.shard.limiter.is_managed(name.bytes()) {
+        return throttle_managed(c, name.bytes());
+    }
     let rate = match c.shard.limiter.rate_of(name) {
         Some(rate) => rate,
         None => {
@@ -52,17 +61,62 @@ pub(super) fn throttle(c: &mut Context<'_>) -> Done {
         Verdict::Admit => (0, -1),
         Verdict::Refuse { retry_after } => (1, seconds(retry_after)),
         Verdict::ExceedsBurst => (1, -1),
-        Verdict::TableFull => {
-            const FULL: &str =
-                "ERR no room for another rate limit: too many are in use (limit-buckets)";
-            return Err(CommandError::Text(FULL));
-        }
+        Verdict::TableFull => return Err(CommandError::Text(FULL)),
     };
     let (limit, remaining) = (decision.limit(), decision.remaining());
     let reset_after = seconds(decision.reset_after());
     let numbers = [limited, limit.0.into(), remaining.0.into(), retry_after, reset_after];
     c.reply.integers(numbers);
     Ok(())
+}
+
+/// Replies from a lease, or blocks until the limit service has decided.
+#[inline(never)]
+fn throttle_managed(c: &mut Context<'_>, name: &[u8]) -> Done {
+    if c.in_exec || !c.counted {
+        return Err(CommandError::Text(
+            "ERR this rate limit cannot be used in MULTI or a script; only plain token buckets can",
+        ));
+    }
+    if let Some(outcome) = c.shard.limiter.decide_locally(name, throttle_cost(c.args), c.now.mono) {
+        throttle_reply(&outcome, c.reply);
+        return Ok(());
+    }
+    c.shard.effects.blocked = Some(Box::new(BlockedCommand {
+        spec: c.spec,
+        args: c.args.to_owned(),
+        db: c.session.db,
+        protocol: c.session.protocol,
+        no_touch: c.session.no_touch,
+        mode: c.session.mode,
+        until: None,
+        silent: matches!(c.session.replies, ReplyMode::Off | ReplyMode::Skip),
+        spent: Nanos(0),
+        script: None,
+    }));
+    c.flow = Flow::Blocked;
+    Ok(())
+}
+
+/// The quantity of a CL.THROTTLE whose arguments have been checked.
+pub fn throttle_cost(args: &Args<'_>) -> u32 {
+    if args.len() < MOST_ARGS {
+        return 1;
+    }
+    let quantity = std::str::from_utf8(args.at(5)).ok().and_then(|text| text.parse::<i64>().ok());
+    quantity.and_then(|quantity| u32::try_from(quantity).ok()).unwrap_or(u32::MAX)
+}
+
+/// Writes CL.THROTTLE's reply for the outcome of a managed limit.
+pub fn throttle_reply(outcome: &Outcome, reply: &mut Reply) {
+    let (limited, retry_after) = match outcome.verdict {
+        Verdict::Admit => (0, -1),
+        Verdict::Refuse { retry_after } => (1, seconds(retry_after)),
+        Verdict::ExceedsBurst => (1, -1),
+        Verdict::TableFull => return reply.error(FULL.as_bytes()),
+    };
+    let (limit, remaining) = (outcome.quota.burst.into(), outcome.remaining.into());
+    reply.integers([limited, limit, remaining, retry_after, seconds(outcome.reset_after)]);
 }
 
 /// A number that is not negative, in redis-cell's words where it is none.

@@ -9,7 +9,10 @@
 
 mod bucket;
 mod index;
+pub mod managed;
 mod policy;
+mod rule;
+mod sketch;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -19,11 +22,14 @@ use std::sync::Arc;
 pub use base::rate::{LONGEST_NAME, MOST_TOKENS, Rate, RateError, Tokens};
 pub use bucket::{Bucket, Decision, Verdict};
 pub use policy::{Policies, PolicyError};
+pub use rule::{Algorithm, Calendar, LimitRule, Quota, Scope};
 pub use table::{BucketHandle, BucketName, MOST_BUCKETS};
 
 use crate::stats::ShardStats;
 use crate::store::KeyHash;
 use crate::time::Nanos;
+use managed::{ManagedLimits, Operation, Outcome};
+use sketch::RejectionSketch;
 use table::Table;
 
 /// Buckets of a node that are not full at a time, divided among its shards: 128 MiB of places and
@@ -50,13 +56,16 @@ pub struct Limiter {
     next_sweep: Nanos,
     /// The numbers that were asked for last, and their rate: most clients name the same ones.
     recent: Option<([u64; 3], Rate)>,
+    managed: ManagedLimits,
+    rejections: RejectionSketch,
 }
 
 impl Limiter {
     /// A limiter with room for so many buckets, 1 to [`MOST_BUCKETS`].
     pub fn new(buckets: u32, stats: Arc<ShardStats>) -> Self {
         let (table, policies) = (Table::new(buckets), Arc::default());
-        Self { table, policies, stats, next_sweep: Nanos(0), recent: None }
+        let (managed, rejections) = Default::default();
+        Self { table, policies, stats, next_sweep: Nanos(0), recent: None, managed, rejections }
     }
 
     /// What is published holds from here on; see [`Bucket`] for what becomes of debts.
@@ -140,7 +149,46 @@ impl Limiter {
         };
         decision.place = Some(handle);
         self.count(decision.verdict, cost);
+        if decision.verdict != Verdict::Admit && self.rejections.sample() {
+            self.rejections.record(self.table.name_at(handle), now);
+        }
         Some(decision)
+    }
+
+    /// Applies an operation of the admin API to a plain token bucket; `None` if no limit has it.
+    pub fn apply(
+        &mut self,
+        name: &[u8],
+        at: KeyHash,
+        operation: Operation,
+        now: Nanos,
+    ) -> Option<Outcome> {
+        let name = BucketName::new(name, at)?;
+        let (rate, quota) =
+            (self.rate_of(name)?, self.policies.rule(policy::limit_name(name.bytes()))?.quota);
+        if operation == Operation::Reset
+            && let Some(bucket) = self.table.find(name).and_then(|handle| self.table.at(handle))
+        {
+            *bucket = Bucket::default();
+        }
+        let cost = if let Operation::Take { cost, .. } = operation { cost } else { 0 };
+        let decision = self.hit(name, &rate, Tokens(cost), now);
+        let (Tokens(remaining), more_after) = decision.left();
+        let (verdict, reset_after) = (decision.verdict, decision.reset_after());
+        let unlimited = Outcome::unlimited(quota);
+        Some(Outcome {
+            verdict,
+            remaining,
+            more_after,
+            reset_after,
+            is_enforced: true,
+            ..unlimited
+        })
+    }
+
+    /// Up to `count` of the most rejected buckets, with their estimated rejections.
+    pub fn most_rejected(&self, count: usize, now: Nanos) -> Vec<(Vec<u8>, u64)> {
+        self.rejections.top(count, now)
     }
 
     #[inline]

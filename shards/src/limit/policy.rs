@@ -5,12 +5,28 @@
 
 #![forbid(unsafe_code)]
 
-use super::LONGEST_NAME;
+use std::collections::BTreeMap;
+
+use super::{LONGEST_NAME, LimitRule, Scope};
 use base::rate::Rate;
 
 /// See the module's text. `Default` has none.
 #[derive(Clone, Debug, Default)]
-pub struct Policies(Box<[(Box<[u8]>, Rate)]>);
+pub struct Policies {
+    /// Sorted by name.
+    rates: Box<[(Box<[u8]>, Rate)]>,
+    /// In the order of the configuration.
+    rules: Vec<LimitRule>,
+    /// Positions of the managed rules, by name.
+    managed: BTreeMap<Box<[u8]>, usize>,
+    has_cluster_limits: bool,
+}
+
+/// The limit that a bucket belongs to by its name.
+#[inline]
+pub(super) fn limit_name(bucket: &[u8]) -> &[u8] {
+    &bucket[..bucket.iter().position(|byte| *byte == b':').unwrap_or(bucket.len())]
+}
 
 /// Why limits do not go together. The configuration is to blame; the name says where.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,19 +52,52 @@ impl Policies {
         if let Some(pair) = limits.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             return Err(PolicyError::Twice(pair[0].0.clone()));
         }
-        Ok(Self(limits.into()))
+        Ok(Self { rates: limits.into(), ..Self::default() })
+    }
+
+    /// Adds the rules of the limits, in the order of the configuration.
+    #[must_use]
+    pub fn with_rules(self, rules: Vec<LimitRule>) -> Self {
+        let managed = rules.iter().enumerate().filter(|(_, rule)| rule.is_managed());
+        let managed = managed.map(|(index, rule)| (rule.name.as_bytes().into(), index)).collect();
+        let has_cluster_limits = rules.iter().any(|rule| rule.scope != Scope::Node);
+        Self { rules, managed, has_cluster_limits, ..self }
+    }
+
+    /// The rule of the limit with this name.
+    pub fn rule(&self, limit: &[u8]) -> Option<&LimitRule> {
+        self.rules.iter().find(|rule| rule.name.as_bytes() == limit)
+    }
+
+    /// The rule of a bucket, if it belongs to a managed limit.
+    #[inline]
+    pub fn managed(&self, bucket: &[u8]) -> Option<&LimitRule> {
+        if self.managed.is_empty() {
+            return None;
+        }
+        self.rules.get(*self.managed.get(limit_name(bucket))?)
+    }
+
+    /// The rule at a position of the configuration, if it is managed.
+    #[inline]
+    pub fn managed_at(&self, index: usize) -> Option<&LimitRule> {
+        self.rules.get(index).filter(|rule| !self.managed.is_empty() && rule.is_managed())
+    }
+
+    /// Whether a limit has `scope: cluster`.
+    pub fn has_cluster_limits(&self) -> bool {
+        self.has_cluster_limits
     }
 
     /// The rate of the limit that a bucket belongs to.
     #[inline]
     pub fn rate_of(&self, bucket: &[u8]) -> Option<&Rate> {
-        if self.0.is_empty() {
+        if self.rates.is_empty() {
             return None;
         }
-        let colon = bucket.iter().position(|byte| *byte == b':');
-        let limit = &bucket[..colon.unwrap_or(bucket.len())];
-        let found = self.0.binary_search_by(|(name, _)| (**name).cmp(limit)).ok()?;
-        Some(&self.0[found].1)
+        let limit = limit_name(bucket);
+        let found = self.rates.binary_search_by(|(name, _)| (**name).cmp(limit)).ok()?;
+        Some(&self.rates[found].1)
     }
 }
 

@@ -184,6 +184,11 @@ impl Table {
         (place.generation == handle.generation).then_some(&mut place.bucket)
     }
 
+    /// The name of the bucket at a valid handle.
+    pub(super) fn name_at(&self, handle: BucketHandle) -> &[u8] {
+        self.places[handle.place as usize].name()
+    }
+
     /// Adds a bucket whose name is not there; `None` when there is no room.
     pub(super) fn insert(
         &mut self,

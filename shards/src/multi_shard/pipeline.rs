@@ -212,6 +212,10 @@ pub(super) fn execute(
         }
         // What has keys takes no steps and closes no connection.
         dispatch(shard, session, node, Some(spec), &args, now, &mut reply);
+        if shard.effects.blocked.take().is_some() {
+            // Only CL.THROTTLE gets here, if its limit has changed since the pipeline was formed.
+            reply.error(b"TRYAGAIN The rate limit has just been changed");
+        }
         ends.push(reply.bytes.len());
     }
     requests.forget_blobs();

@@ -3,6 +3,7 @@
 mod audit;
 mod certificate;
 mod cluster;
+mod limit;
 mod server;
 mod show;
 
@@ -21,6 +22,7 @@ use crate::cli::config::{described, say};
 pub(crate) use audit::{AuditOptions, audit};
 pub(crate) use certificate::{CertificateOptions, certificate};
 pub(crate) use cluster::{ClusterOptions, cluster};
+pub(crate) use limit::{LimitOptions, limit};
 pub(crate) use server::Server;
 
 /// Which documents.

@@ -2,7 +2,7 @@
 
 use base::rate::MOST_TOKENS;
 
-use crate::resources::formats::{DURATION, KEY, LIMIT, NAME, SECTION};
+use crate::resources::formats::{ANY, LIMIT, LIMIT_KEY, LIMIT_PERIOD, NAME, SECTION};
 use crate::resources::schema::{FieldType, Kind, one_of, optional, required, with_default};
 
 static TARGET: FieldType = FieldType::Object(&[
@@ -23,6 +23,17 @@ static TARGET: FieldType = FieldType::Object(&[
 
 const TOKENS: FieldType = FieldType::Whole { least: 1, most: MOST_TOKENS.0 as u64 };
 
+static OVERRIDE: FieldType = FieldType::Object(&[
+    required(
+        "values",
+        FieldType::List { of: &FieldType::Text(&ANY), least: 1 },
+        "Selects the bucket: one value for each part of the limit's key.",
+    ),
+    optional("rate", TOKENS, "Replaces the limit's rate."),
+    optional("burst", TOKENS, "Size of the token bucket; by default this rate."),
+    optional("exempt", FieldType::Bool, "Admits all requests without counting them."),
+]);
+
 static LIMIT_FIELDS: FieldType = FieldType::Object(&[
     required(
         "name",
@@ -30,14 +41,52 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         "Name of the limit, unique on the node. It is also the name of the bucket. With a key \
          the bucket is named NAME:VALUE.",
     ),
-    required("rate", TOKENS, "Tokens that each period adds."),
-    with_default("period", "1s", FieldType::Text(&DURATION), "Length of the period."),
-    optional("burst", TOKENS, "Size of the bucket; by default the rate."),
+    with_default(
+        "algorithm",
+        "tokenBucket",
+        one_of(&["tokenBucket", "slidingWindow", "slidingLog", "fixedWindow", "concurrency"]),
+        "How requests are counted.",
+    ),
+    required(
+        "rate",
+        TOKENS,
+        "Tokens that each period adds. With concurrency: tokens in use at a time.",
+    ),
+    with_default(
+        "period",
+        "1s",
+        FieldType::Text(&LIMIT_PERIOD),
+        "Length of the period. A fixedWindow can follow the calendar with day or month. With \
+         concurrency it is the longest time that a request counts, by default 1m.",
+    ),
+    optional(
+        "timeZone",
+        FieldType::Text(&ANY),
+        "Time zone of a day or month, such as Europe/Berlin; by default UTC.",
+    ),
+    optional("burst", TOKENS, "Size of a tokenBucket; by default the rate."),
+    with_default(
+        "scope",
+        "node",
+        one_of(&["node", "cluster"]),
+        "Whether each node counts separately, or all nodes together.",
+    ),
+    optional(
+        "consistency",
+        one_of(&["strict", "eventual"]),
+        "With scope cluster: strict, the default, may wait for another node. With eventual no \
+         request waits, but the limit can be exceeded briefly.",
+    ),
+    optional(
+        "overrides",
+        FieldType::List { of: &OVERRIDE, least: 0 },
+        "Other numbers for single buckets.",
+    ),
     optional(
         "key",
-        FieldType::List { of: &FieldType::Text(&KEY), least: 0 },
-        "Properties of a request that select its bucket: client.address, header:NAME, path, \
-         route, or several of them. By default all requests use one bucket.",
+        FieldType::List { of: &FieldType::Text(&LIMIT_KEY), least: 0 },
+        "Properties of a request that select its bucket: client.address, client.identity, \
+         header:NAME, query:NAME, method, path, route, or several of them. By default all requests use one bucket.",
     ),
     with_default(
         "ipv4Prefix",
@@ -75,7 +124,19 @@ pub(super) static KIND: Kind = Kind {
                 FieldType::List { of: &LIMIT_FIELDS, least: 1 },
                 "Limits that a request must pass, in this order. If a later limit refuses the \
                  request, the tokens of the earlier ones stay taken. Therefore put limits for \
-                 single clients first.",
+                 single clients first, or set allOrNothing.",
+            ),
+            with_default(
+                "allOrNothing",
+                "false",
+                FieldType::Bool,
+                "A request that any limit refuses returns its tokens to the limits of this policy.",
+            ),
+            with_default(
+                "dryRun",
+                "false",
+                FieldType::Bool,
+                "Counts and logs the requests that would be refused, but lets them pass.",
             ),
         ]),
         "The specification.",

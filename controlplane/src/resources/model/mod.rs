@@ -12,6 +12,7 @@ mod gateway;
 mod grpc_route;
 mod http_route;
 mod keyspace;
+mod limit_options;
 mod policy;
 mod proxy_settings;
 mod reference_grant;

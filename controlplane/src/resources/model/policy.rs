@@ -4,9 +4,14 @@ use base::rate::{LONGEST_NAME, MOST_TOKENS, Rate, RateError, Tokens};
 use base::time::Nanos;
 use routing::config::input::{Key, Limit};
 
+use routing::config::limits::{Algorithm, LimitOptions};
+
+use super::limit_options;
 use super::{Id, Reader, RouteKind, Spanned, named};
 use crate::resources::formats::duration;
 use crate::resources::tree::Node;
+
+const DAY: Nanos = Nanos(86_400 * Nanos::SECOND.0);
 
 /// How much there may be.
 #[derive(Clone, Debug)]
@@ -41,7 +46,11 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> RateLimi
     let targets = targets(list("targetRefs"), reader);
     let mut limits = Vec::new();
     for (n, node) in list("limits").iter().enumerate() {
-        limits.extend(limit(&format!("spec.limits[{n}]"), node, reader));
+        let path = format!("spec.limits[{n}]");
+        if let Some((limit, spec)) = limit(&path, node, reader).zip(spec) {
+            let options = limit_options::read(&path, (spec, node), &limit, reader);
+            limits.push(Limit { options, ..limit });
+        }
     }
     let name = |(n, node)| Some((n, reader.is_valid(reader.text(node, "name"))?));
     let names = list("limits").iter().enumerate().filter_map(name).collect();
@@ -76,7 +85,12 @@ fn limit(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Limit> {
     };
     let address = Key::ClientAddress { v4: bits("ipv4Prefix", 32), v6: bits("ipv6Prefix", 64) };
     let period = match node.get("period").and_then(Node::text) {
+        Some("day") => DAY,
+        Some("month") => Nanos(30 * DAY.0),
         Some(text) => duration(text)?,
+        None if limit_options::algorithm(node) == Algorithm::Concurrency => {
+            Nanos(60 * Nanos::SECOND.0)
+        }
         None => Nanos::SECOND,
     };
     let at = |field: &str| node.get(field).unwrap_or(node).at;
@@ -100,7 +114,15 @@ fn limit(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Limit> {
     }
     let keys = keys(path, node, &name.value, &address, reader);
     let tokens = u64::from(tokens);
-    Some(Limit { name: name.value, tokens, period, burst, cost, keys })
+    Some(Limit {
+        name: name.value,
+        tokens,
+        period,
+        burst,
+        cost,
+        keys,
+        options: LimitOptions::default(),
+    })
 }
 
 /// What has a bucket of its own.
@@ -114,10 +136,10 @@ fn keys(path: &str, node: &Node, name: &str, address: &Key, reader: &mut Reader<
         );
         reader.error(list.at, text);
     }
-    let words = keys
-        .iter()
-        .enumerate()
-        .filter_map(|(n, key)| Some((n, key, key.text()?.to_ascii_lowercase())));
+    let normal = |text: &str| {
+        if text.starts_with("query:") { text.to_owned() } else { text.to_ascii_lowercase() }
+    };
+    let words = keys.iter().enumerate().filter_map(|(n, key)| Some((n, key, normal(key.text()?))));
     let words: Vec<_> = words.collect();
     for (n, key, word) in &words {
         if words[..*n].iter().any(|(_, _, before)| before == word) {
@@ -128,7 +150,9 @@ fn keys(path: &str, node: &Node, name: &str, address: &Key, reader: &mut Reader<
         Some(name) => Key::Header(name.to_owned()),
         None if word == "path" => Key::Path,
         None if word == "route" => Key::Route,
-        None => address.clone(),
+        None if word == "method" => Key::Method,
+        None if word == "client.identity" => Key::ClientIdentity,
+        None => word.strip_prefix("query:").map_or(address.clone(), |name| Key::Query(name.into())),
     };
     words.iter().map(key).collect()
 }

@@ -299,7 +299,8 @@ fn limits(config: &CompiledConfig) -> Result<(Vec<Rate>, Policies), String> {
         named.push((limit.name().as_bytes().into(), rate));
     }
     let policies = Policies::new(named).map_err(|why| format!("limits: {why:?}"))?;
-    Ok((rates, policies))
+    let rules = (0..config.limits()).map(|n| super::limit_rules::rule_of(config.limit(LimitId(n))));
+    Ok((rates, policies.with_rules(rules.collect())))
 }
 
 #[cfg(test)]

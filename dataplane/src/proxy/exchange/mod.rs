@@ -28,6 +28,7 @@ use super::observe::request_id::RequestId;
 use super::peer::Peer;
 use super::policy::filters::FilterPlan;
 use super::policy::gate::Ticket;
+use super::policy::managed_limits::Reservation;
 use crate::driver::ConnKey;
 use crate::http::h2::StreamId;
 use crate::http::write::Address;
@@ -117,6 +118,8 @@ pub(super) struct Routing {
     /// How many rate limits of the rule have been checked, and in which generation.
     pub(super) limits_checked: usize,
     pub(super) limits_generation: u64,
+    /// Tokens that go back to their limits when the request ends.
+    pub(super) reservation: Option<Box<Reservation>>,
     /// What the request waits for. Its head is in `held_head` meanwhile.
     pub(super) wait: Option<Wait>,
     pub(super) held_head: Vec<u8>,
@@ -208,7 +211,7 @@ impl Exchange {
         buffers.put(&mut self.routing.held_head);
         buffers.put(&mut self.request.early_body.data);
         buffers.put(&mut self.request.early_body.trailers);
-        (self.routing.ticket, self.routing.filters) = (None, None);
+        (self.routing.ticket, self.routing.filters, self.routing.reservation) = (None, None, None);
     }
 
     pub(super) fn is_health_check(&self) -> bool {

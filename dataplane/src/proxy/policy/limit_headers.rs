@@ -58,23 +58,33 @@ pub(crate) trait QuotaWindow {
 
 impl QuotaWindow for LimitView<'_> {
     fn window(&self) -> (u64, u64) {
-        let seconds = self.period().0.div_ceil(Nanos::SECOND.0).max(1);
-        let span = u128::from(seconds) * u128::from(Nanos::SECOND.0);
-        let tokens = u128::from(self.tokens()) * span / u128::from(self.period().0.max(1));
-        (u64::try_from(tokens).unwrap_or(u64::MAX), seconds)
+        quota_window(self.tokens(), self.period())
     }
 }
 
+/// See [`QuotaWindow`].
+pub(crate) fn quota_window(tokens: u64, period: Nanos) -> (u64, u64) {
+    let seconds = period.0.div_ceil(Nanos::SECOND.0).max(1);
+    let span = u128::from(seconds) * u128::from(Nanos::SECOND.0);
+    let tokens = u128::from(tokens) * span / u128::from(period.0.max(1));
+    (u64::try_from(tokens).unwrap_or(u64::MAX), seconds)
+}
+
 /// What is the same in all answers about a limit: the fields for it up to what remains.
-pub(crate) fn constant_fields(name: &str, (quota, window): (u64, u64)) -> Box<[u8]> {
+pub(crate) fn constant_fields(name: &str, window: (u64, u64)) -> Box<[u8]> {
     let mut out = Vec::new();
-    quoted(&mut out, b"RateLimit-Policy: ", name);
-    pair(&mut out, b";q=", quota);
-    pair(&mut out, b";w=", window);
-    out.extend_from_slice(b"\r\n");
-    quoted(&mut out, b"RateLimit: ", name);
-    out.extend_from_slice(b";r=");
+    write_constant(&mut out, name, window);
     out.into()
+}
+
+/// Appends what [`constant_fields`] returns.
+pub(crate) fn write_constant(out: &mut Vec<u8>, name: &str, (quota, window): (u64, u64)) {
+    quoted(out, b"RateLimit-Policy: ", name);
+    pair(out, b";q=", quota);
+    pair(out, b";w=", window);
+    out.extend_from_slice(b"\r\n");
+    quoted(out, b"RateLimit: ", name);
+    out.extend_from_slice(b";r=");
 }
 
 /// The fields for one limit. `t` is the time until more can be had, not until the bucket is full.

@@ -17,10 +17,12 @@ use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use routing::balance;
-use routing::config::{KeyPart, LimitView};
+use routing::config::{KeyPart, LimitId, LimitView};
+use routing::route::query;
 use shards::command::Shard;
 use shards::fault;
 use shards::ids::ShardId;
+use shards::limit::managed::{Operation, Outcome};
 use shards::limit::{BucketName, Decision, LONGEST_NAME, Limiter, Tokens, Verdict};
 use shards::partition::Partition;
 use shards::store::{Hasher, KeyHash};
@@ -29,14 +31,15 @@ use shards::time::Nanos;
 use super::limit_headers::{
     LimitStatus, ThrottleReply, ceil_seconds, parse_throttle_reply, write_fields,
 };
+use super::managed_limits::{Releases, note_outcome};
 use crate::driver::Driver;
 use crate::http::Fields;
 use crate::http::write::decimal;
-use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Exchange, ExchangeId, Wait};
-use crate::proxy::peer::KnownBucket;
+use crate::proxy::peer::{KnownBucket, Peer};
 use crate::proxy::phases::{Resume, Routed};
+use crate::proxy::{ActiveConfig, HttpProxy};
 use crate::shard::Context;
 
 /// Bytes of a value that are part of a bucket's name; of a longer one the hash is.
@@ -56,13 +59,23 @@ pub(in crate::proxy) struct RemoteLimitCheck {
     pub(in crate::proxy) args: [Vec<u8>; 5],
 }
 
+/// The decision that a request has waited for.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::proxy) enum LimitReply {
+    /// From the shard of a plain token bucket.
+    Shard(ThrottleReply),
+    /// From the limit service.
+    Managed(Outcome),
+}
+
 /// Limit checks on their way to other shards, and the replies.
 #[derive(Debug, Default)]
 pub(crate) struct PendingLimitChecks {
     pub(in crate::proxy) unsent: VecDeque<RemoteLimitCheck>,
     /// The memory of checks that have been sent.
     pub(in crate::proxy) spare: Vec<[Vec<u8>; 5]>,
-    replies: Vec<(ExchangeId, Result<ThrottleReply, ProxyError>)>,
+    pub(super) replies: Vec<(ExchangeId, Result<LimitReply, ProxyError>)>,
+    pub(in crate::proxy) releases: Releases,
 }
 
 /// Buckets that are at home here, and where others are.
@@ -89,7 +102,7 @@ impl HttpProxy {
         &mut self,
         buckets: Buckets<'_>,
         routed: &Routed<'_>,
-        reply: Option<Result<ThrottleReply, ProxyError>>,
+        reply: Option<Result<LimitReply, ProxyError>>,
     ) -> Result<bool, ProxyError> {
         let Some(exchange) = self.exchanges.get(routed.incoming.id) else { return Ok(true) };
         let (served, now, peer) = (self.served.get(), self.now.mono, routed.incoming.peer);
@@ -99,18 +112,12 @@ impl HttpProxy {
             // The limits of a new configuration are checked from the first one.
             (progress.limits_generation, progress.limits_checked, progress.filters) =
                 (generation, 0, None);
+            progress.reservation = None;
             headers.clear();
         } else if let Some(reply) = reply.transpose()?
             && let Some(id) = rule.limits().take(progress.limits_checked).last()
         {
-            write_fields(
-                headers,
-                &served.constant_fields[id.0 as usize],
-                reply.status(served.config.limit(id)),
-            );
-            if reply.limited && !fault::is_active("remote_limit_ignored") {
-                return Err(ProxyError::Limited);
-            }
+            note_reply(headers, served, id, reply)?;
         }
         for id in rule.limits().skip(exchange.routing.limits_checked) {
             exchange.routing.limits_checked += 1;
@@ -124,13 +131,24 @@ impl HttpProxy {
                 note_decision(&mut exchange.response.extra_headers, constant, &decision)?;
                 continue;
             }
-            let name = &mut self.scratch.text;
+            let (name, managed) =
+                (&mut self.scratch.text, served.policies.managed_at(id.0 as usize));
             name.extend_from_slice(limit.name_bytes());
             let source = KeySource::new(exchange, routed, rule.route_bytes());
-            limit
-                .keys()
-                .for_each(|part| value(name, part, &source, &self.scratch.fields, buckets.hasher));
-            shorten(name, buckets.hasher);
+            limit.keys().for_each(|part| value(name, part, &source, &self.scratch.fields));
+            shorten(name);
+            if let Some(managed) = managed {
+                let outcome = buckets.limiter.decide_locally(name, cost.0, now);
+                if outcome.is_none() {
+                    self.limit_checks.releases.submit(buckets.limiter);
+                    let take = Operation::Take { cost: cost.0, lease: 0 };
+                    buckets.limiter.submit(name, take, routed.incoming.id.as_waiter());
+                }
+                name.clear();
+                let Some(outcome) = outcome else { return Ok(false) };
+                note_outcome(&mut exchange.response.extra_headers, managed, &outcome)?;
+                continue;
+            }
             let at = buckets.hasher.hash(name);
             let home = buckets.partition.home(at.slot);
             if home != buckets.me {
@@ -150,6 +168,7 @@ impl HttpProxy {
             }
             note_decision(&mut exchange.response.extra_headers, constant, &decision)?;
         }
+        exchange.routing.reservation.iter_mut().for_each(|reservation| reservation.commit());
         Ok(true)
     }
 
@@ -160,6 +179,31 @@ impl HttpProxy {
             self.resume_request(cx, id, Wait::LimitCheck, Resume::LimitChecked(reply));
         }
         self.limit_checks.replies = replies;
+    }
+}
+
+/// Adds the headers for a reply about limit `id`, and rejects the request if the reply does.
+fn note_reply(
+    headers: &mut Vec<u8>,
+    served: &ActiveConfig,
+    id: LimitId,
+    reply: LimitReply,
+) -> Result<(), ProxyError> {
+    let index = id.0 as usize;
+    match reply {
+        LimitReply::Managed(outcome) => served
+            .policies
+            .managed_at(index)
+            .map_or(Ok(()), |rule| note_outcome(headers, rule, &outcome)),
+        LimitReply::Shard(reply) => {
+            write_fields(
+                headers,
+                &served.constant_fields[index],
+                reply.status(served.config.limit(id)),
+            );
+            let is_limited = reply.limited && !fault::is_active("remote_limit_ignored");
+            if is_limited { Err(ProxyError::Limited) } else { Ok(()) }
+        }
     }
 }
 
@@ -189,7 +233,10 @@ fn note_decision(
 impl PendingLimitChecks {
     /// Keeps CL.THROTTLE's reply until the events of the turn have been handled.
     pub(in crate::proxy) fn add_reply(&mut self, id: ExchangeId, reply: &[u8]) {
-        self.replies.push((id, parse_throttle_reply(reply).ok_or(ProxyError::NoBucket)));
+        self.replies.push((
+            id,
+            parse_throttle_reply(reply).map(LimitReply::Shard).ok_or(ProxyError::NoBucket),
+        ));
     }
 
     fn push(
@@ -221,6 +268,10 @@ pub(crate) struct KeySource<'a> {
     pub(crate) path: &'a [u8],
     pub(crate) route: &'a [u8],
     pub(crate) bytes: &'a [u8],
+    pub(crate) method: &'a [u8],
+    pub(crate) query: &'a [u8],
+    /// For the names in the client's certificate.
+    pub(in crate::proxy) peer: Option<&'a Peer>,
 }
 
 impl<'a> KeySource<'a> {
@@ -230,7 +281,18 @@ impl<'a> KeySource<'a> {
         route: &'a [u8],
     ) -> Self {
         let (ip, ip_text) = (exchange.client_ip, exchange.client_address.text());
-        Self { ip, ip_text, path: routed.path, route, bytes: routed.incoming.bytes }
+        let (method, query, peer) =
+            (routed.query.method, routed.query.query, Some(routed.incoming.peer));
+        Self {
+            ip,
+            ip_text,
+            path: routed.path,
+            route,
+            bytes: routed.incoming.bytes,
+            method,
+            query,
+            peer,
+        }
     }
 }
 
@@ -242,20 +304,14 @@ pub(crate) fn key_hash(
     fields: &Fields,
 ) -> u64 {
     scratch.clear();
-    value(scratch, part, about, fields, Hasher::new(0));
+    value(scratch, part, about, fields);
     let hash = balance::hash(scratch);
     scratch.clear();
     hash
 }
 
 /// Adds a part of a bucket's name.
-fn value(
-    out: &mut Vec<u8>,
-    part: KeyPart<'_>,
-    about: &KeySource<'_>,
-    fields: &Fields,
-    hasher: Hasher,
-) {
+fn value(out: &mut Vec<u8>, part: KeyPart<'_>, about: &KeySource<'_>, fields: &Fields) {
     out.push(b':');
     match part {
         KeyPart::ClientAddress { v4, v6 } => match about.ip {
@@ -268,11 +324,51 @@ fn value(
             // a bucket for each would be a way past the limit.
             let mut lines = fields.forwarded(about.bytes, name);
             let first = lines.next().map_or(&b""[..], |line| line.of(about.bytes));
-            escaped(out, if lines.next().is_some() { SEVERAL } else { first }, hasher);
+            escaped(out, if lines.next().is_some() { SEVERAL } else { first });
         }
-        KeyPart::Path => escaped(out, about.path, hasher),
-        KeyPart::Route => escaped(out, about.route, hasher),
+        KeyPart::Path => escaped(out, about.path),
+        KeyPart::Route => escaped(out, about.route),
+        KeyPart::Method => escaped(out, about.method),
+        KeyPart::ClientIdentity => {
+            let identity = about.peer.and_then(|peer| peer.identities().first());
+            escaped(out, identity.map_or(&b""[..], |name| name.as_bytes()));
+        }
+        KeyPart::Query(name) => {
+            let mut values = query::values(about.query, name);
+            let (first, start) = (values.next().unwrap_or_default(), out.len());
+            out.extend(query::decoded(if values.next().is_some() { SEVERAL } else { first }));
+            if out.len() - start > VALUE || out[start..].iter().any(|byte| b":%".contains(byte)) {
+                let decoded = out.split_off(start);
+                escaped(out, &decoded);
+            }
+        }
     }
+}
+
+/// The bucket that a request with these values of a limit's key would use.
+pub(in crate::proxy) fn bucket_name<'a>(
+    limit: &[u8],
+    values: impl Iterator<Item = (KeyPart<'a>, &'a String)>,
+) -> Vec<u8> {
+    let mut name = limit.to_vec();
+    for (part, value) in values {
+        name.push(b':');
+        match (part, value.parse::<IpAddr>().map(|ip| ip.to_canonical())) {
+            (KeyPart::ClientAddress { v4: 32.., .. }, Ok(IpAddr::V4(ip))) => {
+                name.extend_from_slice(ip.to_string().as_bytes());
+            }
+            (KeyPart::ClientAddress { v4, v6 }, Ok(ip)) => address(&mut name, ip, v4, v6),
+            _ => escaped(&mut name, value.as_bytes()),
+        }
+    }
+    shorten(&mut name);
+    name
+}
+
+/// Stands for a long text in a bucket's name. It is unseeded, since names must be equal on all
+/// nodes and after a restart.
+fn digest(text: &[u8]) -> u64 {
+    Hasher::new(0).hash(text).short()
 }
 
 /// The network that an address is in, with its length where that is not a whole address of IPv6.
@@ -299,21 +395,21 @@ fn address(out: &mut Vec<u8>, ip: IpAddr, v4: u8, v6: u8) {
 }
 
 /// A value from outside: as it is up to a length, and by its hash beyond.
-fn escaped(out: &mut Vec<u8>, value: &[u8], hasher: Hasher) {
+fn escaped(out: &mut Vec<u8>, value: &[u8]) {
     if value.len() <= VALUE {
         return plain(out, value);
     }
-    let (begin, hash) = (&value[..VALUE / 2], hasher.hash(value));
+    let (begin, hash) = (&value[..VALUE / 2], digest(value));
     plain(out, begin);
     // Writing into memory does not fail.
-    let _ = write!(out, "...{:016x}", hash.short());
+    let _ = write!(out, "...{hash:016x}");
 }
 
 /// Of a name that is too long for a bucket, its hash is the rest. The policy's own name, which
 /// is that of a document, stays whole.
-fn shorten(name: &mut Vec<u8>, hasher: Hasher) {
+fn shorten(name: &mut Vec<u8>) {
     if name.len() > LONGEST_NAME {
-        let hash = hasher.hash(name).short();
+        let hash = digest(name);
         name.truncate(LONGEST_NAME / 2);
         // Writing into memory does not fail.
         let _ = write!(name, "...{hash:016x}");
@@ -339,16 +435,19 @@ mod tests {
     fn named(ip: &str, v4: u8, v6: u8) -> String {
         let ip = ip.parse().unwrap();
         let text = crate::http::write::Address::of(ip);
-        let about = KeySource { ip, ip_text: text.text(), path: b"", route: b"", bytes: b"" };
+        let about = KeySource {
+            ip,
+            ip_text: text.text(),
+            path: b"",
+            route: b"",
+            bytes: b"",
+            method: b"",
+            query: b"",
+            peer: None,
+        };
         let mut out = Vec::new();
         let part = KeyPart::ClientAddress { v4, v6 };
-        value(
-            &mut out,
-            part,
-            &about,
-            &Fields::new(&crate::http::HeadLimits::default()),
-            Hasher::new(1),
-        );
+        value(&mut out, part, &about, &Fields::new(&crate::http::HeadLimits::default()));
         String::from_utf8(out).unwrap().split_off(1)
     }
 
@@ -365,7 +464,7 @@ mod tests {
     fn names_that_are_too_long_differ_still() {
         let named = |last| {
             let mut name = [&b"policy:"[..], &[b'x'; 600], &[last]].concat();
-            shorten(&mut name, Hasher::new(1));
+            shorten(&mut name);
             name
         };
         assert!(named(b'a').len() <= LONGEST_NAME && named(b'a').starts_with(b"policy:xxx"));
@@ -375,11 +474,11 @@ mod tests {
     #[test]
     fn values_cannot_leave_their_place() {
         let mut out = Vec::new();
-        escaped(&mut out, b"a:b%3Ac", Hasher::new(1));
+        escaped(&mut out, b"a:b%3Ac");
         assert_eq!(out, b"a%3Ab%253Ac");
         let long = |last| {
             let mut out = Vec::new();
-            escaped(&mut out, &[&[b'x'; 200][..], &[last]].concat(), Hasher::new(1));
+            escaped(&mut out, &[&[b'x'; 200][..], &[last]].concat());
             out
         };
         assert_ne!(long(b'a'), long(b'b'), "long ones differ by their hash");

@@ -5,5 +5,6 @@ pub(super) mod filters;
 pub(super) mod gate;
 pub(super) mod limit_headers;
 pub(super) mod limits;
+pub(super) mod managed_limits;
 pub(super) mod pending_requests;
 pub(super) mod rule_plan;

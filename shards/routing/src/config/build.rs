@@ -204,6 +204,9 @@ impl Builder {
             input::Key::Header(name) => Key::Header(self.text(&name.to_ascii_lowercase())),
             input::Key::Path => Key::Path,
             input::Key::Route => Key::Route,
+            input::Key::Method => Key::Method,
+            input::Key::Query(name) => Key::Query(self.text(name)),
+            input::Key::ClientIdentity => Key::ClientIdentity,
         }
     }
 
@@ -225,6 +228,7 @@ impl Builder {
             period_ns: limit.period.0,
             burst: limit.burst,
             cost: limit.cost,
+            options: limit.options.clone(),
             keys: rows(start, self.config.keys.len()),
         });
         Ok(())

@@ -112,7 +112,9 @@ impl ArchivedConfig {
             within(&limit.keys, self.keys.len(), "keys of a limit")?;
         }
         for key in self.keys.iter() {
-            if let super::tables::ArchivedKey::Header(name) = key {
+            if let super::tables::ArchivedKey::Header(name)
+            | super::tables::ArchivedKey::Query(name) = key
+            {
                 self.text_at(name)?;
             }
         }

@@ -201,6 +201,8 @@ pub struct Limit {
     pub cost: u32,
     /// What has a bucket of its own; none for one bucket.
     pub keys: Vec<Key>,
+    /// Algorithm, scope and overrides.
+    pub options: super::limits::LimitOptions,
 }
 
 /// A part of a bucket's name.
@@ -219,4 +221,10 @@ pub enum Key {
     Path,
     /// The route's name.
     Route,
+    /// The method.
+    Method,
+    /// The value of a query parameter.
+    Query(String),
+    /// The first name in the client's certificate.
+    ClientIdentity,
 }

@@ -19,6 +19,7 @@ mod compiled;
 pub mod filters;
 pub(crate) mod hash_table;
 pub mod input;
+pub mod limits;
 mod path;
 mod proxy_settings;
 mod read;

@@ -83,6 +83,12 @@ pub enum KeyPart<'a> {
     Path,
     /// The name of the route.
     Route,
+    /// The method.
+    Method,
+    /// The value of the query parameter of that name.
+    Query(&'a [u8]),
+    /// The first name in the client's certificate.
+    ClientIdentity,
 }
 
 impl ArchivedRange {
@@ -204,6 +210,9 @@ impl ArchivedConfig {
             ArchivedKey::Header(name) => KeyPart::Header(self.bytes(name)),
             ArchivedKey::Path => KeyPart::Path,
             ArchivedKey::Route => KeyPart::Route,
+            ArchivedKey::Method => KeyPart::Method,
+            ArchivedKey::Query(name) => KeyPart::Query(self.bytes(name)),
+            ArchivedKey::ClientIdentity => KeyPart::ClientIdentity,
         }
     }
 
@@ -439,6 +448,12 @@ impl<'a> LimitView<'a> {
     #[must_use]
     pub fn cost(self) -> u32 {
         self.row.cost.to_native()
+    }
+
+    /// Algorithm, scope and overrides. This allocates.
+    #[must_use]
+    pub fn options(self) -> super::limits::LimitOptions {
+        rkyv::deserialize::<_, rkyv::rancor::Error>(&self.row.options).unwrap_or_default()
     }
 
     /// What has a bucket of its own; none for one bucket.

@@ -278,7 +278,7 @@ pub(crate) struct EndpointName {
     pub(crate) port: u16,
 }
 
-#[derive(Archive, Serialize, Clone, Copy, Debug)]
+#[derive(Archive, Serialize, Clone, Debug)]
 pub(crate) struct Limit {
     pub(crate) name: Range,
     pub(crate) tokens: u64,
@@ -286,6 +286,7 @@ pub(crate) struct Limit {
     pub(crate) burst: u32,
     pub(crate) cost: u32,
     pub(crate) keys: Range,
+    pub(crate) options: super::limits::LimitOptions,
 }
 
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
@@ -298,4 +299,7 @@ pub(crate) enum Key {
     Header(Range),
     Path,
     Route,
+    Method,
+    Query(Range),
+    ClientIdentity,
 }

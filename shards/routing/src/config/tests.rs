@@ -33,6 +33,7 @@ fn input() -> ConfigInput {
         burst: 20,
         cost: 2,
         keys,
+        ..Limit::default()
     };
     let keys = vec![
         Key::ClientAddress { v4: 32, v6: 64 },

@@ -21,7 +21,7 @@
 pub mod aliases;
 pub mod path;
 mod patterns;
-mod query;
+pub mod query;
 mod search;
 #[cfg(test)]
 mod tests;

@@ -7,12 +7,25 @@
 
 /// Whether the first parameter of that name has that value. Nothing is copied.
 pub(super) fn has(query: &[u8], name: &[u8], value: &[u8]) -> bool {
-    let mut pairs = query.split(|byte| *byte == b'&').map(|pair| {
+    values(query, name).next().is_some_and(|there| is(there, value))
+}
+
+/// The values of all parameters of that name, still encoded.
+pub fn values<'a>(query: &'a [u8], name: &[u8]) -> impl Iterator<Item = &'a [u8]> {
+    let pairs = query.split(|byte| *byte == b'&').map(|pair| {
         let at = pair.iter().position(|byte| *byte == b'=').unwrap_or(pair.len());
         (&pair[..at], pair.get(at + 1..).unwrap_or_default())
     });
-    let first = pairs.find(|(there, _)| is(there, name));
-    first.is_some_and(|(_, there)| is(there, value))
+    pairs.filter(move |(there, _)| is(there, name)).map(|(_, value)| value)
+}
+
+/// The bytes that an encoded value stands for.
+pub fn decoded(mut encoded: &[u8]) -> impl Iterator<Item = u8> {
+    std::iter::from_fn(move || {
+        let (byte, rest) = decode(encoded)?;
+        encoded = rest;
+        Some(byte)
+    })
 }
 
 /// Whether the encoded text means the plain one.

@@ -1,0 +1,166 @@
+//! The file `quotas`: a log of the changed buckets of durable limits (docs/storage-format.md).
+//!
+//! A thread of its own appends and compacts, so that no decision waits for the disk. Neither the
+//! thread nor the file exists until a bucket is saved.
+
+use std::collections::HashMap;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread::JoinHandle;
+
+use shards::limit::managed::SavedBucket;
+use shards::time::Nanos;
+
+const FILE_NAME: &str = "quotas";
+const MAGIC: &[u8] = b"CLQUOTA1";
+const CHECKSUM: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
+/// The file is compacted when it exceeds twice its last compacted size by this much.
+const COMPACTION_SLACK: usize = 1 << 20;
+/// Saves, about one a second, that may wait for the disk.
+const MAX_WAITING_SAVES: usize = 64;
+
+/// Unix time of the save in microseconds, and the encoded records.
+type Save = (u64, Vec<u8>);
+
+struct Record<'a> {
+    saved_us: u64,
+    expires_us: u64,
+    name: &'a [u8],
+    state: &'a [u8],
+}
+
+impl<'a> Record<'a> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        let (saved, expires) = (self.saved_us.to_le_bytes(), self.expires_us.to_le_bytes());
+        let name_len = (self.name.len() as u16).to_le_bytes();
+        let body = [&saved[..], &expires[..], &name_len[..], self.name, self.state].concat();
+        out.extend_from_slice(&(body.len() as u32).to_le_bytes());
+        out.extend_from_slice(&CHECKSUM.checksum(&body).to_le_bytes());
+        out.extend_from_slice(&body);
+    }
+
+    /// The first record and the bytes after it; `None` if it is incomplete or damaged.
+    fn decode(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        let (len, rest) = bytes.split_first_chunk()?;
+        let (checksum, rest) = rest.split_first_chunk()?;
+        let (body, after) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+        let (saved, rest) = body.split_first_chunk()?;
+        let (expires, rest) = rest.split_first_chunk()?;
+        let (name_len, rest) = rest.split_first_chunk()?;
+        let (name, state) = rest.split_at_checked(u16::from_le_bytes(*name_len).into())?;
+        let (saved_us, expires_us) = (u64::from_le_bytes(*saved), u64::from_le_bytes(*expires));
+        let is_intact = CHECKSUM.checksum(body) == u32::from_le_bytes(*checksum);
+        is_intact.then_some((Self { saved_us, expires_us, name, state }, after))
+    }
+}
+
+/// Visits the last record of each bucket that is not full again.
+fn read(path: &Path, now_us: u64, visit: impl FnMut(Record<'_>)) -> io::Result<()> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        bytes => bytes?,
+    };
+    let unknown = || io::Error::other("unknown format; remove the file to reset all quotas");
+    let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(unknown)?;
+    let mut latest = HashMap::new();
+    while let Some((record, after)) = Record::decode(rest) {
+        latest.insert(record.name, record);
+        rest = after;
+    }
+    if !rest.is_empty() {
+        tracing::warn!(file = %path.display(), bytes = rest.len(), "ignored a damaged end of the file");
+    }
+    latest
+        .into_values()
+        .filter(|it| it.expires_us > now_us && !it.state.is_empty())
+        .for_each(visit);
+    Ok(())
+}
+
+pub(super) struct QuotaFile {
+    path: PathBuf,
+    writer: Option<(mpsc::SyncSender<Save>, JoinHandle<()>)>,
+}
+
+impl QuotaFile {
+    /// Passes the name, state and age of each saved bucket to `restore`.
+    pub(super) fn open(
+        data_dir: &Path,
+        now_us: u64,
+        mut restore: impl FnMut(&[u8], &[u8], Nanos),
+    ) -> io::Result<Self> {
+        let path = data_dir.join(FILE_NAME);
+        let age = |saved_us: u64| Nanos(now_us.saturating_sub(saved_us).saturating_mul(1_000));
+        read(&path, now_us, |record| restore(record.name, record.state, age(record.saved_us)))
+            .map_err(|error| {
+                io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+            })?;
+        Ok(Self { path, writer: None })
+    }
+
+    pub(super) fn save(&mut self, buckets: &[SavedBucket], saved_us: u64) {
+        let mut records = Vec::new();
+        for SavedBucket { name, lifetime, state } in buckets {
+            let expires_us = saved_us.saturating_add(lifetime.0 / 1_000);
+            Record { saved_us, expires_us, name, state }.encode(&mut records);
+        }
+        if self.writer.is_none() {
+            let (path, (sender, saves)) =
+                (self.path.clone(), mpsc::sync_channel(MAX_WAITING_SAVES));
+            let thread = std::thread::Builder::new().name("quotas".into());
+            self.writer = thread.spawn(move || write(&path, &saves)).ok().map(|it| (sender, it));
+        }
+        if self
+            .writer
+            .as_ref()
+            .is_none_or(|(sender, _)| sender.try_send((saved_us, records)).is_err())
+        {
+            tracing::warn!("the disk is too slow; some usage of quotas is not saved");
+        }
+    }
+
+    /// Waits until everything is on the disk.
+    pub(super) fn close(self) {
+        if let Some((sender, thread)) = self.writer {
+            drop(sender);
+            let _ = thread.join(); // a panic has been reported already
+        }
+    }
+}
+
+fn write(path: &Path, saves: &mpsc::Receiver<Save>) {
+    // The file, and the bytes that may be appended before the next compaction.
+    let mut open: Option<(File, usize)> = None;
+    let mut was_failing = false;
+    for (now_us, records) in saves {
+        // A compaction also removes the partial record that a crash or an error may have left.
+        let file =
+            open.take().filter(|(_, room)| *room > 0).map_or_else(|| compact(path, now_us), Ok);
+        let appended = file.and_then(|(mut file, room)| {
+            file.write_all(&records)?;
+            file.sync_data()?;
+            Ok((file, room.saturating_sub(records.len())))
+        });
+        if let (Err(error), false) = (&appended, was_failing) {
+            tracing::error!(file = %path.display(), %error, "quotas cannot be saved");
+        }
+        was_failing = appended.is_err();
+        open = appended.ok();
+    }
+}
+
+fn compact(path: &Path, now_us: u64) -> io::Result<(File, usize)> {
+    let mut bytes = MAGIC.to_vec();
+    read(path, now_us, |record| record.encode(&mut bytes))?;
+    let temporary = path.with_extension("new");
+    let mut file =
+        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    file.write_all(&bytes)?;
+    file.sync_data()?;
+    fs::rename(&temporary, path)?;
+    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())?;
+    Ok((file, bytes.len() + COMPACTION_SLACK))
+}

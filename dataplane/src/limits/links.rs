@@ -1,0 +1,191 @@
+//! The data links of the limit service.
+//!
+//! A link carries messages in one direction: each node dials the nodes that it sends to, and only
+//! reads the links that it accepts. Two nodes therefore never have to agree on a link.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+
+use shards::limit::managed::{MAX_FRAME_BYTES, Message};
+use shards::link::{LinkKind, MemberId, Preface};
+use shards::time::{Nanos, Now};
+
+use crate::driver::epoll::Epoll;
+use crate::driver::{ConnKey, Driver, Event, Payload, Tls, Wait, Waker};
+use crate::peer::{IncomingLink, PeerDirectory};
+
+const PREFACE: Preface = Preface { kind: LinkKind::LIMITS, version: 1 };
+/// Links to and from a node that has sent nothing for this long are closed.
+const IDLE_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
+const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
+/// Messages for a node are dropped while this much is waiting to be sent to it.
+const MAX_UNSENT_BYTES: usize = 16 << 20;
+/// Incoming links beyond one for each member.
+const MAX_EXTRA_LINKS: usize = 64;
+
+pub(super) enum LinkEvent {
+    Message(MemberId, Message),
+    Failed(MemberId),
+}
+
+#[derive(Default)]
+struct Outgoing {
+    conn: Option<ConnKey>,
+    /// Whether the handshake is done and no send is in progress.
+    is_writable: bool,
+    unsent: Vec<u8>,
+    next_dial: Nanos,
+    /// When the link was dialled, or its node last sent something.
+    alive: Nanos,
+}
+
+struct Incoming {
+    /// `None` during the handshake.
+    member: Option<MemberId>,
+    unread: Vec<u8>,
+    heard: Nanos,
+}
+
+pub(super) struct Links {
+    driver: Tls<Epoll>,
+    outgoing: BTreeMap<MemberId, Outgoing>,
+    incoming: HashMap<ConnKey, Incoming>,
+    pub(super) events: Vec<LinkEvent>,
+}
+
+impl Links {
+    pub(super) fn new() -> io::Result<Self> {
+        let driver = Tls::new(Epoll::new()?, Default::default());
+        Ok(Self { driver, outgoing: BTreeMap::new(), incoming: HashMap::new(), events: Vec::new() })
+    }
+
+    pub(super) fn waker(&self) -> Waker {
+        self.driver.waker()
+    }
+
+    pub(super) fn now(&self) -> Now {
+        self.driver.now()
+    }
+
+    pub(super) fn accept(&mut self, directory: &PeerDirectory, link: IncomingLink, now: Nanos) {
+        if link.preface == PREFACE
+            && self.incoming.len() < directory.members.len() + MAX_EXTRA_LINKS
+            && let Ok(key) = directory.accept(&mut self.driver, link.socket)
+        {
+            self.incoming.insert(key, Incoming { member: None, unread: Vec::new(), heard: now });
+        }
+    }
+
+    pub(super) fn send(&mut self, to: MemberId, message: &Message) {
+        let link = self.outgoing.entry(to).or_default();
+        if link.unsent.len() < MAX_UNSENT_BYTES {
+            message.encode(&mut link.unsent);
+        }
+    }
+
+    /// When [`Self::flush`] has to be called again.
+    pub(super) fn next_deadline(&self, now: Nanos) -> Option<Nanos> {
+        let has_links = !self.incoming.is_empty() || !self.outgoing.is_empty();
+        let has_events = !self.events.is_empty();
+        has_events.then_some(now).or(has_links.then_some(now.after(REDIAL_INTERVAL)))
+    }
+
+    /// Closes dead links, dials missing ones, and sends.
+    pub(super) fn flush(&mut self, directory: &PeerDirectory, now: Nanos) {
+        let Self { driver, outgoing, incoming, events } = self;
+        incoming.retain(|key, link| {
+            let is_member = link.member.is_none_or(|it| directory.members.contains_key(&it));
+            let is_kept = is_member && now.since(link.heard) < IDLE_TIMEOUT;
+            if !is_kept {
+                driver.close(*key);
+            }
+            is_kept
+        });
+        outgoing.retain(|member, link| {
+            let is_silent = link.conn.is_some() && now.since(link.alive) > IDLE_TIMEOUT;
+            if is_silent || !directory.members.contains_key(member) {
+                link.conn.into_iter().for_each(|key| driver.close(key));
+                return false;
+            }
+            if link.conn.is_none() && now >= link.next_dial {
+                if link.unsent.is_empty() {
+                    return false;
+                }
+                link.conn = directory.dial(driver, *member, PREFACE).ok();
+                (link.alive, link.next_dial) = (now, now.after(REDIAL_INTERVAL));
+                if link.conn.is_none() {
+                    link.unsent.clear();
+                    events.push(LinkEvent::Failed(*member));
+                }
+            }
+            if let Some(key) = link.conn.filter(|_| link.is_writable && !link.unsent.is_empty()) {
+                let payload = Payload::new(std::mem::take(&mut link.unsent), Vec::new());
+                link.is_writable = driver.send(key, payload).is_some();
+            }
+            true
+        });
+    }
+
+    /// Waits for the network or a wake-up, and adds to [`Self::events`].
+    pub(super) fn poll(&mut self, wait: Wait, directory: &PeerDirectory) -> io::Result<()> {
+        let mut events = Vec::new();
+        self.driver.turn(wait, &mut events)?;
+        let now = self.driver.monotonic();
+        for event in events {
+            let Some(key) = event.conn() else { continue };
+            if !self.incoming.contains_key(&key) {
+                self.outgoing_event(key, &event, directory);
+            } else if self.incoming_event(key, event, directory, now).is_none() {
+                self.incoming.remove(&key);
+                self.driver.close(key);
+            }
+        }
+        Ok(())
+    }
+
+    fn outgoing_event(&mut self, key: ConnKey, event: &Event, directory: &PeerDirectory) {
+        let found = self.outgoing.iter_mut().find(|(_, link)| link.conn == Some(key));
+        let Some((&member, link)) = found else { return };
+        link.is_writable = match event {
+            Event::Connected(_) => directory.authenticate(&self.driver, key) == Some(member),
+            event => matches!(event, Event::Sent(..)),
+        };
+        if !link.is_writable {
+            self.driver.close(key);
+            *link = Outgoing { next_dial: link.next_dial, ..Outgoing::default() };
+            self.events.push(LinkEvent::Failed(member));
+        }
+    }
+
+    /// `None` closes the link.
+    fn incoming_event(
+        &mut self,
+        key: ConnKey,
+        event: Event,
+        directory: &PeerDirectory,
+        now: Nanos,
+    ) -> Option<()> {
+        let link = self.incoming.get_mut(&key)?;
+        link.heard = now;
+        match event {
+            Event::Connected(_) => link.member = Some(directory.authenticate(&self.driver, key)?),
+            Event::Received(_, buffer) => {
+                let member = link.member?;
+                self.outgoing.entry(member).and_modify(|outgoing| outgoing.alive = now);
+                link.unread.extend_from_slice(self.driver.bytes(buffer));
+                let mut rest = &link.unread[..];
+                while let Some((len, body)) = rest.split_first_chunk() {
+                    let len = Some(u32::from_le_bytes(*len) as usize);
+                    let len = len.filter(|len| *len <= MAX_FRAME_BYTES)?;
+                    let Some((frame, after)) = body.split_at_checked(len) else { break };
+                    self.events.push(LinkEvent::Message(member, Message::decode(frame)?));
+                    rest = after;
+                }
+                let consumed = link.unread.len() - rest.len();
+                link.unread.drain(..consumed);
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+}

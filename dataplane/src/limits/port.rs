@@ -1,0 +1,135 @@
+//! A shard's connection to the limit service and to the admin API.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::mpsc::SyncSender;
+
+use shards::limit::managed::{Batch, Caller, Operation, Outcome, Waiter};
+
+use crate::driver::{Driver, Waker};
+use crate::mesh::ring::{Receiver, Sender};
+use crate::shard::Context;
+
+/// Batches that a shard takes from the service in one turn.
+const BATCHES_PER_TURN: usize = 8;
+
+/// What a shard sends to the service at the end of a turn.
+pub(super) struct Requests {
+    pub(super) batch: Batch<Caller>,
+    /// Whether the service has to look at the configuration first.
+    pub(super) is_config_new: bool,
+    pub(super) shard: Waker,
+}
+
+pub(super) type Responses = Batch<(Caller, Outcome)>;
+
+/// A request of the admin API to a shard.
+#[derive(Debug)]
+pub enum Command {
+    /// An operation on the named bucket. It gets no outcome if the bucket belongs to no limit.
+    Apply(Vec<u8>, Operation, SyncSender<Outcome>),
+    /// Lists so many of the shard's most rejected buckets.
+    Top(usize, SyncSender<Vec<(Vec<u8>, u64)>>),
+}
+
+/// One shard's end of the [`LimitService`](super::LimitService).
+pub struct LimitPort {
+    pub(super) requests: Sender<Requests>,
+    pub(super) responses: Receiver<Responses>,
+    pub(super) commands: Receiver<Command>,
+    pub(super) service: Waker,
+    pub(super) state: PortState,
+}
+
+#[derive(Default)]
+pub(super) struct PortState {
+    /// Batches that have found the ring full.
+    backlog: VecDeque<Box<Requests>>,
+    is_config_new: bool,
+    api_callers: HashMap<u64, SyncSender<Outcome>>,
+    last_api_call: u64,
+}
+
+impl LimitPort {
+    pub(crate) fn config_changed(&mut self) {
+        self.state.is_config_new = true;
+    }
+
+    /// Executes commands, and passes the outcomes for the shard's protocols to `deliver`.
+    #[inline]
+    pub(crate) fn receive<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        mut deliver: impl FnMut(&mut Context<'_, D>, &[u8], Caller, Outcome),
+    ) {
+        while let Some(command) = self.commands.pop() {
+            self.execute(cx, *command);
+        }
+        for _ in 0..BATCHES_PER_TURN {
+            let Some(responses) = self.responses.pop() else { return };
+            for (name, (caller, outcome)) in responses.iter() {
+                let outcome = cx.shard.limiter.complete(name, caller, outcome, cx.now.mono);
+                match caller.waiter {
+                    Waiter::Nobody => {}
+                    Waiter::Api(id) => {
+                        if let Some(reply) = self.state.api_callers.remove(&id) {
+                            let _ = reply.try_send(outcome); // the caller may have timed out
+                        }
+                    }
+                    Waiter::Http(_) | Waiter::Resp(_) => deliver(cx, name, caller, outcome),
+                }
+            }
+        }
+        cx.driver.waker().wake(); // more may be waiting
+    }
+
+    #[cold]
+    fn execute<D: Driver>(&mut self, cx: &mut Context<'_, D>, command: Command) {
+        let (hasher, now) = (*cx.shard.hasher(), cx.now.mono);
+        let limiter = &mut cx.shard.limiter;
+        match command {
+            Command::Top(count, reply) => drop(reply.try_send(limiter.most_rejected(count, now))),
+            Command::Apply(name, operation, reply) if limiter.is_managed(&name) => {
+                if let Operation::Take { cost, .. } = operation
+                    && let Some(outcome) = limiter.decide_locally(&name, cost, now)
+                {
+                    let _ = reply.try_send(outcome);
+                    return;
+                }
+                self.state.last_api_call += 1;
+                self.state.api_callers.insert(self.state.last_api_call, reply);
+                limiter.submit(&name, operation, Waiter::Api(self.state.last_api_call));
+            }
+            Command::Apply(name, operation, reply) => {
+                if let Some(outcome) = limiter.apply(&name, hasher.hash(&name), operation, now) {
+                    let _ = reply.try_send(outcome);
+                }
+            }
+        }
+    }
+
+    /// Sends the operations of this turn to the service.
+    #[inline]
+    pub(crate) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if let Some(bucket) = cx.shard.limiter.take_dry_run_sample() {
+            // The rest of the name can be a secret, such as an API key.
+            let limit = bucket.split(|byte| *byte == b':').next().unwrap_or_default();
+            tracing::info!(limit = %limit.escape_ascii(), "would be rate limited, but for dryRun");
+        }
+        let (batch, state) = (cx.shard.limiter.take_unsent(), &mut self.state);
+        if batch.is_some() || state.is_config_new {
+            let (batch, shard) = (batch.unwrap_or_default(), cx.driver.waker());
+            let is_config_new = std::mem::take(&mut state.is_config_new);
+            state.backlog.push_back(Box::new(Requests { batch, is_config_new, shard }));
+        }
+        if state.backlog.is_empty() {
+            return;
+        }
+        while let Some(requests) = state.backlog.pop_front() {
+            if let Err(requests) = self.requests.push(requests) {
+                state.backlog.push_front(requests); // the service's responses start the next turn
+                break;
+            }
+        }
+        self.service.wake();
+    }
+}

@@ -1,0 +1,250 @@
+//! The thread of the limit service, and the handle that the rest of the node has to it.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::thread::JoinHandle;
+
+use shards::limit::managed::{Caller, Coordinator, Output};
+use shards::link::MemberId;
+use shards::time::{Nanos, Now};
+
+use super::file::QuotaFile;
+use super::links::{LinkEvent, Links};
+use super::port::{Command, LimitPort, PortState, Requests, Responses};
+use crate::driver::{Wait, Waker};
+use crate::mesh::ring::{Receiver, Sender, ring};
+use crate::peer::{IncomingLink, PeerDirectory};
+use crate::proxy::ActiveConfig;
+use crate::publish::{Publisher, Subscriber};
+
+/// Batches or commands in each ring.
+const RING_CAPACITY: usize = 1_024;
+/// Incoming links that may wait for the thread.
+const WAITING_LINKS: usize = 256;
+
+/// What the service needs to start.
+pub struct LimitServiceSetup {
+    /// The number of shards.
+    pub shards: usize,
+    /// `--limit-buckets`.
+    pub max_buckets: u32,
+    /// The configuration, for its limits.
+    pub config: Publisher<ActiveConfig>,
+    /// The members of the cluster.
+    pub directory: Publisher<PeerDirectory>,
+    /// Where quotas are saved; `None` without a data directory.
+    pub data_dir: Option<PathBuf>,
+}
+
+#[derive(Default)]
+struct Shared {
+    is_closing: AtomicBool,
+    round_trip_ns: AtomicU64,
+}
+
+/// The handle to a node's limit service. Shards never take its locks.
+pub struct LimitService {
+    shared: Arc<Shared>,
+    waker: Waker,
+    incoming: mpsc::SyncSender<IncomingLink>,
+    commands: Mutex<Vec<Sender<Command>>>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl LimitService {
+    /// Loads the saved quotas and starts the thread. Returns a port for each shard.
+    ///
+    /// # Errors
+    /// If the quota file cannot be read, or the thread cannot start.
+    pub fn start(setup: LimitServiceSetup) -> io::Result<(Self, Vec<LimitPort>)> {
+        let (mut lanes, mut ends, mut commands) = (Vec::new(), Vec::new(), Vec::new());
+        for _ in 0..setup.shards {
+            let (requests, responses) = (ring(RING_CAPACITY), ring(RING_CAPACITY));
+            let (command_sender, command_receiver) = ring(RING_CAPACITY);
+            lanes.push(Lane {
+                requests: requests.1,
+                responses: responses.0,
+                unsent: None,
+                waker: None,
+            });
+            ends.push((requests.0, responses.1, command_receiver));
+            commands.push(command_sender);
+        }
+        let shared = Arc::<Shared>::default();
+        let (incoming, links) = mpsc::sync_channel(WAITING_LINKS);
+        let (started, outcome) = mpsc::channel();
+        let own = shared.clone();
+        let run = move || match Worker::new(setup, lanes, links, own) {
+            Ok(worker) => {
+                let _ = started.send(Ok(worker.links.waker()));
+                worker.run();
+            }
+            Err(error) => drop(started.send(Err(error))),
+        };
+        let thread = std::thread::Builder::new().name("limits".into()).spawn(run)?;
+        let waker: Waker = outcome.recv().map_err(io::Error::other)??;
+        let port = |(requests, responses, commands)| {
+            let (service, state) = (waker.clone(), PortState::default());
+            LimitPort { requests, responses, commands, service, state }
+        };
+        let ports = ends.into_iter().map(port).collect();
+        let (commands, thread) = (Mutex::new(commands), Mutex::new(Some(thread)));
+        Ok((Self { shared, waker, incoming, commands, thread }, ports))
+    }
+
+    /// Takes a data link of another node. It is closed if too many are waiting.
+    pub fn accept(&self, link: IncomingLink) {
+        if self.incoming.try_send(link).is_ok() {
+            self.waker.wake();
+        }
+    }
+
+    /// Queues a command, or drops it if the queue is full. The caller wakes the shard.
+    pub fn send(&self, shard: usize, command: Command) {
+        let mut commands = self.commands.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(queue) = commands.get_mut(shard) {
+            let _ = queue.push(Box::new(command));
+        }
+    }
+
+    /// The longest round trip to another node, as measured while there are cluster limits.
+    pub fn round_trip(&self) -> Nanos {
+        Nanos(self.shared.round_trip_ns.load(Ordering::Relaxed))
+    }
+
+    /// Saves the quotas and ends the thread.
+    pub fn close(&self) {
+        self.shared.is_closing.store(true, Ordering::Release);
+        self.waker.wake();
+        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let _ = thread.map(JoinHandle::join); // a panic has been reported already
+    }
+}
+
+/// The service's end of one shard's rings.
+struct Lane {
+    requests: Receiver<Requests>,
+    responses: Sender<Responses>,
+    unsent: Option<Box<Responses>>,
+    waker: Option<Waker>,
+}
+
+struct Worker {
+    /// Tags are the number of the shard and its caller.
+    coordinator: Coordinator<(usize, Caller)>,
+    lanes: Vec<Lane>,
+    links: Links,
+    incoming: mpsc::Receiver<IncomingLink>,
+    config: Publisher<ActiveConfig>,
+    directory: Subscriber<PeerDirectory>,
+    members: Vec<MemberId>,
+    file: Option<QuotaFile>,
+    shared: Arc<Shared>,
+}
+
+impl Worker {
+    fn new(
+        setup: LimitServiceSetup,
+        lanes: Vec<Lane>,
+        incoming: mpsc::Receiver<IncomingLink>,
+        shared: Arc<Shared>,
+    ) -> io::Result<Self> {
+        let links = Links::new()?;
+        let now = links.now();
+        let mut coordinator = Coordinator::new(setup.max_buckets, now.wall_us << 10);
+        let restore = |name: &[u8], state: &[u8], age| coordinator.restore(name, state, age, now);
+        let file =
+            setup.data_dir.map(|dir| QuotaFile::open(&dir, now.wall_us, restore)).transpose()?;
+        let (config, directory) = (setup.config, setup.directory.subscribe());
+        let members = directory.get().members.keys().copied().collect();
+        Ok(Self { coordinator, lanes, links, incoming, config, directory, members, file, shared })
+    }
+
+    fn run(mut self) {
+        while !self.shared.is_closing.load(Ordering::Acquire) {
+            let wait = self.turn(self.links.now());
+            if let Err(error) = self.links.poll(wait, self.directory.get()) {
+                // Requests wait for this thread, so it goes on and decides without other nodes.
+                tracing::error!(%error, "the limit service cannot poll its links");
+                std::thread::sleep(std::time::Duration::from_millis(10));
+            }
+        }
+        let now = self.links.now();
+        self.coordinator.save(now);
+        self.carry_out(now);
+        self.file.into_iter().for_each(QuotaFile::close);
+    }
+
+    fn turn(&mut self, now: Now) -> Wait {
+        if self.directory.refresh() {
+            self.members = self.directory.get().members.keys().copied().collect();
+        }
+        let me = self.directory.get().me;
+        self.coordinator.set_members(me, &self.members, now);
+        while let Ok(link) = self.incoming.try_recv() {
+            self.links.accept(self.directory.get(), link, now.mono);
+        }
+        for event in std::mem::take(&mut self.links.events) {
+            match event {
+                LinkEvent::Message(from, message) => self.coordinator.receive(from, message, now),
+                LinkEvent::Failed(member) => self.coordinator.link_failed(member, now),
+            }
+        }
+        for shard in 0..self.lanes.len() {
+            for _ in 0..RING_CAPACITY {
+                let Some(requests) = self.lanes[shard].requests.pop() else { break };
+                if requests.is_config_new {
+                    // A lasting subscription would keep the sockets of an old configuration open.
+                    self.coordinator.set_policies(self.config.subscribe().get().limit_policies());
+                    self.coordinator.set_members(me, &self.members, now);
+                }
+                for (name, caller) in requests.batch.iter() {
+                    self.coordinator.submit((shard, caller), name.into(), caller.operation, now);
+                }
+                self.lanes[shard].waker = Some(requests.shard);
+            }
+        }
+        self.coordinator.tick(now);
+        self.carry_out(now);
+        self.shared.round_trip_ns.store(self.coordinator.max_round_trip().0, Ordering::Relaxed);
+        let is_behind = self.lanes.iter().any(|lane| lane.unsent.is_some());
+        let retry = is_behind.then_some(now.mono.after(Nanos::MILLISECOND));
+        let deadlines = [self.coordinator.next_tick(), self.links.next_deadline(now.mono), retry];
+        let next = deadlines.into_iter().flatten().min();
+        next.map_or(Wait::Forever, |at| Wait::AtMost(at.since(now.mono).0))
+    }
+
+    fn carry_out(&mut self, now: Now) {
+        for output in self.coordinator.output.drain(..) {
+            match output {
+                Output::Send(to, message) => self.links.send(to, &message),
+                Output::Done((shard, caller), name, outcome) => {
+                    self.lanes[shard].unsent.get_or_insert_default().push(&name, (caller, outcome));
+                }
+                Output::Save(buckets) => {
+                    if let Some(file) = &mut self.file {
+                        file.save(&buckets, now.wall_us);
+                    }
+                }
+                Output::Reachable(node, true) => {
+                    tracing::info!(node, "a node takes part in cluster limits again");
+                }
+                Output::Reachable(node, false) => {
+                    tracing::warn!(
+                        node,
+                        "a node does not respond; cluster limits go on without it"
+                    );
+                }
+            }
+        }
+        for lane in &mut self.lanes {
+            if let Some(responses) = lane.unsent.take() {
+                lane.unsent = lane.responses.push(responses).err();
+                lane.waker.iter().for_each(Waker::wake);
+            }
+        }
+        self.links.flush(self.directory.get(), now.mono);
+    }
+}

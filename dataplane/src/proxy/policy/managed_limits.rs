@@ -1,0 +1,110 @@
+//! Requests under managed limits: their outcomes, and the tokens that they have to return.
+
+#![forbid(unsafe_code)]
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use shards::limit::managed::{Caller, Operation, Outcome, Waiter};
+use shards::limit::{Algorithm, LimitRule, Limiter, Verdict};
+
+use super::limit_headers::{LimitStatus, ceil_seconds, quota_window, write_constant, write_fields};
+use super::limits::LimitReply;
+use crate::proxy::HttpProxy;
+use crate::proxy::error::ProxyError;
+use crate::proxy::exchange::ExchangeId;
+
+/// Releases for the limit service, by bucket name.
+#[derive(Clone, Debug, Default)]
+pub(in crate::proxy) struct Releases(Rc<RefCell<Vec<(Vec<u8>, Operation)>>>);
+
+impl Releases {
+    #[inline]
+    pub(in crate::proxy) fn submit(&self, limiter: &mut Limiter) {
+        for (bucket, release) in self.0.borrow_mut().drain(..) {
+            limiter.submit(&bucket, release, Waiter::Nobody);
+        }
+    }
+}
+
+/// The tokens of one request that are returned when this is dropped. It forms a list.
+#[derive(Debug)]
+pub(in crate::proxy) struct Reservation {
+    bucket: Vec<u8>,
+    /// `None` once the tokens are spent for good.
+    release: Option<Operation>,
+    /// A concurrency slot is returned even after the request was admitted.
+    is_slot: bool,
+    releases: Releases,
+    earlier: Option<Box<Reservation>>,
+}
+
+impl Reservation {
+    /// The request has passed all its limits.
+    pub(in crate::proxy) fn commit(&mut self) {
+        self.release = self.release.filter(|_| self.is_slot);
+        self.earlier.iter_mut().for_each(|earlier| earlier.commit());
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if let Some(release) = self.release {
+            self.releases.0.borrow_mut().push((std::mem::take(&mut self.bucket), release));
+        }
+    }
+}
+
+impl ExchangeId {
+    pub(in crate::proxy) fn as_waiter(self) -> Waiter {
+        Waiter::Http(u64::from(self.generation) << 32 | u64::from(self.index))
+    }
+}
+
+impl HttpProxy {
+    /// The limit service has decided on a request, which may be gone by now.
+    pub(crate) fn limit_decided(&mut self, bucket: &[u8], caller: Caller, outcome: Outcome) {
+        let (Waiter::Http(number), Operation::Take { cost, .. }) =
+            (caller.waiter, caller.operation)
+        else {
+            return;
+        };
+        let id = ExchangeId { index: number as u32, generation: (number >> 32) as u32 };
+        let rule = self.served.get().policies.managed(bucket);
+        if let Some(rule) = rule.filter(|rule| rule.reserves() && outcome.ticket != 0) {
+            let mut reservation = Reservation {
+                bucket: bucket.to_vec(),
+                release: Some(Operation::Release { cost, ticket: outcome.ticket }),
+                is_slot: rule.algorithm == Algorithm::Concurrency,
+                releases: self.limit_checks.releases.clone(),
+                earlier: None,
+            };
+            if let Some(exchange) = self.exchanges.get(id) {
+                reservation.earlier = exchange.routing.reservation.take();
+                exchange.routing.reservation = Some(Box::new(reservation));
+            }
+        }
+        self.limit_checks.replies.push((id, Ok(LimitReply::Managed(outcome))));
+    }
+}
+
+/// Adds the headers for an outcome, and rejects the request if the outcome does.
+pub(super) fn note_outcome(
+    headers: &mut Vec<u8>,
+    rule: &LimitRule,
+    outcome: &Outcome,
+) -> Result<(), ProxyError> {
+    let retry_after = match outcome.verdict {
+        _ if !outcome.is_enforced => return Ok(()),
+        Verdict::TableFull => return Err(ProxyError::NoBucket),
+        // A slot is usually released long before it expires.
+        Verdict::Refuse { .. } if rule.algorithm == Algorithm::Concurrency => Some(1),
+        Verdict::Refuse { retry_after } => Some(ceil_seconds(retry_after)),
+        Verdict::Admit | Verdict::ExceedsBurst => None,
+    };
+    let limited = outcome.verdict != Verdict::Admit;
+    let (remaining, more_after) = (outcome.remaining.into(), ceil_seconds(outcome.more_after));
+    write_constant(headers, &rule.name, quota_window(outcome.quota.rate.into(), rule.period));
+    write_fields(headers, b"", LimitStatus { limited, remaining, retry_after, more_after });
+    if limited { Err(ProxyError::Limited) } else { Ok(()) }
+}

@@ -1,0 +1,68 @@
+//! What a limit says beyond the numbers of a token bucket. Plain values, the same in the archive.
+
+#![forbid(unsafe_code)]
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// The field `algorithm`.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Algorithm {
+    /// `tokenBucket`
+    #[default]
+    TokenBucket,
+    /// `slidingWindow`
+    SlidingWindow,
+    /// `slidingLog`
+    SlidingLog,
+    /// `fixedWindow`
+    FixedWindow,
+    /// `concurrency`
+    Concurrency,
+}
+
+/// The fields `scope` and `consistency`.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Scope {
+    /// `scope: node`
+    #[default]
+    Node,
+    /// `scope: cluster` with `consistency: strict`
+    Strict,
+    /// `scope: cluster` with `consistency: eventual`
+    Eventual,
+}
+
+/// `period: day` or `period: month`.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Calendar {
+    /// An IANA name.
+    pub zone: String,
+    /// Months instead of days.
+    pub is_monthly: bool,
+}
+
+/// Other numbers for one bucket.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Override {
+    /// One value for each part of the limit's key.
+    pub values: Vec<String>,
+    /// Rate and burst; `None` exempts the bucket.
+    pub quota: Option<(u32, u32)>,
+}
+
+/// The default is a plain token bucket on each node.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct LimitOptions {
+    /// How the limit counts.
+    pub algorithm: Algorithm,
+    /// Which nodes share its buckets.
+    pub scope: Scope,
+    /// Boundaries of a fixed window, if they follow a calendar.
+    pub calendar: Option<Calendar>,
+    /// Buckets with other numbers.
+    pub overrides: Vec<Override>,
+    /// Whether rejections are only counted and logged.
+    pub is_dry_run: bool,
+    /// Whether a rejected request returns its tokens.
+    pub is_all_or_nothing: bool,
+}

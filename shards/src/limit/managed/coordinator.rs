@@ -1,0 +1,289 @@
+//! The protocol of one node: decides operations, or forwards them to the home of their bucket.
+//!
+//! Every submitted operation gets an outcome. If a home fails, its operations go to the next
+//! member in the bucket's order, and finally to this node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::peers::{CONNECT_TIMEOUT, PING_INTERVAL, Peers};
+use super::protocol::{Message, Operation, Outcome};
+use super::store::{SavedBucket, Store, insert_name};
+use crate::limit::{Policies, Quota, Scope, Verdict};
+use crate::link::MemberId;
+use crate::time::{Nanos, Now};
+
+/// How often a node reports its usage of eventual limits. Also the interval of all other timers.
+pub const REPORT_INTERVAL: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
+/// How often changed durable buckets are saved and copied.
+const SAVE_INTERVAL: Nanos = Nanos::SECOND;
+/// A forwarded operation whose response was lost is decided locally after this time.
+const RESPONSE_TIMEOUT: Nanos = CONNECT_TIMEOUT.after(Nanos::SECOND);
+/// Buckets that are copied in each interval after the reachable members have changed.
+const RESYNC_STEP: usize = 4_096;
+
+/// What the caller of a [`Coordinator`] has to carry out.
+#[derive(Debug)]
+pub enum Output<T> {
+    /// Send a message. It may be lost.
+    Send(MemberId, Message),
+    /// A submitted operation on the named bucket is complete.
+    Done(T, Box<[u8]>, Outcome),
+    /// Write buckets to the disk.
+    Save(Vec<SavedBucket>),
+    /// A member has become reachable (`true`) or unreachable.
+    Reachable(MemberId, bool),
+}
+
+#[derive(Debug)]
+struct Forwarded<T> {
+    tag: T,
+    name: Box<[u8]>,
+    operation: Operation,
+    home: MemberId,
+    sent: Nanos,
+}
+
+#[derive(Debug, Default)]
+struct Timers {
+    tick: Nanos,
+    ping: Nanos,
+    save: Nanos,
+}
+
+/// The managed limits of one node. `T` identifies the submitter of an operation.
+#[derive(Debug)]
+pub struct Coordinator<T> {
+    policies: Arc<Policies>,
+    store: Store,
+    peers: Peers,
+    forwarded: BTreeMap<u64, Forwarded<T>>,
+    last_id: u64,
+    /// Tokens of eventual limits that were admitted here since the last report.
+    unreported: BTreeMap<Box<[u8]>, u32>,
+    /// Durable strict buckets that have changed here since they were last copied.
+    uncopied: BTreeSet<Box<[u8]>>,
+    /// The last bucket that the running resync has copied.
+    resync: Option<Box<[u8]>>,
+    timers: Timers,
+    /// The caller drains this after its calls.
+    pub output: Vec<Output<T>>,
+}
+
+impl<T> Coordinator<T> {
+    /// `first_id` must differ between runs, so that a late response matches no new request.
+    pub fn new(max_buckets: u32, first_id: u64) -> Self {
+        Self {
+            policies: Arc::default(),
+            store: Store::new(max_buckets),
+            peers: Peers::default(),
+            forwarded: BTreeMap::new(),
+            last_id: first_id,
+            unreported: BTreeMap::new(),
+            uncopied: BTreeSet::new(),
+            resync: None,
+            timers: Timers::default(),
+            output: Vec::new(),
+        }
+    }
+
+    /// Applies a new configuration. Call [`Self::set_members`] afterwards.
+    pub fn set_policies(&mut self, policies: Arc<Policies>) {
+        self.policies = policies;
+    }
+
+    /// Sets the sorted members of the cluster. They are ignored without cluster limits.
+    pub fn set_members(&mut self, me: MemberId, members: &[MemberId], now: Now) {
+        let members = if self.policies.has_cluster_limits() { members } else { &[] };
+        if self.peers.set_members(me, members, now.mono) {
+            self.reroute(now);
+        }
+    }
+
+    /// Adds a bucket from the disk that was saved `age` ago.
+    pub fn restore(&mut self, name: &[u8], state: &[u8], age: Nanos, now: Now) {
+        self.store.restore(name, state, age, now.mono);
+    }
+
+    /// The longest smoothed round trip to another member.
+    pub fn max_round_trip(&self) -> Nanos {
+        self.peers.max_round_trip()
+    }
+
+    /// Begins an operation. [`Output::Done`] follows with the same tag.
+    pub fn submit(&mut self, tag: T, name: Box<[u8]>, operation: Operation, now: Now) {
+        let scope = self.policies.managed(&name).map_or(Scope::Node, |rule| rule.scope);
+        let home = if scope == Scope::Strict { self.peers.home(&name) } else { self.peers.me };
+        if operation == Operation::Reset && scope != Scope::Node {
+            // Copies would bring the old usage back.
+            self.execute(&name, operation, now);
+            self.broadcast(&name, operation);
+        }
+        if home == self.peers.me {
+            return self.complete_locally(tag, name, operation, now);
+        }
+        self.last_id += 1;
+        self.output
+            .push(Output::Send(home, Message::Request(self.last_id, name.clone(), operation)));
+        let forwarded = Forwarded { tag, name, operation, home, sent: now.mono };
+        self.forwarded.insert(self.last_id, forwarded);
+    }
+
+    fn complete_locally(&mut self, tag: T, name: Box<[u8]>, operation: Operation, now: Now) {
+        // Without a rule, the limit has just been deleted.
+        let outcome = self.execute(&name, operation, now);
+        let outcome = outcome.unwrap_or(Outcome::unlimited(Quota::default()));
+        self.output.push(Output::Done(tag, name, outcome));
+    }
+
+    fn execute(&mut self, name: &[u8], mut operation: Operation, now: Now) -> Option<Outcome> {
+        let rule = self.policies.managed(name)?;
+        if let Operation::Take { lease, .. } = &mut operation {
+            let burst = rule.quota_of(name).map_or(0, |quota| quota.burst);
+            *lease = (*lease).min((burst / (2 * self.peers.count() as u32)).max(rule.cost));
+        }
+        let outcome = self.store.apply(rule, name, operation, now);
+        let taken = match operation {
+            Operation::Take { cost, .. } if outcome.verdict == Verdict::Admit => {
+                cost.saturating_add(outcome.leased)
+            }
+            _ => 0,
+        };
+        match rule.scope {
+            _ if taken == 0 || self.peers.count() == 1 => {}
+            Scope::Eventual => {
+                let unreported = self.unreported.entry(name.into()).or_default();
+                *unreported = unreported.saturating_add(taken);
+            }
+            Scope::Strict if rule.is_durable() => insert_name(&mut self.uncopied, name),
+            _ => {}
+        }
+        Some(outcome)
+    }
+
+    fn broadcast(&mut self, name: &[u8], operation: Operation) {
+        let send = |member| Output::Send(member, Message::Request(0, name.into(), operation));
+        self.output.extend(self.peers.reachable().map(send));
+    }
+
+    /// Handles a message of another member.
+    pub fn receive(&mut self, from: MemberId, message: Message, now: Now) {
+        match message {
+            Message::Ping(sent) => self.output.push(Output::Send(from, Message::Pong(sent))),
+            Message::Pong(sent) => {
+                if self.peers.pong(from, sent, now.mono) {
+                    self.output.push(Output::Reachable(from, true));
+                    self.resync = Some(Box::default());
+                }
+            }
+            Message::Request(id, name, operation) => {
+                let outcome = self.execute(&name, operation, now);
+                if id != 0 {
+                    self.output.push(Output::Send(from, Message::Response(id, outcome)));
+                }
+            }
+            Message::Response(id, outcome) => {
+                self.peers.heard(from, now.mono);
+                let Some(Forwarded { tag, name, operation, .. }) = self.forwarded.remove(&id)
+                else {
+                    return;
+                };
+                match outcome {
+                    Some(outcome) => self.output.push(Output::Done(tag, name, outcome)),
+                    None => self.complete_locally(tag, name, operation, now),
+                }
+            }
+            Message::Copy(name, state) => {
+                if let Some(rule) = self.policies.managed(&name) {
+                    self.store.merge(rule, &name, &state, now);
+                }
+            }
+        }
+    }
+
+    /// The link to a member has broken, or could not be opened.
+    pub fn link_failed(&mut self, member: MemberId, now: Now) {
+        if self.peers.mark_down(member) {
+            self.output.push(Output::Reachable(member, false));
+            self.reroute(now);
+        }
+    }
+
+    /// Submits the operations again whose home is gone, and gives buckets their new replicas.
+    fn reroute(&mut self, now: Now) {
+        self.resync = Some(Box::default());
+        for (id, waiting) in std::mem::take(&mut self.forwarded) {
+            if self.peers.is_reachable(waiting.home) {
+                self.forwarded.insert(id, waiting);
+            } else {
+                self.submit(waiting.tag, waiting.name, waiting.operation, now);
+            }
+        }
+    }
+
+    /// When [`Self::tick`] has to be called next.
+    pub fn next_tick(&self) -> Option<Nanos> {
+        if self.peers.count() > 1 {
+            return Some(self.timers.tick);
+        }
+        // A single node with cluster limits has to notice new members.
+        let has_work = !self.store.is_idle() || self.policies.has_cluster_limits();
+        has_work.then_some(self.timers.tick.after(Nanos(4 * REPORT_INTERVAL.0)))
+    }
+
+    /// Fires the timers that are due.
+    pub fn tick(&mut self, now: Now) {
+        if now.mono < self.timers.tick {
+            return;
+        }
+        self.timers.tick = now.mono.after(REPORT_INTERVAL);
+        for member in self.peers.silent(now.mono) {
+            self.link_failed(member, now);
+        }
+        if now.mono >= self.timers.ping {
+            self.timers.ping = now.mono.after(PING_INTERVAL);
+            let ping = |member| Output::Send(member, Message::Ping(now.mono));
+            self.output.extend(self.peers.all().map(ping));
+        }
+        while let Some(oldest) = self.forwarded.first_entry()
+            && now.mono.since(oldest.get().sent) > RESPONSE_TIMEOUT
+        {
+            let Forwarded { tag, name, operation, .. } = oldest.remove();
+            self.complete_locally(tag, name, operation, now);
+        }
+        for (name, tokens) in std::mem::take(&mut self.unreported) {
+            self.broadcast(&name, Operation::Charge(tokens));
+        }
+        if let Some(last) = self.resync.take() {
+            let names = self.store.names_after(&last, RESYNC_STEP);
+            names.iter().for_each(|name| self.copy(name, now.mono));
+            self.resync = names.into_iter().nth(RESYNC_STEP - 1);
+        }
+        if now.mono >= self.timers.save {
+            self.save(now);
+        }
+        self.store.sweep(now.mono);
+    }
+
+    /// Saves and copies the durable buckets that have changed. Call this before a shutdown, too.
+    pub fn save(&mut self, now: Now) {
+        self.timers.save = now.mono.after(SAVE_INTERVAL);
+        std::mem::take(&mut self.uncopied).iter().for_each(|name| self.copy(name, now.mono));
+        let unsaved = self.store.take_unsaved(now.mono);
+        if !unsaved.is_empty() {
+            self.output.push(Output::Save(unsaved));
+        }
+    }
+
+    fn copy(&mut self, name: &[u8], now: Nanos) {
+        let rule = self.policies.managed(name).filter(|rule| rule.is_durable());
+        let replicas = match rule.map(|rule| rule.scope) {
+            Some(Scope::Strict) => self.peers.replicas(name),
+            Some(Scope::Eventual) => self.peers.reachable().collect(),
+            _ => return,
+        };
+        let SavedBucket { name, state, .. } = self.store.encode(name, now);
+        let send = |member| Output::Send(member, Message::Copy(name.clone(), state.clone()));
+        self.output.extend(replicas.into_iter().filter(|_| !state.is_empty()).map(send));
+    }
+}

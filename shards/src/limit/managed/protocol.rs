@@ -1,0 +1,213 @@
+//! Operations on buckets, and the messages between nodes with their encoding.
+//!
+//! A frame is a 32-bit length, a kind byte and the fields. Numbers are little-endian.
+
+use crate::limit::{Quota, Verdict};
+use crate::time::Nanos;
+
+/// Upper limit of a frame. The largest is the copy of a full sliding log.
+pub const MAX_FRAME_BYTES: usize = 1 << 20;
+
+/// Something to do to one bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Takes tokens if they are available. With two zeros it only reads.
+    Take {
+        /// Tokens for the request at hand.
+        cost: u32,
+        /// Further tokens wanted as a lease.
+        lease: u32,
+    },
+    /// Counts tokens that another node has admitted, even beyond the quota.
+    Charge(u32),
+    /// Returns the tokens of an earlier `Take`.
+    Release {
+        /// As in the `Take`.
+        cost: u32,
+        /// From its outcome.
+        ticket: u64,
+    },
+    /// Makes the bucket full.
+    Reset,
+}
+
+/// The result of an [`Operation`], and the bucket after it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Outcome {
+    /// Whether the request may pass.
+    pub verdict: Verdict,
+    /// The bucket's numbers.
+    pub quota: Quota,
+    /// Tokens left.
+    pub remaining: u32,
+    /// Tokens granted as a lease.
+    pub leased: u32,
+    /// Whether the lease was cut short for lack of tokens.
+    pub is_exhausted: bool,
+    /// False for an exempt bucket and in a dry run.
+    pub is_enforced: bool,
+    /// Time until there is one more token.
+    pub more_after: Nanos,
+    /// Time until the bucket is full.
+    pub reset_after: Nanos,
+    /// Identifies the taken tokens in [`Operation::Release`].
+    pub ticket: u64,
+}
+
+impl Outcome {
+    /// Admits a request without counting it.
+    pub const fn unlimited(quota: Quota) -> Self {
+        Self {
+            verdict: Verdict::Admit,
+            quota,
+            remaining: quota.burst,
+            leased: 0,
+            is_exhausted: false,
+            is_enforced: false,
+            more_after: Nanos(0),
+            reset_after: Nanos(0),
+            ticket: 0,
+        }
+    }
+}
+
+/// What the limit services of two nodes send each other.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Message {
+    /// A heartbeat with the sender's clock.
+    Ping(Nanos),
+    /// The same value back.
+    Pong(Nanos),
+    /// An operation on the named bucket. With the ID 0 it gets no response.
+    Request(u64, Box<[u8]>, Operation),
+    /// `None` if the node does not know the limit yet.
+    Response(u64, Option<Outcome>),
+    /// The name and the encoded state of a durable bucket.
+    Copy(Box<[u8]>, Vec<u8>),
+}
+
+/// Reads fields from the front of a frame.
+pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+
+impl Reader<'_> {
+    pub(super) fn number(&mut self) -> Option<u64> {
+        let (bytes, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(u64::from_le_bytes(*bytes))
+    }
+
+    pub(super) fn tokens(&mut self) -> Option<u32> {
+        u32::try_from(self.number()?).ok()
+    }
+
+    fn operation(&mut self) -> Option<Operation> {
+        let (kind, cost, other) = (self.number()?, self.tokens()?, self.number()?);
+        Some(match kind {
+            0 => Operation::Take { cost, lease: u32::try_from(other).ok()? },
+            1 => Operation::Charge(cost),
+            2 => Operation::Release { cost, ticket: other },
+            3 => Operation::Reset,
+            _ => return None,
+        })
+    }
+
+    fn outcome(&mut self) -> Option<Outcome> {
+        let verdict = match (self.number()?, Nanos(self.number()?)) {
+            (0, _) => Verdict::Admit,
+            (1, retry_after) => Verdict::Refuse { retry_after },
+            (2, _) => Verdict::ExceedsBurst,
+            (3, _) => Verdict::TableFull,
+            _ => return None,
+        };
+        Some(Outcome {
+            verdict,
+            quota: Quota { rate: self.tokens()?, burst: self.tokens()? },
+            remaining: self.tokens()?,
+            leased: self.tokens()?,
+            is_exhausted: self.number()? != 0,
+            is_enforced: self.number()? != 0,
+            more_after: Nanos(self.number()?),
+            reset_after: Nanos(self.number()?),
+            ticket: self.number()?,
+        })
+    }
+}
+
+pub(super) fn put(out: &mut Vec<u8>, numbers: &[u64]) {
+    numbers.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
+}
+
+fn put_outcome(out: &mut Vec<u8>, outcome: &Outcome) {
+    let verdict = match outcome.verdict {
+        Verdict::Admit => [0, 0],
+        Verdict::Refuse { retry_after } => [1, retry_after.0],
+        Verdict::ExceedsBurst => [2, 0],
+        Verdict::TableFull => [3, 0],
+    };
+    let Outcome { quota, remaining, leased, is_exhausted, is_enforced, .. } = *outcome;
+    put(out, &verdict);
+    put(out, &[quota.rate, quota.burst, remaining, leased].map(u64::from));
+    put(out, &[is_exhausted, is_enforced].map(u64::from));
+    put(out, &[outcome.more_after.0, outcome.reset_after.0, outcome.ticket]);
+}
+
+impl Message {
+    /// Appends the message as a frame.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let start = out.len();
+        out.extend_from_slice(&[0; 5]);
+        let kind = match self {
+            Self::Ping(time) | Self::Pong(time) => {
+                put(out, &[time.0]);
+                u8::from(matches!(self, Self::Pong(_)))
+            }
+            Self::Request(id, name, operation) => {
+                let (kind, cost, other) = match *operation {
+                    Operation::Take { cost, lease } => (0, cost, lease.into()),
+                    Operation::Charge(cost) => (1, cost, 0),
+                    Operation::Release { cost, ticket } => (2, cost, ticket),
+                    Operation::Reset => (3, 0, 0),
+                };
+                put(out, &[*id, kind, cost.into(), other]);
+                out.extend_from_slice(name);
+                2
+            }
+            Self::Response(id, outcome) => {
+                put(out, &[*id]);
+                outcome.iter().for_each(|outcome| put_outcome(out, outcome));
+                3
+            }
+            Self::Copy(name, state) => {
+                put(out, &[name.len() as u64]);
+                out.extend_from_slice(name);
+                out.extend_from_slice(state);
+                4
+            }
+        };
+        let len = (out.len() - start - 4) as u32;
+        out[start..start + 4].copy_from_slice(&len.to_le_bytes());
+        out[start + 4] = kind;
+    }
+
+    /// Reads a frame without its length; `None` if it is malformed.
+    pub fn decode(frame: &[u8]) -> Option<Self> {
+        let (kind, fields) = frame.split_first()?;
+        let mut reader = Reader(fields);
+        let first = reader.number()?;
+        Some(match kind {
+            0 => Self::Ping(Nanos(first)),
+            1 => Self::Pong(Nanos(first)),
+            2 => {
+                let operation = reader.operation()?;
+                Self::Request(first, reader.0.into(), operation)
+            }
+            3 if reader.0.is_empty() => Self::Response(first, None),
+            3 => Self::Response(first, Some(reader.outcome()?)),
+            4 => {
+                let (name, state) = reader.0.split_at_checked(usize::try_from(first).ok()?)?;
+                Self::Copy(name.into(), state.to_vec())
+            }
+            _ => return None,
+        })
+    }
+}

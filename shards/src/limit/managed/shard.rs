@@ -1,0 +1,165 @@
+//! A shard's side of managed limits: local decisions, and batches for the node's limit service.
+
+use super::leases::LeaseCache;
+use super::protocol::{Operation, Outcome};
+use crate::limit::{Limiter, Tokens, Verdict};
+use crate::time::Nanos;
+
+/// Who waits for the outcome of an operation. The numbers are chosen by the caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Waiter {
+    /// A lease that is fetched ahead, or a release.
+    Nobody,
+    /// A proxied request.
+    Http(u64),
+    /// A CL.THROTTLE command.
+    Resp(u64),
+    /// A call of the admin API.
+    Api(u64),
+}
+
+/// An operation of a shard. It returns to the shard with its outcome.
+#[derive(Clone, Copy, Debug)]
+pub struct Caller {
+    /// Who gets the outcome.
+    pub waiter: Waiter,
+    /// What to do.
+    pub operation: Operation,
+}
+
+/// Items with a bucket name each, stored without an allocation per item.
+#[derive(Debug)]
+pub struct Batch<T> {
+    names: Vec<u8>,
+    items: Vec<(usize, T)>,
+}
+
+impl<T> Default for Batch<T> {
+    fn default() -> Self {
+        Self { names: Vec::new(), items: Vec::new() }
+    }
+}
+
+impl<T: Copy> Batch<T> {
+    /// Adds an item.
+    pub fn push(&mut self, name: &[u8], item: T) {
+        self.names.extend_from_slice(name);
+        self.items.push((name.len(), item));
+    }
+
+    /// Whether there is no item.
+    pub fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
+    /// The items in their order.
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], T)> {
+        self.items.iter().scan(0, |end, &(len, item)| {
+            *end += len;
+            Some((&self.names[*end - len..*end], item))
+        })
+    }
+}
+
+#[derive(Debug, Default)]
+pub(in crate::limit) struct ManagedLimits {
+    leases: LeaseCache,
+    unsent: Batch<Caller>,
+    /// The latest bucket that a dry run would have rejected, for the log.
+    dry_run_sample: Option<Vec<u8>>,
+    next_dry_run_sample: Nanos,
+}
+
+impl Limiter {
+    /// Whether the named bucket belongs to a managed limit.
+    #[inline]
+    pub fn is_managed(&self, name: &[u8]) -> bool {
+        self.policies.managed(name).is_some()
+    }
+
+    /// Decides a managed bucket without waiting. `None` means that [`Self::submit`] is needed.
+    pub fn decide_locally(&mut self, name: &[u8], cost: u32, now: Nanos) -> Option<Outcome> {
+        let rule = self.policies.managed(name)?;
+        let Some(quota) = rule.quota_of(name) else { return Some(Outcome::unlimited(rule.quota)) };
+        let decision = self.managed.leases.decide((rule, quota), name, cost, now);
+        let is_dry_run = rule.is_dry_run;
+        if decision.prefetch > 0 {
+            let operation = Operation::Take { cost: 0, lease: decision.prefetch };
+            self.enqueue(name, Caller { waiter: Waiter::Nobody, operation });
+        }
+        Some(self.conclude(name, cost, decision.outcome?, is_dry_run, now))
+    }
+
+    /// Queues an operation for the limit service. Its outcome is passed to [`Self::complete`].
+    pub fn submit(&mut self, name: &[u8], mut operation: Operation, waiter: Waiter) {
+        if let (Operation::Take { cost: 1.., lease }, Some(rule)) =
+            (&mut operation, self.policies.managed(name))
+        {
+            *lease = self.managed.leases.begin_lease(rule, name);
+        }
+        self.enqueue(name, Caller { waiter, operation });
+    }
+
+    fn enqueue(&mut self, name: &[u8], caller: Caller) {
+        self.stats.limit_service_requests.add(1);
+        self.managed.unsent.push(name, caller);
+    }
+
+    /// The queued operations, if there are any.
+    #[inline]
+    pub fn take_unsent(&mut self) -> Option<Batch<Caller>> {
+        (!self.managed.unsent.is_empty()).then(|| std::mem::take(&mut self.managed.unsent))
+    }
+
+    /// Takes note of an outcome, and returns it as the waiter is to see it.
+    pub fn complete(
+        &mut self,
+        name: &[u8],
+        caller: Caller,
+        outcome: Outcome,
+        now: Nanos,
+    ) -> Outcome {
+        let Operation::Take { cost, lease } = caller.operation else {
+            self.managed.leases.forget(name);
+            return outcome;
+        };
+        let rule = self.policies.managed(name);
+        let is_dry_run = rule.is_some_and(|rule| rule.is_dry_run);
+        self.managed.leases.complete(rule, name, (cost, lease), outcome, now);
+        match caller.waiter {
+            Waiter::Nobody => outcome,
+            _ => self.conclude(name, cost, outcome, is_dry_run, now),
+        }
+    }
+
+    /// Counts a decision. A dry run turns a rejection into an admission.
+    fn conclude(
+        &mut self,
+        name: &[u8],
+        cost: u32,
+        outcome: Outcome,
+        is_dry_run: bool,
+        now: Nanos,
+    ) -> Outcome {
+        let is_rejected = outcome.verdict != Verdict::Admit;
+        if is_rejected && self.rejections.sample() {
+            self.rejections.record(name, now);
+        }
+        if !(is_dry_run && is_rejected) {
+            self.count(outcome.verdict, Tokens(cost));
+            return Outcome { is_enforced: outcome.is_enforced && !is_dry_run, ..outcome };
+        }
+        self.stats.limit_would_refuse.add(1);
+        if now >= self.managed.next_dry_run_sample {
+            self.managed.next_dry_run_sample = now.after(Nanos::SECOND);
+            self.managed.dry_run_sample = Some(name.to_vec());
+        }
+        Outcome { verdict: Verdict::Admit, is_enforced: false, ticket: 0, ..outcome }
+    }
+
+    /// A bucket that a dry run would have rejected, at most once a second.
+    #[inline]
+    pub fn take_dry_run_sample(&mut self) -> Option<Vec<u8>> {
+        self.managed.dry_run_sample.take()
+    }
+}

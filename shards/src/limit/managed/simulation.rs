@@ -1,0 +1,278 @@
+//! Seeded simulation of a cluster's limiters and coordinators, checked against the stated bounds.
+//!
+//! Each node has its own clocks. Messages pass through their encoding, with a delay and in order.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::{Caller, Coordinator, LEASE_TIME, Message, Operation, Output, REPORT_INTERVAL, Waiter};
+use crate::limit::{Algorithm, LimitRule, Limiter, Policies, Quota, Scope, Verdict};
+use crate::rng::Rng;
+use crate::time::{Nanos, Now};
+
+const MS: u64 = Nanos::MILLISECOND.0;
+const BUCKET: &[u8] = b"api:key";
+
+struct Node {
+    limiter: Limiter,
+    coordinator: Coordinator<Caller>,
+    /// The node's clocks at the start of the simulation.
+    epoch: Now,
+    /// Nodes reach each other if they are on the same side.
+    side: usize,
+    is_running: bool,
+    waiting: u64,
+}
+
+struct World {
+    rng: Rng,
+    policies: Arc<Policies>,
+    nodes: Vec<Node>,
+    /// Arrival, sender, receiver and frame.
+    network: VecDeque<(u64, usize, usize, Vec<u8>)>,
+    delay_ms: u64,
+    time_ms: u64,
+    /// Admitted requests in each millisecond.
+    admitted: Vec<u64>,
+    decisions: u64,
+    messages: u64,
+}
+
+fn token_bucket(scope: Scope, rate: u32, burst: u32) -> LimitRule {
+    let (name, quota) = ("api".into(), Quota { rate, burst });
+    LimitRule { name, scope, quota, period: Nanos::SECOND, cost: 1, ..LimitRule::default() }
+}
+
+impl World {
+    fn new(seed: u64, nodes: usize, delay_ms: u64, rule: LimitRule) -> Self {
+        let mut world = Self {
+            rng: Rng::new(seed),
+            policies: Arc::new(Policies::default().with_rules(vec![rule])),
+            nodes: Vec::new(),
+            network: VecDeque::new(),
+            delay_ms,
+            time_ms: 0,
+            admitted: Vec::new(),
+            decisions: 0,
+            messages: 0,
+        };
+        world.nodes = (0..nodes).map(|_| world.boot()).collect();
+        world
+    }
+
+    fn boot(&mut self) -> Node {
+        let mut limiter = Limiter::new(16, Arc::default());
+        let mut coordinator = Coordinator::new(16, self.rng.draw() >> 2);
+        limiter.set_policies(self.policies.clone());
+        coordinator.set_policies(self.policies.clone());
+        let epoch = Now { mono: Nanos(self.rng.draw() >> 16), wall_us: 1_000_000 };
+        Node { limiter, coordinator, epoch, side: 0, is_running: true, waiting: 0 }
+    }
+
+    fn now(&self, node: usize) -> Now {
+        let Now { mono, wall_us } = self.nodes[node].epoch;
+        Now { mono: mono.after(Nanos(self.time_ms * MS)), wall_us: wall_us + self.time_ms * 1_000 }
+    }
+
+    /// Runs with `load[n]` requests per second at node `n`.
+    fn run(&mut self, duration_ms: u64, load: &[usize]) {
+        for _ in 0..duration_ms {
+            self.time_ms += 1;
+            self.admitted.push(0);
+            while self.network.front().is_some_and(|packet| packet.0 <= self.time_ms) {
+                let (_, from, to, frame) = self.network.pop_front().unwrap();
+                if self.nodes[to].is_running && self.nodes[to].side == self.nodes[from].side {
+                    let (message, now) = (Message::decode(&frame[4..]).unwrap(), self.now(to));
+                    self.nodes[to].coordinator.receive(from as u64, message, now);
+                }
+            }
+            for index in 0..self.nodes.len() {
+                let per_second = load.get(index).copied().unwrap_or(0);
+                let requests = (per_second + self.rng.below(1_000)) / 1_000;
+                if self.nodes[index].is_running {
+                    self.step(index, requests);
+                }
+            }
+        }
+    }
+
+    fn step(&mut self, index: usize, requests: usize) {
+        let (now, members) = (self.now(index), Vec::from_iter(0..self.nodes.len() as u64));
+        let (node, mut verdicts) = (&mut self.nodes[index], Vec::new());
+        node.coordinator.set_members(index as u64, &members, now);
+        for _ in 0..requests {
+            if let Some(outcome) = node.limiter.decide_locally(BUCKET, 1, now.mono) {
+                verdicts.push(outcome.verdict);
+            } else {
+                node.waiting += 1;
+                node.limiter.submit(BUCKET, Operation::Take { cost: 1, lease: 0 }, Waiter::Api(0));
+            }
+        }
+        for (name, caller) in node.limiter.take_unsent().unwrap_or_default().iter() {
+            node.coordinator.submit(caller, name.into(), caller.operation, now);
+        }
+        node.coordinator.tick(now);
+        for output in std::mem::take(&mut node.coordinator.output) {
+            match output {
+                Output::Send(to, message) => {
+                    let mut frame = Vec::new();
+                    message.encode(&mut frame);
+                    self.messages += u64::from(matches!(message, Message::Request(..)));
+                    self.network.push_back((
+                        self.time_ms + self.delay_ms,
+                        index,
+                        to as usize,
+                        frame,
+                    ));
+                }
+                Output::Done(caller, name, outcome) => {
+                    let outcome = node.limiter.complete(&name, caller, outcome, now.mono);
+                    if caller.waiter != Waiter::Nobody {
+                        node.waiting -= 1;
+                        verdicts.push(outcome.verdict);
+                    }
+                }
+                Output::Save(_) | Output::Reachable(..) => {}
+            }
+        }
+        self.decisions += verdicts.len() as u64;
+        let admitted = verdicts.iter().filter(|verdict| **verdict == Verdict::Admit).count();
+        *self.admitted.last_mut().unwrap() += admitted as u64;
+    }
+
+    fn total(&self) -> u64 {
+        self.admitted.iter().sum()
+    }
+
+    /// The maximum of `admitted - rate x T` over all intervals of T seconds since `from_ms`.
+    fn max_excess(&self, from_ms: usize, rate: u64) -> u64 {
+        let excess = self.admitted[from_ms..].iter().scan(0u64, |thousandths, admitted| {
+            *thousandths = thousandths.saturating_sub(rate) + admitted * 1_000;
+            Some(*thousandths / 1_000)
+        });
+        excess.max().unwrap_or(0)
+    }
+
+    fn strict_excess(&self, rate: u64, burst: u64) -> u64 {
+        burst + rate * (LEASE_TIME.0 / MS + 2 * self.delay_ms) / 1_000
+    }
+
+    fn assert_all_answered(&mut self) {
+        self.run(3_200, &[]);
+        assert!(self.nodes.iter().all(|node| !node.is_running || node.waiting == 0));
+    }
+
+    /// The node that answers for the bucket: all others send their requests to it.
+    fn home(&self) -> usize {
+        let mut peers = super::peers::Peers::default();
+        peers.set_members(0, &Vec::from_iter(0..self.nodes.len() as u64), Nanos(0));
+        peers.home(BUCKET) as usize
+    }
+}
+
+#[test]
+fn ten_overloaded_nodes_get_the_rate_with_few_messages() {
+    let mut world = World::new(1, 10, 1, token_bucket(Scope::Strict, 10_000, 10_000));
+    world.run(1_000, &[10_000; 10]);
+    let (admitted, decisions, messages) = (world.total(), world.decisions, world.messages);
+    world.run(3_000, &[10_000; 10]);
+    assert!(world.max_excess(0, 10_000) <= world.strict_excess(10_000, 10_000));
+    assert!(world.total() - admitted >= 29_400, "{} admitted", world.total() - admitted);
+    let (decisions, messages) = (world.decisions - decisions, world.messages - messages);
+    assert!(2 * messages * 100 < decisions, "{messages} requests for {decisions} decisions");
+}
+
+#[test]
+fn uneven_traffic_gets_the_whole_rate_at_any_distance() {
+    for scope in [Scope::Strict, Scope::Eventual] {
+        for (seed, delay_ms) in [(0, 1), (1, 1), (2, 50), (3, 50)] {
+            let mut world = World::new(seed, 5, delay_ms, token_bucket(scope, 1_000, 1_000));
+            let mut load = [20; 5];
+            load[seed as usize] = 5_000;
+            world.run(6_000, &load);
+            assert!(world.total() >= 6_600, "{scope:?}, seed {seed}: {}", world.total());
+        }
+    }
+}
+
+#[test]
+fn traffic_below_the_rate_is_never_rejected() {
+    let mut world = World::new(2, 3, 1, token_bucket(Scope::Strict, 10_000, 10_000));
+    world.run(2_000, &[3_000; 3]);
+    world.assert_all_answered();
+    assert_eq!((world.total(), world.decisions), (18_000, 18_000));
+}
+
+#[test]
+fn bounds_hold_in_every_interval_under_random_load_and_clock_steps() {
+    for seed in 0..40 {
+        let mut rng = Rng::new(seed);
+        let scope = if seed % 2 == 0 { Scope::Strict } else { Scope::Eventual };
+        let (nodes, delay_ms) = (rng.between(2, 5), *rng.pick(&[1, 5, 50]));
+        let (rate, burst) = (rng.between(5, 2_000) as u64, rng.between(1, 1_000) as u64);
+        let mut world =
+            World::new(seed, nodes, delay_ms, token_bucket(scope, rate as u32, burst as u32));
+        for _ in 0..10 {
+            let load: Vec<usize> = (0..nodes).map(|_| *rng.pick(&[0, 30, 300, 4_000])).collect();
+            world.nodes[rng.below(nodes)].epoch.wall_us = rng.draw() >> 14;
+            world.run(rng.between(20, 500) as u64, &load);
+        }
+        let mut bound = world.strict_excess(rate, burst);
+        if scope == Scope::Eventual {
+            bound = nodes as u64 * (bound + rate * (REPORT_INTERVAL.0 / MS) / 1_000);
+        }
+        let excess = world.max_excess(0, rate);
+        assert!(excess <= bound, "seed {seed}: {excess} above the rate, allowed are {bound}");
+        let offered_enough = world.decisions > 100;
+        assert!(!offered_enough || world.total() > 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn losing_the_home_adds_one_burst_and_fails_no_request() {
+    for seed in 0..10 {
+        let mut world =
+            World::new(seed, 4, [1, 50][seed as usize % 2], token_bucket(Scope::Strict, 500, 200));
+        world.run(1_000 + seed * 37, &[1_000; 4]);
+        let home = world.home();
+        world.nodes[home].is_running = false;
+        let before = world.total();
+        world.run(2_000, &[1_000; 4]);
+        assert!(world.total() - before >= 700, "seed {seed}");
+        assert!(world.max_excess(0, 500) <= world.strict_excess(500, 200) + 200, "seed {seed}");
+        world.assert_all_answered();
+    }
+}
+
+#[test]
+fn each_side_of_a_partition_keeps_the_bound_and_healing_restores_it() {
+    for seed in 0..10 {
+        let mut world = World::new(seed, 5, 1, token_bucket(Scope::Strict, 500, 200));
+        world.run(500, &[1_000; 5]);
+        (0..2).for_each(|n| world.nodes[(seed as usize + n) % 5].side = 1);
+        world.run(2_000, &[1_000; 5]);
+        let bound = world.strict_excess(500, 200);
+        assert!(world.max_excess(0, 2 * 500) <= 2 * bound, "seed {seed}");
+        world.nodes.iter_mut().for_each(|node| node.side = 0);
+        world.run(3_000, &[1_000; 5]);
+        assert!(world.max_excess(3_500, 500) <= bound, "seed {seed}");
+        world.assert_all_answered();
+    }
+}
+
+#[test]
+fn a_daily_quota_survives_the_loss_and_return_of_its_home() {
+    for scope in [Scope::Strict, Scope::Eventual] {
+        let (algorithm, period) = (Algorithm::FixedWindow, Nanos(86_400_000 * MS));
+        let rule = LimitRule { algorithm, period, ..token_bucket(scope, 1_000, 1_000) };
+        let mut world = World::new(3, 3, 1, rule);
+        let home = world.home();
+        world.run(4_500, &[30; 3]);
+        world.nodes[home].is_running = false;
+        world.run(4_000, &[30; 3]);
+        world.nodes[home] = world.boot();
+        world.run(10_000, &[30; 3]);
+        // Each change of home may lose a second of usage.
+        assert!((990..=1_180).contains(&world.total()), "{scope:?}: {}", world.total());
+    }
+}

@@ -1,0 +1,241 @@
+//! The state of one bucket under each algorithm.
+//!
+//! Times are monotonic nanoseconds, and signed because a restored state can predate the boot.
+//! Encoded times are relative, so nodes need no common clock.
+
+use std::collections::VecDeque;
+
+use super::protocol::{Reader, put};
+use crate::limit::{Algorithm, LimitRule, Quota};
+use crate::time::{Nanos, Now};
+
+/// The parameters of an operation on a [`State`].
+#[derive(Clone, Copy)]
+pub(super) struct Terms<'a> {
+    pub(super) rule: &'a LimitRule,
+    pub(super) quota: Quota,
+    pub(super) now: Now,
+}
+
+impl Terms<'_> {
+    fn time(&self) -> i64 {
+        self.now.mono.0 as i64
+    }
+
+    fn period(&self) -> u64 {
+        self.rule.period.0.max(1)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    /// A token adds `period` to the debt, and each nanosecond pays back `rate`.
+    Bucket { debt: u128, period: u64, updated: i64 },
+    /// A fixed window never has a previous count.
+    Window { ends: i64, current: u64, previous: u64 },
+    /// Expiry time and cost of each admitted request, the oldest first.
+    Log { entries: VecDeque<(i64, u32)>, total: u64 },
+}
+
+impl State {
+    /// A full bucket.
+    pub(super) fn new(algorithm: Algorithm) -> Self {
+        match algorithm {
+            Algorithm::TokenBucket => Self::Bucket { debt: 0, period: 1, updated: 0 },
+            Algorithm::SlidingWindow | Algorithm::FixedWindow => {
+                Self::Window { ends: 0, current: 0, previous: 0 }
+            }
+            Algorithm::SlidingLog | Algorithm::Concurrency => {
+                Self::Log { entries: VecDeque::new(), total: 0 }
+            }
+        }
+    }
+
+    /// Brings the state up to the present. The other methods assume that this has been called.
+    pub(super) fn advance(&mut self, terms: Terms<'_>) {
+        let fresh = Self::new(terms.rule.algorithm);
+        if std::mem::discriminant(self) != std::mem::discriminant(&fresh) {
+            *self = fresh;
+        }
+        let (now, length) = (terms.time(), terms.period());
+        match self {
+            Self::Bucket { debt, period, updated } => {
+                if *period != length {
+                    *debt = debt.div_ceil((*period).into()).saturating_mul(length.into());
+                }
+                let elapsed = now.saturating_sub(*updated).max(0) as u128;
+                *debt = debt.saturating_sub(elapsed * u128::from(terms.quota.rate));
+                (*period, *updated) = (length, now);
+            }
+            Self::Window { ends, current, previous }
+                if terms.rule.algorithm == Algorithm::FixedWindow =>
+            {
+                // The window is also too long if the policy's period has been shortened.
+                let is_over = *ends <= now;
+                if is_over || *current == 0 || ends.abs_diff(now) > 2 * length {
+                    *ends = now + terms.rule.window_left(terms.now.wall_us).0 as i64;
+                }
+                (*current, *previous) = (if is_over { 0 } else { *current }, 0);
+            }
+            Self::Window { ends, current, previous } => {
+                if *ends <= now {
+                    (*previous, *current) = (*current, 0);
+                    *ends = ends.saturating_add(length as i64);
+                }
+                if *ends <= now || (*current, *previous) == (0, 0) {
+                    (*previous, *ends) = (0, i64::MAX);
+                }
+                *ends = (*ends).min(now + length as i64);
+            }
+            Self::Log { entries, total } => {
+                while let Some(&(_, cost)) = entries.front().filter(|entry| entry.0 <= now) {
+                    *total -= u64::from(cost);
+                    entries.pop_front();
+                }
+            }
+        }
+    }
+
+    /// Tokens in use, rounded up. Charges can raise this above the burst.
+    pub(super) fn used(&self, terms: Terms<'_>) -> u64 {
+        let period = u128::from(terms.period());
+        match self {
+            Self::Bucket { debt, .. } => saturated(debt.div_ceil(period)),
+            Self::Window { ends, current, previous } => {
+                let weighted = u128::from(*previous) * u128::from(ends.abs_diff(terms.time()));
+                current.saturating_add(saturated(weighted.div_ceil(period)))
+            }
+            Self::Log { total, .. } => *total,
+        }
+    }
+
+    /// Time until at most `target` tokens are in use.
+    pub(super) fn time_until(&self, target: u64, terms: Terms<'_>) -> Nanos {
+        if self.used(terms) <= target {
+            return Nanos(0);
+        }
+        let (period, now) = (u128::from(terms.period()), terms.time());
+        Nanos(match self {
+            Self::Bucket { debt, .. } => {
+                let excess = debt - u128::from(target) * period;
+                saturated(excess.div_ceil(terms.quota.rate.max(1).into()))
+            }
+            Self::Window { ends, .. } if terms.rule.algorithm == Algorithm::FixedWindow => {
+                ends.abs_diff(now)
+            }
+            Self::Window { ends, current, previous } if *current <= target => {
+                let overlap = u128::from(target - current) * period / u128::from(*previous);
+                ends.abs_diff(now).saturating_sub(saturated(overlap))
+            }
+            Self::Window { ends, current, .. } => {
+                let overlap = u128::from(target) * period / u128::from(*current);
+                ends.abs_diff(now) + saturated(period - overlap)
+            }
+            Self::Log { entries, .. } if target == 0 => {
+                entries.back().map_or(0, |(expires, _)| expires.abs_diff(now))
+            }
+            Self::Log { entries, total } => {
+                let mut left = *total;
+                let last = entries.iter().find(|(_, cost)| {
+                    left -= u64::from(*cost);
+                    left <= target
+                });
+                last.map_or(0, |(expires, _)| expires.abs_diff(now))
+            }
+        })
+    }
+
+    /// Counts tokens unconditionally, and returns the ticket for [`Self::release`].
+    pub(super) fn charge(&mut self, cost: u32, terms: Terms<'_>) -> u64 {
+        match self {
+            Self::Bucket { debt, period, .. } => {
+                *debt = debt.saturating_add(u128::from(cost) * u128::from(*period));
+                1
+            }
+            Self::Window { ends, current, .. } => {
+                *current = current.saturating_add(cost.into());
+                *ends as u64
+            }
+            Self::Log { entries, total } => {
+                // Distinct times keep tickets unique, and the log sorted if the period changes.
+                let earliest = entries.back().map_or(0, |(expires, _)| expires.saturating_add(1));
+                let expires = (terms.time() + terms.period() as i64).max(earliest);
+                entries.push_back((expires, cost));
+                *total += u64::from(cost);
+                expires as u64
+            }
+        }
+    }
+
+    /// Takes a charge back, unless it has expired.
+    pub(super) fn release(&mut self, cost: u32, ticket: u64) {
+        match self {
+            Self::Bucket { debt, period, .. } => {
+                *debt = debt.saturating_sub(u128::from(cost) * u128::from(*period));
+            }
+            Self::Window { ends, current, .. } if *ends as u64 == ticket => {
+                *current = current.saturating_sub(cost.into());
+            }
+            Self::Window { .. } => {}
+            Self::Log { entries, total } => {
+                let found = entries.binary_search_by_key(&(ticket as i64), |entry| entry.0);
+                if let Some((_, cost)) = found.ok().and_then(|index| entries.remove(index)) {
+                    *total -= u64::from(cost);
+                }
+            }
+        }
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Log { entries, .. } => entries.capacity() * size_of::<(i64, u32)>(),
+            _ => 0,
+        }
+    }
+
+    pub(super) fn encode(&self, now: i64, out: &mut Vec<u8>) {
+        let relative = |time: i64| time.saturating_sub(now) as u64;
+        match self {
+            Self::Bucket { debt, period, updated } => {
+                put(out, &[0, *debt as u64, (debt >> 64) as u64, *period, relative(*updated)]);
+            }
+            Self::Window { ends, current, previous } => {
+                put(out, &[1, relative(*ends), *current, *previous]);
+            }
+            Self::Log { entries, .. } => {
+                put(out, &[2]);
+                entries.iter().for_each(|&(at, cost)| put(out, &[relative(at), cost.into()]));
+            }
+        }
+    }
+
+    /// `encoded_at` is the time of the encoding by this node's clock.
+    pub(super) fn decode(reader: &mut Reader<'_>, encoded_at: i64) -> Option<Self> {
+        let absolute = |time: u64| encoded_at.saturating_add(time as i64);
+        Some(match reader.number()? {
+            0 => Self::Bucket {
+                debt: u128::from(reader.number()?) | u128::from(reader.number()?) << 64,
+                period: reader.number()?.max(1),
+                updated: absolute(reader.number()?),
+            },
+            1 => Self::Window {
+                ends: absolute(reader.number()?),
+                current: reader.number()?,
+                previous: reader.number()?,
+            },
+            2 => {
+                let mut entries = VecDeque::new();
+                while let Some(expires) = reader.number() {
+                    entries.push_back((absolute(expires), reader.tokens()?));
+                }
+                let total = entries.iter().map(|entry| u64::from(entry.1)).sum();
+                Self::Log { entries, total }
+            }
+            _ => return None,
+        })
+    }
+}
+
+fn saturated(number: u128) -> u64 {
+    u64::try_from(number).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,247 @@
+//! The managed buckets of one node.
+//!
+//! Each limit has its own memory budget, so a flood of keys cannot lock out the clients of another
+//! limit. A B-tree never pauses to rehash, and can be swept and copied in steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use super::protocol::{Operation, Outcome, Reader, put};
+use super::state::{State, Terms};
+use crate::limit::policy::limit_name;
+use crate::limit::{LimitRule, Verdict};
+use crate::time::{Nanos, Now};
+
+/// Memory of a bucket without its name and log, including its share of the tree.
+const BUCKET_BYTES: usize = 160;
+/// Memory that a limit may use for each bucket that the node is configured for.
+const BUDGET_PER_BUCKET: usize = 256;
+/// Buckets that one step of the sweep looks at.
+const SWEEP_STEP: usize = 256;
+const INSERTS_PER_SWEEP: usize = SWEEP_STEP / 4;
+
+/// A changed bucket of a durable limit, for the disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SavedBucket {
+    /// The bucket's name.
+    pub name: Box<[u8]>,
+    /// Time until the bucket is full and the record is obsolete.
+    pub lifetime: Nanos,
+    /// The encoded state; empty if the bucket is full.
+    pub state: Vec<u8>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    state: State,
+    /// When the bucket is full again, and can be dropped.
+    expires: Nanos,
+}
+
+impl Entry {
+    fn bytes(&self, name: &[u8]) -> usize {
+        BUCKET_BYTES + name.len() + self.state.heap_bytes()
+    }
+}
+
+/// Bytes in use by limit.
+#[derive(Debug, Default)]
+struct MemoryUse(BTreeMap<Box<[u8]>, usize>);
+
+impl MemoryUse {
+    fn of(&self, bucket: &[u8]) -> usize {
+        self.0.get(limit_name(bucket)).copied().unwrap_or(0)
+    }
+
+    fn adjust(&mut self, bucket: &[u8], before: usize, after: usize) {
+        let limit = limit_name(bucket);
+        match self.0.get_mut(limit) {
+            Some(bytes) => *bytes = *bytes + after - before,
+            None => drop(self.0.insert(limit.into(), after)),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Store {
+    buckets: BTreeMap<Box<[u8]>, Entry>,
+    memory: MemoryUse,
+    budget: usize,
+    /// Durable buckets that have changed since [`Store::take_unsaved`].
+    unsaved: BTreeSet<Box<[u8]>>,
+    swept_to: Box<[u8]>,
+    inserts: usize,
+}
+
+impl Store {
+    pub(super) fn new(max_buckets: u32) -> Self {
+        Self {
+            buckets: BTreeMap::new(),
+            memory: MemoryUse::default(),
+            budget: max_buckets as usize * BUDGET_PER_BUCKET,
+            unsaved: BTreeSet::new(),
+            swept_to: Box::default(),
+            inserts: 0,
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.buckets.is_empty() && self.unsaved.is_empty()
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        rule: &LimitRule,
+        name: &[u8],
+        operation: Operation,
+        now: Now,
+    ) -> Outcome {
+        let Some(quota) = rule.quota_of(name) else { return Outcome::unlimited(rule.quota) };
+        let terms = Terms { rule, quota, now };
+        let has_room = self.memory.of(name) < self.budget;
+        let mut fresh = Entry { state: State::new(rule.algorithm), expires: Nanos(0) };
+        let stored = self.buckets.get_mut(name);
+        let bytes_before = stored.as_ref().map_or(0, |entry| entry.bytes(name));
+        let entry = stored.unwrap_or(&mut fresh);
+        entry.state.advance(terms);
+        let used_before = entry.state.used(terms);
+        let can_grow = has_room || (bytes_before > 0 && !is_log_full(&entry.state));
+        let outcome = execute(&mut entry.state, operation, terms, can_grow);
+        entry.expires = now.mono.after(outcome.reset_after);
+        if rule.is_durable() && entry.state.used(terms) != used_before {
+            insert_name(&mut self.unsaved, name);
+        }
+        if bytes_before > 0 {
+            self.memory.adjust(name, bytes_before, entry.bytes(name));
+        } else if outcome.reset_after > Nanos(0) {
+            self.insert(name, fresh, now.mono);
+        }
+        outcome
+    }
+
+    fn insert(&mut self, name: &[u8], entry: Entry, now: Nanos) {
+        let bytes = entry.bytes(name);
+        let replaced = self.buckets.insert(name.into(), entry);
+        self.memory.adjust(name, replaced.map_or(0, |old| old.bytes(name)), bytes);
+        self.inserts += 1;
+        if self.inserts >= INSERTS_PER_SWEEP {
+            self.sweep(now);
+        }
+    }
+
+    /// Drops the full buckets among the next few.
+    pub(super) fn sweep(&mut self, now: Nanos) {
+        let names = self.names_after(&self.swept_to, SWEEP_STEP);
+        for name in &names {
+            if self.buckets.get(name).is_some_and(|entry| entry.expires <= now)
+                && let Some(entry) = self.buckets.remove(name)
+            {
+                self.memory.adjust(name, entry.bytes(name), 0);
+            }
+        }
+        self.swept_to = names.into_iter().nth(SWEEP_STEP - 1).unwrap_or_default();
+        self.inserts = 0;
+    }
+
+    pub(super) fn names_after(&self, name: &[u8], count: usize) -> Vec<Box<[u8]>> {
+        let following = self.buckets.range::<[u8], _>((Bound::Excluded(name), Bound::Unbounded));
+        following.take(count).map(|(name, _)| name.clone()).collect()
+    }
+
+    pub(super) fn encode(&self, name: &[u8], now: Nanos) -> SavedBucket {
+        let mut saved = SavedBucket { name: name.into(), lifetime: Nanos(0), state: Vec::new() };
+        if let Some(entry) = self.buckets.get(name).filter(|entry| entry.expires > now) {
+            saved.lifetime = entry.expires.since(now);
+            put(&mut saved.state, &[saved.lifetime.0]);
+            entry.state.encode(now.0 as i64, &mut saved.state);
+        }
+        saved
+    }
+
+    pub(super) fn take_unsaved(&mut self, now: Nanos) -> Vec<SavedBucket> {
+        std::mem::take(&mut self.unsaved).iter().map(|name| self.encode(name, now)).collect()
+    }
+
+    /// Adds a bucket that was saved `age` ago. The policies need not be known yet.
+    pub(super) fn restore(&mut self, name: &[u8], state: &[u8], age: Nanos, now: Nanos) {
+        if let Some(entry) = decode(state, age, now) {
+            self.insert(name, entry, now);
+        }
+    }
+
+    /// Takes another node's copy of a bucket if it has more tokens in use than the local one.
+    pub(super) fn merge(&mut self, rule: &LimitRule, name: &[u8], state: &[u8], now: Now) {
+        let (Some(quota), Some(mut copy)) =
+            (rule.quota_of(name), decode(state, Nanos(0), now.mono))
+        else {
+            return;
+        };
+        let terms = Terms { rule, quota, now };
+        copy.state.advance(terms);
+        let is_better = match self.buckets.get(name) {
+            Some(entry) => {
+                let mut own = entry.state.clone();
+                own.advance(terms);
+                copy.state.used(terms) > own.used(terms)
+            }
+            None => self.memory.of(name) < self.budget,
+        };
+        if is_better {
+            self.insert(name, copy, now.mono);
+            insert_name(&mut self.unsaved, name);
+        }
+    }
+}
+
+pub(super) fn insert_name(names: &mut BTreeSet<Box<[u8]>>, name: &[u8]) {
+    if !names.contains(name) {
+        names.insert(name.into());
+    }
+}
+
+fn decode(state: &[u8], age: Nanos, now: Nanos) -> Option<Entry> {
+    let mut reader = Reader(state);
+    let lifetime = reader.number()?.checked_sub(age.0)?;
+    let state = State::decode(&mut reader, (now.0 as i64).saturating_sub_unsigned(age.0))?;
+    Some(Entry { state, expires: now.after(Nanos(lifetime)) })
+}
+
+/// Whether one more charge would allocate.
+fn is_log_full(state: &State) -> bool {
+    matches!(state, State::Log { entries, .. } if entries.len() == entries.capacity())
+}
+
+fn execute(state: &mut State, operation: Operation, terms: Terms<'_>, can_grow: bool) -> Outcome {
+    let burst = terms.quota.burst;
+    let available = |state: &State| u64::from(burst).saturating_sub(state.used(terms)) as u32;
+    let mut outcome = Outcome { is_enforced: true, ..Outcome::unlimited(terms.quota) };
+    match operation {
+        Operation::Take { cost: 0, lease: 0 } => {}
+        Operation::Take { cost, .. } if cost > burst => outcome.verdict = Verdict::ExceedsBurst,
+        Operation::Take { cost, .. } if cost > available(state) => {
+            let retry_after = state.time_until((burst - cost).into(), terms);
+            outcome.verdict = Verdict::Refuse { retry_after };
+        }
+        Operation::Take { .. } | Operation::Charge(_) if !can_grow => {
+            outcome.verdict = Verdict::TableFull;
+        }
+        Operation::Take { cost, lease } => {
+            let spare = available(state) - cost;
+            let granted = lease.min(spare);
+            outcome.leased = granted - granted % terms.rule.cost.max(1);
+            outcome.is_exhausted = spare < lease;
+            outcome.ticket = state.charge(cost + outcome.leased, terms);
+        }
+        Operation::Charge(cost) => outcome.ticket = state.charge(cost, terms),
+        Operation::Release { cost, ticket } => state.release(cost, ticket),
+        Operation::Reset => {
+            *state = State::new(terms.rule.algorithm);
+            state.advance(terms);
+        }
+    }
+    outcome.remaining = available(state);
+    let one_less = (burst - outcome.remaining).saturating_sub(1);
+    outcome.more_after = state.time_until(one_less.into(), terms);
+    outcome.reset_after = state.time_until(0, terms);
+    outcome
+}

@@ -1,0 +1,134 @@
+//! Each algorithm against a model that keeps every admitted request, and the store's budget.
+
+use super::store::Store;
+use super::{Operation, Outcome};
+use crate::limit::{Algorithm, Calendar, LimitRule, Quota, Scope, Verdict};
+use crate::rng::Rng;
+use crate::time::{Nanos, Now};
+
+const MS: u64 = Nanos::MILLISECOND.0;
+const PERIOD: u64 = 1_000 * MS;
+const HOUR: u64 = 3_600_000 * MS;
+
+fn rule(algorithm: Algorithm, rate: u32, burst: u32) -> LimitRule {
+    let (quota, period, scope) = (Quota { rate, burst }, Nanos(PERIOD), Scope::Strict);
+    LimitRule { name: "l".into(), algorithm, quota, period, scope, cost: 1, ..LimitRule::default() }
+}
+
+fn at(time: u64) -> Now {
+    Now { mono: Nanos(time), wall_us: time / 1_000 }
+}
+
+fn take(store: &mut Store, rule: &LimitRule, cost: u32, now: Now) -> Outcome {
+    store.apply(rule, b"l", Operation::Take { cost, lease: 0 }, now)
+}
+
+/// Whether the definition of the algorithm admits `cost` after the admitted (time, cost) pairs.
+fn model_admits(rule: &LimitRule, admitted: &[(u64, u64)], cost: u64, now: u64) -> bool {
+    let (rate, burst) = (u64::from(rule.quota.rate), u64::from(rule.quota.burst));
+    let since = |start: u64| admitted.iter().filter(|it| it.0 >= start).map(|it| it.1).sum::<u64>();
+    match rule.algorithm {
+        Algorithm::TokenBucket => admitted.iter().all(|&(start, _)| {
+            (since(start) + cost) * PERIOD <= burst * PERIOD + rate * (now - start)
+        }),
+        Algorithm::SlidingLog | Algorithm::Concurrency => since(now + 1 - PERIOD) + cost <= rate,
+        Algorithm::FixedWindow => since(now / PERIOD * PERIOD) + cost <= rate,
+        Algorithm::SlidingWindow => {
+            // Windows begin with the first request after a whole window without any.
+            let mut origin = admitted.first().map_or(now, |it| it.0);
+            let times: Vec<u64> = admitted.iter().map(|it| it.0).chain([now]).collect();
+            for pair in times.windows(2) {
+                if (pair[1] - origin) / PERIOD > (pair[0] - origin) / PERIOD + 1 {
+                    origin = pair[1];
+                }
+            }
+            let start = now - (now - origin) % PERIOD;
+            let (current, previous) =
+                (since(start), since((start - PERIOD).max(origin)) - since(start));
+            (current + cost) * PERIOD + previous * (start + PERIOD - now) <= rate * PERIOD
+        }
+    }
+}
+
+#[test]
+fn algorithms_agree_with_their_models() {
+    use Algorithm::{Concurrency, FixedWindow, SlidingLog, SlidingWindow, TokenBucket};
+    for algorithm in [TokenBucket, SlidingWindow, SlidingLog, FixedWindow, Concurrency] {
+        for seed in 0..20 {
+            let mut rng = Rng::new(seed);
+            let rate = rng.between(3, 12) as u32;
+            let burst = if algorithm == TokenBucket { rng.between(3, 20) as u32 } else { rate };
+            let (rule, mut store) = (rule(algorithm, rate, burst), Store::new(16));
+            let (mut now, mut admitted, mut tickets) = (10 * PERIOD, Vec::new(), Vec::new());
+            for _ in 0..200 {
+                let steps = if rng.chance(3) { rng.between(50, 300) } else { rng.between(1, 15) };
+                now += steps as u64 * 10 * MS;
+                if algorithm == Concurrency && !tickets.is_empty() && rng.chance(40) {
+                    let index = rng.below(tickets.len());
+                    let (_, cost): (u64, u64) = admitted.remove(index);
+                    let release =
+                        Operation::Release { cost: cost as u32, ticket: tickets.remove(index) };
+                    store.apply(&rule, b"l", release, at(now));
+                }
+                let cost = rng.between(1, 3) as u64;
+                let outcome = take(&mut store, &rule, cost as u32, at(now));
+                let admits = |time| model_admits(&rule, &admitted, cost, time);
+                let context = format!("{algorithm:?}, seed {seed}, at {now}: {outcome:?}");
+                if let Verdict::Refuse { retry_after } = outcome.verdict {
+                    let retry = now + retry_after.0;
+                    assert!(!admits(now) && !admits(retry - 1) && admits(retry), "{context}");
+                } else {
+                    assert!(outcome.verdict == Verdict::Admit && admits(now), "{context}");
+                    admitted.push((now, cost));
+                    tickets.push(outcome.ticket);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn calendar_windows_follow_the_time_zone() {
+    let left = |is_monthly, time: &str| {
+        let calendar = Calendar::new("Europe/Berlin", is_monthly);
+        let rule = LimitRule { calendar, ..rule(Algorithm::FixedWindow, 1, 1) };
+        let time: jiff::Timestamp = time.parse().unwrap();
+        rule.window_left(time.as_microsecond() as u64).0 / HOUR
+    };
+    assert_eq!(left(false, "2026-03-29T00:00+01:00"), 23, "daylight saving time begins");
+    assert_eq!(left(false, "2026-10-25T00:00+02:00"), 25);
+    assert_eq!(left(true, "2028-02-01T00:00+01:00"), 29 * 24);
+    assert_eq!(left(true, "2026-12-31T22:00Z"), 1);
+}
+
+#[test]
+fn saved_buckets_are_restored_under_another_clock() {
+    use Algorithm::{FixedWindow, SlidingLog, SlidingWindow, TokenBucket};
+    for algorithm in [TokenBucket, SlidingWindow, SlidingLog, FixedWindow] {
+        let rule = LimitRule { period: Nanos(24 * HOUR), ..rule(algorithm, 10, 10) };
+        let (mut old, mut new) = (Store::new(16), Store::new(16));
+        take(&mut old, &rule, 7, at(240 * HOUR));
+        let saved = old.take_unsaved(Nanos(240 * HOUR)).remove(0);
+        let after_reboot = Now { mono: Nanos(MS), ..at(241 * HOUR) };
+        new.restore(&saved.name, &saved.state, Nanos(HOUR), after_reboot.mono);
+        let (expected, found) =
+            (take(&mut old, &rule, 0, at(241 * HOUR)), take(&mut new, &rule, 0, after_reboot));
+        assert_eq!((found, found.remaining), (expected, 3), "{algorithm:?}");
+    }
+}
+
+#[test]
+fn a_flood_of_keys_locks_out_only_its_own_limit() {
+    let (rule, mut store) = (rule(Algorithm::SlidingWindow, 5, 5), Store::new(100));
+    let mut verdict = |name: &str, time| {
+        store.apply(&rule, name.as_bytes(), Operation::Take { cost: 1, lease: 0 }, at(time)).verdict
+    };
+    let admitted = (0..10_000).filter(|n| verdict(&format!("l:{n}"), PERIOD) == Verdict::Admit);
+    assert!((100..200).contains(&admitted.count()));
+    assert_eq!(verdict("l:new", PERIOD), Verdict::TableFull);
+    assert_eq!(verdict("l:0", PERIOD), Verdict::Admit);
+    assert_eq!(verdict("other:new", PERIOD), Verdict::Admit);
+    (0..2).for_each(|_| store.sweep(Nanos(4 * PERIOD)));
+    assert!(store.is_idle());
+    assert_eq!(take(&mut store, &rule, 1, at(4 * PERIOD)).verdict, Verdict::Admit);
+}

@@ -1,0 +1,141 @@
+//! One limit of a RateLimitPolicy, as the data plane applies it.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+
+use crate::time::Nanos;
+
+/// Limits with at least this period are saved to disk and copied to a second node.
+const DURABLE_PERIOD: Nanos = Nanos(60 * Nanos::SECOND.0);
+
+/// How a limit counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Algorithm {
+    /// `burst` at once, refilled continuously.
+    #[default]
+    TokenBucket,
+    /// The current window's count plus a shrinking share of the previous one's.
+    SlidingWindow,
+    /// The exact count of the last period.
+    SlidingLog,
+    /// A count that restarts at multiples of the period, or at calendar boundaries.
+    FixedWindow,
+    /// Requests in progress. The period is the lifetime of a reservation.
+    Concurrency,
+}
+
+/// Which nodes share the buckets of a limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Scope {
+    /// Each node counts separately.
+    #[default]
+    Node,
+    /// One node of the cluster decides for each bucket.
+    Strict,
+    /// Each node decides itself, and reports its usage to the others.
+    Eventual,
+}
+
+/// The numbers of one bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Quota {
+    /// Tokens per period.
+    pub rate: u32,
+    /// Size of the bucket. Equal to the rate, except for a token bucket.
+    pub burst: u32,
+}
+
+/// Days or months in a time zone.
+#[derive(Clone, Debug)]
+pub struct Calendar {
+    zone: TimeZone,
+    is_monthly: bool,
+}
+
+impl Calendar {
+    /// `None` if there is no time zone of that name.
+    pub fn new(zone: &str, is_monthly: bool) -> Option<Self> {
+        Some(Self { zone: TimeZoneDatabase::bundled().get(zone).ok()?, is_monthly })
+    }
+
+    /// For people: `day in Europe/Berlin`.
+    pub fn describe(&self) -> String {
+        let unit = if self.is_monthly { "month" } else { "day" };
+        format!("{unit} in {}", self.zone.iana_name().unwrap_or("UTC"))
+    }
+
+    /// The start of the next day or month, in microseconds of Unix time.
+    fn next_boundary(&self, unix_us: u64) -> Option<u64> {
+        let now = Timestamp::from_microsecond(i64::try_from(unix_us).ok()?).ok()?;
+        let today = now.to_zoned_datetime(self.zone.clone()).date();
+        let last_day = if self.is_monthly { today.last_of_month() } else { today };
+        let start = last_day.tomorrow().ok()?.to_zoned_datetime(self.zone.clone()).ok()?;
+        u64::try_from(start.timestamp().as_microsecond()).ok()
+    }
+}
+
+/// Everything that a policy says about one limit, except how requests map to buckets.
+#[derive(Clone, Debug, Default)]
+pub struct LimitRule {
+    /// The first part of its buckets' names.
+    pub name: String,
+    /// How it counts.
+    pub algorithm: Algorithm,
+    /// Which nodes share its buckets.
+    pub scope: Scope,
+    /// The numbers of buckets without an override.
+    pub quota: Quota,
+    /// With a calendar, the usual length of a day or month.
+    pub period: Nanos,
+    /// Boundaries of a fixed window, if they follow a calendar.
+    pub calendar: Option<Calendar>,
+    /// Tokens that an HTTP request takes.
+    pub cost: u32,
+    /// Whether rejections are only counted and logged.
+    pub is_dry_run: bool,
+    /// Whether tokens are returned if a later limit rejects the request.
+    pub is_all_or_nothing: bool,
+    /// Other numbers by bucket name; `None` exempts the bucket.
+    pub overrides: BTreeMap<Box<[u8]>, Option<Quota>>,
+}
+
+impl LimitRule {
+    /// Whether the node's limit service keeps the buckets. Plain token buckets stay in the shards.
+    pub fn is_managed(&self) -> bool {
+        self.algorithm != Algorithm::TokenBucket
+            || self.scope != Scope::Node
+            || self.is_dry_run
+            || self.is_all_or_nothing
+            || !self.overrides.is_empty()
+    }
+
+    /// Whether its buckets survive a restart and the loss of a node.
+    pub fn is_durable(&self) -> bool {
+        self.is_managed()
+            && self.period >= DURABLE_PERIOD
+            && self.algorithm != Algorithm::Concurrency
+    }
+
+    /// Whether an admitted request may have to return its tokens.
+    pub fn reserves(&self) -> bool {
+        self.is_all_or_nothing || self.algorithm == Algorithm::Concurrency
+    }
+
+    /// The numbers of one bucket; `None` if it is exempt.
+    pub fn quota_of(&self, bucket: &[u8]) -> Option<Quota> {
+        self.overrides.get(bucket).copied().unwrap_or(Some(self.quota))
+    }
+
+    /// Time until the fixed window ends that contains this wall clock time.
+    pub(super) fn window_left(&self, unix_us: u64) -> Nanos {
+        // The previous window was timed by the monotonic clock and may have ended marginally early.
+        // Without this slack, the remainder would count as a window of its own.
+        let inside = unix_us + 1_000;
+        let period_us = (self.period.0 / 1_000).max(1);
+        let end = self.calendar.as_ref().and_then(|calendar| calendar.next_boundary(inside));
+        let end = end.unwrap_or((inside / period_us + 1) * period_us);
+        Nanos(end.saturating_sub(unix_us) * 1_000)
+    }
+}

@@ -1,0 +1,138 @@
+//! `corelane limit`: explains rate limits, and shows and resets their buckets.
+
+use clap::{Args, Subcommand};
+use controlplane::admin::limits::{
+    BucketRequest, BucketStatus, CHECK, EXPLAIN, Guarantee, RESET, RejectedBuckets, TOP, TopRequest,
+};
+use controlplane::api::Status;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Format, Server, show, told};
+use crate::cli::config::say;
+
+/// Flags of `corelane limit`.
+#[derive(Debug, Args)]
+pub(crate) struct LimitOptions {
+    #[command(subcommand)]
+    command: LimitCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum LimitCommand {
+    /// Print the most that a limit admits: normally, after a node loss, and in a partition.
+    Explain {
+        /// Name of the limit.
+        name: String,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// List the buckets with the most rejections at one node.
+    Top {
+        /// Number of buckets.
+        #[arg(long, default_value_t = 20)]
+        count: usize,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Show one bucket without taking a token.
+    Get(Bucket),
+    /// Make one bucket full again.
+    Reset(Bucket),
+}
+
+#[derive(Debug, Args)]
+struct Common {
+    /// Output format.
+    #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = Format::Table)]
+    output: Format,
+    #[command(flatten)]
+    server: Server,
+}
+
+#[derive(Debug, Args)]
+struct Bucket {
+    /// Name of the limit, or of a bucket as `limit top` prints it.
+    name: String,
+    /// One value for each part of the limit's key.
+    #[arg(value_name = "VALUE")]
+    key: Vec<String>,
+    #[command(flatten)]
+    common: Common,
+}
+
+impl Common {
+    /// Posts with the node's token. Unlike documents, buckets can be changed under `--config`.
+    fn post_with_token<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, String> {
+        let client = self.server.client()?;
+        let status: Status = client.get("/api/v1/status").map_err(told)?;
+        client.post_with(status.token_file, path, body).map_err(told)
+    }
+
+    fn print<T: Serialize>(&self, value: &T, table: fn(&T) -> String) -> Result<(), String> {
+        say(&match self.output {
+            Format::Table => table(value),
+            Format::Yaml => show::yaml_of(value)?,
+            Format::Json => show::json_of(value)?,
+        })
+    }
+}
+
+impl Bucket {
+    fn request(&self) -> BucketRequest {
+        BucketRequest {
+            limit: self.name.clone(),
+            key: self.key.clone(),
+            cost: Some(0),
+            ticket: None,
+        }
+    }
+}
+
+/// `corelane limit`
+pub(crate) fn limit(options: &LimitOptions) -> Result<(), String> {
+    match &options.command {
+        LimitCommand::Explain { name, common } => {
+            if !name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
+                return Err(format!("'{}' is not the name of a limit", name.escape_debug()));
+            }
+            let guarantee = common.server.client()?.get(&format!("{EXPLAIN}?name={name}"));
+            common.print(&guarantee.map_err(told)?, guarantee_text)
+        }
+        LimitCommand::Top { count, common } => {
+            common.print(&common.post_with_token(TOP, &TopRequest { count: *count })?, top_text)
+        }
+        LimitCommand::Get(bucket) => {
+            let status = bucket.common.server.client()?.post_with(None, CHECK, &bucket.request());
+            bucket.common.print(&status.map_err(told)?, bucket_text)
+        }
+        LimitCommand::Reset(bucket) => bucket
+            .common
+            .print(&bucket.common.post_with_token(RESET, &bucket.request())?, bucket_text),
+    }
+}
+
+fn guarantee_text(
+    Guarantee { summary, normal, node_loss, partition, notes }: &Guarantee,
+) -> String {
+    let notes = notes.join("\n");
+    format!(
+        "{summary}\n\nnormal operation:   {normal}\nafter a node loss:  {node_loss}\n\
+         in a partition:     {partition}\n\n{notes}\n"
+    )
+}
+
+fn top_text(top: &RejectedBuckets) -> String {
+    let rows = top.items.iter().map(|item| format!("{:>10}  {}\n", item.rejected, item.bucket));
+    format!("  REJECTED  BUCKET\n{}", rows.collect::<String>())
+}
+
+fn bucket_text(
+    BucketStatus { bucket, limit, remaining, reset_after_ms, .. }: &BucketStatus,
+) -> String {
+    format!("{bucket}: {remaining} of {limit} left, full in {} s\n", reset_after_ms.div_ceil(1_000))
+}

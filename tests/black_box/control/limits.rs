@@ -1,0 +1,216 @@
+//! Managed rate limits on real nodes: across a cluster, by every interface, and through restarts.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use support::commands::{apply, must, refused, run_with};
+use support::http_client::HttpClient;
+use support::http_node::{Folder, counter, manifests};
+use support::http_server::Upstream;
+use support::{Node, Options, eventually, resp};
+
+use crate::control::control_plane::{settled, token};
+
+const SOON: Duration = Duration::from_secs(30);
+
+fn policy(name: &str, spec: &str) -> String {
+    format!(
+        "---\napiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {{name: {name}}}\nspec: {{{spec}}}\n"
+    )
+}
+
+fn route_with(upstream: &Upstream, spec: &str) -> String {
+    manifests(&[upstream.addr], "", "")
+        + &policy("route", &format!("targetRefs: [{{name: test}}], {spec}"))
+}
+
+fn options(folder: &Folder, name: &str, shards: usize) -> Options {
+    let directory = folder.path(name).display().to_string();
+    Options::default().arg("--data-dir").arg(directory).arg("--shards").arg(shards.to_string())
+}
+
+fn status(node: &Node, path: &str) -> u16 {
+    HttpClient::connect(node.http[0]).get(path).status
+}
+
+/// Whether CL.THROTTLE admits the quantity, and the tokens left.
+fn throttle(node: &Node, bucket: &str, quantity: u32) -> (bool, i64) {
+    let reply = node.client().call(&format!("CL.THROTTLE {bucket} 0 1 1 {quantity}"));
+    (reply.items()[0].int() == 0, reply.items()[2].int())
+}
+
+fn post(node: &Node, action: &str, body: &Value) -> (u16, Value) {
+    let (mut client, body) = (HttpClient::connect(node.admin), body.to_string());
+    client.send(format!(
+        "POST /api/v1/limits/{action} HTTP/1.1\r\nHost: localhost\r\n\
+         Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    ));
+    let answer = client.answer();
+    (answer.status, serde_json::from_str(&answer.text()).expect("JSON"))
+}
+
+/// Repeats a check with fresh keys. A busy machine can delay heartbeats enough to change a home.
+fn with_fresh_keys(what: &str, check: impl Fn(&str) -> bool) {
+    let mut round = 0;
+    eventually(what, SOON, || {
+        round += 1;
+        check(&format!("{}-{round}", what.replace(' ', "-")))
+    });
+}
+
+#[test]
+fn three_nodes_share_one_limit_and_survive_the_loss_of_one() {
+    let (folder, upstream, mut nodes) = (Folder::new(), Upstream::start(), Vec::<Node>::new());
+    for n in 0..3 {
+        let mut options = options(&folder, &n.to_string(), n + 1).arg("--peer").arg("127.0.0.1:0");
+        if let Some(first) = nodes.first() {
+            options = options.arg("--join").arg(token(first));
+        }
+        nodes.push(Node::start_with(options));
+    }
+    settled(&nodes[0], 3);
+    let strict =
+        "limits: [{name: strict, rate: 10, period: 1000h, scope: cluster, key: ['query:k']}]";
+    let eventual =
+        "limits: [{name: loose, rate: 10, period: 1000h, scope: cluster, consistency: eventual}]";
+    apply(nodes[0].admin, &(route_with(&upstream, strict) + &policy("loose", eventual)));
+    for node in &nodes {
+        eventually("the route is served", SOON, || status(node, "/bytes/1?k=ready") != 404);
+    }
+    with_fresh_keys("one bucket", |key| {
+        let mut admitted = 0;
+        for node in nodes.iter().cycle().take(9) {
+            admitted += u32::from(status(node, &format!("/bytes/1?k={key}")) == 200);
+            admitted += u32::from(throttle(node, &format!("strict:{key}"), 1).0);
+            let checked = post(node, "check", &json!({"limit": "strict", "key": [key]}));
+            admitted += u32::from(checked.1["allowed"] == true);
+        }
+        admitted == 10
+    });
+    with_fresh_keys("eventual usage arrives", |key| {
+        let bucket = format!("loose:{key}");
+        assert_eq!(throttle(&nodes[1], &bucket, 7), (true, 3));
+        (0..50).any(|_| {
+            std::thread::sleep(Duration::from_millis(20));
+            nodes.iter().all(|node| throttle(node, &bucket, 0).1 == 3)
+        })
+    });
+    let explained = must(nodes[1].admin, &["limit", "explain", "strict"]);
+    assert!(explained.contains("3 node(s)") && explained.contains("at most 11 + "), "{explained}");
+
+    let buckets: Vec<String> = (10..30).map(|n| format!("strict:spent-{n}")).collect();
+    buckets.iter().for_each(|bucket| assert!(throttle(&nodes[0], bucket, 10).0));
+    eventually("two nodes have saved each bucket", SOON, || {
+        let read = |n| std::fs::read(folder.path(&format!("{n}/quotas"))).unwrap_or_default();
+        let files = [0, 1, 2].map(|n| String::from_utf8_lossy(&read(n)).into_owned());
+        buckets.iter().all(|bucket| files.iter().filter(|file| file.contains(bucket)).count() >= 2)
+    });
+    nodes.remove(0).signal(Signal::KILL);
+    for bucket in &buckets {
+        eventually("the usage is known", SOON, || throttle(&nodes[0], bucket, 0).1 == 0);
+    }
+    (0..20).for_each(|n| assert_eq!(status(&nodes[n % 2], &format!("/bytes/1?k=new-{n}")), 200));
+}
+
+#[test]
+fn quotas_survive_a_restart_and_can_be_read_and_reset() {
+    let folder = Folder::new();
+    let mut node = Node::start_with(options(&folder, "data", 3));
+    let limits = "limits: [{name: quota, algorithm: slidingLog, rate: 5, period: 24h, \
+                  overrides: [{values: [gold], rate: 50}, {values: [staff], exempt: true}]}, \
+                  {name: plain, rate: 1, period: 1000h}, \
+                  {name: monthly, algorithm: fixedWindow, rate: 9, period: month, timeZone: Asia/Tokyo}]";
+    apply(node.admin, &policy("quotas", limits));
+    let mut client = node.client();
+    let commands = [
+        "CL.THROTTLE quota:a 0 1 1 2",
+        "SET x 1",
+        "SET y 2",
+        "CL.THROTTLE quota:a 0 1 1 2",
+        "GET x",
+    ];
+    let encode = |command: &str| resp::request(&command.split(' ').collect::<Vec<_>>());
+    client.send(&commands.map(encode).concat());
+    let replies = client.replies(commands.len());
+    assert_eq!([0, 3].map(|n| replies[n].items()[2].int()), [3, 1]);
+    assert_eq!(replies[4].text(), "1");
+    assert!(
+        client
+            .command(&[
+                "EVAL",
+                "return redis.call('CL.THROTTLE', KEYS[1], 0, 1, 1)",
+                "1",
+                "quota:a"
+            ])
+            .is_error()
+    );
+    assert_eq!(
+        [throttle(&node, "quota:gold", 20), throttle(&node, "quota:staff", 99)],
+        [(true, 30), (true, 5)]
+    );
+    assert!(
+        must(node.admin, &["limit", "explain", "monthly"]).contains("9 per month in Asia/Tokyo")
+    );
+    drop(client);
+    node.signal(Signal::TERM);
+    assert!(node.wait(SOON).success());
+
+    let node = Node::start_with(options(&folder, "data", 2));
+    assert_eq!(throttle(&node, "quota:a", 2), (false, 1));
+    assert_eq!([1, 1, 1].map(|cost| throttle(&node, "plain:b", cost).0), [true, false, false]);
+    let top = must(node.admin, &["limit", "top"]);
+    assert!(top.contains("2  plain:b") && top.contains("1  quota:a"), "{top}");
+    assert!(must(node.admin, &["limit", "get", "quota", "a"]).starts_with("quota:a: 1 of 5 left"));
+    assert_eq!(post(&node, "reset", &json!({"limit": "quota:a"})).0, 401);
+    must(node.admin, &["limit", "reset", "quota", "a"]);
+    must(node.admin, &["limit", "reset", "plain:b"]);
+    assert!(throttle(&node, "quota:a", 5).0 && throttle(&node, "plain:b", 1).0);
+    assert!(refused(node.admin, &["limit", "get", "nothing"]).contains("no limit 'nothing'"));
+}
+
+#[test]
+fn routes_return_tokens_and_slots_and_dry_runs_only_count() {
+    let (folder, upstream) = (Folder::new(), Upstream::start());
+    let node = Node::start_with(options(&folder, "data", 2));
+    let limits = "allOrNothing: true, limits: [{name: all, rate: 5, period: 1000h}, \
+                  {name: slots, algorithm: concurrency, rate: 1, period: 1h}, \
+                  {name: user, rate: 1, period: 1000h, key: [method, 'query:user']}]";
+    let dry =
+        "targetRefs: [{name: test}], dryRun: true, limits: [{name: trial, rate: 1, period: 1000h}]";
+    apply(node.admin, &(route_with(&upstream, limits) + &policy("trial", dry)));
+    let expect_left = |tokens| {
+        let is_settled =
+            || (throttle(&node, "all", 0).1, throttle(&node, "slots", 0).1) == (tokens, 1);
+        eventually("tokens and slots are back", SOON, is_settled);
+    };
+    for (path, expected, left) in [("user=a", 200, 4), ("x=1&user=%61", 429, 4), ("user=b", 200, 3)]
+    {
+        assert_eq!(status(&node, &format!("/bytes/1?{path}")), expected, "{path}");
+        expect_left(left);
+    }
+    assert_eq!(counter(&node, "corelane_limit_would_refuse_total", &[]), 1);
+
+    let ticket = post(&node, "check", &json!({"limit": "slots"})).1["ticket"].clone();
+    let answer = HttpClient::connect(node.http[0]).get("/bytes/1?user=c");
+    assert_eq!((answer.status, answer.field("retry-after")), (429, Some("1")));
+    assert_eq!(
+        post(&node, "release", &json!({"limit": "slots", "ticket": ticket})).1["remaining"],
+        1
+    );
+    expect_left(3);
+
+    for (limit, problem) in [
+        ("consistency: eventual", "needs scope: cluster"),
+        ("period: day", "need algorithm: fixedWindow"),
+        ("algorithm: slidingWindow, burst: 2", "only the algorithm tokenBucket"),
+        ("algorithm: fixedWindow, period: day, timeZone: Mars", "expected a time zone"),
+        ("algorithm: concurrency, scope: cluster, consistency: eventual", "needs strict"),
+        ("key: [client.address], overrides: [{values: [me], exempt: true}]", "an IP address"),
+    ] {
+        let text = policy("bad", &format!("limits: [{{name: bad, rate: 1, {limit}}}]"));
+        let said = run_with(node.admin, &["apply", "-f", "-"], &text);
+        assert!(!said.good && said.err.contains(problem), "{limit}: {}", said.err);
+    }
+}
