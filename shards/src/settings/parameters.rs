@@ -496,7 +496,11 @@ pub const PARAMETERS: &[Parameter] = &[
     },
     unused!("rdbcompression"),
     unused!("repl-backlog-size"),
-    fixed("replicaof", |_| Vec::new(), "Always empty. `spec.cluster` of the Keyspace sets up replication."),
+    fixed(
+        "replicaof",
+        |_| Vec::new(),
+        "Always empty. `spec.cluster` of the Keyspace sets up replication.",
+    ),
     settable(
         "requirepass",
         |s| s.requirepass.clone(),

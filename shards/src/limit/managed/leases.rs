@@ -148,6 +148,10 @@ impl LeaseCache {
         }
         let Some(slot) = self.claim(name, now) else { return decision };
         slot.demand.add(cost, now);
+        if !slot.is_lease_pending {
+            // An old rejection must not come back to life with the next lease request.
+            slot.rejection.take_if(|rejection| now > rejection.until.after(MAX_PAUSE));
+        }
         let Some((latest, arrived)) = slot.latest else { return decision };
         let reset_after = arrived.after(latest.reset_after).since(now);
         let rejection = slot.active_rejection(now);

@@ -204,6 +204,17 @@ fn traffic_below_the_rate_is_never_rejected() {
 }
 
 #[test]
+fn a_spike_after_a_pause_is_not_rejected_for_an_earlier_overload() {
+    let mut world = World::new(4, 3, 1, token_bucket(Scope::Strict, 1_000, 1_000));
+    world.run(1_000, &[5_000; 3]);
+    world.run(2_000, &[]);
+    let before = world.total();
+    world.run(1, &[100_000; 3]);
+    world.assert_all_answered();
+    assert_eq!(world.total() - before, 300);
+}
+
+#[test]
 fn bounds_hold_in_every_interval_under_random_load_and_clock_steps() {
     for seed in 0..40 {
         let mut rng = Rng::new(seed);

@@ -116,6 +116,9 @@ impl Store {
         } else if outcome.reset_after > Nanos(0) {
             self.insert(name, fresh, now.mono);
         }
+        if outcome.verdict == Verdict::TableFull {
+            self.count_insert(now.mono);
+        }
         outcome
     }
 
@@ -123,6 +126,11 @@ impl Store {
         let bytes = entry.bytes(name);
         let replaced = self.buckets.insert(name.into(), entry);
         self.memory.adjust(name, replaced.map_or(0, |old| old.bytes(name)), bytes);
+        self.count_insert(now);
+    }
+
+    /// Keeps the sweep ahead of the demand for new buckets.
+    fn count_insert(&mut self, now: Nanos) {
         self.inserts += 1;
         if self.inserts >= INSERTS_PER_SWEEP {
             self.sweep(now);
