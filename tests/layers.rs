@@ -48,6 +48,7 @@ const CONTROL_PLANE_ORDER: &[&str] = &[
     "compiler",
     "plan",
     "jobs",
+    "placement",
     "cluster",
     "api",
     "service",

@@ -6,4 +6,5 @@ pub(crate) mod logging;
 pub(crate) mod manual;
 pub(crate) mod metrics_page;
 pub(crate) mod released;
+pub(crate) mod released_additions;
 pub(crate) mod startup;

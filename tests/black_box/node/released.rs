@@ -248,12 +248,12 @@ fn expect_jobs(node: &Node) {
 }
 
 /// Where the files of a release are.
-fn folder_of(release: &str) -> PathBuf {
+pub(super) fn folder_of(release: &str) -> PathBuf {
     root().join("tests/released").join(release)
 }
 
 /// Unpacks data directories of a release.
-fn unpack(release: &str, file: &str) -> Folder {
+pub(super) fn unpack(release: &str, file: &str) -> Folder {
     let folder = Folder::new();
     let mut tar = Command::new("tar");
     tar.arg("xzf").arg(folder_of(release).join(file)).arg("-C").arg(&folder.0);
@@ -261,13 +261,13 @@ fn unpack(release: &str, file: &str) -> Folder {
     folder
 }
 
-fn start(folder: &Folder, name: &str, flags: &[&str]) -> Node {
+pub(super) fn start(folder: &Folder, name: &str, flags: &[&str]) -> Node {
     let data = folder.path(name).display().to_string();
     let options = Options::default().arg("--data-dir").arg(data).arg("--worker");
     Node::start_with(flags.iter().fold(options, |options, flag| options.arg(*flag)))
 }
 
-fn end(mut node: Node, signal: Signal) {
+pub(super) fn end(mut node: Node, signal: Signal) {
     node.signal(signal);
     node.wait(SOON);
 }
