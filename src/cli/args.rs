@@ -388,8 +388,8 @@ pub(crate) struct ServeOptions {
     pub(crate) join_file: Option<Join>,
     /// Address of this node's Redis port that Sentinel clients are told. Default: the address of --resp,
     /// with the host of the peer address if it listens on all addresses.
-    #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::replication::Announced::parse)]
-    pub(crate) resp_announce: Option<crate::node::replication::Announced>,
+    #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::replication::parse_endpoint)]
+    pub(crate) resp_announce: Option<shards::replication::Endpoint>,
     /// Kernel interface for network I/O.
     #[arg(long, help_heading = CPU, value_enum, default_value_t = DriverFlag::Auto)]
     pub(crate) driver: DriverFlag,

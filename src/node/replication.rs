@@ -1,6 +1,5 @@
 //! The node's part in a replicated cache: how it starts, and what `status` and metrics show of it.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,50 +10,63 @@ use controlplane::resources::model::Keyspace;
 use dataplane::peer::PeerDirectory;
 use dataplane::publish::Publisher;
 use dataplane::replication::{
-    CHECKPOINT_FILE, Replication, ReplicationSetup, ReplicationStatus, ThreadPorts, read_checkpoint,
+    CHECKPOINT_FILE, Replication, ReplicationSetup, ReplicationStatus, ThreadPorts,
+    read_checkpoint, write_checkpoint,
 };
-use shards::replication::Role;
+use shards::replication::{Endpoint, Role};
 
 use crate::cli::args::ServeOptions;
 use crate::node::data_dir;
 use crate::node::serve::random;
 use crate::node::shard_threads::ShardThreads;
+use crate::node::sockets::Addresses;
 use crate::node::storage::NodeStorage;
 
-/// Where Sentinel clients are told that a node is.
-#[derive(Clone, Debug)]
-pub(crate) struct Announced {
-    pub(crate) host: Option<String>,
-    pub(crate) port: u16,
+/// Parses `--resp-announce`.
+pub(crate) fn parse_endpoint(text: &str) -> Result<Endpoint, &'static str> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".:-_".contains(&byte);
+    let endpoint = text.rsplit_once(':').and_then(|(host, port)| {
+        let host = host.trim_matches(['[', ']']);
+        let is_host = !host.is_empty() && host.bytes().all(is_allowed);
+        is_host.then_some(Endpoint { host: host.into(), port: port.parse().ok()?, tls_port: None })
+    });
+    endpoint.ok_or("expected HOST:PORT, such as cache-1.example.com:6379")
 }
 
-impl Announced {
-    /// Parses `--resp-announce`.
-    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
-        let is_host = |host: &str| {
-            !host.is_empty()
-                && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-_".contains(&byte))
-        };
-        let parts = text.rsplit_once(':').and_then(|(host, port)| {
-            let host = host.trim_matches(['[', ']']);
-            Some(Self {
-                host: Some(is_host(host).then(|| host.to_owned())?),
-                port: port.parse().ok()?,
-            })
-        });
-        parts.ok_or("expected HOST:PORT, such as cache-1.example.com:6379")
-    }
+/// Where Sentinel clients are told that this node is. The host is empty if it listens on all addresses.
+pub(crate) fn announced(options: &ServeOptions, addresses: &Addresses) -> Endpoint {
+    options.resp_announce.clone().unwrap_or_else(|| {
+        let resp = addresses.resp.or(addresses.resp_tls);
+        // A local plaintext port beside a public TLS port is common.
+        let ip = addresses
+            .resp_tls
+            .or(resp)
+            .map(|address| address.ip())
+            .filter(|ip| !ip.is_unspecified());
+        Endpoint {
+            host: ip.map(|ip| ip.to_string()).unwrap_or_default(),
+            port: resp.map_or(0, |address| address.port()),
+            tls_port: addresses.resp_tls.map(|address| address.port()),
+        }
+    })
+}
 
-    /// The flag, or else the Redis port with its own address if it listens on only one.
-    pub(crate) fn of(options: &ServeOptions, resp: Option<SocketAddr>) -> Self {
-        options.resp_announce.clone().unwrap_or_else(|| {
-            let ip = resp.map(|address| address.ip()).filter(|ip| !ip.is_unspecified());
-            Self {
-                host: ip.map(|ip| ip.to_string()),
-                port: resp.map_or(0, |address| address.port()),
-            }
-        })
-    }
+fn follows_cluster(options: &ServeOptions) -> bool {
+    options.config.is_empty() && options.proxy.is_empty()
+}
+
+/// Removes the checkpoint of a node that starts outside its cluster. Its keys will change on their
+/// own, so the checkpoint would misname them.
+pub(crate) fn drop_stale_checkpoint(
+    options: &ServeOptions,
+    directory: Option<&Path>,
+) -> Result<(), String> {
+    let is_outside =
+        |directory: &&Path| !follows_cluster(options) || !data_dir::is_of_cluster(directory);
+    let Some(directory) = directory.filter(is_outside) else { return Ok(()) };
+    let path = directory.join(CHECKPOINT_FILE);
+    write_checkpoint(directory, None)
+        .map_err(|error| format!("cannot remove {}: {error}", path.display()))
 }
 
 /// The revision that the cluster must have reached before this node may serve keys, if it must wait.
@@ -65,12 +77,9 @@ pub(crate) fn awaited_revision(
     directory: Option<&Path>,
     applied: Option<&ConfigState>,
 ) -> Option<u64> {
-    let directory = directory?;
-    let follows_cluster = options.config.is_empty() && options.proxy.is_empty();
-    if !follows_cluster || !data_dir::is_of_cluster(directory) {
-        // Its keys will change on their own, so the checkpoint would misname them.
-        let _ = std::fs::remove_file(directory.join(CHECKPOINT_FILE));
-        return (follows_cluster && options.join.is_some()).then_some(0);
+    let directory = directory.filter(|_| follows_cluster(options))?;
+    if !data_dir::is_of_cluster(directory) {
+        return options.join.as_ref().map(|_| 0);
     }
     let replicated = applied.filter(|state| placement::spec_of(state).is_some());
     read_checkpoint(directory)
@@ -84,7 +93,7 @@ pub(crate) fn set_up(
     shards: &ShardThreads,
     storage: &NodeStorage,
     directory: Publisher<PeerDirectory>,
-    announced: Announced,
+    announced: Endpoint,
 ) -> Result<Arc<Replication>, String> {
     Ok(Arc::new(Replication::new(ReplicationSetup {
         ports,
@@ -94,8 +103,7 @@ pub(crate) fn set_up(
         data_dir: storage.path.clone().unwrap_or_default(), // every node of a cluster has one
         seed: storage.seed,
         incarnation: u64::from_ne_bytes(random()?),
-        announced_host: announced.host,
-        announced_port: announced.port,
+        announced,
     })))
 }
 
@@ -141,7 +149,11 @@ pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
 pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) {
     type Read = fn(&ReplicationStatus) -> u64;
     const METRICS: [(&str, &str, Read); 12] = [
-        ("epoch", "Number of the cache's current primary, counted from 1.", |it| it.progress.epoch),
+        (
+            "epoch",
+            "Epoch of the replicated cache. It rises with each failover and handover.",
+            |it| it.progress.epoch,
+        ),
         ("has_primary", "Whether a primary serves this node's Redis clients.", |it| {
             it.primary.is_some().into()
         }),

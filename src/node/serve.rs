@@ -41,7 +41,7 @@ use crate::node::node_settings;
 use crate::node::peers::ClusterBridge;
 use crate::node::proxy_setup::ProxySetups;
 use crate::node::reload::{self, ConfigStats, Reload};
-use crate::node::replication::{self, Announced};
+use crate::node::replication;
 use crate::node::scheduler::Jobs;
 use crate::node::shard_threads::{ShardSetup, ShardThreads};
 use crate::node::signals::{self, EarlyHangup, OrderQueue, Orders};
@@ -84,6 +84,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         (max_connections, u64::from_ne_bytes(random()?)),
     )?;
     let served = proxies.served.clone();
+    replication::drop_stale_checkpoint(options, storage.path.as_deref())?;
     let awaited =
         replication::awaited_revision(options, storage.path.as_deref(), control.applied.as_deref());
     let (ports, shard_ports) = ThreadPorts::new(cores.len(), awaited.is_some());
@@ -95,7 +96,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         &shards,
         &storage,
         directory,
-        Announced::of(options, addresses.resp),
+        replication::announced(options, &addresses),
     )?;
     let node = Node {
         options,

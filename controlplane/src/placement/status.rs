@@ -20,27 +20,27 @@ pub enum CacheRole {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct CacheStatus {
-    /// Its role.
+    /// The node's role.
     pub role: CacheRole,
     /// Counts the primaries so far.
     pub epoch: u64,
     /// The node that serves this node's Redis clients; none while they wait.
     pub primary: Option<u64>,
-    /// Whether its copy is in sync, so that it can take over.
+    /// Whether the node's copy is in sync, so that it can take over.
     pub in_sync: bool,
     /// Copies that are in sync, including the primary's.
     pub copies: usize,
-    /// The last batch of changes that it has; none without a complete copy.
+    /// The last batch of changes that the node has; none without a complete copy.
     pub offset: Option<u64>,
-    /// Batches that it lacked at the primary's last heartbeat.
+    /// Batches that the node lacked at the primary's last heartbeat.
     pub lag: u64,
-    /// How far its full resync is, during one.
+    /// How far the node's full resync is, during one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resync_percent: Option<u8>,
-    /// What keeps it from replicating, or from being a good primary.
+    /// What keeps the node from replicating, or from being a good primary.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
-    /// The RDB file with the keys that it had before it became a replica.
+    /// The RDB file with the keys that the node had before it became a replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub saved_keys: Option<String>,
 }

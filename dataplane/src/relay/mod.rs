@@ -16,6 +16,7 @@ mod pipe;
 use std::collections::VecDeque;
 
 use shards::link::{LinkKind, Preface};
+use shards::replication::millis;
 use shards::session::ServerMode;
 use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
@@ -35,7 +36,7 @@ const TOO_MANY_CLIENTS: u8 = b'-';
 
 /// How long a new client waits for a primary.
 const WAIT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
-const REDIAL_INTERVAL: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
+const REDIAL_INTERVAL: Nanos = millis(50);
 /// How long a client may take to read its last bytes and close.
 const LINGER: Nanos = Nanos::SECOND;
 /// Clients that are dialled in one turn.

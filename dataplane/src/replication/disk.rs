@@ -150,8 +150,11 @@ fn append(port: &mut JournalPort, mut batches: Box<Batches>) {
     }
 }
 
-/// Overwrites the file in place, which also works on a full disk.
-fn write_checkpoint(directory: &Path, checkpoint: Option<&Checkpoint>) -> io::Result<()> {
+/// Removes the checkpoint, or overwrites it in place, which also works on a full disk.
+///
+/// # Errors
+/// When the change may not be on the disk.
+pub fn write_checkpoint(directory: &Path, checkpoint: Option<&Checkpoint>) -> io::Result<()> {
     let path = directory.join(CHECKPOINT_FILE);
     let existed = path.exists();
     match checkpoint {

@@ -40,6 +40,7 @@ impl Hello {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = self.map_id.to_le_bytes().to_vec();
         bytes.extend(self.endpoint.port.to_le_bytes());
+        bytes.extend(self.endpoint.tls_port.unwrap_or(0).to_le_bytes());
         for text in [self.endpoint.host.as_bytes(), &self.first_password, &self.password] {
             bytes.extend((text.len() as u32).to_le_bytes());
             bytes.extend_from_slice(text);
@@ -50,8 +51,9 @@ impl Hello {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let mut bytes = Bytes(bytes);
         let (map_id, port) = (bytes.u64()?, bytes.u16()?);
+        let tls_port = Some(bytes.u16()?).filter(|port| *port != 0);
         let mut text = || bytes.u32().and_then(|len| Some(bytes.take(len as usize)?.to_vec()));
-        let endpoint = Endpoint { host: String::from_utf8(text()?).ok()?, port };
+        let endpoint = Endpoint { host: String::from_utf8(text()?).ok()?, port, tls_port };
         Some(Self { map_id, endpoint, first_password: text()?, password: text()? })
     }
 }

@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 
 use shards::link::MemberId;
 use shards::replica_map::{Incarnation, Proposal, ReplicaMap};
-use shards::replication::Progress;
+use shards::replication::{Endpoint, Progress};
 use shards::settings::Settings;
 
 use super::port::{Shared, ThreadPorts};
@@ -37,10 +37,8 @@ pub struct ReplicationSetup {
     pub seed: u64,
     /// A random number for this process.
     pub incarnation: Incarnation,
-    /// The host that clients are told, instead of the host of the peer address.
-    pub announced_host: Option<String>,
-    /// The port that clients are told.
-    pub announced_port: u16,
+    /// The address that clients are told. An empty host stands for that of the peer address.
+    pub announced: Endpoint,
 }
 
 /// What the control plane has committed.
@@ -135,7 +133,7 @@ impl Replication {
     pub fn update(&self, update: ClusterUpdate) {
         let mut thread = lock(&self.thread);
         let is_needed =
-            |setup: &mut ReplicationSetup| update.map.is_some() || setup.ports.starts_held;
+            |setup: &mut ReplicationSetup| update.map.is_some() || setup.ports.starts_as_replica;
         if let Some(setup) = thread.setup.take_if(is_needed) {
             let (journal, mailbox) = (thread.journal.take(), self.mailbox.clone());
             let run = move || {

@@ -5,6 +5,7 @@ use std::io;
 
 use shards::link::{LinkKind, MemberId, Preface};
 use shards::replication::Message;
+use shards::replication::millis;
 use shards::time::Nanos;
 
 use super::frames::{Hello, Inbox, Outbox, Received};
@@ -16,7 +17,7 @@ use crate::peer::{IncomingLink, PeerDirectory};
 const PREFACE: Preface = Preface { kind: LinkKind::REPLICATION, version: 1 };
 /// A link that has brought nothing for this long is closed. Nodes send a status four times a second.
 const SILENCE_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
-const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
+const REDIAL_INTERVAL: Nanos = millis(100);
 /// How long a node with another password is not dialled. It is reported for three times as long.
 const REJECTION_INTERVAL: Nanos = Nanos::SECOND;
 /// Links that may be in their handshake at once, beyond one for each member.
@@ -45,7 +46,7 @@ struct Link {
 
 pub(super) struct Links {
     driver: Tls<Epoll>,
-    events: Vec<Event>,
+    driver_events: Vec<Event>,
     links: HashMap<ConnKey, Link>,
     established: BTreeMap<MemberId, ConnKey>,
     next_dial: BTreeMap<MemberId, Nanos>,
@@ -53,20 +54,20 @@ pub(super) struct Links {
     rejected: BTreeMap<MemberId, Nanos>,
     /// This node's hello; `None` while the cache is not replicated.
     hello: Option<Hello>,
-    pub(super) news: Vec<LinkEvent>,
+    pub(super) events: Vec<LinkEvent>,
 }
 
 impl Links {
     pub(super) fn new() -> io::Result<Self> {
         Ok(Self {
             driver: Tls::new(Epoll::new()?, Default::default()),
-            events: Vec::new(),
+            driver_events: Vec::new(),
             links: HashMap::new(),
             established: BTreeMap::new(),
             next_dial: BTreeMap::new(),
             rejected: BTreeMap::new(),
             hello: None,
-            news: Vec::new(),
+            events: Vec::new(),
         })
     }
 
@@ -142,7 +143,7 @@ impl Links {
         self.driver.close(key);
         if let Some(peer) = link.peer.filter(|peer| self.established.get(peer) == Some(&key)) {
             self.established.remove(&peer);
-            self.news.push(LinkEvent::Reset(peer));
+            self.events.push(LinkEvent::Reset(peer));
         }
     }
 
@@ -171,9 +172,9 @@ impl Links {
         }
     }
 
-    /// Waits for the network or a wake-up, and adds to [`Links::news`].
+    /// Waits for the network or a wake-up, and adds to [`Links::events`].
     pub(super) fn turn(&mut self, wait: Wait, directory: &PeerDirectory) -> io::Result<()> {
-        let mut events = std::mem::take(&mut self.events);
+        let mut events = std::mem::take(&mut self.driver_events);
         self.driver.turn(wait, &mut events)?;
         let now = lease_clock();
         for event in events.drain(..) {
@@ -183,7 +184,7 @@ impl Links {
                 self.close(key);
             }
         }
-        self.events = events;
+        self.driver_events = events;
         Ok(())
     }
 
@@ -219,7 +220,7 @@ impl Links {
                             return None;
                         }
                         Received::Message(message) => {
-                            self.news.push(LinkEvent::Message(peer, message))
+                            self.events.push(LinkEvent::Message(peer, message))
                         }
                     }
                 }
@@ -242,7 +243,7 @@ impl Links {
             if let Some(old) = self.established.insert(peer, key) {
                 self.close(old);
             }
-            self.news.push(LinkEvent::Reset(peer));
+            self.events.push(LinkEvent::Reset(peer));
         }
         self.links.get_mut(&key)?.hello = Some(hello);
         Some(())

@@ -20,7 +20,7 @@ mod service;
 mod session;
 mod stores;
 
-pub use disk::{CHECKPOINT_FILE, read_checkpoint};
+pub use disk::{CHECKPOINT_FILE, read_checkpoint, write_checkpoint};
 pub use handle::{ClusterUpdate, Replication, ReplicationSetup, ReplicationStatus};
 pub use port::{ReplicationPort, ThreadPorts};
 

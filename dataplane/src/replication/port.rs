@@ -12,7 +12,7 @@ use shards::store::{DumpChunk, DumpError};
 use crate::driver::Waker;
 use crate::mesh::ring::{Receiver, Sender, ring};
 
-/// Commands that may wait for one shard, and parcels that may wait for the thread.
+/// Commands that may wait for one shard, and buffers that may wait for the thread.
 const RING_SLOTS: usize = 64;
 
 /// Who changes a shard's store.
@@ -64,7 +64,7 @@ pub(crate) enum Command {
 
 /// From a shard to the thread: batches, or one chunk of a walk or dump.
 #[derive(Debug, Default)]
-pub(crate) struct Parcel {
+pub(crate) struct StreamBuffer {
     /// The batches, each as its length and records.
     pub(crate) bytes: Vec<u8>,
     /// The position of each batch, and where it ends in `bytes`.
@@ -100,8 +100,8 @@ pub(crate) struct ShardFlags {
 pub(crate) struct Shared {
     /// Replies may leave before this time on the lease clock.
     pub(crate) lease_until: AtomicU64,
-    /// Replies may leave that were made when the node's last batch was before this position.
-    pub(crate) confirmed_before: AtomicU64,
+    /// The position of the first batch that replies must wait for.
+    pub(crate) first_unconfirmed: AtomicU64,
     /// Whether clients that write must wait for the replicas.
     pub(crate) is_behind: AtomicBool,
     pub(crate) confirmed_by_replicas: Arc<ConfirmedPositions>,
@@ -134,10 +134,10 @@ pub struct ReplicationPort {
     pub(crate) shared: Arc<Shared>,
     pub(crate) shard: usize,
     /// Whether the shard must wait for its first directive before it serves or changes keys.
-    pub(crate) starts_held: bool,
+    pub(crate) starts_as_replica: bool,
     pub(crate) commands: Receiver<Command>,
-    pub(crate) parcels: Sender<Parcel>,
-    pub(crate) empty_parcels: Receiver<Parcel>,
+    pub(crate) buffers: Sender<StreamBuffer>,
+    pub(crate) empty_buffers: Receiver<StreamBuffer>,
 }
 
 impl ReplicationPort {
@@ -156,24 +156,24 @@ impl Drop for ReplicationPort {
 /// The thread's end towards one shard.
 pub(super) struct ShardRings {
     pub(super) commands: Sender<Command>,
-    pub(super) parcels: Receiver<Parcel>,
-    pub(super) empty_parcels: Sender<Parcel>,
+    pub(super) buffers: Receiver<StreamBuffer>,
+    pub(super) empty_buffers: Sender<StreamBuffer>,
 }
 
 /// The thread's end towards all shards.
 pub struct ThreadPorts {
     pub(super) shared: Arc<Shared>,
     pub(super) rings: Vec<ShardRings>,
-    pub(super) starts_held: bool,
+    pub(super) starts_as_replica: bool,
 }
 
 impl ThreadPorts {
-    /// Both ends. With `starts_held` the node may be part of a replica set, so Redis clients wait
+    /// Both ends. With `starts_as_replica` the node may be part of a replica set, so Redis clients wait
     /// until the control plane has said whether it is.
-    pub fn new(shards: usize, starts_held: bool) -> (Self, Vec<ReplicationPort>) {
+    pub fn new(shards: usize, starts_as_replica: bool) -> (Self, Vec<ReplicationPort>) {
         let shared = Arc::new(Shared {
             lease_until: AtomicU64::new(0),
-            confirmed_before: AtomicU64::new(0),
+            first_unconfirmed: AtomicU64::new(0),
             is_behind: AtomicBool::new(false),
             confirmed_by_replicas: Arc::default(),
             last_batch: AtomicU64::new(0),
@@ -183,15 +183,22 @@ impl ThreadPorts {
         });
         let ends = |shard| {
             let (to_shard, commands) = ring(RING_SLOTS);
-            let (parcels, from_shard) = ring(RING_SLOTS);
-            let (back, empty_parcels) = ring(RING_SLOTS);
+            let (buffers, from_shard) = ring(RING_SLOTS);
+            let (back, empty_buffers) = ring(RING_SLOTS);
             let shared = shared.clone();
             (
-                ShardRings { commands: to_shard, parcels: from_shard, empty_parcels: back },
-                ReplicationPort { shared, shard, starts_held, commands, parcels, empty_parcels },
+                ShardRings { commands: to_shard, buffers: from_shard, empty_buffers: back },
+                ReplicationPort {
+                    shared,
+                    shard,
+                    starts_as_replica,
+                    commands,
+                    buffers,
+                    empty_buffers,
+                },
             )
         };
         let (rings, ports) = (0..shards).map(ends).unzip();
-        (Self { shared, rings, starts_held }, ports)
+        (Self { shared, rings, starts_as_replica }, ports)
     }
 }

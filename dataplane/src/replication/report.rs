@@ -25,7 +25,7 @@ pub(super) fn topology(session: &Session, links: &Links, own: &Endpoint) -> Opti
 pub(super) fn status(session: &Session, node: &mut Resources, now: Nanos) -> ReplicationStatus {
     let progress = session.replicator.progress();
     let mut problems: Vec<String> = node.disk.fault().into_iter().map(str::to_owned).collect();
-    problems.extend(session.fault.iter().map(|(reason, _)| reason.clone()));
+    problems.extend(session.fault.iter().map(|fault| fault.reason.clone()));
     if node.stores.is_stalled(now) {
         problems.push("a shard does not respond".into());
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use shards::persistence::Durability;
 use shards::replica_map::Incarnation;
 use shards::replication::{
-    ClusterView, Endpoint, FailureDomain, Health, LocalState, Replicator, StoreMode,
+    ClusterView, FailureDomain, Health, LocalState, NodeIdentity, Replicator, StoreMode, millis,
 };
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
@@ -29,9 +29,9 @@ use crate::short_slices;
 use crate::storage::port::JournalPort;
 
 /// The longest sleep while the cache is replicated, and the interval of the housekeeping.
-const TICK: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
+const TICK: Nanos = millis(20);
 /// How long a primary that shuts down lets its clients finish before it hands over.
-const DRAIN_TIME: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
+const DRAIN_TIME: Nanos = millis(100);
 /// How long a node that shuts down waits for its successor, or for its removal from the in-sync set.
 const LEAVE_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
 
@@ -40,16 +40,20 @@ pub(super) struct Service {
     session: Option<Session>,
     mailbox: Arc<Mutex<Mailbox>>,
     shards: Arc<[Arc<ShardHandle>]>,
-    settings: (Publisher<Settings>, Subscriber<Settings>),
+    settings: Subscriber<Settings>,
+    settings_publisher: Publisher<Settings>,
     directory: Subscriber<PeerDirectory>,
-    /// The hash seed of the stores, and the incarnation that a session begins with.
-    identity: (u64, Incarnation),
-    announced_host: Option<String>,
+    /// The hash seed of the stores.
+    seed: u64,
+    /// The incarnation that each session begins with.
+    incarnation: Incarnation,
+    /// Empty for the host of the peer address.
+    announced_host: String,
     hello: Hello,
     domain: FailureDomain,
     next_housekeeping: Nanos,
     /// Whether the control plane has said anything yet.
-    is_informed: bool,
+    has_cluster_state: bool,
     leaving_since: Option<Nanos>,
 }
 
@@ -69,21 +73,23 @@ impl Service {
         let _ = ports.shared.thread.set(links.waker()); // only this thread sets it
         let disk = Disk::start(setup.data_dir.clone(), journal, ports.shared.clone())?;
         let stores =
-            Stores::new(ports.shared, ports.rings, wakers, ports.starts_held, lease_clock());
-        let endpoint = Endpoint { host: String::new(), port: setup.announced_port };
+            Stores::new(ports.shared, ports.rings, wakers, ports.starts_as_replica, lease_clock());
+
         Ok(Self {
             node: Resources { stores, disk, links, data_dir: setup.data_dir },
             session: None,
             mailbox,
             shards,
-            settings: (setup.settings.clone(), setup.settings.subscribe()),
+            settings: setup.settings.subscribe(),
+            settings_publisher: setup.settings,
             directory: setup.directory.subscribe(),
-            identity: (setup.seed, setup.incarnation),
-            announced_host: setup.announced_host,
-            hello: Hello { endpoint, ..Hello::default() },
+            seed: setup.seed,
+            incarnation: setup.incarnation,
+            announced_host: setup.announced.host.clone(),
+            hello: Hello { endpoint: setup.announced, ..Hello::default() },
             domain: FailureDomain::default(),
             next_housekeeping: Nanos(0),
-            is_informed: false,
+            has_cluster_state: false,
             leaving_since: None,
         })
     }
@@ -101,7 +107,7 @@ impl Service {
             let shared = self.node.stores.shared.clone();
             shared.thread_sleeps.store(true, Ordering::Relaxed);
             fence(Ordering::SeqCst);
-            let wait = if self.node.stores.has_parcels() { Wait::Poll } else { wait };
+            let wait = if self.node.stores.has_buffers() { Wait::Poll } else { wait };
             self.node.links.turn(wait, self.directory.get())?;
             shared.thread_sleeps.store(false, Ordering::Relaxed);
         }
@@ -117,7 +123,7 @@ impl Service {
     /// Returns whether the node is closing.
     fn read_mailbox(&mut self) -> bool {
         self.directory.refresh();
-        self.settings.1.refresh();
+        self.settings.refresh();
         let (update, links, is_closing) = {
             let mut mailbox = lock(&self.mailbox);
             (mailbox.update.take(), std::mem::take(&mut mailbox.links), mailbox.is_closing)
@@ -134,7 +140,7 @@ impl Service {
     /// Begins, continues or ends the session, as the replica map says.
     fn follow(&mut self, update: ClusterUpdate) {
         let map_id = update.map.as_ref().map(|map| map.id);
-        let is_first = !std::mem::replace(&mut self.is_informed, true);
+        let is_first = !std::mem::replace(&mut self.has_cluster_state, true);
         let ended = self.session.take_if(|session| Some(session.checkpoint.map_id) != map_id);
         if let Some(mut session) = ended {
             tracing::info!(
@@ -167,16 +173,21 @@ impl Service {
             stored.copy.take_if(|_| !self.node.disk.has_journal());
         }
         let history = stored.as_ref().and_then(|stored| Some(stored.copy.clone()?.1));
-        let ((seed, incarnation), settings) = (self.identity, self.settings.1.get());
-        let store = (seed, settings.databases);
-        let replicator =
-            Replicator::new((update.me, incarnation), store, history, view, lease_clock());
+        let settings = self.settings.get();
+        let identity = NodeIdentity {
+            id: update.me,
+            incarnation: self.incarnation,
+            seed: self.seed,
+            databases: settings.databases,
+        };
+        let replicator = Replicator::new(identity, history, view, lease_clock());
         (self.hello.map_id, self.hello.first_password) = (map.id, settings.requirepass.clone());
         let (map_id, is_known) = (map.id, stored.is_some());
         let session = self.session.insert(Session::new(
             replicator,
             update,
-            (&self.node.data_dir, map_id),
+            &self.node.data_dir,
+            map_id,
             stored,
         ));
         if is_known {
@@ -202,11 +213,11 @@ impl Service {
         self.node.stores.send_commands(now.mono);
         if now.mono >= self.next_housekeeping {
             self.next_housekeeping = now.mono.after(TICK);
-            self.keep_house(now.mono);
+            self.do_housekeeping(now.mono);
         }
         self.node.links.flush();
         match wait {
-            _ if !self.node.links.news.is_empty() => Wait::Poll,
+            _ if !self.node.links.events.is_empty() => Wait::Poll,
             wait if self.node.stores.is_congested() => wait.at_most(Nanos::MILLISECOND.0),
             wait => wait,
         }
@@ -215,13 +226,13 @@ impl Service {
     /// Gives the keys back to this node's clients.
     fn stand_alone(&mut self, now: Nanos) -> Wait {
         let stores = &mut self.node.stores;
-        self.node.links.news.clear();
+        self.node.links.events.clear();
         stores.collect();
         let is_ready = stores.mode() == Mode::Standalone && stores.is_settled();
         let route =
             if is_ready || stores.route() == Route::Local { Route::Local } else { Route::Wait };
-        if self.is_informed && stores.needs_directive(Mode::Standalone, route, now) {
-            stores.direct((Mode::Standalone, route), None, self.node.disk.end(), now);
+        if self.has_cluster_state && stores.needs_directive(Mode::Standalone, route, now) {
+            stores.direct(Mode::Standalone, route, None, self.node.disk.end(), now);
         }
         if route == Route::Local { Wait::Forever } else { Wait::AtMost(TICK.0) }
     }
@@ -229,14 +240,14 @@ impl Service {
     fn replicate(&mut self, session: &mut Session, now: Now) -> Wait {
         let is_stalled = self.node.stores.is_stalled(now.mono);
         session.collect(&mut self.node, now.mono);
-        for event in std::mem::take(&mut self.node.links.news) {
+        for event in std::mem::take(&mut self.node.links.events) {
             match event {
                 LinkEvent::Message(from, message) => session.replicator.receive(from, message, now),
                 LinkEvent::Reset(peer) => session.replicator.link_reset(peer),
             }
         }
         session.act(&mut self.node, is_stalled, now);
-        let always = self.settings.1.get().durability == Durability::Always;
+        let always = self.settings.get().durability == Durability::Always;
         let written = self.node.disk.written();
         let local = session.local_state(&mut self.node, always, now.mono);
         let local =
@@ -244,14 +255,16 @@ impl Service {
         session.replicator.tick(local, now);
         session.act(&mut self.node, is_stalled, now);
         self.node.links.flush();
-        if session.gathered.is_some_and(|(_, since)| always || now.mono.since(since) >= GATHER_TIME)
+        if session
+            .gathered_since
+            .is_some_and(|since| always || now.mono.since(since) >= GATHER_TIME)
         {
             session.flush(&mut self.node);
         }
         self.direct_shards(session, now.mono);
 
         let awaits_disk = always && local.mode == Some(StoreMode::Replica);
-        match session.gathered {
+        match session.gathered_since {
             _ if awaits_disk && !self.node.disk.may_sleep_after(written) => Wait::Poll,
             Some(_) => Wait::AtMost(GATHER_TIME.0),
             None if local.is_congested || local.mode.is_none() || self.leaving_since.is_some() => {
@@ -281,12 +294,12 @@ impl Service {
         if self.node.stores.needs_directive(mode, route, now) {
             let topology = report::topology(session, &self.node.links, &self.hello.endpoint);
             let topology = topology.filter(|_| mode == Mode::Primary).map(Arc::new);
-            self.node.stores.direct((mode, route), topology, self.node.disk.end(), now);
+            self.node.stores.direct(mode, route, topology, self.node.disk.end(), now);
         }
     }
 
     /// Follows settings and members, and reports the status.
-    fn keep_house(&mut self, now: Nanos) {
+    fn do_housekeeping(&mut self, now: Nanos) {
         let directory = self.directory.get();
         self.node.links.maintain(directory, now);
         let status =
@@ -295,10 +308,11 @@ impl Service {
         let Some(status) = status else { return };
         report::log_changes(before.as_ref(), &status);
 
-        let settings = self.settings.1.get();
+        let settings = self.settings.get();
         let host = directory.members.get(&directory.me).map_or("", |member| &member.host);
         self.domain = FailureDomain::new(&settings.availability_zone, host);
-        self.hello.endpoint.host = self.announced_host.as_deref().unwrap_or(host).to_owned();
+        self.hello.endpoint.host =
+            if self.announced_host.is_empty() { host } else { &self.announced_host }.to_owned();
         self.hello.password.clone_from(&settings.requirepass);
         self.node.links.set_hello(Some(self.hello.clone()));
         let primary = self.node.links.peers().find(|(node, _)| Some(*node) == status.primary);
@@ -308,7 +322,7 @@ impl Service {
             let adopt = |old: &Settings| {
                 Ok::<_, ()>(Settings { requirepass: hello.password.clone(), ..old.clone() })
             };
-            let _ = self.settings.0.update(adopt); // tried again at the next tick
+            let _ = self.settings_publisher.update(adopt); // tried again at the next tick
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use shards::journal::{Position, split_records};
 use shards::replica_map::{Proposal, ReplicaSet};
 use shards::replication::{
-    Action, Anchor, Checkpoint, LocalState, Offset, Replicator, StoreMode, join_ranges,
+    Action, Anchor, Checkpoint, LocalState, Offset, Replicator, StoreMode, join_ranges, millis,
 };
 use shards::time::{Nanos, Now};
 
@@ -19,9 +19,13 @@ use super::stores::{Output, Stores};
 /// Batches are gathered up to this size before the shards and the journal get them.
 const GATHER_BYTES: usize = 128 << 10;
 /// How long they are gathered, unless the primary waits for this node's disk.
-pub(super) const GATHER_TIME: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
+pub(super) const GATHER_TIME: Nanos = millis(5);
 /// How long a node rests after it could not apply a batch or save its keys.
 const FAULT_TIME: Nanos = Nanos(10 * Nanos::SECOND.0);
+
+/// As the first unconfirmed batch: every reply waits, or none does.
+const GATE_CLOSED: Position = Position(0);
+const GATE_OPEN: Position = Position(u64::MAX);
 
 /// The parts of the node that outlive a session.
 pub(super) struct Resources {
@@ -40,17 +44,24 @@ pub(super) struct Session {
     backup: Option<Backup>,
     /// The file with those keys.
     pub(super) saved_keys: Option<PathBuf>,
-    /// Why the node cannot replicate, and until when.
-    pub(super) fault: Option<(String, Nanos)>,
-    /// Bytes that wait for the next flush, and since when.
-    pub(super) gathered: Option<(usize, Nanos)>,
+    pub(super) fault: Option<Fault>,
+    /// Bytes that wait for the next flush.
+    gathered_bytes: usize,
+    pub(super) gathered_since: Option<Nanos>,
     /// The last batch that was confirmed while the node kept up.
     confirmed: Option<Offset>,
 }
 
-/// Where a node saves the keys that it had before it followed this map.
-fn backup_path(data_dir: &Path, map_id: u64) -> PathBuf {
-    data_dir.join(format!("before-replication-{map_id}.rdb"))
+/// The names for the keys that a node had before it followed this map. No such file is ever replaced.
+fn backup_paths(data_dir: &Path, map_id: u64) -> impl Iterator<Item = PathBuf> {
+    let suffixes = std::iter::once(String::new()).chain((2_u64..).map(|n| format!("-{n}")));
+    suffixes.map(move |suffix| data_dir.join(format!("before-replication-{map_id}{suffix}.rdb")))
+}
+
+/// Why a node cannot replicate for a while.
+pub(super) struct Fault {
+    pub(super) reason: String,
+    until: Nanos,
 }
 
 impl Session {
@@ -58,7 +69,8 @@ impl Session {
     pub(super) fn new(
         replicator: Replicator,
         cluster: ClusterUpdate,
-        (data_dir, map_id): (&Path, u64),
+        data_dir: &Path,
+        map_id: u64,
         stored: Option<Checkpoint>,
     ) -> Self {
         Self {
@@ -67,9 +79,10 @@ impl Session {
             has_own_keys: stored.is_none(),
             checkpoint: stored.unwrap_or(Checkpoint { map_id, copy: None }),
             backup: None,
-            saved_keys: Some(backup_path(data_dir, map_id)).filter(|path| path.exists()),
+            saved_keys: backup_paths(data_dir, map_id).take_while(|path| path.exists()).last(),
             fault: None,
-            gathered: None,
+            gathered_bytes: 0,
+            gathered_since: None,
             confirmed: None,
         }
     }
@@ -97,11 +110,11 @@ impl Session {
             tracing::warn!("a command has changed this replica's keys, so it needs a full resync");
             self.replicator.invalidate();
         }
-        self.fault.take_if(|(_, until)| now >= *until);
+        self.fault.take_if(|fault| now >= fault.until);
     }
 
     fn fail(&mut self, reason: String, now: Nanos) {
-        self.fault = Some((reason, now.after(FAULT_TIME)));
+        self.fault = Some(Fault { reason, until: now.after(FAULT_TIME) });
         self.replicator.invalidate();
     }
 
@@ -152,7 +165,9 @@ impl Session {
             None if self.backup.is_some() || self.fault.is_some() => return,
             None if node.stores.keys() == 0 => Ok(()),
             None => match Backup::start(
-                backup_path(&node.data_dir, self.checkpoint.map_id),
+                backup_paths(&node.data_dir, self.checkpoint.map_id)
+                    .find(|path| !path.exists())
+                    .unwrap_or_default(),
                 node.stores.shared.shards.len(),
                 node.stores.fields_expire(),
             ) {
@@ -167,7 +182,7 @@ impl Session {
             Ok(()) => self.save_checkpoint(node),
             Err(error) => {
                 let reason = format!("it cannot save the keys that it had before: {error}");
-                self.fault = Some((reason, now.after(FAULT_TIME)));
+                self.fault = Some(Fault { reason, until: now.after(FAULT_TIME) });
             }
         }
     }
@@ -264,16 +279,16 @@ impl Session {
         if let Err(error) = node.stores.apply(position, records) {
             self.fail(format!("it cannot read the primary's changes: {error}"), now);
         }
-        let (bytes, _) = self.gathered.get_or_insert((0, now));
-        *bytes += records.len();
-        if *bytes >= GATHER_BYTES {
+        self.gathered_since.get_or_insert(now);
+        self.gathered_bytes += records.len();
+        if self.gathered_bytes >= GATHER_BYTES {
             self.flush(node);
         }
     }
 
     /// Passes the gathered batches to the journal and the shards.
     pub(super) fn flush(&mut self, node: &mut Resources) {
-        self.gathered = None;
+        (self.gathered_bytes, self.gathered_since) = (0, None);
         node.disk.flush();
         node.stores.flush_batches();
     }
@@ -281,14 +296,15 @@ impl Session {
     fn publish_gate(&self, node: &Resources) {
         let (gate, anchor) = (self.replicator.gate(), self.checkpoint.anchor());
         let position = |offset| -> Option<Position> { anchor?.position_of(offset) };
-        let confirmed_before = match gate.confirmed {
-            Some(offset) => position(offset).map_or(0, |position| position.0 + 1),
-            None if gate.lease_until == Nanos(0) => 0,
-            None => u64::MAX,
+        // The first batch that replies must wait for.
+        let unconfirmed = match gate.confirmed {
+            Some(offset) => position(offset).map_or(GATE_CLOSED, Position::next),
+            None if gate.lease_until == Nanos(0) => GATE_CLOSED,
+            None => GATE_OPEN,
         };
         let in_sync = self.replicator.replicas().filter(|replica| replica.is_in_sync);
         let confirmed = in_sync.filter_map(|replica| position(replica.confirmed?));
         node.stores.shared.confirmed_by_replicas.set(confirmed);
-        node.stores.set_gate(gate.lease_until, confirmed_before, gate.is_behind);
+        node.stores.set_gate(gate.lease_until, unconfirmed, gate.is_behind);
     }
 }

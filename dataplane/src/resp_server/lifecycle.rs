@@ -167,7 +167,10 @@ impl RespServer {
             }
             let Some(conn) = self.conns.get(key) else { continue };
             if let Some(place) = conn.waits_at() {
-                self.unblock(cx, key, Some(place), WaitEnd::TimeUp);
+                // A handover closes the connection, and the client waits on at the new primary.
+                if !cx.has_successor() {
+                    self.unblock(cx, key, Some(place), WaitEnd::TimeUp);
+                }
                 continue; // it goes once it has been told
             }
             let halfway = conn.session.transaction.is_some() && conn.input.is_empty();

@@ -26,7 +26,7 @@ use shards::persistence::Durability;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 
-use super::replica::Replica;
+use super::member::ShardMember;
 use super::{Context, EventLoop};
 use crate::driver::{ConnKey, Driver, Payload, Wait};
 use crate::mesh::ring::Receiver;
@@ -86,7 +86,7 @@ pub(super) struct Commit {
     /// Replies that wait until a batch is on the disk.
     held: VecDeque<(Position, ConnKey, Payload)>,
     /// The shard's part in replication; `None` in a simulation.
-    pub(super) replica: Option<Box<Replica>>,
+    pub(super) member: Option<Box<ShardMember>>,
 }
 
 /// Whether replies wait for the disk. Those that follow one which does wait, too, when that has just
@@ -121,35 +121,33 @@ impl Commit {
 
     #[inline]
     fn is_replicated(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.mode != Mode::Standalone)
+        self.member.as_ref().is_some_and(|member| member.mode != Mode::Standalone)
     }
 
     /// The node's last batch.
     fn end(&self) -> Position {
-        match (&self.port, &self.replica) {
+        match (&self.port, &self.member) {
             (Some(port), _) => port.end(),
-            (None, Some(replica)) => {
-                Position(replica.port.shared.last_batch.load(Ordering::Acquire))
-            }
+            (None, Some(member)) => Position(member.port.shared.last_batch.load(Ordering::Acquire)),
             (None, None) => Position(0),
         }
     }
 
     /// Numbers this turn's changes and copies them for the replicas.
     fn end_replicated_batch(&mut self, shard: &mut Shard, now: Now) {
-        let Some(replica) = &mut self.replica else { return };
+        let Some(member) = &mut self.member else { return };
         if let Some(recorder) = shard.store.recorder.as_deref_mut().filter(|it| it.is_open()) {
             if let Some(port) = &mut self.port {
-                replica.stream(port.end_batch(recorder, now.mono), recorder);
+                member.stream(port.end_batch(recorder, now.mono), recorder);
             } else {
                 let position =
-                    Position(replica.port.shared.last_batch.fetch_add(1, Ordering::AcqRel) + 1);
+                    Position(member.port.shared.last_batch.fetch_add(1, Ordering::AcqRel) + 1);
                 recorder.end_batch(position);
-                replica.stream(position, recorder);
+                member.stream(position, recorder);
                 recorder.discard_all();
             }
         }
-        replica.flush();
+        member.flush();
         if let Some(replication) = &mut shard.replication {
             (replication.batch_ends, replication.end) = (replication.batch_ends + 1, self.end());
         }
@@ -169,8 +167,8 @@ impl Commit {
             Some(at) => wait.at_most(at.since(now.mono).0),
             None => wait,
         };
-        let replica = self.replica.as_ref().filter(|_| self.loading.is_none());
-        let wait = replica.map_or(wait, |replica| replica.wait(wait));
+        let member = self.member.as_ref().filter(|_| self.loading.is_none());
+        let wait = member.map_or(wait, |member| member.wait(wait));
         match self.snapshot {
             _ if self.loads_on => Wait::Poll,
             Some(SnapshotStep::More) => Wait::Poll,
@@ -187,9 +185,9 @@ impl Commit {
     #[inline]
     fn take_snapshot(&mut self, shard: &mut Shard) {
         if let (Some(port), Some(snapshots)) = (&self.port, &mut self.snapshots) {
-            let replica = self.replica.as_deref();
-            let end = replica.and_then(|replica| replica.applied).unwrap_or_else(|| port.end());
-            self.snapshot = Some(match replica.is_some_and(Replica::is_following) {
+            let member = self.member.as_deref();
+            let end = member.and_then(|member| member.applied).unwrap_or_else(|| port.end());
+            self.snapshot = Some(match member.is_some_and(ShardMember::is_following) {
                 true => SnapshotStep::Waiting,
                 false => snapshots.step(&mut shard.store, end),
             });
@@ -205,7 +203,7 @@ impl Commit {
 
     /// Says that the shard is about to sleep; `true` when replies may leave already.
     pub(super) fn must_not_park(&self) -> bool {
-        if self.replica.as_ref().is_some_and(|replica| replica.must_not_park()) {
+        if self.member.as_ref().is_some_and(|member| member.must_not_park()) {
             return true;
         }
         match (&self.port, self.held.front()) {
@@ -247,8 +245,8 @@ impl<D: Driver> Context<'_, D> {
         self.end_batch();
         self.commit.take_snapshot(self.shard);
         let end = is_replicated.then(|| self.commit.end());
-        let replica = self.commit.replica.as_mut().zip(end);
-        let held = replica.and_then(|(replica, end)| replica.step_walk(self.shard, end));
+        let member = self.commit.member.as_mut().zip(end);
+        let held = member.and_then(|(member, end)| member.step_walk(self.shard, end));
         match self.commit.snapshot {
             Some(SnapshotStep::Held(slot)) => Some(slot),
             _ => held,
@@ -261,10 +259,10 @@ impl<D: Driver> Context<'_, D> {
     pub(crate) fn send_reply(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {
         if self.commit.is_replicated() || replies_wait(&self.commit.held, &self.shard.settings) {
             let end = self.commit.end();
-            if let Some(replica) = &mut self.commit.replica
-                && !(replica.gated.is_empty() && replica.is_open_for(end))
+            if let Some(member) = &mut self.commit.member
+                && !(member.gated.is_empty() && member.is_open_for(end))
             {
-                replica.gated.push_back((end, key, payload));
+                member.gated.push_back((end, key, payload));
                 return None;
             }
             if self.commit.awaits_disk(end, &self.shard.settings) {
@@ -277,7 +275,7 @@ impl<D: Driver> Context<'_, D> {
 
     /// The next reply that has waited for the replicas or the disk, and may leave now.
     pub(crate) fn next_durable_reply(&mut self) -> Option<(ConnKey, Payload)> {
-        while let Some(reply) = self.commit.replica.as_mut().and_then(|it| it.next_released()) {
+        while let Some(reply) = self.commit.member.as_mut().and_then(|it| it.next_released()) {
             if !self.commit.awaits_disk(reply.0, &self.shard.settings) {
                 return Some((reply.1, reply.2));
             }
@@ -382,9 +380,8 @@ impl<D: Driver> EventLoop<D> {
             self.commit.closing = true;
             self.commit.end_batch(&mut self.shard, now);
             let late = u128::from(now.mono.since(start).0) > LAST_CHANGES.as_nanos();
-            let has_parcel =
-                self.commit.replica.as_ref().is_some_and(|replica| replica.has_parcel());
-            if self.commit.again.is_none() && !has_parcel || late {
+            let has_buffer = self.commit.member.as_ref().is_some_and(|member| member.has_buffer());
+            if self.commit.again.is_none() && !has_buffer || late {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(1));

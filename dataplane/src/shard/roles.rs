@@ -3,9 +3,10 @@
 #![forbid(unsafe_code)]
 
 use shards::command::Availability;
+use shards::replication::millis;
 use shards::time::Nanos;
 
-use super::replica::Replica;
+use super::member::ShardMember;
 use super::{Context, EventLoop, Outstanding};
 use crate::driver::Driver;
 use crate::replication::ReplicationPort;
@@ -13,23 +14,23 @@ use crate::replication::port::{Command, Mode, Route};
 
 /// Commands of the replication thread in one turn: about 0.6 ms of applying.
 const COMMANDS_PER_TURN: usize = 2;
-/// After this time a fenced shard takes the batches between shards for the proxy's rate limits,
-/// which never stop, and no longer waits for them.
-const MESH_DRAIN_TIME: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
+/// How long fencing waits for batches between shards. Rate-limit batches of the proxy never stop, so
+/// it cannot wait for zero.
+const MESH_DRAIN_TIME: Nanos = millis(50);
 
 impl<D: Driver> EventLoop<D> {
     /// Lets the shard take part in a replicated cache. Call this before it runs.
     pub fn with_replication(&mut self, port: ReplicationPort) {
-        self.commit.replica = Some(Box::new(Replica::new(port)));
+        self.commit.member = Some(Box::new(ShardMember::new(port)));
     }
 
     /// What replication wants at the beginning of a turn, after the journal.
     #[inline]
     pub(super) fn begin_replication(&mut self) {
-        let is_concerned = |it: &Replica| {
+        let is_concerned = |it: &ShardMember| {
             it.mode != Mode::Standalone || !it.port.commands.is_empty() || it.unsettled.is_some()
         };
-        if self.commit.replica.as_deref().is_some_and(is_concerned) && !self.is_loading() {
+        if self.commit.member.as_deref().is_some_and(is_concerned) && !self.is_loading() {
             self.follow_replication();
         }
     }
@@ -37,41 +38,41 @@ impl<D: Driver> EventLoop<D> {
     fn follow_replication(&mut self) {
         let has_journal = self.commit.has_journal();
         for _ in 0..COMMANDS_PER_TURN {
-            let Some(replica) = &mut self.commit.replica else { return };
-            let route = replica.route;
-            match replica.port.commands.pop().map(|command| *command) {
+            let Some(member) = &mut self.commit.member else { return };
+            let route = member.route;
+            match member.port.commands.pop().map(|command| *command) {
                 Some(Command::Direct(directive)) => {
-                    replica.direct(directive, &mut self.shard, has_journal, self.now)
+                    member.direct(directive, &mut self.shard, has_journal, self.now)
                 }
-                Some(Command::Apply(batches)) => replica.apply(&batches, &mut self.shard, self.now),
-                Some(Command::Walk(id)) => replica.set_walk(id, &mut self.shard),
-                Some(Command::Dump(is_on)) => replica.set_dump(is_on, &mut self.shard, self.now),
+                Some(Command::Apply(batches)) => member.apply(&batches, &mut self.shard, self.now),
+                Some(Command::Walk(id)) => member.set_walk(id, &mut self.shard),
+                Some(Command::Dump(is_on)) => member.set_dump(is_on, &mut self.shard, self.now),
                 None => break,
             }
-            if replica.route != route {
+            if member.route != route {
                 let (mut cx, protocols, _) = self.split();
                 protocols.reroute(&mut cx);
             }
         }
-        let is_quiet = self.is_fenced();
-        let Some(replica) = &mut self.commit.replica else { return };
-        if is_quiet {
-            replica.settle(&self.shard);
+        let may_settle = self.may_settle();
+        let Some(member) = &mut self.commit.member else { return };
+        if may_settle {
+            member.settle(&self.shard);
         }
-        if replica.mode == Mode::Replica {
+        if member.mode == Mode::Replica {
             // Also stops eviction. No client is here to be told so.
             self.shard.availability = Availability::Loading;
         } else if !has_journal {
             self.shard.availability = Availability::Open;
         }
-        let is_behind = replica.mode == Mode::Primary && replica.is_behind();
+        let is_behind = member.mode == Mode::Primary && member.is_behind();
         self.commit.behind = is_behind || has_journal && self.commit.behind;
     }
 
-    /// Whether nothing that clients have begun can still change keys, where that is required.
-    fn is_fenced(&self) -> bool {
-        let fencing = self.commit.replica.as_ref().filter(|replica| replica.mode == Mode::Fencing);
-        let Some((_, since)) = fencing.and_then(|replica| replica.unsettled) else { return true };
+    /// Whether the mode is reached. Fencing is reached when nothing that clients began can change keys.
+    fn may_settle(&self) -> bool {
+        let fencing = self.commit.member.as_ref().filter(|member| member.mode == Mode::Fencing);
+        let Some((_, since)) = fencing.and_then(|member| member.unsettled) else { return true };
         let Outstanding { busy, operations, running, locks, waiting, batches, messages, .. } =
             self.outstanding();
         let is_mesh_drained =
@@ -83,7 +84,7 @@ impl<D: Driver> EventLoop<D> {
     #[inline]
     pub(super) fn follows_primary(&self) -> bool {
         self.commit
-            .replica
+            .member
             .as_ref()
             .is_some_and(|it| matches!(it.mode, Mode::Fencing | Mode::Replica))
     }
@@ -93,11 +94,17 @@ impl<D: Driver> Context<'_, D> {
     /// Where Redis clients are served.
     #[inline]
     pub(crate) fn route(&self) -> Route {
-        self.commit.replica.as_ref().map_or(Route::Local, |replica| replica.route)
+        self.commit.member.as_ref().map_or(Route::Local, |member| member.route)
+    }
+
+    /// Whether a replica will take over this node's clients when it shuts down.
+    pub(crate) fn has_successor(&self) -> bool {
+        let mut replicas = self.shard.replication.iter().flat_map(|it| &it.topology.replicas);
+        replicas.any(|member| member.state.is_in_sync && member.state.is_connected)
     }
 
     /// Whether this node is the primary of a replicated cache.
     pub(crate) fn is_primary(&self) -> bool {
-        self.commit.replica.as_ref().is_some_and(|replica| replica.mode == Mode::Primary)
+        self.commit.member.as_ref().is_some_and(|member| member.mode == Mode::Primary)
     }
 }

@@ -52,6 +52,11 @@ impl HeldSlots {
         !self.numbers.is_empty() && self.holder(slot).is_some()
     }
 
+    /// Whether an operation names this very slot. A lock of all slots means only the shard's own.
+    pub(super) fn is_named(&self, slot: SlotId) -> bool {
+        self.of_slot.get(usize::from(slot.get())).is_some_and(|holder| *holder != 0)
+    }
+
     fn holder(&self, slot: SlotId) -> Option<u16> {
         let number = self.of_slot.get(usize::from(slot.get())).copied().unwrap_or_default();
         number.checked_sub(1).or(self.of_all)

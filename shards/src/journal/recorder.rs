@@ -239,6 +239,12 @@ impl Recorder {
         self.batches.records().append(&mut records);
     }
 
+    /// Whether changes in another shard's slot are recorded here; see [`Recorder::admit`]. The arrival
+    /// and departure of a visiting key are no changes.
+    pub(crate) fn is_admitted(&self, slot: SlotId) -> bool {
+        self.held.is_named(slot)
+    }
+
     /// Whether an operation holds the slot: its content has no place in the journal yet.
     pub fn is_held(&self, slot: SlotId) -> bool {
         self.held.is_held(slot)

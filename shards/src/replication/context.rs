@@ -14,6 +14,19 @@ use crate::time::Nanos;
 /// Time after which a proposal is made again. The earlier one may still commit.
 const PROPOSAL_RETRY: Nanos = millis(100);
 
+/// What identifies a node's copy of the keys when its process starts.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeIdentity {
+    /// The node's number in the cluster.
+    pub id: MemberId,
+    /// A random number of this process.
+    pub incarnation: Incarnation,
+    /// The hash seed of the stores.
+    pub seed: u64,
+    /// The number of databases.
+    pub databases: u8,
+}
+
 /// What the control plane has committed, as far as this node knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterView {
@@ -75,13 +88,14 @@ pub enum Action {
     Walk(Option<u64>),
 }
 
-/// See the module's description.
+/// The part of a node's state that both the primary and the follower role use.
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) me: MemberId,
     pub(super) incarnation: Incarnation,
-    /// Hash seed and number of databases of the stores.
-    pub(super) store: (u64, u8),
+    /// The hash seed of the stores.
+    pub(super) seed: u64,
+    pub(super) databases: u8,
     pub(super) view: ClusterView,
     /// The highest epoch heard of. Messages can be ahead of the view.
     pub(super) epoch: Epoch,
@@ -91,8 +105,9 @@ pub(super) struct Context {
     pub(super) now: Nanos,
     /// When this node last granted a lease. A process assumes one just before its start.
     pub(super) last_grant: Nanos,
-    /// The version that the last proposal was to replace, and when it was made.
-    pub(super) last_proposal: (u64, Nanos),
+    /// The version that the last proposal was to replace.
+    pub(super) proposed_version: u64,
+    pub(super) proposed_at: Nanos,
     pub(super) counters: Counters,
     pub(super) actions: Vec<Action>,
 }
@@ -109,24 +124,24 @@ impl Context {
     }
 
     pub(super) fn health(&self) -> Health {
-        let is_skewed = self.peers.clock_skew_ms(self.now).is_some();
+        let is_skewed = self.peers.clock_skew_ms.is_some();
         self.local.health.max(if is_skewed { Health::ClockSkewed } else { Health::Good })
     }
 
     pub(super) fn is_in_sync(&self) -> bool {
-        self.view.set.is_in_sync(self.me, self.incarnation)
-            || Mutant::TrustsRestartedNode.is_active()
-                && self.view.set.in_sync.contains_key(&self.me)
+        let is_in_sync = self.view.set.is_in_sync(self.me, self.incarnation);
+        Mutant::TrustsRestartedNode
+            .replace(is_in_sync, self.view.set.in_sync.contains_key(&self.me))
     }
 
     pub(super) fn may_propose(&self) -> bool {
-        let (version, at) = self.last_proposal;
-        version != self.view.set.version || self.now >= at.after(PROPOSAL_RETRY)
+        self.proposed_version != self.view.set.version
+            || self.now >= self.proposed_at.after(PROPOSAL_RETRY)
     }
 
     pub(super) fn propose(&mut self, next: ReplicaSet) {
         let version = self.view.set.version;
-        self.last_proposal = (version, self.now);
+        (self.proposed_version, self.proposed_at) = (version, self.now);
         self.actions.push(Action::Propose(ReplicaSet { version: version + 1, ..next }));
     }
 
@@ -135,7 +150,8 @@ impl Context {
         let mut next = self.view.set.clone();
         next.in_sync.insert(primary, incarnation);
         let has_enough = next.in_sync.len() > self.view.spec.min_in_sync();
-        if next.primary != primary && (has_enough || Mutant::ShrinksToOneCopy.is_active()) {
+        let has_enough = Mutant::ShrinksToOneCopy.replace(has_enough, true);
+        if next.primary != primary && has_enough {
             next.in_sync.remove(&next.primary);
         }
         next.members.insert(primary);

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::context::Context;
 use super::log::{LogPosition, Offset};
-use super::message::{Ack, Body, ResyncChunk, ResyncStart};
+use super::message::{Ack, Body, ResyncChunk, ResyncProgress, ResyncStart};
 use super::{LEASE, Mutant, millis};
 use crate::link::MemberId;
 use crate::store::ScanCursor;
@@ -21,7 +21,7 @@ const SILENCE_TIMEOUT: Nanos = millis(900);
 const PROGRESS_TIMEOUT: Nanos = millis(3_000);
 /// Extra time for each outstanding byte, since a long value is confirmed only whole: 16 MB/s.
 const NANOS_PER_BYTE: u64 = 60;
-/// The same for a full resync, whose walk may have to wait for a long script.
+/// Time without progress after which a full resync is stuck. Its walk may wait for a long script.
 const RESYNC_TIMEOUT: Nanos = millis(30_000);
 
 #[derive(Debug)]
@@ -66,9 +66,9 @@ impl Feed {
     }
 
     pub(super) fn receive(&mut self, cx: &Context, ack: Ack) {
-        let is_resyncing = self.resync.as_ref().is_some_and(|resync| resync.id == ack.resync.0);
+        let is_resyncing = self.resync.as_ref().is_some_and(|resync| resync.id == ack.resync.id);
         if ack.incarnation != self.ack.incarnation {
-            let expected = is_resyncing && self.ack.resync.0 != ack.resync.0;
+            let expected = is_resyncing && self.ack.resync.id != ack.resync.id;
             (self.confirmed, self.joining_at) = (None, None);
             if !expected {
                 self.stop();
@@ -87,7 +87,8 @@ impl Feed {
 
     /// The follower's position, if its log is a prefix of the primary's.
     fn prefix(&self, cx: &Context, position: Option<LogPosition>) -> Option<LogPosition> {
-        position.filter(|at| cx.log.contains(*at) || Mutant::ResumesDivergedLog.is_active())
+        let prefix = position.filter(|at| cx.log.contains(*at));
+        Mutant::ResumesDivergedLog.replace(prefix, position)
     }
 
     /// Stops sending. The follower's next position decides how it continues.
@@ -96,7 +97,7 @@ impl Feed {
     }
 
     /// Does not count a pause of the primary against the follower. The lease is not extended.
-    pub(super) fn excuse(&mut self, pause: Nanos, now: Nanos) {
+    pub(super) fn discount_pause(&mut self, pause: Nanos, now: Nanos) {
         self.heard = self.heard.after(pause).min(now);
         self.progress_at = self.progress_at.after(pause).min(now);
     }
@@ -154,7 +155,7 @@ impl Feed {
 
     pub(super) fn start_resync(&mut self, cx: &mut Context, to: MemberId, id: u64) {
         let position = cx.log.tail();
-        cx.send(to, Body::Resync(ResyncStart { id, seed: cx.store.0, position }));
+        cx.send(to, Body::Resync(ResyncStart { id, seed: cx.seed, position }));
         cx.counters.full_resyncs += 1;
         let queue = VecDeque::new();
         self.resync =
@@ -209,7 +210,7 @@ impl Feed {
     fn in_flight(&self, cx: &Context, sent: Offset) -> u64 {
         match (&self.resync, self.confirmed) {
             (Some(resync), _) => {
-                let (id, processed) = self.ack.resync;
+                let ResyncProgress { id, bytes: processed } = self.ack.resync;
                 resync.sent_bytes.saturating_sub(if id == resync.id { processed } else { 0 })
             }
             (None, Some(confirmed)) => {

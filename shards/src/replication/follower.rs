@@ -2,7 +2,7 @@
 
 use super::context::{Action, Context, StoreMode};
 use super::log::{Block, Log, LogPosition, Offset};
-use super::message::{Ack, Body, Health, Heartbeat, ResyncChunk, ResyncStart};
+use super::message::{Ack, Body, Health, Heartbeat, ResyncChunk, ResyncProgress, ResyncStart};
 use super::resync::IncomingResync;
 use super::{CLIENT_TIMEOUT, FAILOVER_TIMEOUT, Mutant};
 use crate::link::MemberId;
@@ -18,8 +18,7 @@ pub(super) struct Follower {
     granted: Option<Nanos>,
     last_ack: Option<Ack>,
     resync: Option<IncomingResync>,
-    /// The latest full resync, and the bytes received of it.
-    resync_received: (u64, u64),
+    resync_received: ResyncProgress,
 }
 
 impl Follower {
@@ -30,7 +29,7 @@ impl Follower {
             granted: None,
             last_ack: None,
             resync: None,
-            resync_received: (0, 0),
+            resync_received: ResyncProgress::default(),
         }
     }
 
@@ -58,7 +57,7 @@ impl Follower {
     fn receive_batches(&mut self, cx: &mut Context, previous: LogPosition, block: &Block) {
         let Some(block) = cx.log.continuation(previous, block) else { return };
         if let Some(resync) = &self.resync {
-            self.resync_received.1 += block.memory();
+            self.resync_received.bytes += block.memory();
             cx.actions.push(Action::Load(resync.changes(&block)));
             cx.log.append(block);
         } else if cx.log.is_complete {
@@ -70,15 +69,15 @@ impl Follower {
     fn begin_resync(&mut self, cx: &mut Context, start: ResyncStart) {
         cx.invalidate_log();
         cx.log = Log::starting_at(start.position);
-        cx.actions.push(Action::Load(IncomingResync::flush_records(cx.store.1)));
+        cx.actions.push(Action::Load(IncomingResync::flush_records(cx.databases)));
         self.resync = Some(IncomingResync::new(start.seed));
-        self.resync_received = (start.id, 0);
+        self.resync_received = ResyncProgress { id: start.id, bytes: 0 };
     }
 
     fn receive_chunk(&mut self, cx: &mut Context, chunk: ResyncChunk) {
-        let is_current = chunk.resync == self.resync_received.0;
+        let is_current = chunk.resync == self.resync_received.id;
         let Some(resync) = self.resync.as_mut().filter(|_| is_current) else { return };
-        self.resync_received.1 += chunk.memory();
+        self.resync_received.bytes += chunk.memory();
         cx.actions.push(Action::Load(resync.chunk(chunk)));
         if resync.is_done() {
             self.resync = None;
@@ -87,7 +86,7 @@ impl Follower {
     }
 
     /// Does not count a pause of this node as the primary's silence.
-    pub(super) fn excuse(&mut self, pause: Nanos, now: Nanos) {
+    pub(super) fn discount_pause(&mut self, pause: Nanos, now: Nanos) {
         self.silent_since = self.silent_since.after(pause).min(now);
     }
 
@@ -118,7 +117,9 @@ impl Follower {
         if !may_take_over || !cx.view.nodes.contains(&cx.me) {
             return;
         }
-        if cx.is_in_sync() || Mutant::LaggingReplicaTakesOver.is_active() {
+        let is_in_sync = cx.is_in_sync();
+        let is_in_sync = Mutant::LaggingReplicaTakesOver.replace(is_in_sync, true);
+        if is_in_sync {
             cx.propose(cx.next_epoch(cx.me, cx.incarnation));
         } else if let Some(next) = elect_after_total_loss(cx) {
             // This node may never have granted the leases that the old primary held.
@@ -131,7 +132,7 @@ impl Follower {
     fn acknowledge(&mut self, cx: &mut Context) {
         let (Some((primary, _)), Some(heartbeat)) = (self.primary, self.granted) else { return };
         let reported = self.last_ack.map(|ack| ack.resync);
-        let held_back = reported.filter(|(id, _)| *id == self.resync_received.0);
+        let held_back = reported.filter(|progress| progress.id == self.resync_received.id);
         let ack = Ack {
             incarnation: cx.incarnation,
             heartbeat,
@@ -186,12 +187,14 @@ fn elect_after_total_loss(cx: &Context) -> Option<ReplicaSet> {
             status.version == set.version && !set.is_in_sync(node, status.incarnation)
         });
         let is_awaited = set.in_sync.contains_key(&node) && !has_restarted;
-        if is_awaited && !Mutant::ElectsWithoutAllCopies.is_active() {
+        let is_awaited = Mutant::ElectsWithoutAllCopies.replace(is_awaited, false);
+        if is_awaited {
             return None;
         }
         let own = rank(cx.me, cx.log.position());
         let is_better = status.is_some_and(|status| rank(node, status.position) > own);
-        if is_better && !Mutant::ElectsAnyCopy.is_active() {
+        let is_better = Mutant::ElectsAnyCopy.replace(is_better, false);
+        if is_better {
             return None;
         }
     }

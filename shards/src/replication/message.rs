@@ -98,9 +98,15 @@ pub struct Ack {
     pub(super) position: Option<LogPosition>,
     /// See [`super::LocalState::confirmed`].
     pub(super) confirmed: Option<Offset>,
-    /// The latest full resync, and the bytes of it that the follower has processed.
-    pub(super) resync: (u64, u64),
+    pub(super) resync: ResyncProgress,
     pub(super) health: Health,
+}
+
+/// How much of its latest full resync a follower has processed, for flow control.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ResyncProgress {
+    pub(super) id: u64,
+    pub(super) bytes: u64,
 }
 
 /// The beginning of a full resync.

@@ -29,7 +29,7 @@ mod topology;
 mod wire;
 
 pub use checkpoint::{Anchor, CHECKPOINT_BYTES, Checkpoint};
-pub use context::{Action, ClusterView, LocalState, StoreMode};
+pub use context::{Action, ClusterView, LocalState, NodeIdentity, StoreMode};
 pub use log::{BACKLOG_BYTES, Block, History, LogPosition, Offset};
 pub use message::{Body, FailureDomain, Health, Message, ResyncChunk};
 pub use primary::Gate;
@@ -40,7 +40,8 @@ pub use wire::WireError;
 
 use crate::time::Nanos;
 
-const fn millis(count: u64) -> Nanos {
+/// A duration in milliseconds.
+pub const fn millis(count: u64) -> Nanos {
     Nanos(count * Nanos::MILLISECOND.0)
 }
 
@@ -71,14 +72,13 @@ enum Mutant {
 }
 
 impl Mutant {
-    #[cfg(not(test))]
+    /// Returns `correct`, except in a simulation run that breaks this rule.
     #[inline(always)]
-    const fn is_active(self) -> bool {
-        false
-    }
-
-    #[cfg(test)]
-    fn is_active(self) -> bool {
-        simulation::MUTANT.get() == Some(self)
+    fn replace<T>(self, correct: T, broken: T) -> T {
+        #[cfg(test)]
+        let is_active = simulation::MUTANT.get() == Some(self);
+        #[cfg(not(test))]
+        let is_active = false;
+        if is_active { broken } else { correct }
     }
 }

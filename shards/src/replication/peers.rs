@@ -24,37 +24,74 @@ struct Peer {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Peers(BTreeMap<MemberId, Peer>);
+pub(super) struct Peers {
+    peers: BTreeMap<MemberId, Peer>,
+    /// How far this node's wall clock is ahead of the majority's, if that is too far.
+    pub(super) clock_skew_ms: Option<i64>,
+}
 
 impl Peers {
     pub(super) fn receive(&mut self, from: MemberId, status: Status, now: Nanos, wall: UnixMs) {
         let new = || Peer { status, heard: now, clock_samples: VecDeque::new() };
-        let peer = self.0.entry(from).or_insert_with(new);
+        let peer = self.peers.entry(from).or_insert_with(new);
         (peer.status, peer.heard) = (status, now);
         if peer.clock_samples.len() == CLOCK_SAMPLES {
             peer.clock_samples.pop_front();
         }
         peer.clock_samples.push_back(status.wall_clock.0.wrapping_sub(wall.0) as i64);
+        self.compare_clocks(now);
     }
 
     /// The status of a node that is reachable.
     pub(super) fn status(&self, node: MemberId, now: Nanos) -> Option<&Status> {
-        let peer = self.0.get(&node).filter(|peer| now.since(peer.heard) < STATUS_TIMEOUT)?;
+        let peer = self.peers.get(&node).filter(|peer| now.since(peer.heard) < STATUS_TIMEOUT)?;
         Some(&peer.status)
     }
 
-    /// How far this node's wall clock is ahead of the majority's, if that is too far.
-    pub(super) fn clock_skew_ms(&self, now: Nanos) -> Option<i64> {
-        let reachable = self.0.values().filter(|peer| now.since(peer.heard) < STATUS_TIMEOUT);
+    fn compare_clocks(&mut self, now: Nanos) {
+        let reachable = self.peers.values().filter(|peer| now.since(peer.heard) < STATUS_TIMEOUT);
         let measured = reachable.filter(|peer| peer.clock_samples.len() > 2);
         let mut offsets: Vec<i64> =
             measured.filter_map(|peer| peer.clock_samples.iter().max().copied()).collect();
         offsets.push(0);
         offsets.sort_unstable();
-        // Of two medians the nearer one counts, so two nodes alone never accuse each other.
-        let medians = [offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]];
-        let median = medians.into_iter().min_by_key(|offset| offset.unsigned_abs())?;
-        let skew = median.saturating_neg();
-        (skew.saturating_abs() > MAX_CLOCK_SKEW_MS).then_some(skew)
+        let is_far = |offset: &i64| offset.saturating_abs() > MAX_CLOCK_SKEW_MS;
+        let (lower, upper) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
+        // Without a majority the last verdict stays. It matters most just after the primary is lost.
+        if offsets.len() > 1 && is_far(&lower) == is_far(&upper) {
+            self.clock_skew_ms = is_far(&lower).then(|| lower.saturating_neg());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replication::{FailureDomain, Health};
+
+    #[test]
+    fn a_wrong_clock_stays_wrong_when_one_of_three_nodes_is_lost() {
+        let (mut peers, mut now) = (Peers::default(), Nanos(0));
+        let mut hear = |nodes: &[MemberId], own_clock: u64| {
+            for node in nodes.iter().cycle().take(100) {
+                now = now.after(STATUS_INTERVAL);
+                let (health, domain, wall_clock) =
+                    (Health::Good, FailureDomain::default(), UnixMs(0));
+                let status = Status {
+                    version: 1,
+                    incarnation: 1,
+                    position: None,
+                    health,
+                    domain,
+                    wall_clock,
+                };
+                peers.receive(*node, status, now, UnixMs(own_clock));
+            }
+            peers.clock_skew_ms
+        };
+        assert_eq!(hear(&[1], 60_000), None, "two nodes cannot tell which one is wrong");
+        assert_eq!(hear(&[1, 2], 60_000), Some(60_000));
+        assert_eq!(hear(&[1], 60_000), Some(60_000));
+        assert_eq!(hear(&[1], 0), None);
     }
 }

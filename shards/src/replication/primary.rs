@@ -47,12 +47,13 @@ pub(super) struct Primary {
     pub(super) epoch: Epoch,
     phase: Phase,
     pub(super) feeds: BTreeMap<MemberId, Feed>,
-    /// Replicas that a proposal may still add, with the version that it would replace.
-    proposed: (u64, BTreeSet<(MemberId, Incarnation)>),
+    /// Replicas that a proposal may still add, as long as the set has `proposed_version`.
+    proposed: BTreeSet<(MemberId, Incarnation)>,
+    proposed_version: u64,
     membership: Membership,
-    wanted_members: (Nanos, BTreeSet<MemberId>),
-    /// When the last heartbeat left, and whether it said that clients are served.
-    last_heartbeat: Option<(Nanos, bool)>,
+    wanted_members: BTreeSet<MemberId>,
+    next_membership_check: Nanos,
+    last_heartbeat: Option<Heartbeat>,
     last_served: Option<Nanos>,
     walk: Option<u64>,
 }
@@ -60,15 +61,18 @@ pub(super) struct Primary {
 impl Primary {
     pub(super) fn new(cx: &Context) -> Self {
         let set = &cx.view.set;
-        let must_wait = !set.is_handover && !Mutant::SkipsLeaseWait.is_active();
-        let leases_expire = if must_wait { cx.last_grant.after(FAILOVER_TIMEOUT) } else { cx.now };
+        let leases_expire =
+            if set.is_handover { cx.now } else { cx.last_grant.after(FAILOVER_TIMEOUT) };
+        let leases_expire = Mutant::SkipsLeaseWait.replace(leases_expire, cx.now);
         Self {
             epoch: set.epoch,
             phase: Phase::Recovering { leases_expire, fetch_until: cx.now.after(FETCH_TIMEOUT) },
             feeds: BTreeMap::new(),
-            proposed: Default::default(),
+            proposed: BTreeSet::new(),
+            proposed_version: set.version,
             membership: Membership::new(cx.now),
-            wanted_members: (cx.now, set.members.clone()),
+            wanted_members: set.members.clone(),
+            next_membership_check: cx.now,
             last_heartbeat: None,
             // The first primary keeps the clients that it had before.
             last_served: (set.epoch == 1).then_some(cx.now),
@@ -79,8 +83,8 @@ impl Primary {
     pub(super) fn wanted_mode(&self, cx: &Context) -> StoreMode {
         match self.phase {
             Phase::Recovering { .. } if cx.log.is_complete => StoreMode::Replica,
-            Phase::HandingOver { .. } if !Mutant::ServesDuringHandover.is_active() => {
-                StoreMode::Replica
+            Phase::HandingOver { .. } => {
+                Mutant::ServesDuringHandover.replace(StoreMode::Replica, StoreMode::Primary)
             }
             _ => StoreMode::Primary,
         }
@@ -131,8 +135,9 @@ impl Primary {
     }
 
     pub(super) fn tick(&mut self, cx: &mut Context) {
-        if self.proposed.0 != cx.view.set.version {
-            self.proposed = (cx.view.set.version, BTreeSet::new());
+        if self.proposed_version != cx.view.set.version {
+            self.proposed_version = cx.view.set.version;
+            self.proposed.clear();
         }
         if let Phase::Recovering { leases_expire, fetch_until } = self.phase {
             self.recover(cx, leases_expire, fetch_until);
@@ -162,12 +167,12 @@ impl Primary {
 
     fn send_heartbeats(&mut self, cx: &mut Context) {
         let is_serving = self.is_serving(cx.now);
-        let is_due = |(at, said): (Nanos, bool)| {
-            said != is_serving || cx.now.since(at) >= HEARTBEAT_INTERVAL
+        let is_due = |last: Heartbeat| {
+            last.is_serving != is_serving || cx.now.since(last.sent_at) >= HEARTBEAT_INTERVAL
         };
         if self.last_heartbeat.is_none_or(is_due) {
-            self.last_heartbeat = Some((cx.now, is_serving));
             let heartbeat = Heartbeat { sent_at: cx.now, end: cx.log.end(), is_serving };
+            self.last_heartbeat = Some(heartbeat);
             cx.broadcast(&Body::Heartbeat(heartbeat));
         }
     }
@@ -206,7 +211,7 @@ impl Primary {
         for (&node, feed) in &mut self.feeds {
             let set = &cx.view.set;
             let is_awaited = set.in_sync.contains_key(&node)
-                || self.proposed.1.contains(&(node, feed.ack.incarnation));
+                || self.proposed.contains(&(node, feed.ack.incarnation));
             let is_lost = feed.resync_id().is_some() && !feed.ack.health.can_replicate();
             if is_lost || !set.members.contains(&node) && !is_awaited {
                 feed.stop();
@@ -226,10 +231,9 @@ impl Primary {
 
     /// The feed of a listed copy, if that process still answers under this incarnation.
     fn feed_of(&self, node: MemberId, incarnation: Incarnation) -> Option<&Feed> {
-        let is_same = |feed: &&Feed| {
-            feed.ack.incarnation == incarnation || Mutant::TrustsRestartedNode.is_active()
-        };
-        self.feeds.get(&node).filter(is_same)
+        let feed = self.feeds.get(&node);
+        let listed = feed.filter(|feed| feed.ack.incarnation == incarnation);
+        Mutant::TrustsRestartedNode.replace(listed, feed)
     }
 
     /// The replicas that the map lists as in sync, each with its feed.
@@ -243,13 +247,13 @@ impl Primary {
 
     /// All replicas that are in sync or may become so. `None` stands for a copy that is gone.
     fn awaited<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = Option<&'a Feed>> {
-        let is_dropped = |feed: &Option<&Feed>| {
-            Mutant::DropsReplicaBeforeCommit.is_active()
-                && feed.is_some_and(|feed| feed.is_silent(cx.now))
-        };
-        let listed = self.in_sync(cx).map(|(_, feed)| feed).filter(move |feed| !is_dropped(feed));
-        let proposed = self.proposed.1.iter().filter(|_| !Mutant::ForgetsLateProposal.is_active());
-        let proposed = proposed.map(|(node, incarnation)| self.feed_of(*node, *incarnation));
+        let listed = self.in_sync(cx).map(|(_, feed)| feed);
+        let is_heard = |feed: &Option<&Feed>| feed.is_none_or(|feed| !feed.is_silent(cx.now));
+        let listed = listed
+            .filter(move |feed| Mutant::DropsReplicaBeforeCommit.replace(true, is_heard(feed)));
+        let proposed =
+            self.proposed.iter().map(|(node, incarnation)| self.feed_of(*node, *incarnation));
+        let proposed = proposed.take(Mutant::ForgetsLateProposal.replace(usize::MAX, 0));
         let joining = self.feeds.values().filter(|feed| feed.joining_at.is_some());
         listed.chain(proposed).chain(joining.map(Some))
     }
@@ -257,21 +261,20 @@ impl Primary {
     pub(super) fn gate(&self, cx: &Context) -> Gate {
         let start = match self.phase {
             Phase::Active(start) if cx.local.mode == Some(StoreMode::Primary) => start,
-            Phase::HandingOver { .. } if Mutant::ServesDuringHandover.is_active() => 0,
+            Phase::HandingOver { .. } if Mutant::ServesDuringHandover.replace(false, true) => 0,
             _ => return Gate::default(),
         };
         let (mut lease_until, mut confirmed, mut lag) = (Nanos(u64::MAX), cx.log.end(), 0);
         for feed in self.awaited(cx) {
             let offset = feed.and_then(|feed| feed.confirmed);
             let lease = feed.filter(|_| offset >= Some(start)).map_or(Nanos(0), Feed::lease_until);
-            if !Mutant::ServesWithoutLease.is_active() {
-                lease_until = lease_until.min(lease);
-            }
+            let lease = Mutant::ServesWithoutLease.replace(lease, lease_until);
+            lease_until = lease_until.min(lease);
             confirmed = confirmed.min(offset.unwrap_or(0));
             lag = lag.max(offset.map_or(0, |offset| cx.log.bytes_after(offset)));
         }
-        let waits = cx.view.spec.acknowledge == Acknowledge::Replicas
-            && !Mutant::RepliesBeforeConfirmation.is_active();
+        let waits = cx.view.spec.acknowledge == Acknowledge::Replicas;
+        let waits = Mutant::RepliesBeforeConfirmation.replace(waits, false);
         Gate {
             lease_until,
             confirmed: waits.then_some(confirmed),
@@ -281,10 +284,11 @@ impl Primary {
 
     /// Proposes the members and the in-sync set that fit what the followers do.
     fn update_set(&mut self, cx: &mut Context, epoch_start: Offset) {
-        if cx.now >= self.wanted_members.0 {
-            self.wanted_members = (cx.now.after(MEMBERSHIP_INTERVAL), self.membership.wanted(cx));
+        if cx.now >= self.next_membership_check {
+            self.next_membership_check = cx.now.after(MEMBERSHIP_INTERVAL);
+            self.wanted_members = self.membership.wanted(cx);
         }
-        let (set, members) = (&cx.view.set, &self.wanted_members.1);
+        let (set, members) = (&cx.view.set, &self.wanted_members);
         let mut in_sync = BTreeMap::from([(cx.me, cx.incarnation)]);
         for (&node, feed) in &mut self.feeds {
             let is_wanted = members.contains(&node) && feed.is_working(cx);
@@ -294,15 +298,16 @@ impl Primary {
             } else if feed.has_caught_up(cx, epoch_start) {
                 feed.joining_at.get_or_insert(cx.log.end());
             }
-            let has_joined = feed.joining_at.is_some() && feed.confirmed >= feed.joining_at
-                || Mutant::AddsReplicaThatLags.is_active();
+            let has_joined = feed.joining_at.is_some() && feed.confirmed >= feed.joining_at;
+            let has_joined = Mutant::AddsReplicaThatLags.replace(has_joined, true);
             if is_wanted && (is_listed || has_joined) {
                 in_sync.insert(node, feed.ack.incarnation);
             }
         }
-        // Replicas that have not answered yet get as long as silent ones. Then the best of the
-        // others stay listed as far as the set would become too small.
-        let min = if Mutant::ShrinksToOneCopy.is_active() { 1 } else { cx.view.spec.min_in_sync() };
+        // A listed replica stays while it may still answer this new primary, or while the set would
+        // be too small without it. Of those, reachable ones are kept first.
+        let min = cx.view.spec.min_in_sync();
+        let min = Mutant::ShrinksToOneCopy.replace(min, 1);
         let mut listed: Vec<_> = self.in_sync(cx).collect();
         listed.sort_by_key(|(_, feed)| feed.is_none_or(|feed| feed.is_silent(cx.now)));
         for (node, _) in listed {
@@ -313,12 +318,12 @@ impl Primary {
         }
         // An earlier proposal that adds a replica is settled only by a new version.
         let is_settled = in_sync == set.in_sync && *members == set.members;
-        if is_settled && self.proposed.1.is_empty() || !cx.may_propose() {
+        if is_settled && self.proposed.is_empty() || !cx.may_propose() {
             return;
         }
         let added =
             in_sync.iter().filter(|(node, it)| **node != cx.me && !set.is_in_sync(**node, **it));
-        self.proposed.1.extend(added.map(|(node, incarnation)| (*node, *incarnation)));
+        self.proposed.extend(added.map(|(node, incarnation)| (*node, *incarnation)));
         cx.propose(ReplicaSet { in_sync, members: members.clone(), ..set.clone() });
     }
 
@@ -348,8 +353,8 @@ impl Primary {
 
     /// Proposes a replica that has the whole log. It need not wait, since this node has stopped.
     fn name_successor(&self, cx: &mut Context) {
-        let is_final =
-            cx.local.mode == Some(StoreMode::Replica) || Mutant::ServesDuringHandover.is_active();
+        let is_final = cx.local.mode == Some(StoreMode::Replica);
+        let is_final = Mutant::ServesDuringHandover.replace(is_final, true);
         let best = self.successors(cx).map(|(_, feed)| feed.ack.health).min();
         let successor = self.successors(cx).find(|(_, feed)| {
             Some(feed.ack.health) == best && feed.confirmed == Some(cx.log.end())

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::context::{Action, ClusterView, Context, LocalState, StoreMode};
+use super::context::{Action, ClusterView, Context, LocalState, NodeIdentity, StoreMode};
 use super::feed::Feed;
 use super::follower::Follower;
 use super::log::{Block, History, Log, Offset};
@@ -95,18 +95,18 @@ pub struct Replicator {
 }
 
 impl Replicator {
-    /// A node with the log that it has recovered. `store` is its hash seed and number of databases.
+    /// A node with the log that it has recovered.
     pub fn new(
-        (me, incarnation): (MemberId, Incarnation),
-        store: (u64, u8),
+        identity: NodeIdentity,
         history: Option<History>,
         view: ClusterView,
         now: Nanos,
     ) -> Self {
         let cx = Context {
-            me,
-            incarnation,
-            store,
+            me: identity.id,
+            incarnation: identity.incarnation,
+            seed: identity.seed,
+            databases: identity.databases,
             epoch: view.set.epoch,
             view,
             log: Log::new(history),
@@ -114,7 +114,8 @@ impl Replicator {
             peers: Peers::default(),
             now,
             last_grant: now,
-            last_proposal: (0, now),
+            proposed_version: 0,
+            proposed_at: now,
             counters: Counters::default(),
             actions: Vec::new(),
         };
@@ -225,9 +226,9 @@ impl Replicator {
         let gap = now.mono.since(std::mem::replace(&mut self.last_tick, now.mono));
         match &mut self.state {
             _ if gap < PAUSE => {}
-            State::Follower(follower) => follower.excuse(gap, now.mono),
+            State::Follower(follower) => follower.discount_pause(gap, now.mono),
             State::Primary(primary) => {
-                primary.feeds.values_mut().for_each(|feed| feed.excuse(gap, now.mono))
+                primary.feeds.values_mut().for_each(|feed| feed.discount_pause(gap, now.mono))
             }
         }
         let cx = &mut self.cx;
@@ -331,7 +332,7 @@ impl Replicator {
             lag: primary_end.map_or(0, |end| end.saturating_sub(cx.log.end())),
             resync_percent: follower.and_then(Follower::resync_percent),
             backlog_bytes: cx.log.backlog_bytes(),
-            clock_skew_ms: cx.peers.clock_skew_ms(cx.now),
+            clock_skew_ms: cx.peers.clock_skew_ms,
             counters: cx.counters,
         }
     }

@@ -15,6 +15,8 @@ pub struct Endpoint {
     pub host: String,
     /// The port for Redis clients.
     pub port: u16,
+    /// The port for Redis clients with TLS, if the node has one.
+    pub tls_port: Option<u16>,
 }
 
 /// One replica of the primary.
@@ -42,6 +44,19 @@ pub struct Topology {
 }
 
 impl Topology {
+    /// The same with TLS ports, if a client has connected to one.
+    pub(crate) fn for_client_of(&self, port: Option<u16>) -> Self {
+        let mut topology = self.clone();
+        let mut nodes = self.sentinels.iter().chain([&self.primary]);
+        if port.is_some() && nodes.any(|node| node.tls_port == port) {
+            let replicas = topology.replicas.iter_mut().map(|replica| &mut replica.endpoint);
+            for node in replicas.chain(&mut topology.sentinels).chain([&mut topology.primary]) {
+                node.port = node.tls_port.unwrap_or(node.port);
+            }
+        }
+        topology
+    }
+
     /// The end of the primary's log.
     pub fn offset(&self) -> Offset {
         self.progress.offset.unwrap_or(0)

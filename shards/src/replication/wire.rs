@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::log::{Block, LogPosition};
 use super::message::{
-    Ack, Body, FailureDomain, Health, Heartbeat, Message, ResyncChunk, ResyncStart, Status,
+    Ack, Body, FailureDomain, Health, Heartbeat, Message, ResyncChunk, ResyncProgress, ResyncStart,
+    Status,
 };
 use crate::journal::{BatchHead, Bytes};
 use crate::store::ScanCursor;
@@ -50,7 +51,7 @@ impl Message {
             Body::Ack(ack) => {
                 put(&[ACK, ack.incarnation, ack.heartbeat.0]);
                 put(&position_words(ack.position));
-                put(&[ack.confirmed.unwrap_or(NONE), ack.resync.0, ack.resync.1]);
+                put(&[ack.confirmed.unwrap_or(NONE), ack.resync.id, ack.resync.bytes]);
                 put(&[ack.health as u64]);
             }
             Body::Fetch(after) => put(&[FETCH, after.epoch, after.offset]),
@@ -133,7 +134,7 @@ impl Reader<'_> {
                 heartbeat: Nanos(self.word()?),
                 position: self.position()?,
                 confirmed: self.offset()?,
-                resync: (self.word()?, self.word()?),
+                resync: ResyncProgress { id: self.word()?, bytes: self.word()? },
                 health: self.health()?,
             }),
             FETCH => Body::Fetch(self.position()?.ok_or(WireError)?),

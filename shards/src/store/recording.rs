@@ -24,7 +24,7 @@ impl Store {
     #[inline]
     pub(super) fn recorder_of(&mut self, slot: SlotId) -> Option<&mut Recorder> {
         let own = self.own_slots.contains(&slot);
-        self.recorder.as_deref_mut().filter(|recorder| own || recorder.is_held(slot))
+        self.recorder.as_deref_mut().filter(|recorder| own || recorder.is_admitted(slot))
     }
 
     /// A key has another value or expiry. `value`: all of it, where it is a string at hand.

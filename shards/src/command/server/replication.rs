@@ -51,7 +51,7 @@ pub(super) fn info(c: &Context<'_>, out: &mut String) {
     line("connected_slaves", &topology.into_iter().flat_map(connected).count());
     for (n, ReplicaInfo { endpoint, state }) in topology.into_iter().flat_map(connected).enumerate()
     {
-        let (Endpoint { host, port }, offset) = (endpoint, state.confirmed.unwrap_or(0));
+        let (Endpoint { host, port, .. }, offset) = (endpoint, state.confirmed.unwrap_or(0));
         let phase = if state.is_in_sync { "online" } else { "sync" };
         line(
             &format!("slave{n}"),
@@ -136,6 +136,7 @@ pub(crate) fn sentinel(c: &mut Context<'_>) -> Done {
             "ERR SENTINEL needs a replicated cache: set spec.cluster in the Keyspace",
         ));
     };
+    let topology = &topology.for_client_of(c.session.local.map(|address| address.port()));
     let subcommand = String::from_utf8_lossy(c.args.at(1)).to_lowercase();
     let is_named = matches!(
         &*subcommand,

@@ -10,8 +10,8 @@ use crate::journal::{
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation};
 use crate::replication::{
-    Action, Anchor, Checkpoint, ClusterView, Health, LocalState, Offset, Replicator, ResyncChunk,
-    StoreMode,
+    Action, Anchor, Checkpoint, ClusterView, Health, LocalState, NodeIdentity, Offset, Replicator,
+    ResyncChunk, StoreMode,
 };
 use crate::slot::slot_of;
 use crate::snapshot::{Chunk, Walk};
@@ -64,7 +64,12 @@ impl Process {
         let seed = id * 0x9E37;
         let mut process = Self {
             id,
-            replicator: Replicator::new((id, incarnation), (seed, 1), history, view, now.mono),
+            replicator: Replicator::new(
+                NodeIdentity { id, incarnation, seed, databases: 1 },
+                history,
+                view,
+                now.mono,
+            ),
             health: Health::Good,
             store: Store::new(StoreConfig { databases: 1, seed, stats: Default::default() }),
             mode: None,

@@ -33,6 +33,11 @@ fn write_everything(node: &Node, tag: &str) {
     let others = "LPOP @list 7, EXPIRE @a1 100000, RENAME @b1 @renamed, HSET @fields a 1 b 2, HPEXPIRE @fields 1 FIELDS 1 a, \
                   SELECT 3, SET @swapped 1, SWAPDB 3 4, SET @flushed 1, SELECT 5, SET @flushed 1, FLUSHDB";
     commands.extend(others.split(", ").map(|words| words.replace('@', tag)));
+    // DBSIZE locks all slots, and some of these keys visit another shard.
+    commands.extend(["MULTI".into(), "DBSIZE".into()]);
+    commands.extend((0..8).map(|n| format!("LMOVE {tag}list {tag}moved{n} LEFT LEFT")));
+    commands.extend((0..8).map(|n| format!("SUNIONSTORE {tag}union{n} {tag}set")));
+    commands.push("EXEC".into());
     for words in commands {
         let reply = client.call(&words);
         assert!(!reply.is_error(), "{}: {}", &words[..words.len().min(40)], render(&reply));

@@ -13,7 +13,7 @@ use shards::snapshot::{Chunk, Walk};
 use shards::time::{Nanos, Now};
 
 use crate::driver::{ConnKey, Payload, Wait};
-use crate::replication::port::{Directive, Mode, Parcel, Route};
+use crate::replication::port::{Directive, Mode, Route, StreamBuffer};
 use crate::replication::{ReplicationPort, lease_clock};
 
 /// How soon a shard looks again when a ring is full, or a slot or its own work is not free yet.
@@ -34,7 +34,7 @@ struct OutgoingWalk {
     is_following: bool,
 }
 
-pub(super) struct Replica {
+pub(super) struct ShardMember {
     pub(super) port: ReplicationPort,
     pub(super) mode: Mode,
     pub(super) route: Route,
@@ -43,7 +43,7 @@ pub(super) struct Replica {
     /// On a replica: the last batch that the store reflects.
     pub(super) applied: Option<Position>,
     /// Batches that have not gone to the replication thread yet.
-    parcel: Option<Box<Parcel>>,
+    buffer: Option<Box<StreamBuffer>>,
     walk: Option<OutgoingWalk>,
     is_dumping: bool,
     /// Keeps records that copy one key from another out of the stream. The receiver's snapshot or
@@ -52,9 +52,9 @@ pub(super) struct Replica {
     pub(super) gated: VecDeque<HeldReply>,
 }
 
-impl Replica {
+impl ShardMember {
     pub(super) fn new(port: ReplicationPort) -> Self {
-        let (mode, route) = match port.starts_held {
+        let (mode, route) = match port.starts_as_replica {
             true => (Mode::Replica, Route::Wait),
             false => (Mode::Standalone, Route::Local),
         };
@@ -65,7 +65,7 @@ impl Replica {
             route,
             unsettled: None,
             applied: None,
-            parcel: None,
+            buffer: None,
             walk: None,
             is_dumping: false,
             whole_values: None,
@@ -112,7 +112,7 @@ impl Replica {
 
     /// Tells the replication thread that the mode of the last directive is reached.
     pub(super) fn settle(&mut self, shard: &Shard) {
-        let Some((generation, _)) = self.unsettled.take_if(|_| self.parcel.is_none()) else {
+        let Some((generation, _)) = self.unsettled.take_if(|_| self.buffer.is_none()) else {
             return;
         };
         let (flags, store) = (self.port.flags(), &shard.store);
@@ -146,34 +146,34 @@ impl Replica {
 
     /// Copies the batch that has just ended for the replication thread.
     pub(super) fn stream(&mut self, position: Position, recorder: &Recorder) {
-        let empty = &mut self.port.empty_parcels;
-        let parcel = self.parcel.get_or_insert_with(|| empty.pop().unwrap_or_default());
-        recorder.last_batch(&mut |piece| parcel.bytes.extend_from_slice(piece));
-        parcel.marks.push((position, parcel.bytes.len()));
+        let empty = &mut self.port.empty_buffers;
+        let buffer = self.buffer.get_or_insert_with(|| empty.pop().unwrap_or_default());
+        recorder.last_batch(&mut |piece| buffer.bytes.extend_from_slice(piece));
+        buffer.marks.push((position, buffer.bytes.len()));
     }
 
     /// Passes the copied batches on, unless the ring is full.
     pub(super) fn flush(&mut self) {
-        if let Some(parcel) = self.parcel.take() {
-            self.parcel = self.port.parcels.push(parcel).err();
+        if let Some(buffer) = self.buffer.take() {
+            self.buffer = self.port.buffers.push(buffer).err();
             self.port.shared.notify_thread();
         }
     }
 
-    pub(super) fn has_parcel(&self) -> bool {
-        self.parcel.is_some()
+    pub(super) fn has_buffer(&self) -> bool {
+        self.buffer.is_some()
     }
 
     /// Whether clients that write must wait for the replicas or the replication thread.
     pub(super) fn is_behind(&self) -> bool {
-        self.parcel.is_some() || self.port.shared.is_behind.load(Ordering::Relaxed)
+        self.buffer.is_some() || self.port.shared.is_behind.load(Ordering::Relaxed)
     }
 
     /// Whether a reply may leave that was made when `end` was the node's last batch.
     pub(super) fn is_open_for(&self, end: Position) -> bool {
         let shared = &*self.port.shared;
         self.mode == Mode::Standalone
-            || end.0 < shared.confirmed_before.load(Ordering::Acquire)
+            || end.0 < shared.first_unconfirmed.load(Ordering::Acquire)
                 && lease_clock().0 < shared.lease_until.load(Ordering::Acquire)
     }
 
@@ -222,13 +222,13 @@ impl Replica {
 
     /// Sends the next chunk of the walk or dump. Returns its slot if an operation over several shards holds it.
     pub(super) fn step_walk(&mut self, shard: &mut Shard, end: Position) -> Option<SlotId> {
-        if !self.may_walk() || self.parcel.is_some() || self.port.parcels.is_full() {
+        if !self.may_walk() || self.buffer.is_some() || self.port.buffers.is_full() {
             return None;
         }
         if self.is_dumping {
             let chunk = shard.store.read_dump(BACKUP);
             self.is_dumping = chunk.as_ref().is_ok_and(|chunk| !chunk.is_last);
-            self.send_chunk(Parcel { dump: Some(chunk), ..Parcel::default() });
+            self.send_chunk(StreamBuffer { dump: Some(chunk), ..StreamBuffer::default() });
             return None;
         }
         let walk = self.walk.as_mut()?;
@@ -248,23 +248,23 @@ impl Replica {
         let range = (!chunk.goes_on).then_some((chunk.head.from, chunk.head.to));
         let chunk = ResyncChunk { resync: walk.id, shard: shard.id.0, range, records };
         self.walk.take_if(|walk| walk.walk.is_done());
-        self.send_chunk(Parcel { chunk: Some((end, chunk)), ..Parcel::default() });
+        self.send_chunk(StreamBuffer { chunk: Some((end, chunk)), ..StreamBuffer::default() });
         None
     }
 
-    fn send_chunk(&mut self, parcel: Parcel) {
+    fn send_chunk(&mut self, buffer: StreamBuffer) {
         self.port.flags().chunk_credit.fetch_sub(1, Ordering::AcqRel);
-        self.parcel = Some(Box::new(parcel));
+        self.buffer = Some(Box::new(buffer));
         self.flush();
     }
 
     /// How long the shard may sleep as far as replication is concerned.
     pub(super) fn wait(&self, wait: Wait) -> Wait {
         let is_free =
-            self.walk.as_ref().is_none_or(|walk| !walk.is_held) && !self.port.parcels.is_full();
+            self.walk.as_ref().is_none_or(|walk| !walk.is_held) && !self.port.buffers.is_full();
         if !self.port.commands.is_empty() || self.may_walk() && is_free {
             Wait::Poll
-        } else if self.parcel.is_some() || self.unsettled.is_some() || self.may_walk() {
+        } else if self.buffer.is_some() || self.unsettled.is_some() || self.may_walk() {
             wait.at_most(RETRY_NS)
         } else {
             wait
