@@ -43,7 +43,7 @@ use crate::node::node_settings;
 use crate::node::peers::ClusterBridge;
 use crate::node::proxy_setup::ProxySetups;
 use crate::node::reload::{self, ConfigStats, Reload};
-use crate::node::replication::{self, Announced};
+use crate::node::replication;
 use crate::node::scheduler::Jobs;
 use crate::node::shard_threads::{ShardSetup, ShardThreads};
 use crate::node::signals::{self, EarlyHangup, OrderQueue, Orders};
@@ -86,6 +86,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         (max_connections, u64::from_ne_bytes(random()?)),
     )?;
     let served = proxies.served.clone();
+    replication::drop_stale_checkpoint(options, storage.path.as_deref())?;
     let awaited =
         replication::awaited_revision(options, storage.path.as_deref(), control.applied.as_deref());
     let (ports, shard_ports) = ThreadPorts::new(cores.len(), awaited.is_some());
@@ -98,7 +99,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         &shards,
         &storage,
         directory,
-        Announced::of(options, addresses.resp),
+        replication::announced(options, &addresses),
     )?;
     let node = Node {
         options,
