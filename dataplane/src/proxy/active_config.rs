@@ -262,14 +262,17 @@ impl ActiveConfig {
         }
     }
 
+    pub(super) fn is_grpc_rule(&self, rule: RuleId) -> bool {
+        rule.0 < self.config.rules() && self.config.rule(rule).is_grpc()
+    }
+
     /// The endpoint at a place, as where a request goes.
     pub(super) fn target(&self, place: u32, rule: RuleId, backend: BackendId) -> Target {
         let endpoint = &self.endpoints[place as usize];
         Target {
             address: endpoint.address,
             secured: endpoint.tls.is_some(),
-            is_http2: self.config.backend(backend).is_http2()
-                || rule.0 < self.config.rules() && self.config.rule(rule).is_grpc(),
+            is_http2: self.config.backend(backend).is_http2() || self.is_grpc_rule(rule),
             slot: endpoint.slot,
             index: place,
             list: self.list,
@@ -278,7 +281,7 @@ impl ActiveConfig {
             backend,
             key: 0,
             is_timed: false,
-            failed: [None; 2],
+            failed: Default::default(),
         }
     }
 }

@@ -44,6 +44,10 @@ impl HttpProxy {
             is_chunked: head.body == Framing::Chunked,
             is_grpc: head.version == Version::Http2 && grpc::is_grpc(fields, bytes),
             wants_upgrade: head.upgrade.is_some_and(|upgrade| may_upgrade(upgrade.of(bytes))),
+            is_websocket: head
+                .upgrade
+                .is_some_and(|it| it.of(bytes).eq_ignore_ascii_case(b"websocket")),
+            is_large: head.len > LARGE_HEAD_BYTES,
             expects_continue: head.expects_continue,
             accepts_trailers: head.accepts_trailers,
         };
@@ -257,6 +261,9 @@ fn is_idempotent(method: Method) -> bool {
         Method::Get | Method::Head | Method::Put | Method::Delete | Method::Options | Method::Trace
     ) || fault::is_active("repeats_post") && method == Method::Post
 }
+
+/// By default, nginx closes an HTTP/2 connection on which one header exceeds 8 KiB.
+const LARGE_HEAD_BYTES: usize = 8_000;
 
 /// An upgrade to h2c is not passed on, since its requests would bypass all routes.
 fn may_upgrade(offered: &[u8]) -> bool {

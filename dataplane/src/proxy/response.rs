@@ -132,7 +132,7 @@ impl HttpProxy {
                 now,
             );
         }
-        if exchange.request.head.is_grpc {
+        if exchange.request.head.is_grpc && is_last {
             let status = fields.named(bytes, b"grpc-status").next();
             response.grpc_status = status.map(|value| GrpcStatus::parse(value.of(bytes)));
         }

@@ -34,14 +34,19 @@ const LATE_CLIENT: Nanos = Nanos::SECOND;
 const PER_TURN: usize = 16;
 
 impl Exchange {
-    /// Whether the client has to send body bytes. A gRPC stream may be quiet for any time.
+    /// Whether this is a gRPC call to an HTTP/2 backend, which may be quiet for any time.
+    fn may_be_quiet(&self) -> bool {
+        self.request.head.is_grpc && self.attempt.target.is_none_or(|target| target.is_http2)
+    }
+
+    /// Whether the client has to send body bytes.
     fn owes_body(&self, client: ClientStatus) -> bool {
-        !client.is_paused && !self.request.head.is_grpc && self.awaits_body()
+        !client.is_paused && !self.may_be_quiet() && self.awaits_body()
     }
 
     /// When the backend counts as stalled.
     fn idle_deadline(&self) -> Nanos {
-        let timeout = if self.request.head.is_grpc {
+        let timeout = if self.may_be_quiet() {
             super::exchange::FOREVER
         } else {
             self.deadlines.idle_timeout

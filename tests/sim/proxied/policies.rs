@@ -137,6 +137,22 @@ fn serve(
 }
 
 #[test]
+fn retries_reach_the_only_healthy_endpoint() {
+    use Endpoint::{Closes, Healthy, RefusesConnections};
+    for seed in 0..12 {
+        let endpoints = vec![Closes, RefusesConnections, Healthy, RefusesConnections, Closes];
+        let scenario = Scenario {
+            endpoints,
+            first_faulty_burst: 0,
+            bursts: vec![1; 8],
+            ..Scenario::draw(seed)
+        };
+        let policy = "retry: {attempts: 4, budgetPercent: 100}, ";
+        assert_eq!(scenario.failures(policy), [""; 0], "{scenario:?}");
+    }
+}
+
+#[test]
 fn policies_lose_no_request_that_succeeds_without_them() {
     let fields = [
         "retry: {attempts: 2, budgetPercent: 1}, ",

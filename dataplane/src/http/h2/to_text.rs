@@ -178,6 +178,12 @@ impl Translator<'_> {
         {
             self.text.extend_from_slice(b"transfer-encoding: chunked\r\n");
         }
+        // RFC 9110 section 8.6: some HTTP/1.1 servers require a length with these methods.
+        let expects_body =
+            [&b"POST "[..], b"PUT ", b"PATCH "].iter().any(|it| self.text.starts_with(it));
+        if end_stream && expects_body && self.summary.content_length.is_none() {
+            self.text.extend_from_slice(b"content-length: 0\r\n");
+        }
         self.text.extend_from_slice(b"\r\n");
         Some(self.summary)
     }

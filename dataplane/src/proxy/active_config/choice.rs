@@ -9,7 +9,7 @@ use routing::config::{BackendId, Balance, RuleId};
 use shards::time::Nanos;
 
 use super::{ActiveConfig, Endpoint};
-use crate::proxy::backend::target::Target;
+use crate::proxy::backend::target::{FailedEndpoints, Target};
 use crate::proxy::backend::upstream_pool::UpstreamPool;
 
 /// What drawing an endpoint needs beside the configuration.
@@ -21,8 +21,8 @@ pub(in crate::proxy) struct Draw<'a> {
     /// What the request is told from others by, for backends that choose by that.
     pub(in crate::proxy) key: u64,
     pub(in crate::proxy) now: Nanos,
-    /// Endpoints that have failed the request, the latest first. Others are chosen if there are any.
-    pub(in crate::proxy) failed: [Option<u32>; 2],
+    /// Endpoints that have failed the request. Others are chosen if there are any.
+    pub(in crate::proxy) failed: FailedEndpoints,
 }
 
 impl ActiveConfig {
@@ -34,7 +34,7 @@ impl ActiveConfig {
         draw: Draw<'_>,
     ) -> Option<Target> {
         let Draw { pool, turns, mut random, key, now, failed } = draw;
-        let not = failed[0];
+        let not = failed.latest;
         let members = self.members.of(backend);
         let index = backend.0 as usize;
         let view = self.config.backend(backend);
@@ -96,7 +96,7 @@ struct EndpointList<'a> {
     slow_start: Option<Nanos>,
     random: u64,
     now: Nanos,
-    failed: [Option<u32>; 2],
+    failed: FailedEndpoints,
 }
 
 impl EndpointList<'_> {
@@ -113,13 +113,13 @@ impl EndpointSet for EndpointList<'_> {
     fn is_ejected(&self, n: usize) -> bool {
         let one = self.at(n);
         let health = &one.shared.health;
-        health.is_out(self.now) || health.is_unchecked() || self.failed.contains(&Some(one.slot))
+        health.is_out(self.now) || health.is_unchecked() || self.failed.contains(one.slot)
     }
 
     fn fallback_rank(&self, n: usize) -> u8 {
         let one = self.at(n);
         let health = &one.shared.health;
-        u8::from(self.failed.contains(&Some(one.slot))) << 2
+        u8::from(self.failed.contains(one.slot)) << 2
             | u8::from(health.is_down()) << 1
             | u8::from(health.is_out(self.now))
     }

@@ -9,7 +9,7 @@ use shards::time::Nanos;
 
 use super::upstream_pool::UpstreamPool;
 use crate::proxy::active_config::{ActiveConfig, Draw};
-use crate::proxy::backend::target::Target;
+use crate::proxy::backend::target::{FailedEndpoints, Target};
 use crate::proxy::observe::request_id::Random;
 
 /// See the module's text.
@@ -25,14 +25,14 @@ pub(crate) struct Balancer<'a> {
 impl Balancer<'_> {
     /// An endpoint of a backend.
     pub(crate) fn choose(self, to: (RuleId, BackendId), key: u64) -> Option<Target> {
-        self.choose_after(to, key, [None; 2])
+        self.choose_after(to, key, Default::default())
     }
 
     fn choose_after(
         self,
         (rule, backend): (RuleId, BackendId),
         key: u64,
-        failed: [Option<u32>; 2],
+        failed: FailedEndpoints,
     ) -> Option<Target> {
         let Self { served, pool, turns, random, now } = self;
         let draw = Draw { pool, turns, random: random.next(), key, now, failed };
@@ -45,7 +45,7 @@ impl Balancer<'_> {
         if self.served.config.generation() != failed.generation {
             return Some(failed);
         }
-        let (to, before) = ((failed.rule, failed.backend), [Some(failed.slot), failed.failed[0]]);
+        let (to, before) = ((failed.rule, failed.backend), failed.failed.with(failed.slot));
         let next = self.choose_after(to, failed.key, before)?;
         (next.slot != failed.slot).then_some(next)
     }

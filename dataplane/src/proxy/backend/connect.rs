@@ -12,7 +12,7 @@ use crate::proxy::output::Output;
 use crate::shard::{Context, Owner};
 use crate::tls::UpstreamTls;
 
-/// Attempts after which a connection that cannot be opened fails the request.
+/// Attempts after which a connection that cannot be opened fails the request. A retry policy adds its own.
 const MAX_CONNECTS: u8 = 3;
 /// How often a request is sent again that HTTP/2 backends have refused. A backend that replaces its
 /// connections after a few requests can refuse the same one many times under load.
@@ -43,10 +43,10 @@ impl HttpProxy {
         mut may_reuse: bool,
     ) -> Result<Upstream, ProxyError> {
         loop {
-            // HTTP/2 has no Upgrade. Backends that offer WebSocket accept HTTP/1.1 for it.
-            target.is_http2 = target.is_http2
-                && self.exchanges.peek(id).is_some_and(|it| !it.request.head.wants_upgrade);
-            let upstream = if target.is_http2 {
+            let needs_own_connection = target.is_http2 && self.adapt_to_http2(id, &mut target);
+            let upstream = if needs_own_connection && target.is_http2 {
+                self.open_h2_backend(cx, target, Vec::new(), false).map(Upstream::Http2Pending)
+            } else if target.is_http2 {
                 self.h2_backend_for(cx, target).map(Upstream::Http2Pending)
             } else if may_reuse && let Some(key) = self.reuse_h1_backend(id, &target) {
                 Ok(Upstream::Http1(key))
@@ -67,6 +67,20 @@ impl HttpProxy {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Handles the requests that a healthy HTTP/2 backend may answer by closing the connection:
+    /// WebSocket handshakes, which need HTTP/1.1, and large heads. Returns whether this is one.
+    #[inline]
+    fn adapt_to_http2(&mut self, id: ExchangeId, target: &mut Target) -> bool {
+        let Some(exchange) = self.exchanges.get(id) else { return false };
+        let head = &mut exchange.request.head;
+        if head.wants_upgrade {
+            head.wants_upgrade = head.is_websocket && !self.served.get().is_grpc_rule(target.rule);
+            target.is_http2 = !head.wants_upgrade;
+        }
+        exchange.attempt.is_exempt = head.wants_upgrade || head.is_large;
+        exchange.attempt.is_exempt
     }
 
     #[inline]
@@ -122,7 +136,12 @@ impl HttpProxy {
         self.attempt_failed(id, error);
         let exchange = self.exchanges.peek(id).filter(|it| !it.is_health_check())?;
         let attempt = &exchange.attempt;
-        let failed = attempt.target.filter(|_| attempt.count - attempt.refusals < MAX_CONNECTS)?;
+        let failed = attempt.target?;
+        let retries = self.served.get().policy(&failed).and_then(|(it, _)| it.retry_attempts());
+        let max_attempts = MAX_CONNECTS + retries.unwrap_or(0).min(100) as u8;
+        if attempt.count - attempt.refusals >= max_attempts {
+            return None;
+        }
         let next = self.balancer().choose_again(failed)?;
         self.stats.retries_connect.add(1);
         Some(next)
@@ -231,7 +250,7 @@ impl HttpProxy {
             return;
         };
         exchange.attempt.has_failed = Some(true);
-        if let Some(target) = exchange.attempt.target {
+        if let Some(target) = exchange.attempt.target.filter(|_| !exchange.attempt.is_exempt) {
             self.endpoint_failed(target, error.into());
         }
     }

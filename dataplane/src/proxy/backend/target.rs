@@ -25,8 +25,28 @@ pub(crate) struct Target {
     pub(crate) key: u64,
     /// Whether endpoints of its backend are chosen by how long they take.
     pub(crate) is_timed: bool,
-    /// Other endpoints that have failed this request, the latest first.
-    pub(crate) failed: [Option<u32>; 2],
+    /// Other endpoints that have failed this request.
+    pub(crate) failed: FailedEndpoints,
+}
+
+/// A set of endpoint slots. Slots that are equal modulo 128 share a bit, which at worst makes an
+/// untried endpoint a second choice.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct FailedEndpoints {
+    pub(crate) latest: Option<u32>,
+    bits: [u32; 4],
+}
+
+impl FailedEndpoints {
+    pub(crate) fn with(mut self, slot: u32) -> Self {
+        self.bits[slot as usize / 32 % 4] |= 1 << (slot % 32);
+        Self { latest: Some(slot), ..self }
+    }
+
+    #[inline]
+    pub(crate) fn contains(&self, slot: u32) -> bool {
+        self.bits[slot as usize / 32 % 4] & 1 << (slot % 32) != 0
+    }
 }
 
 /// An address with its port as it is written.

@@ -93,6 +93,9 @@ pub(super) struct HeadInfo {
     pub(super) is_chunked: bool,
     pub(super) is_grpc: bool,
     pub(super) wants_upgrade: bool,
+    pub(super) is_websocket: bool,
+    /// Whether the head may exceed the header limits of common HTTP/2 backends.
+    pub(super) is_large: bool,
     pub(super) expects_continue: bool,
     pub(super) accepts_trailers: bool,
 }
@@ -149,6 +152,8 @@ pub(super) struct Attempt {
     pub(super) is_final: bool,
     /// The verdict for the circuit breaker. `None` if the backend is not to blame.
     pub(super) has_failed: Option<bool>,
+    /// Whether the request itself may cause a failure, which then counts against no endpoint or breaker.
+    pub(super) is_exempt: bool,
     pub(super) replay: Replay,
 }
 

@@ -125,13 +125,18 @@ impl HttpProxy {
             exchange.response.grpc_status = Some(GrpcStatus::CANCELLED);
             return self.abort_exchange(cx, id, error);
         }
+        if exchange.request.head.is_grpc && code == ErrorCode::ENHANCE_YOUR_CALM {
+            exchange.response.grpc_status = Some(GrpcStatus::RESOURCE_EXHAUSTED);
+        }
+        // A graceful GOAWAY can refuse an upload that is too long to be sent again.
+        let is_routine = code == ErrorCode::REFUSED_STREAM && !exchange.attempt.replay.is_kept();
         if error == ProxyError::UpstreamReset
             && code == ErrorCode::REFUSED_STREAM
             && self.retry(cx, id, RetryReason::Refused)
         {
             return;
         }
-        if !is_cancelled && !self.is_client_late(id) {
+        if !is_cancelled && !is_routine && !self.is_client_late(id) {
             self.attempt_failed(id, error);
         }
         let reason = RetryReason::ConnectionLost { was_reused: false };

@@ -20,7 +20,9 @@ use crate::proxy::exchange::{ExchangeId, Upstream};
 use crate::shard::Context;
 
 /// Streams on one connection, even if the backend allows more.
-const MAX_STREAMS: usize = 1_024;
+const MAX_BACKEND_STREAMS: usize = 1_024;
+/// Unsent bytes above which a connection gets no new stream. Headers have no flow control.
+const MAX_UNSENT_BYTES: usize = 1 << 20;
 /// The limit that is assumed for an endpoint before its first SETTINGS (RFC 9113 section 6.5.2).
 const ASSUMED_STREAMS: usize = 100;
 /// A connection is replaced after this many cancelled requests within [`RESET_WINDOW`]. Backends
@@ -72,12 +74,14 @@ impl Pool {
 
 impl Conn {
     fn max_streams(&self) -> usize {
-        (self.codec.peer_max_streams() as usize).min(MAX_STREAMS)
+        (self.codec.peer_max_streams() as usize).min(MAX_BACKEND_STREAMS)
     }
 
     #[inline]
     fn has_free_stream(&self) -> bool {
-        self.codec.open_streams() < self.max_streams() && !self.codec.is_exhausted()
+        self.codec.open_streams() < self.max_streams()
+            && !self.codec.is_exhausted()
+            && self.out.pending() < MAX_UNSENT_BYTES
     }
 }
 

@@ -140,7 +140,11 @@ impl HttpProxy {
             if status != 0 {
                 self.observers.latency.record(duration);
             }
-            if let Some(has_failed) = exchange.attempt.has_failed {
+            if let Some(has_failed) = exchange
+                .attempt
+                .has_failed
+                .filter(|has_failed| !(*has_failed && exchange.attempt.is_exempt))
+            {
                 served.note_outcome(target, has_failed, now);
             }
         }

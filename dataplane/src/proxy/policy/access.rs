@@ -20,14 +20,16 @@ impl HttpProxy {
     /// Rejects a request that a policy denies.
     pub(in crate::proxy) fn check_access(&mut self, routed: &Routed<'_>) -> Result<(), ProxyError> {
         let (id, rule) = (routed.incoming.id, routed.rule);
-        self.enforce(id, rule, &routed.query)?;
+        self.enforce(id, rule, &routed.query, routed.query.path)?;
         let mut path = std::mem::take(&mut self.scratch.text);
         let verdict = Alias::of(routed.query.path).iter().try_for_each(|alias| {
             alias.write(routed.query.path, &mut path);
             let query = route::Request { path: &path, ..routed.query };
-            self.enforce(id, rule, &query)?;
+            self.enforce(id, rule, &query, routed.query.path)?;
             match self.find_rule(routed.port, &query, routed.incoming.bytes) {
-                Ok(other) if other.rule != rule => self.enforce(id, other.rule, &query),
+                Ok(other) if other.rule != rule => {
+                    self.enforce(id, other.rule, &query, routed.query.path)
+                }
                 _ => Ok(()),
             }
         });
@@ -41,13 +43,19 @@ impl HttpProxy {
         id: ExchangeId,
         rule: RuleId,
         &route::Request { method, path, .. }: &route::Request<'_>,
+        original_path: &[u8],
     ) -> Result<(), ProxyError> {
         let plan = &self.served.get().rule_plans[rule.0 as usize];
         let (Some(plan), Some(exchange)) = (&plan.filters, self.exchanges.get(id)) else {
             return Ok(());
         };
-        let caller =
-            Caller { ip: exchange.client_ip, identities: exchange.peer.identities(), method, path };
+        let caller = Caller {
+            ip: exchange.client_ip,
+            identities: exchange.peer.identities(),
+            method,
+            path,
+            original_path,
+        };
         for (index, access) in plan.access.iter().enumerate() {
             if access.allows(&caller) {
                 continue;

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::route::aliases::escaped;
+use crate::route::aliases::{Alias, escaped};
 
 /// A network: `10.0.0.0/8`, or one address.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +55,10 @@ pub struct Caller<'a> {
     pub identities: &'a [Box<str>],
     /// The method.
     pub method: &'a [u8],
-    /// The path in normal form.
+    /// The path in normal form, or one of its aliases.
     pub path: &'a [u8],
+    /// The path in normal form, as the backend gets it.
+    pub original_path: &'a [u8],
 }
 
 fn bits(ip: IpAddr) -> u128 {
@@ -110,7 +112,14 @@ impl Access {
 
 impl AccessRule {
     fn fits(&self, caller: &Caller<'_>) -> bool {
-        let is_below = |prefix: &String| is_below(caller.path, prefix.as_bytes());
+        // An allowed path such as `/m;v=1` is below its own spelling only, not below its aliases.
+        let is_below = |prefix: &String| {
+            let prefix = prefix.as_bytes();
+            is_below(caller.path, prefix)
+                || self.allows
+                    && is_below(caller.original_path, prefix)
+                    && !Alias::of(prefix).is_empty()
+        };
         let has_identity =
             |pattern: &String| caller.identities.iter().any(|name| identity_matches(pattern, name));
         let has = |list: usize, any: bool| list == 0 || any;
@@ -239,8 +248,21 @@ mod tests {
                 identities: &[name.into()],
                 method: method.as_bytes(),
                 path: path.as_bytes(),
+                original_path: path.as_bytes(),
             };
             assert_eq!(access.allows(&caller), expected, "{ip} {name} {method} {path}");
+        }
+    }
+
+    #[test]
+    fn an_allowed_path_with_parameters_covers_only_its_own_aliases() {
+        let rule =
+            AccessRule { allows: true, paths: vec!["/m;v=1".into()], ..AccessRule::default() };
+        let access = Access { rules: vec![rule], ..Access::default() };
+        for (original_path, expected) in [(b"/m;v=1", true), (b"/m;v=2", false)] {
+            let ip = [10, 0, 0, 1].into();
+            let caller = Caller { ip, identities: &[], method: b"GET", path: b"/m", original_path };
+            assert_eq!(access.allows(&caller), expected);
         }
     }
 }

@@ -12,13 +12,15 @@ pub enum Alias {
     Decoded,
     /// Also removes `;parameters` from each segment, like servlet containers.
     WithoutParameters,
+    /// Removes the parameters before it decodes, so that `%2F` does not end them, like Tomcat.
+    WithoutRawParameters,
 }
 
 impl Alias {
     /// The aliases that can differ from `path`, which is in normal form. Usually there are none.
     pub fn of(path: &[u8]) -> &'static [Self] {
         if path.contains(&b';') || path.windows(3).any(|three| three == b"%3B") {
-            &[Self::Decoded, Self::WithoutParameters]
+            &[Self::Decoded, Self::WithoutParameters, Self::WithoutRawParameters]
         } else if path.contains(&b'%') || path.windows(2).any(|two| two == b"//") {
             &[Self::Decoded]
         } else {
@@ -37,8 +39,10 @@ impl Alias {
                 _ => (*first, 1),
             };
             path = &path[len..];
-            let starts_parameters = byte == b';' && self == Self::WithoutParameters;
-            in_parameters = byte != b'/' && (in_parameters || starts_parameters);
+            let is_delimiter = len == 1 || self == Self::WithoutParameters;
+            if self != Self::Decoded && is_delimiter {
+                in_parameters = byte != b'/' && (in_parameters || byte == b';');
+            }
             let repeats_slash = byte == b'/' && out.last() == Some(&b'/');
             if !in_parameters && !repeats_slash {
                 out.push(byte);
@@ -66,8 +70,9 @@ mod tests {
             ("/admin%2Fx", &["/admin/x"]),
             ("/%2Fadmin%5Cx", &["/admin/x"]),
             ("/a%3Ab%20c", &["/a:b%20c"]),
-            ("/admin;a=b/x;", &["/admin;a=b/x;", "/admin/x"]),
-            ("/%3B/admin", &["/;/admin", "/admin"]),
+            ("/admin;a=b/x;", &["/admin;a=b/x;", "/admin/x", "/admin/x"]),
+            ("/%3B/admin", &["/;/admin", "/admin", "/;/admin"]),
+            ("/;x%2Fy/admin", &["/;x/y/admin", "/y/admin", "/admin"]),
         ] {
             let aliases = Alias::of(path.as_bytes()).iter().map(|alias| {
                 let mut out = Vec::new();

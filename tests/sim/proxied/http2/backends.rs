@@ -68,6 +68,29 @@ fn an_upgrade_goes_to_the_backend_as_http1() {
 }
 
 #[test]
+fn other_upgrades_are_dropped_and_a_large_head_gets_its_own_connection() {
+    let (mut scene, _client, shared) = call("");
+    let other = scene.connect();
+    scene.write(other, b"GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n");
+    assert_eq!(shared.receive(&mut scene), ["HEADERS 3 :path=/ END"]);
+    let large = RawPeer::client(&mut scene, &[]);
+    large.send(&mut scene, &[headers(1, &format!("{GET} a={}", "x".repeat(12_000)), true)]);
+    let own = RawPeer::backend(&mut scene, &[]);
+    assert!(own.receive(&mut scene)[0].starts_with("HEADERS 1 :path=/"));
+    assert_eq!(shared.receive(&mut scene), [""; 0]);
+}
+
+#[test]
+fn a_grpc_content_type_lifts_no_timeout_of_an_http1_backend() {
+    let mut scene = scene("http", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[]);
+    client.send(&mut scene, &[headers(1, &format!("{POST} content-type=application/grpc"), false)]);
+    accept(&mut scene).unwrap();
+    scene.pass(75);
+    assert!(client.receive(&mut scene)[0].contains("grpc-status=4"));
+}
+
+#[test]
 fn a_backend_that_speaks_http1_causes_an_error() {
     let mut scene = scene("grpc", WINDOW, 1);
     let client = RawPeer::client(&mut scene, &[]);
