@@ -3,7 +3,7 @@
 use super::Side;
 use crate::driver::{ConnKey, Driver};
 use crate::http::h2::{ErrorCode, Event};
-use crate::http::{Framing, ResponseHead, Scan, Version};
+use crate::http::{Framing, Method, ResponseHead, Scan, Version};
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::connect::RetryReason;
 use crate::proxy::error::ProxyError;
@@ -128,6 +128,11 @@ impl HttpProxy {
         if exchange.request.head.is_grpc && code == ErrorCode::ENHANCE_YOUR_CALM {
             exchange.response.grpc_status = Some(GrpcStatus::RESOURCE_EXHAUSTED);
         }
+        // gRPC servers reset any request that is not a proper call, and any client can send one.
+        let head = &exchange.request.head;
+        let is_call = head.is_grpc && head.method == Method::Post && head.accepts_trailers;
+        exchange.attempt.is_exempt |=
+            error == ProxyError::UpstreamReset && code != ErrorCode::REFUSED_STREAM && !is_call;
         // A graceful GOAWAY can refuse an upload that is too long to be sent again.
         let is_routine = code == ErrorCode::REFUSED_STREAM && !exchange.attempt.replay.is_kept();
         if error == ProxyError::UpstreamReset
