@@ -56,6 +56,9 @@ impl HttpProxy {
             match upstream {
                 Ok(upstream) => {
                     self.begin_attempt(id, target, upstream);
+                    if let Upstream::Http1(key) = upstream {
+                        self.limit_read_ahead(cx, id, key);
+                    }
                     return Ok(upstream);
                 }
                 Err(error @ ProxyError::ConnectFailed) => {

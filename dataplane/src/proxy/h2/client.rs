@@ -20,6 +20,9 @@ use crate::shard::Context;
 /// How long a client may take to answer the PING of a graceful shutdown.
 const SHUTDOWN_PING_TIMEOUT: Nanos = Nanos::SECOND;
 
+/// Open streams of a client above which HTTP/1 backends are read one buffer at a time.
+const MAX_READ_AHEAD_STREAMS: usize = 24;
+
 impl HttpProxy {
     /// Serves a connection as HTTP/2. `input` is all that the client has sent so far.
     pub(in crate::proxy) fn serve_http2<D: Driver>(
@@ -182,6 +185,27 @@ impl HttpProxy {
                 self.abort_exchange(cx, id, error);
             }
             self.io.buffers.put(&mut early.data);
+        }
+    }
+
+    /// Bounds the memory of a client with many streams and closed windows. A multishot receive
+    /// would otherwise empty each backend's socket buffer before a pause takes effect.
+    #[inline]
+    pub(in crate::proxy) fn limit_read_ahead<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        backend_key: ConnKey,
+    ) {
+        if let Some(Downstream::Http2(key, _)) = self.exchanges.peek(id).map(|it| it.downstream)
+            && self
+                .h2
+                .table
+                .peek(key)
+                .is_some_and(|it| it.codec.open_streams() > MAX_READ_AHEAD_STREAMS)
+            && let Some(backend) = self.h1.backends.get(backend_key)
+        {
+            backend.is_bulk = cx.driver.set_bulk_receive(backend_key, true);
         }
     }
 
