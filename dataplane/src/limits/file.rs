@@ -10,6 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use shards::limit::managed::SavedBucket;
 use shards::time::Nanos;
@@ -21,6 +22,10 @@ const CHECKSUM: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
 const COMPACTION_SLACK: usize = 1 << 20;
 /// Saves, about one a second, that may wait for the disk.
 const MAX_WAITING_SAVES: usize = 64;
+
+/// While the disk fails, this much is kept for the next attempt.
+const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Unix time of the save in microseconds, and the encoded records.
 type Save = (u64, Vec<u8>);
@@ -135,7 +140,20 @@ fn write(path: &Path, saves: &mpsc::Receiver<Save>) {
     // The file, and the bytes that may be appended before the next compaction.
     let mut open: Option<(File, usize)> = None;
     let mut was_failing = false;
-    for (now_us, records) in saves {
+    // Records stay here until they are on the disk.
+    let (mut now_us, mut records, mut is_closing) = (0, Vec::new(), false);
+    while !is_closing {
+        match saves.recv_timeout(if was_failing { RETRY_INTERVAL } else { Duration::MAX }) {
+            Ok((saved_us, more)) if records.len() < MAX_UNWRITTEN_BYTES => {
+                now_us = saved_us;
+                records.extend(more);
+            }
+            Err(mpsc::RecvTimeoutError::Disconnected) => is_closing = true,
+            _ => {}
+        }
+        if records.is_empty() {
+            continue;
+        }
         // A compaction also removes the partial record that a crash or an error may have left.
         let file =
             open.take().filter(|(_, room)| *room > 0).map_or_else(|| compact(path, now_us), Ok);
@@ -149,6 +167,9 @@ fn write(path: &Path, saves: &mpsc::Receiver<Save>) {
         }
         was_failing = appended.is_err();
         open = appended.ok();
+        if !was_failing {
+            records = Vec::new();
+        }
     }
 }
 

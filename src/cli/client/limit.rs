@@ -5,6 +5,7 @@ use controlplane::admin::limits::{
     BucketRequest, BucketStatus, CHECK, EXPLAIN, Guarantee, RESET, RejectedBuckets, TOP, TopRequest,
 };
 use controlplane::api::Status;
+use controlplane::jobs::JobList;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -70,7 +71,10 @@ impl Common {
     ) -> Result<T, String> {
         let client = self.server.client()?;
         let status: Status = client.get("/api/v1/status").map_err(told)?;
-        client.post_with(status.token_file, path, body).map_err(told)
+        // Under --config only the list of jobs names the file.
+        let token_file =
+            status.token_file.or_else(|| client.get::<JobList>("/api/v1/jobs").ok()?.token_file);
+        client.post_with(token_file, path, body).map_err(told)
     }
 
     fn print<T: Serialize>(&self, value: &T, table: fn(&T) -> String) -> Result<(), String> {

@@ -128,6 +128,9 @@ fn overrides(path: &str, node: &Node, limit: &Limit, reader: &mut Reader<'_>) ->
             (None, false) => {
                 reject(reader, &path, item, "rate", "expected a rate, or exempt: true")
             }
+            (Some((_, burst)), false) if burst < limit.cost => {
+                reject(reader, &path, item, "rate", "the bucket is smaller than the limit's cost");
+            }
             (Some((rate, burst)), false) => {
                 if let Err(error) = Rate::new(rate.into(), limit.period, Tokens(burst)) {
                     reject(reader, &path, item, "rate", error.text());

@@ -169,7 +169,13 @@ impl<T> Coordinator<T> {
     /// Handles a message of another member.
     pub fn receive(&mut self, from: MemberId, message: Message, now: Now) {
         match message {
-            Message::Ping(sent) => self.output.push(Output::Send(from, Message::Pong(sent))),
+            Message::Ping(sent) => {
+                // A member pings only once it knows the limits. It has dropped earlier copies.
+                if self.peers.is_first_ping(from) {
+                    self.resync = Some(Box::default());
+                }
+                self.output.push(Output::Send(from, Message::Pong(sent)));
+            }
             Message::Pong(sent) => {
                 if self.peers.pong(from, sent, now.mono) {
                     self.output.push(Output::Reachable(from, true));

@@ -28,6 +28,7 @@ struct Peer {
     health: Health,
     heard: Nanos,
     round_trip: Option<Nanos>,
+    has_pinged: bool,
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +51,12 @@ impl Peers {
         self.me = me;
         self.others.retain(|member, _| *member != me && members.contains(member));
         for member in others() {
-            let peer = Peer { health: Health::Connecting, heard: now, round_trip: None };
+            let peer = Peer {
+                health: Health::Connecting,
+                heard: now,
+                round_trip: None,
+                has_pinged: false,
+            };
             self.others.entry(member).or_insert(peer);
         }
         true
@@ -100,6 +106,12 @@ impl Peers {
         }
     }
 
+    /// Returns whether this is the member's first ping since it joined or was down.
+    pub(super) fn is_first_ping(&mut self, member: MemberId) -> bool {
+        let peer = self.others.get_mut(&member);
+        peer.is_some_and(|peer| !std::mem::replace(&mut peer.has_pinged, true))
+    }
+
     /// Notes a pong, and returns whether the member was down.
     pub(super) fn pong(&mut self, member: MemberId, sent: Nanos, now: Nanos) -> bool {
         let Some(peer) = self.others.get_mut(&member) else { return false };
@@ -117,8 +129,9 @@ impl Peers {
 
     /// Returns whether the member was reachable until now.
     pub(super) fn mark_down(&mut self, member: MemberId) -> bool {
-        let peer = self.others.get_mut(&member);
-        peer.is_some_and(|peer| std::mem::replace(&mut peer.health, Health::Down) != Health::Down)
+        let Some(peer) = self.others.get_mut(&member) else { return false };
+        peer.has_pinged = false;
+        std::mem::replace(&mut peer.health, Health::Down) != Health::Down
     }
 
     /// The reachable members that have been silent for too long.

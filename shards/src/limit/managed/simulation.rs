@@ -287,3 +287,19 @@ fn a_daily_quota_survives_the_loss_and_return_of_its_home() {
         assert!((990..=1_180).contains(&world.total()), "{scope:?}: {}", world.total());
     }
 }
+
+#[test]
+fn a_new_member_that_gets_its_configuration_late_learns_the_usage() {
+    let (algorithm, period) = (Algorithm::FixedWindow, Nanos(86_400_000 * MS));
+    let rule = LimitRule { algorithm, period, ..token_bucket(Scope::Eventual, 10, 10) };
+    let mut world = World::new(5, 2, 1, rule);
+    world.run(500, &[1_000]);
+    let mut joining = world.boot();
+    joining.coordinator.set_policies(Arc::default());
+    world.nodes.push(joining);
+    world.run(500, &[]);
+    world.nodes[2].coordinator.set_policies(world.policies.clone());
+    world.run(500, &[]);
+    world.run(500, &[0, 0, 1_000]);
+    assert_eq!(world.total(), 10);
+}

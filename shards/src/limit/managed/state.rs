@@ -88,6 +88,10 @@ impl State {
                 *ends = (*ends).min(now + length as i64);
             }
             Self::Log { entries, total } => {
+                // A restored log can date from a longer period.
+                if entries.back().is_some_and(|entry| entry.0 > now + 2 * length as i64) {
+                    (*entries, *total) = (VecDeque::new(), 0);
+                }
                 while let Some(&(_, cost)) = entries.front().filter(|entry| entry.0 <= now) {
                     *total -= u64::from(cost);
                     entries.pop_front();

@@ -36,6 +36,8 @@ struct Entry {
     state: State,
     /// When the bucket is full again, and can be dropped.
     expires: Nanos,
+    /// The limit's period at the last operation; unknown for a decoded state.
+    period: Option<Nanos>,
 }
 
 impl Entry {
@@ -99,10 +101,15 @@ impl Store {
         let Some(quota) = rule.quota_of(name) else { return Outcome::unlimited(rule.quota) };
         let terms = Terms { rule, quota, now };
         let has_room = self.memory.of(name) < self.budget;
-        let mut fresh = Entry { state: State::new(rule.algorithm), expires: Nanos(0) };
+        let mut fresh =
+            Entry { state: State::new(rule.algorithm), expires: Nanos(0), period: None };
         let stored = self.buckets.get_mut(name);
         let bytes_before = stored.as_ref().map_or(0, |entry| entry.bytes(name));
         let entry = stored.unwrap_or(&mut fresh);
+        let is_period_new = entry.period.replace(rule.period).is_some_and(|old| old != rule.period);
+        if is_period_new && !matches!(entry.state, State::Bucket { .. }) {
+            entry.state = State::new(rule.algorithm); // its deadlines belong to the old period
+        }
         entry.state.advance(terms);
         let used_before = entry.state.used(terms);
         let can_grow = has_room || (bytes_before > 0 && !is_log_full(&entry.state));
@@ -211,7 +218,7 @@ fn decode(state: &[u8], age: Nanos, now: Nanos) -> Option<Entry> {
     let mut reader = Reader(state);
     let lifetime = reader.number()?.checked_sub(age.0)?;
     let state = State::decode(&mut reader, (now.0 as i64).saturating_sub_unsigned(age.0))?;
-    Some(Entry { state, expires: now.after(Nanos(lifetime)) })
+    Some(Entry { state, expires: now.after(Nanos(lifetime)), period: None })
 }
 
 /// Whether one more charge would allocate.

@@ -88,6 +88,15 @@ fn algorithms_agree_with_their_models() {
 }
 
 #[test]
+fn a_shorter_period_ends_the_old_deadlines() {
+    for algorithm in [Algorithm::SlidingLog, Algorithm::SlidingWindow, Algorithm::FixedWindow] {
+        let (short, mut store) = (rule(algorithm, 5, 5), Store::new(16));
+        take(&mut store, &LimitRule { period: Nanos(HOUR), ..short.clone() }, 5, at(HOUR));
+        assert_eq!(take(&mut store, &short, 5, at(HOUR + 3 * PERIOD)).verdict, Verdict::Admit);
+    }
+}
+
+#[test]
 fn calendar_windows_follow_the_time_zone() {
     let left = |is_monthly, time: &str| {
         let calendar = Calendar::new("Europe/Berlin", is_monthly);
