@@ -9,7 +9,6 @@ pub mod net;
 pub mod offload;
 pub mod peer;
 pub mod proxy;
-pub mod rdb;
 mod relay;
 pub mod replication;
 pub mod resp;

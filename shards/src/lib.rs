@@ -19,6 +19,7 @@ pub mod number;
 pub mod pause;
 pub mod persistence;
 pub mod pubsub;
+pub mod rdb;
 pub mod refreshes;
 pub mod replication;
 pub mod reply;

@@ -82,6 +82,15 @@ impl Reply {
         self.blobs.truncate(mark.blobs);
     }
 
+    /// Inserts a head at the mark, for elements whose number was not known in advance.
+    pub(crate) fn insert_at(&mut self, mark: Mark, encode: impl FnOnce(&mut Self)) {
+        let end = self.bytes.len();
+        encode(self);
+        let added = self.bytes.len() - end;
+        self.bytes[mark.bytes..].rotate_right(added);
+        self.blobs[mark.blobs..].iter_mut().for_each(|(at, _)| *at += added);
+    }
+
     /// Forgets everything and keeps its memory.
     pub fn clear(&mut self) {
         self.bytes.clear();

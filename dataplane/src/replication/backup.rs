@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use shards::store::{DumpChunk, DumpError};
 
-use crate::rdb::Envelope;
+use shards::rdb::Envelope;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BackupError {

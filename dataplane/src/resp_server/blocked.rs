@@ -253,6 +253,11 @@ impl RespServer {
                     if awaited.keys.iter().any(|key| self.is_held(cx, key, holder)) {
                         return false;
                     }
+                    if awaited.kind == Kind::Stream {
+                        // Only the reader's shard knows its IDs, so each change wakes each reader.
+                        self.send_offer(cx, client);
+                        continue;
+                    }
                     if !has_any(cx, awaited.db, awaited.keys.iter().map(|key| &**key), awaited.kind)
                     {
                         continue;
@@ -266,7 +271,8 @@ impl RespServer {
                         return false;
                     }
                     let keys = awaited_keys(spec, &args).map(|n| args.at(n));
-                    if has_any(cx, command.db, keys, awaited_kind(spec)) {
+                    // XREADGROUP fails when its stream is gone, instead of waiting for a new one.
+                    if has_any(cx, command.db, keys, awaited_kind(spec)) || spec.name == "xreadgroup" {
                         self.run_again(cx, client, number);
                     }
                 }
@@ -328,6 +334,11 @@ impl RespServer {
                 *reservation = slots.map(|slots| cross.home.reserve(slots));
             }
         }
+        self.send_offer(cx, client);
+    }
+
+    /// Makes the shard of `client` run its blocked command again.
+    fn send_offer<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn) {
         if client.shard == cx.shard.id {
             if let Some(cross) = &mut self.cross {
                 cross.offers.push_back(client.conn);

@@ -170,6 +170,7 @@ impl RespServer {
         let Some(cross) = &mut self.cross else { return true };
         let Some(wait) = cross.waits.get_mut(&key) else { return true };
         wait.running = false;
+        command::resolve_first_attempt(wait.spec, &mut wait.args, reply);
         match wait.end {
             _ if !is_null(reply) => {}
             Some(end) => {

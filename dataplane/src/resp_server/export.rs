@@ -18,7 +18,7 @@ use super::conn::{Conn, Gate, Reason};
 use super::in_flight::{CrossShard, StartedOperation};
 use super::{Message, RespServer};
 use crate::driver::{ConnKey, Driver};
-use crate::rdb::Envelope;
+use shards::rdb::Envelope;
 use crate::shard::{Context, message};
 
 /// Bytes that are collected before they are sent.

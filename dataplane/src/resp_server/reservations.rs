@@ -22,6 +22,7 @@ use crate::shard::{Context, ShardHandle};
 pub(crate) struct WaiterCounts {
     lists: Counter,
     sorted_sets: Counter,
+    streams: Counter,
 }
 
 impl WaiterCounts {
@@ -29,6 +30,7 @@ impl WaiterCounts {
         let counter = match kind {
             Kind::List => &self.lists,
             Kind::SortedSet => &self.sorted_sets,
+            Kind::Stream => &self.streams,
             _ => return,
         };
         counter.set(counter.get().saturating_add_signed(change));
@@ -41,6 +43,7 @@ pub(super) fn may_overtake_waiter(spec: &CommandSpec, node: &[Arc<ShardHandle>])
     let waiters: fn(&WaiterCounts) -> u64 = match spec.group {
         Group::List => |counts| counts.lists.get(),
         Group::SortedSet => |counts| counts.sorted_sets.get(),
+        Group::Stream => |counts| counts.streams.get(),
         _ => return false,
     };
     let only_adds = spec.flags.has(Flags::DENYOOM) && spec.keys.is_single();

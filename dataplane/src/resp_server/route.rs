@@ -397,12 +397,16 @@ impl<D: Driver> RequestContext<'_, D> {
         };
         let number = start.id.number;
         let timer = OperationTimer::start(&self.conn.session, spec, args, self.now);
+        let may_wait = spec.flags.has(Flags::BLOCKING);
+        let deadline = may_wait.then(|| command::waits_until(spec, args, self.now)).flatten();
         let (operation, step, mut specs) = if let Some(refused) = refused {
             let (operation, step) = MultiShardOp::from_exec(start, &mut self.conn.session, refused);
             (operation, step, vec![spec])
         } else {
+            let rewritten = deadline.and_then(|_| command::first_attempt(spec, args));
+            let args = rewritten.as_ref().map_or(*args, |rewritten| rewritten.as_args());
             let (operation, step) =
-                MultiShardOp::from_command(start, &mut self.conn.session, spec, args);
+                MultiShardOp::from_command(start, &mut self.conn.session, spec, &args);
             (operation, step, Vec::new())
         };
         specs.extend(operation.commands());
@@ -411,10 +415,7 @@ impl<D: Driver> RequestContext<'_, D> {
         let db = self.conn.session.db;
         let watch: Vec<(DbId, Box<[u8]>)> = keys.map(|n| (db, args.at(n).into())).collect();
         let client = self.conn.session.id;
-        // What is wrong with its time-out, its own code says.
-        if spec.flags.has(Flags::BLOCKING)
-            && let Ok(until) = command::waits_until(spec, args, self.now)
-        {
+        if let Some(until) = deadline {
             let wait = WaitAcross::new(spec, args.to_owned(), until, silent);
             self.cross.waits.insert(self.conn.key, wait);
         }

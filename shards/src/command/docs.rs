@@ -21,6 +21,7 @@ pub fn reference_markdown() -> String {
         Group::List,
         Group::Set,
         Group::SortedSet,
+        Group::Stream,
         Group::Generic,
         Group::PubSub,
         Group::Transactions,

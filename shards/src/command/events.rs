@@ -14,7 +14,7 @@ use crate::pubsub::Topic;
 use crate::store::{Key, KeyChange, What};
 
 use super::connection::pubsub;
-use super::{Args, CommandSpec, Flags, Group, Shard};
+use super::{Args, CommandSpec, Context, Flags, Group, Shard};
 
 /// An event's class and name.
 type Event = (EventClass, &'static str);
@@ -34,6 +34,21 @@ pub(super) fn tell(shard: &mut Shard, command: Option<(&'static CommandSpec, &Ar
     for change in changes {
         each_event(command, &change, expired, |event| say(shard, change.db, &change.key, event));
     }
+}
+
+impl Context<'_> {
+    /// Publishes an event of a command that names its own events (see [`names_own_events`]).
+    pub(super) fn notify(&mut self, key: Key<'_>, class: EventClass, name: &'static str) {
+        if self.shard.store.has_changes() {
+            tell(self.shard, Some((self.spec, self.args))); // `new` and `expired` come first
+        }
+        say(self.shard, self.session.db, key.bytes, (class, name));
+    }
+}
+
+/// Whether a command publishes its events itself, because changed keys alone do not tell them.
+fn names_own_events(spec: &CommandSpec) -> bool {
+    spec.group == Group::Stream || spec.name == "restore"
 }
 
 /// Whether a command reads keys for their values, rather than to change them.
@@ -92,6 +107,7 @@ fn each_event(
         (What::PartsExpired, _) => tell((EventClass::Hash, "hexpired")),
         (What::Emptied, _) => tell(generic("del")),
         (_, None) => {}
+        (What::Changed { .. } | What::Expiry(_), Some((spec, _))) if names_own_events(spec) => {}
         (What::Removed, Some((spec, _))) => match spec.name {
             "rename" | "renamenx" => tell(generic("rename_from")),
             "move" => tell(generic("move_from")),

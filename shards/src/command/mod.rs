@@ -15,6 +15,7 @@ mod events;
 mod eviction;
 mod functions;
 mod incremental;
+mod key_search;
 mod lookup;
 mod measured;
 mod policy;
@@ -46,6 +47,7 @@ pub use docs::reference_markdown;
 pub use error::CommandError;
 pub(crate) use events::tell_as;
 pub use incremental::{IncrementalOp, STEP_ENTRIES};
+pub use key_search::KeySearch;
 pub use lookup::lookup;
 pub(crate) use policy::home_of_keys;
 pub use policy::{
@@ -64,6 +66,7 @@ pub use table::COMMANDS;
 pub use timing::{OperationTimer, large_request};
 pub use types::blocking::{awaited_keys, awaited_kind, resume_blocked, waits_until};
 pub(crate) use types::keys::copy_options;
+pub use types::streams::read::{first_attempt, resolve_first_attempt};
 
 use crate::multi_shard::{Started, SubReply};
 use crate::notify::EventClass;

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+use super::key_search::KeySearch;
 use super::policy::RequestPolicy;
 use super::{Args, COMMANDS, CommandError, Context};
 use crate::number;
@@ -120,6 +121,8 @@ pub enum Group {
     Set,
     /// Sorted sets.
     SortedSet,
+    /// Streams.
+    Stream,
     /// The connection itself.
     Connection,
     /// The node.
@@ -146,6 +149,7 @@ impl Group {
             Self::List => "list",
             Self::Set => "set",
             Self::SortedSet => "sorted-set",
+            Self::Stream => "stream",
             Self::Connection => "connection",
             Self::Server => "server",
             Self::PubSub => "pubsub",
@@ -169,6 +173,8 @@ pub struct Keys {
     pub step: i8,
     /// The argument that says how many keys follow it; 0 for none.
     pub counted: u8,
+    /// How to find further keys that follow a keyword.
+    pub search: Option<KeySearch>,
 }
 
 impl Keys {
@@ -193,10 +199,12 @@ impl Keys {
     pub const ALL_BUT_LAST: Self = Self::range(1, -2, 1);
     /// The first, and those that follow their number behind it.
     pub const ONE_AND_COUNTED: Self = Self::ONE.and_counted(2);
+    /// The keys of XREAD and XREADGROUP.
+    pub const STREAMS: Self = Self { search: Some(KeySearch::Streams), ..Self::NONE };
 
     /// See the type's text.
     pub const fn range(first: i8, last: i8, step: i8) -> Self {
-        Self { first, last, step, counted: 0 }
+        Self { first, last, step, counted: 0, search: None }
     }
 
     const fn and_counted(self, counted: u8) -> Self {
@@ -205,7 +213,12 @@ impl Keys {
 
     /// Whether there is one at most, always in the same place.
     pub const fn is_single(self) -> bool {
-        self.first == self.last && self.counted == 0
+        self.first == self.last && self.counted == 0 && self.search.is_none()
+    }
+
+    /// Whether no call has a key.
+    pub const fn is_none(self) -> bool {
+        self.first == 0 && self.is_single()
     }
 
     /// Numbers of the arguments that are keys. A call that says a wrong number of them has none at
@@ -223,7 +236,8 @@ impl Keys {
             }
         };
         let fixed = if counted.is_some() { args.len() } else { 0 };
-        self.positions(fixed).chain((first..).step_by(step).take(counted.unwrap_or(0)))
+        let searched = self.search.map_or(0..0, |search| search.find(args));
+        self.positions(fixed).chain((first..).step_by(step).take(counted.unwrap_or(0))).chain(searched)
     }
 
     /// Distance between two of those that follow their number.
@@ -326,6 +340,7 @@ impl CommandSpec {
         add(self.group == Group::List, "@list");
         add(self.group == Group::Hash, "@hash");
         add(self.group == Group::String, "@string");
+        add(self.group == Group::Stream, "@stream");
         add(self.flags.has(Flags::ADMIN), "@admin");
         add(self.flags.has(Flags::FAST), "@fast");
         add(!self.flags.has(Flags::FAST), "@slow");

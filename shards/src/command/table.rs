@@ -7,6 +7,7 @@
 
 mod cluster;
 mod connection;
+mod dump;
 mod hashes;
 mod keys;
 mod limits;
@@ -16,6 +17,7 @@ mod scripting;
 mod server;
 mod sets;
 mod sorted_sets;
+mod streams;
 mod strings;
 mod transactions;
 
@@ -64,7 +66,7 @@ const fn command(
 
 impl CommandSpec {
     const fn is(self, group: Group, flags: &[Flags], keys: Keys) -> Self {
-        let request_policy = if keys.first == 0 && keys.counted == 0 {
+        let request_policy = if keys.is_none() {
             RequestPolicy::Connection
         } else if keys.is_single() {
             RequestPolicy::Home
@@ -102,13 +104,15 @@ impl CommandSpec {
 
 const SECOND_KEY: Keys = Keys::range(2, 2, 1);
 
-const GROUPS: [&[CommandSpec]; 13] = [
+const GROUPS: [&[CommandSpec]; 15] = [
     strings::ALL,
     hashes::ALL,
     lists::ALL,
     sets::ALL,
     sorted_sets::ALL,
+    streams::ALL,
     keys::ALL,
+    dump::ALL,
     scripting::ALL,
     pubsub::ALL,
     transactions::ALL,

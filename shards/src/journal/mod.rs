@@ -35,7 +35,7 @@ pub(crate) use batch::LEND_FROM_BYTES;
 pub use batch::{BatchHead, Batches, LentPart, Mark, Records, RecordsMark};
 pub use load::{LoadError, Loader};
 pub use part::{Part, take_string};
-pub(crate) use part::{PartLog, put_string};
+pub(crate) use part::{PartLog, put_string, string_bytes};
 pub(crate) use portion::{Progress, encode_change, encode_portion};
 pub use record::{Record, RecordError, SlotRange, split_records};
 pub use recorder::{Recorder, WholeValues};

@@ -12,8 +12,9 @@
 use crate::ids::{DbId, SlotId};
 use crate::store::{
     Change, End, Expiry, Hash, Key, Kind, List, Packing, Refused, Set, SortedSet, Store,
-    StoredCollection,
+    StoredCollection, Stream,
 };
+use crate::store::stream::StreamOp;
 use crate::time::{Now, UnixMs};
 
 use super::record::{CollectionHead, begin, finish};
@@ -50,10 +51,12 @@ pub enum Part {
     ScoresSet = 80,
     /// Members with scores have gone: string.
     ScoresRemoved = 81,
+    /// A stream has changed: tagged items, one for each change.
+    StreamChanged = 96,
 }
 
 impl Part {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::FieldsSet,
         Self::FieldsRemoved,
         Self::FieldsExpire,
@@ -66,6 +69,7 @@ impl Part {
         Self::MembersRemoved,
         Self::ScoresSet,
         Self::ScoresRemoved,
+        Self::StreamChanged,
     ];
 
     /// The part with this number among the kinds of records.
@@ -80,7 +84,8 @@ impl Part {
             Kind::List => Some(Self::PushedRight),
             Kind::Set => Some(Self::MembersAdded),
             Kind::SortedSet => Some(Self::ScoresSet),
-            Kind::String | Kind::Stream => None,
+            Kind::Stream => Some(Self::StreamChanged),
+            Kind::String => None,
         }
     }
 }
@@ -95,6 +100,11 @@ pub(crate) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
         }
     }
     out.extend_from_slice(string);
+}
+
+/// The number of bytes that [`put_string`] appends.
+pub(crate) fn string_bytes(string: &[u8]) -> usize {
+    string.len() + if string.len() < usize::from(u8::MAX) { 1 } else { 5 }
 }
 
 /// Takes the next string off the items of a record.
@@ -175,6 +185,9 @@ pub(super) fn encode_whole(
             });
             true
         }),
+        StoredCollection::Stream(view) => {
+            view.stream().export(None, usize::MAX, &mut |op| add(&|out| op.encode(out)));
+        }
     }
     finish(out, start);
     if let StoredCollection::Hash(hash) = collection {
@@ -236,6 +249,9 @@ pub(super) fn apply(
         Part::ScoresSet | Part::ScoresRemoved => {
             store.change(db, key, &packing, now, |set| change_sorted_set(set, part, items))?
         }
+        Part::StreamChanged => {
+            store.change(db, key, &packing, now, |stream| change_stream(stream, items))?
+        }
     };
     fits.ok_or(Unfit::Malformed)
 }
@@ -291,6 +307,14 @@ fn change_list(
                 }
             }
         }
+    }
+    Some(())
+}
+
+fn change_stream(stream: &mut Change<'_, Stream>, mut items: Bytes<'_>) -> Option<()> {
+    while !items.0.is_empty() {
+        // A snapshot can have changes of entries that it has not written yet. They have no effect.
+        stream.apply(StreamOp::decode(&mut items)?);
     }
     Some(())
 }

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::{DbId, SlotId};
+use crate::store::stream::{StreamId, StreamOp};
 use crate::store::{End, StoredCollection};
 
 use super::part::{count_strings, take_string};
@@ -22,6 +23,8 @@ pub(crate) enum Progress {
     Scan(u64),
     /// So many elements of a list.
     Elements(usize),
+    /// The groups of a stream, and its entries and pending entries up to this ID.
+    Stream(StreamId),
     /// All of it.
     Done,
 }
@@ -83,6 +86,11 @@ pub(crate) fn encode_portion(
             });
             if to == list.len() { Progress::Done } else { Progress::Elements(to) }
         }
+        StoredCollection::Stream(view) => {
+            let cursor = if let Progress::Stream(id) = progress { Some(id) } else { None };
+            let next = view.stream().export(cursor, count, &mut |op| op.encode(out));
+            next.map_or(Progress::Done, Progress::Stream)
+        }
     };
     finish(out, start);
     let mut log = PartLog { out, db, slot, key, changes: &mut 0, last: None };
@@ -108,6 +116,17 @@ pub(crate) fn encode_change(
         (Progress::Elements(known), Record::Part { part, items, .. }) => {
             let known = change_elements(record, (*part, items), known, out);
             Progress::Elements(known)
+        }
+        (Progress::Stream(cursor), Record::Part { db, slot, key, part: Part::StreamChanged, items }) => {
+            let mut log = PartLog { out, db: *db, slot: *slot, key, changes: &mut 0, last: None };
+            let mut items = Bytes(items);
+            while let Some(op) = StreamOp::decode(&mut items) {
+                // Entries after the cursor come with a later portion, in their order.
+                if !matches!(op, StreamOp::Append(entry) if entry.id > cursor) {
+                    log.note(Part::StreamChanged, |out| op.encode(out));
+                }
+            }
+            progress
         }
         _ => {
             record.encode(out);

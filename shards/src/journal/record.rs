@@ -191,8 +191,8 @@ pub(super) const RENAMED: u8 = kind::RENAMED;
 
 const TYPE_STRING: u8 = 0;
 /// Types of collections, by their numbers in files.
-const TYPES: [(u8, Kind); 4] =
-    [(1, Kind::Hash), (2, Kind::List), (3, Kind::Set), (4, Kind::SortedSet)];
+const TYPES: [(u8, Kind); 5] =
+    [(1, Kind::Hash), (2, Kind::List), (3, Kind::Set), (4, Kind::SortedSet), (5, Kind::Stream)];
 const FLAG_EXPIRES: u8 = 1;
 const FLAG_MODIFIED: u8 = 2;
 

@@ -29,7 +29,7 @@ fn every_command_of_many_keys_or_of_all_has_its_way_over_shards() {
         // Functions are no keys, though their commands write.
         let data = (spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::READONLY))
             && spec.group != Group::Scripting;
-        if data && keys.first == 0 && keys.counted == 0 {
+        if data && keys.is_none() {
             let spread = spec.request_policy;
             assert!(
                 matches!(spread, RequestPolicy::AllShards(_) | RequestPolicy::Cursor),

@@ -545,6 +545,8 @@ pub const PARAMETERS: &[Parameter] = &[
         "Microseconds from which on SLOWLOG shows a command. 0 is all commands, -1 none."
     ),
     slowlog_len!("slowlog-max-len", "Number of commands that SLOWLOG keeps."),
+    packing!("stream-node-max-bytes", stream_node_bytes, memory, "Maximum size of a block of stream entries."),
+    packing!("stream-node-max-entries", stream_node_entries, entries, "Maximum number of entries in a block of a stream."),
     settable(
         "tcp-keepalive",
         |s| s.tcp_keepalive.to_string().into(),

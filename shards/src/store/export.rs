@@ -14,7 +14,7 @@ use super::index::TagBound;
 use super::large_values::HeldValue;
 use super::leaf::TAG_BITS;
 use super::object::Object;
-use super::{Hash, Key, Kind, List, ScanCursor, Set, SortedSet, Store, Value, View};
+use super::{Hash, Key, Kind, List, ScanCursor, Set, SortedSet, Store, Stream, Value, View};
 
 /// Collections from this size on are written down in several steps.
 const LARGE_BYTES: usize = if cfg!(test) { 2 << 10 } else { 64 << 10 };
@@ -45,6 +45,7 @@ pub(crate) enum StoredCollection<'a> {
     List(View<'a, List>),
     Set(View<'a, Set>),
     SortedSet(View<'a, SortedSet>),
+    Stream(View<'a, Stream>),
 }
 
 impl StoredCollection<'_> {
@@ -54,6 +55,7 @@ impl StoredCollection<'_> {
             Self::List(_) => Kind::List,
             Self::Set(_) => Kind::Set,
             Self::SortedSet(_) => Kind::SortedSet,
+            Self::Stream(_) => Kind::Stream,
         }
     }
 }
@@ -144,7 +146,8 @@ impl Store {
             Kind::List => StoredCollection::List(self.view_of(content, entry)?),
             Kind::Set => StoredCollection::Set(self.view_of(content, entry)?),
             Kind::SortedSet => StoredCollection::SortedSet(self.view_of(content, entry)?),
-            Kind::String | Kind::Stream => return None,
+            Kind::Stream => StoredCollection::Stream(self.view_of(content, entry)?),
+            Kind::String => return None,
         })
     }
 

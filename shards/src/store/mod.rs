@@ -44,6 +44,7 @@ mod size_classes;
 pub(crate) mod slab;
 mod slot_counts;
 mod sorted_set;
+pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
 mod use_count;
@@ -73,6 +74,7 @@ pub use remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
 pub use set::Set;
 pub(crate) use sorted_set::Edge;
 pub use sorted_set::SortedSet;
+pub use stream::Stream;
 pub use use_count::UseCounting;
 pub use value::{EntryInfo, Expiry, NewValue, OwnedValue, Value};
 

@@ -12,6 +12,7 @@ use super::hash::Hash;
 use super::list::List;
 use super::set::Set;
 use super::sorted_set::SortedSet;
+use super::stream::Stream;
 use crate::time::UnixMs;
 
 /// Most bytes of a collection that is packed into its entry: up to here walking over them is
@@ -32,7 +33,7 @@ pub enum Kind {
     SortedSet,
     /// Fields and their values.
     Hash,
-    /// Entries of fields, in the order of their time. There is no command for them yet.
+    /// Entries of fields, in the order of their time.
     Stream,
 }
 
@@ -82,6 +83,8 @@ pub enum Object {
     SortedSet(Box<SortedSet>),
     /// The same.
     Hash(Box<Hash>),
+    /// A stream of any size.
+    Stream(Box<Stream>),
 }
 
 const _: () = {
@@ -97,6 +100,7 @@ macro_rules! each {
             Object::Set($it) => $do,
             Object::SortedSet($it) => $do,
             Object::Hash($it) => $do,
+            Object::Stream($it) => $do,
         }
     };
 }
@@ -211,6 +215,10 @@ pub struct Packing {
     pub sorted_set_value: u64,
     /// `list-max-listpack-size`: elements, or, negative, -1 for 4 KiB to -5 for 64 KiB.
     pub list_size: i32,
+    /// `stream-node-max-entries`; 0 for no limit.
+    pub stream_node_entries: u64,
+    /// `stream-node-max-bytes`; 0 for no limit.
+    pub stream_node_bytes: u64,
 }
 
 impl Default for Packing {
@@ -224,6 +232,8 @@ impl Default for Packing {
             sorted_set_entries: 128,
             sorted_set_value: 64,
             list_size: -2,
+            stream_node_entries: 100,
+            stream_node_bytes: 4096,
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 
-use dataplane::rdb::{Entry, Value as Held};
+use shards::rdb::{Entry, Value as Held, parse_payload};
 use redis::{Pipeline, Value};
 use shards::time::UnixMs;
 
@@ -123,6 +123,7 @@ impl Keys {
                 b"set" => commands.cmd("SMEMBERS").arg(name),
                 b"zset" => commands.cmd("ZRANGE").arg(name).arg(0).arg(-1).arg("WITHSCORES"),
                 b"hash" => commands.cmd("HGETALL").arg(name),
+                b"stream" => commands.cmd("DUMP").arg(name),
                 // Nothing but its place among the replies.
                 _ => commands.cmd("EXISTS").arg(name),
             };
@@ -196,7 +197,7 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
         Some(pairs)
     };
     let value = match (kind, reply) {
-        (b"string", Value::Nil) => return Some(None),
+        (b"string" | b"stream", Value::Nil) => return Some(None),
         (b"string", reply) => Held::String(string(reply)?),
         (b"list", reply) => Held::List(strings(reply)?),
         (b"set", reply) => Held::Set(strings(reply)?),
@@ -209,14 +210,16 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
             };
             Held::SortedSet(pairs(reply)?.into_iter().map(score).collect::<Option<_>>()?)
         }
-        (b"stream", _) => Held::Foreign("stream"),
+        (b"stream", reply) => {
+            parse_payload(&string(reply)?).unwrap_or(Held::Foreign("stream in an unknown format"))
+        }
         _ => Held::Foreign("value of a module"),
     };
     let is_empty = match &value {
         Held::List(items) | Held::Set(items) => items.is_empty(),
         Held::SortedSet(members) => members.is_empty(),
         Held::Hash(fields) => fields.is_empty(),
-        Held::String(_) | Held::Foreign(_) => false,
+        Held::String(_) | Held::Stream(_) | Held::Foreign(_) => false,
     };
     Some((!is_empty).then_some(value))
 }

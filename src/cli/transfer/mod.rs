@@ -22,7 +22,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use clap::Args;
-use dataplane::rdb::{Entry, Value, Writer};
+use shards::rdb::{Entry, Value, Writer};
 
 use crate::cli::config::keys as counted;
 use crate::stdout::Stdout;

@@ -5,7 +5,7 @@ use std::io::{self, BufReader, Cursor, Read};
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use dataplane::rdb::{Entry, Reader, Value};
+use shards::rdb::{Entry, Reader, Value};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::address::Address;
@@ -184,6 +184,7 @@ fn size(entry: &Entry) -> usize {
         Value::List(items) | Value::Set(items) => items.iter().map(Vec::len).sum(),
         Value::SortedSet(members) => members.iter().map(|(_, member)| 8 + member.len()).sum(),
         Value::Hash(fields) => fields.iter().map(|(f, value, _)| f.len() + value.len()).sum(),
+        Value::Stream(stream) => stream.memory(),
         Value::Foreign(_) => 0,
     };
     entry.key.len() + value

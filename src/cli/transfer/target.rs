@@ -3,7 +3,7 @@
 //! Owns how a key is written: a collection and its expiry in one transaction, so that nobody finds a
 //! part of it and none stays for ever that should not.
 
-use dataplane::rdb::{Entry, Value as Held};
+use shards::rdb::{Entry, Value as Held, stream_payload};
 use redis::{Pipeline, Value};
 use shards::time::UnixMs;
 
@@ -183,6 +183,9 @@ fn put(commands: &mut Pipeline, entry: &Entry, replace: bool) {
                     expire.arg("FIELDS").arg(1).arg(&field[..]);
                 }
             }
+        }
+        Held::Stream(stream) => {
+            commands.cmd("RESTORE").arg(key).arg(0).arg(&stream_payload(stream)[..]);
         }
         Held::String(_) | Held::Foreign(_) => {}
     }

@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+use crate::command::Keys;
 use crate::glob;
 use crate::reply::Reply;
 
@@ -89,6 +90,10 @@ fn key_specs(reply: &mut Reply, spec: &CommandSpec) {
         }
         reply.bulk(b"flags");
         key_flags(reply, access);
+        if spec.keys == Keys::STREAMS {
+            keyword_spec(reply, "STREAMS", if spec.name == "xread" { 1 } else { 4 }, (-1, 2));
+            continue;
+        }
         reply.bulk(b"begin_search");
         reply.map(2);
         reply.bulk(b"type");
@@ -122,6 +127,27 @@ fn key_specs(reply: &mut Reply, spec: &CommandSpec) {
             reply.bulk(name.as_bytes());
             reply.integer(value);
         }
+    }
+}
+
+/// Describes keys that follow `keyword`, which is searched from argument `start` on.
+fn keyword_spec(reply: &mut Reply, keyword: &str, start: i64, (last, limit): (i64, i64)) {
+    let words = |reply: &mut Reply, words: &[&str]| {
+        words.iter().for_each(|word| reply.bulk(word.as_bytes()));
+    };
+    reply.bulk(b"begin_search");
+    reply.map(2);
+    words(reply, &["type", "keyword", "spec"]);
+    reply.map(2);
+    words(reply, &["keyword", keyword, "startfrom"]);
+    reply.integer(start);
+    reply.bulk(b"find_keys");
+    reply.map(2);
+    words(reply, &["type", "range", "spec"]);
+    reply.map(3);
+    for (name, value) in [("lastkey", last), ("keystep", 1), ("limit", limit)] {
+        reply.bulk(name.as_bytes());
+        reply.integer(value);
     }
 }
 
@@ -258,7 +284,7 @@ fn asked(c: &Context<'_>) -> Result<(&'static CommandSpec, Vec<usize>), CommandE
             .ok_or(CommandError::Text("ERR Invalid command specified"))?;
     }
     let len = c.args.len() - 2;
-    if spec.keys.first == 0 && spec.keys.counted == 0 {
+    if spec.keys.is_none() {
         return Err(CommandError::Text("ERR The command has no key arguments"));
     }
     if !spec.takes(len) {
@@ -269,7 +295,7 @@ fn asked(c: &Context<'_>) -> Result<(&'static CommandSpec, Vec<usize>), CommandE
     let keys: Vec<usize> = spec.keys.of(&line.as_args()).map(|n| n + 2).collect();
     // Those that follow their number must be there, whatever others there are. A script may have
     // none, so that a wrong number is none, too.
-    let needs_keys = spec.keys.counted > 0 && !spec.flags.has(Flags::NO_MANDATORY_KEYS);
+    let needs_keys = (spec.keys.counted > 0 || spec.keys == Keys::STREAMS) && !spec.flags.has(Flags::NO_MANDATORY_KEYS);
     if needs_keys && keys.len() <= spec.keys.positions(len).count() {
         return Err(CommandError::Text("ERR Invalid arguments specified for command"));
     }

@@ -49,13 +49,17 @@ fn timeout_at(spec: &CommandSpec, args: &Args<'_>) -> usize {
     if spec.keys.counted > 0 { 1 } else { args.len() - 1 }
 }
 
-/// Until when a blocking command waits; its own code says what is wrong with its time-out.
+/// The deadline of a blocking command, if it has one. The outer `None` means that the call does not
+/// wait: it has no BLOCK option, or its own code rejects its timeout.
 pub fn waits_until(
     spec: &'static CommandSpec,
     args: &Args<'_>,
     now: Now,
-) -> Result<Option<Nanos>, CommandError> {
-    until(args.at(timeout_at(spec, args)), now)
+) -> Option<Option<Nanos>> {
+    if spec.group == Group::Stream {
+        return super::streams::read::deadline(spec, args, now);
+    }
+    until(args.at(timeout_at(spec, args)), now).ok()
 }
 
 /// The kind of value that a blocking command takes from.
@@ -63,6 +67,7 @@ pub fn awaited_kind(spec: &CommandSpec) -> Kind {
     match spec.group {
         Group::SortedSet => Kind::SortedSet,
         Group::String => Kind::String,
+        Group::Stream => Kind::Stream,
         _ => Kind::List,
     }
 }

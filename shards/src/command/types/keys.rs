@@ -287,7 +287,7 @@ pub(crate) fn object_encoding(c: &mut Context<'_>) -> Done {
         Kind::SortedSet => {
             store.read::<SortedSet>(db, key, now, false)?.map(View::<SortedSet>::encoding)
         }
-        Kind::Stream => None,
+        Kind::Stream => Some("stream"),
     };
     match name {
         Some(name) => c.reply.bulk(name.as_bytes()),

@@ -448,6 +448,9 @@ fn reach_of(
         RequestPolicy::AllShards(_) | RequestPolicy::Cursor | RequestPolicy::Script => return None,
         _ => {}
     }
+    if spec.keys.search.is_some() {
+        return None; // the positions of its keys depend on values that only the running script knows
+    }
     let counted = usize::from(spec.keys.counted);
     if counted > 0 {
         number::integer(arguments.get(counted)?.literal?)?;

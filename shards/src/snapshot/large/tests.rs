@@ -52,6 +52,13 @@ fn content(store: &Store) -> Content {
                 });
                 items.sort();
             }
+            Some(StoredCollection::Stream(view)) => {
+                view.stream().export(None, usize::MAX, &mut |op| {
+                    let mut bytes = Vec::new();
+                    op.encode(&mut bytes);
+                    items.push(bytes.escape_ascii().to_string());
+                });
+            }
             Some(StoredCollection::SortedSet(set)) => {
                 set.walk(0..set.len(), false, |member, score| {
                     items.push(format!("{} {score}", text(member)));

@@ -12,16 +12,22 @@
 
 mod lzf;
 mod packed;
+mod payload;
 mod read;
+mod stream;
 #[cfg(test)]
 mod tests;
 mod write;
 
 pub use read::{RdbError, Reader};
-pub(crate) use write::Envelope;
-pub use write::Writer;
+pub(crate) use payload::seal_payload;
+pub use payload::{PayloadError, parse_payload, stream_payload};
+pub(crate) use stream::put_stream;
+pub use write::{Envelope, Writer};
+pub(crate) use write::{put_length, put_string};
 
-use shards::time::UnixMs;
+use crate::store::Stream;
+use crate::time::UnixMs;
 
 /// A key and all that is kept of it.
 #[derive(Clone, Debug, PartialEq)]
@@ -52,56 +58,58 @@ pub enum Value {
     SortedSet(Vec<(f64, Vec<u8>)>),
     /// Fields.
     Hash(Vec<Field>),
+    /// Entries and consumer groups.
+    Stream(Box<Stream>),
     /// Something that only other servers have, by its name.
     Foreign(&'static str),
 }
 
 /// What stands between the keys, and before the values that have a type of their own.
-mod mark {
-    pub(super) const SLOT_INFO: u8 = 0xF4;
-    pub(super) const FUNCTION: u8 = 0xF5;
-    pub(super) const MODULE_DATA: u8 = 0xF7;
-    pub(super) const IDLE: u8 = 0xF8;
-    pub(super) const FREQUENCY: u8 = 0xF9;
-    pub(super) const NOTE: u8 = 0xFA;
-    pub(super) const SIZES: u8 = 0xFB;
-    pub(super) const EXPIRES_MS: u8 = 0xFC;
-    pub(super) const EXPIRES_S: u8 = 0xFD;
-    pub(super) const DATABASE: u8 = 0xFE;
-    pub(super) const END: u8 = 0xFF;
+pub(crate) mod mark {
+    pub(crate) const SLOT_INFO: u8 = 0xF4;
+    pub(crate) const FUNCTION: u8 = 0xF5;
+    pub(crate) const MODULE_DATA: u8 = 0xF7;
+    pub(crate) const IDLE: u8 = 0xF8;
+    pub(crate) const FREQUENCY: u8 = 0xF9;
+    pub(crate) const NOTE: u8 = 0xFA;
+    pub(crate) const SIZES: u8 = 0xFB;
+    pub(crate) const EXPIRES_MS: u8 = 0xFC;
+    pub(crate) const EXPIRES_S: u8 = 0xFD;
+    pub(crate) const DATABASE: u8 = 0xFE;
+    pub(crate) const END: u8 = 0xFF;
 }
 
 /// Types of values, by how they are written.
-mod kind {
-    pub(super) const STRING: u8 = 0;
-    pub(super) const LIST: u8 = 1;
-    pub(super) const SET: u8 = 2;
-    pub(super) const SORTED_SET_TEXT: u8 = 3;
-    pub(super) const HASH: u8 = 4;
-    pub(super) const SORTED_SET: u8 = 5;
-    pub(super) const MODULE: u8 = 7;
-    pub(super) const LIST_ZIPLIST: u8 = 10;
-    pub(super) const SET_INTSET: u8 = 11;
-    pub(super) const SORTED_SET_ZIPLIST: u8 = 12;
-    pub(super) const HASH_ZIPLIST: u8 = 13;
-    pub(super) const LIST_OF_ZIPLISTS: u8 = 14;
-    pub(super) const STREAM: u8 = 15;
-    pub(super) const HASH_LISTPACK: u8 = 16;
-    pub(super) const SORTED_SET_LISTPACK: u8 = 17;
-    pub(super) const LIST_OF_LISTPACKS: u8 = 18;
-    pub(super) const STREAM_2: u8 = 19;
-    pub(super) const SET_LISTPACK: u8 = 20;
-    pub(super) const STREAM_3: u8 = 21;
+pub(crate) mod kind {
+    pub(crate) const STRING: u8 = 0;
+    pub(crate) const LIST: u8 = 1;
+    pub(crate) const SET: u8 = 2;
+    pub(crate) const SORTED_SET_TEXT: u8 = 3;
+    pub(crate) const HASH: u8 = 4;
+    pub(crate) const SORTED_SET: u8 = 5;
+    pub(crate) const MODULE: u8 = 7;
+    pub(crate) const LIST_ZIPLIST: u8 = 10;
+    pub(crate) const SET_INTSET: u8 = 11;
+    pub(crate) const SORTED_SET_ZIPLIST: u8 = 12;
+    pub(crate) const HASH_ZIPLIST: u8 = 13;
+    pub(crate) const LIST_OF_ZIPLISTS: u8 = 14;
+    pub(crate) const STREAM: u8 = 15;
+    pub(crate) const HASH_LISTPACK: u8 = 16;
+    pub(crate) const SORTED_SET_LISTPACK: u8 = 17;
+    pub(crate) const LIST_OF_LISTPACKS: u8 = 18;
+    pub(crate) const STREAM_2: u8 = 19;
+    pub(crate) const SET_LISTPACK: u8 = 20;
+    pub(crate) const STREAM_3: u8 = 21;
     /// Valkey's, with an expiry behind each field.
-    pub(super) const HASH_EXPIRING: u8 = 22;
+    pub(crate) const HASH_EXPIRING: u8 = 22;
     /// Redis', with expiries relative to the first.
-    pub(super) const HASH_EXPIRING_REDIS: u8 = 24;
-    pub(super) const HASH_EXPIRING_LISTPACK: u8 = 25;
+    pub(crate) const HASH_EXPIRING_REDIS: u8 = 24;
+    pub(crate) const HASH_EXPIRING_LISTPACK: u8 = 25;
     /// A stream with the state of idempotent producers (Redis 8.6).
-    pub(super) const STREAM_4: u8 = 26;
+    pub(crate) const STREAM_4: u8 = 26;
     /// A stream whose groups list their released entries (XNACK, Redis 8.8).
-    pub(super) const STREAM_5: u8 = 27;
-    pub(super) const ARRAY: u8 = 28;
+    pub(crate) const STREAM_5: u8 = 27;
+    pub(crate) const ARRAY: u8 = 28;
 }
 
 /// The checksum at the end of a file.

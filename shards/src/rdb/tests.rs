@@ -4,9 +4,9 @@ use std::io::Cursor;
 
 use proptest::prelude::*;
 
-use shards::ids::{ClientId, DbId};
-use shards::store::{EvictionPolicy, Expiry, NewValue, Store, StoreConfig};
-use shards::time::Now;
+use crate::ids::{ClientId, DbId};
+use crate::store::{EvictionPolicy, Expiry, NewValue, Store, StoreConfig};
+use crate::time::Now;
 
 use super::*;
 
@@ -82,7 +82,7 @@ fn reads_version_14_and_skips_its_new_types() {
         Value::Foreign("array"),
         Value::Hash(fields),
         Value::String(text),
-        Value::Foreign("stream"),
+        Value::Stream(_),
     ] = &values[..]
     else {
         panic!("{values:?}");

@@ -7,32 +7,32 @@
 
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 
-use shards::time::UnixMs;
+use crate::time::UnixMs;
 
-use super::{Digest, Entry, Field, SUM, Value, kind, mark};
+use super::{Digest, Entry, Field, SUM, Value, kind, mark, put_stream};
 
 const REDIS_7: &[u8; 9] = b"REDIS0010";
 const VALKEY_9: &[u8; 9] = b"VALKEY080";
 
 /// The header and checksum around entries that have been encoded elsewhere.
-pub(crate) struct Envelope(Digest);
+pub struct Envelope(Digest);
 
 impl Envelope {
     /// Appends the header of a file to `out`.
-    pub(crate) fn begin(fields_expire: bool, out: &mut Vec<u8>) -> Self {
+    pub fn begin(fields_expire: bool, out: &mut Vec<u8>) -> Self {
         let mut envelope = Self(SUM.digest());
         envelope.append(if fields_expire { VALKEY_9 } else { REDIS_7 }, out);
         envelope
     }
 
     /// Appends encoded entries to `out`.
-    pub(crate) fn append(&mut self, entries: &[u8], out: &mut Vec<u8>) {
+    pub fn append(&mut self, entries: &[u8], out: &mut Vec<u8>) {
         self.0.update(entries);
         out.extend_from_slice(entries);
     }
 
     /// Appends the end of the file to `out`.
-    pub(crate) fn finish(mut self, out: &mut Vec<u8>) {
+    pub fn finish(mut self, out: &mut Vec<u8>) {
         self.append(&[mark::END], out);
         out.extend_from_slice(&self.0.finalize().to_le_bytes());
     }
@@ -76,6 +76,7 @@ impl<W: Write + Seek> Writer<W> {
             Value::SortedSet(_) => kind::SORTED_SET,
             Value::Hash(fields) if expire(fields) => kind::HASH_EXPIRING,
             Value::Hash(_) => kind::HASH,
+            Value::Stream(_) => kind::STREAM_2,
             Value::Foreign(_) => return Ok(()),
         };
         if self.db != Some(*db) {
@@ -103,6 +104,11 @@ impl<W: Write + Seek> Writer<W> {
                 })
             }
             Value::Hash(fields) => self.hash(fields),
+            Value::Stream(stream) => {
+                let mut encoded = Vec::new();
+                put_stream(&mut encoded, stream, kind);
+                self.put(&encoded)
+            }
             Value::Foreign(_) => Ok(()),
         }
     }
@@ -166,4 +172,20 @@ impl<W: Write + Seek> Writer<W> {
 
 fn expire(fields: &[Field]) -> bool {
     fields.iter().any(|(.., expires)| expires.is_some())
+}
+
+/// Appends a number in RDB's length encoding.
+pub(crate) fn put_length(out: &mut Vec<u8>, len: u64) {
+    match u32::try_from(len) {
+        Ok(len @ 0..0x40) => out.push(len as u8),
+        Ok(len @ 0..0x4000) => out.extend((len as u16 | 0x4000).to_be_bytes()),
+        Ok(len) => out.extend([0x80].into_iter().chain(len.to_be_bytes())),
+        Err(_) => out.extend([0x81].into_iter().chain(len.to_be_bytes())),
+    }
+}
+
+/// Appends an uncompressed string.
+pub(crate) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_length(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
 }

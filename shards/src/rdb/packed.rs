@@ -72,11 +72,7 @@ pub(super) fn listpack(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
             0xF4 => rest.signed(8)?,
             _ => return None,
         });
-        // Its own length in units of seven bits, where all of them set is one unit more, but for
-        // the first.
-        let len = before - rest.0.len();
-        let fits = |units: &usize| len + usize::from(*units > 1) < 1 << (7 * units);
-        rest.take((1..5).find(fits).unwrap_or(5))?;
+        rest.take(back_length_bytes(before - rest.0.len()))?;
     }
 }
 
@@ -126,4 +122,59 @@ pub(super) fn intset(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
         return None;
     }
     (0..count).map(|_| rest.signed(width)).collect()
+}
+
+/// Builds a listpack.
+pub(super) struct ListpackWriter {
+    bytes: Vec<u8>,
+    items: usize,
+}
+
+impl ListpackWriter {
+    pub(super) fn new() -> Self {
+        Self { bytes: vec![0; 6], items: 0 }
+    }
+
+    pub(super) fn integer(&mut self, number: i64) {
+        match number {
+            0..0x80 => self.item(&[number as u8], &[]),
+            -0x8000..0x8000 => self.item(&[0xF1], &number.to_le_bytes()[..2]),
+            _ => self.item(&[0xF4], &number.to_le_bytes()),
+        }
+    }
+
+    pub(super) fn string(&mut self, string: &[u8]) {
+        let [a, b, c, d] = (string.len() as u32).to_le_bytes();
+        match string.len() {
+            0..0x40 => self.item(&[0x80 | a], string),
+            0x40..0x1000 => self.item(&[0xE0 | b, a], string),
+            _ => self.item(&[0xF0, a, b, c, d], string),
+        }
+    }
+
+    fn item(&mut self, head: &[u8], body: &[u8]) {
+        self.bytes.extend_from_slice(head);
+        self.bytes.extend_from_slice(body);
+        let len = head.len() + body.len();
+        let units = back_length_bytes(len);
+        for unit in (0..units).rev() {
+            let continues = if unit + 1 == units { 0 } else { 0x80 };
+            self.bytes.push((len >> (7 * unit)) as u8 & 0x7F | continues);
+        }
+        self.items += 1;
+    }
+
+    pub(super) fn finish(mut self) -> Vec<u8> {
+        self.bytes.push(0xFF);
+        let (len, items) = (self.bytes.len() as u32, u16::try_from(self.items).unwrap_or(u16::MAX));
+        self.bytes[..4].copy_from_slice(&len.to_le_bytes());
+        self.bytes[4..6].copy_from_slice(&items.to_le_bytes());
+        self.bytes
+    }
+}
+
+/// Size of the length that follows a listpack item of `len` bytes. Each byte holds seven bits, and
+/// the greatest value of two or more bytes already takes one more.
+fn back_length_bytes(len: usize) -> usize {
+    (1..5).find(|units| len + usize::from(*units > 1) < 1 << (7 * units)).unwrap_or(5)
 }

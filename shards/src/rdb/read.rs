@@ -8,15 +8,15 @@
 use std::fmt;
 use std::io::{self, Read};
 
-use shards::time::UnixMs;
+use crate::time::UnixMs;
 
 use super::lzf::decompress;
 use super::{Digest, Entry, Field, SUM, Value, kind, mark, packed};
 
 /// The newest version of Redis' that is read.
-const REDIS: u32 = 14;
+pub(super) const REDIS: u32 = 14;
 /// Valkey's own versions begin here.
-const VALKEY: u32 = 80;
+pub(super) const VALKEY: u32 = 80;
 
 /// Why a file cannot be read. The place is the byte at which that was seen.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ impl From<io::Error> for RdbError {
     }
 }
 
-type Outcome<T> = Result<T, RdbError>;
+pub(super) type Outcome<T> = Result<T, RdbError>;
 
 /// A length, or the mark of a string that is written in another way.
 enum Length {
@@ -99,7 +99,7 @@ impl<R: Read> Reader<R> {
     /// # Errors
     /// When it is none that can be read.
     pub fn new(input: R) -> Outcome<Self> {
-        let mut reader = Self { input, sum: SUM.digest(), at: 0, version: 0, db: 0, functions: 0 };
+        let mut reader = Self::without_header(input, 0);
         let head = reader.array::<9>().map_err(|error| match error {
             RdbError::Io(error) if error.kind() != io::ErrorKind::UnexpectedEof => error.into(),
             _ => RdbError::NotRdb,
@@ -113,6 +113,10 @@ impl<R: Read> Reader<R> {
             return Err(RdbError::Version(version.trim_start_matches('0').into()));
         }
         Ok(reader)
+    }
+
+    pub(super) fn without_header(input: R, version: u32) -> Self {
+        Self { input, sum: SUM.digest(), at: 0, version, db: 0, functions: 0 }
     }
 
     /// Bytes read so far.
@@ -182,7 +186,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    fn value(&mut self, kind: u8) -> Outcome<Value> {
+    pub(super) fn value(&mut self, kind: u8) -> Outcome<Value> {
         Ok(match kind {
             kind::STRING => Value::String(self.string()?),
             kind::LIST => Value::List(self.strings()?),
@@ -213,8 +217,7 @@ impl<R: Read> Reader<R> {
                 Value::Hash(self.expiring_fields(kind)?)
             }
             kind::STREAM | kind::STREAM_2 | kind::STREAM_3 | kind::STREAM_4 | kind::STREAM_5 => {
-                self.skip_stream(kind)?;
-                Value::Foreign("stream")
+                Value::Stream(Box::new(self.stream(kind)?))
             }
             kind::ARRAY => {
                 self.skip_array()?;
@@ -322,7 +325,7 @@ impl<R: Read> Reader<R> {
         self.many(Self::string)
     }
 
-    fn string(&mut self) -> Outcome<Vec<u8>> {
+    pub(super) fn string(&mut self) -> Outcome<Vec<u8>> {
         match self.length_or_mark()? {
             Length::Plain(len) => self.bytes(len),
             Length::Special(0) => Ok(i8::from_le_bytes(self.array()?).to_string().into()),
@@ -338,7 +341,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    fn length(&mut self) -> Outcome<u64> {
+    pub(super) fn length(&mut self) -> Outcome<u64> {
         match self.length_or_mark()? {
             Length::Plain(len) => Ok(len),
             Length::Special(_) => Err(self.damaged()),
@@ -376,40 +379,8 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Entries, counts, and groups with what was delivered to whom.
-    fn skip_stream(&mut self, kind: u8) -> Outcome<()> {
-        for _ in 0..self.length()? {
-            drop((self.string()?, self.string()?));
-        }
-        self.skip_lengths(if kind == kind::STREAM { 3 } else { 8 })?;
-        for _ in 0..self.length()? {
-            self.string()?;
-            self.skip_lengths(if kind == kind::STREAM { 2 } else { 3 })?;
-            for _ in 0..self.length()? {
-                self.array::<24>()?;
-                self.skip_lengths(1)?;
-            }
-            for _ in 0..self.length()? {
-                self.string()?;
-                self.array::<8>()?;
-                if kind >= kind::STREAM_3 {
-                    self.array::<8>()?;
-                }
-                for _ in 0..self.length()? {
-                    self.array::<16>()?;
-                }
-            }
-            if kind >= kind::STREAM_5 {
-                for _ in 0..self.length()? {
-                    self.array::<16>()?;
-                }
-            }
-        }
-        if kind >= kind::STREAM_4 { self.skip_producers() } else { Ok(()) }
-    }
-
     /// The settings, recent message IDs and counters of a stream's idempotent producers.
-    fn skip_producers(&mut self) -> Outcome<()> {
+    pub(super) fn skip_producers(&mut self) -> Outcome<()> {
         self.skip_lengths(2)?;
         for _ in 0..self.length()? {
             self.string()?;
@@ -436,7 +407,7 @@ impl<R: Read> Reader<R> {
         Ok(())
     }
 
-    fn damaged(&self) -> RdbError {
+    pub(super) fn damaged(&self) -> RdbError {
         RdbError::Damaged { at: self.at }
     }
 
@@ -444,7 +415,7 @@ impl<R: Read> Reader<R> {
         self.array().map(|[byte]| byte)
     }
 
-    fn array<const N: usize>(&mut self) -> Outcome<[u8; N]> {
+    pub(super) fn array<const N: usize>(&mut self) -> Outcome<[u8; N]> {
         let mut bytes = [0; N];
         self.input.read_exact(&mut bytes)?;
         self.sum.update(&bytes);

@@ -1,0 +1,109 @@
+//! DUMP and RESTORE.
+
+#![forbid(unsafe_code)]
+
+use crate::command::{CommandError, Context};
+use crate::notify::EventClass;
+use crate::rdb::{self, PayloadError, Value};
+use crate::store::{Change, Collection, End, Expiry, Hash, Key, List, NewValue, Set, SortedSet};
+use crate::time::UnixMs;
+
+use super::options::{is, require};
+
+type Done = Result<(), CommandError>;
+
+impl From<PayloadError> for CommandError {
+    fn from(error: PayloadError) -> Self {
+        Self::Other(format!("ERR {error}"))
+    }
+}
+
+pub(crate) fn dump(c: &mut Context<'_>) -> Done {
+    let (key, db) = (c.key(1), c.session.db);
+    let exists = c.shard.store.entry(db, key, c.now).is_some();
+    c.count_lookup(key, exists);
+    match c.shard.store.stored_entry(db, key).filter(|_| exists) {
+        Some(entry) => c.reply.bulk(&entry.dump_payload()),
+        None => c.reply.null(),
+    }
+    Ok(())
+}
+
+pub(crate) fn restore(c: &mut Context<'_>) -> Done {
+    let (mut replaces, mut is_absolute, mut has_idle_time, mut has_frequency) = (false, false, false, false);
+    let mut n = 4;
+    while let Some(word) = c.args.get(n) {
+        let has_value = n + 1 < c.args.len();
+        if is(word, "replace") {
+            replaces = true;
+        } else if is(word, "absttl") {
+            is_absolute = true;
+        } else if is(word, "idletime") && has_value && !has_frequency {
+            (has_idle_time, n) = (true, n + 1);
+            require(c.integer(n)? >= 0, "ERR Invalid IDLETIME value, must be >= 0")?;
+        } else if is(word, "freq") && has_value && !has_idle_time {
+            (has_frequency, n) = (true, n + 1);
+            let error = "ERR Invalid FREQ value, must be >= 0 and <= 255";
+            require((0..=255).contains(&c.integer(n)?), error)?;
+        } else {
+            return Err(CommandError::Syntax);
+        }
+        n += 1;
+    }
+    let (key, db, now) = (c.key(1), c.session.db, c.now.unix_ms());
+    let is_free = replaces || c.shard.store.entry(db, key, c.now).is_none();
+    require(is_free, "BUSYKEY Target key name already exists.")?;
+    let ttl = c.integer(2)?;
+    require(ttl >= 0, "ERR Invalid TTL value, must be >= 0")?;
+    let at = ttl.checked_add(if is_absolute { 0 } else { now.0 as i64 });
+    let at = UnixMs(at.ok_or(CommandError::ExpireTime("restore"))? as u64);
+    let value = rdb::parse_payload(c.args.at(3))?;
+    if ttl > 0 && at <= now {
+        c.shard.store.remove(db, key, c.now);
+    } else {
+        store_value(c, key, value)?;
+        c.shard.store.set_expiry(db, key, (ttl > 0).then_some(at), c.now)?;
+        c.notify(key, EventClass::Generic, "restore");
+    }
+    c.reply.ok();
+    Ok(())
+}
+
+fn store_value(c: &mut Context<'_>, key: Key<'_>, value: Value) -> Done {
+    let (db, now) = (c.session.db, c.now);
+    match value {
+        Value::String(bytes) if bytes.len() > crate::store::MAX_VALUE_BYTES => Err(CommandError::TooLong),
+        Value::String(bytes) => Ok(c.shard.store.set(db, key, NewValue::Bytes(&bytes), Expiry::Never, now)?),
+        Value::List(items) => store_items(c, key, &items, |list: &mut Change<'_, List>, item| {
+            list.push(End::Right, item);
+            true
+        }),
+        Value::Set(items) => store_items(c, key, &items, |set: &mut Change<'_, Set>, item| set.add(item)),
+        Value::SortedSet(items) => {
+            store_items(c, key, &items, |set: &mut Change<'_, SortedSet>, (score, member)| {
+                !score.is_nan() && set.set(member, *score + 0.0).is_none()
+            })
+        }
+        Value::Hash(items) => store_items(c, key, &items, |hash: &mut Change<'_, Hash>, (field, value, at)| {
+            at.is_some_and(|at| at <= now.unix_ms())
+                || hash.set(field, value, at.map_or(Expiry::Never, Expiry::At))
+        }),
+        Value::Stream(stream) => Ok(c.shard.store.replace(db, key, *stream, now)?),
+        Value::Foreign(_) => Err(PayloadError::Format.into()),
+    }
+}
+
+/// Builds a collection and stores it. `add` returns `false` for a duplicate or invalid item.
+fn store_items<T: Collection, I>(
+    c: &mut Context<'_>,
+    key: Key<'_>,
+    items: &[I],
+    add: impl Fn(&mut Change<'_, T>, &I) -> bool,
+) -> Done {
+    let mut is_valid = !items.is_empty();
+    let value = c.build(|change| is_valid &= items.iter().all(|item| add(change, item)));
+    if !is_valid {
+        return Err(PayloadError::Format.into());
+    }
+    Ok(c.shard.store.replace(c.session.db, key, value, c.now)?)
+}

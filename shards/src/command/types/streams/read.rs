@@ -1,0 +1,284 @@
+//! XREAD and XREADGROUP.
+//!
+//! A blocked command runs again when its keys change. The ID `$` must keep the meaning of the first
+//! attempt, so it is replaced by the stream's last ID before the command waits.
+
+use std::ops::Range;
+
+use crate::command::types::options::{integer_or, is, require};
+use crate::command::{Args, CommandError, CommandSpec, Context, Keys, OwnedArgs};
+use crate::number;
+use crate::reply::{Protocol, Reply};
+use crate::store::Stream;
+use crate::store::stream::{Delivery, GroupOp, StreamId};
+use crate::time::{Nanos, Now};
+
+use super::{Caller, Done, StreamChange, no_key_or_group, parse_id, reply_entries, reply_entry, reply_id};
+
+/// The command name in the first attempt of an XREAD that waits on several shards. If that attempt
+/// finds nothing, it replies with the resolved IDs as a simple string. No client can send this name.
+const FIRST_ATTEMPT: &[u8] = b"xread (first attempt)";
+
+struct Request<'a> {
+    count: usize,
+    /// With BLOCK: the deadline, if there is one.
+    block: Option<Option<Nanos>>,
+    caller: Option<Caller<'a>>,
+    no_ack: bool,
+    /// Indexes of the keys. As many IDs follow.
+    keys: Range<usize>,
+}
+
+/// Where the reading of one stream starts.
+#[derive(Clone, Copy)]
+enum Start {
+    After(StreamId),
+    /// `>`: at the position of the group.
+    Undelivered,
+}
+
+fn parse_deadline(text: &[u8], now: Now) -> Result<Option<Nanos>, CommandError> {
+    let ms = integer_or(text, "ERR timeout is not an integer or out of range")?;
+    require(ms >= 0, "ERR timeout is negative")?;
+    require(ms.checked_add(now.unix_ms().0 as i64).is_some(), "ERR timeout is out of range")?;
+    let wait = (ms as u64).checked_mul(Nanos::MILLISECOND.0).filter(|ns| *ns > 0);
+    Ok(wait.and_then(|ns| now.mono.0.checked_add(ns)).map(Nanos))
+}
+
+impl<'a> Request<'a> {
+    fn parse(spec: &CommandSpec, args: &Args<'a>, now: Now) -> Result<Self, CommandError> {
+        let is_group = spec.name == "xreadgroup";
+        let mut request = Self { count: usize::MAX, block: None, caller: None, no_ack: false, keys: 0..0 };
+        let mut n = 1;
+        loop {
+            let word = args.get(n).ok_or(CommandError::Syntax)?;
+            let following = args.len() - 1 - n;
+            if is(word, "block") && following > 0 {
+                request.block = Some(parse_deadline(args.at(n + 1), now)?);
+                n += 2;
+            } else if is(word, "count") && following > 0 {
+                let count = number::integer(args.at(n + 1)).ok_or(CommandError::NotInteger)?;
+                request.count = if count > 0 { count as usize } else { usize::MAX };
+                n += 2;
+            } else if is(word, "group") && following > 1 {
+                let error = "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.";
+                require(is_group, error)?;
+                let (group, consumer) = (args.at(n + 1), args.at(n + 2));
+                request.caller = Some(Caller { group, consumer, now: now.unix_ms().0 });
+                n += 3;
+            } else if is(word, "noack") {
+                let error = "ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.";
+                require(is_group, error)?;
+                request.no_ack = true;
+                n += 1;
+            } else if !is(word, "streams") || following == 0 {
+                return Err(CommandError::Syntax);
+            } else if following.is_multiple_of(2) {
+                require(is_group == request.caller.is_some(), "ERR Missing GROUP option for XREADGROUP")?;
+                return Ok(Self { keys: n + 1..n + 1 + following / 2, ..request });
+            } else {
+                let (name, symbol) = (spec.name, if is_group { '>' } else { '$' });
+                return Err(CommandError::Other(format!(
+                    "ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{symbol}' \
+                     must be specified."
+                )));
+            }
+        }
+    }
+
+    /// Checks the key at index `n` and resolves its ID.
+    fn start(&self, c: &mut Context<'_>, n: usize) -> Result<Start, CommandError> {
+        let (key, id) = (c.key(n), c.args.at(n + self.keys.len()));
+        let stream = c.stream(key)?.0;
+        if let Some(caller) = self.caller
+            && stream.and_then(|stream| caller.group_of(stream)).is_none()
+        {
+            return Err(no_key_or_group(key.bytes, caller.group, " in XREADGROUP with GROUP option"));
+        }
+        let after = match (id, self.caller) {
+            (b">", Some(_)) => return Ok(Start::Undelivered),
+            (b">", None) => {
+                return Err(CommandError::Text(
+                    "ERR The > ID can be specified only when calling XREADGROUP using the GROUP \
+                     <group> <consumer> option.",
+                ));
+            }
+            (b"$" | b"+", Some(_)) => {
+                let id = char::from(id[0]);
+                return Err(CommandError::Other(format!(
+                    "ERR The {id} ID is meaningless in the context of XREADGROUP: you want to read \
+                     the history of this consumer by specifying a proper ID, or use the > ID to get \
+                     new messages. The {id} ID would just return an empty result set."
+                )));
+            }
+            (b"$", None) => stream.map(|stream| stream.counters.last_id),
+            (b"+", None) => stream.and_then(|stream| stream.entries.last_id()?.previous()),
+            _ => Some(parse_id(id)?),
+        };
+        Ok(Start::After(after.unwrap_or(StreamId::MIN)))
+    }
+
+    /// Encodes the key at index `n` with its entries; `false` if it has nothing to return.
+    fn read(&self, c: &mut Context<'_>, n: usize, start: Start) -> Result<bool, CommandError> {
+        let (key, mark) = (c.key(n), c.reply.mark());
+        if c.reply.protocol == Protocol::Resp2 {
+            c.reply.array(2);
+        }
+        c.reply.bulk(key.bytes);
+        let found = match (self.caller, start) {
+            (Some(caller), _) => {
+                let (is_new, found) = c.change_and_reply(key, |change: &mut StreamChange<'_>, reply| {
+                    let is_new = caller.check_in(change, false);
+                    (is_new, match start {
+                        Start::Undelivered => self.deliver(change, caller, reply),
+                        Start::After(id) => self.redeliver(change, caller, id, reply),
+                    })
+                })?;
+                if is_new {
+                    c.notify_stream(key, "xgroup-createconsumer");
+                }
+                found
+            }
+            (None, Start::After(id)) => {
+                let stream = c.shard.store.peek::<Stream>(c.session.db, key, c.now);
+                let entries = stream.map(|view| &view.stream().entries);
+                let entries = entries.filter(|entries| entries.last_id() > Some(id)).zip(id.next());
+                if let Some((entries, first)) = entries {
+                    reply_entries(c.reply, entries.range(first, StreamId::MAX).take(self.count));
+                }
+                entries.is_some()
+            }
+            (None, Start::Undelivered) => false,
+        };
+        if !found {
+            c.reply.rewind(mark);
+        }
+        Ok(found)
+    }
+
+    /// Delivers entries that the group has not read yet; `false` if there are none.
+    fn deliver(&self, change: &mut StreamChange<'_>, caller: Caller<'_>, reply: &mut Reply) -> bool {
+        let stream = change.stream();
+        let Some(mut position) = caller.group_of(stream).map(|it| it.position) else { return false };
+        let Some(first) = position.last_delivered.next() else { return false };
+        let entries = stream.entries.range(first, StreamId::MAX).take(self.count);
+        let ids: Vec<StreamId> = entries.clone().map(|entry| entry.id).collect();
+        if ids.is_empty() {
+            return false;
+        }
+        reply.array(ids.len());
+        for entry in entries {
+            position = stream.advance(position, entry.id);
+            reply_entry(reply, entry);
+        }
+        change.apply_to_group(caller.group, GroupOp::SetPosition(position));
+        if !self.no_ack {
+            let delivery = Delivery { at: caller.now, count: 1 };
+            for id in ids {
+                change.apply_to_group(caller.group, GroupOp::Assign(id, caller.consumer, delivery));
+            }
+            caller.check_in(change, true);
+        }
+        true
+    }
+
+    /// Delivers the consumer's pending entries again. Even an empty list is a result.
+    fn redeliver(
+        &self,
+        change: &mut StreamChange<'_>,
+        caller: Caller<'_>,
+        after: StreamId,
+        reply: &mut Reply,
+    ) -> bool {
+        let Some(group) = caller.group_of(change.stream()) else { return false };
+        let consumer = group.consumers.get(caller.consumer);
+        let ids = consumer.into_iter().flat_map(|it| it.pending.range(after..));
+        let ids = ids.filter(|id| **id > after).take(self.count);
+        let pending: Vec<_> = ids.map(|id| (*id, group.pending[id].delivery.count)).collect();
+        reply.array(pending.len());
+        for (id, count) in pending {
+            if let Some(entry) = change.stream().entries.get(id) {
+                reply_entry(reply, entry);
+                let delivery = Delivery { at: caller.now, count: count.saturating_add(1) };
+                change.apply_to_group(caller.group, GroupOp::Assign(id, caller.consumer, delivery));
+            } else {
+                reply.array(2);
+                reply_id(reply, id);
+                reply.null_array();
+            }
+        }
+        true
+    }
+}
+
+/// XREAD and XREADGROUP.
+pub(crate) fn xread(c: &mut Context<'_>) -> Done {
+    let request = Request::parse(c.spec, c.args, c.now)?;
+    let starts = request.keys.clone().map(|n| request.start(c, n)).collect::<Result<Vec<_>, _>>()?;
+    let (mark, mut found) = (c.reply.mark(), 0);
+    for (n, start) in request.keys.clone().zip(&starts) {
+        found += usize::from(request.read(c, n, *start)?);
+    }
+    if found > 0 {
+        c.reply.insert_at(mark, |reply| match reply.protocol {
+            Protocol::Resp2 => reply.array(found),
+            Protocol::Resp3 => reply.map(found),
+        });
+        return Ok(());
+    }
+    let Some(deadline) = request.block else {
+        c.reply.null_array();
+        return Ok(());
+    };
+    let ids = starts.iter().map(|start| match start {
+        Start::After(id) => id.to_string(),
+        Start::Undelivered => ">".into(),
+    });
+    if c.args.at(0) == FIRST_ATTEMPT {
+        c.reply.simple(&ids.collect::<Vec<_>>().join(" "));
+        return Ok(());
+    }
+    c.wait_or(deadline, Reply::null_array);
+    if !c.in_exec
+        && !c.resumed
+        && let Some(blocked) = &mut c.shard.effects.blocked
+    {
+        blocked.args = with_ids(c.args, request.keys.end, ids);
+    }
+    Ok(())
+}
+
+/// A copy of the arguments in which `ids` replace all from index `first_id` on.
+fn with_ids(args: &Args<'_>, first_id: usize, ids: impl Iterator<Item: AsRef<[u8]>>) -> OwnedArgs {
+    let mut copy = args.pick(&(0..first_id).collect::<Vec<_>>());
+    ids.for_each(|id| copy.push(id.as_ref()));
+    copy
+}
+
+/// The deadline of a valid call with BLOCK; `None` for a call that never waits.
+pub(crate) fn deadline(spec: &CommandSpec, args: &Args<'_>, now: Now) -> Option<Option<Nanos>> {
+    Request::parse(spec, args, now).ok()?.block
+}
+
+/// The arguments for the first attempt of a command that waits on several shards, if they differ
+/// from the client's. Its reply must go through [`resolve_first_attempt`].
+pub fn first_attempt(spec: &CommandSpec, args: &Args<'_>) -> Option<OwnedArgs> {
+    (spec.name == "xread").then(|| {
+        let mut copy = OwnedArgs::of(&[FIRST_ATTEMPT]);
+        args.from(1).for_each(|arg| copy.push(arg));
+        copy
+    })
+}
+
+/// If a first attempt has found nothing, stores its resolved IDs in `args` and makes `reply` null.
+pub fn resolve_first_attempt(spec: &CommandSpec, args: &mut OwnedArgs, reply: &mut Reply) {
+    if spec.name == "xread"
+        && let Some(ids) = reply.bytes.strip_prefix(b"+")
+        && let Some(last_key) = Keys::STREAMS.of(&args.as_args()).last()
+    {
+        let ids = ids.trim_ascii_end().split(|byte| *byte == b' ');
+        *args = with_ids(&args.as_args(), last_key + 1, ids);
+        reply.clear();
+        reply.null_array();
+    }
+}

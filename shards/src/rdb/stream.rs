@@ -1,0 +1,208 @@
+//! Streams in RDB files: nodes of entries in listpacks, then counters and consumer groups.
+//!
+//! ```text
+//! node  = count | deleted | number of master fields | master fields | 0 | entry ...
+//! entry = flags | ms - master ms | seq - master seq | [number of fields] | strings | item count
+//! ```
+
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use crate::number;
+use crate::store::stream::{
+    Activity, ConsumerGroup, Counters, Delivery, GroupOp, GroupPosition, StreamEntry, StreamId, StreamOp,
+};
+use crate::store::{Packing, Stream};
+
+use super::packed::{self, ListpackWriter};
+use super::read::{Outcome, Reader};
+use super::{kind, put_length, put_string};
+
+const DELETED: i64 = 1;
+/// The entry has the master fields, and stores only values.
+const SAME_FIELDS: i64 = 2;
+/// A node's entries may be at most this many times as large as the node. Entries repeat the master
+/// fields, so a small crafted node could otherwise fill the memory.
+const MAX_EXPANSION: usize = 1024;
+
+fn raw_id(bytes: [u8; 16]) -> StreamId {
+    StreamId::from_bits(u128::from_be_bytes(bytes))
+}
+
+/// Appends the entries of a node to `stream`; `None` if the node is damaged.
+fn append_node(stream: &mut Stream, master: StreamId, node: &[u8]) -> Option<()> {
+    fn take<'a>(items: &mut &'a [Vec<u8>], count: i64) -> Option<&'a [Vec<u8>]> {
+        items.split_off(..usize::try_from(count).ok()?)
+    }
+    let integer = |items: &mut &[Vec<u8>]| number::integer(items.split_off_first()?);
+    let all = packed::listpack(node)?;
+    let (items, packing) = (&mut &all[..], Packing::default());
+    let count = integer(items)?.checked_add(integer(items)?)?;
+    let master_fields = integer(items)?;
+    let names = take(items, master_fields)?;
+    integer(items)?;
+    let mut budget = node.len().saturating_mul(MAX_EXPANSION);
+    for _ in 0..count {
+        let flags = integer(items)?;
+        let ms = master.ms.wrapping_add_signed(integer(items)?);
+        let id = StreamId { ms, seq: master.seq.wrapping_add_signed(integer(items)?) };
+        let strings: Vec<&[u8]> = if flags & SAME_FIELDS == 0 {
+            let fields = integer(items)?;
+            take(items, fields.checked_mul(2)?)?.iter().map(Vec::as_slice).collect()
+        } else {
+            let pairs = names.iter().zip(take(items, master_fields)?);
+            pairs.flat_map(|(name, value)| [&name[..], &value[..]]).collect()
+        };
+        integer(items)?;
+        budget = budget.checked_sub(strings.iter().map(|string| string.len()).sum())?;
+        if flags & DELETED == 0 && (strings.is_empty() || !stream.append(id, strings.into_iter(), &packing)) {
+            return None;
+        }
+    }
+    items.is_empty().then_some(())
+}
+
+impl<R: Read> Reader<R> {
+    pub(super) fn stream(&mut self, kind: u8) -> Outcome<Stream> {
+        let mut stream = Stream::new();
+        for _ in 0..self.length()? {
+            let master = self.string()?.try_into().map_err(|_| self.damaged())?;
+            let node = self.string()?;
+            append_node(&mut stream, raw_id(master), &node).ok_or_else(|| self.damaged())?;
+        }
+        let (len, last_id) = (self.length()?, self.stream_id()?);
+        let mut counters = Counters { last_id, max_deleted: StreamId::MIN, entries_added: len };
+        if kind >= kind::STREAM_2 {
+            self.stream_id()?; // the first ID, which the entries have told
+            (counters.max_deleted, counters.entries_added) = (self.stream_id()?, self.length()?);
+        }
+        if len != stream.entries.len() as u64 || Some(last_id) < stream.entries.last_id() {
+            return Err(self.damaged());
+        }
+        stream.apply(StreamOp::SetCounters(counters), &Packing::default());
+        for _ in 0..self.length()? {
+            self.consumer_group(&mut stream, kind)?;
+        }
+        if kind >= kind::STREAM_4 {
+            self.skip_producers()?;
+        }
+        Ok(stream)
+    }
+
+    fn stream_id(&mut self) -> Outcome<StreamId> {
+        Ok(StreamId { ms: self.length()?, seq: self.length()? })
+    }
+
+    fn time(&mut self) -> Outcome<Option<u64>> {
+        Ok(u64::try_from(i64::from_le_bytes(self.array()?)).ok())
+    }
+
+    fn consumer_group(&mut self, stream: &mut Stream, kind: u8) -> Outcome<()> {
+        let (name, last_delivered) = (self.string()?, self.stream_id()?);
+        if stream.groups.contains_key(&name[..]) {
+            return Err(self.damaged());
+        }
+        let packing = Packing::default();
+        let mut apply = |op: GroupOp<'_>| stream.apply(StreamOp::Group(&name, op), &packing);
+        let read = if kind >= kind::STREAM_2 { self.length()? } else { u64::MAX };
+        let entries_read = (read != u64::MAX).then_some(read);
+        apply(GroupOp::SetPosition(GroupPosition { last_delivered, entries_read }));
+        let mut unassigned = BTreeMap::new();
+        for _ in 0..self.length()? {
+            let id = raw_id(self.array()?);
+            let delivery = Delivery { at: self.time()?.unwrap_or(0), count: self.length()? };
+            if id == StreamId::MIN || unassigned.insert(id, delivery).is_some() {
+                return Err(self.damaged());
+            }
+        }
+        for _ in 0..self.length()? {
+            let (consumer, seen_at) = (self.string()?, self.time()?.unwrap_or(0));
+            let active_at = if kind >= kind::STREAM_3 { self.time()? } else { Some(seen_at) };
+            apply(GroupOp::SetConsumer(&consumer, Activity { seen_at, active_at }));
+            for _ in 0..self.length()? {
+                let id = raw_id(self.array()?);
+                let delivery = unassigned.remove(&id).ok_or_else(|| self.damaged())?;
+                apply(GroupOp::Assign(id, &consumer, delivery));
+            }
+        }
+        // Entries that XNACK has released have no owner. A consumer without a name keeps them, so
+        // that they can still be claimed.
+        for _ in 0..if kind >= kind::STREAM_5 { self.length()? } else { 0 } {
+            let id = raw_id(self.array()?);
+            let delivery = unassigned.remove(&id).ok_or_else(|| self.damaged())?;
+            apply(GroupOp::SetConsumer(b"", Activity::default()));
+            apply(GroupOp::Assign(id, b"", delivery));
+        }
+        if unassigned.is_empty() { Ok(()) } else { Err(self.damaged()) }
+    }
+}
+
+/// Appends a stream as a value of the type `kind`, which is `STREAM_2` or `STREAM_3`.
+pub(crate) fn put_stream(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
+    let mut entries = stream.entries.range(StreamId::MIN, StreamId::MAX);
+    put_length(out, stream.entries.blocks().len() as u64);
+    for (len, _) in stream.entries.blocks() {
+        put_node(out, &entries.by_ref().take(len).collect::<Vec<_>>());
+    }
+    put_length(out, stream.entries.len() as u64);
+    for id in [stream.counters.last_id, stream.first_id(), stream.counters.max_deleted] {
+        put_length(out, id.ms);
+        put_length(out, id.seq);
+    }
+    put_length(out, stream.counters.entries_added);
+    put_length(out, stream.groups.len() as u64);
+    for (name, group) in &stream.groups {
+        put_string(out, name);
+        put_group(out, group, kind);
+    }
+}
+
+fn put_node(out: &mut Vec<u8>, entries: &[StreamEntry<'_>]) {
+    let master = entries[0];
+    let names = master.strings().step_by(2);
+    let mut node = ListpackWriter::new();
+    for number in [entries.len(), 0, names.clone().count()] {
+        node.integer(number as i64);
+    }
+    names.clone().for_each(|name| node.string(name));
+    node.integer(0);
+    for entry in entries {
+        let fields = entry.strings().count() as i64 / 2;
+        let has_same_fields = entry.strings().step_by(2).eq(names.clone());
+        node.integer(if has_same_fields { SAME_FIELDS } else { 0 });
+        node.integer(entry.id.ms.wrapping_sub(master.id.ms) as i64);
+        node.integer(entry.id.seq.wrapping_sub(master.id.seq) as i64);
+        if has_same_fields {
+            entry.strings().skip(1).step_by(2).for_each(|value| node.string(value));
+            node.integer(fields + 3);
+        } else {
+            node.integer(fields);
+            entry.strings().for_each(|string| node.string(string));
+            node.integer(2 * fields + 4);
+        }
+    }
+    put_string(out, &master.id.to_bits().to_be_bytes());
+    put_string(out, &node.finish());
+}
+
+fn put_group(out: &mut Vec<u8>, group: &ConsumerGroup, kind: u8) {
+    let GroupPosition { last_delivered: id, entries_read } = group.position;
+    for number in [id.ms, id.seq, entries_read.unwrap_or(u64::MAX), group.pending.len() as u64] {
+        put_length(out, number);
+    }
+    for (id, entry) in &group.pending {
+        out.extend(id.to_bits().to_be_bytes());
+        out.extend(entry.delivery.at.to_le_bytes());
+        put_length(out, entry.delivery.count);
+    }
+    put_length(out, group.consumers.len() as u64);
+    for (name, consumer) in &group.consumers {
+        put_string(out, name);
+        out.extend(consumer.activity.seen_at.to_le_bytes());
+        if kind >= kind::STREAM_3 {
+            out.extend(consumer.activity.active_at.unwrap_or(u64::MAX).to_le_bytes());
+        }
+        put_length(out, consumer.pending.len() as u64);
+        consumer.pending.iter().for_each(|id| out.extend(id.to_bits().to_be_bytes()));
+    }
+}

@@ -1,0 +1,111 @@
+//! Consumer groups: their position, consumers and pending entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::StreamId;
+
+/// Estimated memory of a group or consumer besides its name, and of a pending entry.
+const NAMED_BYTES: usize = 256;
+const PENDING_BYTES: usize = 112;
+
+/// How far a group has read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct GroupPosition {
+    pub(crate) last_delivered: StreamId,
+    /// Entries of the stream's whole history up to `last_delivered`, if that is known.
+    pub(crate) entries_read: Option<u64>,
+}
+
+/// When a consumer last made a request, and last got entries, in milliseconds since 1970.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Activity {
+    pub(crate) seen_at: u64,
+    pub(crate) active_at: Option<u64>,
+}
+
+/// The time of an entry's last delivery, and the number of its deliveries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Delivery {
+    pub(crate) at: u64,
+    pub(crate) count: u64,
+}
+
+/// An entry that was delivered and not acknowledged.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct PendingEntry {
+    pub(crate) consumer: Arc<[u8]>,
+    pub(crate) delivery: Delivery,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Consumer {
+    pub(crate) activity: Activity,
+    pub(crate) pending: BTreeSet<StreamId>,
+}
+
+/// A consumer group. Each pending entry is also listed by exactly one consumer.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct ConsumerGroup {
+    pub(crate) position: GroupPosition,
+    pub(crate) pending: BTreeMap<StreamId, PendingEntry>,
+    pub(crate) consumers: BTreeMap<Arc<[u8]>, Consumer>,
+    name_bytes: usize,
+}
+
+impl ConsumerGroup {
+    pub(super) fn bytes(&self) -> usize {
+        (1 + self.consumers.len()) * NAMED_BYTES
+            + self.pending.len() * PENDING_BYTES
+            + self.name_bytes
+    }
+
+    pub(super) fn set_consumer(&mut self, name: &[u8], activity: Activity) {
+        if let Some(consumer) = self.consumers.get_mut(name) {
+            consumer.activity = activity;
+        } else {
+            self.name_bytes += name.len();
+            self.consumers.insert(name.into(), Consumer { activity, pending: BTreeSet::new() });
+        }
+    }
+
+    pub(super) fn remove_consumer(&mut self, name: &[u8]) -> bool {
+        let Some(consumer) = self.consumers.remove(name) else { return false };
+        self.name_bytes -= name.len();
+        for id in &consumer.pending {
+            self.pending.remove(id);
+        }
+        true
+    }
+
+    /// Makes `id` a pending entry of a consumer; `false` if the consumer does not exist.
+    pub(super) fn assign(&mut self, id: StreamId, name: &[u8], delivery: Delivery) -> bool {
+        let Some((consumer, _)) = self.consumers.get_key_value(name) else { return false };
+        let entry = PendingEntry { consumer: consumer.clone(), delivery };
+        if let Some(previous) = self.pending.insert(id, entry) {
+            self.unlist(id, &previous);
+        }
+        if let Some(consumer) = self.consumers.get_mut(name) {
+            consumer.pending.insert(id);
+        }
+        true
+    }
+
+    pub(super) fn acknowledge(&mut self, id: StreamId) -> bool {
+        self.pending.remove(&id).map(|entry| self.unlist(id, &entry)).is_some()
+    }
+
+    fn unlist(&mut self, id: StreamId, entry: &PendingEntry) {
+        if let Some(consumer) = self.consumers.get_mut(&entry.consumer) {
+            consumer.pending.remove(&id);
+        }
+    }
+
+    /// Frees some pending entries of a deleted stream; `false` if there were none.
+    pub(super) fn free_step(&mut self) -> bool {
+        (0..256).map_while(|_| {
+            let id = *self.pending.first_key_value()?.0;
+            Some(self.acknowledge(id))
+        }).count() > 0
+    }
+}
