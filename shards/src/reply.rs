@@ -221,13 +221,17 @@ impl Reply {
 
     /// A floating-point number, which is not NaN.
     pub fn double(&mut self, value: f64) {
-        let text = crate::number::double(value);
+        self.double_text(crate::number::double(value).as_bytes());
+    }
+
+    /// A floating-point number that is already formatted.
+    pub(crate) fn double_text(&mut self, text: &[u8]) {
         if self.resp3() {
             self.bytes.push(b',');
-            self.bytes.extend_from_slice(text.as_bytes());
+            self.bytes.extend_from_slice(text);
             self.bytes.extend_from_slice(b"\r\n");
         } else {
-            self.bulk(text.as_bytes());
+            self.bulk(text);
         }
     }
 

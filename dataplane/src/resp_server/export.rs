@@ -18,8 +18,8 @@ use super::conn::{Conn, Gate, Reason};
 use super::in_flight::{CrossShard, StartedOperation};
 use super::{Message, RespServer};
 use crate::driver::{ConnKey, Driver};
-use shards::rdb::Envelope;
 use crate::shard::{Context, message};
+use shards::rdb::Envelope;
 
 /// Bytes that are collected before they are sent.
 const REPLY_BYTES: usize = 128 << 10;
@@ -34,7 +34,7 @@ pub(super) struct Export {
     /// `None` before the dumps have begun, and after their last chunk.
     envelope: Option<Envelope>,
     unsent: Vec<u8>,
-    /// The 40 characters that end a stream.
+    /// The random EOF mark of a SYNC transfer: 40 characters.
     eof_mark: String,
 }
 

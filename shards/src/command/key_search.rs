@@ -15,6 +15,8 @@ use super::types::options::is;
 pub enum KeySearch {
     /// The first half of the arguments after STREAMS.
     Streams,
+    /// The key after the last STORE or STOREDIST among the options, which begin at this argument.
+    Store(u8),
 }
 
 impl KeySearch {
@@ -22,6 +24,7 @@ impl KeySearch {
     pub(super) fn find(self, args: &Args<'_>) -> Range<usize> {
         match self {
             Self::Streams => streams(args),
+            Self::Store(first_option) => destination(args, first_option.into()),
         }
     }
 }
@@ -40,4 +43,19 @@ fn streams(args: &Args<'_>) -> Range<usize> {
         }
     }
     0..0
+}
+
+fn destination(args: &Args<'_>, mut n: usize) -> Range<usize> {
+    let mut found = 0..0;
+    while n + 1 < args.len() {
+        let word = args.at(n);
+        n += 1;
+        if is(word, "store") || is(word, "storedist") {
+            found = n..n + 1;
+            n += 1;
+        } else if is(word, "by") || is(word, "get") {
+            n += 1; // the values of other options are numbers, which cannot be mistaken for keywords
+        }
+    }
+    found
 }

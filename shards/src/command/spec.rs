@@ -123,6 +123,12 @@ pub enum Group {
     SortedSet,
     /// Streams.
     Stream,
+    /// Bits of strings.
+    Bitmap,
+    /// Estimated counts of distinct elements.
+    HyperLogLog,
+    /// Positions in sorted sets.
+    Geo,
     /// The connection itself.
     Connection,
     /// The node.
@@ -150,6 +156,9 @@ impl Group {
             Self::Set => "set",
             Self::SortedSet => "sorted-set",
             Self::Stream => "stream",
+            Self::Bitmap => "bitmap",
+            Self::HyperLogLog => "hyperloglog",
+            Self::Geo => "geo",
             Self::Connection => "connection",
             Self::Server => "server",
             Self::PubSub => "pubsub",
@@ -200,11 +209,15 @@ impl Keys {
     /// The first, and those that follow their number behind it.
     pub const ONE_AND_COUNTED: Self = Self::ONE.and_counted(2);
     /// The keys of XREAD and XREADGROUP.
-    pub const STREAMS: Self = Self { search: Some(KeySearch::Streams), ..Self::NONE };
+    pub const STREAMS: Self = Self::NONE.and_search(KeySearch::Streams);
 
     /// See the type's text.
     pub const fn range(first: i8, last: i8, step: i8) -> Self {
         Self { first, last, step, counted: 0, search: None }
+    }
+
+    pub(super) const fn and_search(self, search: KeySearch) -> Self {
+        Self { search: Some(search), ..self }
     }
 
     const fn and_counted(self, counted: u8) -> Self {
@@ -237,7 +250,9 @@ impl Keys {
         };
         let fixed = if counted.is_some() { args.len() } else { 0 };
         let searched = self.search.map_or(0..0, |search| search.find(args));
-        self.positions(fixed).chain((first..).step_by(step).take(counted.unwrap_or(0))).chain(searched)
+        self.positions(fixed)
+            .chain((first..).step_by(step).take(counted.unwrap_or(0)))
+            .chain(searched)
     }
 
     /// Distance between two of those that follow their number.
@@ -340,6 +355,9 @@ impl CommandSpec {
         add(self.group == Group::List, "@list");
         add(self.group == Group::Hash, "@hash");
         add(self.group == Group::String, "@string");
+        add(self.group == Group::Bitmap, "@bitmap");
+        add(self.group == Group::HyperLogLog, "@hyperloglog");
+        add(self.group == Group::Geo, "@geo");
         add(self.group == Group::Stream, "@stream");
         add(self.flags.has(Flags::ADMIN), "@admin");
         add(self.flags.has(Flags::FAST), "@fast");

@@ -5,10 +5,13 @@
 
 #![forbid(unsafe_code)]
 
+mod bitmaps;
 mod cluster;
 mod connection;
 mod dump;
+mod geo;
 mod hashes;
+mod hyperloglog;
 mod keys;
 mod limits;
 mod lists;
@@ -16,6 +19,7 @@ mod pubsub;
 mod scripting;
 mod server;
 mod sets;
+mod sort;
 mod sorted_sets;
 mod streams;
 mod strings;
@@ -104,15 +108,19 @@ impl CommandSpec {
 
 const SECOND_KEY: Keys = Keys::range(2, 2, 1);
 
-const GROUPS: [&[CommandSpec]; 15] = [
+const GROUPS: [&[CommandSpec]; 19] = [
     strings::ALL,
     hashes::ALL,
     lists::ALL,
     sets::ALL,
     sorted_sets::ALL,
     streams::ALL,
+    bitmaps::ALL,
+    hyperloglog::ALL,
+    geo::ALL,
     keys::ALL,
     dump::ALL,
+    sort::ALL,
     scripting::ALL,
     pubsub::ALL,
     transactions::ALL,

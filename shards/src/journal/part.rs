@@ -10,11 +10,11 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::{DbId, SlotId};
+use crate::store::stream::StreamOp;
 use crate::store::{
     Change, End, Expiry, Hash, Key, Kind, List, Packing, Refused, Set, SortedSet, Store,
     StoredCollection, Stream,
 };
-use crate::store::stream::StreamOp;
 use crate::time::{Now, UnixMs};
 
 use super::record::{CollectionHead, begin, finish};
@@ -108,7 +108,7 @@ pub(crate) fn string_bytes(string: &[u8]) -> usize {
 }
 
 /// Takes the next string off the items of a record.
-pub fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
+pub(crate) fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
     let len = match items.u8()? {
         u8::MAX => items.u32()? as usize,
         short => short.into(),

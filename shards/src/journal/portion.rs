@@ -117,7 +117,10 @@ pub(crate) fn encode_change(
             let known = change_elements(record, (*part, items), known, out);
             Progress::Elements(known)
         }
-        (Progress::Stream(cursor), Record::Part { db, slot, key, part: Part::StreamChanged, items }) => {
+        (
+            Progress::Stream(cursor),
+            Record::Part { db, slot, key, part: Part::StreamChanged, items },
+        ) => {
             let mut log = PartLog { out, db: *db, slot: *slot, key, changes: &mut 0, last: None };
             let mut items = Bytes(items);
             while let Some(op) = StreamOp::decode(&mut items) {

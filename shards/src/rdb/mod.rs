@@ -19,9 +19,9 @@ mod stream;
 mod tests;
 mod write;
 
-pub use read::{RdbError, Reader};
 pub(crate) use payload::seal_payload;
 pub use payload::{PayloadError, parse_payload, stream_payload};
+pub use read::{RdbError, Reader};
 pub(crate) use stream::put_stream;
 pub use write::{Envelope, Writer};
 pub(crate) use write::{put_length, put_string};

@@ -10,7 +10,8 @@ use std::io::Read;
 
 use crate::number;
 use crate::store::stream::{
-    Activity, ConsumerGroup, Counters, Delivery, GroupOp, GroupPosition, StreamEntry, StreamId, StreamOp,
+    Activity, ConsumerGroup, Counters, Delivery, GroupOp, GroupPosition, StreamEntry, StreamId,
+    StreamOp,
 };
 use crate::store::{Packing, Stream};
 
@@ -55,7 +56,9 @@ fn append_node(stream: &mut Stream, master: StreamId, node: &[u8]) -> Option<()>
         };
         integer(items)?;
         budget = budget.checked_sub(strings.iter().map(|string| string.len()).sum())?;
-        if flags & DELETED == 0 && (strings.is_empty() || !stream.append(id, strings.into_iter(), &packing)) {
+        if flags & DELETED == 0
+            && (strings.is_empty() || !stream.append(id, strings.into_iter(), &packing))
+        {
             return None;
         }
     }

@@ -219,6 +219,8 @@ pub struct Packing {
     pub stream_node_entries: u64,
     /// `stream-node-max-bytes`; 0 for no limit.
     pub stream_node_bytes: u64,
+    /// `hll-sparse-max-bytes`.
+    pub hll_sparse_bytes: u64,
 }
 
 impl Default for Packing {
@@ -234,6 +236,7 @@ impl Default for Packing {
             list_size: -2,
             stream_node_entries: 100,
             stream_node_bytes: 4096,
+            hll_sparse_bytes: 3000,
         }
     }
 }

@@ -7,8 +7,8 @@
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 
-use shards::rdb::{Entry, Value as Held, parse_payload};
 use redis::{Pipeline, Value};
+use shards::rdb::{Entry, Value as Held, parse_payload};
 use shards::time::UnixMs;
 
 use super::server::{Server, string, strings};

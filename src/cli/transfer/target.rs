@@ -3,8 +3,8 @@
 //! Owns how a key is written: a collection and its expiry in one transaction, so that nobody finds a
 //! part of it and none stays for ever that should not.
 
-use shards::rdb::{Entry, Value as Held, stream_payload};
 use redis::{Pipeline, Value};
+use shards::rdb::{Entry, Value as Held, stream_payload};
 use shards::time::UnixMs;
 
 use super::server::Server;

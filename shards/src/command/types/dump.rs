@@ -30,7 +30,8 @@ pub(crate) fn dump(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn restore(c: &mut Context<'_>) -> Done {
-    let (mut replaces, mut is_absolute, mut has_idle_time, mut has_frequency) = (false, false, false, false);
+    let (mut replaces, mut is_absolute, mut has_idle_time, mut has_frequency) =
+        (false, false, false, false);
     let mut n = 4;
     while let Some(word) = c.args.get(n) {
         let has_value = n + 1 < c.args.len();
@@ -72,22 +73,30 @@ pub(crate) fn restore(c: &mut Context<'_>) -> Done {
 fn store_value(c: &mut Context<'_>, key: Key<'_>, value: Value) -> Done {
     let (db, now) = (c.session.db, c.now);
     match value {
-        Value::String(bytes) if bytes.len() > crate::store::MAX_VALUE_BYTES => Err(CommandError::TooLong),
-        Value::String(bytes) => Ok(c.shard.store.set(db, key, NewValue::Bytes(&bytes), Expiry::Never, now)?),
+        Value::String(bytes) if bytes.len() > crate::store::MAX_VALUE_BYTES => {
+            Err(CommandError::TooLong)
+        }
+        Value::String(bytes) => {
+            Ok(c.shard.store.set(db, key, NewValue::Bytes(&bytes), Expiry::Never, now)?)
+        }
         Value::List(items) => store_items(c, key, &items, |list: &mut Change<'_, List>, item| {
             list.push(End::Right, item);
             true
         }),
-        Value::Set(items) => store_items(c, key, &items, |set: &mut Change<'_, Set>, item| set.add(item)),
+        Value::Set(items) => {
+            store_items(c, key, &items, |set: &mut Change<'_, Set>, item| set.add(item))
+        }
         Value::SortedSet(items) => {
             store_items(c, key, &items, |set: &mut Change<'_, SortedSet>, (score, member)| {
                 !score.is_nan() && set.set(member, *score + 0.0).is_none()
             })
         }
-        Value::Hash(items) => store_items(c, key, &items, |hash: &mut Change<'_, Hash>, (field, value, at)| {
-            at.is_some_and(|at| at <= now.unix_ms())
-                || hash.set(field, value, at.map_or(Expiry::Never, Expiry::At))
-        }),
+        Value::Hash(items) => {
+            store_items(c, key, &items, |hash: &mut Change<'_, Hash>, (field, value, at)| {
+                at.is_some_and(|at| at <= now.unix_ms())
+                    || hash.set(field, value, at.map_or(Expiry::Never, Expiry::At))
+            })
+        }
         Value::Stream(stream) => Ok(c.shard.store.replace(db, key, *stream, now)?),
         Value::Foreign(_) => Err(PayloadError::Format.into()),
     }

@@ -192,7 +192,14 @@ impl Entries {
             strings.clone().step_by(2).for_each(|name| put_string(&mut data, name));
             self.data_bytes += data.capacity();
             let (base_ms, names_end) = (id.ms, data.len());
-            self.blocks.push_back(Block { base_ms, last: id, len: 0, appended: 0, names_end, data });
+            self.blocks.push_back(Block {
+                base_ms,
+                last: id,
+                len: 0,
+                appended: 0,
+                names_end,
+                data,
+            });
         }
         self.change_block(self.blocks.len() - 1, |block| block.push(id, strings));
     }

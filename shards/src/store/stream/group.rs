@@ -103,9 +103,12 @@ impl ConsumerGroup {
 
     /// Frees some pending entries of a deleted stream; `false` if there were none.
     pub(super) fn free_step(&mut self) -> bool {
-        (0..256).map_while(|_| {
-            let id = *self.pending.first_key_value()?.0;
-            Some(self.acknowledge(id))
-        }).count() > 0
+        (0..256)
+            .map_while(|_| {
+                let id = *self.pending.first_key_value()?.0;
+                Some(self.acknowledge(id))
+            })
+            .count()
+            > 0
     }
 }

@@ -51,7 +51,13 @@ impl Stream {
     pub(crate) const fn new() -> Self {
         let counters =
             Counters { last_id: StreamId::MIN, max_deleted: StreamId::MIN, entries_added: 0 };
-        Self { entries: Entries::new(), counters, groups: BTreeMap::new(), group_bytes: 0, exists: false }
+        Self {
+            entries: Entries::new(),
+            counters,
+            groups: BTreeMap::new(),
+            group_bytes: 0,
+            exists: false,
+        }
     }
 
     /// Bytes of memory that the stream uses.
@@ -122,7 +128,9 @@ impl Stream {
             GroupOp::SetPosition(position) => group.position = position,
             GroupOp::SetConsumer(consumer, activity) => group.set_consumer(consumer, activity),
             GroupOp::RemoveConsumer(consumer) => applied = group.remove_consumer(consumer),
-            GroupOp::Assign(id, consumer, delivery) => applied = group.assign(id, consumer, delivery),
+            GroupOp::Assign(id, consumer, delivery) => {
+                applied = group.assign(id, consumer, delivery)
+            }
             GroupOp::Acknowledge(id) => applied = group.acknowledge(id),
         }
         self.group_bytes += group.bytes();
@@ -153,7 +161,9 @@ impl Stream {
         });
         let next = pending_ends.chain(entries.clone().nth(count).map(|entry| entry.id)).min();
         let last = next.unwrap_or(StreamId::MAX);
-        entries.take_while(|entry| entry.id <= last).for_each(|entry| emit(StreamOp::Append(entry)));
+        entries
+            .take_while(|entry| entry.id <= last)
+            .for_each(|entry| emit(StreamOp::Append(entry)));
         for (name, group) in &self.groups {
             for (id, entry) in group.pending.range((Excluded(after), Included(last))) {
                 emit(StreamOp::Group(name, GroupOp::Assign(*id, &entry.consumer, entry.delivery)));
@@ -265,7 +275,11 @@ impl Change<'_, Stream> {
     }
 
     /// Appends and journals an entry whose ID is greater than the stream's last ID.
-    pub(crate) fn append<'a>(&mut self, id: StreamId, strings: impl Iterator<Item = &'a [u8]> + Clone) {
+    pub(crate) fn append<'a>(
+        &mut self,
+        id: StreamId,
+        strings: impl Iterator<Item = &'a [u8]> + Clone,
+    ) {
         if self.value.append(id, strings.clone(), self.packing) {
             self.changed = true;
             self.note(Part::StreamChanged, |out| op::encode_append(out, id, strings));

@@ -103,7 +103,8 @@ impl<'a> StreamOp<'a> {
             }),
             6 => GroupOp::Destroy,
             7 => {
-                let activity = Activity { seen_at: items.u64()?, active_at: optional(items.u64()?) };
+                let activity =
+                    Activity { seen_at: items.u64()?, active_at: optional(items.u64()?) };
                 GroupOp::SetConsumer(take_string(items)?, activity)
             }
             8 => GroupOp::RemoveConsumer(take_string(items)?),

@@ -4,7 +4,9 @@ use crate::command::types::options::{integer_or, is, require};
 use crate::command::{CommandError, Context};
 use crate::store::stream::{Counters, Entries, StreamId, StreamOp};
 
-use super::{Done, INVALID_ID, StreamChange, parse_end, parse_id, parse_start, reply_entries, reply_id};
+use super::{
+    Done, INVALID_ID, StreamChange, parse_end, parse_id, parse_start, reply_entries, reply_id,
+};
 
 #[derive(Clone, Copy)]
 enum Threshold {
@@ -80,7 +82,8 @@ impl NewId {
             Self::AutoSequence(ms) => StreamId { ms, seq: 0 },
             Self::Exact(id) => id,
         };
-        let error = "ERR The ID specified in XADD is equal or smaller than the target stream top item";
+        let error =
+            "ERR The ID specified in XADD is equal or smaller than the target stream top item";
         require(id > last, error).map(|()| id)
     }
 }
@@ -100,7 +103,8 @@ fn parse_options(c: &Context<'_>, is_add: bool) -> Result<Options, CommandError>
     while let Some(word) = c.args.get(n) {
         let following = c.args.len() - 1 - n;
         if (is(word, "maxlen") || is(word, "minid")) && following > 0 {
-            let error = "ERR syntax error, MAXLEN and MINID options at the same time are not compatible";
+            let error =
+                "ERR syntax error, MAXLEN and MINID options at the same time are not compatible";
             require(threshold.is_none(), error)?;
             let operator = Some(c.args.at(n + 1)).filter(|_| following > 1);
             is_approximate = matches!(operator, Some(b"~"));
@@ -206,7 +210,8 @@ pub(crate) fn xsetid(c: &mut Context<'_>) -> Done {
             added = Some(count as u64);
         } else if is(c.args.at(n), "maxdeletedid") {
             deleted = parse_id(value)?;
-            let error = "ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id";
+            let error =
+                "ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id";
             require(last_id >= deleted, error)?;
         } else {
             return Err(CommandError::Syntax);
@@ -218,10 +223,12 @@ pub(crate) fn xsetid(c: &mut Context<'_>) -> Done {
     require(last_id >= old.max_deleted, error)?;
     let error = "ERR The ID specified in XSETID is smaller than the target stream top item";
     require(stream.entries.last_id().is_none_or(|top| last_id >= top), error)?;
-    let error = "ERR The entries_added specified in XSETID is smaller than the target stream length";
+    let error =
+        "ERR The entries_added specified in XSETID is smaller than the target stream length";
     require(added.is_none_or(|added| added >= stream.entries.len() as u64), error)?;
     let max_deleted = if deleted == StreamId::MIN { old.max_deleted } else { deleted };
-    let counters = Counters { last_id, max_deleted, entries_added: added.unwrap_or(old.entries_added) };
+    let counters =
+        Counters { last_id, max_deleted, entries_added: added.unwrap_or(old.entries_added) };
     c.change(key, |change: &mut StreamChange<'_>| change.apply(StreamOp::SetCounters(counters)))?;
     c.reply.ok();
     c.notify_stream(key, "xsetid");
@@ -250,7 +257,9 @@ fn range(c: &mut Context<'_>, is_reversed: bool) -> Done {
         (Some(stream), reply) if is_reversed => {
             reply_entries(reply, stream.entries.range_reversed(first, last).take(count));
         }
-        (Some(stream), reply) => reply_entries(reply, stream.entries.range(first, last).take(count)),
+        (Some(stream), reply) => {
+            reply_entries(reply, stream.entries.range(first, last).take(count))
+        }
     }
     Ok(())
 }

@@ -47,7 +47,8 @@ fn pending_of_consumer(c: &mut Context<'_>) -> Result<Option<usize>, CommandErro
 
 fn apply(c: &mut Context<'_>, op: GroupOp<'_>, event: &'static str) -> Result<bool, CommandError> {
     let (key, group) = (c.key(2), c.args.at(3));
-    let applied = c.change(key, |change: &mut StreamChange<'_>| change.apply_to_group(group, op))?;
+    let applied =
+        c.change(key, |change: &mut StreamChange<'_>| change.apply_to_group(group, op))?;
     if applied {
         c.notify_stream(key, event);
     }
@@ -69,7 +70,11 @@ pub(crate) fn create(c: &mut Context<'_>) -> Done {
     let last_delivered = if id == b"$" { last_id } else { parse_id(id)? };
     let is_new = stream.is_none_or(|stream| !stream.groups.contains_key(group));
     require(is_new, "BUSYGROUP Consumer Group name already exists")?;
-    apply(c, GroupOp::SetPosition(GroupPosition { last_delivered, entries_read }), "xgroup-create")?;
+    apply(
+        c,
+        GroupOp::SetPosition(GroupPosition { last_delivered, entries_read }),
+        "xgroup-create",
+    )?;
     c.reply.ok();
     Ok(())
 }

@@ -64,10 +64,12 @@ fn parse_full(c: &Context<'_>) -> Result<Option<usize>, CommandError> {
     match c.args.len() {
         3 => Ok(None),
         4 if is(c.args.at(3), "full") => Ok(Some(DEFAULT_COUNT)),
-        6 if is(c.args.at(3), "full") && is(c.args.at(4), "count") => Ok(Some(match c.integer(5)? {
-            0 => usize::MAX,
-            count => usize::try_from(count).unwrap_or(DEFAULT_COUNT),
-        })),
+        6 if is(c.args.at(3), "full") && is(c.args.at(4), "count") => {
+            Ok(Some(match c.integer(5)? {
+                0 => usize::MAX,
+                count => usize::try_from(count).unwrap_or(DEFAULT_COUNT),
+            }))
+        }
         _ => Err(subcommand_syntax(c)),
     }
 }
@@ -86,7 +88,10 @@ pub(crate) fn stream(c: &mut Context<'_>) -> Done {
     field(reply, "entries-added").integer(stream.counters.entries_added as i64);
     reply_id(field(reply, "recorded-first-entry-id"), stream.first_id());
     if let Some(count) = full {
-        reply_entries(field(reply, "entries"), entries.range(StreamId::MIN, StreamId::MAX).take(count));
+        reply_entries(
+            field(reply, "entries"),
+            entries.range(StreamId::MIN, StreamId::MAX).take(count),
+        );
         field(reply, "groups").array(stream.groups.len());
         for (name, group) in &stream.groups {
             reply.map(7);

@@ -133,7 +133,14 @@ impl<'a> Claim<'a> {
         let now = c.now.unix_ms().0;
         let caller = Caller { group: c.args.at(2), consumer: c.args.at(3), now };
         let min_idle = min_idle.max(0) as u64;
-        Self { caller, min_idle, delivered_at: now, retry_count: None, force: false, just_ids: false }
+        Self {
+            caller,
+            min_idle,
+            delivered_at: now,
+            retry_count: None,
+            force: false,
+            just_ids: false,
+        }
     }
 
     /// Parses the options of XCLAIM from argument `n` on, and returns LASTID.
@@ -154,13 +161,16 @@ impl<'a> Claim<'a> {
                     (self.delivered_at, n) = (past(at), n + 1);
                 }
                 Some(value) if is(word, "retrycount") => {
-                    let count = integer_or(value, "ERR Invalid RETRYCOUNT option argument for XCLAIM")?;
+                    let count =
+                        integer_or(value, "ERR Invalid RETRYCOUNT option argument for XCLAIM")?;
                     (self.retry_count, n) = (u64::try_from(count).ok(), n + 1);
                 }
                 Some(value) if is(word, "lastid") => (last_id, n) = (parse_id(value)?, n + 1),
                 _ => {
                     let word = String::from_utf8_lossy(word);
-                    return Err(CommandError::Other(format!("ERR Unrecognized XCLAIM option '{word}'")));
+                    return Err(CommandError::Other(format!(
+                        "ERR Unrecognized XCLAIM option '{word}'"
+                    )));
                 }
             }
         }
@@ -195,7 +205,11 @@ impl<'a> Claim<'a> {
     }
 
     /// Runs `work` on the stream, after creating the consumer if necessary.
-    fn run(&self, c: &mut Context<'_>, work: impl FnOnce(&mut StreamChange<'_>, &mut Reply)) -> Done {
+    fn run(
+        &self,
+        c: &mut Context<'_>,
+        work: impl FnOnce(&mut StreamChange<'_>, &mut Reply),
+    ) -> Done {
         let is_new = c.change_and_reply(c.key(1), |change: &mut StreamChange<'_>, reply| {
             let is_new = self.caller.check_in(change, false);
             work(change, reply);

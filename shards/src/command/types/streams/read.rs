@@ -13,7 +13,9 @@ use crate::store::Stream;
 use crate::store::stream::{Delivery, GroupOp, StreamId};
 use crate::time::{Nanos, Now};
 
-use super::{Caller, Done, StreamChange, no_key_or_group, parse_id, reply_entries, reply_entry, reply_id};
+use super::{
+    Caller, Done, StreamChange, no_key_or_group, parse_id, reply_entries, reply_entry, reply_id,
+};
 
 /// The command name in the first attempt of an XREAD that waits on several shards. If that attempt
 /// finds nothing, it replies with the resolved IDs as a simple string. No client can send this name.
@@ -48,7 +50,8 @@ fn parse_deadline(text: &[u8], now: Now) -> Result<Option<Nanos>, CommandError> 
 impl<'a> Request<'a> {
     fn parse(spec: &CommandSpec, args: &Args<'a>, now: Now) -> Result<Self, CommandError> {
         let is_group = spec.name == "xreadgroup";
-        let mut request = Self { count: usize::MAX, block: None, caller: None, no_ack: false, keys: 0..0 };
+        let mut request =
+            Self { count: usize::MAX, block: None, caller: None, no_ack: false, keys: 0..0 };
         let mut n = 1;
         loop {
             let word = args.get(n).ok_or(CommandError::Syntax)?;
@@ -74,7 +77,10 @@ impl<'a> Request<'a> {
             } else if !is(word, "streams") || following == 0 {
                 return Err(CommandError::Syntax);
             } else if following.is_multiple_of(2) {
-                require(is_group == request.caller.is_some(), "ERR Missing GROUP option for XREADGROUP")?;
+                require(
+                    is_group == request.caller.is_some(),
+                    "ERR Missing GROUP option for XREADGROUP",
+                )?;
                 return Ok(Self { keys: n + 1..n + 1 + following / 2, ..request });
             } else {
                 let (name, symbol) = (spec.name, if is_group { '>' } else { '$' });
@@ -93,7 +99,11 @@ impl<'a> Request<'a> {
         if let Some(caller) = self.caller
             && stream.and_then(|stream| caller.group_of(stream)).is_none()
         {
-            return Err(no_key_or_group(key.bytes, caller.group, " in XREADGROUP with GROUP option"));
+            return Err(no_key_or_group(
+                key.bytes,
+                caller.group,
+                " in XREADGROUP with GROUP option",
+            ));
         }
         let after = match (id, self.caller) {
             (b">", Some(_)) => return Ok(Start::Undelivered),
@@ -127,13 +137,17 @@ impl<'a> Request<'a> {
         c.reply.bulk(key.bytes);
         let found = match (self.caller, start) {
             (Some(caller), _) => {
-                let (is_new, found) = c.change_and_reply(key, |change: &mut StreamChange<'_>, reply| {
-                    let is_new = caller.check_in(change, false);
-                    (is_new, match start {
-                        Start::Undelivered => self.deliver(change, caller, reply),
-                        Start::After(id) => self.redeliver(change, caller, id, reply),
-                    })
-                })?;
+                let (is_new, found) =
+                    c.change_and_reply(key, |change: &mut StreamChange<'_>, reply| {
+                        let is_new = caller.check_in(change, false);
+                        (
+                            is_new,
+                            match start {
+                                Start::Undelivered => self.deliver(change, caller, reply),
+                                Start::After(id) => self.redeliver(change, caller, id, reply),
+                            },
+                        )
+                    })?;
                 if is_new {
                     c.notify_stream(key, "xgroup-createconsumer");
                 }
@@ -157,9 +171,16 @@ impl<'a> Request<'a> {
     }
 
     /// Delivers entries that the group has not read yet; `false` if there are none.
-    fn deliver(&self, change: &mut StreamChange<'_>, caller: Caller<'_>, reply: &mut Reply) -> bool {
+    fn deliver(
+        &self,
+        change: &mut StreamChange<'_>,
+        caller: Caller<'_>,
+        reply: &mut Reply,
+    ) -> bool {
         let stream = change.stream();
-        let Some(mut position) = caller.group_of(stream).map(|it| it.position) else { return false };
+        let Some(mut position) = caller.group_of(stream).map(|it| it.position) else {
+            return false;
+        };
         let Some(first) = position.last_delivered.next() else { return false };
         let entries = stream.entries.range(first, StreamId::MAX).take(self.count);
         let ids: Vec<StreamId> = entries.clone().map(|entry| entry.id).collect();
@@ -214,7 +235,8 @@ impl<'a> Request<'a> {
 /// XREAD and XREADGROUP.
 pub(crate) fn xread(c: &mut Context<'_>) -> Done {
     let request = Request::parse(c.spec, c.args, c.now)?;
-    let starts = request.keys.clone().map(|n| request.start(c, n)).collect::<Result<Vec<_>, _>>()?;
+    let starts =
+        request.keys.clone().map(|n| request.start(c, n)).collect::<Result<Vec<_>, _>>()?;
     let (mark, mut found) = (c.reply.mark(), 0);
     for (n, start) in request.keys.clone().zip(&starts) {
         found += usize::from(request.read(c, n, *start)?);

@@ -1,0 +1,195 @@
+//! HyperLogLog strings in the format of Redis, their hash function and the estimator.
+//!
+//! ```text
+//! "HYLL" | encoding | 3 unused | u64 cached count, stale if its top bit is set | registers
+//! dense    16,384 registers of 6 bits, least significant bit first
+//! sparse   00nnnnnn: n + 1 zeroes | 01nnnnnn nnnnnnnn: n + 1 zeroes | 1vvvvvnn: n + 1 times v + 1
+//! ```
+
+const INDEX_BITS: u32 = 14;
+pub(super) const REGISTERS: usize = 1 << INDEX_BITS;
+const HEADER_BYTES: usize = 16;
+const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * 6 / 8;
+const MAX_SPARSE_VALUE: u8 = 32;
+/// The byte and the bit that mark the cached count as stale.
+pub(super) const STALE_AT: usize = 15;
+pub(super) const STALE: u8 = 0x80;
+
+pub(super) type Registers = [u8; REGISTERS];
+
+/// Why a string is no usable HyperLogLog. The texts are Valkey's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum HllError {
+    #[error("WRONGTYPE Key is not a valid HyperLogLog string value.")]
+    NotHyperLogLog,
+    #[error("INVALIDOBJ Corrupted HLL object detected")]
+    Corrupted,
+}
+
+/// A string with a valid header.
+#[derive(Clone, Copy)]
+pub(super) struct Hll<'a>(&'a [u8]);
+
+impl<'a> Hll<'a> {
+    pub(super) fn new(bytes: &'a [u8]) -> Result<Self, HllError> {
+        match bytes {
+            [b'H', b'Y', b'L', b'L', 0, ..] if bytes.len() == DENSE_BYTES => Ok(Self(bytes)),
+            [b'H', b'Y', b'L', b'L', 1, ..] if bytes.len() >= HEADER_BYTES => Ok(Self(bytes)),
+            _ => Err(HllError::NotHyperLogLog),
+        }
+    }
+
+    pub(super) fn is_dense(self) -> bool {
+        self.0[4] == 0
+    }
+
+    pub(super) fn cached_count(self) -> Option<u64> {
+        let count = u64::from_le_bytes(*self.0[8..].first_chunk()?);
+        (self.0[STALE_AT] & STALE == 0).then_some(count)
+    }
+
+    /// The offset and the new content of the two bytes that raise a dense register to `value`;
+    /// `None` if the register is at least as high.
+    pub(super) fn raise_dense(self, index: usize, value: u8) -> Option<(usize, [u8; 2])> {
+        let at = (HEADER_BYTES + index * 6 / 8).min(DENSE_BYTES - 2);
+        let shift = index * 6 - (at - HEADER_BYTES) * 8;
+        let word = u16::from_le_bytes([self.0[at], self.0[at + 1]]);
+        let raised = word & !(63 << shift) | u16::from(value) << shift;
+        (raised > word).then_some((at, raised.to_le_bytes()))
+    }
+
+    /// Visits the registers that are not 0, in their order.
+    pub(super) fn walk(self, mut visit: impl FnMut(usize, u8)) -> Result<(), HllError> {
+        let mut rest = &self.0[HEADER_BYTES..];
+        if self.is_dense() {
+            for (n, [a, b, c]) in rest.as_chunks::<3>().0.iter().enumerate() {
+                let word = u32::from_le_bytes([*a, *b, *c, 0]);
+                let values = (0..4).map(|k| (4 * n + k, (word >> (6 * k)) as u8 & 63));
+                values
+                    .filter(|(_, value)| *value > 0)
+                    .for_each(|(index, value)| visit(index, value));
+            }
+            return Ok(());
+        }
+        let mut index = 0;
+        while let Some(&code) = rest.split_off_first() {
+            let low = usize::from(code & 63);
+            let (run, value) = match code >> 6 {
+                0 => (low + 1, 0),
+                1 => {
+                    let next = rest.split_off_first().ok_or(HllError::Corrupted)?;
+                    ((low << 8 | usize::from(*next)) + 1, 0)
+                }
+                _ => ((low & 3) + 1, (code >> 2 & 31) + 1),
+            };
+            if index + run > REGISTERS {
+                return Err(HllError::Corrupted);
+            }
+            if value > 0 {
+                (index..index + run).for_each(|index| visit(index, value));
+            }
+            index += run;
+        }
+        if index == REGISTERS { Ok(()) } else { Err(HllError::Corrupted) }
+    }
+}
+
+/// Encodes the registers that are not 0, which are sorted by index. The result is sparse if that
+/// takes at most `max_sparse_bytes`.
+pub(super) fn encode(registers: &[(usize, u8)], max_sparse_bytes: usize) -> Vec<u8> {
+    let mut out = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80".to_vec();
+    if registers.iter().all(|(_, value)| *value <= MAX_SPARSE_VALUE) {
+        let zeroes = |out: &mut Vec<u8>, count: usize| match count {
+            0 => {}
+            1..=64 => out.push(count as u8 - 1),
+            _ => out.extend((0x4000 | (count as u16 - 1)).to_be_bytes()),
+        };
+        let mut next = 0;
+        let runs = registers.chunk_by(|a, b| (a.0 + 1, a.1) == *b).flat_map(|run| run.chunks(4));
+        for run in runs {
+            let (index, value) = run[0];
+            zeroes(&mut out, index - next);
+            out.push(0x80 | (value - 1) << 2 | (run.len() as u8 - 1));
+            next = index + run.len();
+        }
+        zeroes(&mut out, REGISTERS - next);
+        if out.len() <= max_sparse_bytes || registers.is_empty() {
+            return out;
+        }
+    }
+    out.truncate(HEADER_BYTES);
+    out.resize(DENSE_BYTES, 0);
+    out[4] = 0;
+    for (index, value) in registers {
+        if let Some((at, bytes)) = Hll(&out).raise_dense(*index, *value) {
+            out[at..at + 2].copy_from_slice(&bytes);
+        }
+    }
+    out
+}
+
+/// The register that an element belongs to, and the value that it proposes.
+pub(super) fn register_of(element: &[u8]) -> (usize, u8) {
+    let hash = murmur64a(element, 0xadc8_3b19);
+    let pattern = hash >> INDEX_BITS | 1 << (64 - INDEX_BITS);
+    (hash as usize % REGISTERS, pattern.trailing_zeros() as u8 + 1)
+}
+
+/// Austin Appleby's MurmurHash64A, which the format prescribes.
+fn murmur64a(bytes: &[u8], seed: u64) -> u64 {
+    const M: u64 = 0xc6a4_a793_5bd1_e995;
+    let mix = |word: u64| word ^ word >> 47;
+    let (words, tail) = bytes.as_chunks::<8>();
+    let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(M);
+    for word in words {
+        hash =
+            (hash ^ mix(u64::from_le_bytes(*word).wrapping_mul(M)).wrapping_mul(M)).wrapping_mul(M);
+    }
+    if !tail.is_empty() {
+        let word = tail.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
+        hash = (hash ^ word).wrapping_mul(M);
+    }
+    mix(mix(hash).wrapping_mul(M))
+}
+
+/// Estimates the cardinality, by Otmar Ertl's improved estimator (arXiv:1702.01284).
+pub(super) fn estimate(registers: &Registers) -> i64 {
+    const Q: usize = 64 - INDEX_BITS as usize;
+    let mut histogram = [0_u32; 64];
+    registers.iter().for_each(|value| histogram[usize::from(value & 63)] += 1);
+    let (m, histogram) = (REGISTERS as f64, histogram.map(f64::from));
+    let top = m * tau((m - histogram[Q + 1]) / m);
+    let middle = histogram[1..=Q].iter().rev().fold(top, |z, count| (z + count) * 0.5);
+    let z = middle + m * sigma(histogram[0] / m);
+    (0.5 / std::f64::consts::LN_2 * m * m / z).round() as i64
+}
+
+fn sigma(mut x: f64) -> f64 {
+    if x == 1.0 {
+        return f64::INFINITY;
+    }
+    let (mut y, mut z) = (1.0, x);
+    loop {
+        x *= x;
+        let next = z + x * y;
+        if next == z {
+            return z;
+        }
+        (y, z) = (y + y, next);
+    }
+}
+
+fn tau(mut x: f64) -> f64 {
+    if x == 0.0 || x == 1.0 {
+        return 0.0;
+    }
+    let (mut y, mut z) = (1.0, 1.0 - x);
+    loop {
+        (x, y) = (x.sqrt(), y * 0.5);
+        let next = z - (1.0 - x).powi(2) * y;
+        if next == z {
+            return z / 3.0;
+        }
+        z = next;
+    }
+}
