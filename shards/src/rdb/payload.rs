@@ -52,3 +52,38 @@ pub fn parse_payload(payload: &[u8]) -> Result<Value, PayloadError> {
     let (kind, value) = body.split_first().ok_or(PayloadError::Format)?;
     Reader::without_header(value, version).value(*kind).map_err(|_| PayloadError::Format)
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::store::Packing;
+    use crate::store::stream::StreamId;
+
+    fn stream() -> Stream {
+        let mut stream = Stream::new();
+        for ms in 1..4 {
+            let strings = [&[ms as u8 / 2][..], b"value"];
+            stream.append(StreamId { ms, seq: 0 }, strings.into_iter(), &Packing::default());
+        }
+        stream
+    }
+
+    #[test]
+    fn a_stream_survives_its_payload() {
+        assert_eq!(parse_payload(&stream_payload(&stream())), Ok(Value::Stream(stream().into())));
+    }
+
+    proptest! {
+        #[test]
+        fn an_altered_stream_is_rejected_or_consistent(at: prop::sample::Index, byte: u8) {
+            let mut body = stream_payload(&stream());
+            body.truncate(body.len() - 10);
+            *at.get_mut(&mut body) = byte;
+            if let Ok(Value::Stream(stream)) = parse_payload(&seal_payload(body)) {
+                prop_assert!(parse_payload(&stream_payload(&stream)).is_ok());
+            }
+        }
+    }
+}

@@ -1,5 +1,5 @@
 //! Real clients: redis-cli, redis-benchmark, redis-py, ioredis, node-redis; and what is built on them:
-//! Celery, Django, Socket.IO.
+//! Celery, Django, Socket.IO, BullMQ, RQ.
 
 use std::process::Command;
 use std::time::Duration;
@@ -120,7 +120,17 @@ fn socket_io(driver: &str) {
     }
 }
 
+fn bullmq(driver: &str) {
+    run_node(&Node::start(driver), "bullmq.js", &[]);
+}
+
+fn rq(driver: &str) {
+    run_python(driver, "rq_client.py");
+}
+
 on_each_driver!(
+    bullmq,
+    rq,
     redis_cli,
     redis_benchmark,
     redis_py,

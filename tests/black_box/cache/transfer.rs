@@ -176,7 +176,7 @@ fn valkey_there_and_back() {
 }
 
 #[test]
-fn what_has_no_type_here_is_left_out_and_said() {
+fn streams_are_imported_with_their_groups() {
     let folder = fresh_dir();
     let peer = Peer::start_with(Kind::Redis, &["--dir", &folder.display().to_string()]);
     let mut theirs = Client::connect(peer.addr);
@@ -190,7 +190,10 @@ fn what_has_no_type_here_is_left_out_and_said() {
         let node = Node::start_with(Options::default());
         let output = corelane(&["import", &from, "--to", &node.resp.to_string()]);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(1) && said.contains("stream: 1"), "{said}");
+        assert!(output.status.success(), "{said}");
+        for query in ["XRANGE stream - +", "XPENDING stream group"] {
+            assert_eq!(node.client().call(query), theirs.call(query));
+        }
         assert_eq!(node.client().call("GET string").text(), "x");
     }
     remove(&folder);

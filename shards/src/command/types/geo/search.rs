@@ -1,6 +1,6 @@
 //! GEOSEARCH, GEOSEARCHSTORE and the older GEORADIUS commands.
 
-use crate::command::types::options::{is, require};
+use crate::command::types::options::require;
 use crate::command::{CommandError, Context, Flags};
 use crate::notify::EventClass;
 use crate::number;
