@@ -14,7 +14,7 @@ failing = queue.enqueue("operator.truediv", 1, 0, retry=rq.Retry(max=2))
 past = datetime.datetime.now(datetime.UTC) - datetime.timedelta(seconds=5)
 scheduled = queue.enqueue_at(past, "operator.add", 2, 3)
 
-scheduler = RQScheduler([queue], connection=connection)
+scheduler = RQScheduler([queue], connection=connection, logging_level="CRITICAL")
 scheduler.acquire_locks()
 scheduler.enqueue_scheduled_jobs()
 rq.SimpleWorker([queue], connection=connection).work(burst=True, logging_level="CRITICAL")

@@ -193,15 +193,16 @@ impl Stream {
         is_known.then(|| entries_added.saturating_sub(len) + u64::from(id == first))
     }
 
-    /// The read counter of a group, unless deletions or trimming have made it unusable.
+    /// The read counter of a group, unless deletions have made it unusable.
     fn exact_entries_read(&self, position: GroupPosition) -> Option<u64> {
-        let id = position.last_delivered;
-        position.entries_read.filter(|_| id >= self.first_id() && !self.has_gaps_from(id))
+        position.entries_read.filter(|_| !self.has_gaps_from(position.last_delivered))
     }
 
     /// The position of a group after the delivery of its next entry, `id`.
     pub(crate) fn advance(&self, position: GroupPosition, id: StreamId) -> GroupPosition {
-        let counted = self.exact_entries_read(position).map(|read| read.saturating_add(1));
+        let has_missed_none = position.last_delivered >= self.first_id();
+        let read = self.exact_entries_read(position).filter(|_| has_missed_none);
+        let counted = read.map(|read| read.saturating_add(1));
         GroupPosition { last_delivered: id, entries_read: counted.or_else(|| self.added_up_to(id)) }
     }
 

@@ -116,7 +116,7 @@ impl<'a> Query<'a> {
         while n < c.args.len() {
             n += 1 + self.parse_option(c, n)?;
         }
-        let name = String::from_utf8_lossy(c.args.at(0));
+        let name = c.spec.name.to_uppercase();
         let problem = if self.destination.is_some() && self.columns.count() > 0 {
             let is_search = c.spec.name == "geosearchstore";
             let subject = if is_search { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
