@@ -17,7 +17,9 @@ scheduled = queue.enqueue_at(past, "operator.add", 2, 3)
 scheduler = RQScheduler([queue], connection=connection, logging_level="CRITICAL")
 scheduler.acquire_locks()
 scheduler.enqueue_scheduled_jobs()
-rq.SimpleWorker([queue], connection=connection).work(burst=True, logging_level="CRITICAL")
+rq.SimpleWorker([queue], connection=connection).work(
+    burst=True, logging_level="CRITICAL"
+)
 
 assert plain.return_value() == 6
 assert scheduled.latest_result(timeout=30).return_value == 5
