@@ -82,6 +82,15 @@ impl Reply {
         self.blobs.truncate(mark.blobs);
     }
 
+    /// Inserts a head at the mark, for elements whose number was not known in advance.
+    pub(crate) fn insert_at(&mut self, mark: Mark, encode: impl FnOnce(&mut Self)) {
+        let end = self.bytes.len();
+        encode(self);
+        let added = self.bytes.len() - end;
+        self.bytes[mark.bytes..].rotate_right(added);
+        self.blobs[mark.blobs..].iter_mut().for_each(|(at, _)| *at += added);
+    }
+
     /// Forgets everything and keeps its memory.
     pub fn clear(&mut self) {
         self.bytes.clear();
@@ -212,13 +221,17 @@ impl Reply {
 
     /// A floating-point number, which is not NaN.
     pub fn double(&mut self, value: f64) {
-        let text = crate::number::double(value);
+        self.double_text(crate::number::double(value).as_bytes());
+    }
+
+    /// A floating-point number that is already formatted.
+    pub(crate) fn double_text(&mut self, text: &[u8]) {
         if self.resp3() {
             self.bytes.push(b',');
-            self.bytes.extend_from_slice(text.as_bytes());
+            self.bytes.extend_from_slice(text);
             self.bytes.extend_from_slice(b"\r\n");
         } else {
-            self.bulk(text.as_bytes());
+            self.bulk(text);
         }
     }
 

@@ -18,8 +18,8 @@ use super::conn::{Conn, Gate, Reason};
 use super::in_flight::{CrossShard, StartedOperation};
 use super::{Message, RespServer};
 use crate::driver::{ConnKey, Driver};
-use crate::rdb::Envelope;
 use crate::shard::{Context, message};
+use shards::rdb::Envelope;
 
 /// Bytes that are collected before they are sent.
 const REPLY_BYTES: usize = 128 << 10;

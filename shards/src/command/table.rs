@@ -5,9 +5,13 @@
 
 #![forbid(unsafe_code)]
 
+mod bitmaps;
 mod cluster;
 mod connection;
+mod dump;
+mod geo;
 mod hashes;
+mod hyperloglog;
 mod keys;
 mod limits;
 mod lists;
@@ -15,7 +19,9 @@ mod pubsub;
 mod scripting;
 mod server;
 mod sets;
+mod sort;
 mod sorted_sets;
+mod streams;
 mod strings;
 mod transactions;
 
@@ -64,7 +70,7 @@ const fn command(
 
 impl CommandSpec {
     const fn is(self, group: Group, flags: &[Flags], keys: Keys) -> Self {
-        let request_policy = if keys.first == 0 && keys.counted == 0 {
+        let request_policy = if keys.is_none() {
             RequestPolicy::Connection
         } else if keys.is_single() {
             RequestPolicy::Home
@@ -102,13 +108,19 @@ impl CommandSpec {
 
 const SECOND_KEY: Keys = Keys::range(2, 2, 1);
 
-const GROUPS: [&[CommandSpec]; 13] = [
+const GROUPS: [&[CommandSpec]; 19] = [
     strings::ALL,
     hashes::ALL,
     lists::ALL,
     sets::ALL,
     sorted_sets::ALL,
+    streams::ALL,
+    bitmaps::ALL,
+    hyperloglog::ALL,
+    geo::ALL,
     keys::ALL,
+    dump::ALL,
+    sort::ALL,
     scripting::ALL,
     pubsub::ALL,
     transactions::ALL,

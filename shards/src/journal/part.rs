@@ -10,9 +10,10 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::{DbId, SlotId};
+use crate::store::stream::StreamOp;
 use crate::store::{
     Change, End, Expiry, Hash, Key, Kind, List, Packing, Refused, Set, SortedSet, Store,
-    StoredCollection,
+    StoredCollection, Stream,
 };
 use crate::time::{Now, UnixMs};
 
@@ -50,10 +51,12 @@ pub enum Part {
     ScoresSet = 80,
     /// Members with scores have gone: string.
     ScoresRemoved = 81,
+    /// A stream has changed: tagged items, one for each change.
+    StreamChanged = 96,
 }
 
 impl Part {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::FieldsSet,
         Self::FieldsRemoved,
         Self::FieldsExpire,
@@ -66,6 +69,7 @@ impl Part {
         Self::MembersRemoved,
         Self::ScoresSet,
         Self::ScoresRemoved,
+        Self::StreamChanged,
     ];
 
     /// The part with this number among the kinds of records.
@@ -80,7 +84,8 @@ impl Part {
             Kind::List => Some(Self::PushedRight),
             Kind::Set => Some(Self::MembersAdded),
             Kind::SortedSet => Some(Self::ScoresSet),
-            Kind::String | Kind::Stream => None,
+            Kind::Stream => Some(Self::StreamChanged),
+            Kind::String => None,
         }
     }
 }
@@ -97,7 +102,13 @@ pub(crate) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
     out.extend_from_slice(string);
 }
 
-pub(super) fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
+/// The number of bytes that [`put_string`] appends.
+pub(crate) fn string_bytes(string: &[u8]) -> usize {
+    string.len() + if string.len() < usize::from(u8::MAX) { 1 } else { 5 }
+}
+
+/// Takes the next string off the items of a record.
+pub(crate) fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
     let len = match items.u8()? {
         u8::MAX => items.u32()? as usize,
         short => short.into(),
@@ -174,6 +185,9 @@ pub(super) fn encode_whole(
             });
             true
         }),
+        StoredCollection::Stream(view) => {
+            view.stream().export(None, usize::MAX, &mut |op| add(&|out| op.encode(out)));
+        }
     }
     finish(out, start);
     if let StoredCollection::Hash(hash) = collection {
@@ -235,6 +249,9 @@ pub(super) fn apply(
         Part::ScoresSet | Part::ScoresRemoved => {
             store.change(db, key, &packing, now, |set| change_sorted_set(set, part, items))?
         }
+        Part::StreamChanged => {
+            store.change(db, key, &packing, now, |stream| change_stream(stream, items))?
+        }
     };
     fits.ok_or(Unfit::Malformed)
 }
@@ -290,6 +307,14 @@ fn change_list(
                 }
             }
         }
+    }
+    Some(())
+}
+
+fn change_stream(stream: &mut Change<'_, Stream>, mut items: Bytes<'_>) -> Option<()> {
+    while !items.0.is_empty() {
+        // A snapshot can have changes of entries that it has not written yet. They have no effect.
+        stream.apply(StreamOp::decode(&mut items)?);
     }
     Some(())
 }

@@ -332,6 +332,12 @@ pub const PARAMETERS: &[Parameter] = &[
         memory,
         "Old name of `hash-max-listpack-value`."
     ),
+    packing!(
+        "hll-sparse-max-bytes",
+        hll_sparse_bytes,
+        memory,
+        "Maximum size of a sparse HyperLogLog."
+    ),
     unused!("hz"),
     fixed("io-threads", |_| "1".into(), "Always 1. `--shards` sets the number of shards."),
     settable(
@@ -549,6 +555,18 @@ pub const PARAMETERS: &[Parameter] = &[
         "Microseconds from which on SLOWLOG shows a command. 0 is all commands, -1 none."
     ),
     slowlog_len!("slowlog-max-len", "Number of commands that SLOWLOG keeps."),
+    packing!(
+        "stream-node-max-bytes",
+        stream_node_bytes,
+        memory,
+        "Maximum size of a block of stream entries."
+    ),
+    packing!(
+        "stream-node-max-entries",
+        stream_node_entries,
+        entries,
+        "Maximum number of entries in a block of a stream."
+    ),
     settable(
         "tcp-keepalive",
         |s| s.tcp_keepalive.to_string().into(),

@@ -310,7 +310,7 @@ pub(crate) fn strlen(c: &mut Context<'_>) -> Done {
 }
 
 /// What a value may grow to: no longer than one that is sent whole.
-fn longest_value(c: &Context<'_>) -> usize {
+pub(super) fn longest_value(c: &Context<'_>) -> usize {
     MAX_VALUE_BYTES.min(c.shard.settings.proto_max_bulk_len as usize)
 }
 

@@ -11,6 +11,8 @@ use crate::journal::{Loader, Position, Recorder};
 use crate::partition::Partition;
 use crate::snapshot::{Chunk, ChunkHead, Positions, Walk};
 use crate::stats::ShardStats;
+use crate::store::stream::{Activity, Delivery, GroupOp, GroupPosition, StreamId, StreamOp};
+use crate::store::{Change, Stream};
 use crate::store::{
     End, Expiry, Hash, List, NewValue, Packing, ScanCursor, Set, SortedSet, Store, StoreConfig,
     StoredCollection,
@@ -51,6 +53,13 @@ fn content(store: &Store) -> Content {
                     true
                 });
                 items.sort();
+            }
+            Some(StoredCollection::Stream(view)) => {
+                view.stream().export(None, usize::MAX, &mut |op| {
+                    let mut bytes = Vec::new();
+                    op.encode(&mut bytes);
+                    items.push(bytes.escape_ascii().to_string());
+                });
             }
             Some(StoredCollection::SortedSet(set)) => {
                 set.walk(0..set.len(), false, |member, score| {
@@ -107,7 +116,10 @@ fn change(store: &mut Store, (what, db, n): (u8, u8, usize)) {
             });
             set.remove(&name(n * 3));
         })),
-        12 | 13 => drop(store.change::<SortedSet, _>(db, key, &packing, NOW, |set| {
+        13 => drop(
+            store.change::<Stream, _>(db, key, &packing, NOW, |stream| change_stream(stream, n)),
+        ),
+        12 => drop(store.change::<SortedSet, _>(db, key, &packing, NOW, |set| {
             several.for_each(|n| {
                 set.set(&name(n), (n * 31 % 100) as f64);
             });
@@ -126,6 +138,23 @@ fn change(store: &mut Store, (what, db, n): (u8, u8, usize)) {
             store.transfer((db, from), (db, to), crate::store::Lift::Take, NOW).unwrap();
         }
         _ => {}
+    }
+}
+
+fn change_stream(stream: &mut Change<'_, Stream>, n: usize) {
+    let (at, id) = (n as u64, |ms| StreamId { ms, seq: 0 });
+    let (group, last) = ([n as u8 % 2], stream.stream().counters.last_id.ms);
+    stream.apply_to_group(&group, GroupOp::SetPosition(GroupPosition::default()));
+    stream.apply_to_group(&group, GroupOp::SetConsumer(b"c", Activity::default()));
+    for ms in last + 1..last + 60 {
+        stream.append(id(ms), [&group[..], b"value"].into_iter());
+        stream.apply_to_group(&group, GroupOp::Assign(id(ms), b"c", Delivery { at, count: 1 }));
+    }
+    stream.apply(StreamOp::Delete(id(at % (last + 1))));
+    stream.apply(StreamOp::Trim(id(at % 30)));
+    stream.apply_to_group(&group, GroupOp::Acknowledge(id(at % 70)));
+    if n.is_multiple_of(7) {
+        stream.apply_to_group(&group, GroupOp::Destroy);
     }
 }
 
