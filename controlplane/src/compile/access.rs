@@ -8,11 +8,14 @@ use super::limits::{resolve, routes_by_id};
 use crate::resources::model::{HttpRoute, Id, Model, RouteKind, RouteRule};
 use crate::resources::{Diagnostic, Known};
 
+/// A route's kind, the name of one rule or `None` for all, and the policy that applies there.
+type RouteAccess<'m> = (RouteKind, Option<String>, &'m Access);
+
 /// What policies say of routes.
 #[derive(Default)]
 pub(super) struct AccessRules<'m> {
     /// Of each route: the rule or all, and what holds there.
-    targets: HashMap<Id, Vec<(RouteKind, Option<String>, &'m Access)>>,
+    targets: HashMap<Id, Vec<RouteAccess<'m>>>,
     /// Of all routes of a namespace.
     namespaces: Vec<(&'m str, &'m Access)>,
 }

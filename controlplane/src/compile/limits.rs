@@ -8,11 +8,14 @@ use crate::resources::model::{HttpRoute, Id, Model, RateLimitPolicy, RouteKind, 
 use crate::resources::{Diagnostic, Known, SourceLocation};
 use crate::suggest::hint;
 
+/// The name of one rule or `None` for all, and the index of a limit that applies there.
+type RuleLimit = (Option<String>, usize);
+
 /// Limits in the order of the files.
 pub(super) struct Limits {
     pub(super) inputs: Vec<Limit>,
     /// Of each route: the rule or all, and a limit.
-    targets: HashMap<RouteKind, HashMap<Id, Vec<(Option<String>, usize)>>>,
+    targets: HashMap<RouteKind, HashMap<Id, Vec<RuleLimit>>>,
 }
 
 impl Limits {

@@ -14,7 +14,7 @@ use support::{Client, Value, eventually, tools};
 use super::released::{end, folder_of, start, unpack};
 
 /// The first commit that writes these records.
-const RELEASE: &str = "COMMIT";
+const RELEASE: &str = "4139c94b";
 const ARCHIVE: &str = "additions.tar.gz";
 const LARGE_BYTES: usize = 1 << 20;
 

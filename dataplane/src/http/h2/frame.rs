@@ -119,7 +119,8 @@ pub fn write_headers(
     encode(out);
     let block_len = out.len() - start - HEADER_LEN;
     let is_whole = block_len <= MAX_PAYLOAD;
-    let flags = u8::from(end_stream) * flag::END_STREAM | u8::from(is_whole) * flag::END_HEADERS;
+    let flags =
+        (u8::from(end_stream) * flag::END_STREAM) | (u8::from(is_whole) * flag::END_HEADERS);
     let header = FrameHeader { len: block_len.min(MAX_PAYLOAD), kind: HEADERS, flags, stream };
     out[start..][..HEADER_LEN].copy_from_slice(&header.encode());
     if !is_whole {

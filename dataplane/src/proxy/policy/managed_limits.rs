@@ -14,9 +14,12 @@ use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 
-/// Releases for the limit service, by bucket name.
+/// A bucket's name, and the operation that releases its slot.
+type Release = (Vec<u8>, Operation);
+
+/// Releases for the limit service.
 #[derive(Clone, Debug, Default)]
-pub(in crate::proxy) struct Releases(Rc<RefCell<Vec<(Vec<u8>, Operation)>>>);
+pub(in crate::proxy) struct Releases(Rc<RefCell<Vec<Release>>>);
 
 impl Releases {
     #[inline]

@@ -50,6 +50,7 @@ fn input() -> ConfigInput {
     };
     let pattern = Match { path: Path::Pattern("/p/[a-z]*".into()), ..Match::default() };
     let rule = Rule {
+        is_grpc: false,
         name: Some("first".into()),
         matches: vec![
             one,
