@@ -18,9 +18,9 @@ const RELEASE: &str = "4139c94b";
 const ARCHIVE: &str = "additions.tar.gz";
 const LARGE_BYTES: usize = 1 << 20;
 
-/// Its window lasts from 1970 to 2070, so the usage outlives the archive's age.
+/// The longest period there is, 11 years. The usage in the archive counts until 2038.
 const QUOTA: &str = "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: quota}\n\
-    spec:\n  limits: [{name: quota, algorithm: fixedWindow, rate: 10, period: 876000h}]\n";
+    spec:\n  limits: [{name: quota, algorithm: slidingLog, rate: 10, period: 99999h}]\n";
 
 /// Takes one token of the quota, and returns how many are left.
 fn take_token(client: &mut Client) -> i64 {
