@@ -192,7 +192,10 @@ impl NodeCertificate {
     /// On the admin port a certificate is one way to say who one is, and a token the other.
     pub(super) fn admin(&self) -> Result<Arc<tls::ServerConfig>, String> {
         let configs = self.config(InnerProtocol::Http, Tickets::new()?, true)?;
-        Ok(configs.any().clone())
+        // The admin server speaks no HTTP/2.
+        let mut config = tls::ServerConfig::clone(configs.any());
+        config.alpn_protocols.retain(|protocol| protocol != b"h2");
+        Ok(Arc::new(config))
     }
 
     fn config(
