@@ -51,16 +51,26 @@ pub(crate) fn tls_builder(
 }
 
 /// A TCP connection that can carry one request.
-pub(crate) struct Connection(TcpStream);
+pub(crate) struct Connection {
+    stream: TcpStream,
+    options: http1::Builder,
+}
 
 impl Connection {
     pub(crate) async fn open(address: impl ToSocketAddrs) -> Result<Self, HttpError> {
         let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-        Ok(Self(connected.map_err(|_| HttpError::ConnectTimeout)??))
+        let stream = connected.map_err(|_| HttpError::ConnectTimeout)??;
+        Ok(Self { stream, options: http1::Builder::new() })
+    }
+
+    /// Writes header names as `Content-Length` instead of in lower case.
+    pub(crate) fn with_title_case(mut self) -> Self {
+        self.options.title_case_headers(true);
+        self
     }
 
     pub(crate) fn peer(&self) -> io::Result<SocketAddr> {
-        self.0.peer_addr()
+        self.stream.peer_addr()
     }
 
     /// Sends the request, over TLS if `tls` has settings and the server's name. The connection closes
@@ -70,18 +80,23 @@ impl Connection {
         tls: Option<(Arc<ClientConfig>, &str)>,
         request: Request<Full<Bytes>>,
     ) -> Result<Response<Incoming>, HttpError> {
-        let Some((config, host)) = tls else { return exchange(self.0, request).await };
+        let Some((config, host)) = tls else {
+            return exchange(&self.options, self.stream, request).await;
+        };
         let name = ServerName::try_from(host.to_owned())?;
-        let handshake = timeout(CONNECT_TIMEOUT, TlsConnector::from(config).connect(name, self.0));
-        exchange(handshake.await.map_err(|_| HttpError::HandshakeTimeout)??, request).await
+        let handshake =
+            timeout(CONNECT_TIMEOUT, TlsConnector::from(config).connect(name, self.stream));
+        exchange(&self.options, handshake.await.map_err(|_| HttpError::HandshakeTimeout)??, request)
+            .await
     }
 }
 
 async fn exchange(
+    options: &http1::Builder,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
 ) -> Result<Response<Incoming>, HttpError> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let (mut sender, connection) = options.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
     Ok(sender.send_request(request).await?)
 }

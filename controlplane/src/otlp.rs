@@ -174,7 +174,8 @@ impl Exporter {
         let host = host.trim_matches(['[', ']']);
         let roots = is_tls.then(&*self.trusted).transpose().map_err(ExportError::Transport)?;
         let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), host));
-        let response = Connection::open((host, *port)).await?.send(tls, request).await?;
+        let response =
+            Connection::open((host, *port)).await?.with_title_case().send(tls, request).await?;
         let status = response.status();
         let retry_after = response.headers().get(header::RETRY_AFTER);
         let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());

@@ -48,7 +48,10 @@ pub(super) async fn look_for_silent(member: Arc<Member>, seed: Option<String>) {
         tokio::time::sleep(INTERVAL).await;
         let status = member.group.status();
         let silent = member.silent(&status);
-        if let Some(seed) = seed.as_ref().filter(|_| status.leader != Some(member.id())) {
+        // A leader that restarts resumes its term, although it may reach nobody.
+        let is_connected_leader =
+            status.leader == Some(member.id()) && silent.len() + 1 < status.members.len();
+        if let Some(seed) = seed.as_ref().filter(|_| !is_connected_leader) {
             // At most one of them answers there with its certificate.
             join_all(silent.iter().map(|(node, _)| member.locate(*node, seed.clone()))).await;
         }
