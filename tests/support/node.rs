@@ -114,7 +114,12 @@ impl Node {
         if let Some(asked) = asked {
             assert_eq!(node.driver, asked, "the driver that was asked for runs");
         }
-        let info = node.client().call("INFO server").text();
+        let mut info = String::new();
+        // A node that has just joined serves no keys until it knows whether they are replicated.
+        crate::eventually("the node serves Redis clients", Duration::from_secs(20), || {
+            info = node.client().call("INFO server").text();
+            !info.starts_with("CLUSTERDOWN")
+        });
         let line = format!("corelane_driver:{}", node.driver);
         assert!(info.lines().any(|l| l == line), "INFO names the driver {}:\n{info}", node.driver);
         node
