@@ -16,9 +16,11 @@ mod example;
 mod http_client;
 mod instance_guard;
 pub mod jobs;
+pub mod light;
 mod load;
 #[doc(hidden)]
 pub mod measure;
+pub mod mesh;
 pub mod names;
 pub mod otlp;
 mod packed_map;

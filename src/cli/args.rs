@@ -7,6 +7,7 @@ use std::sync::Arc;
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use controlplane::jobs::LAUNCH;
+use controlplane::light::JOIN_VARIABLE;
 use controlplane::{Join, ProxyFlag};
 use dataplane::net::trusted::{Network, TrustedProxies};
 use shards::limit;
@@ -42,7 +43,13 @@ Examples:
 pub(crate) fn read() -> Command {
     let cli = Cli::parse();
     // `corelane` alone is `corelane serve`.
-    let command = cli.command.unwrap_or(Command::Serve(cli.serve));
+    let mut command = cli.command.unwrap_or(Command::Serve(cli.serve));
+    if let Command::Serve(options) = &mut command
+        && options.join.is_none()
+        && options.join_file.is_none()
+    {
+        options.join = join_from_environment();
+    }
     if let Command::Serve(options) = &command
         && options.print
         && options.proxy.is_empty()
@@ -56,6 +63,14 @@ pub(crate) fn read() -> Command {
         Cli::command().error(ErrorKind::ArgumentConflict, conflict).exit();
     }
     command
+}
+
+/// The token in `CORELANE_JOIN`. A malformed one ends the process with a usage error.
+pub(crate) fn join_from_environment<T: std::str::FromStr<Err: std::fmt::Display>>() -> Option<T> {
+    let text = std::env::var(JOIN_VARIABLE).ok().filter(|text| !text.trim().is_empty())?;
+    Some(text.trim().parse().unwrap_or_else(|error| {
+        Cli::command().error(ErrorKind::InvalidValue, format!("{JOIN_VARIABLE}: {error}")).exit()
+    }))
 }
 
 /// What to do.
@@ -383,11 +398,16 @@ pub(crate) struct ServeOptions {
     #[arg(long, help_heading = CONTROL, value_name = "ADDRESS")]
     pub(crate) peer: Option<controlplane::PeerPort>,
     /// Join a cluster with a token from `corelane cluster token`. Later starts of the node do not need it.
+    /// Default: the variable CORELANE_JOIN.
     #[arg(long, help_heading = CONTROL, value_name = "TOKEN@HOST:PORT")]
     pub(crate) join: Option<Join>,
     /// File with the output of `corelane cluster token`. Unlike --join, it hides the token from other users.
     #[arg(long, help_heading = CONTROL, value_name = "FILE", conflicts_with = "join", value_parser = join_file)]
     pub(crate) join_file: Option<Join>,
+    /// SPIFFE trust domain of the service mesh. The first token with a role stores it in the cluster.
+    /// Default: a random one.
+    #[arg(long, help_heading = CONTROL, value_name = "DOMAIN")]
+    pub(crate) trust_domain: Option<String>,
     /// Address of this node's Redis port that Sentinel clients are told. Default: the address of --resp,
     /// with the host of the peer address if it listens on all addresses.
     #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::replication::parse_endpoint)]

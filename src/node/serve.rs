@@ -354,7 +354,12 @@ impl ControlSetup {
             first_revision: awaited_revision.max(served_revision).unwrap_or(0),
             shards: (shards.handles.clone(), shards.wakers.clone()),
         });
-        let peer = PeerOptions { address: options.peer.clone(), join, data_plane: Some(bridge) };
+        let peer = PeerOptions {
+            address: options.peer.clone(),
+            join,
+            trust_domain: options.trust_domain.clone(),
+            data_plane: Some(bridge),
+        };
         let known = self.applied.clone().unwrap_or_default();
         let revision = known.revision();
         let home = control::home(options, storage.path.clone(), jobs.token.clone());

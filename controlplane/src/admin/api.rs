@@ -74,6 +74,21 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
             it.invite(by)
         })
         .write(
+            "/api/v1/cluster/role-token",
+            "Invite sidecars or workers.",
+            Role::Admin,
+            |it, by, request| it.invite_light_member(by, request),
+        )
+        .write(
+            "/api/v1/cluster/revoke",
+            "End the role tokens of a name.",
+            Role::Admin,
+            |it, by, request| it.revoke(by, request),
+        )
+        .read("/api/v1/instances", "The instances of services.", &[], |control, _| {
+            Ok(control.instances())
+        })
+        .write(
             "/api/v1/cluster/backup",
             "All of the control state.",
             Role::Admin,

@@ -18,6 +18,7 @@ use super::files::{Files, Saved};
 use super::machine::{Answer, Command};
 use super::member::{JOIN, Member, lock};
 use crate::configuration::{AuditEntry, Writer};
+use crate::light::LightJoin;
 
 /// How long the cluster may take to admit a node.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -52,6 +53,12 @@ impl FromStr for Join {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || "expected TOKEN@HOST:PORT, as `corelane cluster token` prints it".to_owned();
+        if let Ok(LightJoin { token, .. }) = text.parse() {
+            return Err(format!(
+                "this token is for a {}, not for a node; `corelane cluster token` without a role makes one",
+                token.role()
+            ));
+        }
         let (token, address) = text.split_once('@').ok_or_else(wrong)?;
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         if port.is_none() {

@@ -8,6 +8,7 @@ use raft::{NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::light::{MeshCommand, MeshState};
 use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration, Stale};
 use crate::placement;
 
@@ -33,6 +34,8 @@ pub(super) enum Command {
     Replicate(Change, ReplicaSet),
     /// A compare-and-swap of the replica map.
     Place(Proposal),
+    /// A change of tokens or instances of light members.
+    Mesh(MeshCommand),
 }
 
 /// What the others say to it, as JSON.
@@ -67,6 +70,9 @@ pub(super) struct Replicated {
     /// Where the keys are, while the cache is replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) replica_map: Option<ReplicaMap>,
+    /// Tokens and instances of light members.
+    #[serde(default, skip_serializing_if = "MeshState::is_unused")]
+    pub(super) mesh: Arc<MeshState>,
 }
 
 impl Replicated {
@@ -131,6 +137,7 @@ impl ConfigMachine {
         match command {
             Command::Write(change) => state.write(change, None),
             Command::Replicate(change, first_set) => state.write(change, Some(first_set)),
+            Command::Mesh(command) => Arc::make_mut(&mut state.mesh).apply(command),
             Command::Place(proposal) => {
                 let is_done = state.replica_map.as_mut().is_some_and(|map| map.commit(proposal));
                 if is_done { Answer::Done } else { Answer::Stale }

@@ -42,6 +42,7 @@ pub(super) const LOCATE: u8 = 11;
 pub(super) const FEATURE_LEVEL: u8 = 32;
 pub(super) const CACHE_REPORT: u8 = 33;
 pub(super) const CACHE_STATUS: u8 = 34;
+pub(super) const RENEW_LEASES: u8 = 40;
 
 /// How long a write waits for a leader: an election takes about a second.
 const PATIENCE: Duration = Duration::from_secs(4);
@@ -106,6 +107,7 @@ pub(super) struct Member {
     /// A random number of this process.
     pub(super) instance: u64,
     pub(super) levels: KnownLevels,
+    pub(super) leases: super::light::Leases,
 }
 
 /// Values are replaced whole, so that a panic elsewhere leaves nothing half done.
@@ -461,6 +463,7 @@ impl Member {
             FEATURE_LEVEL => written(&LEVEL),
             CACHE_REPORT => written(&self.cache_report().await),
             CACHE_STATUS => written(&self.cache_status()),
+            RENEW_LEASES => written(&self.renew_leases(&read::<Vec<u64>>(body)?)?),
             _ => Err(format!("there is no call {call} in this version")),
         }
     }

@@ -15,6 +15,7 @@ pub(crate) mod features;
 mod files;
 mod join;
 mod leave;
+mod light;
 mod machine;
 mod member;
 mod member_reports;
@@ -50,6 +51,8 @@ pub(crate) use files::{Files, Saved};
 pub use join::Join;
 pub(crate) use join::{check_join, join};
 pub(crate) use leave::{forget_cluster, keep_jobs, newest_in_log};
+pub(crate) use light::RoleError;
+pub use light::{InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
 use machine::{Answer, Command, ConfigMachine};
 pub(crate) use member::ClusterError;
 pub use member::Management;
@@ -176,6 +179,7 @@ impl Cluster {
             programs: Mutex::default(),
             instance: random().max(1),
             levels: features::KnownLevels::default(),
+            leases: light::Leases::default(),
         });
         let (own, state) = (saved.identity.node, replicated.clone());
         let is_removed: raft::IsRemoved =
@@ -194,6 +198,7 @@ impl Cluster {
         })?;
         services.insert(NODES, member.clone());
         services.insert(CONFIG, group);
+        endpoint.set_light_handler(light::handler(&member));
         runtime.spawn(listen(listener, saved.listen, endpoint, services));
         tasks::start(&runtime, &member, seed);
         Ok(Self { runtime, member })

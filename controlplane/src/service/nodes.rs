@@ -29,6 +29,8 @@ pub struct PeerOptions {
     pub address: Option<PeerPort>,
     /// `--join`
     pub join: Option<Join>,
+    /// `--trust-domain`
+    pub trust_domain: Option<String>,
     /// Gets the member list and the data links.
     pub data_plane: Option<Arc<dyn cluster::DataPlane>>,
 }
@@ -112,21 +114,30 @@ impl ControlPlane {
 
     /// The line that a new node is started with. The first one makes a cluster of this node.
     pub(crate) fn invite(self: &Arc<Self>, writer: &Writer) -> Result<Invitation, WriteError> {
+        let cluster = self.cluster_or_found()?;
+        let join = cluster.token().map_err(WriteError::Refused)?;
+        self.record(cluster, writer, "cluster token")?;
+        Ok(self.invitation(join))
+    }
+
+    /// The cluster of this node, which is founded if there is none.
+    pub(super) fn cluster_or_found(self: &Arc<Self>) -> Result<&Cluster, WriteError> {
         let _no_change_meanwhile = lock(&self.writing);
         if self.cluster()?.is_none() {
             let directory = self.home.directory().map_err(|why| WriteError::Refused(why.into()))?;
             self.found(directory).map_err(WriteError::Refused)?;
         }
-        let cluster = self.cluster.get().ok_or_else(|| WriteError::Refused(String::new()))?;
-        let join = cluster.token().map_err(WriteError::Refused)?;
-        self.record(cluster, writer, "cluster token")?;
+        self.cluster.get().ok_or_else(|| WriteError::Refused(String::new()))
+    }
+
+    pub(super) fn invitation(&self, join: String) -> Invitation {
         let is_open = self.peer.listen().unwrap_or(DEFAULT).ip().is_unspecified();
         let note = (is_open && join.contains("@127.")).then(|| {
             "this machine has no default route, so that its address is not known. Replace 127.0.0.1 by the \
              address that the other machines use"
                 .into()
         });
-        Ok(Invitation { join, note })
+        Invitation { join, note }
     }
 
     fn found(self: &Arc<Self>, directory: &Path) -> Result<(), String> {

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use controlplane::api::{Invitation, Management, MembersRequest, Written};
+use controlplane::api::{Management, MembersRequest, Written};
 use controlplane::placement::REPLICATION_DROPPED;
 use controlplane::{Backup, LeaveOutcome, leave_cluster};
 
-use super::{Server, report, status, told};
+use super::{Server, report, status, token, told};
 use crate::cli::config::say;
 use crate::cli::salvage;
 
@@ -22,11 +22,10 @@ pub(crate) struct ClusterOptions {
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
     /// Print the command that starts a new node of the cluster. It is valid for a day. The first token
-    /// turns a single node into a cluster.
-    Token {
-        #[command(flatten)]
-        server: Server,
-    },
+    /// turns a single node into a cluster. With --service or --worker the token is for a sidecar or a worker.
+    Token(token::TokenOptions),
+    /// End all existing tokens of a service or of workers, and stop the members that use them.
+    Revoke(token::RevokeOptions),
     /// List the nodes.
     Members(super::StatusOptions),
     /// Make a node a voter. The first three nodes are voters automatically. With five voters, two can fail.
@@ -78,14 +77,8 @@ struct Node {
 pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
     let (change, server) = match &options.command {
         ClusterCommand::Members(options) => return status(options),
-        ClusterCommand::Token { server } => {
-            let invited: Invitation =
-                server.client()?.post("/api/v1/cluster/token", &()).map_err(told)?;
-            if let Some(note) = &invited.note {
-                eprintln!("corelane: note: {note}");
-            }
-            return say(&format!("corelane serve --join {}\n", invited.join));
-        }
+        ClusterCommand::Token(options) => return token::token(options),
+        ClusterCommand::Revoke(options) => return token::revoke(options),
         ClusterCommand::Rotate { server } => (Management::Rotate, server),
         ClusterCommand::Backup(options) => return backup(options),
         ClusterCommand::Restore(options) => return restore(options),

@@ -3,9 +3,11 @@
 mod audit;
 mod certificate;
 mod cluster;
+mod instances;
 mod limit;
 mod server;
 mod show;
+mod token;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,7 +65,8 @@ pub(crate) struct DiffOptions {
 /// Flags of `corelane get`.
 #[derive(Debug, Args)]
 pub(crate) struct GetOptions {
-    /// Kind of the documents, such as HTTPRoute or httproutes; `all` for all kinds.
+    /// Kind of the documents, such as HTTPRoute or httproutes; `all` for all kinds. `instances` lists
+    /// the sidecars of the service mesh.
     #[arg(value_name = "KIND[/NAME]")]
     kind: String,
     /// Name of one document.
@@ -183,6 +186,9 @@ fn send(files: &Files, dry_run: bool, server: &Server) -> Result<Written, String
 /// `corelane get`
 pub(crate) fn get(options: &GetOptions) -> Result<(), String> {
     let (word, name) = kind_and_name(&options.kind, options.name.as_deref());
+    if ["instance", "instances"].contains(&&*word.to_lowercase()) {
+        return instances::get(options, name);
+    }
     let mut query = Vec::new();
     if word != "all" {
         query.push(format!("kind={}", kind(word)?));

@@ -6,6 +6,7 @@ pub(crate) mod configuration;
 pub(crate) mod control_plane;
 pub(crate) mod faults;
 pub(crate) mod health;
+mod light_members;
 mod limits;
 mod loaded;
 pub(crate) mod recovery;

@@ -68,7 +68,7 @@ impl Authority {
     }
 
     /// What tokens are signed with.
-    pub(super) fn secret(&self) -> &[u8] {
+    pub fn secret(&self) -> &[u8] {
         self.key.as_bytes()
     }
 

@@ -130,7 +130,7 @@ async fn exchange(
 }
 
 /// Whether the other end has no certificate of the authority that was expected.
-fn has_other_authority(error: &io::Error) -> bool {
+pub(super) fn has_other_authority(error: &io::Error) -> bool {
     let why = error.get_ref().and_then(|why| why.downcast_ref());
     matches!(why, Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))
 }

@@ -9,6 +9,7 @@
 
 mod certificate;
 mod dial;
+mod light;
 mod link;
 mod serve;
 mod tls;
@@ -16,6 +17,7 @@ mod token;
 
 pub use certificate::{ANY_NODE, Authority, NodeKey, SPIFFE, VALID};
 pub use dial::{Peer, call_before_joining, is_cluster_at, is_removed, time_for};
+pub use light::{LightAcceptor, LightHandler, LightStream};
 pub use link::{LinkHandler, LinkTls};
 pub use serve::{CallRefusal, Caller, Service, Services, enable_keepalive, serve};
 pub use tls::{Endpoint, Fingerprint, Identity, fingerprint};

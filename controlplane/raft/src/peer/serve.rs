@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 use super::certificate::node_of;
 use super::link::read_preface;
 use super::tls::Endpoint;
-use super::{LONGEST, receive, send};
+use super::{LONGEST, light, receive, send};
 use crate::NodeId;
 
 const LOG_TARGET: &str = "controlplane::peer::serve";
@@ -98,6 +98,10 @@ async fn converse(
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
     if let Some(preface) = tokio::time::timeout(STRANGERS, read_preface(&mut stream)).await?? {
+        if let Some(handler) = endpoint.light_handler.get().filter(|_| preface == light::PREFACE) {
+            (handler.0)(stream.into_std()?);
+            return Ok(());
+        }
         let handler = endpoint.link_handler.get().ok_or(io::ErrorKind::Unsupported)?;
         handler.accept_link(preface, stream.into_std()?);
         return Ok(());

@@ -14,7 +14,7 @@ use rustls::version::TLS13;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use serde::{Deserialize, Serialize};
 
-use super::{LinkHandler, LinkTls};
+use super::{LightHandler, LinkHandler, LinkTls};
 use crate::NodeId;
 
 /// The SHA-256 of an authority's certificate.
@@ -49,6 +49,7 @@ pub struct Endpoint {
     /// Where other nodes are. A long-lived [`super::Peer`] may have been made with an older address.
     addresses: RwLock<HashMap<NodeId, String>>,
     pub(super) link_handler: OnceLock<Arc<dyn LinkHandler>>,
+    pub(super) light_handler: OnceLock<LightHandler>,
 }
 
 #[derive(Debug)]
@@ -82,6 +83,11 @@ impl Endpoint {
     /// Sets who gets the data links of the peer port. Only the first call counts.
     pub fn set_link_handler(&self, handler: Arc<dyn LinkHandler>) {
         let _ = self.link_handler.set(handler);
+    }
+
+    /// Sets who gets the connections of light members. Only the first call counts.
+    pub fn set_light_handler(&self, handler: LightHandler) {
+        let _ = self.light_handler.set(handler);
     }
 
     /// The current settings for data links; `None` outside a cluster.

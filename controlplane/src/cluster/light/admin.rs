@@ -1,0 +1,170 @@
+//! What operators do with light members: create tokens, revoke them, and list instances.
+
+use std::time::Duration;
+
+use raft::now_ms;
+use raft::peer::Authority;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::MeshCommand;
+use crate::cluster::features::{Feature, FeatureError};
+use crate::cluster::machine::{Answer, Command};
+use crate::cluster::member::Member;
+use crate::cluster::{Cluster, ClusterError};
+use crate::light::{Claims, MemberName, Role, RoleToken};
+use crate::mesh::Instance;
+use crate::resources::is_server_name;
+use crate::runtime::random;
+
+const LIGHT_MEMBERS: Feature = Feature { name: "a token with a role", level: 1 };
+/// How long this node may take to apply a command that the leader has committed.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Leaves room for a port, a name and a namespace in a TLS server name.
+const MAX_DOMAIN_BYTES: usize = 100;
+
+/// `POST /api/v1/cluster/role-token`
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RoleTokenRequest {
+    /// What the holder may do.
+    pub role: Role,
+    /// The service, or the name by which worker tokens are revoked.
+    pub name: MemberName,
+    /// Seconds for which members can join with the token; none for no limit.
+    pub valid_seconds: Option<u64>,
+    /// The cluster's trust domain. Only the first token can set it.
+    #[serde(default)]
+    pub trust_domain: Option<String>,
+}
+
+/// `POST /api/v1/cluster/revoke`
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RevokeRequest {
+    /// The name in the tokens.
+    pub name: MemberName,
+}
+
+/// `GET /api/v1/instances`
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct InstanceList {
+    /// By service and address.
+    pub items: Vec<InstanceStatus>,
+}
+
+/// One instance of a service.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct InstanceStatus {
+    /// The service.
+    pub service: MemberName,
+    /// Its SPIFFE ID.
+    pub identity: String,
+    /// Address, ports and readiness.
+    #[serde(flatten)]
+    pub instance: Instance,
+}
+
+/// Why a token is not created or revoked.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RoleError {
+    #[error("the name {0} is reserved for the nodes")]
+    Reserved(MemberName),
+    #[error("there has never been a token for {0}")]
+    UnknownName(MemberName),
+    #[error(
+        "--trust-domain: expected a DNS name of at most 100 lowercase characters, as in example.org"
+    )]
+    InvalidDomain,
+    #[error("--trust-domain: the cluster already has the trust domain {0}, which cannot change")]
+    OtherDomain(String),
+    #[error("{0}")]
+    Feature(#[from] FeatureError),
+    #[error("{0}")]
+    Cluster(ClusterError),
+}
+
+fn failed(reason: impl Into<String>) -> RoleError {
+    RoleError::Cluster(ClusterError::Failed(reason.into()))
+}
+
+impl Member {
+    async fn change_mesh(&self, command: MeshCommand) -> Result<Answer, RoleError> {
+        self.require_feature(LIGHT_MEMBERS).await?;
+        self.decide_soon(&Command::Mesh(command)).await.map_err(RoleError::Cluster)
+    }
+
+    /// The token anchor. The first call creates it, and sets the trust domain.
+    async fn anchor(&self, domain: Option<&str>) -> Result<Authority, RoleError> {
+        let is_valid =
+            |it: &str| is_server_name(it) && it.len() <= MAX_DOMAIN_BYTES && !it.ends_with('.');
+        if domain.is_some_and(|domain| !is_valid(domain)) {
+            return Err(RoleError::InvalidDomain);
+        }
+        if self.replicated.borrow().mesh.is_unused() {
+            let random = || format!("c{:012x}.corelane", random() >> 16);
+            let domain = domain.map_or_else(random, str::to_owned);
+            self.change_mesh(MeshCommand::Begin(Authority::create().map_err(failed)?, domain))
+                .await?;
+        }
+        let mut replicated = self.replicated.clone();
+        let applied = replicated.wait_for(|state| !state.mesh.is_unused());
+        let _ = tokio::time::timeout(APPLY_TIMEOUT, applied).await;
+        let mesh = self.replicated.borrow().mesh.clone();
+        let anchor = mesh.anchor.clone().ok_or_else(|| failed("this node is behind; try again"))?;
+        if domain.is_some_and(|domain| domain != mesh.trust_domain) {
+            return Err(RoleError::OtherDomain(mesh.trust_domain.clone()));
+        }
+        Ok(anchor)
+    }
+
+    pub(super) async fn role_token(
+        &self,
+        request: &RoleTokenRequest,
+    ) -> Result<(RoleToken, String), RoleError> {
+        let RoleTokenRequest { role, name, valid_seconds, trust_domain } = request.clone();
+        if name == MemberName::gateway() {
+            return Err(RoleError::Reserved(name));
+        }
+        let anchor = self.anchor(trust_domain.as_deref()).await?;
+        // The leader's answer has the generation, since this node may not have seen a revocation.
+        let Answer::Revision(generation) =
+            self.change_mesh(MeshCommand::Invite(name.clone())).await?
+        else {
+            return Err(failed("the leader does not know tokens with a role"));
+        };
+        let expires = valid_seconds.map(|valid| now_ms().div_ceil(1_000).saturating_add(valid));
+        let token = RoleToken::sign(&anchor, Claims { role, name, generation, expires });
+        Ok((token, self.address_for_others().await.map_err(failed)?))
+    }
+}
+
+impl Cluster {
+    /// Creates `TOKEN@HOST:PORT` for a light member.
+    pub(crate) fn role_token(&self, request: &RoleTokenRequest) -> Result<String, RoleError> {
+        let (token, address) = self.runtime.block_on(self.member.role_token(request))?;
+        Ok(format!("{token}@{address}"))
+    }
+
+    /// Ends all tokens that exist for a name.
+    pub(crate) fn revoke(&self, name: &MemberName) -> Result<(), RoleError> {
+        let revoke = self.member.change_mesh(MeshCommand::Revoke(name.clone()));
+        match self.runtime.block_on(revoke)? {
+            Answer::Done => Ok(()),
+            _ => Err(RoleError::UnknownName(name.clone())),
+        }
+    }
+
+    /// The instances of all services, as this node knows them.
+    pub(crate) fn instances(&self) -> InstanceList {
+        let mesh = self.member.replicated.borrow().mesh.clone();
+        let mut items = Vec::new();
+        for (name, service) in &mesh.services {
+            items.extend(service.distinct_instances().into_iter().map(|instance| InstanceStatus {
+                service: name.clone(),
+                identity: name.spiffe_id(&mesh.trust_domain),
+                instance,
+            }));
+        }
+        InstanceList { items }
+    }
+}

@@ -1,0 +1,207 @@
+//! The views of all sidecars, prepared once for each change, and the difference that one sidecar needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use raft::peer::fingerprint;
+use serde::Serialize;
+
+use super::MeshState;
+use crate::configuration::ConfigState;
+use crate::light::MemberName;
+use crate::mesh::{Common, DocumentIndex, ServiceView, Update, Version, ViewDocument, Wanted};
+
+/// A part of a view with its checksum, which is the same on all nodes.
+#[derive(Debug, Default)]
+struct Part<T> {
+    content: Arc<T>,
+    checksum: u64,
+}
+
+impl<T: Serialize> Part<T> {
+    fn new(label: &impl Serialize, content: T) -> Self {
+        let digest = fingerprint(&serde_json::to_vec(&(label, &content)).unwrap_or_default());
+        let checksum = u64::from_le_bytes(std::array::from_fn(|n| digest[n]));
+        Self { content: Arc::new(content), checksum }
+    }
+}
+
+/// See the module's text.
+#[derive(Debug, Default)]
+pub(super) struct Catalog {
+    pub(super) version: Version,
+    pub(super) mesh: Arc<MeshState>,
+    /// Whether this node has no contact to a leader.
+    pub(super) is_isolated: bool,
+    documents: Arc<DocumentIndex>,
+    common: Part<Common>,
+    services: BTreeMap<MemberName, Arc<Part<ServiceView>>>,
+    /// The sum of the checksums in `services`.
+    services_checksum: u64,
+}
+
+/// What one connection has been sent.
+#[derive(Debug, Default)]
+pub(super) struct Sent {
+    checksum: u64,
+    common: u64,
+    policies: u64,
+    services: BTreeMap<MemberName, u64>,
+    /// The policies of the connection's Service, and the revision that they are from.
+    current_policies: Option<(u64, Part<Vec<ViewDocument>>)>,
+}
+
+impl Catalog {
+    /// The catalog of a newer state. It shares the unchanged parts with this one.
+    pub(super) fn next(
+        &self,
+        configuration: &ConfigState,
+        mesh: Arc<MeshState>,
+        common: Common,
+    ) -> Self {
+        let version = Version { revision: configuration.revision(), mesh: mesh.version };
+        let has_same_documents = version.revision == self.version.revision;
+        let documents = match has_same_documents {
+            true => self.documents.clone(),
+            false => Arc::new(DocumentIndex::of(configuration.documents())),
+        };
+        let part = |name: &MemberName| {
+            let state = mesh.services.get(name);
+            let is_same = state.map(Arc::as_ptr) == self.mesh.services.get(name).map(Arc::as_ptr);
+            if let Some(part) = self.services.get(name).filter(|_| has_same_documents && is_same) {
+                return part.clone();
+            }
+            let own = documents.services.get(name);
+            let view = ServiceView {
+                documents: own.map(|it| it.for_callers.clone()).unwrap_or_default(),
+                instances: state.map(|it| it.distinct_instances()).unwrap_or_default(),
+                virtual_ip: state.and_then(|it| it.virtual_ip),
+            };
+            Arc::new(Part::new(name, view))
+        };
+        let mut names: BTreeSet<_> =
+            documents.services.keys().chain(mesh.services.keys()).collect();
+        let gateway = MemberName::gateway();
+        names.remove(&gateway);
+        let services: BTreeMap<_, _> = names.into_iter().map(|it| (it.clone(), part(it))).collect();
+        let services_checksum = sum(services.values().map(|part| part.checksum));
+        let common = Part::new(&"common", common);
+        Self { version, mesh, is_isolated: false, documents, common, services, services_checksum }
+    }
+
+    pub(super) fn common(&self) -> &Arc<Common> {
+        &self.common.content
+    }
+
+    /// The Services in a view. Routes apply once, so the backends' own routes add nothing.
+    fn select<'a>(
+        &'a self,
+        own: &'a MemberName,
+        wanted: &'a Wanted,
+    ) -> BTreeMap<&'a MemberName, &'a Part<ServiceView>> {
+        let Wanted::Named(names) = wanted else {
+            return self.services.iter().map(|(name, part)| (name, &**part)).collect();
+        };
+        let routed = names.iter().filter_map(|name| self.documents.services.get(name));
+        let names = names.iter().chain([own]).chain(routed.flat_map(|it| &it.backends));
+        names.filter_map(|name| Some((name, &**self.services.get(name)?))).collect()
+    }
+
+    /// The checksum of a sidecar's current view.
+    pub(super) fn checksum(&self, own: &MemberName, wanted: &Wanted, sent: &mut Sent) -> u64 {
+        let services = match wanted {
+            Wanted::All => self.services_checksum,
+            Wanted::Named(_) => sum(self.select(own, wanted).values().map(|part| part.checksum)),
+        };
+        sum([services, self.common.checksum, self.policies(own, sent).checksum].into_iter())
+    }
+
+    fn policies<'s>(&self, own: &MemberName, sent: &'s mut Sent) -> &'s Part<Vec<ViewDocument>> {
+        let revision = self.version.revision;
+        sent.current_policies.take_if(|(known, _)| *known != revision);
+        let read = || (revision, Part::new(&"policies", self.documents.policies(own)));
+        &sent.current_policies.get_or_insert_with(read).1
+    }
+
+    /// What a sidecar whose view has the checksum `known` needs to be current.
+    pub(super) fn update(
+        &self,
+        (own, wanted): (&MemberName, &Wanted),
+        known: u64,
+        sent: &mut Sent,
+    ) -> Update {
+        let checksum = self.checksum(own, wanted, sent);
+        let mut update = Update { version: self.version, checksum, ..Update::default() };
+        if checksum == known && checksum == sent.checksum {
+            return update;
+        }
+        let selected = self.select(own, wanted);
+        let policies = self.policies(own, sent);
+        let (policies, policies_checksum) = (policies.content.clone(), policies.checksum);
+        if checksum != known {
+            let is_complete = known != sent.checksum || sent.checksum == 0;
+            update.is_complete = is_complete;
+            update.common = (is_complete || sent.common != self.common.checksum)
+                .then(|| self.common.content.clone());
+            update.policies =
+                (is_complete || sent.policies != policies_checksum).then_some(policies);
+            for (name, part) in &selected {
+                if is_complete || sent.services.get(*name) != Some(&part.checksum) {
+                    update.services.insert((*name).clone(), Some(part.content.clone()));
+                }
+            }
+            let removed = sent.services.keys().filter(|name| !selected.contains_key(name));
+            update.services.extend(removed.map(|name| (name.clone(), None)));
+        }
+        sent.services = selected.iter().map(|(name, it)| ((*name).clone(), it.checksum)).collect();
+        (sent.checksum, sent.common, sent.policies) =
+            (checksum, self.common.checksum, policies_checksum);
+        update
+    }
+}
+
+fn sum(checksums: impl Iterator<Item = u64>) -> u64 {
+    checksums.fold(0, u64::wrapping_add)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::light::MeshCommand;
+    use crate::cluster::light::state::Registration;
+    use crate::mesh::{Instance, View};
+
+    fn name(text: &str) -> MemberName {
+        text.parse().unwrap()
+    }
+
+    fn with_instance(catalog: &Catalog, service: &str, port: u16) -> Catalog {
+        let address = ([10, 0, 0, 1], port).into();
+        let instance = Some(Instance { address, ports: BTreeMap::new(), ready: true });
+        let registration = Registration { service: name(service), id: port.into(), instance };
+        let mut mesh = MeshState::clone(&catalog.mesh);
+        mesh.apply(MeshCommand::Register(vec![registration]));
+        catalog.next(&ConfigState::default(), Arc::new(mesh), Common::default())
+    }
+
+    #[test]
+    fn a_sidecar_gets_only_the_changes_of_its_services() {
+        let (own, wanted) = (name("web"), Wanted::Named([name("api"), name("db")].into()));
+        let (mut view, mut sent) = (View::default(), Sent::default());
+        let catalog = with_instance(&with_instance(&Catalog::default(), "api", 1), "db", 2);
+        assert!(view.apply(catalog.update((&own, &wanted), 0, &mut sent)));
+
+        let catalog = with_instance(&catalog, "other", 3);
+        assert_eq!(catalog.checksum(&own, &wanted, &mut sent), view.checksum);
+
+        let catalog = with_instance(&catalog, "api", 4);
+        let update = catalog.update((&own, &wanted), view.checksum, &mut sent);
+        assert_eq!(update.services.keys().collect::<Vec<_>>(), [&name("api")]);
+        view.apply(update);
+
+        // A view that the connection does not know is replaced as a whole.
+        let mut other = View::default();
+        other.apply(catalog.update((&own, &wanted), 99, &mut sent));
+        assert_eq!(other, view);
+    }
+}

@@ -1,0 +1,24 @@
+//! The nodes' side of light members: tokens, sessions, leases and views.
+//!
+//! ```text
+//! member --poll--> session --renewals, in batches--> leader --departures--> Raft
+//!                     ^  \--arrivals, readiness, in batches---------------> Raft
+//!                     \------------------ catalog <-------------------------/
+//! ```
+//! Sessions run on their own thread, with their own connection limit, so that thousands of
+//! members cannot delay Raft or lock it out.
+
+mod admin;
+mod catalog;
+mod leases;
+mod registrar;
+mod server;
+mod session;
+mod sidecars;
+mod state;
+
+pub(crate) use admin::RoleError;
+pub use admin::{InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
+pub(super) use leases::{Leases, expire_leases};
+pub(super) use server::handler;
+pub(super) use state::{MeshCommand, MeshState};

@@ -1,0 +1,145 @@
+//! The thread that serves light members, and its limits.
+
+use std::io;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use raft::peer::{Authority, LightAcceptor, LightHandler};
+use rustix::process::{Resource, getrlimit};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
+
+use super::catalog::Catalog;
+use super::registrar::Registrar;
+use super::session;
+use crate::cluster::member::{Member, lock};
+use crate::cluster::workload;
+use crate::mesh::Common;
+use crate::runtime::start_runtime;
+
+/// Connections of light members to one node. They get at most half of its descriptors.
+const MAX_CONNECTIONS: u64 = 16_384;
+/// Below the priority of Raft and of the shards.
+const NICE: i32 = 5;
+/// Time between two catalogs. Each one wakes all polls.
+const CATALOG_PAUSE: Duration = Duration::from_millis(50);
+/// How often the catalog follows what is not in the Raft state: trusted CAs and isolation.
+const CATALOG_INTERVAL: Duration = Duration::from_secs(1);
+/// Age at which the node's certificate for light members is replaced.
+const ACCEPTOR_LIFETIME: Duration = Duration::from_secs(3_600);
+
+/// What all sessions of a node share.
+pub(super) struct LightServer {
+    pub(super) member: Arc<Member>,
+    pub(super) catalog: watch::Sender<Arc<Catalog>>,
+    pub(super) registrar: Registrar,
+    connections: Arc<Semaphore>,
+    acceptor: Mutex<Option<CachedAcceptor>>,
+    /// Started on first use, so that a cluster without light members has no further thread.
+    runtime: OnceLock<Option<Handle>>,
+}
+
+struct CachedAcceptor {
+    acceptor: LightAcceptor,
+    created: Instant,
+    has_anchor: bool,
+}
+
+/// The handler that the peer port passes the connections of light members to.
+pub(in crate::cluster) fn handler(member: &Arc<Member>) -> LightHandler {
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let server = Arc::new(LightServer {
+        member: member.clone(),
+        catalog: watch::Sender::default(),
+        registrar: Registrar::default(),
+        connections: Arc::new(Semaphore::new(MAX_CONNECTIONS.min(descriptors / 2) as usize)),
+        acceptor: Mutex::default(),
+        runtime: OnceLock::new(),
+    });
+    LightHandler(Box::new(move |socket| server.accept(socket)))
+}
+
+impl LightServer {
+    /// At the limit the connection is closed, and the member tries another node.
+    fn accept(self: &Arc<Self>, socket: std::net::TcpStream) {
+        let Ok(permit) = self.connections.clone().try_acquire_owned() else { return };
+        let Some(runtime) = self.runtime() else { return };
+        let server = self.clone();
+        runtime.spawn(async move {
+            if let Err(error) = session::serve(&server, socket).await {
+                tracing::debug!(%error, "a connection of a light member has ended");
+            }
+            drop(permit);
+        });
+    }
+
+    pub(super) fn runtime(self: &Arc<Self>) -> Option<&Handle> {
+        let start = || {
+            let runtime = start_runtime("light-members")
+                .inspect_err(|error| tracing::error!("no thread for light members: {error}"))
+                .ok()?;
+            let server = self.clone();
+            runtime.spawn(async move {
+                let _ = rustix::process::nice(NICE);
+                tokio::join!(
+                    server.follow_state(),
+                    server.registrar.propose_registrations(&server.member),
+                    server.registrar.forward_renewals(&server.member),
+                );
+            });
+            Some(runtime)
+        };
+        self.runtime.get_or_init(start).as_ref()
+    }
+
+    /// Without an anchor the node shows a certificate that no token matches.
+    pub(super) fn acceptor(&self) -> io::Result<LightAcceptor> {
+        let mesh = self.member.replicated.borrow().mesh.clone();
+        let has_anchor = !mesh.is_unused();
+        let mut cached = lock(&self.acceptor);
+        if let Some(cached) = &*cached
+            && cached.has_anchor == has_anchor
+            && cached.created.elapsed() < ACCEPTOR_LIFETIME
+        {
+            return Ok(cached.acceptor.clone());
+        }
+        let anchor = mesh.anchor.clone().map_or_else(Authority::create, Ok);
+        let acceptor = LightAcceptor::new(&anchor.map_err(io::Error::other)?)?;
+        let created = Instant::now();
+        *cached = Some(CachedAcceptor { acceptor: acceptor.clone(), created, has_anchor });
+        Ok(acceptor)
+    }
+
+    /// The peer ports of all nodes.
+    pub(super) fn nodes(&self) -> Vec<String> {
+        self.member.group.status().members.into_values().collect()
+    }
+
+    async fn follow_state(&self) {
+        let mut replicated = self.member.replicated.clone();
+        loop {
+            let state = replicated.borrow_and_update().clone();
+            let common = Common {
+                trust_domain: state.mesh.trust_domain.clone(),
+                authorities: workload::authorities(&self.member.trusted()),
+                nodes: self.nodes(),
+                remotes: Default::default(),
+            };
+            let (last, is_isolated) = (self.catalog.borrow().clone(), self.registrar.is_isolated());
+            let is_current = last.version.revision == state.configuration.revision()
+                && last.version.mesh == state.mesh.version
+                && last.is_isolated == is_isolated
+                && **last.common() == common;
+            if !is_current {
+                let mut next = last.next(&state.configuration, state.mesh.clone(), common);
+                next.is_isolated = is_isolated;
+                self.catalog.send_replace(Arc::new(next));
+                tokio::time::sleep(CATALOG_PAUSE).await;
+            }
+            drop((state, last));
+            if let Ok(Err(_)) = tokio::time::timeout(CATALOG_INTERVAL, replicated.changed()).await {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! One connection of a light member: its token, and the calls that its role may make.
+
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use raft::now_ms;
+use raft::peer::{LightStream, enable_keepalive};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::catalog::Sent;
+use super::server::LightServer;
+use crate::light::calls::{self, Hello};
+use crate::light::{Claims, Enrolment, LightError, Role, RoleToken, TokenError};
+
+/// Timeout of the handshake and the first call together.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of waiting for a call, and of sending a response.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const MAX_HELLO_BYTES: u32 = 16 << 10;
+const MAX_REQUEST_BYTES: u32 = 256 << 10;
+const MAX_WORKER_REQUEST_BYTES: u32 = 16 << 20;
+
+/// A light member whose token is verified.
+pub(super) struct Session<'a> {
+    pub(super) server: &'a LightServer,
+    pub(super) claims: Claims,
+    /// The random number of the member's process.
+    pub(super) instance: u64,
+    pub(super) from: IpAddr,
+    pub(super) sent: Sent,
+}
+
+impl Session<'_> {
+    /// All calls of light members. A call without a line for the caller's role is refused.
+    async fn dispatch(&mut self, call: u8, body: &[u8]) -> Result<Vec<u8>, LightError> {
+        self.server.member.replicated.borrow().mesh.check_revocation(&self.claims)?;
+        match (&self.claims.role, call) {
+            (Role::Service, calls::POLL) => encode(&self.poll(decode(body)?).await?),
+            (Role::Service, calls::CERTIFY) => encode(&self.certify(decode(body)?).await?),
+            (Role::Service, calls::DEREGISTER) => encode(&self.deregister().await),
+            (role, _) => Err(LightError::Failed(format!("a {role} may not make call {call}"))),
+        }
+    }
+}
+
+impl From<TokenError> for LightError {
+    fn from(error: TokenError) -> Self {
+        Self::Rejected(error.to_string())
+    }
+}
+
+/// Serves a connection until it ends.
+pub(super) async fn serve(server: &LightServer, socket: std::net::TcpStream) -> io::Result<()> {
+    let socket = TcpStream::from_std(socket)?;
+    enable_keepalive(&socket)?;
+    let from = socket.peer_addr()?.ip().to_canonical();
+    let greet = async {
+        let mut stream = server.acceptor()?.accept(socket).await?;
+        let hello = stream.receive(MAX_HELLO_BYTES).await?;
+        io::Result::Ok((stream, hello))
+    };
+    // Boxed, so that the state of the handshake does not stay in the task of every connection.
+    let (mut stream, (call, body)) = timeout(HELLO_TIMEOUT, Box::pin(greet)).await??;
+    let (mut session, enrolment) = match admit(server, from, call, &body) {
+        Ok(admitted) => admitted,
+        Err(error) => return respond(&mut stream, Err(error)).await,
+    };
+    respond(&mut stream, encode(&enrolment)).await?;
+    let max_bytes = match session.claims.role {
+        Role::Worker(_) => MAX_WORKER_REQUEST_BYTES,
+        Role::Service | Role::Cluster => MAX_REQUEST_BYTES,
+    };
+    loop {
+        let (call, body) = timeout(IDLE_TIMEOUT, stream.receive(max_bytes)).await??;
+        let response = session.dispatch(call, &body).await;
+        respond(&mut stream, response).await?;
+    }
+}
+
+fn admit<'a>(
+    server: &'a LightServer,
+    from: IpAddr,
+    call: u8,
+    body: &[u8],
+) -> Result<(Session<'a>, Enrolment), LightError> {
+    let hello = decode::<Hello>(body).ok().filter(|_| call == calls::HELLO);
+    let Hello { token, instance } = hello.ok_or(TokenError::Invalid)?;
+    let mesh = server.member.replicated.borrow().mesh.clone();
+    let anchor = mesh.anchor.as_ref().ok_or(TokenError::Invalid)?;
+    let claims = token.verify(anchor, now_ms())?.clone();
+    mesh.check_revocation(&claims)?;
+    let token = RoleToken::sign(anchor, Claims { expires: None, ..claims.clone() });
+    let session = Session { server, claims, instance, from, sent: Sent::default() };
+    Ok((session, Enrolment { token, nodes: server.nodes() }))
+}
+
+async fn respond(
+    stream: &mut LightStream,
+    response: Result<Vec<u8>, LightError>,
+) -> io::Result<()> {
+    let (outcome, body) = match response {
+        Ok(body) => (calls::OK, body),
+        Err(LightError::Failed(reason)) => (calls::FAILED, reason.into()),
+        Err(LightError::Rejected(reason)) => (calls::REJECTED, reason.into()),
+        Err(LightError::Unavailable(reason)) => (calls::UNAVAILABLE, reason.into()),
+    };
+    timeout(IDLE_TIMEOUT, stream.send(outcome, &body)).await?
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, LightError> {
+    Ok(serde_json::from_slice(body)?)
+}
+
+fn encode(response: &impl Serialize) -> Result<Vec<u8>, LightError> {
+    Ok(serde_json::to_vec(response)?)
+}

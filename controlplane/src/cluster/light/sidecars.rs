@@ -1,0 +1,100 @@
+//! The calls of sidecars. The service's name always comes from the token, never from a request.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::session::Session;
+use super::state::Registration;
+use crate::cluster::member::{Member, lock};
+use crate::cluster::{CertificateRequest, IssuedCertificate};
+use crate::light::{LightError, MemberName};
+use crate::mesh::{Instance, POLL_TIME, Poll, Update};
+
+/// Ports of one instance.
+const MAX_PORTS: usize = 64;
+const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Session<'_> {
+    /// Renews the lease, and returns once the view or the registration has changed.
+    pub(super) async fn poll(&mut self, mut poll: Poll) -> Result<Update, LightError> {
+        let deadline = Instant::now() + POLL_TIME;
+        // A rotation of the CA then leaves time for each step to reach the sidecars.
+        lock(&self.server.member.programs).note_request(std::time::Instant::now());
+        let mut is_awaited = match &mut poll.instance {
+            Some(instance) => self.register(instance)?,
+            None => false,
+        };
+        let (name, mut catalogs) = (&self.claims.name, self.server.catalog.subscribe());
+        let mut is_due = false;
+        loop {
+            let catalog = catalogs.borrow_and_update().clone();
+            catalog.mesh.check_revocation(&self.claims)?;
+            let is_behind = catalog.version < poll.version || catalog.mesh.is_unused();
+            if catalog.is_isolated || is_behind && is_due {
+                return Err(LightError::Unavailable("the node has no contact to a leader".into()));
+            }
+            let stored = catalog.mesh.instance(name, self.instance);
+            let stored = stored.filter(|stored| Some(*stored) == poll.instance.as_ref());
+            is_due |= !is_behind && stored.is_some() && std::mem::take(&mut is_awaited);
+            if !is_behind
+                && (is_due || catalog.checksum(name, &poll.wanted, &mut self.sent) != poll.checksum)
+            {
+                let update = catalog.update((name, &poll.wanted), poll.checksum, &mut self.sent);
+                return Ok(Update { registered: stored.map(|it| it.address), ..update });
+            }
+            drop(catalog);
+            is_due = !matches!(timeout_at(deadline, catalogs.changed()).await, Ok(Ok(())));
+        }
+    }
+
+    /// Returns whether the cluster has yet to store this state of the instance.
+    fn register(&self, instance: &mut Instance) -> Result<bool, LightError> {
+        if !(1..=MAX_PORTS).contains(&instance.ports.len())
+            || instance.ports.contains_key(&0)
+            || instance.address.port() == 0
+        {
+            let text = format!("an instance needs 1 to {MAX_PORTS} ports, none of which is 0");
+            return Err(LightError::Failed(text));
+        }
+        if instance.address.ip().is_unspecified() {
+            instance.address.set_ip(self.from);
+        }
+        let (service, id) = (&self.claims.name, self.instance);
+        self.server.registrar.renew(id);
+        let is_new =
+            self.server.member.replicated.borrow().mesh.instance(service, id) != Some(instance);
+        if is_new {
+            let (service, instance) = (service.clone(), Some(instance.clone()));
+            self.server.registrar.register(Registration { service, id, instance });
+        }
+        Ok(is_new)
+    }
+
+    /// Removes the instance. Returns whether the cluster has stored that in time.
+    pub(super) async fn deregister(&self) -> bool {
+        let (service, id) = (&self.claims.name, self.instance);
+        let removal = Registration { service: service.clone(), id, instance: None };
+        self.server.registrar.register(removal);
+        let mut replicated = self.server.member.replicated.clone();
+        let removed = replicated.wait_for(|state| state.mesh.instance(service, id).is_none());
+        timeout(DEREGISTER_TIMEOUT, removed).await.is_ok()
+    }
+
+    /// Signs a public key in PEM for the identity of the token.
+    pub(super) async fn certify(&self, key: String) -> Result<IssuedCertificate, LightError> {
+        self.server.member.certify_service(&self.claims.name, key).await
+    }
+}
+
+impl Member {
+    pub(super) async fn certify_service(
+        &self,
+        service: &MemberName,
+        public_key: String,
+    ) -> Result<IssuedCertificate, LightError> {
+        let name = service.spiffe_id(&self.replicated.borrow().mesh.trust_domain);
+        let request = CertificateRequest { name, dns_names: Vec::new(), public_key };
+        self.issue_soon(&request).await.map_err(LightError::Unavailable)
+    }
+}

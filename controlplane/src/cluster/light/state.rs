@@ -1,0 +1,195 @@
+//! The part of the Raft state that concerns light members. Its changes make no revision.
+
+use std::collections::{BTreeMap, HashSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use raft::peer::Authority;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::machine::Answer;
+use crate::light::{Claims, MemberName, TokenError};
+use crate::mesh::Instance;
+
+/// Virtual IPs are 240.240.0.1 to 240.240.255.254.
+const VIRTUAL_NETWORK: u32 = Ipv4Addr::new(240, 240, 0, 0).to_bits();
+const MAX_VIRTUAL_IPS: u16 = 65_534;
+const MAX_INSTANCES_PER_SERVICE: usize = 10_000;
+
+/// A change of [`MeshState`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(in crate::cluster) enum MeshCommand {
+    /// Sets the anchor and the trust domain, unless they are set.
+    Begin(Authority, String),
+    /// Notes that a name has tokens. The answer is its generation.
+    Invite(MemberName),
+    /// Raises a name's generation, and removes its instances.
+    Revoke(MemberName),
+    /// Adds, changes and removes instances.
+    Register(Vec<Registration>),
+    /// Gives virtual IPs to the first Services, and takes them from the second ones.
+    Allocate(Vec<MemberName>, Vec<MemberName>),
+}
+
+/// The new state of one instance.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::cluster) struct Registration {
+    pub(super) service: MemberName,
+    pub(super) id: u64,
+    /// `None` removes the instance.
+    pub(super) instance: Option<Instance>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ServiceState {
+    pub(super) virtual_ip: Option<Ipv4Addr>,
+    pub(super) instances: BTreeMap<u64, Instance>,
+}
+
+impl ServiceState {
+    /// The instances by address. A restarted sidecar has two entries until the old lease ends.
+    pub(super) fn distinct_instances(&self) -> Vec<Instance> {
+        let mut instances: Vec<Instance> = self.instances.values().cloned().collect();
+        instances.sort_by_key(|instance| (instance.address, !instance.ready));
+        instances.dedup_by_key(|instance| instance.address);
+        instances
+    }
+}
+
+/// See the module's text. Copies share the instances of each Service.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(in crate::cluster) struct MeshState {
+    /// The number of commands so far.
+    pub(super) version: u64,
+    /// Signs role tokens, and the certificates that nodes show to light members.
+    pub(super) anchor: Option<Authority>,
+    pub(super) trust_domain: String,
+    /// The oldest valid generation of the tokens of each name.
+    generations: BTreeMap<MemberName, u64>,
+    pub(super) services: BTreeMap<MemberName, Arc<ServiceState>>,
+    /// The host part of the last virtual IP. Counting on delays the reuse of a released address.
+    last_virtual_ip: u16,
+}
+
+impl MeshState {
+    /// Whether the cluster has never had a light member.
+    pub(in crate::cluster) fn is_unused(&self) -> bool {
+        self.anchor.is_none()
+    }
+
+    pub(super) fn check_revocation(&self, claims: &Claims) -> Result<(), TokenError> {
+        match self.generations.get(&claims.name) {
+            Some(oldest) if claims.generation < *oldest => {
+                Err(TokenError::Revoked(claims.name.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn instance(&self, service: &MemberName, id: u64) -> Option<&Instance> {
+        self.services.get(service)?.instances.get(&id)
+    }
+
+    pub(in crate::cluster) fn apply(&mut self, command: MeshCommand) -> Answer {
+        self.version += 1;
+        match command {
+            MeshCommand::Begin(anchor, trust_domain) if self.is_unused() => {
+                (self.anchor, self.trust_domain) = (Some(anchor), trust_domain);
+            }
+            MeshCommand::Begin(..) => {}
+            MeshCommand::Invite(name) => {
+                return Answer::Revision(*self.generations.entry(name).or_default());
+            }
+            MeshCommand::Revoke(name) => {
+                let Some(generation) = self.generations.get_mut(&name) else {
+                    return Answer::Stale;
+                };
+                *generation += 1;
+                if let Some(service) = self.services.get_mut(&name) {
+                    Arc::make_mut(service).instances.clear();
+                }
+            }
+            MeshCommand::Register(changes) => changes.into_iter().for_each(|it| self.register(it)),
+            MeshCommand::Allocate(added, removed) => {
+                for name in removed {
+                    if self.services.get(&name).is_some_and(|it| it.instances.is_empty()) {
+                        self.services.remove(&name);
+                    }
+                }
+                self.allocate(added);
+            }
+        }
+        Answer::Done
+    }
+
+    fn register(&mut self, Registration { service, id, instance }: Registration) {
+        if instance.is_some() && !self.services.contains_key(&service) {
+            self.allocate(vec![service.clone()]);
+        }
+        let Some(service) = self.services.get_mut(&service) else { return };
+        let instances = &mut Arc::make_mut(service).instances;
+        instances.remove(&id);
+        if let Some(instance) = instance.filter(|_| instances.len() < MAX_INSTANCES_PER_SERVICE) {
+            instances.insert(id, instance);
+        }
+    }
+
+    fn allocate(&mut self, names: Vec<MemberName>) {
+        let mut taken: HashSet<_> = self.services.values().filter_map(|it| it.virtual_ip).collect();
+        for name in names {
+            if self.services.contains_key(&name) {
+                continue;
+            }
+            let mut candidates = (0..MAX_VIRTUAL_IPS).map(|_| {
+                self.last_virtual_ip = self.last_virtual_ip % MAX_VIRTUAL_IPS + 1;
+                Ipv4Addr::from_bits(VIRTUAL_NETWORK | u32::from(self.last_virtual_ip))
+            });
+            let virtual_ip = candidates.find(|address| taken.insert(*address));
+            let service = ServiceState { virtual_ip, instances: BTreeMap::new() };
+            self.services.insert(name, Arc::new(service));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::light::Role;
+
+    fn name(text: &str) -> MemberName {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn revocation_ends_older_tokens_and_their_instances() {
+        let mut state = MeshState::default();
+        assert_eq!(state.apply(MeshCommand::Revoke(name("api"))), Answer::Stale);
+        assert_eq!(state.apply(MeshCommand::Invite(name("api"))), Answer::Revision(0));
+        let address = "10.0.0.1:15006".parse().unwrap();
+        let instance = Some(Instance { address, ports: BTreeMap::new(), ready: true });
+        state.register(Registration { service: name("api"), id: 7, instance });
+        assert!(state.instance(&name("api"), 7).is_some());
+        state.apply(MeshCommand::Revoke(name("api")));
+        assert!(state.instance(&name("api"), 7).is_none());
+        let claims = |generation| Claims {
+            role: Role::Service,
+            name: name("api"),
+            generation,
+            expires: None,
+        };
+        assert_eq!(state.check_revocation(&claims(0)), Err(TokenError::Revoked(name("api"))));
+        assert_eq!(state.check_revocation(&claims(1)), Ok(()));
+    }
+
+    #[test]
+    fn virtual_ips_stay_and_are_not_reused_at_once() {
+        let mut state = MeshState::default();
+        state.apply(MeshCommand::Allocate(vec![name("a"), name("b")], Vec::new()));
+        state.apply(MeshCommand::Allocate(vec![name("b"), name("c")], vec![name("a")]));
+        let hosts = state.services.values().map(|it| it.virtual_ip.unwrap().octets()[3]);
+        assert_eq!(hosts.collect::<Vec<_>>(), [2, 3]);
+    }
+}

@@ -1,0 +1,34 @@
+//! Numbers of the calls that light members make, and of their outcomes. Both are part of the protocol.
+//!
+//! `cluster::light::session` says which role may make which call.
+
+use serde::{Deserialize, Serialize};
+
+use super::RoleToken;
+
+/// The first call of each connection: `Hello`, answered by [`super::Enrolment`].
+pub(crate) const HELLO: u8 = 0;
+/// Sidecars: renews the lease and waits for a changed view.
+pub const POLL: u8 = 1;
+/// Sidecars: signs a public key for the service's identity.
+pub const CERTIFY: u8 = 2;
+/// Sidecars: removes the instance.
+pub const DEREGISTER: u8 = 3;
+// The numbers from 64 to 127 are for workers.
+
+/// The body is the response.
+pub(crate) const OK: u8 = 0;
+/// This call has failed; the body says why.
+pub(crate) const FAILED: u8 = 1;
+/// The token is not accepted; the body says why.
+pub(crate) const REJECTED: u8 = 2;
+/// Another node may be able to answer; the body says why this one cannot.
+pub(crate) const UNAVAILABLE: u8 = 3;
+
+/// The request of [`HELLO`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Hello {
+    pub(crate) token: RoleToken,
+    /// A random number of the member's process.
+    pub(crate) instance: u64,
+}

@@ -1,0 +1,279 @@
+//! The client of a light member: it enrols, makes calls, and moves to another node when one fails.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use raft::peer::LightStream;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::calls::{self, Hello};
+use super::{LightJoin, RoleToken, TokenError};
+use crate::runtime::random;
+
+/// Timeout of connecting, the handshake and the first call together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+const MAX_RESPONSE_BYTES: u32 = 64 << 20;
+/// A node that has just started may not know the token anchor yet, so one mismatch proves nothing.
+const ANCHOR_ATTEMPTS: u32 = 5;
+
+/// Why a call has no response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LightError {
+    /// The token is wrong, expired or revoked. Retries cannot help.
+    #[error("{0}")]
+    Rejected(String),
+    /// The node cannot be reached or cannot serve now. The next call goes to another node.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The node has refused this call, or could not carry it out.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// What a member gets when it connects.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Enrolment {
+    /// A token without an expiry, so that a running member outlives the one that it joined with.
+    pub token: RoleToken,
+    /// The peer ports of all nodes.
+    pub nodes: Vec<String>,
+}
+
+#[derive(Debug)]
+struct State {
+    enrolment: Enrolment,
+    is_enrolled: bool,
+    /// The address in `--join`. It stays a candidate, since it may be a load balancer.
+    seed: String,
+    /// The node that new connections go to.
+    current: String,
+    anchor_mismatches: u32,
+}
+
+/// One connection of a light member, with one call at a time.
+///
+/// A long poll occupies its connection, so use [`Self::another`] for calls beside it. A call can
+/// be cancelled: its connection then closes, and the next call opens a new one.
+#[derive(Debug)]
+pub struct LightClient {
+    state: Arc<Mutex<State>>,
+    instance: u64,
+    connection: Option<(String, LightStream)>,
+}
+
+impl LightClient {
+    /// A client that has not connected yet.
+    pub fn new(join: &LightJoin) -> Self {
+        let state = State {
+            enrolment: Enrolment { token: join.token.clone(), nodes: Vec::new() },
+            is_enrolled: false,
+            seed: join.address.clone(),
+            current: join.address.clone(),
+            anchor_mismatches: 0,
+        };
+        Self { state: Arc::new(Mutex::new(state)), instance: random().max(1), connection: None }
+    }
+
+    /// Continues with the enrolment of an earlier process.
+    pub fn resume(&self, enrolment: Enrolment) {
+        let mut state = self.state();
+        (state.enrolment, state.is_enrolled) = (enrolment, true);
+    }
+
+    /// A further connection of the same member.
+    #[must_use]
+    pub fn another(&self) -> Self {
+        Self { state: self.state.clone(), instance: self.instance, connection: None }
+    }
+
+    /// The random number by which nodes know this process.
+    pub fn instance(&self) -> u64 {
+        self.instance
+    }
+
+    /// The latest enrolment, to store for [`Self::resume`].
+    pub fn enrolment(&self) -> Enrolment {
+        self.state().enrolment.clone()
+    }
+
+    /// Replaces the known peer ports. Each new connection does that, too.
+    pub fn set_nodes(&self, nodes: Vec<String>) {
+        self.state().enrolment.nodes = nodes;
+    }
+
+    /// Connects, and retries until a node has accepted or rejected the token.
+    ///
+    /// # Errors
+    /// Only [`LightError::Rejected`].
+    pub async fn enrol(&mut self) -> Result<(), LightError> {
+        let mut backoff = Backoff::default();
+        loop {
+            match self.connect().await {
+                Ok(connection) => {
+                    self.connection = Some(connection);
+                    return Ok(());
+                }
+                Err(error @ LightError::Rejected(_)) => return Err(error),
+                Err(error) => backoff.wait_after(&error).await,
+            }
+        }
+    }
+
+    /// Makes one attempt of a call. After [`LightError::Unavailable`] it may have had an effect.
+    ///
+    /// # Errors
+    /// See [`LightError`].
+    pub async fn call(
+        &mut self,
+        call: u8,
+        body: &[u8],
+        limit: Duration,
+    ) -> Result<Vec<u8>, LightError> {
+        let (address, mut stream) = match self.connection.take() {
+            Some(connection) => connection,
+            None => self.connect().await?,
+        };
+        let response = timeout(limit, exchange(&mut stream, call, body)).await;
+        match flatten(response).unwrap_or_else(|error| Err(unavailable(&address, &error))) {
+            Err(error @ LightError::Unavailable(_)) => {
+                self.state().skip(&address);
+                Err(error)
+            }
+            response => {
+                self.connection = Some((address, stream));
+                response
+            }
+        }
+    }
+
+    /// [`Self::call`] with bodies in JSON.
+    ///
+    /// # Errors
+    /// See [`LightError`].
+    pub async fn call_json<R: DeserializeOwned>(
+        &mut self,
+        call: u8,
+        request: &impl Serialize,
+        limit: Duration,
+    ) -> Result<R, LightError> {
+        let response = self.call(call, &serde_json::to_vec(request)?, limit).await?;
+        Ok(serde_json::from_slice(&response)?)
+    }
+
+    async fn connect(&self) -> Result<(String, LightStream), LightError> {
+        let (address, token) = {
+            let state = self.state();
+            (state.current.clone(), state.enrolment.token.clone())
+        };
+        let anchor = token.anchor();
+        let hello = serde_json::to_vec(&Hello { token, instance: self.instance })?;
+        let greet = async {
+            let mut stream = LightStream::connect(&address, anchor).await?;
+            let response = exchange(&mut stream, calls::HELLO, &hello).await?;
+            Ok(response.map(|response| (stream, response)))
+        };
+        let error = match flatten(timeout(CONNECT_TIMEOUT, greet).await) {
+            Ok(Ok((stream, response))) => {
+                self.resume(serde_json::from_slice(&response)?);
+                return Ok((address, stream));
+            }
+            Ok(Err(error)) => error,
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                self.state().anchor_mismatch(&address)
+            }
+            Err(error) => unavailable(&address, &error),
+        };
+        self.state().skip(&address);
+        Err(error)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// Moves on from a node that has failed.
+    fn skip(&mut self, failed: &str) {
+        if self.current != failed {
+            return; // another connection has done so
+        }
+        let mut candidates: Vec<_> = self.enrolment.nodes.iter().chain([&self.seed]).collect();
+        candidates.sort();
+        candidates.dedup();
+        let next = candidates.iter().find(|address| address.as_str() > failed);
+        self.current = next.unwrap_or(&candidates[0]).to_string();
+    }
+
+    /// An enrolled member never gives up: another cluster may have taken one node's address.
+    fn anchor_mismatch(&mut self, address: &str) -> LightError {
+        self.anchor_mismatches = self.anchor_mismatches.saturating_add(1);
+        if !self.is_enrolled && self.anchor_mismatches >= ANCHOR_ATTEMPTS {
+            return LightError::Rejected(TokenError::Invalid.to_string());
+        }
+        unavailable(address, &"this node does not know the token")
+    }
+}
+
+impl From<serde_json::Error> for LightError {
+    fn from(error: serde_json::Error) -> Self {
+        Self::Failed(format!("a message does not decode: {error}"))
+    }
+}
+
+fn unavailable(address: &str, error: &dyn std::fmt::Display) -> LightError {
+    LightError::Unavailable(format!("{address}: {error}"))
+}
+
+fn flatten<T>(result: Result<io::Result<T>, tokio::time::error::Elapsed>) -> io::Result<T> {
+    result?
+}
+
+async fn exchange(
+    stream: &mut LightStream,
+    call: u8,
+    body: &[u8],
+) -> io::Result<Result<Vec<u8>, LightError>> {
+    stream.send(call, body).await?;
+    let (outcome, body) = stream.receive(MAX_RESPONSE_BYTES).await?;
+    let text = || String::from_utf8_lossy(&body).into_owned();
+    Ok(match outcome {
+        calls::OK => Ok(body),
+        calls::REJECTED => Err(LightError::Rejected(text())),
+        calls::UNAVAILABLE => Err(LightError::Unavailable(text())),
+        _ => Err(LightError::Failed(text())),
+    })
+}
+
+/// Pauses between failed calls. They are random, so that members do not all return at once.
+#[derive(Debug, Default)]
+pub struct Backoff {
+    failures: u32,
+}
+
+impl Backoff {
+    const FIRST: Duration = Duration::from_millis(100);
+    /// With this the longest pause is 1.6 s, which leaves several attempts within a lease.
+    const MAX_DOUBLINGS: u32 = 4;
+
+    /// Waits before the next attempt. Logs the second failure in a row: after the first one,
+    /// another node usually answers.
+    pub async fn wait_after(&mut self, error: &LightError) {
+        if self.failures == 1 {
+            tracing::warn!("cannot reach the control plane, and keeps trying: {error}");
+        }
+        let limit = Self::FIRST * (1 << self.failures.min(Self::MAX_DOUBLINGS));
+        self.failures = self.failures.saturating_add(1);
+        tokio::time::sleep(limit / 2 + limit / 2_000 * (random() % 1_000) as u32).await;
+    }
+
+    /// Notes that a call has succeeded.
+    pub fn reset(&mut self) {
+        if std::mem::take(&mut self.failures) > 1 {
+            tracing::info!("the control plane answers again");
+        }
+    }
+}

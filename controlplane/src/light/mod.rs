@@ -1,0 +1,14 @@
+//! Light members: sidecars and workers that join with a role token and only dial out.
+//!
+//! They hold no Raft log, no key of a CA, and no Secret. This module has their tokens, the calls
+//! that they can make, and their client. The nodes' side is `cluster::light`.
+
+pub mod calls;
+mod client;
+mod name;
+mod token;
+
+pub use client::{Backoff, Enrolment, LightClient, LightError};
+pub use name::{InvalidName, MemberName};
+pub(crate) use token::Claims;
+pub use token::{InvalidJoin, JOIN_VARIABLE, LightJoin, Role, RoleToken, TokenError, WorkerScope};

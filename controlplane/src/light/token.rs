@@ -1,0 +1,248 @@
+//! Role tokens: a role and a name, signed with the key of the cluster's token anchor.
+//!
+//! ```text
+//! role-HEX    HEX = fingerprint of the anchor (32), HMAC-SHA256 (16), claims as JSON
+//! ```
+//! Nodes store no tokens. A name has a generation, which `cluster revoke` raises.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use aws_lc_rs::{constant_time, hmac};
+use raft::peer::{Authority, Fingerprint, JoinToken, fingerprint};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::MemberName;
+
+/// The environment variable that replaces `--join`.
+pub const JOIN_VARIABLE: &str = "CORELANE_JOIN";
+const PREFIX: &str = "role-";
+const SIGNATURE_BYTES: usize = 16;
+
+/// What a light member may do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum Role {
+    /// A sidecar of the service with the token's name.
+    Service,
+    /// A worker for jobs.
+    Worker(WorkerScope),
+    /// Another cluster, which may only ask for the exported services.
+    Cluster,
+}
+
+/// The jobs that a worker token is limited to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct WorkerScope {
+    /// Namespaces of the jobs; empty for all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub namespaces: Vec<String>,
+    /// Labels of the worker; empty if it chooses them itself.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Service => "service",
+            Self::Worker(_) => "worker",
+            Self::Cluster => "remote cluster",
+        })
+    }
+}
+
+/// The signed content of a token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Claims {
+    pub(crate) role: Role,
+    pub(crate) name: MemberName,
+    #[serde(rename = "gen")]
+    pub(crate) generation: u64,
+    /// Unix seconds. `None` in the token that a member gets at its enrolment.
+    #[serde(rename = "exp")]
+    pub(crate) expires: Option<u64>,
+}
+
+/// Why a node rejects a token.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    /// The signature or the anchor is wrong.
+    #[error(
+        "the token is invalid: it is not of this cluster, or was changed; `corelane cluster token` makes a new one"
+    )]
+    Invalid,
+    /// The time of `--valid` is over.
+    #[error("the token has expired; `corelane cluster token` makes a new one")]
+    Expired,
+    /// `cluster revoke` has ended the token.
+    #[error("the token of {0} was revoked; `corelane cluster token` makes a new one")]
+    Revoked(MemberName),
+}
+
+/// A token whose claims are not verified yet.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct RoleToken {
+    anchor: Fingerprint,
+    signature: [u8; SIGNATURE_BYTES],
+    signed: Vec<u8>,
+    claims: Claims,
+}
+
+impl RoleToken {
+    pub(crate) fn sign(anchor: &Authority, claims: Claims) -> Self {
+        let signed = serde_json::to_vec(&claims).unwrap_or_default();
+        let signature = signature(anchor, &signed);
+        Self { anchor: fingerprint(&anchor.certificate()), signature, signed, claims }
+    }
+
+    /// Checks signature and expiry, but not revocation.
+    pub(crate) fn verify(&self, anchor: &Authority, now_ms: u64) -> Result<&Claims, TokenError> {
+        constant_time::verify_slices_are_equal(&signature(anchor, &self.signed), &self.signature)
+            .map_err(|_| TokenError::Invalid)?;
+        match self.claims.expires {
+            Some(expires) if now_ms / 1_000 >= expires => Err(TokenError::Expired),
+            _ => Ok(&self.claims),
+        }
+    }
+
+    /// The role that the token claims.
+    pub fn role(&self) -> &Role {
+        &self.claims.role
+    }
+
+    /// The name that the token claims.
+    pub fn name(&self) -> &MemberName {
+        &self.claims.name
+    }
+
+    pub(super) fn anchor(&self) -> Fingerprint {
+        self.anchor
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let digits = text.strip_prefix(PREFIX)?.as_bytes();
+        let digit = |byte: u8| char::from(byte).to_digit(16).map(|value| value as u8);
+        let byte = |pair: &[u8]| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?);
+        let bytes: Vec<u8> = digits.chunks(2).map(byte).collect::<Option<_>>()?;
+        let (&anchor, rest) = bytes.split_first_chunk()?;
+        let (&signature, signed) = rest.split_first_chunk()?;
+        let claims = serde_json::from_slice(signed).ok()?;
+        Some(Self { anchor, signature, signed: signed.into(), claims })
+    }
+}
+
+fn signature(anchor: &Authority, claims: &[u8]) -> [u8; SIGNATURE_BYTES] {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, anchor.secret()), claims);
+    std::array::from_fn(|n| tag.as_ref()[n])
+}
+
+impl fmt::Display for RoleToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(PREFIX)?;
+        let mut bytes = self.anchor.iter().chain(&self.signature).chain(&self.signed);
+        bytes.try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+/// Hides the signature from logs.
+impl fmt::Debug for RoleToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "token of {} {}", self.role(), self.name())
+    }
+}
+
+impl TryFrom<String> for RoleToken {
+    type Error = InvalidJoin;
+
+    fn try_from(text: String) -> Result<Self, InvalidJoin> {
+        Self::decode(&text).ok_or(InvalidJoin::Malformed)
+    }
+}
+
+impl From<RoleToken> for String {
+    fn from(token: RoleToken) -> Self {
+        token.to_string()
+    }
+}
+
+/// `TOKEN@HOST:PORT` with a role token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LightJoin {
+    /// The token.
+    pub token: RoleToken,
+    /// The peer port of the node that has printed it.
+    pub address: String,
+}
+
+/// The text is no [`LightJoin`].
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidJoin {
+    /// It is cut, or something else.
+    #[error(
+        "the token is invalid: expected TOKEN@HOST:PORT, as `corelane cluster token -q` prints it"
+    )]
+    Malformed,
+    /// It lets a full node join.
+    #[error(
+        "this token is for a node; `corelane cluster token --service NAME` or `--worker` makes one with a role"
+    )]
+    NodeToken,
+}
+
+impl FromStr for LightJoin {
+    type Err = InvalidJoin;
+
+    fn from_str(text: &str) -> Result<Self, InvalidJoin> {
+        let text = text.trim_start_matches('\u{feff}').trim();
+        let (token, address) = text.split_once('@').ok_or(InvalidJoin::Malformed)?;
+        if token.parse::<JoinToken>().is_ok() {
+            return Err(InvalidJoin::NodeToken);
+        }
+        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+        let token = port.and_then(|_| RoleToken::decode(token)).ok_or(InvalidJoin::Malformed)?;
+        Ok(Self { token, address: address.into() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn claims(name: &str) -> Claims {
+        let name = name.parse().unwrap();
+        Claims { role: Role::Service, name, generation: 0, expires: Some(100) }
+    }
+
+    #[test]
+    fn a_token_is_valid_for_its_anchor_until_it_expires() {
+        let anchor = Authority::create().unwrap();
+        let text = format!("{}@node:7900\r\n", RoleToken::sign(&anchor, claims("shop/api")));
+        let token = text.parse::<LightJoin>().unwrap().token;
+        assert_eq!(token.verify(&anchor, 99_999), Ok(&claims("shop/api")));
+        assert_eq!(token.verify(&anchor, 100_000), Err(TokenError::Expired));
+        assert_eq!(token.verify(&Authority::create().unwrap(), 0), Err(TokenError::Invalid));
+    }
+
+    #[test]
+    fn a_changed_name_breaks_the_signature() {
+        let anchor = Authority::create().unwrap();
+        let signature = RoleToken::sign(&anchor, claims("web")).signature;
+        let changed = RoleToken { signature, ..RoleToken::sign(&anchor, claims("api")) };
+        assert_eq!(changed.verify(&anchor, 0), Err(TokenError::Invalid));
+    }
+
+    #[test]
+    fn other_texts_are_rejected() {
+        let anchor = Authority::create().unwrap();
+        let token = RoleToken::sign(&anchor, claims("web")).to_string();
+        for text in [token.clone(), format!("{token}@node"), format!("{}@a:1", &token[..99])] {
+            assert!(matches!(text.parse::<LightJoin>(), Err(InvalidJoin::Malformed)), "{text}");
+        }
+        let of_node = format!("{}@a:1", JoinToken::create(&anchor, 0));
+        assert!(matches!(of_node.parse::<LightJoin>(), Err(InvalidJoin::NodeToken)));
+    }
+}

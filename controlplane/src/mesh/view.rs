@@ -1,0 +1,186 @@
+//! A sidecar's view of the mesh, and the long poll that keeps it current.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::light::MemberName;
+use crate::resources::Key;
+
+/// How long a node holds a poll while nothing changes.
+pub const POLL_TIME: Duration = Duration::from_secs(3);
+
+/// The declared protocol of a port.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum AppProtocol {
+    /// Bytes that are passed on unchanged.
+    #[default]
+    Tcp,
+    /// HTTP/1.1.
+    Http,
+    /// gRPC, or any other HTTP/2.
+    Grpc,
+}
+
+/// One sidecar with its program.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Instance {
+    /// The sidecar's inbound port.
+    pub address: SocketAddr,
+    /// The ports of the Service that the program serves.
+    pub ports: BTreeMap<u16, AppProtocol>,
+    /// Whether the program passes its health check.
+    pub ready: bool,
+}
+
+/// A document of the configuration.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ViewDocument {
+    /// The revision that created the document. Older routes take precedence.
+    pub created: u64,
+    /// Kind, namespace and name.
+    pub key: Key,
+    /// Canonical JSON.
+    pub text: Arc<str>,
+}
+
+/// What callers need to know of one Service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServiceView {
+    /// The Service, its EndpointSlices, its TrafficPolicy and the routes attached to it.
+    pub documents: Arc<Vec<ViewDocument>>,
+    /// All instances, including those that are down.
+    pub instances: Vec<Instance>,
+    /// The address that stands for the Service in transparent mode.
+    pub virtual_ip: Option<Ipv4Addr>,
+}
+
+/// Another cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RemoteView {
+    /// The only trust domain for which `authorities` count.
+    pub trust_domain: String,
+    /// Its CA certificates in PEM.
+    pub authorities: String,
+    /// Its mesh gateways.
+    pub gateways: Vec<SocketAddr>,
+    /// The ports of exported Services that have a ready instance.
+    pub exports: BTreeMap<MemberName, BTreeSet<u16>>,
+}
+
+/// The part of the view that is the same for all sidecars.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Common {
+    /// The cluster's SPIFFE trust domain.
+    pub trust_domain: String,
+    /// The cluster's CA certificates in PEM, with the one that signs first.
+    pub authorities: String,
+    /// The peer ports of all nodes.
+    pub nodes: Vec<String>,
+    /// Other clusters, by the name of their RemoteCluster.
+    pub remotes: BTreeMap<String, RemoteView>,
+}
+
+/// How far a node has followed the Raft log. Both numbers only grow.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Version {
+    /// The revision of the configuration.
+    pub revision: u64,
+    /// The number of changes of the mesh's state.
+    pub mesh: u64,
+}
+
+/// Everything that a sidecar knows of the mesh.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct View {
+    /// The newest state that this view is known to reflect.
+    pub version: Version,
+    /// The checksum of all parts, as the node has computed it.
+    pub checksum: u64,
+    /// See [`Common`].
+    pub common: Arc<Common>,
+    /// The AccessPolicies and RateLimitPolicies of the sidecar's own Service.
+    pub policies: Arc<Vec<ViewDocument>>,
+    /// The sidecar's own Service, those that it calls, and the backends of their routes.
+    pub services: BTreeMap<MemberName, Arc<ServiceView>>,
+}
+
+/// The Services that a sidecar calls.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Wanted {
+    /// All, in transparent mode.
+    All,
+    /// Those of `--upstream`.
+    Named(BTreeSet<MemberName>),
+}
+
+/// The request of a long poll.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Poll {
+    /// The sidecar's registration, if it serves a port. The node replaces an unspecified IP
+    /// address with the one that the poll comes from.
+    pub instance: Option<Instance>,
+    /// See [`Wanted`].
+    pub wanted: Wanted,
+    /// The version of the sidecar's view. A node that is behind it does not answer.
+    pub version: Version,
+    /// The checksum of the sidecar's view.
+    pub checksum: u64,
+}
+
+/// The response to a long poll: the parts of the view that have changed.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Update {
+    /// The new version.
+    pub version: Version,
+    /// The new checksum.
+    pub checksum: u64,
+    /// The instance's address, once the cluster has stored the registration of this poll.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub registered: Option<SocketAddr>,
+    /// Whether `services` replaces all Services.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_complete: bool,
+    /// See [`View::common`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub common: Option<Arc<Common>>,
+    /// See [`View::policies`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub policies: Option<Arc<Vec<ViewDocument>>>,
+    /// Changed Services, and `None` for removed ones.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub services: BTreeMap<MemberName, Option<Arc<ServiceView>>>,
+}
+
+impl View {
+    /// Applies an update. Returns whether the content has changed.
+    pub fn apply(&mut self, update: Update) -> bool {
+        if update.is_complete {
+            self.services.clear();
+        }
+        for (name, service) in update.services {
+            match service {
+                Some(service) => self.services.insert(name, service),
+                None => self.services.remove(&name),
+            };
+        }
+        if let Some(common) = update.common {
+            self.common = common;
+        }
+        if let Some(policies) = update.policies {
+            self.policies = policies;
+        }
+        self.version = update.version;
+        std::mem::replace(&mut self.checksum, update.checksum) != update.checksum
+    }
+}

@@ -1,0 +1,47 @@
+//! Tokens and instances of light members, for the admin API.
+
+use std::sync::Arc;
+
+use super::{ControlPlane, WriteError};
+use crate::api::Invitation;
+use crate::cluster::{Cluster, InstanceList, RevokeRequest, RoleError, RoleTokenRequest};
+use crate::configuration::Writer;
+
+impl From<RoleError> for WriteError {
+    fn from(error: RoleError) -> Self {
+        match error {
+            RoleError::Cluster(error) => error.into(),
+            error => Self::Refused(error.to_string()),
+        }
+    }
+}
+
+impl ControlPlane {
+    /// Creates a role token. The first token turns a single node into a cluster.
+    pub(crate) fn invite_light_member(
+        self: &Arc<Self>,
+        writer: &Writer,
+        request: &RoleTokenRequest,
+    ) -> Result<Invitation, WriteError> {
+        let cluster = self.cluster_or_found()?;
+        let trust_domain = request.trust_domain.clone().or_else(|| self.peer.trust_domain.clone());
+        let join = cluster.role_token(&RoleTokenRequest { trust_domain, ..request.clone() })?;
+        let what = format!("cluster token for {} {}", request.role, request.name);
+        self.record(cluster, writer, &what)?;
+        Ok(self.invitation(join))
+    }
+
+    pub(crate) fn revoke(
+        &self,
+        writer: &Writer,
+        request: &RevokeRequest,
+    ) -> Result<(), WriteError> {
+        let cluster = self.cluster()?.ok_or(RoleError::UnknownName(request.name.clone()))?;
+        cluster.revoke(&request.name)?;
+        self.record(cluster, writer, &format!("cluster revoke {}", request.name))
+    }
+
+    pub(crate) fn instances(&self) -> InstanceList {
+        self.cluster.get().map(Cluster::instances).unwrap_or_default()
+    }
+}

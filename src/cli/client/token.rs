@@ -1,0 +1,111 @@
+//! `corelane cluster token` and `corelane cluster revoke`.
+
+use clap::{ArgGroup, Args};
+use controlplane::api::{Invitation, RevokeRequest, RoleTokenRequest};
+use controlplane::light::{MemberName, Role, WorkerScope};
+
+use super::{Server, told};
+use crate::cli::config::say;
+
+const DAY: u64 = 86_400;
+const DEFAULT_VALID_SECONDS: u64 = 365 * DAY;
+
+/// Flags of `corelane cluster token`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("role").args(["service", "worker"])))]
+pub(super) struct TokenOptions {
+    /// Create a token for the sidecars of this service.
+    #[arg(long, value_name = "[NAMESPACE/]NAME")]
+    service: Option<MemberName>,
+    /// Create a token for workers. `cluster revoke` takes the name, which is `worker` by default.
+    #[arg(long, value_name = "NAME", num_args = 0..=1, default_missing_value = "worker")]
+    worker: Option<MemberName>,
+    /// Time for which sidecars or workers can start with the token, such as 90s, 10m, 12h or 30d.
+    /// Default: 365d.
+    #[arg(long, value_name = "DURATION", requires = "role", value_parser = seconds)]
+    valid: Option<u64>,
+    /// SPIFFE trust domain of the cluster. Only the first token with a role can set it. Default: that of
+    /// `serve --trust-domain`, or a random one.
+    #[arg(long, value_name = "DOMAIN", requires = "role")]
+    trust_domain: Option<String>,
+    /// Print only TOKEN@HOST:PORT.
+    #[arg(short = 'q', long)]
+    quiet: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// Flags of `corelane cluster revoke`.
+#[derive(Debug, Args)]
+pub(super) struct RevokeOptions {
+    /// Name of the service or of the workers.
+    #[arg(value_name = "[NAMESPACE/]NAME")]
+    name: MemberName,
+    #[command(flatten)]
+    server: Server,
+}
+
+pub(super) fn token(options: &TokenOptions) -> Result<(), String> {
+    let (command, role) = match (&options.service, &options.worker) {
+        (Some(name), _) => ("sidecar", Some((Role::Service, name))),
+        (_, Some(name)) => ("worker", Some((Role::Worker(WorkerScope::default()), name))),
+        (None, None) => ("serve", None),
+    };
+    let client = options.server.client()?;
+    let invited = match role {
+        Some((role, name)) => {
+            let request = RoleTokenRequest {
+                role,
+                name: name.clone(),
+                valid_seconds: Some(options.valid.unwrap_or(DEFAULT_VALID_SECONDS)),
+                trust_domain: options.trust_domain.clone(),
+            };
+            client.post("/api/v1/cluster/role-token", &request)
+        }
+        None => client.post("/api/v1/cluster/token", &()),
+    };
+    let Invitation { join, note } = invited.map_err(told)?;
+    if let Some(note) = note {
+        eprintln!("corelane: note: {note}");
+    }
+    say(&match options.quiet {
+        true => format!("{join}\n"),
+        false => format!("corelane {command} --join {join}\n"),
+    })
+}
+
+pub(super) fn revoke(RevokeOptions { name, server }: &RevokeOptions) -> Result<(), String> {
+    let request = RevokeRequest { name: name.clone() };
+    server.client()?.post::<()>("/api/v1/cluster/revoke", &request).map_err(told)?;
+    say(&format!(
+        "the tokens of {name} are revoked, and its members stop; their certificates stay valid for up to 72 \
+         hours, or until `corelane cluster rotate` is done\n"
+    ))
+}
+
+/// Parses a sum of whole numbers with units, such as `1h30m`.
+fn seconds(text: &str) -> Result<u64, &'static str> {
+    let part = |part: &str| {
+        let (number, unit) = part.split_at_checked(part.len() - 1)?;
+        let units = [("s", 1), ("m", 60), ("h", 3_600), ("d", DAY), ("y", 365 * DAY)];
+        let (_, unit) = units.into_iter().find(|(name, _)| *name == unit)?;
+        Some(u64::from(number.parse::<u32>().ok()?) * unit)
+    };
+    let mut parts = text.split_inclusive(|c: char| !c.is_ascii_digit());
+    let sum = parts.try_fold(0u64, |sum, text| sum.checked_add(part(text)?));
+    sum.filter(|sum| *sum > 0).ok_or("expected a time such as 90s, 10m, 12h or 30d")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::seconds;
+
+    #[test]
+    fn durations_need_units() {
+        assert_eq!(seconds("1h30m"), Ok(5_400));
+        assert_eq!(seconds("2d"), Ok(172_800));
+        for text in ["", "5", "0s", "-1s", "1é", "s", "5ms"] {
+            assert!(seconds(text).is_err(), "{text}");
+        }
+    }
+}
