@@ -54,6 +54,17 @@ pub(crate) fn settled(node: &Node, members: usize) {
     });
 }
 
+/// Joins three nodes, of which the last one has no vote. It starts after the votes are assigned,
+/// since they go to the first two nodes that catch up.
+pub(crate) fn join_three(folder: &Folder, first: &Node, token: &str) -> [Node; 3] {
+    let join = |name| start(folder, name, &["--join", token]);
+    let [second, third] = ["b", "c"].map(join);
+    settled(first, 3);
+    let fourth = join("d");
+    settled(first, 4);
+    [second, third, fourth]
+}
+
 pub(crate) fn server(node: SocketAddr) -> Option<String> {
     let answer = HttpClient::try_connect(node).ok()?.try_get("/bytes/10").ok()?;
     answer.field("x-server").map(str::to_owned)
@@ -119,8 +130,7 @@ fn members_come_and_go() {
     let first = start(&folder, "a", &[]);
     assert!(refused(first.admin, &["cluster", "promote", "2"]).contains("this node is alone"));
     let join = token(&first);
-    let others = ["b", "c", "d"].map(|name| start(&folder, name, &["--join", &join]));
-    settled(&first, 4);
+    let others = join_three(&folder, &first, &join);
     let status = status(&first);
     let fourth = in_role(&status, &["member"]);
     assert_eq!(fourth, ["4"]);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::control_plane::{SOON, in_role, server, settled, start, status, token};
+use super::control_plane::{SOON, in_role, join_three, server, settled, start, status, token};
 use support::certificates::Authority;
 use support::commands::{apply, must, refused, run_with};
 use support::http_load::Load;
@@ -298,8 +298,7 @@ fn the_authority_is_replaced() {
     let folder = Folder::new();
     let first = start(&folder, "a", &[]);
     let old = token(&first);
-    let others = ["b", "c", "d"].map(|name| start(&folder, name, &["--join", &old]));
-    settled(&first, 4);
+    let others = join_three(&folder, &first, &old);
     let said = |nodes: &[&Node], text: &str| nodes.iter().any(|node| node.output().contains(text));
     let all = [&first, &others[0], &others[1], &others[2]];
     // A node that is off holds it up, and is waited for.

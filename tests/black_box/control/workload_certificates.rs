@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::control_plane::{SOON, settled, start, token};
+use super::control_plane::{SOON, join_three, start, token};
 use support::commands::{must, refused};
 use support::http_node::Folder;
 use support::node::binary;
@@ -29,8 +29,7 @@ fn a_program_gets_a_name() {
     let name = "spiffe://example.org/shop";
     assert!(refused(first.admin, &issue(name)).contains("`corelane cluster token`"));
     let join = token(&first);
-    let others = ["b", "c", "d"].map(|name| start(&folder, name, &["--join", &join]));
-    settled(&first, 4);
+    let others = join_three(&folder, &first, &join);
     // The fourth has no vote, and so not the authority's key.
     for node in [&first, &others[2]] {
         let said = must(node.admin, &issue(name));
