@@ -27,14 +27,7 @@ const PARTS: [(&str, fn()); 5] = [
 ];
 
 fn main() {
-    support::node::set_default_binary(env!("CARGO_BIN_EXE_corelane"));
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    // `cargo test --benches` only wants to know that it builds.
-    if !args.iter().any(|arg| arg == "--bench") {
-        return;
-    }
-    let is_chosen = |name: &str| args.iter().any(|arg| arg == name) || args.len() == 1;
-    PARTS.iter().filter(|(name, _)| is_chosen(name)).for_each(|(_, part)| part());
+    support::run_benchmarks(env!("CARGO_BIN_EXE_corelane"), &PARTS);
 }
 
 /// Three joined nodes. The first one becomes the first primary.

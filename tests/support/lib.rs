@@ -150,3 +150,15 @@ pub fn quantile(times: &mut [Duration], quantile: f64) -> Duration {
     let rank = (times.len() as f64 * quantile).ceil() as usize;
     times[rank.clamp(1, times.len()) - 1]
 }
+
+/// The `main` of a benchmark: runs the parts that the command line names, or all, against `binary`.
+pub fn run_benchmarks(binary: &str, parts: &[(&str, fn())]) {
+    node::set_default_binary(binary);
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    // `cargo test --benches` only wants to know that it builds.
+    if !args.iter().any(|arg| arg == "--bench") {
+        return;
+    }
+    let is_chosen = |name: &str| args.iter().any(|arg| arg == name) || args.len() == 1;
+    parts.iter().filter(|(name, _)| is_chosen(name)).for_each(|(_, part)| part());
+}
