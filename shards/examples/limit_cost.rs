@@ -72,7 +72,7 @@ fn main() {
     let rate = Rate::new(100, Nanos::SECOND, Tokens(20)).expect("a rate");
     for count in [1, 1_000, 100_000, 1_000_000] {
         let hasher = Hasher::new(7);
-        let mut limiter = Limiter::new(1 << 20, Arc::new(ShardStats::default()));
+        let mut limiter = Limiter::new(1 << 20, hasher, Arc::new(ShardStats::default()));
         let order = order(count);
         let mut now = 1_000;
         let handles: Vec<BucketHandle> = (0..count)

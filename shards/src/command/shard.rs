@@ -89,7 +89,7 @@ impl Shard {
         let store = Store::new(config);
         let hasher = store.hasher();
         let partition = Partition::SINGLE;
-        let limiter = Limiter::new(settings.limit_buckets, stats.clone());
+        let limiter = Limiter::new(settings.limit_buckets, hasher, stats.clone());
         let mut new = Self {
             store,
             limiter,
@@ -123,7 +123,7 @@ impl Shard {
     /// The same as one of several: all of a node hash keys under one seed.
     pub fn in_node(self, id: ShardId, partition: Partition) -> Self {
         let buckets = self.settings.limit_buckets.div_ceil(partition.shards().into());
-        let limiter = Limiter::new(buckets, self.stats.clone());
+        let limiter = Limiter::new(buckets, self.hasher, self.stats.clone());
         Self { id, partition, limiter, ..self }
     }
 

@@ -12,6 +12,7 @@ mod index;
 pub mod managed;
 mod policy;
 mod rule;
+mod shares;
 mod sketch;
 mod table;
 #[cfg(test)]
@@ -26,13 +27,13 @@ pub use rule::{Algorithm, Calendar, LimitRule, Quota, Scope};
 pub use table::{BucketHandle, BucketName, MOST_BUCKETS};
 
 use crate::stats::ShardStats;
-use crate::store::KeyHash;
+use crate::store::{Hasher, KeyHash};
 use crate::time::Nanos;
 use managed::{ManagedLimits, Operation, Outcome};
 use sketch::RejectionSketch;
 use table::Table;
 
-/// Buckets of a node that are not full at a time, divided among its shards: 128 MiB of places and
+/// Buckets of a node that are not full at a time, divided among its shards: 64 MiB of entries and
 /// 16 MiB of index when all of them are in use.
 pub const DEFAULT_BUCKETS: u32 = 1 << 20;
 
@@ -61,15 +62,16 @@ pub struct Limiter {
 }
 
 impl Limiter {
-    /// A limiter with room for so many buckets, 1 to [`MOST_BUCKETS`].
-    pub fn new(buckets: u32, stats: Arc<ShardStats>) -> Self {
-        let (table, policies) = (Table::new(buckets), Arc::default());
+    /// A limiter with room for so many buckets, 1 to [`MOST_BUCKETS`], whose names `hasher` hashes.
+    pub fn new(buckets: u32, hasher: Hasher, stats: Arc<ShardStats>) -> Self {
+        let (table, policies) = (Table::new(buckets, hasher), Arc::default());
         let (managed, rejections) = Default::default();
         Self { table, policies, stats, next_sweep: Nanos(0), recent: None, managed, rejections }
     }
 
     /// What is published holds from here on; see [`Bucket`] for what becomes of debts.
     pub fn set_policies(&mut self, policies: Arc<Policies>) {
+        self.table.shares.set_limits(policies.plain_limits());
         self.policies = policies;
     }
 

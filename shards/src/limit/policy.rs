@@ -84,6 +84,11 @@ impl Policies {
         self.rules.get(index).filter(|rule| !self.managed.is_empty() && rule.is_managed())
     }
 
+    /// The names of the limits whose buckets the shards keep.
+    pub(super) fn plain_limits(&self) -> impl Iterator<Item = &[u8]> {
+        self.rates.iter().map(|(name, _)| &**name).filter(|name| !self.managed.contains_key(*name))
+    }
+
     /// Whether a limit has `scope: cluster`.
     pub fn has_cluster_limits(&self) -> bool {
         self.has_cluster_limits

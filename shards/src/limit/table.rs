@@ -1,39 +1,34 @@
-//! The buckets of one shard, by name.
+//! The plain token buckets of one shard, by name.
 //!
-//! Owns their memory and which of them is forgotten. Never forgets one that is not full; a full one
-//! is as good as none, so its place is given away when room is scarce, and by a sweep. All places
-//! are reserved with the first bucket and used from the front, so that growing never copies them;
-//! they are not given back.
+//! A bucket that is not full is never removed. A full one is equivalent to none, so a sweep removes
+//! it, and so does an insertion when room is scarce. The memory of all entries is reserved with the
+//! first bucket, so that growing never copies them.
 //!
 //! ```text
-//! place   [bucket 32 | generation 4 | length 2 | name 66 | hash 8 | longer name 16]   128 bytes
+//! entry   [bucket 32 | generation 4 | length and flag 2 | name 26]   one cache line
 //! ```
-//!
-//! A name of up to 26 bytes lies on its bucket's cache line.
-//!
-//! Evidence (`examples/limit_cost.rs`, one virtual core of an AMD EPYC, random order): a decision
-//! by handle takes 4 to 5 ns and by name 33 to 39 ns, of which 12 are its hash, while the buckets
-//! are in the caches (1 to 1,000 of them); with 100,000 it is 33 and 190 ns, with a million 58 and
-//! 386: then it is the memory's time, one place by handle, an entry of the index and a place by
-//! name, one after the other.
 
 #![forbid(unsafe_code)]
 
 use super::LONGEST_NAME;
 use super::bucket::Bucket;
 use super::index::{Index, PLACE_BITS};
-use crate::store::KeyHash;
+use super::shares::Shares;
 use crate::store::slab::prefetch;
+use crate::store::{Hasher, KeyHash};
 use crate::time::Nanos;
 
 /// Most buckets of one shard: what the index can tell apart.
 pub const MOST_BUCKETS: u32 = (1 << PLACE_BITS) - 1;
 
-/// Bytes of a name that lie with its bucket: room for a policy's name and an IPv6 address.
-const INLINE: usize = 66;
+/// The longest name that is stored in its entry: `per-client:` and any IPv4 address fit.
+const INLINE: usize = 26;
 
-/// Mark of a place without a bucket.
+/// Marks an entry without a bucket.
 const FREE: u16 = u16::MAX;
+
+/// Set in an entry's length if the bucket belonged to a named limit when it was inserted.
+const OF_LIMIT: u16 = 1 << 14;
 
 /// Places looked at for a new bucket when none is free: about 2 us.
 const SEARCH: usize = 256;
@@ -74,70 +69,112 @@ pub struct BucketHandle {
 struct BucketEntry {
     bucket: Bucket,
     generation: u32,
+    /// The length of the name and [`OF_LIMIT`], or [`FREE`].
     len: u16,
+    /// A short name, or else a [`Self::link`].
     inline: [u8; INLINE],
-    /// Of a free one: the next free one.
-    hash: u64,
-    longer: Option<Box<[u8]>>,
 }
 
-const _: () = assert!(size_of::<BucketEntry>() == 128, "two cache lines");
-const _: () = assert!(LONGEST_NAME < FREE as usize, "a length is no mark");
+const _: () = assert!(size_of::<BucketEntry>() == 64, "one cache line");
+const _: () = assert!(LONGEST_NAME < OF_LIMIT as usize, "a length does not reach the flag");
 
 impl BucketEntry {
-    fn name(&self) -> &[u8] {
-        // A short one is read without looking at what lies on the second line.
-        match self.inline.get(..usize::from(self.len)) {
-            Some(name) => name,
-            None => self.longer.as_deref().unwrap_or_default(),
-        }
+    fn name_len(&self) -> usize {
+        usize::from(self.len & !OF_LIMIT)
     }
 
-    fn is_named(&self, name: &[u8]) -> bool {
-        usize::from(self.len) == name.len() && are_same(self.name(), name)
+    /// The position of a long name in [`LongNames`]. In a free entry, the next free one plus one.
+    fn link(&self) -> u32 {
+        let [a, b, c, d, ..] = self.inline;
+        u32::from_ne_bytes([a, b, c, d])
+    }
+
+    fn set_link(&mut self, link: u32) {
+        self.inline[..4].copy_from_slice(&link.to_ne_bytes());
+    }
+
+    #[inline]
+    fn name<'a>(&'a self, long_names: &'a LongNames) -> &'a [u8] {
+        let short = self.inline.get(..self.name_len());
+        short.unwrap_or_else(|| &long_names.names[self.link() as usize])
     }
 }
 
-/// Whether two names of one length are the same. Looks at no byte beyond them: memcmp loads 32 at
-/// a time, so that it waits for the second line of a place although it counts nothing of it. That
-/// was a quarter of what CL.THROTTLE takes with 100,000 buckets.
+/// Names that do not fit into their entries. The memory of a removed name is reused, so that a
+/// steady stream of new buckets allocates nothing.
+#[derive(Debug, Default)]
+struct LongNames {
+    names: Vec<Vec<u8>>,
+    free: Vec<u32>,
+    /// The capacity of all names.
+    bytes: usize,
+}
+
+impl LongNames {
+    fn insert(&mut self, name: &[u8]) -> u32 {
+        let position = self.free.pop().unwrap_or_else(|| {
+            self.names.push(Vec::new());
+            self.names.len() as u32 - 1
+        });
+        let stored = &mut self.names[position as usize];
+        self.bytes -= stored.capacity();
+        stored.clear();
+        stored.reserve_exact(name.len().next_multiple_of(8));
+        stored.extend_from_slice(name);
+        self.bytes += stored.capacity();
+        position
+    }
+
+    fn memory(&self) -> usize {
+        self.bytes + size_of_val(&*self.names) + size_of_val(&*self.free)
+    }
+}
+
+/// Whether two names are equal. Reads no byte beyond them: memcmp loads 32 bytes at a time and
+/// waits for the next cache line, which took a quarter of CL.THROTTLE with 100,000 buckets.
 #[inline]
 fn are_same(a: &[u8], b: &[u8]) -> bool {
     let (a_words, b_words) = (a.as_chunks::<8>().0, b.as_chunks::<8>().0);
-    match (a.last_chunk::<8>(), b.last_chunk::<8>()) {
-        (Some(a_end), Some(b_end)) => a_end == b_end && a_words.iter().eq(b_words),
-        _ => a.iter().eq(b),
-    }
+    a.len() == b.len()
+        && match (a.last_chunk::<8>(), b.last_chunk::<8>()) {
+            (Some(a_end), Some(b_end)) => a_end == b_end && a_words.iter().eq(b_words),
+            _ => a.iter().eq(b),
+        }
 }
 
-/// See the module's text.
+/// The buckets of one shard.
 #[derive(Debug)]
 pub(super) struct Table {
     capacity: u32,
+    /// Finds the index entry of a bucket that is removed. Entries have no room for their hash.
+    hasher: Hasher,
     index: Index,
     places: Vec<BucketEntry>,
-    /// The last one that was given back, plus one; 0 for none.
-    free: u64,
+    /// The entry that was freed last, plus one; 0 for none.
+    free: u32,
     live: usize,
     /// Where the search for full buckets goes on.
     hand: usize,
-    /// Of names that do not lie with their buckets.
-    longer_bytes: usize,
-    /// Buckets forgotten so far.
+    long_names: LongNames,
+    pub(super) shares: Shares,
+    /// Buckets removed so far.
     pub(super) reclaimed: u64,
 }
 
 impl Table {
-    /// Room for so many buckets, at least 1; none of it is taken yet.
-    pub(super) fn new(capacity: u32) -> Self {
+    /// An empty table for names that `hasher` has hashed. The capacity is at least 1.
+    pub(super) fn new(capacity: u32, hasher: Hasher) -> Self {
+        let capacity = capacity.clamp(1, MOST_BUCKETS);
         Self {
-            capacity: capacity.clamp(1, MOST_BUCKETS),
+            capacity,
+            hasher,
             index: Index::new(),
             places: Vec::new(),
             free: 0,
             live: 0,
             hand: 0,
-            longer_bytes: 0,
+            long_names: LongNames::default(),
+            shares: Shares::new((capacity / 4).min(MOST_BUCKETS - capacity)),
             reclaimed: 0,
         }
     }
@@ -152,7 +189,7 @@ impl Table {
 
     /// Bytes in use.
     pub(super) fn memory(&self) -> usize {
-        self.index.memory() + self.places.len() * size_of::<BucketEntry>() + self.longer_bytes
+        self.index.memory() + size_of_val(&*self.places) + self.long_names.memory()
     }
 
     /// Asks for the index's entry of a name with that hash.
@@ -172,7 +209,8 @@ impl Table {
     /// Where the bucket of that name is.
     #[inline]
     pub(super) fn find(&self, name: BucketName<'_>) -> Option<BucketHandle> {
-        let is_it = |place: u32| self.places[place as usize].is_named(name.bytes);
+        let is_it =
+            |place: u32| are_same(self.places[place as usize].name(&self.long_names), name.bytes);
         let place = self.index.find(name.at.short(), is_it)?;
         Some(BucketHandle { place, generation: self.places[place as usize].generation })
     }
@@ -186,7 +224,7 @@ impl Table {
 
     /// The name of the bucket at a valid handle.
     pub(super) fn name_at(&self, handle: BucketHandle) -> &[u8] {
-        self.places[handle.place as usize].name()
+        self.places[handle.place as usize].name(&self.long_names)
     }
 
     /// Adds a bucket whose name is not there; `None` when there is no room.
@@ -198,21 +236,20 @@ impl Table {
     ) -> Option<BucketHandle> {
         debug_assert!(self.find(name).is_none(), "one bucket a name");
         self.make_room(now);
-        let place = self.take_place()?;
-        let hash = name.at.short();
-        let found = &mut self.places[place as usize];
-        found.bucket = bucket;
-        found.hash = hash;
-        found.len = name.bytes.len() as u16;
-        match found.inline.get_mut(..name.bytes.len()) {
-            Some(inline) => inline.copy_from_slice(name.bytes),
-            None => {
-                found.longer = Some(name.bytes.into());
-                self.longer_bytes += name.bytes.len();
-            }
+        if self.live >= self.capacity as usize && !self.shares.has_room(name.bytes) {
+            return None;
         }
-        let generation = found.generation;
-        self.index.insert(hash, place);
+        let place = self.take_place()?;
+        let entry = &mut self.places[place as usize];
+        entry.bucket = bucket;
+        entry.len =
+            name.bytes.len() as u16 | if self.shares.add(name.bytes) { OF_LIMIT } else { 0 };
+        match entry.inline.get_mut(..name.bytes.len()) {
+            Some(inline) => inline.copy_from_slice(name.bytes),
+            None => entry.set_link(self.long_names.insert(name.bytes)),
+        }
+        let generation = entry.generation;
+        self.index.insert(name.at.short(), place);
         self.live += 1;
         Some(BucketHandle { place, generation })
     }
@@ -234,7 +271,7 @@ impl Table {
             self.look_at_next(now);
         }
         let mut looks = SEARCH.min(self.places.len());
-        while self.live == capacity && looks > 0 {
+        while self.live >= capacity && looks > 0 {
             self.look_at_next(now);
             looks -= 1;
         }
@@ -253,39 +290,36 @@ impl Table {
     }
 
     fn forget(&mut self, number: u32) {
-        let place = &mut self.places[number as usize];
-        let hash = place.hash;
-        self.longer_bytes -= place.longer.take().map_or(0, |name| name.len());
-        place.generation = place.generation.wrapping_add(1);
-        place.len = FREE;
-        place.hash = self.free;
-        self.free = u64::from(number) + 1;
+        let entry = &mut self.places[number as usize];
+        let name = entry.name(&self.long_names);
+        self.index.remove(self.hasher.hash(name).short(), number);
+        self.shares.remove(name, entry.len & OF_LIMIT != 0);
+        if entry.name_len() > INLINE {
+            self.long_names.free.push(entry.link());
+        }
+        entry.generation = entry.generation.wrapping_add(1);
+        entry.len = FREE;
+        entry.set_link(self.free);
+        self.free = number + 1;
         self.live -= 1;
         self.reclaimed += 1;
-        self.index.remove(hash, number);
     }
 
-    /// A place without a bucket.
+    /// An entry without a bucket.
     fn take_place(&mut self) -> Option<u32> {
-        if self.free != 0 {
-            let number = self.free as u32 - 1;
-            self.free = self.places[number as usize].hash;
+        if let Some(number) = self.free.checked_sub(1) {
+            self.free = self.places[number as usize].link();
             return Some(number);
         }
+        let max_entries = (self.capacity + self.shares.reserve()) as usize;
         if self.places.capacity() == 0 {
-            self.places.try_reserve_exact(self.capacity as usize).ok()?;
+            self.places.try_reserve_exact(max_entries).ok()?;
         }
-        if self.places.len() == self.capacity as usize {
+        if self.places.len() == max_entries {
             return None;
         }
-        self.places.push(BucketEntry {
-            bucket: Bucket::default(),
-            hash: 0,
-            generation: 0,
-            len: FREE,
-            inline: [0; INLINE],
-            longer: None,
-        });
+        let bucket = Bucket::default();
+        self.places.push(BucketEntry { bucket, generation: 0, len: FREE, inline: [0; INLINE] });
         Some(self.places.len() as u32 - 1)
     }
 }

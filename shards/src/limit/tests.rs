@@ -8,7 +8,7 @@ use super::*;
 use crate::store::Hasher;
 
 fn limiter(buckets: u32) -> Limiter {
-    Limiter::new(buckets, Arc::default())
+    Limiter::new(buckets, Hasher::new(1), Arc::default())
 }
 
 fn name<'a>(hasher: &Hasher, bytes: &'a [u8]) -> BucketName<'a> {
@@ -140,6 +140,29 @@ fn a_limit_replaced_at_run_time_holds_at_once() {
 }
 
 #[test]
+fn a_limit_that_fills_the_table_leaves_room_for_the_others() {
+    let rate = Rate::new(1, Nanos::SECOND, Tokens(1)).unwrap();
+    let limits = ["flooded", "login"].map(|name| (name.as_bytes().into(), rate));
+    let (hasher, mut limiter) = (Hasher::new(1), limiter(120));
+    limiter.set_policies(Arc::new(Policies::new(limits.into()).unwrap()));
+    let admitted = |limiter: &mut Limiter, limit: &str, now| {
+        let hit = |n: &u32| {
+            let bucket = format!("{limit}:{n}");
+            limiter.hit(name(&hasher, bucket.as_bytes()), &rate, Tokens(1), now).verdict
+                == Verdict::Admit
+        };
+        (0..1_000).filter(hit).count()
+    };
+    let counts = ["flooded", "login", "unnamed"].map(|it| admitted(&mut limiter, it, Nanos(0)));
+    assert_eq!(counts, [120, 10, 10]);
+
+    let later = Nanos(2 * Nanos::SECOND.0);
+    limiter.table.sweep(later, 1_000);
+    let counts = ["unnamed", "flooded", "login"].map(|it| admitted(&mut limiter, it, later));
+    assert_eq!(counts, [120, 10, 10]);
+}
+
+#[test]
 fn sweeps_are_paced() {
     let rate = Rate::new(1, Nanos(10), Tokens(1)).unwrap();
     let hasher = Hasher::new(1);
@@ -160,5 +183,5 @@ fn sweeps_are_paced() {
     limiter.report();
     assert_eq!(limiter.stats.limit_reclaimed.get(), 1_000);
     assert_eq!(limiter.stats.limit_buckets.get(), 0);
-    assert!(limiter.stats.limit_memory_bytes.get() >= 1_000 * 128);
+    assert!(limiter.stats.limit_memory_bytes.get() >= 1_000 * 64);
 }

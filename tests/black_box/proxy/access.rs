@@ -66,6 +66,8 @@ fn curl(authority: &Authority, certificate: Option<&Certificate>, url: &str) -> 
 
 /// A Gateway asks clients for certificates, and a policy looks at the names in them.
 fn clients_have_names(driver: &str) {
+    const LIMIT: &str = "---\napiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: a}\n\
+        spec: {targetRefs: [{name: test}], limits: [{name: a, rate: 1, period: 1h, key: [client.identity]}]}\n";
     let (authority, others, server) = (Authority::new(), Authority::new(), Upstream::start());
     let port = free_address().port();
     let indented = |path: &std::path::Path| {
@@ -84,7 +86,7 @@ fn clients_have_names(driver: &str) {
         indented(&authority.file()),
         indented(&own.certificate),
         indented(&own.key),
-        policy("a", "{rules: [{identities: [ops.example]}]}")
+        policy("a", "{rules: [{identities: [ops.example, ci.example]}]}") + LIMIT
     );
     let file = authority.folder.write("a.yaml", &manifests(&[server.addr], "", &more));
     let _node = Node::start_with(configured(Options::driver(driver), &file));
@@ -92,6 +94,9 @@ fn clients_have_names(driver: &str) {
     let status = |certificate: Option<&Certificate>| {
         String::from_utf8(curl(&authority, certificate, &url).stdout).expect("a status")
     };
+    assert_eq!(status(Some(&authority.issue("ci", "ci.example"))), "200");
+    let answer = status(Some(&authority.issue("ci-again", "ci.example")));
+    assert!(answer.ends_with("429"), "a new certificate has the same bucket: {answer}");
     assert_eq!(status(Some(&authority.issue("ops", "ops.example"))), "200");
     let answer = status(Some(&authority.issue("dev", "dev.example")));
     assert!(answer.ends_with("403"), "{answer}");

@@ -28,8 +28,8 @@ impl ActiveConfig {
 }
 
 fn name_of(limit: LimitView<'_>, values: &[String]) -> Vec<u8> {
-    // A limit that only applications use needs no `key`.
-    let parts = limit.keys().chain(std::iter::repeat(KeyPart::Path));
+    // A limit that only applications use needs no `key`. Its values are literal, like a route's name.
+    let parts = limit.keys().chain(std::iter::repeat(KeyPart::Route));
     bucket_name(limit.name_bytes(), parts.zip(values))
 }
 

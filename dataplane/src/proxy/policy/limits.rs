@@ -18,6 +18,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use routing::balance;
 use routing::config::{KeyPart, LimitId, LimitView};
+use routing::route::path::normalize;
 use routing::route::query;
 use shards::command::Shard;
 use shards::fault;
@@ -326,7 +327,7 @@ fn value(out: &mut Vec<u8>, part: KeyPart<'_>, about: &KeySource<'_>, fields: &F
             let first = lines.next().map_or(&b""[..], |line| line.of(about.bytes));
             escaped(out, if lines.next().is_some() { SEVERAL } else { first });
         }
-        KeyPart::Path => escaped(out, about.path),
+        KeyPart::Path => path(out, about.path),
         KeyPart::Route => escaped(out, about.route),
         KeyPart::Method => escaped(out, about.method),
         KeyPart::ClientIdentity => {
@@ -358,6 +359,13 @@ pub(in crate::proxy) fn bucket_name<'a>(
                 name.extend_from_slice(ip.to_string().as_bytes());
             }
             (KeyPart::ClientAddress { v4, v6 }, Ok(ip)) => address(&mut name, ip, v4, v6),
+            (KeyPart::Path, _) if value.starts_with('/') => {
+                let mut scratch = Vec::new();
+                path(
+                    &mut name,
+                    normalize(value.as_bytes(), &mut scratch).unwrap_or(value.as_bytes()),
+                );
+            }
             _ => escaped(&mut name, value.as_bytes()),
         }
     }
@@ -392,6 +400,16 @@ fn address(out: &mut Vec<u8>, ip: IpAddr, v4: u8, v6: u8) {
     };
     let len = 64 - left.len();
     plain(out, &text[..len]);
+}
+
+/// Adds a normalized path. Repeated slashes count as one, since most backends merge them.
+fn path(out: &mut Vec<u8>, path: &[u8]) {
+    if !path.windows(2).any(|pair| pair == b"//") {
+        return escaped(out, path);
+    }
+    let mut merged = path.to_vec();
+    merged.dedup_by(|a, b| (*a, *b) == (b'/', b'/'));
+    escaped(out, &merged);
 }
 
 /// A value from outside: as it is up to a length, and by its hash beyond.
@@ -458,6 +476,14 @@ mod tests {
         assert_eq!(named("192.0.2.7", 0, 64), "0.0.0.0/0");
         assert_eq!(named("2001:db8::1:2:3:4", 32, 64), "2001%3Adb8%3A%3A/64");
         assert_eq!(named("::1", 32, 128), "%3A%3A1");
+    }
+
+    #[test]
+    fn spellings_of_a_path_share_a_bucket() {
+        for spelling in ["/a/b", "//a///b", "/%61/./c/../b"] {
+            let spelling = spelling.to_owned();
+            assert_eq!(bucket_name(b"x", [(KeyPart::Path, &spelling)].into_iter()), b"x:/a/b");
+        }
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl World {
     }
 
     fn boot(&mut self) -> Node {
-        let mut limiter = Limiter::new(16, Arc::default());
+        let mut limiter = Limiter::new(16, crate::store::Hasher::new(1), Arc::default());
         let mut coordinator = Coordinator::new(16, self.rng.draw() >> 2);
         limiter.set_policies(self.policies.clone());
         coordinator.set_policies(self.policies.clone());

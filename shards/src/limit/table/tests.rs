@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::limit::{Rate, Tokens};
-use crate::store::Hasher;
 
 fn owing(until: u64) -> Bucket {
     let rate = Rate::new(1, Nanos(until), Tokens(1)).unwrap();
@@ -30,7 +29,7 @@ impl Names {
 #[test]
 fn what_owes_is_kept_and_what_owes_nothing_makes_room() {
     let names = Names::new(9);
-    let mut table = Table::new(4);
+    let mut table = Table::new(4, Hasher::new(7));
     for n in 0..4 {
         let handle = table.insert(names.name(n), owing(100 + n as u64), Nanos(0)).unwrap();
         assert_eq!(table.find(names.name(n)), Some(handle));
@@ -51,7 +50,7 @@ fn what_owes_is_kept_and_what_owes_nothing_makes_room() {
 #[test]
 fn a_sweep_looks_at_so_many_places_and_goes_round() {
     let names = Names::new(100);
-    let mut table = Table::new(128);
+    let mut table = Table::new(128, Hasher::new(7));
     for n in 0..100 {
         table.insert(names.name(n), owing(if n % 2 == 0 { 10 } else { 1_000 }), Nanos(0));
     }
@@ -77,7 +76,7 @@ fn a_sweep_looks_at_so_many_places_and_goes_round() {
 #[test]
 fn names_of_all_lengths_are_told_apart() {
     let hasher = Hasher::new(7);
-    let mut table = Table::new(1_024);
+    let mut table = Table::new(1_024, Hasher::new(7));
     let long = "x".repeat(LONGEST_NAME + 1);
     for len in 0..=LONGEST_NAME {
         let bytes = &long.as_bytes()[..len];
@@ -86,10 +85,10 @@ fn names_of_all_lengths_are_told_apart() {
         assert_eq!(table.find(name), Some(handle));
     }
     assert!(BucketName::new(long.as_bytes(), hasher.hash(b"")).is_none());
-    let longer: usize = (INLINE + 1..=LONGEST_NAME).sum();
-    assert_eq!(table.longer_bytes, longer);
+    let long_names = LONGEST_NAME - INLINE;
+    assert_eq!(table.long_names.names.len(), long_names);
     table.sweep(Nanos(9), 1_024);
-    assert_eq!((table.longer_bytes, table.len()), (0, 0));
+    assert_eq!((table.long_names.free.len(), table.len()), (long_names, 0));
 }
 
 #[test]
@@ -97,14 +96,11 @@ fn names_that_hash_alike_are_told_apart() {
     let at = Hasher::new(7).hash(b"all the same");
     let texts: Vec<String> = (0..50).map(|n| n.to_string()).collect();
     let name = |n: usize| BucketName::new(texts[n].as_bytes(), at).unwrap();
-    let mut table = Table::new(64);
+    let mut table = Table::new(64, Hasher::new(7));
     for n in 0..50 {
         assert_eq!(table.find(name(n)), None);
-        table.insert(name(n), owing(10 + n as u64 % 3), Nanos(0)).unwrap();
-    }
-    table.sweep(Nanos(10), 64);
-    for n in 0..50 {
-        assert_eq!(table.find(name(n)).is_some(), n % 3 != 0, "{n}");
+        let handle = table.insert(name(n), owing(10), Nanos(0)).unwrap();
+        assert_eq!(table.find(name(n)), Some(handle));
     }
 }
 
