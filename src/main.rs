@@ -6,6 +6,7 @@ mod cli;
 mod node;
 #[cfg(test)]
 mod reference;
+mod sidecar;
 mod stdout;
 
 use std::process::ExitCode;
@@ -20,6 +21,8 @@ fn main() -> ExitCode {
     let ended = match args::read() {
         args::Command::Serve(options) if options.print => config::print(&options),
         args::Command::Serve(options) => return serve(options),
+        args::Command::Sidecar(options) => return run_sidecar(&options),
+        args::Command::Intercept(options) => sidecar::intercept::run(&options),
         args::Command::Validate { files, flagged } => config::validate([flagged, files].concat()),
         args::Command::Explain { what } => config::explain(what.as_deref()),
         args::Command::Apply(options) => client::apply(&options),
@@ -63,6 +66,18 @@ fn serve(options: args::ServeOptions) -> ExitCode {
             eprintln!("corelane: {message}");
         }
         LogFormat::Json => tracing::error!("{message}"),
+    })
+}
+
+fn run_sidecar(options: &sidecar::options::SidecarOptions) -> ExitCode {
+    dataplane::trim::limit_free_memory();
+    let log = logging::start(&options.log);
+    exit_code(sidecar::run(options, &log), |message| {
+        log.flush();
+        match options.log.format {
+            LogFormat::Text => eprintln!("corelane: {message}"),
+            LogFormat::Json => tracing::error!("{message}"),
+        }
     })
 }
 

@@ -71,6 +71,8 @@ pub struct Loaded {
     pub certificates: Vec<ListenerCertificate>,
     /// Which backends are spoken to over TLS.
     pub backend_tls: Vec<BackendTls>,
+    /// The ports of listeners with `tls.mode: Passthrough`.
+    pub passthrough_ports: Vec<u16>,
     /// All documents of files, for whoever wants to see what is in force.
     pub listed: Vec<ListedDocument>,
 }
@@ -247,8 +249,12 @@ pub(crate) fn finish(
             let (locations, proxy) = (EndpointLocations(model.slices.clone()), String::new());
             let conflicts = conflicts(model, &config);
             warnings.extend(conflicts.iter().filter_map(|conflict| conflict.warning(known)));
+            let listeners = model.gateways.iter().flat_map(|gateway| &gateway.listeners);
+            let passthrough_ports =
+                listeners.filter(|it| it.is_passthrough).map(|it| it.port.value).collect();
             Ok(Loaded {
                 config,
+                passthrough_ports,
                 example,
                 proxy_settings,
                 keyspace,

@@ -8,6 +8,7 @@
 mod certificate;
 mod identity;
 mod key_exchange;
+mod mesh;
 mod names;
 mod resumption;
 mod servers;
@@ -29,6 +30,7 @@ use certificate::certificates;
 pub use certificate::{Validity, normalize_pem};
 pub use identity::{Certificates, Identity, IdentityError};
 pub use key_exchange::ServerConfigs;
+pub use mesh::{MeshTlsError, TrustBundle, mesh_server_config};
 pub(crate) use names::{has_name, identities};
 use resumption::ExpiringTickets;
 use servers::KnownServers;

@@ -79,6 +79,10 @@ pub(crate) fn join_from_environment<T: std::str::FromStr<Err: std::fmt::Display>
 pub(crate) enum Command {
     /// Run a node (the default).
     Serve(ServeOptions),
+    /// Run the proxy that connects one program to the service mesh.
+    Sidecar(crate::sidecar::options::SidecarOptions),
+    /// Redirect the connections of this network namespace to a sidecar with --transparent. Needs root.
+    Intercept(crate::sidecar::intercept::InterceptOptions),
     /// Check a configuration and print all its errors. Needs no node.
     Validate {
         /// Files, or directories with *.yaml, *.yml and *.json files; - for standard input.
@@ -408,6 +412,9 @@ pub(crate) struct ServeOptions {
     /// Default: a random one.
     #[arg(long, help_heading = CONTROL, value_name = "DOMAIN")]
     pub(crate) trust_domain: Option<String>,
+    /// Address on which the sidecars of other clusters reach exported Services, such as 0.0.0.0:15443.
+    #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", value_parser = address_as_in("0.0.0.0:15443"))]
+    pub(crate) mesh_gateway: Option<SocketAddr>,
     /// Address of this node's Redis port that Sentinel clients are told. Default: the address of --resp,
     /// with the host of the peer address if it listens on all addresses.
     #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::replication::parse_endpoint)]
@@ -583,7 +590,7 @@ pub(crate) fn parse_cpus(text: &str) -> Result<CpuList, String> {
     Ok(CpuList(cpus))
 }
 
-fn address_as_in(
+pub(crate) fn address_as_in(
     example: &'static str,
 ) -> impl Fn(&str) -> Result<SocketAddr, String> + Clone + Send + Sync + 'static {
     move |text| {
@@ -601,7 +608,7 @@ fn dns_server(text: &str) -> Result<SocketAddr, String> {
     address.map_err(|_| "expected an IP address, as in 10.0.0.2 or 127.0.0.1:5353".into())
 }
 
-fn listen_as_in(
+pub(crate) fn listen_as_in(
     example: &'static str,
 ) -> impl Fn(&str) -> Result<Listen, String> + Clone + Send + Sync + 'static {
     move |text| match text {

@@ -269,7 +269,7 @@ fn show_jobs(page: &mut Page, Figures { jobs, running, workers, counts }: &Figur
 }
 
 /// What requests of each route or service have come to, over all shards.
-fn show_requests<'n>(
+pub(crate) fn show_requests<'n>(
     page: &mut Page,
     label: &str,
     all: impl Iterator<Item = (&'n str, RequestFigures)>,
@@ -301,7 +301,7 @@ fn show_requests<'n>(
     }
 }
 
-fn family(page: &mut Page, name: &str, counter: bool, help: &str) {
+pub(crate) fn family(page: &mut Page, name: &str, counter: bool, help: &str) {
     let (suffix, kind) = if counter { ("_total", "counter") } else { ("", "gauge") };
     page.family(&format!("corelane_{name}{suffix}"), kind, help);
 }

@@ -11,6 +11,7 @@ pub(crate) mod flag_file;
 pub(crate) mod limits;
 pub(crate) mod listeners;
 pub(crate) mod logging;
+pub(crate) mod mesh;
 pub(crate) mod metrics;
 pub(crate) mod names;
 pub(crate) mod node_settings;

@@ -12,6 +12,8 @@ use dataplane::peer::{IncomingLink, LinkSecurity, Member, PeerDirectory, PeerLin
 use dataplane::replication::{ClusterUpdate, Replication};
 use dataplane::shard::ShardHandle;
 
+use crate::node::mesh::MeshInbox;
+use crate::node::signals::Orders;
 use crate::node::{metrics, replication};
 
 /// Attempts to get the key count of a busy shard. Each waits for half a second.
@@ -21,6 +23,8 @@ const ASK_ATTEMPTS: usize = 6;
 #[derive(Debug)]
 pub(crate) struct ClusterBridge {
     pub(crate) links: PeerLinks,
+    /// Where snapshots of the mesh go, and who is told.
+    pub(crate) mesh: (Arc<MeshInbox>, Orders),
     pub(crate) replication: Arc<Replication>,
     /// Older revisions are history that Raft replays after a start.
     pub(crate) first_revision: u64,
@@ -45,6 +49,15 @@ impl DataPlane for ClusterBridge {
                 propose: cluster.propose.clone(),
             });
         }
+    }
+
+    fn update_mesh(&self, snapshot: Arc<controlplane::mesh::Snapshot>) {
+        self.mesh.0.put(snapshot);
+        self.mesh.1.follow_names();
+    }
+
+    fn mesh_gateway(&self) -> Option<std::net::SocketAddr> {
+        self.mesh.0.gateway_address()
     }
 
     fn cache_status(&self) -> Option<CacheStatus> {

@@ -105,6 +105,7 @@ pub(crate) struct Reload {
     pub(crate) settings: Publisher<Settings>,
     pub(crate) listeners: Listeners,
     pub(crate) names: Names,
+    pub(crate) mesh: crate::node::mesh::NodeMesh,
     /// What the generation in force was made of beside its configuration.
     pub(crate) inputs: ActiveInputs,
     pub(crate) taken: PortRegistry,
@@ -222,7 +223,8 @@ impl Reload {
         self.names.follow(&wanted, names::PATIENCE).map_err(|error| format!("names: {error}"))?;
         let resolved = names::resolved(&loaded.config, &self.names.answers(), &listeners);
         let trusted = self.inputs.trusted.clone();
-        let inputs = ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings };
+        let mesh = self.mesh.inputs(&loaded.config, &loaded.passthrough_ports);
+        let inputs = ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh };
         let served = listeners.serve(loaded.config, &mut self.endpoints, &inputs)?;
         let Loaded { keyspace, certificates, backend_tls, jobs, summary, listed, .. } = loaded;
         let read = Read {
@@ -316,7 +318,11 @@ impl Reload {
     }
 
     /// Serves the configuration in force with something else beside it.
-    fn serve_with(&mut self, config: CompiledConfig, inputs: ActiveInputs) -> Result<(), String> {
+    pub(crate) fn serve_with(
+        &mut self,
+        config: CompiledConfig,
+        inputs: ActiveInputs,
+    ) -> Result<(), String> {
         let next = self.listeners.serve(config, &mut self.endpoints, &inputs)?;
         self.serve_next(next)?;
         self.inputs = inputs;

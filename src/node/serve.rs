@@ -37,6 +37,7 @@ use crate::node::cores;
 use crate::node::limits::NodeLimits;
 use crate::node::listeners::{Listeners, OnFault};
 use crate::node::logging::Log;
+use crate::node::mesh::{self, MeshInbox, NodeMesh};
 use crate::node::metrics::NodeView;
 use crate::node::names;
 use crate::node::node_settings;
@@ -101,6 +102,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         directory,
         replication::announced(options, &addresses),
     )?;
+    let mesh = Arc::new(MeshInbox::open(options, log)?);
     let node = Node {
         options,
         shards: &shards,
@@ -109,6 +111,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         storage: &storage,
         replication: &replication,
         limits: &limits,
+        mesh: &mesh,
     };
     let control = control.start(&node, awaited, access_log.as_ref(), early)?;
     if let Some(why) = &addresses.no_cluster {
@@ -142,6 +145,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         tracing::warn!(target: LOG_TARGET, %error, "the service manager cannot be told that the node is ready");
     }
     let outcome = shards.join();
+    mesh.close();
     limits.close();
     replication.close();
     jobs.close();
@@ -237,7 +241,8 @@ impl Prepared {
         names.follow(&wanted, names::PATIENCE).map_err(|error| format!("names: {error}"))?;
         let resolved = names::resolved(&loaded.config, &names.answers(), &sockets.http);
         let trusted = options.trusted();
-        let inputs = ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings };
+        let mesh = mesh::passthrough_inputs(&loaded.passthrough_ports);
+        let inputs = ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh };
         let cluster = cluster::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
         // As in Valkey, port 0 is none.
         settings.port = addresses.resp.map_or(0, |resp| resp.port());
@@ -312,6 +317,7 @@ struct Node<'a> {
     storage: &'a NodeStorage,
     replication: &'a Arc<Replication>,
     limits: &'a Arc<LimitService>,
+    mesh: &'a Arc<MeshInbox>,
 }
 
 /// The control side of a node that runs.
@@ -331,7 +337,7 @@ impl ControlSetup {
         access_log: Option<&LogThread>,
         early: &EarlyHangup,
     ) -> Result<Control, String> {
-        let Node { options, shards, served, jobs, storage, replication, limits } = *node;
+        let Node { options, shards, served, jobs, storage, replication, limits, mesh } = *node;
         let limits = Arc::new(NodeLimits {
             service: limits.clone(),
             config: served.clone(),
@@ -350,6 +356,7 @@ impl ControlSetup {
         let served_revision = self.applied.as_ref().map(|state| state.revision());
         let bridge = Arc::new(ClusterBridge {
             links: self.links,
+            mesh: (mesh.clone(), orders.clone()),
             replication: replication.clone(),
             first_revision: awaited_revision.max(served_revision).unwrap_or(0),
             shards: (shards.handles.clone(), shards.wakers.clone()),
@@ -388,6 +395,7 @@ impl ControlSetup {
             served: served.clone(),
             settings: shards.settings.clone(),
             listeners: self.listeners,
+            mesh: NodeMesh::new(mesh.clone()),
             names: self.names,
             inputs: self.inputs,
             taken: self.ports,

@@ -198,7 +198,7 @@ impl ShardThreads {
     }
 }
 
-fn preference(flag: DriverFlag) -> DriverPreference {
+pub(crate) fn preference(flag: DriverFlag) -> DriverPreference {
     match flag {
         DriverFlag::Auto => DriverPreference::Auto,
         DriverFlag::Epoll => DriverPreference::Only(DriverKind::Epoll),

@@ -34,7 +34,7 @@ enum Order {
     ReadAnew,
     /// A configuration that a command has changed; the answer says why it is not served.
     Serve(Arc<ConfigState>, mpsc::SyncSender<Result<(), String>>),
-    /// The addresses of backends' host names have changed.
+    /// The addresses of backends' host names, or the instances of services, have changed.
     FollowNames,
 }
 
@@ -76,6 +76,12 @@ impl Orders {
         if !self.follow_names.swap(true, Ordering::AcqRel) {
             let _ = self.to.send(Order::FollowNames);
         }
+    }
+}
+
+impl std::fmt::Debug for Orders {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Orders")
     }
 }
 
@@ -163,6 +169,7 @@ fn carry_out(
             Ok(Order::FollowNames) => {
                 orders.follow_names.store(false, Ordering::Release);
                 reload.follow_names();
+                reload.follow_mesh();
             }
             Ok(Order::Serve(state, answer)) => {
                 // Who has asked may have gone.

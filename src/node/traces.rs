@@ -3,8 +3,9 @@
 //! No shard waits for the collector. Spans that it does not take are dropped and counted.
 
 use std::io::{self, Write};
+use std::path::PathBuf;
 
-use controlplane::otlp::Exporter;
+use controlplane::otlp::{Collector, Exporter};
 use dataplane::proxy::{LogSender, LogSink, access_log};
 
 use crate::cli::args::ServeOptions;
@@ -45,14 +46,24 @@ pub(crate) fn start(
     options: &ServeOptions,
     shards: usize,
 ) -> Result<(Option<LogThread>, Vec<LogSender>), String> {
-    let Some(collector) = options.otlp.clone() else { return Ok((None, Vec::new())) };
+    start_for(options.otlp.clone(), "corelane".into(), options.upstream_ca.clone(), shards)
+}
+
+/// Like [`start`], with the `service.name` of the spans and a file with further CAs for the collector.
+pub(crate) fn start_for(
+    collector: Option<Collector>,
+    service: String,
+    authorities: Option<PathBuf>,
+    shards: usize,
+) -> Result<(Option<LogThread>, Vec<LogSender>), String> {
+    let Some(collector) = collector else { return Ok((None, Vec::new())) };
     let failed = {
         let collector = collector.clone();
         move |error: io::Error| format!("--otlp {collector}: {error}")
     };
-    let trusted = upstream_tls::trusted(options.upstream_ca.clone());
+    let trusted = upstream_tls::trusted(authorities);
     let open = move || {
-        let exporter = Exporter::new(collector.clone(), "corelane", trusted.clone());
+        let exporter = Exporter::new(collector.clone(), &service, trusted.clone());
         exporter.map(SpanSink).map_err(io::Error::other)
     };
     // A malformed environment variable stops the start, not only the thread.

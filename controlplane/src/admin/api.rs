@@ -85,6 +85,12 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
             Role::Admin,
             |it, by, request| it.revoke(by, request),
         )
+        .write(
+            "/api/v1/cluster/export",
+            "Describe this cluster to others.",
+            Role::Admin,
+            |it, by, request| it.export(by, request),
+        )
         .read("/api/v1/instances", "The instances of services.", &[], |control, _| {
             Ok(control.instances())
         })

@@ -11,7 +11,9 @@ pub use token::{AdminToken, TOKEN_FILE, read_token};
 
 pub use crate::cluster::{ASK_INTERVAL, Management, NodeStatus};
 pub use crate::cluster::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
-pub use crate::cluster::{InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
+pub use crate::cluster::{
+    ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest,
+};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -25,6 +25,10 @@ pub trait DataPlane: LinkHandler {
 
     /// Asks the shards whether they hold keys; `None` if one does not answer. This method may block.
     fn cache_report(&self) -> Option<CacheReport>;
+    /// Called when the instances of services, the CAs or the node's mesh certificate have changed.
+    fn update_mesh(&self, snapshot: Arc<crate::mesh::Snapshot>);
+    /// The address of `--mesh-gateway`.
+    fn mesh_gateway(&self) -> Option<SocketAddr>;
 }
 
 /// Where a member's peer port is.

@@ -57,7 +57,53 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         kind: "RateLimitPolicy",
         is_used: has_limit_options,
     },
+    mesh_feature("HTTPRoute", |route| {
+        has_service(&route["spec"]["parentRefs"]) || has_mirror(route)
+    }),
+    mesh_feature("GRPCRoute", |route| {
+        has_service(&route["spec"]["parentRefs"]) || has_mirror(route)
+    }),
+    mesh_feature("TCPRoute", |route| has_service(&route["spec"]["parentRefs"])),
+    mesh_feature("RateLimitPolicy", |policy| has_service(&policy["spec"]["targetRefs"])),
+    mesh_feature("AccessPolicy", |policy| {
+        has_service(&policy["spec"]["targetRefs"])
+            || items(&policy["spec"]["rules"]).any(|rule| rule.get("workloads").is_some())
+    }),
+    mesh_feature("TrafficPolicy", |policy| {
+        ["failover", "faultInjection"].iter().any(|field| policy["spec"].get(field).is_some())
+    }),
+    mesh_feature("Service", |service| {
+        items(&service["spec"]["ports"]).any(|port| port["appProtocol"] == "tcp")
+    }),
+    mesh_feature("Gateway", |gateway| {
+        items(&gateway["spec"]["listeners"]).any(|it| it["tls"]["mode"] == "Passthrough")
+    }),
+    mesh_feature("ReferenceGrant", |grant| {
+        items(&grant["spec"]["from"])
+            .any(|it| it["kind"] == "TLSRoute" || it["kind"] == "GRPCRoute")
+    }),
+    mesh_feature("TLSRoute", |_| true),
+    mesh_feature("ServiceExport", |_| true),
+    mesh_feature("RemoteCluster", |_| true),
 ];
+
+const fn mesh_feature(kind: &'static str, is_used: fn(&Value) -> bool) -> DocumentFeature {
+    let name = "the service mesh, TLS passthrough, mirroring or fault injection";
+    DocumentFeature { feature: Feature { name, level: 1 }, kind, is_used }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn has_service(references: &Value) -> bool {
+    items(references).any(|reference| reference["kind"] == "Service")
+}
+
+fn has_mirror(route: &Value) -> bool {
+    let mut filters = items(&route["spec"]["rules"]).flat_map(|rule| items(&rule["filters"]));
+    filters.any(|filter| filter["type"] == "RequestMirror")
+}
 
 fn has_limit_options(policy: &Value) -> bool {
     let has_any =

@@ -52,7 +52,7 @@ pub use join::Join;
 pub(crate) use join::{check_join, join};
 pub(crate) use leave::{forget_cluster, keep_jobs, newest_in_log};
 pub(crate) use light::RoleError;
-pub use light::{InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
+pub use light::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
 use machine::{Answer, Command, ConfigMachine};
 pub(crate) use member::ClusterError;
 pub use member::Management;
@@ -198,7 +198,7 @@ impl Cluster {
         })?;
         services.insert(NODES, member.clone());
         services.insert(CONFIG, group);
-        endpoint.set_light_handler(light::handler(&member));
+        light::start(&runtime, &member);
         runtime.spawn(listen(listener, saved.listen, endpoint, services));
         tasks::start(&runtime, &member, seed);
         Ok(Self { runtime, member })

@@ -17,7 +17,7 @@ use super::{FIRST_NODE, NODES};
 pub(super) fn start(runtime: &Handle, member: &Arc<Member>, seed: Option<String>) {
     runtime.spawn(report(member.clone()));
     runtime.spawn(look_after(member.clone()));
-    runtime.spawn(super::light::expire_leases(member.clone()));
+
     runtime.spawn(look_for_silent(member.clone(), seed));
     let poller = member.clone();
     runtime.spawn(async move { poller.poll_levels().await });

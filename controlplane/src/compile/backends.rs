@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
+use routing::config::filters::Fault;
 use routing::config::input::Backend;
 
 use crate::resources::model::{
@@ -34,9 +35,27 @@ fn check_selectors(model: &Model, partial: &Model, known: &Known, faults: &mut V
     }
 }
 
+/// A backend without endpoints, with the settings of its TrafficPolicy.
+pub(crate) fn backend(name: String, policy: Option<&TrafficPolicy>) -> Backend {
+    Backend {
+        name,
+        health_check: policy.and_then(|policy| policy.health_check.clone()),
+        most_requests: policy.and_then(|policy| policy.most_requests),
+        queue: policy.and_then(|policy| policy.queue),
+        retry: policy.and_then(|policy| policy.retry.clone()),
+        announces: policy.and_then(|policy| policy.announces),
+        trip: policy.and_then(|policy| policy.trip),
+        slow_start: policy.and_then(|policy| policy.slow_start),
+        hash_key: policy.and_then(|policy| policy.hash_key.clone()),
+        ..Backend::default()
+    }
+}
+
 /// Ports of Services in the order of the files.
 pub(super) struct Backends<'m> {
     pub(super) inputs: Vec<Backend>,
+    /// The injected faults of each of them.
+    pub(super) faults: Vec<Option<Fault>>,
     /// Each Service, and the position of its first port.
     services: HashMap<&'m Id, (&'m Service, usize)>,
     grants: Vec<&'m ReferenceGrant>,
@@ -54,6 +73,7 @@ impl<'m> Backends<'m> {
     ) -> Self {
         let mut all = Self {
             inputs: Vec::new(),
+            faults: Vec::new(),
             services: HashMap::new(),
             grants: model.grants.iter().map(|grant| &**grant).collect(),
             knows_grants: model.grants.len() == known.count("ReferenceGrant"),
@@ -63,20 +83,11 @@ impl<'m> Backends<'m> {
             all.services.insert(&service.id, (service, all.inputs.len()));
             let policy = policies.get(&service.id);
             all.inputs.extend(service.ports.iter().map(|port| Backend {
-                name: format!("{}:{}", service.id, port.port),
                 is_http2: port.is_http2,
                 balance: service.balance,
-                endpoints: Vec::new(),
-                names: Vec::new(),
-                health_check: policy.and_then(|policy| policy.health_check.clone()),
-                most_requests: policy.and_then(|policy| policy.most_requests),
-                queue: policy.and_then(|policy| policy.queue),
-                retry: policy.and_then(|policy| policy.retry.clone()),
-                announces: policy.and_then(|policy| policy.announces),
-                trip: policy.and_then(|policy| policy.trip),
-                slow_start: policy.and_then(|policy| policy.slow_start),
-                hash_key: policy.and_then(|policy| policy.hash_key.clone()),
+                ..backend(format!("{}:{}", service.id, port.port), policy.copied())
             }));
+            all.faults.resize(all.inputs.len(), policy.and_then(|policy| policy.fault));
         }
         for slice in model.slices.iter().chain(&partial.slices) {
             all.fill(slice, known, faults);

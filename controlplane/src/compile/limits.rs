@@ -122,6 +122,11 @@ pub(super) fn resolve(
         }
         return None;
     };
+    if route.is_mesh_only() {
+        let text = format!("{path}: {kind} {id} has no Gateway; target its Service instead");
+        faults.push(Diagnostic::new(&target.name.location, text));
+        return None;
+    }
     if let Some(section) = &target.section
         && !route.rules.iter().any(|rule| rule.name.as_ref() == Some(&section.value))
     {

@@ -21,6 +21,7 @@ pub(super) struct Attaching<'a> {
     is_default: bool,
     hostnames: &'a [Spanned<String>],
     protocol: Protocol,
+    needs_tls: bool,
 }
 
 impl<'a> From<&'a HttpRoute> for Attaching<'a> {
@@ -33,6 +34,7 @@ impl<'a> From<&'a HttpRoute> for Attaching<'a> {
             is_default: *is_default,
             hostnames,
             protocol: Protocol::Http,
+            needs_tls: false,
         }
     }
 }
@@ -41,7 +43,15 @@ impl<'a> From<&'a TcpRoute> for Attaching<'a> {
     fn from(route: &'a TcpRoute) -> Self {
         let TcpRoute { id, spot, parents, .. } = route;
         let protocol = Protocol::Tcp;
-        Self { id, spot, parents, is_default: false, hostnames: &[], protocol }
+        Self {
+            id,
+            spot,
+            parents,
+            is_default: false,
+            hostnames: &route.hostnames,
+            protocol,
+            needs_tls: route.is_tls,
+        }
     }
 }
 
@@ -64,6 +74,7 @@ struct ListenerInfo {
     protocol: Protocol,
     hostname: Option<String>,
     all_namespaces: bool,
+    has_tls: bool,
 }
 
 impl Listeners {
@@ -88,14 +99,16 @@ impl Listeners {
                 protocol: Protocol::Http,
                 hostname: None,
                 all_namespaces: true,
+                has_tls: false,
             });
         }
         let mut taken: HashMap<(u16, Option<&str>), &SourceLocation> = HashMap::new();
-        let mut spoken: HashMap<u16, ((Protocol, bool), &SourceLocation)> = HashMap::new();
+        let mut spoken: HashMap<u16, ((Protocol, bool, bool), &SourceLocation)> = HashMap::new();
         for gateway in targets {
             for (n, listener) in gateway.listeners.iter().enumerate() {
                 let (port, spot) = (listener.port.value, &listener.port.location);
-                let speaks = (listener.protocol, listener.certificate.is_some());
+                let speaks =
+                    (listener.protocol, listener.certificate.is_some(), listener.is_passthrough);
                 let (spoken, first) = spoken.entry(port).or_insert((speaks, spot));
                 if *spoken != speaks {
                     let text = format!(
@@ -121,6 +134,7 @@ impl Listeners {
                     protocol: listener.protocol,
                     hostname: listener.hostname.clone(),
                     all_namespaces: listener.all_namespaces,
+                    has_tls: listener.certificate.is_some() || listener.is_passthrough,
                 });
             }
         }
@@ -248,9 +262,15 @@ impl Listeners {
         let named = of_it().filter(|(_, facts)| {
             parent.section.as_ref().is_none_or(|section| section.value == facts.name)
         });
-        let speaking: Vec<_> = named.filter(|(_, it)| it.protocol == route.protocol).collect();
+        let speaking: Vec<_> = named
+            .filter(|(_, it)| it.protocol == route.protocol && (it.has_tls || !route.needs_tls))
+            .collect();
         if speaking.is_empty() {
-            let protocol = if route.protocol == Protocol::Tcp { "TCP" } else { "HTTP" };
+            let protocol = match route.protocol {
+                Protocol::Tcp if route.needs_tls => "TLS",
+                Protocol::Tcp => "TCP",
+                Protocol::Http => "HTTP",
+            };
             let text = format!(
                 "{path}.name: Gateway {gateway} has no listener for it with protocol: {protocol}"
             );
@@ -302,14 +322,14 @@ impl Listeners {
 /// none has its name. Without HTTPRoutes it would be for nothing beside others.
 fn has_default(model: &Model, partial: &Model, known: &Known) -> bool {
     let all = known.all("Gateway");
-    let routes = model.routes.len() + partial.routes.len();
+    let has_routes = model.routes.iter().chain(&partial.routes).any(|route| !route.is_mesh_only());
     let speaks_tcp = |gateway: &&Arc<Gateway>| {
         let mut protocols = gateway.listeners.iter().map(|listener| listener.protocol);
         gateway.is_target && protocols.all(|protocol| protocol == Protocol::Tcp)
     };
     let others = model.gateways.iter().chain(&partial.gateways).filter(speaks_tcp).count();
     let named = all.iter().any(|id| id.namespace == DEFAULT && id.name == DEFAULT);
-    all.is_empty() || others == all.len() && routes > 0 && !named
+    all.is_empty() || others == all.len() && has_routes && !named
 }
 
 /// What is wrong with a reference to a Gateway that is not there.

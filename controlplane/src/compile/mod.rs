@@ -12,6 +12,7 @@ mod certificates;
 pub(crate) mod jobs;
 mod limits;
 mod listeners;
+mod mesh;
 mod overlaps;
 mod resolved;
 mod routes;
@@ -22,9 +23,11 @@ use std::collections::{HashMap, HashSet};
 
 pub use backend_tls::BackendTls;
 pub(crate) use backend_tls::backend_tls;
+pub(crate) use backends::backend;
 pub use certificates::ListenerCertificate;
 pub(crate) use certificates::certificates;
 pub(crate) use resolved::ResolvedRoutes;
+pub(crate) use routes::lay_out_rule;
 pub(crate) use warnings::{Conflict, conflicts};
 
 use routing::config::input::{Backend, ConfigInput, Route};
@@ -64,10 +67,15 @@ pub(crate) fn compile(
         routes::resolve(route, &context, &[], &mut faults);
     }
     check_size(model, &routes, &mut faults);
+    mesh::check(model, known, &mut faults);
+    // Routes of Services are checked here, and applied by sidecars.
+    let mut documents = model.routes.iter();
+    routes.retain(|_| documents.next().is_some_and(|route| !route.is_mesh_only()));
     let mut taken = HashMap::new();
     let tcp_routes = model.tcp_routes.iter();
     let tcp_routes: Vec<Route> = tcp_routes
         .map(|route| routes::resolve_tcp(route, &context, &mut taken, &mut faults))
+        .filter(|route| !route.listeners.is_empty())
         .collect();
     routes.extend(&tcp_routes);
     for route in &partial.tcp_routes {

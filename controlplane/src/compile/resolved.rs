@@ -10,6 +10,7 @@ use routing::config::input::Route;
 
 use crate::resources::model::{
     AccessPolicy, Gateway, HttpRoute, Model, RateLimitPolicy, ReferenceGrant, Service,
+    TrafficPolicy,
 };
 
 /// All that the references of a route depend on beside itself.
@@ -22,6 +23,7 @@ struct References {
     grants: Vec<Arc<ReferenceGrant>>,
     limits: Vec<Arc<RateLimitPolicy>>,
     access: Vec<Arc<AccessPolicy>>,
+    traffic: Vec<Arc<TrafficPolicy>>,
 }
 
 /// A route and its document, which is held so that no other one gets its address.
@@ -48,6 +50,7 @@ impl References {
             && are_same(grants, &model.grants)
             && are_same(limits, &model.policies)
             && are_same(access, &model.access)
+            && are_same(&self.traffic, &model.traffic)
     }
 }
 
@@ -73,6 +76,7 @@ impl ResolvedRoutes {
                 grants: model.grants.clone(),
                 limits: model.policies.clone(),
                 access: model.access.clone(),
+                traffic: model.traffic.clone(),
             });
         }
         // Most are before the first change, or behind the last one.

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use routing::config::filters::Fault;
 use routing::config::input::{Route, Rule};
 
 use super::access::AccessRules;
@@ -41,8 +42,11 @@ fn resolve_rule(
     limits: &[(Option<String>, usize)],
     faults: &mut Vec<Diagnostic>,
 ) -> Rule {
-    let backends =
-        resolve_backends((route.kind.name(), &route.id.namespace), &rule.backends, context, faults);
+    let from = (route.kind.name(), &*route.id.namespace);
+    let laid_out = lay_out_rule(route.kind, rule, |reference| {
+        let backend = context.backends.resolve(from, reference, context.known, faults)?;
+        Some((backend, context.backends.faults[backend]))
+    });
     let mut taken: Vec<usize> = limits
         .iter()
         .filter(|(section, _)| section.is_none() || *section == rule.name)
@@ -50,10 +54,31 @@ fn resolve_rule(
         .collect();
     taken.sort_unstable();
     taken.dedup();
-    let mut filters = rule.filters.clone();
+    let mut filters = laid_out.filters;
     let access = context.access.of_rule(route, rule);
     if !access.is_empty() {
         filters.get_or_insert_default().access = access;
+    }
+    Rule { limits: taken, filters, ..laid_out }
+}
+
+/// A rule without limits and AccessPolicies. `resolve` gives the position and the faults of a backend.
+pub(crate) fn lay_out_rule(
+    kind: RouteKind,
+    rule: &RouteRule,
+    mut resolve: impl FnMut(&BackendRef) -> Option<(usize, Option<Fault>)>,
+) -> Rule {
+    let (mut filters, mut backends) = (rule.filters.clone(), Vec::new());
+    for reference in &rule.backends {
+        let found = resolve(reference);
+        backends.push((reference.weight, found.map(|(backend, _)| backend)));
+        if let Some((backend, Some(fault))) = found {
+            filters.get_or_insert_default().faults.push((backend as u32, fault));
+        }
+    }
+    if let Some((reference, share)) = &rule.mirror {
+        let mirror = resolve(reference).map(|(backend, _)| (backend as u32, *share));
+        filters.get_or_insert_default().mirror = mirror;
     }
     Rule {
         name: rule.name.clone(),
@@ -61,8 +86,8 @@ fn resolve_rule(
         backends,
         request_timeout: rule.request_timeout,
         backend_timeout: rule.backend_timeout,
-        limits: taken,
-        is_grpc: route.kind == RouteKind::Grpc,
+        limits: Vec::new(),
+        is_grpc: kind == RouteKind::Grpc,
         filters,
     }
 }
@@ -81,7 +106,7 @@ fn resolve_backends(
     backends
 }
 
-/// A route of connections: all of its listeners', so that each has one at most.
+/// A route of connections: all of its listeners', so that each has one at most. TLSRoutes share theirs.
 pub(super) fn resolve_tcp<'r>(
     route: &'r TcpRoute,
     context: &Context<'_>,
@@ -90,18 +115,29 @@ pub(super) fn resolve_tcp<'r>(
 ) -> Route {
     let listeners = context.listeners.of_route(route, context.known, faults);
     for listener in &listeners {
-        if let Some(first) = taken.insert(*listener, route) {
+        if let Some(first) = taken.insert(*listener, route)
+            && !(first.is_tls && route.is_tls)
+        {
             let name = &context.listeners.inputs[*listener].name;
             let text = format!(
-                "spec.parentRefs: connections to the listener {name} go to TCPRoute {} at {}, and \
+                "spec.parentRefs: connections to the listener {name} go to {} {} at {}, and \
                  nothing tells them apart",
-                first.id, first.spot
+                first.kind(),
+                first.id,
+                first.spot
             );
             faults.push(Diagnostic::new(&route.spot, text));
         }
     }
     let backends =
-        resolve_backends(("TCPRoute", &route.id.namespace), &route.backends, context, faults);
+        resolve_backends((route.kind(), &route.id.namespace), &route.backends, context, faults);
     let rule = Rule { name: route.rule.clone(), backends, ..Rule::default() };
-    Route { name: route.id.to_string(), listeners, rules: vec![rule], ..Route::default() }
+    let hostnames = route.hostnames.iter().map(|name| name.value.clone()).collect();
+    Route {
+        name: route.id.to_string(),
+        listeners,
+        rules: vec![rule],
+        hostnames,
+        ..Route::default()
+    }
 }

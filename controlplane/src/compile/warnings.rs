@@ -19,7 +19,9 @@ pub(crate) enum Conflict {
 pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict> {
     let policies = model.access.iter().filter(|policy| policy.targets.is_none());
     let unprotected = policies.flat_map(|policy| {
-        let routes = model.tcp_routes.iter().filter(|it| it.id.namespace == policy.id.namespace);
+        let routes = model.tcp_routes.iter().filter(|it| {
+            it.id.namespace == policy.id.namespace && !it.parents.is_empty() && !it.is_tls
+        });
         routes.map(|it| Conflict::UnprotectedTcpRoute {
             policy: policy.id.clone(),
             route: it.id.clone(),

@@ -1,18 +1,28 @@
 //! Selects the documents that concern each Service. No other document reaches a sidecar.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{AppProtocol, ViewDocument};
 use crate::configuration::DocumentChange;
-use crate::light::MemberName;
+use crate::light::{MemberName, RoleToken};
 use crate::resources::{DocumentSet, Key};
 
 const ROUTE_KINDS: [&str; 3] = ["HTTPRoute", "GRPCRoute", "TCPRoute"];
-const OTHER_KINDS: [&str; 5] =
-    ["Service", "EndpointSlice", "TrafficPolicy", "AccessPolicy", "RateLimitPolicy"];
+const OTHER_KINDS: [&str; 8] = [
+    "ServiceExport",
+    "RemoteCluster",
+    "BackendTLSPolicy",
+    "Service",
+    "EndpointSlice",
+    "TrafficPolicy",
+    "AccessPolicy",
+    "RateLimitPolicy",
+];
 
 /// The documents of one Service.
 #[derive(Debug, Default)]
@@ -21,14 +31,30 @@ pub(crate) struct ServiceDocuments {
     pub(crate) for_callers: Arc<Vec<ViewDocument>>,
     /// The Services that its routes send requests to.
     pub(crate) backends: BTreeSet<MemberName>,
+    pub(crate) failover: Vec<String>,
+    pub(crate) is_exported: bool,
+    has_backend_tls: bool,
     /// What only its own sidecars get: the overrides of a limit may contain API keys.
     policies: Vec<ViewDocument>,
+}
+
+/// The `spec` of a RemoteCluster.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RemoteSpec {
+    pub(crate) trust_domain: String,
+    #[serde(default)]
+    pub(crate) certificate_authorities: String,
+    pub(crate) addresses: Vec<String>,
+    pub(crate) token: Option<RoleToken>,
+    pub(crate) gateways: Option<Vec<SocketAddr>>,
 }
 
 /// The documents of one revision, by Service.
 #[derive(Debug, Default)]
 pub(crate) struct DocumentIndex {
     pub(crate) services: BTreeMap<MemberName, ServiceDocuments>,
+    pub(crate) remotes: BTreeMap<String, RemoteSpec>,
     /// AccessPolicies without `targetRefs`.
     namespace_policies: Vec<ViewDocument>,
 }
@@ -44,6 +70,10 @@ impl DocumentIndex {
                 index.add(&ViewDocument { created, key, text }, &json);
             }
         }
+        // A sidecar does not originate TLS to plain endpoints, and must not call them in the clear.
+        for service in index.services.values_mut().filter(|service| service.has_backend_tls) {
+            Arc::make_mut(&mut service.for_callers).retain(|it| it.key.kind != "EndpointSlice");
+        }
         index
     }
 
@@ -52,6 +82,10 @@ impl DocumentIndex {
         let own = self.services.get(name).into_iter().flat_map(|service| &service.policies);
         let shared = self.namespace_policies.iter();
         shared.filter(|it| it.key.namespace == name.namespace()).chain(own).cloned().collect()
+    }
+
+    fn service(&mut self, name: MemberName) -> &mut ServiceDocuments {
+        self.services.entry(name).or_default()
     }
 
     fn add(&mut self, document: &ViewDocument, json: &Value) {
@@ -67,19 +101,36 @@ impl DocumentIndex {
             "Service" => named(Some(name)).into_iter().collect(),
             "EndpointSlice" => named(label.as_str()).into_iter().collect(),
             "TrafficPolicy" => services(&spec["targetRefs"], "Service"),
+            "RemoteCluster" => {
+                return self
+                    .remotes
+                    .extend(RemoteSpec::deserialize(spec).map(|it| (name.clone(), it)));
+            }
+            "ServiceExport" => {
+                return named(Some(name))
+                    .into_iter()
+                    .for_each(|it| self.service(it).is_exported = true);
+            }
+            "BackendTLSPolicy" => {
+                let targets = services(&spec["targetRefs"], "Service").into_iter();
+                return targets.for_each(|it| self.service(it).has_backend_tls = true);
+            }
             "AccessPolicy" if spec["targetRefs"].is_null() => {
                 return self.namespace_policies.push(document.clone());
             }
             "AccessPolicy" | "RateLimitPolicy" => {
                 for target in services(&spec["targetRefs"], "HTTPRoute") {
-                    self.services.entry(target).or_default().policies.push(document.clone());
+                    self.service(target).policies.push(document.clone());
                 }
                 return;
             }
             _ => services(&spec["parentRefs"], "Gateway"),
         };
         for target in targets {
-            let service = self.services.entry(target).or_default();
+            let service = self.service(target);
+            service
+                .failover
+                .extend(items(&spec["failover"]).filter_map(Value::as_str).map(String::from));
             Arc::make_mut(&mut service.for_callers).push(document.clone());
             for rule in items(&spec["rules"]) {
                 let mirrors = items(&rule["filters"]).map(|it| &it["requestMirror"]["backendRef"]);

@@ -1,9 +1,32 @@
-//! The service mesh: what sidecars know of it.
+//! The service mesh, as a sidecar's control thread has it.
+//!
+//! ```text
+//! nodes --long poll--> agent --view, certificate--> plan --routes--> the proxy of a node
+//!                        \--> dns, admin port
+//! ```
+//! `documents` runs on the nodes, and selects what a view contains.
 
+mod admin;
+mod agent;
+mod backends;
+mod credentials;
+mod dns;
 mod documents;
+mod inbound;
+mod plan;
+mod spec;
 mod view;
 
-pub(crate) use documents::{DocumentIndex, service_document};
+pub use admin::SidecarStatus;
+pub use agent::{Agent, AgentEvent};
+pub use backends::MeshBackend;
+pub(crate) use credentials::Signed;
+pub use credentials::{Credentials, Snapshot};
+pub use dns::name_servers;
+pub(crate) use documents::{DocumentIndex, RemoteSpec, service_document};
+pub use inbound::INBOUND;
+pub use plan::{Plan, PortKey};
+pub use spec::{FlagError, LocalPort, SidecarSpec, Upstream};
 pub use view::{
     AppProtocol, Common, Instance, POLL_TIME, Poll, RemoteView, ServiceView, Update, Version, View,
     ViewDocument, Wanted,

@@ -59,6 +59,10 @@ pub struct ServiceView {
     pub instances: Vec<Instance>,
     /// The address that stands for the Service in transparent mode.
     pub virtual_ip: Option<Ipv4Addr>,
+    /// The RemoteClusters of its TrafficPolicy.
+    pub failover: Vec<String>,
+    /// Whether it has a ServiceExport.
+    pub is_exported: bool,
 }
 
 /// Another cluster.

@@ -28,6 +28,7 @@ use tokio::task::AbortHandle;
 use client::LookupError;
 use lookup::Lookup;
 pub use lookup::{Answer, NamedAddress, is_service};
+pub(crate) use system::ResolvConf;
 
 /// An answer is believed for so long at least, and at the most.
 const SHORTEST: Duration = Duration::from_secs(1);

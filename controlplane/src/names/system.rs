@@ -18,8 +18,8 @@ const DNS_PORT: u16 = 53;
 
 /// The parts of `resolv.conf` that decide where queries go.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ResolvConf {
-    pub(super) servers: Vec<SocketAddr>,
+pub(crate) struct ResolvConf {
+    pub(crate) servers: Vec<SocketAddr>,
     search: Vec<Name>,
     /// A name with at least this many dots is tried as it is before the search list.
     ndots: usize,
@@ -30,7 +30,7 @@ pub(super) struct ResolvConf {
 }
 
 impl ResolvConf {
-    pub(super) fn read() -> Self {
+    pub(crate) fn read() -> Self {
         Self::parse(&std::fs::read("/etc/resolv.conf").unwrap_or_default())
     }
 

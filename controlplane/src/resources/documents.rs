@@ -18,7 +18,7 @@ use crate::resources::{Document, JOB, JobDocuments, Key, PROXY_FLAG, job_name, s
 use crate::suggest::{hint, nearest};
 
 /// Kinds that the design has and this version lacks.
-const LATER: [&str; 3] = ["CachePolicy", "TLSRoute", "UDPRoute"];
+const LATER: [&str; 2] = ["CachePolicy", "UDPRoute"];
 
 /// Kinds of Kubernetes that come in the same files, and what does their work here.
 const OTHERS: [(&str, &str); 12] = [

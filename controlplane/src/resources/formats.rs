@@ -219,6 +219,12 @@ pub(crate) static IDENTITY: Format = Format {
     },
 };
 
+/// A calling service in an AccessPolicy.
+pub(crate) static WORKLOAD: Format = Format {
+    expect: "a service as in web, team/shop or team/*",
+    accepts: |text| text.splitn(2, '/').all(|part| part == "*" || is_label(part)),
+};
+
 /// A URI in a server's certificate.
 pub(crate) static CERTIFICATE_URI: Format = Format {
     expect: "a URI, as in spiffe://example.com/shop",

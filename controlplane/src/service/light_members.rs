@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use super::{ControlPlane, WriteError};
 use crate::api::Invitation;
-use crate::cluster::{Cluster, InstanceList, RevokeRequest, RoleError, RoleTokenRequest};
+use crate::cluster::{
+    Cluster, ExportRequest, InstanceList, RevokeRequest, RoleError, RoleTokenRequest,
+};
 use crate::configuration::Writer;
 
 impl From<RoleError> for WriteError {
@@ -39,6 +41,18 @@ impl ControlPlane {
         let cluster = self.cluster()?.ok_or(RoleError::UnknownName(request.name.clone()))?;
         cluster.revoke(&request.name)?;
         self.record(cluster, writer, &format!("cluster revoke {}", request.name))
+    }
+
+    /// The RemoteCluster that describes this cluster. The first call turns a single node into a cluster.
+    pub(crate) fn export(
+        self: &Arc<Self>,
+        writer: &Writer,
+        request: &ExportRequest,
+    ) -> Result<serde_json::Value, WriteError> {
+        let cluster = self.cluster_or_found()?;
+        let document = cluster.export(&request.name, self.peer.trust_domain.clone())?;
+        self.record(cluster, writer, &format!("cluster export {}", request.name))?;
+        Ok(document)
     }
 
     pub(crate) fn instances(&self) -> InstanceList {

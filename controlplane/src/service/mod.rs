@@ -275,6 +275,7 @@ impl ControlPlane {
     ) -> Result<(), WriteError> {
         let Some(feature) = features::used_by(changes) else { return Ok(()) };
         let Some(cluster) = self.cluster()? else { return Ok(()) };
+        cluster.check_remotes(changes)?;
         cluster.require_feature(feature, dry_run).map_err(|error| match error {
             FeatureError::Cluster(error) => error.into(),
             error => WriteError::Refused(error.to_string()),

@@ -9,7 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
-use rustix::net::{RecvFlags, SendFlags, recv, send};
+use rustix::net::{RecvFlags, SendFlags, recv, send, sockopt};
 
 use super::sim::SimSocket;
 use crate::net;
@@ -38,6 +38,18 @@ impl Socket {
             Self::Kernel(fd) => net::addresses(fd.as_fd()),
             Self::Simulated(socket) => socket.addresses(),
         }
+    }
+
+    /// The address that the client has dialled, if netfilter has redirected the connection.
+    pub(crate) fn original_destination(&self) -> Option<SocketAddr> {
+        let Self::Kernel(fd) = self else { return None };
+        let own = self.addresses().1?;
+        let original: SocketAddr = match own {
+            SocketAddr::V4(_) => sockopt::ip_original_dst(fd).ok()?.into(),
+            SocketAddr::V6(_) => sockopt::ipv6_original_dst(fd).ok()?.into(),
+        };
+        // A direct client gives the listener's own address, which must never be dialled.
+        ((original.ip(), original.port()) != (own.ip(), own.port())).then_some(original)
     }
 
     /// Copies what has come and leaves it there; returns how many bytes that are, 0 at the end of the

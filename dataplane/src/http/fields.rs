@@ -125,6 +125,11 @@ impl Fields {
         count
     }
 
+    /// Omits the lines whose name passes a test.
+    pub fn omit_where(&mut self, bytes: &[u8], is_omitted: impl Fn(&[u8]) -> bool) {
+        self.list.iter_mut().for_each(|field| field.hop |= is_omitted(field.name.of(bytes)));
+    }
+
     /// Omits `Forwarded`, `X-Real-IP` and all `X-Forwarded-*` headers. Backends believe them, so
     /// only a trusted proxy may send them.
     #[inline]

@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+pub(crate) mod client_hello;
 pub mod proxy_protocol;
 pub mod trusted;
 
@@ -50,7 +51,7 @@ pub fn listen_on(address: SocketAddr) -> Result<TcpListener, String> {
 ///
 /// # Errors
 /// One line for the operator.
-pub(crate) fn listen_once(address: SocketAddr) -> Result<TcpListener, String> {
+pub fn listen_once(address: SocketAddr) -> Result<TcpListener, String> {
     try_listen(address, true).map(Into::into).map_err(|error| explain(address, &error))
 }
 

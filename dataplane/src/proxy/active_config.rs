@@ -86,6 +86,7 @@ pub struct ActiveConfig {
     sockets: Vec<Option<Arc<OwnedFd>>>,
     /// Which of them have TLS.
     secured: Vec<bool>,
+    pub(super) roles: Vec<Option<super::ListenerRole>>,
     trusted: Arc<TrustedProxies>,
     pub(super) settings: ProxySettings,
     pub(super) endpoints: Vec<Endpoint>,

@@ -78,7 +78,7 @@ impl HttpProxy {
             Downstream::HealthCheck(kind) if !head.is_interim() => {
                 self.check_head_received(id, kind, head.status)
             }
-            Downstream::HealthCheck(_) => {}
+            Downstream::HealthCheck(_) | Downstream::Mirror => {}
         }
     }
 
@@ -101,7 +101,7 @@ impl HttpProxy {
                 }
             }
             Some(Downstream::HealthCheck(_)) => self.check_data_received(id, data.bytes),
-            None => {}
+            Some(Downstream::Mirror) | None => {}
         }
     }
 
@@ -124,7 +124,7 @@ impl HttpProxy {
                     codec.send_end(out, stream, lines);
                 }
             }
-            Downstream::HealthCheck(_) => {}
+            Downstream::HealthCheck(_) | Downstream::Mirror => {}
         }
     }
 
@@ -173,7 +173,7 @@ impl HttpProxy {
                 self.h2.send_whole_response(&mut self.io, (key, stream), outgoing, body_bytes);
                 body_bytes
             }
-            Downstream::HealthCheck(_) => 0,
+            Downstream::HealthCheck(_) | Downstream::Mirror => 0,
         };
     }
 
@@ -223,7 +223,7 @@ impl HttpProxy {
                 is_blocked: self.h2.backlog(key, stream) > 0,
                 last_read: self.now.mono,
             },
-            Downstream::HealthCheck(_) => ClientStatus::default(),
+            Downstream::HealthCheck(_) | Downstream::Mirror => ClientStatus::default(),
         }
     }
 }

@@ -13,6 +13,7 @@ impl HttpProxy {
         if error == ProxyError::NotConfigured {
             self.served.get().report_no_routes();
         }
+        self.mark_unreached(id, error);
         self.note_error(id, error);
         self.respond_locally(id, Err(error));
     }
@@ -47,7 +48,7 @@ impl HttpProxy {
     /// Counts and remembers the first error of an exchange.
     pub(super) fn note_error(&mut self, id: ExchangeId, error: ProxyError) {
         let Some(exchange) = self.exchanges.get(id) else { return };
-        if exchange.response.error.is_none() {
+        if exchange.response.error.is_none() && exchange.downstream != Downstream::Mirror {
             exchange.response.error = Some(error);
             self.observers.errors.add(error);
             if exchange.request.head.is_grpc {
@@ -118,12 +119,20 @@ impl HttpProxy {
                 }
             }
             Downstream::HealthCheck(_) => return self.check_response_complete(id),
+            Downstream::Mirror => {}
         }
         self.close_exchange(id);
     }
 
     #[inline]
     pub(super) fn close_exchange(&mut self, id: ExchangeId) {
+        let Some(exchange) = self.exchanges.peek(id) else { return };
+        if exchange.downstream == Downstream::Mirror {
+            return self.close_mirror(id);
+        }
+        if let Some(copy) = exchange.routing.mirror {
+            self.drop_mirror(copy);
+        }
         self.finish_record(id);
         self.exchanges.close(id, &mut self.io.buffers);
     }

@@ -27,6 +27,8 @@ mod grpc;
 mod h1;
 mod h2;
 mod input;
+mod mesh;
+mod mirror;
 mod observe;
 mod output;
 mod peer;
@@ -54,6 +56,7 @@ pub use backend::share::ShareMessage;
 pub use error::{ErrorCounts, ProxyError};
 pub(crate) use error_response::PLAIN_REFUSAL;
 pub use grpc::GRPC_CODES;
+pub use mesh::{Direction, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
 pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_log};
 pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestFigures};
 pub use observe::traces::TraceSetup;
@@ -112,6 +115,7 @@ pub struct HttpProxy {
     admission: Admission,
     limit_checks: PendingLimitChecks,
     pending_requests: PendingRequests,
+    mirrors: mirror::Mirrors,
     scratch: Scratch,
     served: Subscriber<ActiveConfig>,
     settings: ProxySettings,
@@ -148,6 +152,7 @@ impl HttpProxy {
             admission: Admission { descriptors: setup.descriptors, ..Admission::default() },
             limit_checks: PendingLimitChecks::default(),
             pending_requests: PendingRequests::default(),
+            mirrors: mirror::Mirrors::default(),
             scratch: Scratch::new(&limits),
             served: setup.served.subscribe(),
             settings: ProxySettings::default(),
@@ -227,6 +232,7 @@ impl HttpProxy {
         self.fire_timers(cx);
         self.resume_h1_clients(cx);
         self.resume_h2_requests(cx);
+        self.send_mirrors(cx);
         self.begin_checks(cx);
         self.flush(cx);
         self.stats.lost_lines.add(self.observers.log.send_batch(self.now.mono));

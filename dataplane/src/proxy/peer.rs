@@ -7,6 +7,7 @@ use std::rc::Rc;
 use routing::config::LimitId;
 use shards::limit::BucketHandle;
 
+use super::mesh::Direction;
 use crate::driver::{ConnKey, Driver};
 use crate::http::write::{Address, Scheme};
 
@@ -21,6 +22,8 @@ pub(super) struct Peer {
     pub(super) scheme: Scheme,
     /// Whether the peer is a `--trusted-proxy`.
     pub(super) is_trusted: bool,
+    /// Set if the listener is a sidecar's.
+    pub(super) direction: Option<Direction>,
     /// Saves the lookup if all requests of the connection take from the same bucket.
     pub(super) bucket: Cell<Option<KnownBucket>>,
     tls: OnceCell<Box<Handshake>>,
@@ -42,14 +45,29 @@ pub(super) struct KnownBucket {
 }
 
 impl Peer {
-    pub(super) fn new(listener: u16, ip: IpAddr, scheme: Scheme, is_trusted: bool) -> Rc<Self> {
+    pub(super) fn new(
+        listener: u16,
+        ip: IpAddr,
+        scheme: Scheme,
+        is_trusted: bool,
+        direction: Option<Direction>,
+    ) -> Rc<Self> {
         let (bucket, tls) = Default::default();
-        Rc::new(Self { listener, ip, address: Address::of(ip), scheme, is_trusted, bucket, tls })
+        Rc::new(Self {
+            listener,
+            ip,
+            address: Address::of(ip),
+            scheme,
+            is_trusted,
+            direction,
+            bucket,
+            tls,
+        })
     }
 
     /// The peer of a request that the proxy makes itself.
     pub(super) fn none() -> Rc<Self> {
-        Self::new(u16::MAX, Ipv4Addr::UNSPECIFIED.into(), Scheme::Http, false)
+        Self::new(u16::MAX, Ipv4Addr::UNSPECIFIED.into(), Scheme::Http, false, None)
     }
 
     /// Copies the results of the connection's TLS handshake, which must be complete.

@@ -16,6 +16,7 @@ use super::backend::target::Target;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Wait};
 use super::peer::Peer;
+use super::policy::faults::Injected;
 use super::policy::filters::Asked;
 use super::policy::gate::Refusal;
 use super::policy::limits::{self, Buckets, KeySource, LimitReply};
@@ -70,6 +71,8 @@ pub(super) enum Resume {
     LimitChecked(Result<LimitReply, ProxyError>),
     /// All phases are passed, and this endpoint is chosen.
     Target(Target),
+    /// An injected delay for this backend is over.
+    Delayed(BackendId),
 }
 
 /// A request's headers as routes see them.
@@ -117,7 +120,7 @@ impl HttpProxy {
         if fields.has(KnownHeader::Via) && http::write::own_hops(bytes, fields) >= MAX_HOPS {
             return Err(ProxyError::Loop);
         }
-        if !peer.is_trusted {
+        if !peer.is_trusted && peer.direction.is_none() {
             fields.omit_forwarding_headers(bytes);
         }
         Ok(())
@@ -221,13 +224,21 @@ impl HttpProxy {
             (None, _) => {
                 let reply =
                     if let Resume::LimitChecked(reply) = resume { Some(reply) } else { None };
-                if !self.check_limits(Buckets::of(shard), routed, reply)? {
-                    return Ok(Next::Wait(Wait::LimitCheck));
+                let delayed =
+                    if let Resume::Delayed(backend) = resume { Some(backend) } else { None };
+                if delayed.is_none() {
+                    if !self.check_limits(Buckets::of(shard), routed, reply)? {
+                        return Ok(Next::Wait(Wait::LimitCheck));
+                    }
+                    if let Some(status) = self.filter(routed) {
+                        return Ok(Next::Respond(status));
+                    }
                 }
-                if let Some(status) = self.filter(routed) {
-                    return Ok(Next::Respond(status));
-                }
-                let Some(target) = self.balance(routed)? else {
+                let chosen = match self.inject_fault(routed, delayed) {
+                    Injected::Nothing(backend) => backend,
+                    Injected::Fault(next) => return Ok(next),
+                };
+                let Some(target) = self.balance(routed, chosen)? else {
                     return Ok(Next::Wait(Wait::ServiceQueue));
                 };
                 target
@@ -265,14 +276,19 @@ impl HttpProxy {
 
     /// The `balance` phase: a backend of the rule by weight, and one of its endpoints. Returns
     /// `None` if the request has to wait for its Service.
-    fn balance(&mut self, routed: &Routed<'_>) -> Result<Option<Target>, ProxyError> {
+    fn balance(
+        &mut self,
+        routed: &Routed<'_>,
+        chosen: Option<BackendId>,
+    ) -> Result<Option<Target>, ProxyError> {
         let (id, rule, served) = (routed.incoming.id, routed.rule, self.served.get());
         if let Some(target) = served.rule_plans[rule.0 as usize].only {
             return Ok(self.enter(id, (rule, target.backend), 0)?.then_some(target));
         }
         let config = &served.config;
-        let backend =
-            route::pick(config, rule, self.random.next()).map_err(|_| ProxyError::NoBackend)?;
+        let backend = chosen
+            .or_else(|| route::pick(config, rule, self.random.next()).ok())
+            .ok_or(ProxyError::NoBackend)?;
         let key = config.backend(backend).hash_key().zip(self.exchanges.peek(id)).map_or(
             0,
             |(part, exchange)| {
@@ -344,6 +360,7 @@ impl<'a> Routed<'a> {
         let (scheme, port) = match reported(KnownHeader::XForwardedProto) {
             Some(b"https") => (Scheme::Https, reported_port()),
             Some(b"http") => (Scheme::Http, reported_port()),
+            _ if peer.direction.is_some() => (Scheme::Http, None),
             _ => (peer.scheme, served.config.number(self.port)),
         };
         Asked { bytes, head, fields, path: self.path, scheme, port: port.or(head.port) }

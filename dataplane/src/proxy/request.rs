@@ -8,6 +8,7 @@ use super::backend::target::AddressText;
 use super::error::ProxyError;
 use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo, Upstream, Wait};
 use super::input::{BodyData, Located};
+use super::mesh::{self, Direction};
 use super::observe::{request_id, traces};
 use super::peer::Peer;
 use super::phases::{Destination, Incoming, Next, Resume};
@@ -112,6 +113,7 @@ impl HttpProxy {
             return self.respond_with_error(id, error);
         }
         self.write_request_head(id, source.get(cx.driver), head, &destination);
+        self.begin_mirror(id, &target);
         self.arm_exchange(id);
     }
 
@@ -178,6 +180,9 @@ impl HttpProxy {
                 path = rewritten_path;
             }
         }
+        if exchange.peer.direction == Some(Direction::Inbound) {
+            mesh::set_client_cert(&exchange.peer, fields, bytes, text);
+        }
         if self.observers.traces.spans.is_on() {
             let received = traces::received(fields, bytes);
             fields.omit_known(KnownHeader::TraceParent);
@@ -198,7 +203,13 @@ impl HttpProxy {
             upgrade: request.head.wants_upgrade,
             extra: text,
         };
-        let write = |out: &mut Vec<u8>| http::write::request(out, bytes, head, fields, &rewrite);
+        let write = |out: &mut Vec<u8>| match peer.direction {
+            None => http::write::request(out, bytes, head, fields, &rewrite),
+            Some(_) => http::write::sidecar_request(out, bytes, head, fields, &rewrite),
+        };
+        if exchange.routing.filters.as_ref().is_some_and(|filters| filters.mirror.is_some()) {
+            write(&mut self.mirrors.head);
+        }
         let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);
         let Some(Upstream::Http1(key)) = exchange.attempt.upstream else {
             replay.start(&mut io.buffers, write);
@@ -206,7 +217,9 @@ impl HttpProxy {
             return self.open_h2_stream(id);
         };
         if let Some(backend) = self.h1.backends.get(key) {
-            backend.write_head(io, request.head.is_idempotent.then_some(replay), write);
+            let may_repeat =
+                request.head.is_idempotent || peer.direction == Some(Direction::Outbound);
+            backend.write_head(io, may_repeat.then_some(replay), write);
         }
         text.clear();
     }
@@ -219,6 +232,9 @@ impl HttpProxy {
         data: BodyData<'_>,
         is_last: bool,
     ) -> Result<(), ProxyError> {
+        if let Some(copy) = self.exchanges.peek(id).and_then(|it| it.routing.mirror) {
+            self.mirror_data(copy, data.bytes);
+        }
         let Some(exchange) = self.exchanges.get(id) else { return Ok(()) };
         let (request, len) = (&mut exchange.request, data.bytes.len() as u64);
         request.body_bytes += len;
@@ -243,6 +259,9 @@ impl HttpProxy {
 
     /// Ends the request's body. `trailers` is a valid trailer section, or empty.
     pub(super) fn forward_request_end(&mut self, id: ExchangeId, trailers: &[u8]) {
+        if let Some(copy) = self.exchanges.get(id).and_then(|it| it.routing.mirror.take()) {
+            self.mirror_end(copy);
+        }
         let Some(exchange) = self.exchanges.get(id) else { return };
         exchange.request.is_complete = true;
         exchange.deadlines.client_has_sent(self.now.mono);

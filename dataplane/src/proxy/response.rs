@@ -58,13 +58,17 @@ impl HttpProxy {
         if exchange.response.interim_count > MAX_INTERIM_RESPONSES {
             return Err(invalid);
         }
+        let target = *target;
+        if exchange.take_unreached(&mut self.scratch.fields, bytes) {
+            return Err(Rejection::Retry(502));
+        }
         let may_retry =
             head.status >= 400 && !exchange.attempt.is_final && exchange.attempt.replay.is_kept();
         if may_retry
             && self
                 .served
                 .get()
-                .policy(target)
+                .policy(&target)
                 .is_some_and(|(it, _)| it.retries_status(head.status))
         {
             return Err(Rejection::Retry(head.status));
@@ -83,7 +87,9 @@ impl HttpProxy {
         let Some(target) = self.exchanges.peek(id).and_then(|it| it.attempt.target) else {
             return false;
         };
-        let is_retried = self.retry(cx, id, RetryReason::Status);
+        let is_unreached = self.exchanges.peek(id).is_some_and(|it| it.attempt.is_unreached);
+        let reason = if is_unreached { RetryReason::Refused } else { RetryReason::Status };
+        let is_retried = self.retry(cx, id, reason);
         if is_retried {
             self.backends.pool.note_response(target.slot, status >= 500, self.now.mono);
             if matches!(status, 502..=504) {

@@ -10,6 +10,7 @@ use super::backend::connect::RetryReason;
 use super::downstream::ClientStatus;
 use super::error::ProxyError;
 use super::exchange::{Downstream, Exchange, ExchangeId, Upstream, Wait};
+use super::phases::Resume;
 use crate::driver::Driver;
 use crate::shard::Context;
 
@@ -105,6 +106,9 @@ impl HttpProxy {
         if !client.is_blocked && client.is_half_closed {
             at = at.min(deadlines.last_progress.max(client.last_read).after(HALF_CLOSED_TIMEOUT));
         }
+        if let Some(Wait::Delay(until, _)) = exchange.routing.wait {
+            at = at.min(until);
+        }
         self.exchanges.set_timer(id, at.min(deadlines.request));
     }
 
@@ -120,6 +124,11 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         if let Some(Wait::SharedConnection(number)) = exchange.routing.wait {
             return self.share_timed_out(cx, number);
+        }
+        if let Some(wait @ Wait::Delay(until, backend)) = exchange.routing.wait
+            && until <= self.now.mono
+        {
+            return self.resume_request(cx, id, wait, Resume::Delayed(backend));
         }
         if exchange.response.status == 101 {
             return; // the client's connection times a tunnel

@@ -18,13 +18,14 @@ use shards::settings::{BindAddress, Settings};
 use shards::time::Nanos;
 
 use super::addresses::NewAddresses;
+use super::dispatch::{Arrival, Dispatcher};
 use super::message::{AcceptedConn, Message};
 use super::protocols::{ConfiguredListeners, Protocols};
 use super::proxy_headers::{AwaitedHeaders, Outcome};
 use super::{Context, Owner, Service};
 use crate::driver::{Driver, ListenerId, Socket};
 use crate::net;
-use crate::net::proxy_protocol::ForwardedAddresses;
+
 use crate::net::trusted::TrustedProxies;
 use crate::tls::TlsProfile;
 
@@ -71,6 +72,7 @@ pub(super) struct Acceptor {
     bind: String,
     /// Those of proxies that are still to say who they are from.
     awaited_headers: AwaitedHeaders,
+    dispatcher: Dispatcher,
     trusted: Arc<TrustedProxies>,
     /// Connections given to each shard so far, by protocol.
     assigned: Vec<[u64; Owner::COUNT]>,
@@ -87,6 +89,7 @@ impl Acceptor {
             resp: Vec::new(),
             bind: String::new(),
             awaited_headers: AwaitedHeaders::default(),
+            dispatcher: Dispatcher::default(),
             trusted: Arc::default(),
             assigned: vec![[0; Owner::COUNT]; shards],
             last_warning: Nanos(0),
@@ -160,7 +163,9 @@ impl Acceptor {
         if cx.shard.id != ShardId(0) {
             return Ok(());
         }
-        let ConfiguredListeners { trusted, sockets: wanted } = configured;
+        let ConfiguredListeners { trusted, sockets: wanted, roles } = configured;
+        self.dispatcher
+            .configure(wanted.iter().map(|(listener, _)| *listener).zip(roles).collect());
         self.trusted = trusted;
         let mut open = vec![None; wanted.len()];
         for (listener, id) in self.listeners.iter().zip(0..) {
@@ -244,11 +249,15 @@ impl Acceptor {
                 Outcome::Refused => self.refuse_header(cx),
             }
         }
+        for arrival in self.dispatcher.take_ready(cx.now.mono) {
+            self.admit(cx, protocols, draining, arrival);
+        }
+        cx.loop_stats().refused_dispatch.add(self.dispatcher.take_refused());
     }
 
     /// When connections are to be looked at that wait for the header of a proxy.
     pub(super) fn next_look(&self) -> Option<Nanos> {
-        self.awaited_headers.next_look()
+        self.awaited_headers.next_look().into_iter().chain(self.dispatcher.next_look()).min()
     }
 
     /// Whether a connection begins with a header that says who it is from.
@@ -275,7 +284,19 @@ impl Acceptor {
         cx: &mut Context<'_, D>,
         protocols: &mut Protocols,
         draining: bool,
-        (socket, listener, origin): (Socket, Listener, Option<Box<ForwardedAddresses>>),
+        arrival: Arrival,
+    ) {
+        if let Some(arrival) = self.dispatcher.add(arrival, cx.now.mono) {
+            self.admit(cx, protocols, draining, arrival);
+        }
+    }
+
+    fn admit<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        protocols: &mut Protocols,
+        draining: bool,
+        (socket, listener, origin): Arrival,
     ) {
         let admitted = protocols.admit(cx, listener, socket, draining);
         let Some((socket, client)) = admitted else { return };

@@ -17,6 +17,7 @@ mod accept;
 mod addresses;
 mod commit;
 mod context;
+mod dispatch;
 mod handle;
 pub mod links;
 mod member;

@@ -153,6 +153,7 @@ pub(super) struct ConfiguredListeners {
     pub(super) trusted: Arc<TrustedProxies>,
     /// What clients get, and the socket; none where nobody listens any more.
     pub(super) sockets: Vec<(Listener, Option<Arc<OwnedFd>>)>,
+    pub(super) roles: Vec<Option<proxy::ListenerRole>>,
 }
 
 /// See the module's text.
@@ -216,7 +217,12 @@ impl Protocols {
         }
         let served = http.wake().served();
         let sockets = served.listeners().map(|(listener, socket)| (listener, socket.cloned()));
-        Some(ConfiguredListeners { trusted: served.trusted().clone(), sockets: sockets.collect() })
+        let roles = (0..sockets.len()).map(|number| served.role(number as u16).cloned()).collect();
+        Some(ConfiguredListeners {
+            trusted: served.trusted().clone(),
+            sockets: sockets.collect(),
+            roles,
+        })
     }
 
     /// Bytes have come of a connection. That is most of what happens, and finds the Redis server without

@@ -92,6 +92,7 @@ counts! {
     counter refused_descriptors ["refused_connections", "reason" = "descriptors"]: "Connections refused, by reason.";
     counter refused_accepts ["refused_connections", "reason" = "failed"]: "Connections refused, by reason.";
     counter refused_draining ["refused_connections", "reason" = "draining"]: "Connections refused, by reason.";
+    counter refused_dispatch ["refused_connections", "reason" = "server_name"]: "Connections refused, by reason.";
     counter refused_header ["refused_connections", "reason" = "proxy_header"]: "Connections refused, by reason.";
     counter closed_protocol ["closed_connections", "reason" = "protocol"]: "Connections closed, by reason.";
     counter closed_query ["closed_connections", "reason" = "query_limit"]: "Connections closed, by reason.";
@@ -139,6 +140,7 @@ counts! {
     counter ejections ["tcp_ejections"]: "Times that an endpoint was paused after failures.";
     counter closed_done ["tcp_closed_connections", "cause" = "done"]: "Ended connections of TCP clients, by cause.";
     counter closed_no_route ["tcp_closed_connections", "cause" = "no_route"]: "Ended connections of TCP clients, by cause.";
+    counter closed_denied ["tcp_closed_connections", "cause" = "denied"]: "Ended connections of TCP clients, by cause.";
     counter closed_no_endpoint ["tcp_closed_connections", "cause" = "no_endpoint"]: "Ended connections of TCP clients, by cause.";
     counter closed_overloaded ["tcp_closed_connections", "cause" = "overloaded"]: "Ended connections of TCP clients, by cause.";
     counter closed_circuit_open ["tcp_closed_connections", "cause" = "circuit_open"]: "Ended connections of TCP clients, by cause.";
@@ -191,6 +193,8 @@ counts! {
     counter http2_requests ["http2_requests"]: "Requests of HTTP/2 clients.";
     counter http2_errors ["http2_closed_connections", "cause" = "protocol_error"]: "HTTP/2 connections that the node closed with an error, by cause.";
     counter http2_limits ["http2_closed_connections", "cause" = "limit"]: "HTTP/2 connections that the node closed with an error, by cause.";
+    counter mirrors_sent ["http_mirrored_requests", "outcome" = "sent"]: "Copies of requests for a RequestMirror filter, by outcome.";
+    counter mirrors_dropped ["http_mirrored_requests", "outcome" = "dropped"]: "Copies of requests for a RequestMirror filter, by outcome.";
     counter would_deny ["http_dry_run_denials"]: "Requests that an AccessPolicy with dryRun would have refused.";
     counter spans ["trace_spans", "fate" = "passed_on"]: "Trace spans by result: passed on to the exporter, lost because of a full queue, or failed to send.";
     counter lost_spans ["trace_spans", "fate" = "lost"]: "Trace spans by result: passed on to the exporter, lost because of a full queue, or failed to send.";

@@ -26,6 +26,8 @@ enum ClusterCommand {
     Token(token::TokenOptions),
     /// End all existing tokens of a service or of workers, and stop the members that use them.
     Revoke(token::RevokeOptions),
+    /// Print a RemoteCluster document that describes this cluster, to apply in other clusters.
+    Export(token::ExportOptions),
     /// List the nodes.
     Members(super::StatusOptions),
     /// Make a node a voter. The first three nodes are voters automatically. With five voters, two can fail.
@@ -78,6 +80,7 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
     let (change, server) = match &options.command {
         ClusterCommand::Members(options) => return status(options),
         ClusterCommand::Token(options) => return token::token(options),
+        ClusterCommand::Export(options) => return token::export(options),
         ClusterCommand::Revoke(options) => return token::revoke(options),
         ClusterCommand::Rotate { server } => (Management::Rotate, server),
         ClusterCommand::Backup(options) => return backup(options),

@@ -1,10 +1,10 @@
-//! `corelane cluster token` and `corelane cluster revoke`.
+//! `corelane cluster token`, `revoke` and `export`.
 
 use clap::{ArgGroup, Args};
-use controlplane::api::{Invitation, RevokeRequest, RoleTokenRequest};
+use controlplane::api::{ExportRequest, Invitation, RevokeRequest, RoleTokenRequest};
 use controlplane::light::{MemberName, Role, WorkerScope};
 
-use super::{Server, told};
+use super::{Server, show, told};
 use crate::cli::config::say;
 
 const DAY: u64 = 86_400;
@@ -43,6 +43,23 @@ pub(super) struct RevokeOptions {
     name: MemberName,
     #[command(flatten)]
     server: Server,
+}
+
+/// Flags of `corelane cluster export`.
+#[derive(Debug, Args)]
+pub(super) struct ExportOptions {
+    /// Name of this cluster in the others, for `failover`. `cluster revoke cluster/NAME` ends the document's
+    /// token.
+    name: String,
+    #[command(flatten)]
+    server: Server,
+}
+
+pub(super) fn export(ExportOptions { name, server }: &ExportOptions) -> Result<(), String> {
+    let request = ExportRequest { name: name.clone() };
+    let document: serde_json::Value =
+        server.client()?.post("/api/v1/cluster/export", &request).map_err(told)?;
+    say(&show::yaml_of(&document)?)
 }
 
 pub(super) fn token(options: &TokenOptions) -> Result<(), String> {

@@ -12,7 +12,7 @@ use crate::cluster::features::{Feature, FeatureError};
 use crate::cluster::machine::{Answer, Command};
 use crate::cluster::member::Member;
 use crate::cluster::{Cluster, ClusterError};
-use crate::light::{Claims, MemberName, Role, RoleToken};
+use crate::light::{Claims, InvalidName, MemberName, Role, RoleToken};
 use crate::mesh::Instance;
 use crate::resources::is_server_name;
 use crate::runtime::random;
@@ -43,6 +43,13 @@ pub struct RoleTokenRequest {
 pub struct RevokeRequest {
     /// The name in the tokens.
     pub name: MemberName,
+}
+
+/// `POST /api/v1/cluster/export`
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ExportRequest {
+    /// The name that this cluster is to have in other clusters.
+    pub name: String,
 }
 
 /// `GET /api/v1/instances`
@@ -77,6 +84,10 @@ pub(crate) enum RoleError {
     InvalidDomain,
     #[error("--trust-domain: the cluster already has the trust domain {0}, which cannot change")]
     OtherDomain(String),
+    #[error("RemoteCluster {0}: spec.trustDomain: {1} is the trust domain of this cluster")]
+    OwnDomain(String, String),
+    #[error("expected a name of at most 63 lowercase letters, digits and dashes, as in east")]
+    ClusterName(#[from] InvalidName),
     #[error("{0}")]
     Feature(#[from] FeatureError),
     #[error("{0}")]
@@ -158,7 +169,9 @@ impl Cluster {
     pub(crate) fn instances(&self) -> InstanceList {
         let mesh = self.member.replicated.borrow().mesh.clone();
         let mut items = Vec::new();
-        for (name, service) in &mesh.services {
+        for (name, service) in
+            mesh.services.iter().filter(|(name, _)| **name != MemberName::gateway())
+        {
             items.extend(service.distinct_instances().into_iter().map(|instance| InstanceStatus {
                 service: name.clone(),
                 identity: name.spiffe_id(&mesh.trust_domain),

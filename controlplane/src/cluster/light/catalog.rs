@@ -9,7 +9,10 @@ use serde::Serialize;
 use super::MeshState;
 use crate::configuration::ConfigState;
 use crate::light::MemberName;
-use crate::mesh::{Common, DocumentIndex, ServiceView, Update, Version, ViewDocument, Wanted};
+use crate::mesh::{
+    Common, DocumentIndex, RemoteSpec, RemoteView, ServiceView, Update, Version, ViewDocument,
+    Wanted,
+};
 
 /// A part of a view with its checksum, which is the same on all nodes.
 #[derive(Debug, Default)]
@@ -76,6 +79,8 @@ impl Catalog {
                 documents: own.map(|it| it.for_callers.clone()).unwrap_or_default(),
                 instances: state.map(|it| it.distinct_instances()).unwrap_or_default(),
                 virtual_ip: state.and_then(|it| it.virtual_ip),
+                failover: own.map(|it| it.failover.clone()).unwrap_or_default(),
+                is_exported: own.is_some_and(|it| it.is_exported),
             };
             Arc::new(Part::new(name, view))
         };
@@ -85,12 +90,30 @@ impl Catalog {
         names.remove(&gateway);
         let services: BTreeMap<_, _> = names.into_iter().map(|it| (it.clone(), part(it))).collect();
         let services_checksum = sum(services.values().map(|part| part.checksum));
-        let common = Part::new(&"common", common);
+        let common = Part::new(&"common", Common { remotes: remotes(&documents, &mesh), ..common });
         Self { version, mesh, is_isolated: false, documents, common, services, services_checksum }
     }
 
     pub(super) fn common(&self) -> &Arc<Common> {
         &self.common.content
+    }
+
+    pub(super) fn remote_specs(&self) -> &BTreeMap<String, RemoteSpec> {
+        &self.documents.remotes
+    }
+
+    /// This cluster, as others see it.
+    pub(super) fn exports(&self) -> RemoteView {
+        let exported = self.services.iter().filter(|(_, part)| part.content.is_exported);
+        let exports = exported.map(|(name, part)| (name.clone(), part.content.ready_ports()));
+        let gateways = self.mesh.services.get(&MemberName::gateway());
+        let gateways = gateways.into_iter().flat_map(|it| it.distinct_instances());
+        RemoteView {
+            trust_domain: self.mesh.trust_domain.clone(),
+            authorities: self.common().authorities.clone(),
+            gateways: gateways.map(|gateway| gateway.address).collect(),
+            exports: exports.filter(|(_, ports)| !ports.is_empty()).collect(),
+        }
     }
 
     /// The Services in a view. Routes apply once, so the backends' own routes add nothing.
@@ -158,6 +181,22 @@ impl Catalog {
             (checksum, self.common.checksum, policies_checksum);
         update
     }
+}
+
+/// The other clusters: what the leader has last heard of each, or else what its document says.
+fn remotes(documents: &DocumentIndex, mesh: &MeshState) -> BTreeMap<String, RemoteView> {
+    let view = |(name, spec): (&String, &RemoteSpec)| {
+        let heard = mesh.remotes.get(name).filter(|it| it.trust_domain == spec.trust_domain);
+        let mut view = heard.cloned().unwrap_or_else(|| RemoteView {
+            trust_domain: spec.trust_domain.clone(),
+            authorities: spec.certificate_authorities.clone(),
+            ..RemoteView::default()
+        });
+        view.gateways = spec.gateways.clone().unwrap_or(view.gateways);
+        (name.clone(), view)
+    };
+    let specs = documents.remotes.iter();
+    specs.filter(|(_, spec)| spec.trust_domain != mesh.trust_domain).map(view).collect()
 }
 
 fn sum(checksums: impl Iterator<Item = u64>) -> u64 {

@@ -3,7 +3,7 @@
 //! Leases live only in the leader's memory. A new leader grants every instance a full one.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::state::Registration;
@@ -45,10 +45,7 @@ impl Leases {
 }
 
 /// Runs on every node, and acts while the node leads.
-pub(in crate::cluster) async fn expire_leases(member: Arc<Member>) {
-    if member.replicated.clone().wait_for(|state| !state.mesh.is_unused()).await.is_err() {
-        return;
-    }
+pub(super) async fn expire_leases(member: &Member) {
     let (mut last_check, mut allocated) = (Instant::now(), None);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

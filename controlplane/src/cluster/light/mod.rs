@@ -10,15 +10,17 @@
 
 mod admin;
 mod catalog;
+mod feed;
 mod leases;
 mod registrar;
+mod remotes;
 mod server;
 mod session;
 mod sidecars;
 mod state;
 
 pub(crate) use admin::RoleError;
-pub use admin::{InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
-pub(super) use leases::{Leases, expire_leases};
-pub(super) use server::handler;
+pub use admin::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
+pub(super) use leases::Leases;
+pub(super) use server::start;
 pub(super) use state::{MeshCommand, MeshState};

@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 
 use super::catalog::Catalog;
+use super::leases::expire_leases;
 use super::registrar::Registrar;
 use super::session;
 use crate::cluster::member::{Member, lock};
@@ -45,8 +46,9 @@ struct CachedAcceptor {
     has_anchor: bool,
 }
 
-/// The handler that the peer port passes the connections of light members to.
-pub(in crate::cluster) fn handler(member: &Arc<Member>) -> LightHandler {
+/// Takes the connections of light members from the peer port, and starts all tasks of the mesh once
+/// the cluster uses it.
+pub(in crate::cluster) fn start(runtime: &Handle, member: &Arc<Member>) {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let server = Arc::new(LightServer {
         member: member.clone(),
@@ -56,7 +58,17 @@ pub(in crate::cluster) fn handler(member: &Arc<Member>) -> LightHandler {
         acceptor: Mutex::default(),
         runtime: OnceLock::new(),
     });
-    LightHandler(Box::new(move |socket| server.accept(socket)))
+    let acceptor = server.clone();
+    member
+        .endpoint
+        .set_light_handler(LightHandler(Box::new(move |socket| acceptor.accept(socket))));
+    runtime.spawn(async move {
+        let mut replicated = server.member.replicated.clone();
+        if replicated.wait_for(|state| !state.mesh.is_unused()).await.is_ok() {
+            server.runtime();
+            expire_leases(&server.member).await;
+        }
+    });
 }
 
 impl LightServer {
@@ -73,7 +85,7 @@ impl LightServer {
         });
     }
 
-    pub(super) fn runtime(self: &Arc<Self>) -> Option<&Handle> {
+    fn runtime(self: &Arc<Self>) -> Option<&Handle> {
         let start = || {
             let runtime = start_runtime("light-members")
                 .inspect_err(|error| tracing::error!("no thread for light members: {error}"))
@@ -85,6 +97,8 @@ impl LightServer {
                     server.follow_state(),
                     server.registrar.propose_registrations(&server.member),
                     server.registrar.forward_renewals(&server.member),
+                    server.poll_remotes(),
+                    server.serve_data_plane(),
                 );
             });
             Some(runtime)
@@ -115,6 +129,16 @@ impl LightServer {
         self.member.group.status().members.into_values().collect()
     }
 
+    async fn serve_data_plane(&self) {
+        let Some(data_plane) = &self.member.own.data_plane else { return };
+        let register = async {
+            if let Some(address) = data_plane.mesh_gateway() {
+                self.register_gateway(address).await;
+            }
+        };
+        tokio::join!(self.feed(&**data_plane), register);
+    }
+
     async fn follow_state(&self) {
         let mut replicated = self.member.replicated.clone();
         loop {
@@ -129,7 +153,8 @@ impl LightServer {
             let is_current = last.version.revision == state.configuration.revision()
                 && last.version.mesh == state.mesh.version
                 && last.is_isolated == is_isolated
-                && **last.common() == common;
+                && last.common().authorities == common.authorities
+                && last.common().nodes == common.nodes;
             if !is_current {
                 let mut next = last.next(&state.configuration, state.mesh.clone(), common);
                 next.is_isolated = is_isolated;

@@ -6,10 +6,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::session::Session;
 use super::state::Registration;
+use crate::cluster::CertificateRequest;
 use crate::cluster::member::{Member, lock};
-use crate::cluster::{CertificateRequest, IssuedCertificate};
 use crate::light::{LightError, MemberName};
-use crate::mesh::{Instance, POLL_TIME, Poll, Update};
+use crate::mesh::{Instance, POLL_TIME, Poll, Signed, Update};
 
 /// Ports of one instance.
 const MAX_PORTS: usize = 64;
@@ -82,7 +82,7 @@ impl Session<'_> {
     }
 
     /// Signs a public key in PEM for the identity of the token.
-    pub(super) async fn certify(&self, key: String) -> Result<IssuedCertificate, LightError> {
+    pub(super) async fn certify(&self, key: String) -> Result<Signed, LightError> {
         self.server.member.certify_service(&self.claims.name, key).await
     }
 }
@@ -92,9 +92,14 @@ impl Member {
         &self,
         service: &MemberName,
         public_key: String,
-    ) -> Result<IssuedCertificate, LightError> {
+    ) -> Result<Signed, LightError> {
         let name = service.spiffe_id(&self.replicated.borrow().mesh.trust_domain);
         let request = CertificateRequest { name, dns_names: Vec::new(), public_key };
-        self.issue_soon(&request).await.map_err(LightError::Unavailable)
+        let issued = self.issue_soon(&request).await.map_err(LightError::Unavailable)?;
+        Ok(Signed {
+            certificate: issued.certificate,
+            authorities: issued.authorities,
+            until_ms: issued.until_ms,
+        })
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::machine::Answer;
 use crate::light::{Claims, MemberName, TokenError};
-use crate::mesh::Instance;
+use crate::mesh::{Instance, RemoteView};
 
 /// Virtual IPs are 240.240.0.1 to 240.240.255.254.
 const VIRTUAL_NETWORK: u32 = Ipv4Addr::new(240, 240, 0, 0).to_bits();
@@ -30,6 +30,8 @@ pub(in crate::cluster) enum MeshCommand {
     Register(Vec<Registration>),
     /// Gives virtual IPs to the first Services, and takes them from the second ones.
     Allocate(Vec<MemberName>, Vec<MemberName>),
+    /// Stores what another cluster has reported, or forgets it.
+    Remote(String, Option<RemoteView>),
 }
 
 /// The new state of one instance.
@@ -70,6 +72,8 @@ pub(in crate::cluster) struct MeshState {
     /// The oldest valid generation of the tokens of each name.
     generations: BTreeMap<MemberName, u64>,
     pub(super) services: BTreeMap<MemberName, Arc<ServiceState>>,
+    /// What other clusters have reported, by the name of their RemoteCluster.
+    pub(super) remotes: BTreeMap<String, RemoteView>,
     /// The host part of the last virtual IP. Counting on delays the reuse of a released address.
     last_virtual_ip: u16,
 }
@@ -100,6 +104,8 @@ impl MeshState {
                 (self.anchor, self.trust_domain) = (Some(anchor), trust_domain);
             }
             MeshCommand::Begin(..) => {}
+            MeshCommand::Remote(name, Some(view)) => drop(self.remotes.insert(name, view)),
+            MeshCommand::Remote(name, None) => drop(self.remotes.remove(&name)),
             MeshCommand::Invite(name) => {
                 return Answer::Revision(*self.generations.entry(name).or_default());
             }

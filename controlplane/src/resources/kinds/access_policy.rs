@@ -1,21 +1,30 @@
 //! AccessPolicy: who may ask for what.
 
-use crate::resources::formats::{IDENTITY, NAME, NETWORK, ROUTED_PATH, SECTION};
+use crate::resources::formats::{IDENTITY, NAME, NETWORK, ROUTED_PATH, SECTION, WORKLOAD};
 use crate::resources::schema::{FieldType, Kind, one_of, optional, required, with_default};
 
 static TARGET: FieldType = FieldType::Object(&[
     with_default(
         "group",
         "gateway.networking.k8s.io",
-        one_of(&["gateway.networking.k8s.io"]),
+        one_of(&["gateway.networking.k8s.io", "", "core"]),
         "API group of the object.",
     ),
-    with_default("kind", "HTTPRoute", one_of(&["HTTPRoute", "GRPCRoute"]), "Kind of the object."),
-    required("name", FieldType::Text(&NAME), "Name of a route in the policy's namespace."),
+    with_default(
+        "kind",
+        "HTTPRoute",
+        one_of(&["HTTPRoute", "GRPCRoute", "Service"]),
+        "Kind of the object. The sidecars of a Service enforce its policies.",
+    ),
+    required(
+        "name",
+        FieldType::Text(&NAME),
+        "Name of a route or Service in the policy's namespace.",
+    ),
     optional(
         "sectionName",
         FieldType::Text(&SECTION),
-        "Name of one rule of the route; by default all rules.",
+        "Name of one rule of the route, or of one port of the Service; by default all.",
     ),
 ]);
 
@@ -37,6 +46,12 @@ static RULE: FieldType = FieldType::Object(&[
         "Names in the client's certificate: DNS names, URIs or addresses of mail. * stands for any \
          text. Needs spec.tls.frontend of the Gateway, or --tls-client-ca.",
     ),
+    optional(
+        "workloads",
+        FieldType::List { of: &FieldType::Text(&WORKLOAD), least: 1 },
+        "Calling services of this cluster, as NAME in the policy's namespace or as NAMESPACE/NAME. Each part \
+         can be *. They add to identities, and match only in sidecars.",
+    ),
     optional("methods", FieldType::List { of: &METHOD, least: 1 }, "Methods such as GET."),
     optional(
         "paths",
@@ -49,7 +64,7 @@ pub(super) static KIND: Kind = Kind {
     name: "AccessPolicy",
     api: "corelane.dev/v1",
     older: &[],
-    description: "Allows or refuses requests to HTTPRoutes and GRPCRoutes. A refused request gets 403. A rule matches a \
+    description: "Allows or refuses requests to HTTPRoutes, GRPCRoutes and the sidecars of Services. A refused request gets 403. A rule matches a \
         request if all fields of the rule match. The first matching rule decides. If a route has several \
         policies, all of them must allow the request.",
     fields: &[required(
@@ -58,7 +73,8 @@ pub(super) static KIND: Kind = Kind {
             optional(
                 "targetRefs",
                 FieldType::List { of: &TARGET, least: 1 },
-                "Routes that use the policy; by default all HTTPRoutes and GRPCRoutes of its namespace.",
+                "Routes and Services that use the policy; by default all HTTPRoutes, GRPCRoutes and sidecars of \
+                 its namespace.",
             ),
             optional(
                 "rules",

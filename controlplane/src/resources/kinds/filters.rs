@@ -1,7 +1,7 @@
 //! Filters of HTTPRoutes: what is changed of requests and answers.
 
 use crate::resources::formats::{
-    HEADER, HEADER_VALUE, HOSTNAME, ORIGIN, REPLACED_PATH, REPLACED_PREFIX,
+    HEADER, HEADER_VALUE, HOSTNAME, NAME, ORIGIN, REPLACED_PATH, REPLACED_PREFIX,
 };
 use crate::resources::schema::{
     Field, FieldType, PORT, one_of, optional, required, unsupported, with_default,
@@ -122,6 +122,54 @@ static CORS: &[Field] = &[
     ),
 ];
 
+static MIRROR_FIELDS: &[Field] = &[
+    required(
+        "backendRef",
+        FieldType::Object(&[
+            with_default("group", "", one_of(&[""]), "API group of the object."),
+            with_default("kind", "Service", one_of(&["Service"]), "Kind of the object."),
+            required("name", FieldType::Text(&NAME), "Name of the object."),
+            optional(
+                "namespace",
+                FieldType::Text(&NAME),
+                "Namespace of the Service; by default that of the route. Others need a ReferenceGrant.",
+            ),
+            required("port", PORT, "Port of the Service."),
+        ]),
+        "Service that gets the copies.",
+    ),
+    with_default(
+        "percent",
+        "100",
+        FieldType::Whole { least: 0, most: 100 },
+        "Percentage of the requests that is copied.",
+    ),
+    optional(
+        "fraction",
+        FieldType::Object(&[
+            required(
+                "numerator",
+                FieldType::Whole { least: 0, most: 2_147_483_647 },
+                "At most the denominator.",
+            ),
+            with_default(
+                "denominator",
+                "100",
+                FieldType::Whole { least: 1, most: 2_147_483_647 },
+                "The whole.",
+            ),
+        ]),
+        "Share of the requests that is copied, instead of percent.",
+    ),
+];
+
+pub(super) const MIRROR: Field = optional(
+    "requestMirror",
+    FieldType::Object(MIRROR_FIELDS),
+    "Sends a copy of each request to another Service, and ignores its response. Upgrades and bodies of more \
+     than 64 KiB are not copied.",
+);
+
 pub(super) static FILTER: FieldType = FieldType::Object(&[
     required(
         "type",
@@ -132,8 +180,9 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
                 "RequestRedirect",
                 "URLRewrite",
                 "CORS",
+                "RequestMirror",
             ],
-            unsupported: &["RequestMirror", "ExtensionRef", "ExternalAuth"],
+            unsupported: &["ExtensionRef", "ExternalAuth"],
         },
         "Type of the filter. A rule can have each type once.",
     ),
@@ -162,7 +211,7 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
         FieldType::Object(CORS),
         "Allows pages of other origins to read responses. Corelane answers preflight requests itself.",
     ),
-    unsupported("requestMirror", "remove it"),
+    MIRROR,
     unsupported("extensionRef", "remove it"),
     unsupported("externalAuth", "remove it"),
 ]);

@@ -24,8 +24,8 @@ pub(super) static LISTENERS: FieldType = FieldType::Object(&[
         "protocol",
         FieldType::OneOf { supported: &["HTTP", "HTTPS", "TCP", "TLS"], unsupported: &["UDP"] },
         "Protocol, which must be the same for all listeners of a port. HTTP and HTTPS listeners \
-         accept HTTPRoutes and GRPCRoutes. A TCP or TLS listener accepts one TCPRoute. A TLS listener decrypts the \
-         connections.",
+         accept HTTPRoutes and GRPCRoutes. A TCP listener accepts one TCPRoute, and a TLS listener one TCPRoute or \
+         several TLSRoutes.",
     ),
     optional(
         "hostname",
@@ -41,13 +41,13 @@ static TLS: &[Field] = &[
     with_default(
         "mode",
         "Terminate",
-        FieldType::OneOf { supported: &["Terminate"], unsupported: &["Passthrough"] },
-        "Corelane terminates TLS.",
+        one_of(&["Terminate", "Passthrough"]),
+        "Whether Corelane terminates TLS, or only reads the server name. Passthrough needs protocol: TLS.",
     ),
-    required(
+    optional(
         "certificateRefs",
         FieldType::List { of: &CERTIFICATE_REF, least: 1 },
-        "One Secret with the certificate. The server name (SNI) of the client selects the \
+        "One Secret with the certificate. Required for Terminate. The server name (SNI) of the client selects the \
          listener.",
     ),
     optional(

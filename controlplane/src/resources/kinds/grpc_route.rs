@@ -1,7 +1,7 @@
 //! The schema of GRPCRoute.
 
 use super::GATEWAY_API;
-use super::filters::HEADERS;
+use super::filters::{HEADERS, MIRROR};
 use super::http_route::{BACKEND, HEADER_MATCH, PARENT};
 use crate::resources::formats::{HOSTNAME, PATTERN, SECTION};
 use crate::resources::schema::{
@@ -38,8 +38,8 @@ static FILTER: FieldType = FieldType::Object(&[
     required(
         "type",
         FieldType::OneOf {
-            supported: &["RequestHeaderModifier", "ResponseHeaderModifier"],
-            unsupported: &["RequestMirror", "ExtensionRef"],
+            supported: &["RequestHeaderModifier", "ResponseHeaderModifier", "RequestMirror"],
+            unsupported: &["ExtensionRef"],
         },
         "Type of the filter. A rule can have each type once.",
     ),
@@ -49,7 +49,7 @@ static FILTER: FieldType = FieldType::Object(&[
         FieldType::Object(HEADERS),
         "Changes the initial metadata of responses.",
     ),
-    unsupported("requestMirror", "remove it"),
+    MIRROR,
     unsupported("extensionRef", "remove it"),
 ]);
 

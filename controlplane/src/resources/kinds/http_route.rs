@@ -14,23 +14,28 @@ pub(super) static PARENT: FieldType = FieldType::Object(&[
     with_default(
         "group",
         "gateway.networking.k8s.io",
-        one_of(&["gateway.networking.k8s.io"]),
+        one_of(&["gateway.networking.k8s.io", "", "core"]),
         "API group of the object.",
     ),
-    with_default("kind", "Gateway", one_of(&["Gateway"]), "Kind of the object."),
+    with_default(
+        "kind",
+        "Gateway",
+        one_of(&["Gateway", "Service"]),
+        "Kind of the object. The sidecars that call a Service apply its routes, and ignore their hostnames.",
+    ),
     optional(
         "namespace",
         FieldType::Text(&NAME),
-        "Namespace of the Gateway; by default that of \
+        "Namespace of the object; by default that of \
         the route.",
     ),
     required("name", FieldType::Text(&NAME), "Name of the object."),
     optional(
         "sectionName",
         FieldType::Text(&SECTION),
-        "Name of one listener; by default all suitable ones.",
+        "Name of one listener, or of one port of a Service; by default all suitable ones.",
     ),
-    optional("port", PORT, "Port of the listeners; by default all."),
+    optional("port", PORT, "Port of the listeners or of the Service; by default all."),
 ]);
 
 static TYPE: FieldType =

@@ -7,6 +7,7 @@ mod gateway;
 mod grpc_route;
 mod http_route;
 mod keyspace;
+mod multi_cluster;
 mod proxy_settings;
 mod rate_limit_policy;
 mod reference_grant;
@@ -21,11 +22,12 @@ use super::schema::{Field, FieldType, Kind, optional, required, with_default};
 use crate::suggest::nearest;
 
 /// All kinds, in the order in which they are explained.
-pub static KINDS: [&Kind; 16] = [
+pub static KINDS: [&Kind; 19] = [
     &gateway::KIND,
     &http_route::KIND,
     &grpc_route::KIND,
     &tcp_route::KIND,
+    &tcp_route::TLS_KIND,
     &service::KIND,
     &service::SLICE,
     &backend_tls_policy::KIND,
@@ -35,6 +37,8 @@ pub static KINDS: [&Kind; 16] = [
     &rate_limit_policy::KIND,
     &traffic_policy::KIND,
     &access_policy::KIND,
+    &multi_cluster::EXPORT,
+    &multi_cluster::REMOTE,
     &proxy_settings::KIND,
     &keyspace::KIND,
     &scheduled_job::KIND,

@@ -9,15 +9,24 @@ static TARGET: FieldType = FieldType::Object(&[
     with_default(
         "group",
         "gateway.networking.k8s.io",
-        one_of(&["gateway.networking.k8s.io"]),
+        one_of(&["gateway.networking.k8s.io", "", "core"]),
         "API group of the object.",
     ),
-    with_default("kind", "HTTPRoute", one_of(&["HTTPRoute", "GRPCRoute"]), "Kind of the object."),
-    required("name", FieldType::Text(&NAME), "Name of a route in the policy's namespace."),
+    with_default(
+        "kind",
+        "HTTPRoute",
+        one_of(&["HTTPRoute", "GRPCRoute", "Service"]),
+        "Kind of the object. The sidecars of a Service enforce its policies.",
+    ),
+    required(
+        "name",
+        FieldType::Text(&NAME),
+        "Name of a route or Service in the policy's namespace.",
+    ),
     optional(
         "sectionName",
         FieldType::Text(&SECTION),
-        "Name of one rule of the route; by default all rules.",
+        "Name of one rule of the route, or of one port of the Service; by default all.",
     ),
 ]);
 

@@ -11,7 +11,7 @@ static FROM: FieldType = FieldType::Object(&[
     ),
     required(
         "kind",
-        one_of(&["HTTPRoute", "TCPRoute", "Gateway"]),
+        one_of(&["HTTPRoute", "GRPCRoute", "TCPRoute", "TLSRoute", "Gateway"]),
         "Kind of the referring documents.",
     ),
     required("namespace", FieldType::Text(&NAME), "Namespace of the referring documents."),

@@ -9,7 +9,7 @@ use crate::resources::schema::{
 const TCP: FieldType = FieldType::OneOf { supported: &["TCP"], unsupported: &["UDP", "SCTP"] };
 
 const HTTP: FieldType = FieldType::OneOf {
-    supported: &["http", "https", "HTTP", "HTTPS", "kubernetes.io/h2c", "grpc"],
+    supported: &["http", "https", "HTTP", "HTTPS", "kubernetes.io/h2c", "grpc", "tcp"],
     unsupported: &["kubernetes.io/ws", "kubernetes.io/wss"],
 };
 
@@ -33,7 +33,8 @@ static SERVICE_PORT: FieldType = FieldType::Object(&[
         HTTP,
         "Protocol of the endpoints. With https, the certificate must be valid for the address of \
          the endpoint, or for the hostname of a BackendTLSPolicy. kubernetes.io/h2c and grpc select \
-         HTTP/2, which a BackendTLSPolicy puts inside TLS.",
+         HTTP/2, which a BackendTLSPolicy puts inside TLS. Sidecars forward a port as TCP unless this \
+         field or its instances declare HTTP or gRPC.",
     ),
     not_yet_but("nodePort", &["0"], "open the port with a Gateway"),
 ]);

@@ -2,7 +2,7 @@
 
 use super::GATEWAY_API;
 use super::http_route::PARENT;
-use crate::resources::formats::{NAME, SECTION};
+use crate::resources::formats::{HOSTNAME, NAME, SECTION};
 use crate::resources::schema::{
     FieldType, Kind, PORT, not_yet_but, one_of, optional, required, with_default,
 };
@@ -65,6 +65,44 @@ metadata: {name: shop-raw}
 spec:
   parentRefs:
   - {name: web, sectionName: raw}
+  rules:
+  - backendRefs:
+    - {name: shop, port: 80}
+",
+};
+
+pub(super) static TLS_KIND: Kind = Kind {
+    name: "TLSRoute",
+    api: GATEWAY_API,
+    older: &["gateway.networking.k8s.io/v1alpha2", "gateway.networking.k8s.io/v1alpha3"],
+    description: "Forwards the connections of a TLS listener to Services, by their server name (SNI). With \
+        tls.mode: Passthrough the backends terminate TLS.",
+    fields: &[required(
+        "spec",
+        FieldType::Object(&[
+            required(
+                "parentRefs",
+                FieldType::List { of: &PARENT, least: 1 },
+                "Gateways whose TLS connections it handles.",
+            ),
+            optional(
+                "hostnames",
+                FieldType::List { of: &FieldType::Text(&HOSTNAME), least: 0 },
+                "Server names of the connections; by default all. The most specific one decides.",
+            ),
+            required("rules", FieldType::List { of: &RULE, least: 1 }, "Exactly one rule."),
+            not_yet_but("useDefaultGateways", &["None"], "name a Gateway in parentRefs"),
+        ]),
+        "The specification.",
+    )],
+    example: "\
+apiVersion: gateway.networking.k8s.io/v1
+kind: TLSRoute
+metadata: {name: shop-tls}
+spec:
+  parentRefs:
+  - {name: web, sectionName: postgres}
+  hostnames: [db.example.com]
   rules:
   - backendRefs:
     - {name: shop, port: 80}

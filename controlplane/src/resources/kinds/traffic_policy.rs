@@ -114,6 +114,36 @@ static RETRY: &[Field] = &[
     ),
 ];
 
+const PERCENTAGE: Field = with_default(
+    "percentage",
+    "100",
+    FieldType::Whole { least: 0, most: 100 },
+    "Percentage of the requests.",
+);
+
+static FAULTS: &[Field] = &[
+    optional(
+        "delay",
+        FieldType::Object(&[
+            required("fixedDelay", FieldType::Text(&DURATION), "Time that requests wait."),
+            PERCENTAGE,
+        ]),
+        "Delays requests. The time counts towards timeouts.request of the route.",
+    ),
+    optional(
+        "abort",
+        FieldType::Object(&[
+            required(
+                "httpStatus",
+                FieldType::Whole { least: 400, most: 599 },
+                "Status of the response.",
+            ),
+            PERCENTAGE,
+        ]),
+        "Responds with an error, after any delay. The request is not repeated.",
+    ),
+];
+
 pub(super) static KIND: Kind = Kind {
     name: "TrafficPolicy",
     api: "corelane.dev/v1",
@@ -160,6 +190,17 @@ pub(super) static KIND: Kind = Kind {
                 "Property of a request that selects the endpoint if the Service has the annotation \
                  corelane.dev/balance: consistent-hash. One of client.address (the default), \
                  header:NAME, path and route.",
+            ),
+            optional(
+                "failover",
+                FieldType::List { of: &FieldType::Text(&NAME), least: 1 },
+                "RemoteClusters that get the requests while no local endpoint works. The first one that \
+                 exports the Service with a ready instance is used.",
+            ),
+            optional(
+                "faultInjection",
+                FieldType::Object(FAULTS),
+                "Delays or aborts HTTP and gRPC requests before they are sent to the Service.",
             ),
             optional(
                 "proxyProtocol",

@@ -4,7 +4,7 @@ use routing::config::access::{Access, AccessRule};
 use routing::config::route_path;
 
 use super::policy::targets;
-use super::{Id, Reader, TargetRef};
+use super::{Id, Reader, ServiceRef, TargetRef, mesh};
 use crate::resources::tree::{Node, Value};
 
 /// Who may ask for what.
@@ -14,6 +14,8 @@ pub struct AccessPolicy {
     pub id: Id,
     /// Whose requests it is for; none for all of its namespace.
     pub targets: Option<Vec<TargetRef>>,
+    /// The Services whose sidecars enforce it.
+    pub services: Vec<ServiceRef>,
     /// What it says.
     pub access: Access,
 }
@@ -21,7 +23,7 @@ pub struct AccessPolicy {
 pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> AccessPolicy {
     let spec = document.get("spec");
     let part = |name: &str| spec.and_then(|spec| spec.get(name));
-    let rules = part("rules").map_or(&[][..], Node::items).iter().map(rule).collect();
+    let rules = part("rules").map_or(&[][..], Node::items).iter().map(|it| rule(&id, it)).collect();
     let access = Access {
         policy: id.to_string(),
         rules,
@@ -29,10 +31,11 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> AccessPo
         is_dry_run: matches!(part("dryRun").map(|node| &node.value), Some(Value::Bool(true))),
     };
     let targets = part("targetRefs").map(|node| targets(node.items(), reader));
-    AccessPolicy { id, targets, access }
+    let services = mesh::service_refs(&id, document, "targetRefs", reader);
+    AccessPolicy { id, targets, services, access }
 }
 
-fn rule(node: &Node) -> AccessRule {
+fn rule(policy: &Id, node: &Node) -> AccessRule {
     let texts = |field: &str| {
         let items = node.get(field).map_or(&[][..], Node::items).iter();
         items.filter_map(Node::text)
@@ -41,7 +44,10 @@ fn rule(node: &Node) -> AccessRule {
     AccessRule {
         allows: node.get("action").and_then(Node::text) != Some("Deny"),
         addresses: texts("addresses").filter_map(|text| text.parse().ok()).collect(),
-        identities: texts("identities").map(str::to_owned).collect(),
+        identities: texts("identities")
+            .map(str::to_owned)
+            .chain(texts("workloads").map(|it| mesh::workload(&policy.namespace, it)))
+            .collect(),
         methods: texts("methods").map(str::to_owned).collect(),
         paths: texts("paths").map(normal).collect(),
     }

@@ -1,14 +1,15 @@
 //! Filters of HTTPRoutes.
 
-use routing::config::filters::{Cors, Filters, HeaderChange, PathChange, Redirect, Rewrite};
+use routing::config::filters::{Cors, Filters, HeaderChange, PathChange, Redirect, Rewrite, Share};
 use routing::config::input::{Match, Path};
 use routing::config::route_path;
 
-use super::Reader;
+use super::{BackendRef, Reader, http_route};
 use crate::resources::tree::Node;
 
 /// Which field has what a type needs.
-const FIELDS: [(&str, &str); 5] = [
+const FIELDS: [(&str, &str); 6] = [
+    ("RequestMirror", "requestMirror"),
     ("RequestHeaderModifier", "requestHeaderModifier"),
     ("ResponseHeaderModifier", "responseHeaderModifier"),
     ("RequestRedirect", "requestRedirect"),
@@ -74,6 +75,7 @@ pub(super) fn read(
                 let changed = a_path(&path, node, matches, reader);
                 filters.rewrite = Some(Rewrite { hostname, path: changed });
             }
+            "requestMirror" => {} // see `mirror`
             _ => filters.cors = Some(cors(node)),
         }
     }
@@ -85,6 +87,38 @@ pub(super) fn read(
         reader.error(first.at, format!("{path}.filters: {text}"));
     }
     (!list.is_empty()).then_some(filters)
+}
+
+/// The RequestMirror among the filters of a rule. It is apart from them, since it refers to a Service.
+pub(super) fn mirror(
+    path: &str,
+    list: &[Node],
+    reader: &mut Reader<'_>,
+) -> Option<(BackendRef, Share)> {
+    let (n, node) =
+        list.iter().enumerate().find_map(|(n, it)| Some((n, it.get("requestMirror")?)))?;
+    let path = format!("{path}.filters[{n}].requestMirror");
+    let number = |node: &Node, field| reader.number(node, field).map_or(100, |it| it.value);
+    let share = match node.get("fraction") {
+        Some(it) => {
+            Share { numerator: number(it, "numerator"), denominator: number(it, "denominator") }
+        }
+        None => Share { numerator: number(node, "percent"), denominator: 100 },
+    };
+    if let Some(fraction) = node.get("fraction") {
+        if node.get("percent").is_some() {
+            reader.error(fraction.at, format!("{path}: expected percent or fraction, not both"));
+        } else if share.numerator > share.denominator {
+            reader.error(
+                fraction.at,
+                format!("{path}.fraction.numerator: expected at most the denominator"),
+            );
+        }
+    }
+    Some((
+        http_route::backend(format!("{path}.backendRef"), node.get("backendRef")?, reader)?,
+        share,
+    ))
 }
 
 fn text(node: &Node, field: &str) -> Option<String> {

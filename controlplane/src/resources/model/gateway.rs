@@ -29,6 +29,8 @@ pub struct GatewayListener {
     pub hostname: Option<String>,
     /// What it offers to clients that speak TLS, which all have to where there is one.
     pub certificate: Option<CertificateRef>,
+    /// Whether it routes by the server name without terminating TLS.
+    pub is_passthrough: bool,
     /// The ConfigMap with those who vouch for its clients, if they need a certificate.
     pub clients: Option<Spanned<String>>,
     /// Whether routes of other namespaces may attach.
@@ -46,11 +48,29 @@ pub struct CertificateRef {
     pub name: Spanned<String>,
 }
 
+fn is_passthrough(listener: &Node) -> bool {
+    listener.get("tls").and_then(|tls| tls.get("mode")?.text()) == Some("Passthrough")
+}
+
 /// The certificate of a listener with TLS.
 fn certificate(n: usize, listener: &Node, reader: &mut Reader<'_>) -> Option<CertificateRef> {
     let path = format!("spec.listeners[{n}].tls");
     let protocol = listener.get("protocol").and_then(Node::text);
     let tls = match (protocol, listener.get("tls")) {
+        (Some("TLS"), Some(_)) if is_passthrough(listener) => return None,
+        (Some("HTTPS"), Some(tls)) if is_passthrough(listener) => {
+            reader.error(tls.at, format!("{path}.mode: Passthrough needs protocol: TLS"));
+            return None;
+        }
+        (Some("HTTPS" | "TLS"), Some(tls)) if tls.get("certificateRefs").is_none() => {
+            if !super::is_misspelt(tls, "certificateRefs") {
+                reader.error(
+                    tls.at,
+                    format!("{path}.certificateRefs is required with mode: Terminate"),
+                );
+            }
+            return None;
+        }
         (Some("HTTPS" | "TLS"), Some(tls)) => tls,
         (Some(protocol @ ("HTTPS" | "TLS")), None) => {
             reader.error(listener.at, format!("{path} is required with protocol: {protocol}"));
@@ -147,7 +167,11 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Gateway 
         let own = if protocol(node) == Protocol::Tcp { "TCPRoute" } else { "HTTPRoute" };
         let is_own = |kind: &&Node| {
             let kind = kind.get("kind").and_then(Node::text);
-            kind == Some(own) || (own, kind) == ("HTTPRoute", Some("GRPCRoute"))
+            kind == Some(own)
+                || matches!(
+                    (own, kind),
+                    ("HTTPRoute", Some("GRPCRoute")) | ("TCPRoute", Some("TLSRoute"))
+                )
         };
         if let (Some(first), false) = (kinds.first(), kinds.iter().any(is_own)) {
             let path = format!("spec.listeners[{n}].allowedRoutes.kinds");
@@ -166,6 +190,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Gateway 
         let clients = client_authority(&path, validation, reader)
             .or_else(|| frontend.of_listener(node, reader));
         Some(GatewayListener {
+            is_passthrough: is_passthrough(node),
             certificate,
             clients,
             protocol: protocol(node),

@@ -1,11 +1,14 @@
 //! HTTPRoute, and GRPCRoute, which differs only in its matches.
 
 use base::time::Nanos;
+use routing::config::filters::Share;
 use routing::config::input::{Filters, Match, Path};
 use routing::config::{RoutePathError, route_path};
 use routing::route::check_pattern;
 
-use super::{Id, Reader, SourceLocation, Spanned, filters, grpc_route, is_misspelt, named};
+use super::{
+    Id, Reader, ServiceRef, SourceLocation, Spanned, filters, grpc_route, is_misspelt, mesh, named,
+};
 use crate::resources::advice::{of_format, pattern_of};
 use crate::resources::formats::{PATH, duration};
 use crate::resources::tree::{Node, Value, shortened};
@@ -47,6 +50,8 @@ pub struct HttpRoute {
     pub created_us: Option<i64>,
     /// What it attaches to.
     pub parents: Vec<ParentRef>,
+    /// The Services whose callers apply it.
+    pub services: Vec<ServiceRef>,
     /// Whether it names nothing to attach to, which is the Gateway named default.
     pub is_default: bool,
     /// Names it is for; none is all.
@@ -55,6 +60,13 @@ pub struct HttpRoute {
     pub rules: Vec<RouteRule>,
     /// Whether references to its rules can be checked: it is right, or what is wrong is elsewhere.
     pub is_target: bool,
+}
+
+impl HttpRoute {
+    /// Whether only sidecars apply the route.
+    pub(crate) fn is_mesh_only(&self) -> bool {
+        self.parents.is_empty() && !self.services.is_empty()
+    }
 }
 
 /// A Gateway, or a part of it.
@@ -87,6 +99,8 @@ pub struct RouteRule {
     pub backend_timeout: Option<Nanos>,
     /// What it changes.
     pub filters: Option<Filters>,
+    /// The backend that gets copies, and of which share of the requests.
+    pub mirror: Option<(BackendRef, Share)>,
 }
 
 /// A port of a Service, and its share.
@@ -140,9 +154,11 @@ pub(super) fn read(
             request_timeout: None,
             backend_timeout: None,
             filters: None,
+            mirror: None,
         });
     }
     Some(HttpRoute {
+        services: mesh::service_refs(&id, document, "parentRefs", reader),
         kind,
         id,
         location,
@@ -168,7 +184,7 @@ fn created(document: &Node, reader: &mut Reader<'_>) -> Option<i64> {
 }
 
 pub(super) fn parent(n: usize, node: &Node, reader: &Reader<'_>) -> Option<ParentRef> {
-    if !reader.are_valid(node, &["group", "kind", "namespace", "name"]) {
+    if mesh::is_service(node) || !reader.are_valid(node, &["group", "kind", "namespace", "name"]) {
         return None;
     }
     Some(ParentRef {
@@ -215,6 +231,7 @@ fn rule(kind: RouteKind, path: &str, node: &Node, reader: &mut Reader<'_>) -> Ro
         request_timeout: request,
         backend_timeout: backend,
         filters,
+        mirror: filters::mirror(path, list("filters"), reader),
     }
 }
 

@@ -13,6 +13,7 @@ mod grpc_route;
 mod http_route;
 mod keyspace;
 mod limit_options;
+mod mesh;
 mod policy;
 mod proxy_settings;
 mod reference_grant;
@@ -32,6 +33,8 @@ pub use endpoint_slice::{EndpointSlice, SlicePort};
 pub use gateway::{CertificateRef, Gateway, GatewayListener};
 pub use http_route::{BackendRef, HttpRoute, ParentRef, RouteKind, RouteRule};
 pub use keyspace::Keyspace;
+pub(crate) use mesh::LOCAL_WORKLOAD;
+pub use mesh::{RemoteCluster, ServiceRef};
 pub use policy::{RateLimitPolicy, TargetRef};
 pub use reference_grant::ReferenceGrant;
 pub use scheduled_job::ScheduledJob;
@@ -91,6 +94,10 @@ pub struct Model {
     pub access: Vec<Arc<AccessPolicy>>,
     /// How Services are treated.
     pub traffic: Vec<Arc<TrafficPolicy>>,
+    /// The Services that other clusters may call.
+    pub exports: Vec<Arc<Id>>,
+    /// Other clusters.
+    pub remote_clusters: Vec<Arc<RemoteCluster>>,
     /// How long clients and servers may take; there is one.
     pub proxy_settings: Option<ProxySettings>,
     /// The cache; there is one.
@@ -114,6 +121,8 @@ pub(super) enum Document {
     Policy(Arc<RateLimitPolicy>),
     Access(Arc<AccessPolicy>),
     Traffic(Arc<TrafficPolicy>),
+    Export(Arc<Id>),
+    Remote(Arc<RemoteCluster>),
     ProxySettings(ProxySettings),
     Keyspace(Keyspace),
     Job(Arc<ScheduledJob>),
@@ -163,7 +172,8 @@ macro_rules! lists {
 lists! {
     Gateway gateways, Route routes, TcpRoute tcp_routes, Service services, Slice slices,
     BackendTlsPolicy backend_tls_policies, ConfigMap config_maps, Secret secrets, Grant grants,
-    Policy policies, Access access, Traffic traffic, Job jobs;
+    Policy policies, Access access, Traffic traffic, Export exports,
+    Remote remote_clusters, Job jobs;
     ProxySettings proxy_settings, Keyspace keyspace
 }
 
@@ -190,7 +200,9 @@ pub(super) fn read(
         "HTTPRoute" | "GRPCRoute" => Document::Route(
             http_route::read(RouteKind::named(kind), id, location, document, reader)?.into(),
         ),
-        "TCPRoute" => Document::TcpRoute(tcp_route::read(id, location, document, reader)?.into()),
+        "TCPRoute" | "TLSRoute" => Document::TcpRoute(
+            tcp_route::read(kind == "TLSRoute", id, location, document, reader)?.into(),
+        ),
         "Service" => Document::Service(service::read(id, location, document, reader).into()),
         "EndpointSlice" => Document::Slice(endpoint_slice::read(id, document, reader)?.into()),
         "BackendTLSPolicy" => {
@@ -204,6 +216,8 @@ pub(super) fn read(
         "RateLimitPolicy" => Document::Policy(policy::read(id, document, reader).into()),
         "AccessPolicy" => Document::Access(access_policy::read(id, document, reader).into()),
         "TrafficPolicy" => Document::Traffic(traffic_policy::read(id, document, reader).into()),
+        "ServiceExport" => Document::Export(id.into()),
+        "RemoteCluster" => Document::Remote(mesh::read_remote(id, document, reader)?.into()),
         "ProxySettings" => {
             Document::ProxySettings(proxy_settings::read(&id, &location, document, reader)?)
         }

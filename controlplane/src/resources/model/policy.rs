@@ -7,7 +7,7 @@ use routing::config::input::{Key, Limit};
 use routing::config::limits::{Algorithm, LimitOptions};
 
 use super::limit_options;
-use super::{Id, Reader, RouteKind, Spanned, named};
+use super::{Id, Reader, RouteKind, ServiceRef, Spanned, mesh, named};
 use crate::resources::formats::duration;
 use crate::resources::tree::Node;
 
@@ -20,6 +20,8 @@ pub struct RateLimitPolicy {
     pub id: Id,
     /// Whose requests take tokens.
     pub targets: Vec<TargetRef>,
+    /// The Services whose sidecars enforce it.
+    pub services: Vec<ServiceRef>,
     /// All must have tokens left.
     pub limits: Vec<Limit>,
     /// Names of all limits, with their positions: of those too that could not be read.
@@ -54,7 +56,8 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> RateLimi
     }
     let name = |(n, node)| Some((n, reader.is_valid(reader.text(node, "name"))?));
     let names = list("limits").iter().enumerate().filter_map(name).collect();
-    RateLimitPolicy { id, targets, limits, names }
+    let services = mesh::service_refs(&id, document, "targetRefs", reader);
+    RateLimitPolicy { id, targets, services, limits, names }
 }
 
 /// What `spec.targetRefs` names.
@@ -63,7 +66,8 @@ pub(super) fn targets(items: &[Node], reader: &Reader<'_>) -> Vec<TargetRef> {
         let path = format!("spec.targetRefs[{n}]");
         let name = reader.text(node, "name")?;
         let section = reader.is_valid(reader.text(node, "sectionName"));
-        let is_sound = reader.are_valid(node, &["group", "kind", "name"]);
+        let is_sound =
+            !mesh::is_service(node) && reader.are_valid(node, &["group", "kind", "name"]);
         let kind = RouteKind::named(node.get("kind").and_then(Node::text).unwrap_or_default());
         is_sound.then_some(TargetRef { path, kind, name, section })
     });

@@ -45,6 +45,8 @@ pub struct ServicePort {
     pub is_https: bool,
     /// Whether its endpoints speak HTTP/2.
     pub is_http2: bool,
+    /// Whether `appProtocol` declares plain HTTP/1 or HTTP/2; `None` without the field.
+    pub is_http: Option<bool>,
     /// The number that slices must have.
     pub target: Option<Spanned<u16>>,
 }
@@ -77,6 +79,7 @@ pub(super) fn read(
             port: reader.port(node, "port")?.value,
             is_https: matches!(protocol, Some("https" | "HTTPS")),
             is_http2: matches!(protocol, Some("kubernetes.io/h2c" | "grpc")),
+            is_http: protocol.map(|it| !matches!(it, "https" | "HTTPS" | "tcp")),
             target: reader.port(node, "targetPort"),
         })
     });

@@ -1,7 +1,7 @@
-//! TCPRoute.
+//! TCPRoute, and TLSRoute, which adds server names.
 
 use super::http_route::{backend, check_weights, parent};
-use super::{BackendRef, Id, ParentRef, Reader, SourceLocation};
+use super::{BackendRef, Id, ParentRef, Reader, ServiceRef, SourceLocation, Spanned, mesh};
 use crate::resources::tree::Node;
 
 /// Where connections go.
@@ -13,13 +13,27 @@ pub struct TcpRoute {
     pub spot: SourceLocation,
     /// What it attaches to.
     pub parents: Vec<ParentRef>,
+    /// The Services whose callers apply it.
+    pub services: Vec<ServiceRef>,
+    /// Whether it is a TLSRoute.
+    pub is_tls: bool,
+    /// The server names of a TLSRoute; none is all.
+    pub hostnames: Vec<Spanned<String>>,
     /// For people.
     pub rule: Option<String>,
     /// Where they go.
     pub backends: Vec<BackendRef>,
 }
 
+impl TcpRoute {
+    /// The `kind` of the document.
+    pub fn kind(&self) -> &'static str {
+        if self.is_tls { "TLSRoute" } else { "TCPRoute" }
+    }
+}
+
 pub(super) fn read(
+    is_tls: bool,
     id: Id,
     location: SourceLocation,
     document: &Node,
@@ -41,5 +55,17 @@ pub(super) fn read(
     }
     check_weights("spec.rules[0]", references, reader);
     let rule = reader.text(rule, "name").map(|name| name.value);
-    Some(TcpRoute { id, spot: location, parents, rule, backends })
+    let services = mesh::service_refs(&id, document, "parentRefs", reader);
+    if let Some(service) = services.first().filter(|_| is_tls) {
+        let text =
+            format!("{}.kind: expected Gateway; attach a TCPRoute to a Service", service.path);
+        reader.errors.push(super::Diagnostic::new(&service.name.location, text));
+    }
+    let hostname = |node: &Node| {
+        let (value, location) = (node.text()?.to_owned(), reader.location(node.at));
+        reader.is_valid(Some(Spanned { value, location }))
+    };
+    let hostnames =
+        spec.get("hostnames").map_or(&[][..], Node::items).iter().filter_map(hostname).collect();
+    Some(TcpRoute { id, spot: location, parents, services, is_tls, hostnames, rule, backends })
 }

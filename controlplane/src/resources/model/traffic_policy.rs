@@ -1,6 +1,7 @@
 //! TrafficPolicy.
 
 use base::time::Nanos;
+use routing::config::filters::{Fault, Share};
 use routing::config::input::{Announcement, HealthCheck, Key, RequestQueue, Retry, Trip};
 
 use super::{Id, Reader, Spanned};
@@ -30,6 +31,10 @@ pub struct TrafficPolicy {
     pub slow_start: Option<Nanos>,
     /// What endpoints are chosen by.
     pub hash_key: Option<Key>,
+    /// RemoteClusters, in the order in which they are tried.
+    pub failover: Vec<Spanned<String>>,
+    /// Injected delays and aborts.
+    pub fault: Option<Fault>,
 }
 
 pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> TrafficPolicy {
@@ -43,9 +48,17 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> TrafficP
     let targets = targets.collect();
     let part = |name: &str| spec.and_then(|spec| spec.get(name));
     let most = part("circuitBreaker").and_then(|it| reader.number(it, "maxParallelRequests"));
+    let cluster = |node: &Node| {
+        let (value, location) = (node.text()?.to_owned(), reader.location(node.at));
+        reader.is_valid(Some(Spanned { value, location }))
+    };
+    let failover =
+        part("failover").map_or(&[][..], Node::items).iter().filter_map(cluster).collect();
     TrafficPolicy {
         id,
         targets,
+        failover,
+        fault: part("faultInjection").map(|node| fault(node, reader)),
         health_check: part("healthCheck").map(|node| health_check(node, reader)),
         most_requests: most.map(|most| most.value),
         queue: part("circuitBreaker").and_then(|node| queue(node, reader)),
@@ -95,6 +108,16 @@ fn trip(node: &Node, reader: &mut Reader<'_>) -> Option<Trip> {
         least: number(reader, "minRequests").unwrap_or(20),
         open: open.unwrap_or(Nanos(5 * Nanos::SECOND.0)),
     })
+}
+
+fn fault(node: &Node, reader: &Reader<'_>) -> Fault {
+    let share = |node: &Node| {
+        let numerator = reader.number(node, "percentage").map_or(100, |it| it.value);
+        Share { numerator, denominator: 100 }
+    };
+    let delay = |it: &Node| Some((duration(it.get("fixedDelay")?.text()?)?.0, share(it)));
+    let abort = |it: &Node| Some((u16::try_from(it.get("httpStatus")?.whole()?).ok()?, share(it)));
+    Fault { delay: node.get("delay").and_then(delay), abort: node.get("abort").and_then(abort) }
 }
 
 fn retry(node: &Node, reader: &Reader<'_>) -> Retry {

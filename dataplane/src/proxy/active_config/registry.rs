@@ -65,7 +65,10 @@ struct Transport<'a> {
 
 impl<'a> Transport<'a> {
     fn of(backend: BackendView<'_>, inputs: &'a ActiveInputs) -> Self {
-        let tls = inputs.tls.get(backend.name());
+        Self::with_tls(backend, inputs.tls.get(backend.name()))
+    }
+
+    fn with_tls(backend: BackendView<'_>, tls: Option<&'a UpstreamTls>) -> Self {
         let checked_by = backend.health_check().map(|_| backend.name().to_owned());
         Self { variant: Variant { tls: tls.map(|tls| tls.identity().clone()), checked_by }, tls }
     }
@@ -144,7 +147,7 @@ impl EndpointRegistry {
         let mut places: HashMap<u32, u32> = HashMap::with_capacity(config.endpoints() as usize);
         for view in (0..config.backends()).map(|n| config.backend(BackendId(n))) {
             let transport = Transport::of(view, inputs);
-            let mut place = |address: SocketAddr| {
+            let mut place_with = |address: SocketAddr, transport: &Transport<'_>| {
                 let (slot, shared) = self.register(address, &transport.variant);
                 *places.entry(slot).or_insert_with(|| {
                     let (text, tls) = (AddressText::of(address), transport.tls.cloned());
@@ -152,6 +155,18 @@ impl EndpointRegistry {
                     endpoints.len() as u32 - 1
                 })
             };
+            let groups = inputs.mesh.endpoints.get(view.name()).map_or(&[][..], Vec::as_slice);
+            let (mut instances, mut gateways) = (Vec::new(), Vec::new());
+            for group in groups {
+                let transport = Transport::with_tls(view, group.tls.as_ref());
+                let places = group.addresses.iter().map(|it| (place_with(*it, &transport), 1.0));
+                if group.is_reserve { &mut gateways } else { &mut instances }.extend(places);
+            }
+            if groups.iter().any(|group| !group.is_reserve) {
+                members.push_with_failover(&instances, Vec::new(), &gateways);
+                continue;
+            }
+            let mut place = |address| place_with(address, &transport);
             let own = view.endpoints().map(|endpoint| (place(config.endpoint(endpoint)), 1.0));
             let (mut first, mut reserve): (Vec<(u32, f64)>, Vec<u32>) = (own.collect(), Vec::new());
             let resolved = view
@@ -173,7 +188,7 @@ impl EndpointRegistry {
                 }
             }
             reserve.retain(|place| first.iter().all(|(other, _)| other != place));
-            members.push(&first, &reserve);
+            members.push_with_failover(&first, reserve, &gateways);
         }
         members
     }
@@ -268,6 +283,7 @@ impl EndpointRegistry {
             ports,
             sockets,
             secured: Vec::new(),
+            roles: listeners.iter().map(|port| inputs.mesh.roles.get(&(*port)?).cloned()).collect(),
             trusted: inputs.trusted.clone(),
             settings: inputs.settings,
             endpoints,

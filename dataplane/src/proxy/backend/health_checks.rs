@@ -175,6 +175,9 @@ impl HttpProxy {
                     .members(check.target.backend)
                     .map(|place| &served.endpoints[place as usize]);
                 match others.any(|it| it.slot != slot && !it.shared.health.is_down()) {
+                    _ if served.is_sidecar() => {
+                        tracing::warn!(target: LOG_TARGET, %address, why, "the program fails its health check");
+                    }
                     true => tracing::warn!(
                         target: LOG_TARGET, %address, why, "an endpoint fails its health checks and gets no requests"
                     ),

@@ -33,6 +33,8 @@ pub struct ActiveInputs {
     pub resolved: HashMap<(String, u16), ResolvedName>,
     /// How long clients and servers may take.
     pub settings: ProxySettings,
+    /// Roles of listeners, and the instances of services.
+    pub mesh: crate::proxy::MeshInputs,
 }
 
 /// The endpoints of one backend, by their places in the list of all.
@@ -78,6 +80,20 @@ impl Members {
             self.places.extend_from_slice(list);
             self.places.len() as u32
         }));
+    }
+
+    /// Like [`Self::push`], with the gateways of other clusters as the last resort.
+    pub(crate) fn push_with_failover(
+        &mut self,
+        first: &[(u32, f64)],
+        mut reserve: Vec<u32>,
+        gateways: &[(u32, f64)],
+    ) {
+        if first.is_empty() && !gateways.is_empty() {
+            return self.push(gateways, &reserve);
+        }
+        reserve.extend(gateways.iter().map(|(place, _)| *place));
+        self.push(first, &reserve);
     }
 
     #[inline]

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use routing::config::RuleId;
+use routing::config::{BackendId, RuleId};
 use shards::time::Nanos;
 
 pub(super) use deadlines::{Deadlines, FOREVER, RuleTimeouts};
@@ -40,6 +40,8 @@ pub(super) enum Downstream {
     Http1(ConnKey),
     Http2(ConnKey, StreamId),
     HealthCheck(CheckKind),
+    /// The copy of a mirrored request. Its response is dropped.
+    Mirror,
 }
 
 /// The connection that carries the current attempt.
@@ -128,6 +130,8 @@ pub(super) struct Routing {
     pub(super) held_head: Vec<u8>,
     /// Whether another shard has already been asked for an idle connection.
     pub(super) has_borrowed: bool,
+    /// The mirrored copy, while it collects the body.
+    pub(super) mirror: Option<ExchangeId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,6 +142,8 @@ pub(super) enum Wait {
     ServiceQueue,
     /// An idle connection of another shard, by the number of the request for it.
     SharedConnection(u32),
+    /// The end of an injected delay for a backend.
+    Delay(Nanos, BackendId),
 }
 
 /// The latest attempt to get a response from a backend.
@@ -157,6 +163,8 @@ pub(super) struct Attempt {
     pub(super) has_failed: Option<bool>,
     /// Whether the request itself may cause a failure, which then counts against no endpoint or breaker.
     pub(super) is_exempt: bool,
+    /// Whether the callee's sidecar has reported that its program refused the connection.
+    pub(super) is_unreached: bool,
     pub(super) replay: Replay,
 }
 

@@ -75,7 +75,9 @@ impl HttpProxy {
                 let (scheme, host, path) =
                     (exchange.peer.scheme.name(), head.host.of(bytes), head.target.path(bytes));
                 self.io.buffers.fill(&mut record.span);
-                let start = SpanStart { method, scheme, host, path, client };
+                let is_outbound =
+                    exchange.peer.direction == Some(crate::proxy::Direction::Outbound);
+                let start = SpanStart { method, scheme, host, path, client, is_outbound };
                 Traces::begin(&mut record.span, (&request.id, record.span_id), traceparent, &start);
             }
         }

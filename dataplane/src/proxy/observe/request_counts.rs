@@ -114,8 +114,10 @@ impl ActiveConfig {
         let own = self.config.generation();
         let rule = exchange.routing.matched.filter(|(generation, _)| *generation == own);
         let endpoint = exchange.attempt.target.as_ref().filter(|target| target.generation == own);
+        let intended = || self.intended_backend(&exchange.peer, rule?.1);
+        let backend = endpoint.map(|it| it.backend).or_else(intended);
         let rule = rule.and_then(|(_, rule)| self.counts.rules.get(rule.0 as usize));
-        let backend = endpoint.and_then(|it| self.counts.backends.get(it.backend.0 as usize));
+        let backend = backend.and_then(|it| self.counts.backends.get(it.0 as usize));
         // Others are refused within no time, and would hide how long servers take.
         let took = exchange.attempt.target.is_some().then_some(took);
         for counts in rule.into_iter().chain(backend).flatten() {

@@ -59,6 +59,8 @@ pub(crate) struct SpanStart<'a> {
     pub(crate) host: &'a [u8],
     pub(crate) path: &'a [u8],
     pub(crate) client: &'a [u8],
+    /// Whether the span is of kind CLIENT instead of SERVER.
+    pub(crate) is_outbound: bool,
 }
 
 /// What became of it.
@@ -104,7 +106,8 @@ impl Traces {
             out.extend_from_slice(b"\",\"parentSpanId\":\"");
             out.extend_from_slice(&received[SPAN]);
         }
-        out.extend_from_slice(b"\",\"kind\":2,\"name\":\"");
+        out.extend_from_slice(if asked.is_outbound { b"\",\"kind\":3" } else { b"\",\"kind\":2" });
+        out.extend_from_slice(b",\"name\":\"");
         text(out, asked.method);
         out.extend_from_slice(ATTRIBUTES);
         attribute(out, "http.request.method", asked.method);

@@ -8,7 +8,7 @@
 #![forbid(unsafe_code)]
 
 use routing::config::access::Access;
-use routing::config::filters::{Cors, Filters, HeaderChange, Redirect, Rewrite};
+use routing::config::filters::{Cors, Fault, Filters, HeaderChange, Redirect, Rewrite, Share};
 
 use crate::http::write::{Scheme, decimal};
 use crate::http::{Fields, Method, RequestHead};
@@ -29,6 +29,8 @@ pub(crate) struct FilterPlan {
     pub(crate) response: HeadChanges,
     pub(crate) rewrite: Rewrite,
     pub(crate) access: Vec<Access>,
+    pub(crate) mirror: Option<(u32, Share)>,
+    pub(crate) faults: Vec<(u32, Fault)>,
     /// Whether it changes or answers anything: policies alone do not.
     pub(crate) acts: bool,
     redirect: Option<Redirect>,
@@ -113,6 +115,8 @@ impl FilterPlan {
             response,
             rewrite: filters.rewrite.unwrap_or_default(),
             access: filters.access,
+            mirror: filters.mirror,
+            faults: filters.faults,
             acts,
             redirect: filters.redirect,
             cors: filters.cors.map(CorsPlan::of),

@@ -163,6 +163,7 @@ impl TcpProxy {
             CloseReason::ClientTls => &stats.closed_client_tls,
             CloseReason::Done => &stats.closed_done,
             CloseReason::NoRoute => &stats.closed_no_route,
+            CloseReason::Denied => &stats.closed_denied,
             CloseReason::NoEndpoint => &stats.closed_no_endpoint,
             CloseReason::Overloaded => &stats.closed_overloaded,
             CloseReason::CircuitOpen => &stats.closed_circuit_open,

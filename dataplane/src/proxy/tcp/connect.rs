@@ -12,13 +12,14 @@ use super::TcpProxy;
 use super::relay::{AcceptedClient, CloseReason, Link, Relay};
 use crate::driver::{ConnKey, Driver, Socket};
 use crate::http::write::Address;
+use crate::net::client_hello::peek_server_name;
 use crate::net::proxy_protocol::{self, ForwardedAddresses, Version};
-use crate::proxy::ProxyError;
 use crate::proxy::backend::balancer::Balancer;
 use crate::proxy::backend::dial::dial;
 use crate::proxy::backend::target::Target;
 use crate::proxy::observe::access_log;
 use crate::proxy::policy::gate::Refusal;
+use crate::proxy::{ListenerRole, ProxyError};
 use crate::shard::{Context, Listener, Owner};
 use crate::tls::UpstreamTls;
 
@@ -43,6 +44,8 @@ impl TcpProxy {
             Some(origin) => (Some(origin.client), Some(origin.server)),
             None => socket.addresses(),
         };
+        let is_passthrough = self.served.get().role(number) == Some(&ListenerRole::TlsPassthrough);
+        let peeked_name = is_passthrough.then(|| peek_server_name(&socket).unwrap_or_default());
         let opened = peer.and_then(|peer| Some((peer, cx.accept(socket, listener).ok()?)));
         let Some((client, key)) = opened else { return self.count_out() };
         self.stats.connections.set(self.stats.connections.get() + 1);
@@ -50,7 +53,7 @@ impl TcpProxy {
         let wall_us = self.now.wall_us;
         let accepted = AcceptedClient { listener: number, client, server: local, wall_us };
         if listener.tls.is_none() {
-            return self.find_server(cx, relay, &accepted);
+            return self.find_server(cx, relay, &accepted, peeked_name.as_deref());
         }
         relay.accepted = Some(Box::new(accepted));
         self.relays.put(relay);
@@ -62,12 +65,17 @@ impl TcpProxy {
         cx: &mut Context<'_, D>,
         mut relay: Box<Relay>,
         accepted: &AcceptedClient,
+        peeked_name: Option<&str>,
     ) {
-        let name = cx.driver.server_name(relay.client.key).unwrap_or_default();
+        let name = peeked_name.or(cx.driver.server_name(relay.client.key)).unwrap_or_default();
+        let certificate = cx.driver.certificate(relay.client.key);
         let rule = self.rule_of(accepted.listener, name);
         self.begin_record(&mut relay, accepted, rule);
         let target = match rule {
-            Some(rule) => self.first_target(&mut relay, rule, accepted.client.ip()),
+            Some(rule) => self
+                .check_access(&mut relay, (rule, accepted), certificate)
+                .and_then(|()| self.first_target(&mut relay, rule, accepted.client.ip()))
+                .map(|target| self.redirect(&mut relay, accepted, target)),
             None => Err(CloseReason::NoRoute),
         };
         if let (Ok(target), Some(server)) = (&target, accepted.server) {
@@ -210,7 +218,11 @@ impl TcpProxy {
         let now = self.now.mono;
         let is_ejected = self.served.get().endpoint_failed(&failed, failure.into(), now);
         self.stats.ejections.add(is_ejected.into());
-        let next = if relay.tries < DIALS { self.balancer().choose_again(failed) } else { None };
+        let next = if relay.tries < DIALS && !relay.is_pinned {
+            self.balancer().choose_again(failed)
+        } else {
+            None
+        };
         if next.is_none() {
             self.served.get().note_outcome(&failed, true, now);
         }
@@ -222,7 +234,7 @@ impl TcpProxy {
     pub(super) fn connected<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         if let Some(mut relay) = self.relays.take(key) {
             return match relay.accepted.take() {
-                Some(accepted) => self.find_server(cx, relay, &accepted),
+                Some(accepted) => self.find_server(cx, relay, &accepted, None),
                 None => self.relays.put(relay),
             };
         }

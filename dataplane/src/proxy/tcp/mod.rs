@@ -15,6 +15,7 @@
 mod close;
 mod connect;
 mod flow;
+mod mesh;
 mod relay;
 
 use std::io;

@@ -52,6 +52,8 @@ pub(super) struct Relay {
     /// The side whose reset is passed on once the other side's send queue has drained.
     pub(super) pending_reset: Option<Side>,
     pub(super) tries: u8,
+    /// Whether the target is the client's original destination, which has no substitute.
+    pub(super) is_pinned: bool,
     pub(super) started: Nanos,
     pub(super) alarm: Deadline,
     /// The line of the access log so far, if there is one.
@@ -96,6 +98,7 @@ pub(super) enum CloseReason {
     /// The client's TLS handshake has come to nothing.
     ClientTls,
     NoRoute,
+    Denied,
     NoEndpoint,
     Overloaded,
     CircuitOpen,
@@ -114,6 +117,7 @@ impl CloseReason {
             Self::Done => "-",
             Self::ClientTls => "client_tls",
             Self::NoRoute => "no_route",
+            Self::Denied => "denied",
             Self::NoEndpoint => "no_endpoint",
             Self::Overloaded => "overloaded",
             Self::CircuitOpen => "circuit_open",
@@ -181,6 +185,7 @@ impl Relay {
             accepted: None,
             pending_reset: None,
             tries: 0,
+            is_pinned: false,
             started: now,
             alarm: Deadline::default(),
             record: Vec::new(),

@@ -24,6 +24,35 @@ pub struct Filters {
     pub cors: Option<Cors>,
     /// Who may ask at all: every one of them has to agree.
     pub access: Vec<Access>,
+    /// The position of the backend that gets copies, and of which share of the requests.
+    pub mirror: Option<(u32, Share)>,
+    /// The faults of the rule's backends, by their position.
+    pub faults: Vec<(u32, Fault)>,
+}
+
+/// A part of all requests.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Share {
+    /// At most the denominator.
+    pub numerator: u32,
+    /// At least 1.
+    pub denominator: u32,
+}
+
+impl Share {
+    /// Whether a request with this random number belongs to the share.
+    pub fn includes(self, random: u64) -> bool {
+        ((random >> 32) * u64::from(self.denominator)) >> 32 < u64::from(self.numerator)
+    }
+}
+
+/// Faults that are injected into the requests to a backend.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fault {
+    /// Nanoseconds that requests wait.
+    pub delay: Option<(u64, Share)>,
+    /// The status with which the proxy responds itself.
+    pub abort: Option<(u16, Share)>,
 }
 
 /// A change of a message's fields, whose names are in any case.

@@ -19,7 +19,7 @@ use crate::http::names::KnownHeader;
 use crate::http::{Framing, Version};
 
 pub use chunk::{chunk, chunk_size, last_chunk, trailers};
-pub use request::{RequestRewrite, Scheme, request};
+pub use request::{RequestRewrite, Scheme, request, sidecar_request};
 pub use response::{ResponseFraming, ResponseRewrite, response};
 
 /// How we call ourselves in Via.

@@ -65,14 +65,9 @@ const fn bits(list: &[KnownHeader]) -> u64 {
 }
 
 /// Written by us in any case.
-const OURS: u64 = bits(&[
-    KnownHeader::Host,
-    KnownHeader::ContentLength,
-    KnownHeader::Expect,
-    KnownHeader::Via,
-    KnownHeader::XForwardedFor,
-    KnownHeader::Forwarded,
-]);
+const OURS: u64 = bits(&[KnownHeader::Host, KnownHeader::ContentLength, KnownHeader::Expect]);
+/// Extended by a gateway.
+const HOPS: u64 = bits(&[KnownHeader::Via, KnownHeader::XForwardedFor, KnownHeader::Forwarded]);
 /// Believed from a trusted client only.
 const TRUSTED_ONLY: u64 = bits(&[
     KnownHeader::XForwardedProto,
@@ -96,6 +91,29 @@ pub fn request(
     fields: &Fields,
     rewrite: &RequestRewrite<'_>,
 ) {
+    write::<true>(out, bytes, head, fields, rewrite);
+}
+
+/// Like [`request`], for a sidecar: forwarding headers and Via pass unchanged, and only a missing
+/// X-Request-Id is added.
+pub fn sidecar_request(
+    out: &mut Vec<u8>,
+    bytes: &[u8],
+    head: &RequestHead,
+    fields: &Fields,
+    rewrite: &RequestRewrite<'_>,
+) {
+    write::<false>(out, bytes, head, fields, rewrite);
+}
+
+#[inline]
+fn write<const IS_GATEWAY: bool>(
+    out: &mut Vec<u8>,
+    bytes: &[u8],
+    head: &RequestHead,
+    fields: &Fields,
+    rewrite: &RequestRewrite<'_>,
+) {
     debug_assert!(head.target.form != Form::Authority, "CONNECT is not forwarded");
     let authority = head.authority.of(bytes);
     let host = rewrite.authority.unwrap_or(authority);
@@ -105,7 +123,11 @@ pub fn request(
     // RFC 9112 section 3.2: Host ought to be the first field.
     field(out, b"Host", host);
 
-    let mut skip = OURS | if rewrite.trusted { 0 } else { TRUSTED_ONLY };
+    let mut skip = match (IS_GATEWAY, rewrite.trusted) {
+        (true, true) => OURS | HOPS,
+        (true, false) => OURS | HOPS | TRUSTED_ONLY,
+        (false, _) => OURS,
+    };
     if head.max_forwards.is_some() {
         skip |= KnownHeader::MaxForwards.bit();
     }
@@ -121,8 +143,12 @@ pub fn request(
         decimal(out, u64::from(count.saturating_sub(1)));
         out.extend_from_slice(b"\r\n");
     }
-    via(out, bytes, fields, head.version);
-    forwarded(out, bytes, authority, fields, rewrite);
+    if IS_GATEWAY {
+        via(out, bytes, fields, head.version);
+        forwarded(out, bytes, authority, fields, rewrite);
+    } else if !fields.has(KnownHeader::XRequestId) {
+        field(out, b"X-Request-Id", rewrite.request_id);
+    }
     out.extend_from_slice(rewrite.extra);
     out.extend_from_slice(b"\r\n");
 }

@@ -1,0 +1,85 @@
+//! The node as a part of the mesh: its routes call instances as `corelane/gateway`, and its mesh
+//! gateway is registered like an instance.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft::now_ms;
+use raft::peer::NodeKey;
+
+use super::catalog::Sent;
+use super::server::LightServer;
+use super::state::Registration;
+use crate::cluster::DataPlane;
+use crate::cluster::member::lock;
+use crate::light::MemberName;
+use crate::mesh::{Credentials, Instance, Snapshot, View, Wanted};
+
+/// How often the certificate is checked, and the gateway's lease renewed.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+impl LightServer {
+    /// Gives the data plane each new view and certificate.
+    pub(super) async fn feed(&self, data_plane: &dyn DataPlane) {
+        let (name, mut catalogs) = (MemberName::gateway(), self.catalog.subscribe());
+        let (mut view, mut sent) = (View::default(), Sent::default());
+        let (mut credentials, mut has_changed) = (None::<Arc<Credentials>>, false);
+        loop {
+            let _ = tokio::time::timeout(INTERVAL, catalogs.changed()).await;
+            let catalog = catalogs.borrow_and_update().clone();
+            if catalog.mesh.is_unused() {
+                continue;
+            }
+            has_changed |=
+                view.apply(catalog.update((&name, &Wanted::All), view.checksum, &mut sent));
+            if credentials.as_ref().is_none_or(|it| it.is_due(&view.common, now_ms()))
+                && let Some(renewed) = self.certify_gateway().await
+            {
+                (credentials, has_changed) = (Some(Arc::new(renewed)), true);
+            }
+            if let Some(credentials) = credentials.clone().filter(|_| has_changed) {
+                data_plane.update_mesh(Arc::new(Snapshot { view: view.clone(), credentials }));
+                has_changed = false;
+            }
+        }
+    }
+
+    async fn certify_gateway(&self) -> Option<Credentials> {
+        let (private, public) = NodeKey::create().ok()?.to_pem();
+        let signed = self.member.certify_service(&MemberName::gateway(), public).await.ok()?;
+        Some(Credentials::new(private, signed, now_ms()))
+    }
+
+    /// Keeps the node's mesh gateway in the list that other clusters get.
+    pub(super) async fn register_gateway(&self, listen: SocketAddr) {
+        let (service, id) = (MemberName::gateway(), self.member.instance);
+        loop {
+            self.registrar.renew(id);
+            if let Some(address) = self.gateway_address(listen).await {
+                let instance = Some(Instance { address, ports: BTreeMap::new(), ready: true });
+                let mesh = self.member.replicated.borrow().mesh.clone();
+                if !mesh.is_unused() && mesh.instance(&service, id) != instance.as_ref() {
+                    self.registrar.register(Registration {
+                        service: service.clone(),
+                        id,
+                        instance,
+                    });
+                }
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    /// A gateway on all interfaces is announced with the host of the node's peer address.
+    async fn gateway_address(&self, listen: SocketAddr) -> Option<SocketAddr> {
+        if !listen.ip().is_unspecified() {
+            return Some(listen);
+        }
+        let listed = self.member.group.status().members.remove(&self.member.id());
+        let peer = listed.unwrap_or_else(|| lock(&self.member.saved).address.clone());
+        let resolved = tokio::net::lookup_host(peer).await.ok()?.min_by_key(SocketAddr::is_ipv6)?;
+        Some(SocketAddr::new(resolved.ip(), listen.port()))
+    }
+}

@@ -1,0 +1,153 @@
+//! Several clusters: each leader polls the others, as a light member, for their CAs and exports.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+
+use super::admin::RoleError;
+use super::server::LightServer;
+use super::session::Session;
+use super::{MeshCommand, RoleTokenRequest};
+use crate::cluster::machine::Command;
+use crate::cluster::member::lock;
+use crate::cluster::{Cluster, workload};
+use crate::configuration::DocumentChange;
+use crate::light::{LightClient, LightError, LightJoin, MemberName, Role, calls};
+use crate::mesh::{RemoteSpec, RemoteView};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The connection to one other cluster.
+struct Remote {
+    spec: RemoteSpec,
+    client: LightClient,
+    /// The last error that was logged.
+    error: Option<LightError>,
+}
+
+impl Remote {
+    fn new(spec: &RemoteSpec) -> Option<Self> {
+        let join =
+            LightJoin { token: spec.token.clone()?, address: spec.addresses.first()?.clone() };
+        let client = LightClient::new(&join);
+        client.set_nodes(spec.addresses.clone());
+        Some(Self { spec: spec.clone(), client, error: None })
+    }
+
+    /// The cluster's new state, or `None` to keep the last one.
+    async fn poll(&mut self, name: &str, last: Option<&RemoteView>) -> Option<RemoteView> {
+        let response = self.client.call_json(calls::EXPORTS, &(), CALL_TIMEOUT).await;
+        let response = response.and_then(|view: RemoteView| {
+            if view.trust_domain == self.spec.trust_domain {
+                return Ok(view);
+            }
+            Err(LightError::Failed(format!("its trust domain is {:?}", view.trust_domain)))
+        });
+        if let Err(error) = &response
+            && self.error.as_ref().map(std::mem::discriminant)
+                != Some(std::mem::discriminant(error))
+        {
+            tracing::warn!("cannot get the exports of RemoteCluster {name}: {error}");
+        }
+        self.error = response.as_ref().err().cloned();
+        match response {
+            Err(LightError::Rejected(_)) => {
+                Some(RemoteView { exports: BTreeMap::new(), ..last?.clone() })
+            }
+            response => response.ok(),
+        }
+    }
+}
+
+impl LightServer {
+    /// Runs on every node, and polls while the node leads.
+    pub(super) async fn poll_remotes(&self) {
+        let mut remotes = BTreeMap::<String, Remote>::new();
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let catalog = self.catalog.borrow().clone();
+            let (specs, known) = (catalog.remote_specs(), &catalog.mesh.remotes);
+            if !self.member.leads(&self.member.group.status()) {
+                remotes.clear();
+                continue;
+            }
+            remotes.retain(|name, remote| specs.get(name) == Some(&remote.spec));
+            for (name, spec) in specs {
+                if !remotes.contains_key(name) {
+                    remotes.extend(Remote::new(spec).map(|remote| (name.clone(), remote)));
+                }
+            }
+            let removed = known.keys().filter(|name| !remotes.contains_key(*name));
+            let removed: Vec<_> = removed.map(|name| (name.clone(), None)).collect();
+            let polls = remotes.iter_mut().map(async |(name, remote)| {
+                let view = remote.poll(name, known.get(name)).await?;
+                (known.get(name) != Some(&view)).then(|| (name.clone(), Some(view)))
+            });
+            for (name, view) in join_all(polls).await.into_iter().flatten().chain(removed) {
+                // The next poll repeats a command that has failed.
+                let _ =
+                    self.member.decide_soon(&Command::Mesh(MeshCommand::Remote(name, view))).await;
+            }
+        }
+    }
+}
+
+impl Session<'_> {
+    /// What another cluster learns of this one.
+    pub(super) fn exports(&self) -> Result<RemoteView, LightError> {
+        lock(&self.server.member.programs).note_request(std::time::Instant::now());
+        let catalog = self.server.catalog.borrow().clone();
+        if catalog.is_isolated || catalog.mesh.is_unused() {
+            return Err(LightError::Unavailable("the node has no contact to a leader".into()));
+        }
+        Ok(catalog.exports())
+    }
+}
+
+impl Cluster {
+    /// The RemoteCluster that describes this cluster to others.
+    pub(crate) fn export(
+        &self,
+        name: &str,
+        trust_domain: Option<String>,
+    ) -> Result<Value, RoleError> {
+        let holder = MemberName::new("cluster", name)?;
+        let request = RoleTokenRequest {
+            role: Role::Cluster,
+            name: holder,
+            valid_seconds: None,
+            trust_domain,
+        };
+        let (token, own) = self.runtime.block_on(self.member.role_token(&request))?;
+        let others = self.member.group.status().members.into_values().filter(|it| *it != own);
+        let addresses: Vec<_> = [own.clone()].into_iter().chain(others).collect();
+        Ok(json!({
+            "apiVersion": "corelane.dev/v1",
+            "kind": "RemoteCluster",
+            "metadata": {"name": name},
+            "spec": {
+                "trustDomain": self.member.replicated.borrow().mesh.trust_domain.clone(),
+                "certificateAuthorities": workload::authorities(&self.member.trusted()),
+                "addresses": addresses,
+                "token": token,
+            },
+        }))
+    }
+
+    /// Rejects a RemoteCluster that claims this cluster's own trust domain.
+    pub(crate) fn check_remotes(&self, changes: &[DocumentChange]) -> Result<(), RoleError> {
+        let own = self.member.replicated.borrow().mesh.trust_domain.clone();
+        let remotes = changes.iter().filter(|change| change.key.kind == "RemoteCluster");
+        for change in remotes {
+            let document =
+                change.text.as_ref().and_then(|it| serde_json::from_str::<Value>(it).ok());
+            if document.is_some_and(|it| it["spec"]["trustDomain"] == own) {
+                return Err(RoleError::OwnDomain(change.key.name.clone(), own));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,63 @@
+//! Checks the references that only sidecars resolve: to Services as parents and targets, and to
+//! other clusters.
+
+use std::collections::HashMap;
+
+use crate::resources::model::{Id, Model, Service, ServiceRef};
+use crate::resources::{Diagnostic, Known};
+
+pub(super) fn check(model: &Model, known: &Known, faults: &mut Vec<Diagnostic>) {
+    let references = (model.routes.iter().flat_map(|it| &it.services))
+        .chain(model.tcp_routes.iter().flat_map(|it| &it.services))
+        .chain(model.access.iter().flat_map(|it| &it.services))
+        .chain(model.policies.iter().flat_map(|it| &it.services));
+    let mut services = None;
+    for reference in references {
+        let services: &HashMap<_, _> =
+            services.get_or_insert_with(|| model.services.iter().map(|it| (&it.id, it)).collect());
+        let service = services.get(&reference.id()).map(|it| &***it);
+        faults.extend(check_reference(reference, service, known));
+    }
+    check_remotes(model, known, faults);
+}
+
+fn check_reference(
+    reference: &ServiceRef,
+    service: Option<&Service>,
+    known: &Known,
+) -> Option<Diagnostic> {
+    let (ServiceRef { path, name, .. }, id) = (reference, reference.id());
+    let text = match service {
+        Some(service) if service.ports.iter().any(|it| reference.selects(it.port, &it.name)) => {
+            return None;
+        }
+        Some(_) => format!("{path}: Service {id} has no such port"),
+        None if known.has("Service", &id) => return None,
+        None => format!("{path}.name: there is no Service {id}{}", known.hint("Service", &id)),
+    };
+    Some(Diagnostic::new(&name.location, text))
+}
+
+fn check_remotes(model: &Model, known: &Known, faults: &mut Vec<Diagnostic>) {
+    let mut domains = HashMap::new();
+    for remote in &model.remote_clusters {
+        let domain = &remote.trust_domain;
+        if let Some(first) = domains.insert(&domain.value, &remote.id.name) {
+            let text =
+                format!("spec.trustDomain: RemoteCluster {first} has this trust domain, too");
+            faults.push(Diagnostic::new(&domain.location, text));
+        }
+        if remote.id.namespace != "default" {
+            let text = "metadata.namespace: a RemoteCluster is for the whole cluster; remove it";
+            faults.push(Diagnostic::new(&domain.location, text));
+        }
+    }
+    for name in model.traffic.iter().flat_map(|policy| &policy.failover) {
+        let id = Id { namespace: "default".into(), name: name.value.clone() };
+        if !known.has("RemoteCluster", &id) {
+            let hint = known.hint("RemoteCluster", &id);
+            let text = format!("spec.failover: there is no RemoteCluster {}{hint}", id.name);
+            faults.push(Diagnostic::new(&name.location, text));
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! The admin port of a sidecar. It changes nothing, so it needs no token.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::http::{StatusCode, header};
+use axum::routing::get;
+use tokio::net::TcpListener;
+
+/// What the admin port shows.
+pub trait SidecarStatus: Send + Sync + 'static {
+    /// Why the sidecar is not ready, or `None` if it is.
+    fn unready(&self) -> Option<&'static str>;
+    /// The metrics in Prometheus' text format.
+    fn metrics(&self) -> String;
+}
+
+pub(super) async fn serve(listener: TcpListener, status: Arc<dyn SidecarStatus>) {
+    let metrics = status.clone();
+    let readiness = async move || match status.unready() {
+        None => (StatusCode::OK, "ready\n".into()),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+    };
+    let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    let router = Router::new()
+        .route("/healthz", get(async || "ok\n"))
+        .route("/readyz", get(readiness))
+        .route("/metrics", get(async move || (kind, metrics.metrics())))
+        .fallback(async || {
+            (StatusCode::NOT_FOUND, "not found; here are /healthz, /readyz and /metrics\n")
+        });
+    if let Err(error) = axum::serve(listener, router).await {
+        tracing::error!(%error, "the admin port has failed");
+    }
+}

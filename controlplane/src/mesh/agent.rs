@@ -1,0 +1,247 @@
+//! A sidecar's link to the control plane: it keeps view, certificate and registration current.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft::peer::NodeKey;
+use raft::stored_file::{self, PreparedFile};
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use super::{
+    Credentials, Instance, POLL_TIME, Poll, SidecarSpec, SidecarStatus, Snapshot, Update, Version,
+    View, Wanted, admin, dns,
+};
+use crate::light::{Backoff, Enrolment, LightClient, LightError, LightJoin, RoleToken, calls};
+use crate::runtime::start_runtime;
+
+/// The file in `--data-dir`.
+const FILE: &str = "sidecar";
+/// Timeout of a call, beyond the time for which the node may hold it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What the agent reports.
+#[derive(Debug)]
+pub enum AgentEvent {
+    /// A changed view or certificate.
+    Changed(Arc<Snapshot>),
+    /// The cluster lists the instance under this address, as ready or not.
+    Registered(SocketAddr, bool),
+    /// The token is not accepted. The agent has stopped.
+    Rejected(String),
+}
+
+/// What survives a restart with `--data-dir`.
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    /// The token in `--join`. With another one the file is ignored.
+    token: RoleToken,
+    enrolment: Enrolment,
+    snapshot: Arc<Snapshot>,
+}
+
+/// The handle to the agent's thread.
+#[derive(Debug)]
+pub struct Agent {
+    runtime: Handle,
+    client: LightClient,
+    instance: watch::Sender<Option<Instance>>,
+    snapshots: watch::Receiver<Option<Arc<Snapshot>>>,
+    /// Whether the first snapshot came from the data directory.
+    pub is_restored: bool,
+}
+
+struct Poller {
+    client: LightClient,
+    token: RoleToken,
+    wanted: Wanted,
+    file: Option<PathBuf>,
+    view: View,
+    credentials: Option<Arc<Credentials>>,
+    has_changed: bool,
+    snapshots: watch::Sender<Option<Arc<Snapshot>>>,
+    report: Box<dyn Fn(AgentEvent) + Send + Sync>,
+}
+
+impl Agent {
+    /// Starts to poll. `report` runs on the agent's thread.
+    ///
+    /// # Errors
+    /// If the data directory or the thread cannot be created.
+    pub fn start(
+        join: &LightJoin,
+        spec: &SidecarSpec,
+        data_dir: Option<&Path>,
+        report: Box<dyn Fn(AgentEvent) + Send + Sync>,
+    ) -> io::Result<Self> {
+        if let Some(directory) = data_dir {
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(
+                |error| io::Error::other(format!("--data-dir {}: {error}", directory.display())),
+            )?;
+        }
+        let (client, (snapshots, latest)) = (LightClient::new(join), watch::channel(None));
+        let mut poller = Poller {
+            client: client.another(),
+            token: join.token.clone(),
+            wanted: spec.wanted(),
+            file: data_dir.map(|directory| directory.join(FILE)),
+            view: View::default(),
+            credentials: None,
+            has_changed: false,
+            snapshots,
+            report,
+        };
+        let is_restored = poller.restore();
+        let (runtime, (instance, instances)) = (start_runtime("agent")?, watch::channel(None));
+        runtime.spawn(poller.run(instances));
+        Ok(Self { runtime, client, instance, snapshots: latest, is_restored })
+    }
+
+    /// Registers the instance, or changes its readiness.
+    pub fn register(&self, instance: Instance) {
+        let instance = Some(instance);
+        self.instance.send_if_modified(|old| std::mem::replace(old, instance.clone()) != instance);
+    }
+
+    /// Removes the instance, and waits briefly until the cluster has stored that. Returns whether
+    /// there was one.
+    pub fn deregister(&mut self) -> bool {
+        if self.instance.send_replace(None).is_none() {
+            return false;
+        }
+        let attempts = async {
+            let mut backoff = Backoff::default();
+            while let Err(error @ LightError::Unavailable(_)) =
+                self.client.call(calls::DEREGISTER, &[], CALL_TIMEOUT).await
+            {
+                backoff.wait_after(&error).await;
+            }
+        };
+        // If this fails, the lease ends the registration.
+        let _ = self.runtime.block_on(async { tokio::time::timeout(CALL_TIMEOUT, attempts).await });
+        true
+    }
+
+    /// Serves `/healthz`, `/readyz` and `/metrics`.
+    ///
+    /// # Errors
+    /// If the socket cannot be registered.
+    pub fn serve_admin(
+        &self,
+        listener: TcpListener,
+        status: Arc<dyn SidecarStatus>,
+    ) -> io::Result<()> {
+        listener.set_nonblocking(true)?;
+        let _context = self.runtime.enter();
+        self.runtime.spawn(admin::serve(tokio::net::TcpListener::from_std(listener)?, status));
+        Ok(())
+    }
+
+    /// Answers DNS queries for Services, with short names in `namespace`.
+    ///
+    /// # Errors
+    /// If the socket cannot be registered.
+    pub fn serve_dns(&self, socket: UdpSocket, namespace: &str) -> io::Result<()> {
+        socket.set_nonblocking(true)?;
+        let _context = self.runtime.enter();
+        let socket = tokio::net::UdpSocket::from_std(socket)?;
+        self.runtime.spawn(dns::serve(socket, namespace.into(), self.snapshots.clone()));
+        Ok(())
+    }
+}
+
+impl Poller {
+    /// Continues with the saved view, if there is one for this token.
+    fn restore(&mut self) -> bool {
+        let Some(file) = &self.file else { return false };
+        let saved = stored_file::read::<Saved>(file, FILE).unwrap_or_else(|error| {
+            tracing::warn!("{error}; waiting for the control plane instead");
+            None
+        });
+        let Some(saved) = saved.filter(|saved| saved.token == self.token) else { return false };
+        self.client.resume(saved.enrolment);
+        // The cluster may have been restored from older files since.
+        self.view = View { version: Version::default(), ..saved.snapshot.view.clone() };
+        self.credentials = Some(saved.snapshot.credentials.clone());
+        self.has_changed = true;
+        true
+    }
+
+    async fn run(mut self, mut instances: watch::Receiver<Option<Instance>>) {
+        let mut backoff = Backoff::default();
+        self.publish().await;
+        loop {
+            let instance = instances.borrow_and_update().clone();
+            let outcome = tokio::select! {
+                outcome = self.poll(instance) => outcome,
+                Ok(()) = instances.changed() => continue,
+            };
+            let outcome = match outcome {
+                Ok(()) => self.renew_certificate().await,
+                failed => failed,
+            };
+            self.publish().await;
+            match outcome {
+                Ok(()) => backoff.reset(),
+                Err(LightError::Rejected(why)) => return (self.report)(AgentEvent::Rejected(why)),
+                Err(error) => backoff.wait_after(&error).await,
+            }
+        }
+    }
+
+    async fn poll(&mut self, instance: Option<Instance>) -> Result<(), LightError> {
+        let is_ready = instance.as_ref().is_some_and(|instance| instance.ready);
+        let View { version, checksum, .. } = self.view;
+        let poll = Poll { instance, wanted: self.wanted.clone(), version, checksum };
+        let update: Update =
+            self.client.call_json(calls::POLL, &poll, POLL_TIME + CALL_TIMEOUT).await?;
+        if let Some(address) = update.registered {
+            (self.report)(AgentEvent::Registered(address, is_ready));
+        }
+        if let Some(common) = &update.common {
+            self.client.set_nodes(common.nodes.clone());
+        }
+        self.has_changed |= self.view.apply(update);
+        Ok(())
+    }
+
+    async fn renew_certificate(&mut self) -> Result<(), LightError> {
+        let now_ms = raft::now_ms();
+        if self.credentials.as_ref().is_some_and(|it| !it.is_due(&self.view.common, now_ms)) {
+            return Ok(());
+        }
+        let (private, public) = NodeKey::create().map_err(LightError::Failed)?.to_pem();
+        let signed = self.client.call_json(calls::CERTIFY, &public, CALL_TIMEOUT).await?;
+        if self.credentials.replace(Arc::new(Credentials::new(private, signed, now_ms))).is_some() {
+            tracing::info!("the certificate is renewed");
+        }
+        self.has_changed = true;
+        Ok(())
+    }
+
+    async fn publish(&mut self) {
+        let Some(credentials) = self.credentials.clone().filter(|_| self.has_changed) else {
+            return;
+        };
+        self.has_changed = false;
+        let snapshot = Arc::new(Snapshot { view: self.view.clone(), credentials });
+        (self.report)(AgentEvent::Changed(snapshot.clone()));
+        self.snapshots.send_replace(Some(snapshot.clone()));
+        let Some(file) = self.file.clone() else { return };
+        let saved =
+            Saved { token: self.token.clone(), enrolment: self.client.enrolment(), snapshot };
+        let write = move || {
+            if let Err(error) =
+                stored_file::prepare(&file, FILE, &saved).and_then(PreparedFile::commit)
+            {
+                tracing::warn!("cannot save the view in {}: {error}", file.display());
+            }
+        };
+        let _ = tokio::task::spawn_blocking(write).await;
+    }
+}

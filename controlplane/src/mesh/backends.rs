@@ -1,0 +1,59 @@
+//! Where the requests for each port of a service go: to its instances, or to another cluster.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use super::{ServiceView, View};
+use crate::light::MemberName;
+
+/// One port of a service in the mesh.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MeshBackend {
+    /// The service.
+    pub service: MemberName,
+    /// The Service's port.
+    pub port: u16,
+    /// The ready instances; `None` if no instance, ready or not, has this port.
+    pub instances: Option<Vec<SocketAddr>>,
+    /// The trust domain and the mesh gateways of the cluster that is the reserve.
+    pub failover: Option<(String, Vec<SocketAddr>)>,
+}
+
+impl ServiceView {
+    /// The ready instances of a port; `None` if no instance has the port.
+    fn instances_of(&self, port: u16) -> Option<Vec<SocketAddr>> {
+        let mut all = self.instances.iter().filter(|it| it.ports.contains_key(&port)).peekable();
+        all.peek()?;
+        Some(all.filter(|it| it.ready).map(|it| it.address).collect())
+    }
+
+    /// The ports that have a ready instance.
+    pub(crate) fn ready_ports(&self) -> BTreeSet<u16> {
+        let ready = self.instances.iter().filter(|instance| instance.ready);
+        ready.flat_map(|instance| instance.ports.keys().copied()).collect()
+    }
+}
+
+impl View {
+    /// All ports that have an instance here, or in a cluster of their `failover`.
+    pub fn backends(&self) -> Vec<MeshBackend> {
+        let mut backends = Vec::new();
+        for (name, service) in &self.services {
+            let remotes = service.failover.iter().filter_map(|it| self.common.remotes.get(it));
+            let remotes = remotes.filter(|remote| !remote.gateways.is_empty());
+            let exports = remotes.filter_map(|remote| Some((remote, remote.exports.get(name)?)));
+            let local = service.instances.iter().flat_map(|instance| instance.ports.keys());
+            let ports: BTreeSet<_> = local.chain(exports.clone().flat_map(|(_, it)| it)).collect();
+            backends.extend(ports.into_iter().map(|port| {
+                let remote = exports.clone().find(|(_, ports)| ports.contains(port));
+                MeshBackend {
+                    service: name.clone(),
+                    port: *port,
+                    instances: service.instances_of(*port),
+                    failover: remote.map(|(it, _)| (it.trust_domain.clone(), it.gateways.clone())),
+                }
+            }));
+        }
+        backends
+    }
+}

@@ -1,0 +1,81 @@
+//! The certificate of a service, and when it is replaced.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Common, View};
+
+/// A view, and the identity with which its holder calls and serves.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// See [`View`].
+    pub view: View,
+    /// See [`Credentials`].
+    pub credentials: Arc<Credentials>,
+}
+
+/// A SPIFFE certificate with its key.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Credentials {
+    /// In PEM.
+    pub certificate: String,
+    /// PKCS #8 in PEM.
+    pub key: String,
+    /// The certificate of the CA that has signed it, in PEM.
+    signer: String,
+    /// When half of its life is over, in milliseconds since 1970.
+    renew_at_ms: u64,
+}
+
+/// Hides the key from logs.
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Credentials")
+    }
+}
+
+/// What a node answers to a request for a certificate.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Signed {
+    pub(crate) certificate: String,
+    /// The trusted CAs, with the signer first.
+    pub(crate) authorities: String,
+    pub(crate) until_ms: u64,
+}
+
+fn first_certificate(pem: &str) -> &str {
+    pem.split("-----END").next().unwrap_or_default()
+}
+
+impl Credentials {
+    pub(crate) fn new(key: String, signed: Signed, now_ms: u64) -> Self {
+        let signer = first_certificate(&signed.authorities).to_owned();
+        let renew_at_ms = now_ms + signed.until_ms.saturating_sub(now_ms) / 2;
+        Self { certificate: signed.certificate, key, signer, renew_at_ms }
+    }
+
+    /// Whether the certificate is old, or another CA signs by now.
+    pub(crate) fn is_due(&self, common: &Common, now_ms: u64) -> bool {
+        now_ms >= self.renew_at_ms || self.signer != first_certificate(&common.authorities)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_renewed_at_half_of_its_life_and_for_a_new_signer() {
+        let common =
+            |authorities: &str| Common { authorities: authorities.into(), ..Common::default() };
+        let authorities = "old-----END".into();
+        let signed = Signed { certificate: String::new(), authorities, until_ms: 300 };
+        let credentials = Credentials::new(String::new(), signed, 100);
+        assert!(!credentials.is_due(&common("old-----END new-----END"), 199));
+        assert!(credentials.is_due(&common("old-----END"), 200));
+        assert!(credentials.is_due(&common("new-----END old-----END"), 100));
+    }
+}

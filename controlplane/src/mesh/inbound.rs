@@ -1,0 +1,105 @@
+//! The inbound half of a sidecar's plan: its program's ports, with their checks and policies.
+
+use std::net::Ipv4Addr;
+
+use base::time::Nanos;
+use routing::config::access::Access;
+use routing::config::input::{Backend, HealthCheck, Limit, Rule};
+use routing::config::limits::Scope;
+
+use super::plan::{id_of, policy_of};
+use super::{AppProtocol, LocalPort, Plan, PortKey, SidecarSpec, View};
+use crate::resources::model::{LOCAL_WORKLOAD, Model, ServiceRef};
+
+/// The name of the inbound route. The backend of a port is `inbound:PORT`.
+pub const INBOUND: &str = "inbound";
+
+/// Without a TrafficPolicy, the sidecar connects to its program once a second.
+const DEFAULT_CHECK: HealthCheck = HealthCheck {
+    target: None,
+    is_grpc: false,
+    host: String::new(),
+    interval: Nanos::SECOND,
+    timeout: Nanos::SECOND,
+    thresholds: (1, 1),
+};
+
+impl Plan {
+    pub(super) fn add_inbound(&mut self, spec: &SidecarSpec, view: &View, model: &Model) {
+        let own = id_of(&spec.name);
+        let service = model.services.iter().find(|service| service.id == own);
+        let policy = policy_of(model, &own);
+        let instances = view.services.get(&spec.name).map_or(&[][..], |it| &it.instances);
+        let ready = instances.iter().filter(|instance| instance.ready).count().max(1) as u32;
+        let mut limits = Vec::new();
+        for policy in &model.policies {
+            for limit in &policy.limits {
+                limits.push(&policy.services);
+                self.input.limits.push(share_of(limit, ready));
+            }
+        }
+        let has_http = spec.ports.iter().any(|port| port.protocol != AppProtocol::Tcp);
+        for &LocalPort { service_port, port, protocol } in &spec.ports {
+            let is_tcp = protocol == AppProtocol::Tcp;
+            let named = service.and_then(|it| it.ports.iter().find(|it| it.port == service_port));
+            let applies = |targets: &[ServiceRef]| {
+                let name = named.map_or("", |port| &port.name);
+                targets.iter().any(|it| it.id() == own && it.selects(service_port, name))
+            };
+            // An HTTP check is not meant for a database port beside the HTTP port.
+            let check =
+                policy.and_then(|it| it.health_check.clone()).filter(|_| !(is_tcp && has_http));
+            let backend = self.add_backend(Backend {
+                name: format!("{INBOUND}:{service_port}"),
+                is_http2: protocol == AppProtocol::Grpc,
+                endpoints: vec![(Ipv4Addr::LOCALHOST, port).into()],
+                health_check: Some(check.unwrap_or(DEFAULT_CHECK)),
+                announces: policy.and_then(|policy| policy.announces).filter(|_| is_tcp),
+                ..Backend::default()
+            });
+            let mut rule = Rule { backends: vec![(1, Some(backend))], ..Rule::default() };
+            rule.limits = (0..limits.len()).filter(|n| !is_tcp && applies(limits[*n])).collect();
+            for policy in
+                model.access.iter().filter(|it| it.targets.is_none() || applies(&it.services))
+            {
+                let access = in_domain(&policy.access, &view.common.trust_domain);
+                rule.filters.get_or_insert_default().access.push(access);
+            }
+            if spec.is_transparent
+                && self.ports.iter().all(|(key, _)| *key != PortKey::Redirected(port))
+            {
+                let listener = self.add_listener(PortKey::Redirected(port), protocol.into());
+                self.add_route(INBOUND.into(), listener, vec![rule.clone()]);
+            }
+            let listener = self.add_listener(PortKey::Inbound(service_port), protocol.into());
+            self.add_route(INBOUND.into(), listener, vec![rule]);
+        }
+    }
+}
+
+/// Turns the `workloads` of a policy into SPIFFE IDs of the local trust domain.
+fn in_domain(access: &Access, trust_domain: &str) -> Access {
+    let mut access = access.clone();
+    for identity in access.rules.iter_mut().flat_map(|rule| &mut rule.identities) {
+        if let Some(path) = identity.strip_prefix(LOCAL_WORKLOAD) {
+            *identity = format!("spiffe://{trust_domain}{path}");
+        }
+    }
+    access
+}
+
+/// One instance's part of a limit. With `scope: cluster` the ready instances get equal parts.
+fn share_of(limit: &Limit, instances: u32) -> Limit {
+    let mut limit = limit.clone();
+    if std::mem::take(&mut limit.options.scope) == Scope::Node {
+        return limit;
+    }
+    let cost = limit.cost;
+    let share = |tokens: u32| tokens.div_ceil(instances).max(cost.min(tokens));
+    limit.tokens = share(u32::try_from(limit.tokens).unwrap_or(u32::MAX)).into();
+    limit.burst = share(limit.burst);
+    for (rate, burst) in limit.options.overrides.iter_mut().filter_map(|it| it.quota.as_mut()) {
+        (*rate, *burst) = (share(*rate), share(*burst));
+    }
+    limit
+}

@@ -1,0 +1,302 @@
+//! Turns a view into the configuration of a sidecar's proxy, or of a mesh gateway's.
+//!
+//! Each port of a Service becomes a listener with a number of its own, and a backend. Instances are
+//! not part of the configuration, so their changes leave it the same. The nodes have validated all
+//! documents together, so a reference that is missing here only leads nowhere.
+
+use std::collections::HashMap;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use routing::config::filters::Fault;
+use routing::config::input::{Backend, ConfigInput, Listener, Protocol, Route, Rule};
+
+use super::{AppProtocol, SidecarSpec, View, ViewDocument};
+use crate::compile::{backend, lay_out_rule};
+use crate::light::MemberName;
+use crate::resources::model::{BackendRef, Id, Model, Service, ServiceRef, TrafficPolicy};
+use crate::resources::{Documents, ReadOnce};
+
+/// What a listener of the configuration is for.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum PortKey {
+    /// Callers of this port of the sidecar's own Service.
+    Inbound(u16),
+    /// Intercepted inbound connections to this port of the program. They are plain.
+    Redirected(u16),
+    /// The `--upstream` flag at this position.
+    Upstream(usize),
+    /// Intercepted connections to this virtual IP and port.
+    Virtual(SocketAddr),
+    /// Intercepted connections to any other address.
+    OtherDestinations,
+    /// In a mesh gateway: connections with this server name.
+    Export(String),
+}
+
+/// A configuration, and the port that each purpose has in it.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The configuration to compile.
+    pub input: ConfigInput,
+    /// Ports in `input`. They are no ports of sockets.
+    pub ports: Vec<(PortKey, u16)>,
+}
+
+/// One port of a Service, as a caller sees it.
+struct CalledPort {
+    number: u16,
+    name: String,
+    protocol: AppProtocol,
+    backend: usize,
+    fault: Option<Fault>,
+}
+
+/// The ports of all Services in the view, with the Service's first port first.
+type CalledPorts = HashMap<Id, Vec<CalledPort>>;
+
+pub(super) fn id_of(name: &MemberName) -> Id {
+    Id { namespace: name.namespace().into(), name: name.name().into() }
+}
+
+pub(super) fn read_model<'a>(documents: impl Iterator<Item = &'a ViewDocument>) -> Documents {
+    let mut sorted: Vec<_> = documents.collect();
+    sorted.sort();
+    sorted.dedup();
+    let mut read = Documents::default();
+    for ViewDocument { key, text, .. } in sorted {
+        read.read_stored(key, text, &ReadOnce::default());
+    }
+    read
+}
+
+pub(super) fn policy_of<'m>(model: &'m Model, service: &Id) -> Option<&'m TrafficPolicy> {
+    let of_namespace = model.traffic.iter().filter(|it| it.id.namespace == service.namespace);
+    of_namespace
+        .map(|it| &**it)
+        .find(|it| it.targets.iter().any(|(_, name)| name.value == service.name))
+}
+
+impl Plan {
+    /// The plan of a sidecar.
+    ///
+    /// # Errors
+    /// The first error in a document, which is newer than this program then. Leaving it out could
+    /// drop an AccessPolicy.
+    pub fn of_sidecar(spec: &SidecarSpec, view: &View) -> Result<Self, String> {
+        let documents = view.services.values().flat_map(|service| service.documents.iter());
+        let Documents { model, errors, .. } = read_model(documents.chain(view.policies.iter()));
+        if let Some(error) = errors.first() {
+            return Err(format!("{error}; upgrade this sidecar"));
+        }
+        let mut plan = Self::default();
+        plan.add_inbound(spec, view, &model);
+        let services: HashMap<_, _> = model.services.iter().map(|it| (&it.id, &**it)).collect();
+        let mut called = CalledPorts::new();
+        for name in view.services.keys() {
+            let id = id_of(name);
+            let ports = plan.add_backends(name, services.get(&id).copied(), view, &model);
+            called.insert(id, ports);
+        }
+        let outbound =
+            Outbound { namespace: spec.name.namespace(), model: &model, called: &called };
+        for (position, upstream) in spec.upstreams.iter().enumerate() {
+            let (id, key) = (id_of(&spec.service_of(upstream)), PortKey::Upstream(position));
+            let mut ports = called.get(&id).into_iter().flatten();
+            match ports.find(|port| upstream.port.is_none_or(|number| number == port.number)) {
+                Some(port) => outbound.add(&mut plan, key, &id, port),
+                None => _ = plan.add_listener(key, Protocol::Tcp), // the Service may appear later
+            }
+        }
+        if spec.is_transparent {
+            for (name, service) in &view.services {
+                let (id, Some(ip)) = (id_of(name), service.virtual_ip) else { continue };
+                for port in &called[&id] {
+                    outbound.add(&mut plan, PortKey::Virtual((ip, port.number).into()), &id, port);
+                }
+            }
+            // The proxy replaces this placeholder with each connection's own destination.
+            let endpoints = vec![(Ipv4Addr::UNSPECIFIED, 0).into()];
+            let backend = Backend { name: "passthrough".into(), endpoints, ..Backend::default() };
+            plan.add_tcp_port(PortKey::OtherDestinations, backend);
+        }
+        Ok(plan)
+    }
+
+    /// The plan of a mesh gateway: one listener for each exported port.
+    pub fn of_gateway(view: &View) -> Self {
+        let mut plan = Self::default();
+        for (name, service) in view.services.iter().filter(|(_, service)| service.is_exported) {
+            for port in service.ready_ports() {
+                let key = PortKey::Export(name.server_name(port, &view.common.trust_domain));
+                plan.add_tcp_port(key, Backend { name: name.backend(port), ..Backend::default() });
+            }
+        }
+        plan
+    }
+
+    /// Returns the listener's position.
+    pub(super) fn add_listener(&mut self, key: PortKey, protocol: Protocol) -> usize {
+        let position = self.input.listeners.len();
+        let port = u16::try_from(position + 1).unwrap_or(u16::MAX); // too many fail to compile
+        self.input.listeners.push(Listener {
+            name: port.to_string(),
+            port,
+            hostname: None,
+            protocol,
+        });
+        self.ports.push((key, port));
+        position
+    }
+
+    /// Returns the backend's position.
+    pub(super) fn add_backend(&mut self, backend: Backend) -> usize {
+        self.input.backends.push(backend);
+        self.input.backends.len() - 1
+    }
+
+    pub(super) fn add_route(&mut self, name: String, listener: usize, rules: Vec<Rule>) {
+        self.input.routes.push(Route {
+            name,
+            listeners: vec![listener],
+            rules,
+            ..Route::default()
+        });
+    }
+
+    fn add_tcp_port(&mut self, key: PortKey, backend: Backend) {
+        let (name, listener) = (backend.name.clone(), self.add_listener(key, Protocol::Tcp));
+        let rule = Rule { backends: vec![(1, Some(self.add_backend(backend)))], ..Rule::default() };
+        self.add_route(name, listener, vec![rule]);
+    }
+
+    /// Adds a backend for each port that the Service or one of its instances declares.
+    fn add_backends(
+        &mut self,
+        name: &MemberName,
+        service: Option<&Service>,
+        view: &View,
+        model: &Model,
+    ) -> Vec<CalledPort> {
+        let (id, instances) = (id_of(name), &view.services[name].instances);
+        let documented = service.map_or(&[][..], |service| &service.ports);
+        let mut numbers: Vec<u16> = documented.iter().map(|port| port.port).collect();
+        for number in instances.iter().flat_map(|instance| instance.ports.keys()) {
+            if !numbers.contains(number) {
+                numbers.push(*number);
+            }
+        }
+        let policy = policy_of(model, &id);
+        let add = |number: u16| {
+            let port = documented.iter().find(|port| port.port == number);
+            let protocol = match port.and_then(|port| Some((port.is_http?, port.is_http2))) {
+                Some((_, true)) => AppProtocol::Grpc,
+                Some((true, false)) => AppProtocol::Http,
+                Some((false, false)) => AppProtocol::Tcp,
+                None => instances
+                    .iter()
+                    .find_map(|it| it.ports.get(&number).copied())
+                    .unwrap_or_default(),
+            };
+            let mut input = Backend {
+                is_http2: protocol == AppProtocol::Grpc,
+                balance: service.map(|service| service.balance).unwrap_or_default(),
+                // The callee's sidecar checks its program, and sends it the PROXY header.
+                health_check: None,
+                announces: None,
+                ..backend(name.backend(number), policy)
+            };
+            let port_name = port.map(|port| port.name.clone()).unwrap_or_default();
+            if port.is_some() {
+                add_static_endpoints(&mut input, &id, &port_name, model);
+            }
+            let (backend, fault) = (self.add_backend(input), policy.and_then(|it| it.fault));
+            CalledPort { number, name: port_name, protocol, backend, fault }
+        };
+        numbers.into_iter().map(add).collect()
+    }
+}
+
+/// The endpoints of EndpointSlices, which have no sidecar and get plain connections.
+fn add_static_endpoints(backend: &mut Backend, service: &Id, port_name: &str, model: &Model) {
+    let slices = model.slices.iter().filter(|slice| {
+        slice.id.namespace == service.namespace && slice.service.value == service.name
+    });
+    for slice in slices {
+        for port in slice.ports.iter().filter(|it| it.name == port_name).map(|it| it.port.value) {
+            backend.endpoints.extend(slice.addresses.iter().map(|ip| SocketAddr::new(*ip, port)));
+            backend.names.extend(slice.names.iter().map(|name| (name.clone(), port)));
+        }
+    }
+}
+
+/// Lays out the routes that a caller applies.
+struct Outbound<'a> {
+    /// The caller's namespace.
+    namespace: &'a str,
+    model: &'a Model,
+    called: &'a CalledPorts,
+}
+
+impl Outbound<'_> {
+    /// Adds the listener for one port of a Service. Without routes, all goes to the Service itself.
+    fn add(&self, plan: &mut Plan, key: PortKey, service: &Id, port: &CalledPort) {
+        let is_attached = |parents: &[ServiceRef]| {
+            parents.iter().any(|it| it.selects(port.number, &port.name) && it.id() == *service)
+        };
+        let mut routes = Vec::new();
+        if port.protocol == AppProtocol::Tcp {
+            let attached = self.model.tcp_routes.iter().filter(|it| is_attached(&it.services));
+            if let Some(route) = self.visible(attached, service, |it| &it.id).first() {
+                let backend =
+                    |it: &BackendRef| (it.weight, self.resolve(&route.id, it).map(|it| it.0));
+                let backends = route.backends.iter().map(backend).collect();
+                routes.push((route.id.to_string(), vec![Rule { backends, ..Rule::default() }]));
+            }
+        } else {
+            let attached = self.model.routes.iter().filter(|it| is_attached(&it.services));
+            for route in self.visible(attached, service, |it| &it.id) {
+                let rule = |rule| lay_out_rule(route.kind, rule, |it| self.resolve(&route.id, it));
+                routes.push((route.id.to_string(), route.rules.iter().map(rule).collect()));
+            }
+        }
+        if routes.is_empty() {
+            let mut rule = Rule { backends: vec![(1, Some(port.backend))], ..Rule::default() };
+            if let Some(fault) = port.fault {
+                rule.filters.get_or_insert_default().faults.push((port.backend as u32, fault));
+            }
+            routes.push((service.to_string(), vec![rule]));
+        }
+        let listener = plan.add_listener(key, port.protocol.into());
+        routes.into_iter().for_each(|(name, rules)| plan.add_route(name, listener, rules));
+    }
+
+    /// The routes of the caller's namespace, or else those of the Service's. No other namespace can
+    /// redirect a caller.
+    fn visible<'r, R>(
+        &self,
+        routes: impl Iterator<Item = &'r R> + Clone,
+        service: &Id,
+        id: fn(&R) -> &Id,
+    ) -> Vec<&'r R> {
+        let within = |namespace: &str| -> Vec<&R> {
+            routes.clone().filter(|route| id(route).namespace == namespace).collect()
+        };
+        Some(within(self.namespace))
+            .filter(|own| !own.is_empty())
+            .unwrap_or_else(|| within(&service.namespace))
+    }
+
+    fn resolve(&self, route: &Id, reference: &BackendRef) -> Option<(usize, Option<Fault>)> {
+        let namespace = reference.namespace.as_ref().map_or(&route.namespace, |it| &it.value);
+        let id = Id { namespace: namespace.clone(), name: reference.name.value.clone() };
+        let number = reference.port.as_ref()?.value;
+        let port = self.called.get(&id)?.iter().find(|port| port.number == number)?;
+        Some((port.backend, port.fault))
+    }
+}
+
+impl From<AppProtocol> for Protocol {
+    fn from(protocol: AppProtocol) -> Self {
+        if protocol == AppProtocol::Tcp { Self::Tcp } else { Self::Http }
+    }
+}

@@ -1,0 +1,129 @@
+//! What the flags of a sidecar declare: the ports of its program, and the services that it calls.
+
+use std::str::FromStr;
+
+use super::{AppProtocol, Wanted};
+use crate::light::MemberName;
+
+/// `--port [SERVICE_PORT:]PORT[/http|/grpc]`
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LocalPort {
+    /// The port that callers name.
+    pub service_port: u16,
+    /// The program's port on 127.0.0.1.
+    pub port: u16,
+    /// What the program speaks there.
+    pub protocol: AppProtocol,
+}
+
+/// `--upstream LOCAL_PORT=[NAMESPACE/]NAME[:PORT]`
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Upstream {
+    /// The sidecar's port on 127.0.0.1.
+    pub local_port: u16,
+    /// As written, since the default namespace is the sidecar's own.
+    service: String,
+    /// The Service's port; by default its first one.
+    pub port: Option<u16>,
+}
+
+/// A sidecar's service and flags.
+#[derive(Clone, Debug)]
+pub struct SidecarSpec {
+    /// The name in the token.
+    pub name: MemberName,
+    /// See [`LocalPort`].
+    pub ports: Vec<LocalPort>,
+    /// See [`Upstream`].
+    pub upstreams: Vec<Upstream>,
+    /// Whether it serves the virtual IPs of all Services.
+    pub is_transparent: bool,
+}
+
+/// The value of a flag is malformed.
+#[derive(Debug, thiserror::Error)]
+pub enum FlagError {
+    /// `--port`
+    #[error("expected [SERVICE_PORT:]PORT[/http|/grpc], as in 5432 or 80:9000/http")]
+    Port,
+    /// `--upstream`
+    #[error("expected LOCAL_PORT=[NAMESPACE/]NAME[:PORT], as in 8001=api or 5432=shop/db:5432")]
+    Upstream,
+}
+
+fn port(text: &str) -> Option<u16> {
+    text.parse().ok().filter(|port| *port != 0)
+}
+
+impl FromStr for LocalPort {
+    type Err = FlagError;
+
+    fn from_str(text: &str) -> Result<Self, FlagError> {
+        let (ports, protocol) = match text.split_once('/').unwrap_or((text, "tcp")) {
+            (ports, "tcp") => (ports, AppProtocol::Tcp),
+            (ports, "http") => (ports, AppProtocol::Http),
+            (ports, "grpc") => (ports, AppProtocol::Grpc),
+            _ => return Err(FlagError::Port),
+        };
+        let (outer, inner) = ports.split_once(':').unwrap_or((ports, ports));
+        let (service_port, port) = port(outer).zip(port(inner)).ok_or(FlagError::Port)?;
+        Ok(Self { service_port, port, protocol })
+    }
+}
+
+impl FromStr for Upstream {
+    type Err = FlagError;
+
+    fn from_str(text: &str) -> Result<Self, FlagError> {
+        let parse = || {
+            let (local_port, target) = text.split_once('=')?;
+            let (service, port) = match target.split_once(':') {
+                Some((service, number)) => (service, Some(port(number)?)),
+                None => (target, None),
+            };
+            service.parse::<MemberName>().ok()?;
+            Some(Self { local_port: local_port.parse().ok()?, service: service.into(), port })
+        };
+        parse().ok_or(FlagError::Upstream)
+    }
+}
+
+impl SidecarSpec {
+    /// The Service that an upstream names.
+    pub fn service_of(&self, upstream: &Upstream) -> MemberName {
+        MemberName::parse_in(self.name.namespace(), &upstream.service)
+            .unwrap_or_else(|_| unreachable!("the flag's parser has checked the name"))
+    }
+
+    /// The Services that the sidecar needs in its view.
+    pub fn wanted(&self) -> Wanted {
+        match self.is_transparent {
+            true => Wanted::All,
+            false => Wanted::Named(self.upstreams.iter().map(|it| self.service_of(it)).collect()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_are_parsed() {
+        let http = LocalPort { service_port: 80, port: 9000, protocol: AppProtocol::Http };
+        assert_eq!("80:9000/http".parse::<LocalPort>().unwrap(), http);
+        let tcp = LocalPort { service_port: 5432, port: 5432, protocol: AppProtocol::Tcp };
+        assert_eq!("5432".parse::<LocalPort>().unwrap(), tcp);
+        for text in ["", "0", "80:", "80/udp", "70000", "1:2:3"] {
+            assert!(text.parse::<LocalPort>().is_err(), "{text}");
+        }
+        let upstreams = ["1=api", "2=default/db:5432"].map(|it| it.parse().unwrap()).to_vec();
+        let name = "shop/web".parse().unwrap();
+        let spec = SidecarSpec { name, ports: Vec::new(), upstreams, is_transparent: false };
+        let services = spec.upstreams.iter().map(|it| (spec.service_of(it).to_string(), it.port));
+        assert!(services.eq([("shop/api".into(), None), ("db".into(), Some(5432))]));
+        for text in ["api", "1=", "1=Api", "1=api:0", "x=api", "1=a/b/c"] {
+            assert!(text.parse::<Upstream>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The documents and references of the service mesh.
+
+use super::{Id, Reader, Spanned};
+use crate::resources::tree::Node;
+
+/// Begins the entries of `AccessRule::identities` that stand for `workloads`. A sidecar replaces it
+/// with `spiffe://DOMAIN`; on a Gateway they match no client.
+pub(crate) const LOCAL_WORKLOAD: &str = "local workload:";
+
+/// A Service as the parent of a route or as the target of a policy.
+#[derive(Clone, Debug)]
+pub struct ServiceRef {
+    /// As in errors: `spec.parentRefs[0]`.
+    pub path: String,
+    /// The Service's namespace.
+    pub namespace: String,
+    /// The Service's name.
+    pub name: Spanned<String>,
+    /// The name of one port.
+    pub section: Option<Spanned<String>>,
+    /// The number of one port.
+    pub port: Option<Spanned<u16>>,
+}
+
+impl ServiceRef {
+    /// The Service.
+    pub fn id(&self) -> Id {
+        Id { namespace: self.namespace.clone(), name: self.name.value.clone() }
+    }
+
+    /// Whether the reference includes the port with this number and name.
+    pub fn selects(&self, port: u16, name: &str) -> bool {
+        self.port.as_ref().is_none_or(|it| it.value == port)
+            && self.section.as_ref().is_none_or(|it| it.value == name)
+    }
+}
+
+/// Another cluster. Nodes read its other fields from the stored document.
+#[derive(Clone, Debug)]
+pub struct RemoteCluster {
+    /// Its name in `failover`.
+    pub id: Id,
+    /// The only trust domain for which its CAs count.
+    pub trust_domain: Spanned<String>,
+}
+
+pub(super) fn is_service(reference: &Node) -> bool {
+    reference.get("kind").and_then(Node::text) == Some("Service")
+}
+
+/// The Services in `spec.FIELD` of a document.
+pub(super) fn service_refs(
+    id: &Id,
+    document: &Node,
+    field: &str,
+    reader: &Reader<'_>,
+) -> Vec<ServiceRef> {
+    let list = document.get("spec").and_then(|spec| spec.get(field)).map_or(&[][..], Node::items);
+    let read = |(n, node): (usize, &Node)| {
+        let is_valid = is_service(node) && reader.are_valid(node, &["namespace", "name"]);
+        let namespace = reader.text(node, "namespace").map(|it| it.value);
+        Some(ServiceRef {
+            path: format!("spec.{field}[{n}]"),
+            namespace: namespace.unwrap_or_else(|| id.namespace.clone()),
+            name: reader.text(node, "name").filter(|_| is_valid)?,
+            section: reader.is_valid(reader.text(node, "sectionName")),
+            port: reader.is_valid(reader.port(node, "port")),
+        })
+    };
+    list.iter().enumerate().filter_map(read).collect()
+}
+
+/// The identity pattern of an entry of `workloads` in a policy of this namespace.
+pub(super) fn workload(namespace: &str, entry: &str) -> String {
+    let (namespace, name) = entry.split_once('/').unwrap_or((namespace, entry));
+    format!("{LOCAL_WORKLOAD}/ns/{namespace}/sa/{name}")
+}
+
+pub(super) fn read_remote(id: Id, document: &Node, reader: &Reader<'_>) -> Option<RemoteCluster> {
+    Some(RemoteCluster { id, trust_domain: reader.text(document.get("spec")?, "trustDomain")? })
+}

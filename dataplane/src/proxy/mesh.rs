@@ -1,0 +1,157 @@
+//! What the proxies do differently in a sidecar or a mesh gateway, and for services with instances.
+//!
+//! A sidecar has few sockets and many listeners: `shard::dispatch` passes each connection to the
+//! listener of its server name or original destination.
+
+#![forbid(unsafe_code)]
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use routing::config::{BackendId, RuleId};
+
+use super::HttpProxy;
+use super::active_config::ActiveConfig;
+use super::error::ProxyError;
+use super::exchange::{Exchange, ExchangeId};
+use super::peer::Peer;
+use crate::http::Fields;
+use crate::tls::UpstreamTls;
+
+/// Tells the caller's sidecar that the program has not seen the request (RFC 9209).
+const UNREACHED: (&[u8], &[u8]) = (b"Proxy-Status", b"corelane-sidecar; error=connection_refused");
+/// Attempts of a request whose instances' programs refuse the connection.
+const MAX_UNREACHED_ATTEMPTS: u8 = 3;
+
+/// Which way a sidecar's listener forwards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// From the program to another service.
+    Outbound,
+    /// From a caller to the program.
+    Inbound,
+}
+
+/// How a listener differs from one of a Gateway that terminates its connections.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ListenerRole {
+    /// One port of a service in a sidecar.
+    Sidecar(Direction),
+    /// Routes by the server name in the ClientHello, without terminating TLS.
+    TlsPassthrough,
+    /// Connects each client to the address that it has dialled.
+    OriginalDestination,
+    /// Passes each connection on to another listener.
+    Dispatcher(Arc<DispatchTable>),
+}
+
+/// The numbers of the listeners that a dispatcher chooses from, in the order of their precedence.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DispatchTable {
+    /// For redirected connections, by their original destination.
+    pub by_destination: HashMap<SocketAddr, u16>,
+    /// For redirected connections, by the port of their original destination.
+    pub by_port: HashMap<u16, u16>,
+    /// For all other redirected connections.
+    pub other_destinations: Option<u16>,
+    /// For the rest, by the server name in their ClientHello.
+    pub by_server_name: HashMap<String, u16>,
+}
+
+/// Endpoints of a backend that are reached with the same TLS settings.
+#[derive(Clone, Debug)]
+pub struct EndpointGroup {
+    /// Inbound ports of sidecars, or mesh gateways of another cluster.
+    pub addresses: Vec<SocketAddr>,
+    /// `None` in a mesh gateway, whose clients bring their own TLS.
+    pub tls: Option<UpstreamTls>,
+    /// Whether the group gets requests only while no other endpoint works.
+    pub is_reserve: bool,
+}
+
+/// The mesh's part of [`super::ActiveInputs`].
+#[derive(Clone, Debug, Default)]
+pub struct MeshInputs {
+    /// The roles of listeners, by their port in the configuration.
+    pub roles: HashMap<u16, ListenerRole>,
+    /// By the name of the backend. A group that is no reserve replaces its other endpoints.
+    pub endpoints: HashMap<String, Vec<EndpointGroup>>,
+}
+
+impl ActiveConfig {
+    pub(crate) fn role(&self, listener: u16) -> Option<&ListenerRole> {
+        self.roles.get(usize::from(listener))?.as_ref()
+    }
+
+    pub(super) fn direction(&self, listener: u16) -> Option<Direction> {
+        match self.role(listener) {
+            Some(ListenerRole::Sidecar(direction)) => Some(*direction),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_sidecar(&self) -> bool {
+        self.roles.iter().any(|role| matches!(role, Some(ListenerRole::Sidecar(_))))
+    }
+
+    /// Whether all endpoints with a health check pass it; `None` until each has been checked.
+    pub fn passes_health_checks(&self) -> Option<bool> {
+        let backends = (0..self.config.backends()).map(BackendId);
+        let checked = backends.filter(|id| self.config.backend(*id).health_check().is_some());
+        checked.flat_map(|id| self.members(id)).try_fold(true, |passes, place| {
+            let health = &self.endpoints[place as usize].shared.health;
+            (!health.is_unchecked()).then(|| passes && !health.is_down())
+        })
+    }
+
+    /// The callee of a request that a sidecar has answered itself, so that its errors are counted.
+    pub(super) fn intended_backend(&self, peer: &Peer, rule: RuleId) -> Option<BackendId> {
+        peer.direction?;
+        self.config.rule(rule).weights().max_by_key(|(weight, _)| *weight)?.1
+    }
+}
+
+/// Replaces `X-Forwarded-Client-Cert` with the caller's verified identity, if it has one.
+pub(super) fn set_client_cert(peer: &Peer, fields: &mut Fields, bytes: &[u8], out: &mut Vec<u8>) {
+    fields.omit_where(bytes, |name| {
+        let normal = |byte: &u8| if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
+        name.iter().map(normal).eq(*b"x-forwarded-client-cert")
+    });
+    // The verifier admits only certificates with one SPIFFE ID of visible characters.
+    if let Some(id) = peer.identities().iter().find(|name| name.starts_with("spiffe://")) {
+        for part in [b"X-Forwarded-Client-Cert: URI=", id.as_bytes(), b"\r\n"] {
+            out.extend_from_slice(part);
+        }
+    }
+}
+
+impl Exchange {
+    /// Whether a response says that the callee's program has not seen the request, so that another
+    /// instance can get it. Removes that header, which a program might pass on to its own caller.
+    #[inline]
+    pub(super) fn take_unreached(&mut self, fields: &mut Fields, bytes: &[u8]) -> bool {
+        self.attempt.is_unreached = self.peer.direction == Some(Direction::Outbound)
+            && fields.named(bytes, UNREACHED.0).any(|value| value.of(bytes) == UNREACHED.1)
+            && fields.omit(bytes, UNREACHED.0) > 0
+            && self.attempt.count < MAX_UNREACHED_ATTEMPTS
+            && self.attempt.replay.is_kept()
+            && !self.attempt.is_final;
+        self.attempt.is_unreached
+    }
+}
+
+impl HttpProxy {
+    /// Marks the error response of a sidecar whose program has refused the connection.
+    pub(super) fn mark_unreached(&mut self, id: ExchangeId, error: ProxyError) {
+        if let Some(exchange) = self.exchanges.get(id)
+            && exchange.peer.direction == Some(Direction::Inbound)
+            && error == ProxyError::ConnectFailed
+            && exchange.attempt.retries == 0
+        {
+            for part in [UNREACHED.0, b": ", UNREACHED.1, b"\r\n"] {
+                exchange.response.extra_headers.extend_from_slice(part);
+            }
+        }
+    }
+}

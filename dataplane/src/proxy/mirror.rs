@@ -1,0 +1,131 @@
+//! Request mirroring: a copy of a request goes to another backend, and its response is dropped.
+//!
+//! The copy is an exchange without a client. It collects the request in its replay buffer and is
+//! sent once that is complete, so a slow mirror never holds the original back.
+
+#![forbid(unsafe_code)]
+
+use std::io::Write;
+
+use routing::config::BackendId;
+use shards::time::Nanos;
+
+use super::HttpProxy;
+use super::backend::target::Target;
+use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER};
+use super::peer::Peer;
+use crate::driver::Driver;
+use crate::http;
+use crate::shard::Context;
+
+/// Copies that a shard has under way.
+const MAX_OPEN_COPIES: usize = 256;
+/// Timeout of a copy, from sending it to the end of its response.
+const TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
+
+/// The mirrored requests of a shard.
+#[derive(Debug, Default)]
+pub(super) struct Mirrors {
+    /// The head that was written last for a rule with a mirror.
+    pub(super) head: Vec<u8>,
+    /// Copies that are sent at the end of the turn.
+    complete: Vec<ExchangeId>,
+    open: usize,
+    /// The peer of all copies, made once.
+    peer: Option<std::rc::Rc<Peer>>,
+}
+
+impl HttpProxy {
+    /// Starts the copy of a request whose head has just been written, if its rule asks for one.
+    #[inline]
+    pub(super) fn begin_mirror(&mut self, id: ExchangeId, original: &Target) {
+        if !self.mirrors.head.is_empty() {
+            self.open_copy(id, original);
+            self.mirrors.head.clear();
+        }
+    }
+
+    fn open_copy(&mut self, id: ExchangeId, original: &Target) {
+        let Some(exchange) = self.exchanges.peek(id) else { return };
+        let (head, is_complete) = (exchange.request.head, exchange.request.is_complete);
+        let mirror = exchange.routing.filters.as_ref().and_then(|filters| filters.mirror);
+        // The filters of a request that has waited may have the backend numbers of an older generation.
+        let current = &self.served.get().rule_plans[original.rule.0 as usize].filters;
+        let Some((backend, share)) = mirror.and(current.as_ref().and_then(|it| it.mirror)) else {
+            return;
+        };
+        if head.wants_upgrade || !share.includes(self.random.next()) {
+            return;
+        }
+        let target = self.balancer().choose((original.rule, BackendId(backend)), 0);
+        let Some(target) = target.filter(|_| self.mirrors.open < MAX_OPEN_COPIES) else {
+            return self.stats.mirrors_dropped.add(1);
+        };
+        let peer = self.mirrors.peer.get_or_insert_with(Peer::none).clone();
+        let (copy_id, copy) = self.exchanges.open(Downstream::Mirror, peer);
+        (copy.request.head, copy.attempt.target) = (head, Some(target));
+        let write = |out: &mut Vec<u8>| out.extend_from_slice(&self.mirrors.head);
+        copy.attempt.replay.start(&mut self.io.buffers, write);
+        self.mirrors.open += 1;
+        if is_complete {
+            self.mirrors.complete.push(copy_id);
+        } else if let Some(exchange) = self.exchanges.get(id) {
+            exchange.routing.mirror = Some(copy_id);
+        }
+    }
+
+    /// Adds a piece of the original's body to its copy.
+    pub(super) fn mirror_data(&mut self, copy: ExchangeId, data: &[u8]) {
+        let Some(copy) = self.exchanges.get(copy).filter(|_| !data.is_empty()) else { return };
+        let (replay, buffers) = (&mut copy.attempt.replay, &mut self.io.buffers);
+        if !copy.request.head.is_chunked || copy.attempt.target.is_some_and(|it| it.is_http2) {
+            return replay.push_body(buffers, data);
+        }
+        let size = &mut self.scratch.outgoing;
+        size.clear();
+        let _ = write!(size, "{:x}\r\n", data.len());
+        [&size[..], data, b"\r\n"].into_iter().for_each(|part| replay.push_body(buffers, part));
+    }
+
+    /// The original's body has ended. The copy gets no trailers.
+    pub(super) fn mirror_end(&mut self, id: ExchangeId) {
+        let Some(copy) = self.exchanges.get(id) else { return };
+        if copy.request.head.is_chunked && copy.attempt.target.is_some_and(|it| !it.is_http2) {
+            let end = &mut self.scratch.outgoing;
+            end.clear();
+            _ = http::write::last_chunk(end, &[], &[]);
+            copy.attempt.replay.push_body(&mut self.io.buffers, end);
+        }
+        self.mirrors.complete.push(id);
+    }
+
+    pub(super) fn send_mirrors<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        while let Some(id) = self.mirrors.complete.pop() {
+            let Some(copy) = self.exchanges.get(id) else { continue };
+            copy.request.is_complete = true;
+            copy.deadlines = Deadlines::new(self.now.mono, TIMEOUT, FOREVER);
+            let (is_kept, served) = (copy.attempt.replay.is_kept(), self.served.get());
+            let target = copy.attempt.target.filter(|it| is_kept && served.find(it).is_some());
+            if target.is_none_or(|target| self.connect(cx, id, target, true).is_err()) {
+                self.drop_mirror(id);
+                continue;
+            }
+            self.stats.mirrors_sent.add(1);
+            self.replay_request(id);
+            self.arm_exchange(id);
+        }
+    }
+
+    /// Gives up a copy that has not been sent.
+    pub(super) fn drop_mirror(&mut self, id: ExchangeId) {
+        self.stats.mirrors_dropped.add(1);
+        self.close_mirror(id);
+    }
+
+    pub(super) fn close_mirror(&mut self, id: ExchangeId) {
+        if self.exchanges.peek(id).is_some() {
+            self.mirrors.open -= 1;
+            self.exchanges.close(id, &mut self.io.buffers);
+        }
+    }
+}

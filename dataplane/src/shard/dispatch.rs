@@ -1,0 +1,140 @@
+//! Chooses the listener of a connection by its original destination or by its TLS server name.
+//!
+//! The ClientHello is only peeked at, before a driver has the socket. So the chosen listener can
+//! terminate TLS or pass it through, and can belong to either proxy.
+
+#![forbid(unsafe_code)]
+
+use std::collections::VecDeque;
+use std::io;
+
+use shards::time::Nanos;
+
+use super::Listener;
+use crate::driver::Socket;
+use crate::net::client_hello::peek_server_name;
+use crate::net::proxy_protocol::ForwardedAddresses;
+use crate::proxy::{DispatchTable, ListenerRole};
+
+/// Timeout of a ClientHello.
+const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
+/// The time between two looks at a connection doubles from the first value to the second.
+const FIRST_INTERVAL: Nanos = Nanos(100_000);
+const MAX_INTERVAL: Nanos = Nanos(32 * Nanos::MILLISECOND.0);
+/// Connections that wait for their ClientHello. A further one replaces the oldest.
+const MAX_AWAITED: usize = 1_024;
+
+/// An accepted connection, and the addresses that count instead of the socket's own.
+pub(super) type Arrival = (Socket, Listener, Option<Box<ForwardedAddresses>>);
+
+struct AwaitedHello {
+    arrival: Arrival,
+    next_look: Nanos,
+    interval: Nanos,
+    deadline: Nanos,
+}
+
+/// See the module's text.
+#[derive(Default)]
+pub(super) struct Dispatcher {
+    /// The configured listeners by number.
+    listeners: Vec<(Listener, Option<ListenerRole>)>,
+    awaited: VecDeque<AwaitedHello>,
+    /// Connections closed without a listener since the last [`Self::take_refused`].
+    refused: u64,
+}
+
+impl Dispatcher {
+    pub(super) fn configure(&mut self, listeners: Vec<(Listener, Option<ListenerRole>)>) {
+        self.listeners = listeners;
+    }
+
+    /// Returns the connection if its listener is known already.
+    #[inline]
+    pub(super) fn add(&mut self, arrival: Arrival, now: Nanos) -> Option<Arrival> {
+        let redirected = match self.role(arrival.1) {
+            Some(ListenerRole::TlsPassthrough) => None,
+            Some(ListenerRole::Dispatcher(table)) => self.by_destination(table, &arrival.0),
+            _ => return Some(arrival),
+        };
+        if let Some((listener, origin)) = redirected {
+            return Some((arrival.0, listener, Some(Box::new(origin))));
+        }
+        if matches!(self.role(arrival.1), Some(ListenerRole::Dispatcher(it)) if it.by_server_name.is_empty())
+        {
+            self.refused += 1;
+            return None;
+        }
+        if self.awaited.len() == MAX_AWAITED {
+            self.awaited.pop_front();
+            self.refused += 1;
+        }
+        let (interval, deadline) = (FIRST_INTERVAL, now.after(TIMEOUT));
+        self.awaited.push_back(AwaitedHello { arrival, next_look: now, interval, deadline });
+        None
+    }
+
+    /// When a waiting connection is looked at next.
+    pub(super) fn next_look(&self) -> Option<Nanos> {
+        self.awaited.iter().map(|awaited| awaited.next_look).min()
+    }
+
+    /// The connections whose ClientHello has arrived and names a listener.
+    #[inline]
+    pub(super) fn take_ready(&mut self, now: Nanos) -> Vec<Arrival> {
+        let mut ready = Vec::new();
+        for _ in 0..self.awaited.len() {
+            let Some(mut awaited) = self.awaited.pop_front() else { break };
+            if awaited.next_look > now {
+                self.awaited.push_back(awaited);
+                continue;
+            }
+            let (socket, listener, _) = &mut awaited.arrival;
+            match peek_server_name(socket).map(|name| self.by_server_name(*listener, &name)) {
+                Ok(Some(chosen)) => {
+                    *listener = chosen;
+                    ready.push(awaited.arrival);
+                }
+                Err(error)
+                    if error.kind() == io::ErrorKind::WouldBlock && awaited.deadline > now =>
+                {
+                    awaited.next_look = now.after(awaited.interval);
+                    awaited.interval = Nanos(2 * awaited.interval.0).min(MAX_INTERVAL);
+                    self.awaited.push_back(awaited);
+                }
+                Ok(None) | Err(_) => self.refused += 1,
+            }
+        }
+        ready
+    }
+
+    pub(super) fn take_refused(&mut self) -> u64 {
+        std::mem::take(&mut self.refused)
+    }
+
+    fn role(&self, listener: Listener) -> Option<&ListenerRole> {
+        self.listeners.get(listener.service.configured()?)?.1.as_ref()
+    }
+
+    fn listener(&self, number: u16) -> Option<Listener> {
+        Some(self.listeners.get(usize::from(number))?.0)
+    }
+
+    fn by_destination(
+        &self,
+        table: &DispatchTable,
+        socket: &Socket,
+    ) -> Option<(Listener, ForwardedAddresses)> {
+        let (client, server) = (socket.addresses().0?, socket.original_destination()?);
+        let number = table.by_destination.get(&server).or(table.by_port.get(&server.port()));
+        let listener = self.listener(number.copied().or(table.other_destinations)?)?;
+        Some((listener, ForwardedAddresses { client, server }))
+    }
+
+    fn by_server_name(&self, listener: Listener, name: &str) -> Option<Listener> {
+        match self.role(listener)? {
+            ListenerRole::Dispatcher(table) => self.listener(*table.by_server_name.get(name)?),
+            _ => Some(listener),
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! `corelane intercept`: one nftables table that redirects a network namespace to its sidecar.
+
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::process::{Command, Stdio};
+
+use clap::Args;
+
+use super::sockets::{DNS_PORT, INBOUND_PORT, OUTBOUND_PORT};
+use crate::cli::config::say;
+
+const TABLE: &str = "inet corelane";
+const VIRTUAL_NETWORK: Ipv4Addr = Ipv4Addr::new(240, 240, 0, 0);
+/// Root's tools are often not in the `PATH` of `sudo` or of a service.
+const NFT_PROGRAMS: [&str; 3] = ["nft", "/usr/sbin/nft", "/sbin/nft"];
+
+/// Flags of `corelane intercept`.
+#[derive(Debug, Args)]
+pub(crate) struct InterceptOptions {
+    /// Numeric ID of the user that runs the sidecar. Its connections are not redirected, so the program
+    /// must run as another user.
+    #[arg(long, value_name = "UID", required_unless_present = "remove")]
+    user: Option<u32>,
+    /// Port of the program whose inbound connections go through the sidecar. Can be repeated.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    port: Vec<u16>,
+    /// Redirect all outbound TCP connections, not only those to Services. The sidecar passes them through.
+    #[arg(long)]
+    all: bool,
+    /// Print the rules instead of installing them.
+    #[arg(long)]
+    print: bool,
+    /// Remove the rules.
+    #[arg(long)]
+    remove: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum NftError {
+    #[error("cannot find the program nft; install the package nftables")]
+    Missing,
+    #[error("cannot run nft: {0}")]
+    Io(#[from] io::Error),
+    #[error("no permission to change nftables; run `corelane intercept` as root")]
+    Permission,
+    #[error("nft has refused the rules, and nothing has changed:\n{0}")]
+    Refused(String),
+}
+
+/// `corelane intercept`
+pub(crate) fn run(options: &InterceptOptions) -> Result<(), String> {
+    let servers: Vec<_> = controlplane::mesh::name_servers().iter().map(|it| it.ip()).collect();
+    let script = script(options, &servers);
+    if options.print {
+        return say(&script);
+    }
+    run_nft(&script).map_err(|error| error.to_string())?;
+    if options.remove {
+        return say("the rules are removed\n");
+    }
+    // The kernel looks for a route before the rules redirect a packet.
+    let needed = servers.iter().copied().chain([IpAddr::V4(Ipv4Addr::new(240, 240, 0, 1))]);
+    for address in needed.filter(|address| address.is_ipv4() && !has_route(*address)) {
+        eprintln!(
+            "warning: there is no route to {address}, so it cannot be redirected; add a default route"
+        );
+    }
+    say("the rules are installed; `corelane intercept --remove` removes them\n")
+}
+
+fn has_route(address: IpAddr) -> bool {
+    // Connecting a UDP socket sends nothing.
+    UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|it| it.connect((address, 9))).is_ok()
+}
+
+/// The input of `nft -f`, which applies it as one transaction.
+fn script(options: &InterceptOptions, name_servers: &[IpAddr]) -> String {
+    // Declaring the table first lets the deletion succeed if there was none.
+    let removal = format!("table {TABLE}\ndelete table {TABLE}\n");
+    let Some(user) = options.user.filter(|_| !options.remove) else { return removal };
+    let mut output = vec![format!("meta skuid {user} return")];
+    for server in name_servers {
+        let family = if server.is_ipv4() { "ip" } else { "ip6" };
+        output.push(format!("{family} daddr {server} udp dport 53 redirect to :{DNS_PORT}"));
+    }
+    output.push(format!(
+        "ip daddr {VIRTUAL_NETWORK}/16 meta l4proto tcp redirect to :{OUTBOUND_PORT}"
+    ));
+    if options.all {
+        output
+            .push(format!("fib daddr type != local meta l4proto tcp redirect to :{OUTBOUND_PORT}"));
+    }
+    let inbound =
+        |port| format!("fib daddr type local tcp dport {port} redirect to :{INBOUND_PORT}");
+    let chain = |hook: &str, rules: Vec<String>| {
+        let rules: String = rules.iter().map(|rule| format!("    {rule}\n")).collect();
+        format!(
+            "  chain {hook} {{\n    type nat hook {hook} priority -100; policy accept;\n{rules}  }}\n"
+        )
+    };
+    let prerouting = chain("prerouting", options.port.iter().map(inbound).collect());
+    format!("{removal}table {TABLE} {{\n{}{prerouting}}}\n", chain("output", output))
+}
+
+fn run_nft(script: &str) -> Result<(), NftError> {
+    let spawn = |program: &&str| {
+        let mut command = Command::new(program);
+        command.args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).env("LC_ALL", "C");
+        Some(command.spawn())
+            .filter(|it| !matches!(it, Err(error) if error.kind() == io::ErrorKind::NotFound))
+    };
+    let mut child = NFT_PROGRAMS.iter().find_map(spawn).ok_or(NftError::Missing)??;
+    // If nft ends early, its message says more than the broken pipe.
+    let _ = child.stdin.take().map(|mut input| input.write_all(script.as_bytes()));
+    let output = child.wait_with_output()?;
+    match String::from_utf8_lossy(&output.stderr).trim_end() {
+        _ if output.status.success() => Ok(()),
+        message if message.contains("Operation not permitted") => Err(NftError::Permission),
+        message => Err(NftError::Refused(message.into())),
+    }
+}

@@ -1,0 +1,16 @@
+//! `corelane sidecar` and `corelane intercept`.
+//!
+//! A sidecar runs the proxy of a node on one shard, without cache, storage and Raft. Its
+//! configuration comes from the view that its agent polls. A node's mesh gateway runs the same way.
+
+pub(crate) mod intercept;
+mod metrics;
+pub(crate) mod options;
+pub(crate) mod proxy;
+mod routing;
+mod run;
+mod sockets;
+pub(crate) mod tls;
+
+pub(crate) use routing::settings;
+pub(crate) use run::run;

@@ -1,0 +1,247 @@
+//! One shard that only proxies, for a sidecar or a mesh gateway, and the listeners that it has had.
+
+use std::collections::HashMap;
+use std::net::TcpListener;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use controlplane::mesh::{Plan, PortKey};
+use dataplane::driver::{Waker, select};
+use dataplane::limits::{LimitService, LimitServiceSetup};
+use dataplane::peer::PeerLinks;
+use dataplane::proxy::{self, ActiveConfig, ActiveInputs, EndpointRegistry, LogSender, TraceSetup};
+use dataplane::publish::{Publisher, UpdateError, publication};
+use dataplane::shard::{ProtocolSetup, RunState, Setup, ShardHandle, ShardRunner};
+use dataplane::tls::TlsConfigs;
+use routing::config::CompiledConfig;
+use routing::config::input::ConfigInput;
+use shards::memory_budget::MemoryBudget;
+use shards::settings::Settings;
+use shards::time::Nanos;
+
+use crate::cli::args::DriverFlag;
+use crate::node::logging::{self, Log, ShardLogs};
+use crate::node::serve::random;
+use crate::node::{node_settings, shard_threads};
+
+/// How long to wait for the shard to release older generations, and how often.
+const PUBLISH_PAUSE: Duration = Duration::from_millis(5);
+const PUBLISH_ATTEMPTS: usize = 1_000;
+
+/// A listener of the proxy.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum ListenerKey {
+    /// One of the plan, with or without a socket.
+    Planned(PortKey),
+    /// A socket whose connections go to other listeners. The number tells such sockets apart.
+    Dispatcher(u16),
+}
+
+/// Numbers of listeners. Open connections refer to them, so a number never changes its meaning.
+#[derive(Default)]
+pub(crate) struct ListenerTable {
+    numbers: HashMap<ListenerKey, u16>,
+    sockets: Vec<Option<Arc<OwnedFd>>>,
+}
+
+impl ListenerTable {
+    /// The number of a listener; `None` once all numbers are used up.
+    pub(crate) fn number(&mut self, key: ListenerKey) -> Option<u16> {
+        if let Some(number) = self.numbers.get(&key) {
+            return Some(*number);
+        }
+        let number = u16::try_from(self.sockets.len()).ok().filter(|it| *it < u16::MAX)?;
+        self.numbers.insert(key, number);
+        self.sockets.push(None);
+        Some(number)
+    }
+
+    pub(crate) fn listen(&mut self, key: ListenerKey, socket: TcpListener) {
+        if let Some(number) = self.number(key) {
+            self.sockets[usize::from(number)] = Some(Arc::new(socket.into()));
+        }
+    }
+
+    /// The port in the configuration under which a dispatcher's role is listed. Plans count from 1.
+    pub(crate) const fn dispatcher_port(dispatcher: u16) -> u16 {
+        u16::MAX - dispatcher
+    }
+
+    /// The port of each listener. Those that the plan lacks get one that has no routes.
+    fn ports(&self, plan: &Plan) -> Vec<Option<u16>> {
+        let planned: HashMap<_, _> = plan.ports.iter().map(|(key, port)| (key, *port)).collect();
+        let mut ports = vec![None; self.sockets.len()];
+        for (key, number) in &self.numbers {
+            ports[usize::from(*number)] = match key {
+                ListenerKey::Planned(key) => planned.get(key).copied(),
+                ListenerKey::Dispatcher(dispatcher) => Some(Self::dispatcher_port(*dispatcher)),
+            };
+        }
+        ports
+    }
+}
+
+/// What a proxy starts with.
+pub(crate) struct ProxyOptions {
+    pub(crate) thread_name: &'static str,
+    pub(crate) driver: DriverFlag,
+    pub(crate) drain_timeout: Duration,
+    pub(crate) access_log: Option<LogSender>,
+    pub(crate) traces: Option<TraceSetup>,
+}
+
+/// The running shard. It accepts no connection before the first [`MeshProxy::serve`].
+pub(crate) struct MeshProxy {
+    pub(crate) handle: Arc<ShardHandle>,
+    pub(crate) served: Publisher<ActiveConfig>,
+    pub(crate) listeners: ListenerTable,
+    tls: Publisher<TlsConfigs>,
+    waker: Waker,
+    endpoints: EndpointRegistry,
+    config: CompiledConfig,
+    thread: Option<JoinHandle<std::io::Result<()>>>,
+    limits: LimitService,
+    _logs: ShardLogs,
+}
+
+impl MeshProxy {
+    /// # Errors
+    /// One line for the operator.
+    pub(crate) fn start(options: ProxyOptions, log: &Log) -> Result<Self, String> {
+        let config = ConfigInput::default().compile().map_err(|error| error.to_string())?;
+        let mut endpoints = EndpointRegistry::new(1);
+        let served = publication(endpoints.activate(config.clone(), &[])?);
+        let (handle, tls) = (Arc::<ShardHandle>::default(), publication(TlsConfigs::default()));
+        handle.limit_drain(Nanos(options.drain_timeout.as_nanos() as u64));
+        let mut settings = Settings::default();
+        let proxy = proxy::Setup {
+            served: served.clone(),
+            stats: handle.protocols.http.clone(),
+            causes: handle.protocols.http_errors.clone(),
+            log: options.access_log,
+            traces: options.traces,
+            descriptors: node_settings::limit_clients(&mut settings, 1)?,
+            seed: u64::from_ne_bytes(random()?),
+        };
+        let (limits, mut limit_ports) = LimitService::start(LimitServiceSetup {
+            shards: 1,
+            max_buckets: settings.limit_buckets,
+            config: served.clone(),
+            directory: PeerLinks::new(1).0.directory().clone(),
+            data_dir: None,
+        })
+        .map_err(|error| format!("cannot start the limit service: {error}"))?;
+        let setup = shard_setup(proxy, &handle, settings)?;
+        let (mut log_senders, logs) = log.shard_channels(1)?;
+        let ((started, start), certificates) = (mpsc::channel(), tls.clone());
+        let run = move || {
+            log_senders.pop().into_iter().for_each(logging::send_by);
+            let preference = shard_threads::preference(options.driver);
+            let (driver, _) = select::open(preference).map_err(std::io::Error::other)?;
+            let mut runner = ShardRunner::new(driver, setup)?;
+            runner.with_tls(&certificates, Vec::new())?;
+            limit_ports.pop().into_iter().for_each(|port| runner.with_limits(port));
+            let _ = started.send(runner.waker());
+            runner.run()
+        };
+        let thread = std::thread::Builder::new().name(options.thread_name.into()).spawn(run);
+        let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
+        let Ok(waker) = start.recv() else {
+            return Err(outcome(thread).err().unwrap_or_default());
+        };
+        let (listeners, thread) = (ListenerTable::default(), Some(thread));
+        Ok(Self {
+            handle,
+            served,
+            listeners,
+            tls,
+            waker,
+            endpoints,
+            config,
+            thread,
+            limits,
+            _logs: logs,
+        })
+    }
+
+    /// Compiles a plan. The generation stays if only instances have changed, so that open requests
+    /// keep their retries and are counted.
+    pub(crate) fn compile(&mut self, plan: &mut Plan) -> Result<&CompiledConfig, String> {
+        plan.input.generation = self.config.generation();
+        let config = plan.input.compile().map_err(|error| error.to_string())?;
+        if config.as_bytes() != self.config.as_bytes() {
+            self.config = config.with_generation(plan.input.generation + 1);
+        }
+        Ok(&self.config)
+    }
+
+    /// Serves the plan that was compiled last.
+    pub(crate) fn serve(
+        &mut self,
+        plan: &Plan,
+        inputs: &ActiveInputs,
+        tls: TlsConfigs,
+    ) -> Result<(), String> {
+        let secured = tls.listeners.iter().map(Option::is_some).collect();
+        let ports = self.listeners.ports(plan);
+        let active = self.endpoints.activate_with(self.config.clone(), &ports, inputs)?;
+        let active = active.listening(self.listeners.sockets.clone()).securing(secured);
+        self.publish(&self.tls, tls)?;
+        self.publish(&self.served, active)
+    }
+
+    fn publish<T: Send + Sync + 'static>(&self, to: &Publisher<T>, value: T) -> Result<(), String> {
+        let mut value = Some(value);
+        for _ in 0..PUBLISH_ATTEMPTS {
+            let outcome = to.update(|_| value.take().ok_or(()));
+            self.waker.wake();
+            if !matches!(outcome, Err(UpdateError::TooManyLive)) {
+                return Ok(());
+            }
+            std::thread::sleep(PUBLISH_PAUSE);
+        }
+        Err("the proxy has not taken the earlier configurations yet".into())
+    }
+
+    pub(crate) fn order(&self, state: RunState) {
+        self.handle.order(state, &self.waker);
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.thread.as_ref().is_none_or(JoinHandle::is_finished)
+    }
+
+    /// Waits for the shard, which must have been told to end.
+    pub(crate) fn join(&mut self) -> Result<(), String> {
+        let ended = self.thread.take().map_or(Ok(()), outcome);
+        self.limits.close();
+        ended
+    }
+}
+
+fn shard_setup(
+    proxy: proxy::Setup,
+    handle: &Arc<ShardHandle>,
+    settings: Settings,
+) -> Result<Setup, String> {
+    Ok(Setup {
+        protocols: ProtocolSetup { proxy: Some(proxy) },
+        listeners: Vec::new(),
+        open_listeners: Vec::new(),
+        mesh: None,
+        budget: Arc::new(MemoryBudget::new(1)),
+        node: [handle.clone()].into(),
+        settings: publication(settings),
+        seed: u64::from_ne_bytes(random()?),
+        facts: node_settings::info(0, 1, [].into())?,
+        control: handle.clone(),
+        spin: Nanos(0),
+    })
+}
+
+fn outcome(thread: JoinHandle<std::io::Result<()>>) -> Result<(), String> {
+    let ended = thread.join().map_err(|_| "the proxy's thread has panicked")?;
+    ended.map_err(|error| format!("the proxy has failed: {error}"))
+}

@@ -1,0 +1,127 @@
+//! Gives a sidecar's proxy the listeners, endpoints and certificates of each view.
+
+use std::sync::Arc;
+
+use controlplane::mesh::{AppProtocol, Plan, PortKey, SidecarSpec, Snapshot};
+use controlplane::names::Names;
+use dataplane::proxy::{ActiveInputs, Direction, DispatchTable, ListenerRole, MeshInputs};
+use dataplane::tls::TlsConfigs;
+use routing::config::ProxySettings;
+use shards::time::Nanos;
+
+use super::proxy::{ListenerKey, ListenerTable, MeshProxy};
+use super::sockets::ProxySockets;
+use super::tls::MeshTls;
+use crate::node::listeners::Listeners;
+use crate::node::names;
+
+/// Numbers of the dispatching sockets: the inbound one, and those for intercepted IPv4 and IPv6.
+const INBOUND: u16 = 0;
+const INTERCEPTED: [u16; 2] = [1, 2];
+
+const DAY: Nanos = Nanos(86_400 * Nanos::SECOND.0);
+const YEAR: Nanos = Nanos(365 * DAY.0);
+
+/// The timeouts between two programs. They had none without the mesh, and a route can set some.
+pub(crate) fn settings() -> ProxySettings {
+    ProxySettings {
+        body_timeout: YEAR,
+        response_timeout: YEAR,
+        tunnel_timeout: DAY,
+        ..ProxySettings::default()
+    }
+}
+
+/// See the module's text.
+pub(super) struct Routing {
+    pub(super) spec: SidecarSpec,
+    pub(super) proxy: MeshProxy,
+    pub(super) tls: Option<MeshTls>,
+    /// Resolves the host names in EndpointSlices.
+    names: Names,
+}
+
+impl Routing {
+    pub(super) fn new(
+        spec: SidecarSpec,
+        mut proxy: MeshProxy,
+        sockets: ProxySockets,
+        names: Names,
+    ) -> Self {
+        let table = &mut proxy.listeners;
+        if let Some(socket) = sockets.inbound {
+            table.listen(ListenerKey::Dispatcher(INBOUND), socket);
+        }
+        for (position, socket) in sockets.upstreams.into_iter().enumerate() {
+            table.listen(ListenerKey::Planned(PortKey::Upstream(position)), socket);
+        }
+        for (number, socket) in INTERCEPTED.into_iter().zip(sockets.intercepted) {
+            table.listen(ListenerKey::Dispatcher(number), socket);
+        }
+        Self { spec, proxy, tls: None, names }
+    }
+
+    /// # Errors
+    /// Why the previous configuration stays in force.
+    pub(super) fn serve(&mut self, snapshot: &Snapshot) -> Result<(), String> {
+        let mut plan = Plan::of_sidecar(&self.spec, &snapshot.view)?;
+        let (tls, _) =
+            MeshTls::follow(&mut self.tls, snapshot).map_err(|error| error.to_string())?;
+        let endpoints = tls.endpoints(&snapshot.view.backends());
+        let mut mesh = MeshInputs { endpoints, ..MeshInputs::default() };
+        let (mut inbound, mut outbound) = (DispatchTable::default(), DispatchTable::default());
+        let mut certificates = TlsConfigs::default();
+        let is_exported =
+            snapshot.view.services.get(&self.spec.name).is_some_and(|it| it.is_exported);
+        for (key, port) in &plan.ports {
+            let table = &mut self.proxy.listeners;
+            let Some(number) = table.number(ListenerKey::Planned(key.clone())) else { continue };
+            let role = match key {
+                PortKey::Inbound(service_port) => {
+                    let mut ports = self.spec.ports.iter();
+                    let Some(local) = ports.find(|it| it.service_port == *service_port) else {
+                        continue;
+                    };
+                    let domain = &snapshot.view.common.trust_domain;
+                    inbound
+                        .by_server_name
+                        .insert(self.spec.name.server_name(*service_port, domain), number);
+                    let config = tls.server(local.protocol != AppProtocol::Tcp, is_exported);
+                    certificates.listeners.resize(usize::from(number), None);
+                    certificates.listeners.push(Some(config.map_err(|error| error.to_string())?));
+                    ListenerRole::Sidecar(Direction::Inbound)
+                }
+                PortKey::Redirected(program_port) => {
+                    inbound.by_port.insert(*program_port, number);
+                    ListenerRole::Sidecar(Direction::Inbound)
+                }
+                PortKey::Virtual(address) => {
+                    outbound.by_destination.insert(*address, number);
+                    ListenerRole::Sidecar(Direction::Outbound)
+                }
+                PortKey::OtherDestinations => {
+                    outbound.other_destinations = Some(number);
+                    ListenerRole::OriginalDestination
+                }
+                PortKey::Upstream(_) | PortKey::Export(_) => {
+                    ListenerRole::Sidecar(Direction::Outbound)
+                }
+            };
+            mesh.roles.insert(*port, role);
+        }
+        let (inbound, outbound) = (Arc::new(inbound), Arc::new(outbound));
+        let tables = INTERCEPTED.map(|number| (number, outbound.clone())).into_iter();
+        for (number, table) in tables.chain([(INBOUND, inbound)]) {
+            mesh.roles
+                .insert(ListenerTable::dispatcher_port(number), ListenerRole::Dispatcher(table));
+        }
+        let config = self.proxy.compile(&mut plan)?;
+        let wanted = names::of(config);
+        self.names.follow(&wanted, names::PATIENCE).map_err(|error| format!("names: {error}"))?;
+        self.names.retain(&wanted);
+        let resolved = names::resolved(config, &self.names.answers(), &Listeners::default());
+        let inputs =
+            ActiveInputs { mesh, resolved, settings: settings(), ..ActiveInputs::default() };
+        self.proxy.serve(&plan, &inputs, certificates)
+    }
+}

@@ -1,0 +1,106 @@
+//! The TLS settings for one certificate and one set of CAs. They are kept, so sessions can be resumed.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use controlplane::mesh::{Credentials, MeshBackend, Snapshot};
+use dataplane::proxy::EndpointGroup;
+use dataplane::tls::{
+    Identity, IdentityError, InnerProtocol, MeshTlsError, ServerConfigs, TrustBundle, UpstreamTls,
+    mesh_server_config,
+};
+
+/// Why a snapshot gives no TLS settings.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TlsError {
+    #[error("cannot use the service's certificate: {0}")]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Settings(#[from] MeshTlsError),
+}
+
+/// See the module's text.
+pub(crate) struct MeshTls {
+    credentials: Arc<Credentials>,
+    identity: Identity,
+    /// The local trust domain, and then those of other clusters.
+    bundles: Vec<TrustBundle>,
+    /// By server name.
+    clients: HashMap<String, UpstreamTls>,
+    /// By whether the port speaks HTTP, and whether it is exported.
+    servers: HashMap<(bool, bool), Arc<ServerConfigs>>,
+}
+
+impl MeshTls {
+    /// Replaces `current` if certificate or CAs have changed. Returns the settings, and whether they are new.
+    pub(crate) fn follow<'a>(
+        current: &'a mut Option<Self>,
+        Snapshot { view, credentials }: &Snapshot,
+    ) -> Result<(&'a mut Self, bool), TlsError> {
+        let common = &view.common;
+        let remotes = common.remotes.values().map(|it| (&it.trust_domain, &it.authorities));
+        let bundles: Vec<_> = [(&common.trust_domain, &common.authorities)]
+            .into_iter()
+            .chain(remotes)
+            .map(|(domain, pem)| TrustBundle { domain: domain.clone(), authorities: pem.clone() })
+            .collect();
+        if let Some(same) =
+            current.take_if(|it| it.credentials == *credentials && it.bundles == bundles)
+        {
+            return Ok((current.insert(same), false));
+        }
+        let identity =
+            Identity::from_pem(credentials.certificate.as_bytes(), credentials.key.as_bytes())?;
+        let (credentials, (clients, servers)) = (credentials.clone(), Default::default());
+        Ok((current.insert(Self { credentials, identity, bundles, clients, servers }), true))
+    }
+
+    /// When the certificate expires, in Unix seconds.
+    pub(crate) fn expiry(&self) -> u64 {
+        self.identity.validity().not_after
+    }
+
+    /// The settings of an inbound port. Only an exported Service accepts callers of other clusters.
+    pub(crate) fn server(
+        &mut self,
+        is_http: bool,
+        is_exported: bool,
+    ) -> Result<Arc<ServerConfigs>, TlsError> {
+        if let Some(known) = self.servers.get(&(is_http, is_exported)) {
+            return Ok(known.clone());
+        }
+        let within = if is_http { InnerProtocol::Http } else { InnerProtocol::Relayed };
+        let remotes = if is_exported { &self.bundles[1..] } else { &[] };
+        let config = mesh_server_config(&self.identity, (&self.bundles[0], remotes), within)?;
+        self.servers.insert((is_http, is_exported), config.clone());
+        Ok(config)
+    }
+
+    /// The endpoints of these backends, each with the identity that it must prove.
+    pub(crate) fn endpoints(
+        &mut self,
+        backends: &[MeshBackend],
+    ) -> HashMap<String, Vec<EndpointGroup>> {
+        let (local, mut old) = (self.bundles[0].domain.clone(), std::mem::take(&mut self.clients));
+        let mut group = |backend: &MeshBackend, domain: &str, addresses: &[_]| {
+            let name = backend.service.server_name(backend.port, domain);
+            let create = || {
+                let bundle = self.bundles.iter().find(|bundle| bundle.domain == domain)?;
+                let tls =
+                    bundle.client(&self.identity, name.clone(), backend.service.spiffe_id(domain));
+                tls.inspect_err(|error| tracing::warn!("{name}: {error}")).ok()
+            };
+            let tls = old.remove(&name).or_else(create);
+            self.clients.extend(tls.clone().map(|tls| (name, tls)));
+            // Without settings the group is empty: it must never be called in the clear.
+            let addresses = if tls.is_some() { addresses.to_vec() } else { Vec::new() };
+            EndpointGroup { addresses, tls, is_reserve: domain != local }
+        };
+        let groups = |backend: &MeshBackend| {
+            let instances = backend.instances.as_ref().map(|it| group(backend, &local, it));
+            let gateways = backend.failover.as_ref().map(|(domain, it)| group(backend, domain, it));
+            (backend.service.backend(backend.port), instances.into_iter().chain(gateways).collect())
+        };
+        backends.iter().map(groups).collect()
+    }
+}
