@@ -1,6 +1,10 @@
 //! A replicated log that keeps nothing but a count. It is there for benchmarks alone, and no part of the
 //! interface.
 
+mod members;
+
+pub use members::{MemberCounts, SimulatedMembers};
+
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;

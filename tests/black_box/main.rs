@@ -13,5 +13,6 @@ mod any_shards;
 mod cache;
 mod control;
 mod jobs;
+mod mesh;
 mod node;
 mod proxy;

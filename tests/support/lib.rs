@@ -30,6 +30,7 @@ pub mod proxy_script;
 pub mod refusal;
 pub mod resp;
 pub mod scripts;
+pub mod sidecar;
 pub mod small_disk;
 pub mod stall;
 pub mod strict_http_reader;

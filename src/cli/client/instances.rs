@@ -31,9 +31,9 @@ fn rows(list: &InstanceList) -> String {
         AppProtocol::Grpc => format!("{port}/grpc"),
     };
     let mut rows = vec![["SERVICE", "ADDRESS", "STATE", "PORTS"].map(String::from).to_vec()];
-    rows.extend(list.items.iter().map(|InstanceStatus { service, instance, .. }| {
+    rows.extend(list.items.iter().map(|instance| {
         vec![
-            service.to_string(),
+            instance.service.to_string(),
             instance.address.to_string(),
             if instance.ready { "ready" } else { "down" }.into(),
             instance.ports.iter().map(port).collect::<Vec<_>>().join(","),

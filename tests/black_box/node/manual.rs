@@ -123,6 +123,14 @@ fn commands_do_what_their_pages_say() {
     }
 }
 
+#[test]
+fn two_services_in_a_mesh() {
+    let example = blocks(&page("docs/mesh.md"), "sh").remove(0);
+    let call = "until curl -sf -o /dev/null http://127.0.0.1:8001/; do sleep 0.1; done; curl";
+    let script = patient(&example.replace("sleep 2; curl", call)) + "kill $(jobs -p)\n" + LEFT;
+    check(&paste(&script), &["Directory listing", "127.0.0.1:15006  ready  80/http", "left: 0\n"]);
+}
+
 /// The page makes all that its Gateways need.
 #[test]
 fn certificates_of_gateways_and_a_redirect() {
@@ -171,7 +179,9 @@ fn two_sites_with_a_limit_for_each_client() {
 /// Pages whose documents make a configuration together.
 #[test]
 fn documents_are_valid() {
-    for pages in [&["docs/proxy.md", "docs/rate-limits.md"][..], &["docs/tcp-proxy.md"]] {
+    for pages in
+        [&["docs/proxy.md", "docs/rate-limits.md"][..], &["docs/tcp-proxy.md"], &["docs/mesh.md"]]
+    {
         let documents = pages.iter().flat_map(|name| blocks(&page(name), "yaml")).map(whole);
         validate(&documents.collect::<Vec<_>>().join("---\n"));
     }

@@ -1,5 +1,7 @@
 //! What operators do with light members: create tokens, revoke them, and list instances.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use raft::now_ms;
@@ -13,7 +15,7 @@ use crate::cluster::machine::{Answer, Command};
 use crate::cluster::member::Member;
 use crate::cluster::{Cluster, ClusterError};
 use crate::light::{Claims, InvalidName, MemberName, Role, RoleToken};
-use crate::mesh::Instance;
+use crate::mesh::AppProtocol;
 use crate::resources::is_server_name;
 use crate::runtime::random;
 
@@ -66,9 +68,12 @@ pub struct InstanceStatus {
     pub service: MemberName,
     /// Its SPIFFE ID.
     pub identity: String,
-    /// Address, ports and readiness.
-    #[serde(flatten)]
-    pub instance: Instance,
+    /// The inbound port of its sidecar.
+    pub address: SocketAddr,
+    /// The ports of the Service that it serves.
+    pub ports: BTreeMap<u16, AppProtocol>,
+    /// Whether its program passes the health check.
+    pub ready: bool,
 }
 
 /// Why a token is not created or revoked.
@@ -175,7 +180,9 @@ impl Cluster {
             items.extend(service.distinct_instances().into_iter().map(|instance| InstanceStatus {
                 service: name.clone(),
                 identity: name.spiffe_id(&mesh.trust_domain),
-                instance,
+                address: instance.address,
+                ports: instance.ports,
+                ready: instance.ready,
             }));
         }
         InstanceList { items }

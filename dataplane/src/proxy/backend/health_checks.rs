@@ -22,6 +22,8 @@ const LOG_TARGET: &str = "dataplane::proxy::health_checks";
 
 /// Checks that begin in one turn. Each takes about 20 us.
 const PER_TURN: usize = 8;
+/// How often a sidecar connects to a program that does not listen yet.
+const PROGRAM_START_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 
 /// An endpoint that this shard checks.
 #[derive(Debug)]
@@ -128,7 +130,16 @@ impl HttpProxy {
             let Some(view) = self.served.get().config.backend(target.backend).health_check() else {
                 continue;
             };
-            self.backends.checks.due.insert(now.after(view.interval).0, index);
+            let health = &check.shared.health;
+            let awaits_program = (health.is_down() || health.is_unchecked())
+                && view.target.is_empty()
+                && self.served.get().is_sidecar();
+            let interval = if awaits_program {
+                view.interval.min(PROGRAM_START_INTERVAL)
+            } else {
+                view.interval
+            };
+            self.backends.checks.due.insert(now.after(interval).0, index);
             if !std::mem::replace(&mut check.is_running, true)
                 && let Err(error) = self.begin_probe(cx, target)
             {

@@ -1,0 +1,163 @@
+//! Routes and policies that are attached to a Service, and traces across two sidecars.
+
+use std::io::{Read, Write};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use support::commands::apply;
+use support::http_client::HttpClient;
+use support::http_node::Folder;
+use support::sidecar::{LIMIT, Sidecar};
+use support::{eventually, tcp_server};
+
+use super::{await_status, cluster, instance, try_get};
+
+fn route(rules: &str) -> String {
+    format!(
+        "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: api}}\n\
+         spec: {{parentRefs: [{{group: '', kind: Service, name: api}}], rules: [{rules}]}}\n"
+    )
+}
+
+fn policy(kind: &str, spec: &str) -> String {
+    format!(
+        "apiVersion: corelane.dev/v1\nkind: {kind}\nmetadata: {{name: api}}\n\
+         spec: {{targetRefs: [{{kind: Service, name: api}}], {spec}}}\n"
+    )
+}
+
+/// A server that keeps all that it receives, and answers each request that ends with `end`.
+fn recorder(end: &'static str) -> (tcp_server::Server, Arc<Mutex<Vec<String>>>) {
+    let requests = Arc::<Mutex<Vec<String>>>::default();
+    let kept = requests.clone();
+    let server = tcp_server::Server::start(move |mut stream| {
+        let (mut request, mut buffer) = (String::new(), [0; 4096]);
+        while let Ok(len @ 1..) = stream.read(&mut buffer) {
+            request += &String::from_utf8_lossy(&buffer[..len]);
+            if request.trim_end().ends_with(end) {
+                kept.lock().expect("requests").push(std::mem::take(&mut request));
+                let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}");
+            }
+        }
+    });
+    (server, requests)
+}
+
+#[test]
+fn the_caller_applies_routes_and_traffic_policies() {
+    let folder = Folder::new();
+    let node = cluster(&folder, "home", &[]);
+    let ((stable, _api), (canary, _v2)) = (instance(&node, "api", ""), instance(&node, "v2", ""));
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    let upstream = web.upstream("api");
+    let backend = "backendRefs: [{name: api, port: 80}]";
+    let rules = format!(
+        "{{matches: [{{path: {{value: /bytes}}}}], backendRefs: [{{name: api, port: 80}}, {{name: v2, port: 80}}]}},\
+         {{matches: [{{path: {{value: /hold}}}}], timeouts: {{request: 100ms}}, {backend}}},\
+         {{matches: [{{path: {{value: /status}}}}], {backend}}}"
+    );
+    apply(node.admin, &route(&rules));
+    await_status(upstream, "/head", 404);
+    let before = stable.requests();
+    eventually("both versions get requests", LIMIT, || {
+        try_get(upstream, "/bytes/1").is_some()
+            && stable.requests() > before
+            && canary.requests() > 0
+    });
+    await_status(upstream, "/hold", 504);
+
+    apply(node.admin, &policy("TrafficPolicy", "retry: {attempts: 2, statuses: [409]}"));
+    eventually("a request is repeated twice", LIMIT, || {
+        let before = stable.requests();
+        try_get(upstream, "/status/409").is_some() && stable.requests() == before + 3
+    });
+
+    let faults = "faultInjection: {delay: {fixedDelay: 200ms}, abort: {httpStatus: 418}}";
+    apply(node.admin, &policy("TrafficPolicy", faults));
+    await_status(upstream, "/status/200", 418);
+    let began = Instant::now();
+    assert_eq!(HttpClient::connect(upstream).get("/status/200").status, 418);
+    assert!(began.elapsed() >= Duration::from_millis(200));
+    assert!(web.metric("corelane_sidecar_requests_total", &["default/api", "4xx"]) >= 1.0);
+
+    let breaker = "circuitBreaker: {errorPercent: 10, minRequests: 2, openFor: 1h}";
+    apply(node.admin, &policy("TrafficPolicy", breaker));
+    assert!(await_status(upstream, "/status/500", 503).text().contains("circuit_open"));
+}
+
+#[test]
+fn a_mirror_gets_a_copy_with_the_body() {
+    let folder = Folder::new();
+    let node = cluster(&folder, "home", &[]);
+    let (shadow, copies) = recorder("0");
+    let _shadow = Sidecar::start(&node, "shadow", &format!("--port 80:{}/http", shadow.at.port()));
+    let _api = instance(&node, "api", "");
+    let mirror = "{type: RequestMirror, requestMirror: {backendRef: {name: shadow, port: 80}}}";
+    apply(
+        node.admin,
+        &route(&format!("{{filters: [{mirror}], backendRefs: [{{name: api, port: 80}}]}}")),
+    );
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    await_status(web.upstream("api"), "/head", 200);
+    for (framing, body) in [
+        ("Content-Length: 6", "fixed0"),
+        ("Transfer-Encoding: chunked", "6\r\nchunks\r\n0\r\n\r\n"),
+    ] {
+        eventually("the mirror has the request", LIMIT, || {
+            let mut client = HttpClient::connect(web.upstream("api"));
+            client.send(format!("POST /echo HTTP/1.1\r\nHost: api\r\n{framing}\r\n\r\n{body}"));
+            assert_eq!(client.answer().body.len(), 6);
+            copies.lock().expect("copies").iter().any(|copy| copy.ends_with(body))
+        });
+    }
+}
+
+#[test]
+fn the_callee_enforces_access_policies_and_rate_limits() {
+    let folder = Folder::new();
+    let node = cluster(&folder, "home", &[]);
+    let _api = instance(&node, "api", "");
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    let other = Sidecar::start(&node, "team/web", "--upstream 0=default/api");
+    let (web_port, other_port) = (web.upstream("api"), other.upstream("api"));
+    await_status(other_port, "/bytes/1", 200);
+
+    let rules = "rules: [{workloads: [web]}, {workloads: ['team/*'], paths: [/head]}]";
+    apply(node.admin, &policy("AccessPolicy", rules));
+    await_status(other_port, "/bytes/1", 403);
+    await_status(other_port, "/head", 200);
+    await_status(web_port, "/bytes/1", 200);
+
+    let limit =
+        "limits: [{name: callers, rate: 2, period: 1h, key: [client.identity], scope: cluster}]";
+    apply(node.admin, &policy("RateLimitPolicy", limit));
+    await_status(web_port, "/head", 429);
+    assert_eq!(HttpClient::connect(other_port).get("/head").status, 200);
+}
+
+#[test]
+fn one_trace_spans_both_sidecars() {
+    let (collector, exports) = recorder("}");
+    let otlp = format!("--otlp http://{}", collector.at);
+    let folder = Folder::new();
+    let node = cluster(&folder, "home", &[]);
+    let _api = instance(&node, "api", &otlp);
+    let web = Sidecar::start(&node, "web", &format!("--upstream 0=api {otlp}"));
+    let head = await_status(web.upstream("api"), "/head", 200).text();
+    let parent = support::http::header(&head, "traceparent").expect("a traceparent").to_owned();
+    let span_of = |service: &str| {
+        exports.lock().expect("exports").iter().find_map(|export| {
+            let body: Value = serde_json::from_str(export.split_once("\r\n\r\n")?.1).ok()?;
+            let resource = &body["resourceSpans"][0];
+            let is_its = resource["resource"].to_string().contains(&format!("\"{service}\""));
+            let spans = resource["scopeSpans"][0]["spans"].as_array().filter(|_| is_its)?;
+            spans.iter().find(|span| span["traceId"] == parent[3..35]).cloned()
+        })
+    };
+    eventually("both spans arrive", LIMIT, || span_of("web").and(span_of("api")).is_some());
+    let (client, server) = (span_of("web").expect("a span"), span_of("api").expect("a span"));
+    assert_eq!((&client["kind"], &server["kind"]), (&3.into(), &2.into()));
+    assert_eq!(server["parentSpanId"], client["spanId"]);
+    assert_eq!(server["spanId"], parent[36..52]);
+}

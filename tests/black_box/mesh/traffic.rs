@@ -1,0 +1,151 @@
+//! HTTP and TCP through two sidecars, and from a node's routes to an instance.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::process::Command;
+
+use support::certificates::Authority;
+use support::commands::{apply, must};
+use support::http_client::{HttpClient, content};
+use support::http_node::Folder;
+use support::peer::free_address;
+use support::sidecar::{LIMIT, Sidecar};
+use support::{eventually, tcp_server, tools};
+
+use super::{await_status, cluster, instance};
+
+fn http_has_the_identity_of_its_caller(driver: &str) {
+    let folder = Folder::new();
+    let node = cluster(&folder, "home", &[]);
+    // The caller starts first: its upstream appears later.
+    let web = Sidecar::start(&node, "shop/web", &format!("--upstream 0=api --driver {driver}"));
+    let log = folder.path("access.log");
+    let flags = format!("--driver {driver} --access-log {}", log.display());
+    let (_program, api) = instance(&node, "shop/api", &flags);
+    let upstream = web.upstream("shop/api");
+    await_status(upstream, "/head", 200);
+
+    let mut client = HttpClient::connect(upstream);
+    client.send(
+        "GET /head HTTP/1.1\r\nHost: api\r\nX-Forwarded-For: 192.0.2.1\r\n\
+         X-Forwarded-Client-Cert: URI=forged\r\nx_forwarded_client_cert: forged\r\n\r\n",
+    );
+    let head = client.answer().text();
+    let identity = "spiffe://home.test/ns/shop/sa/web";
+    assert!(head.contains(&format!("X-Forwarded-Client-Cert: URI={identity}\r\n")), "{head}");
+    assert!(head.contains("X-Forwarded-For: 192.0.2.1\r\n"), "{head}");
+    assert!(!head.contains("forged") && !head.contains("X-Forwarded-Proto"), "{head}");
+    assert_eq!(client.get("/bytes/3000000").body, content("/bytes/3000000", 3_000_000));
+    eventually("the access log has the caller", LIMIT, || {
+        std::fs::read_to_string(&log).is_ok_and(|text| text.contains(identity))
+    });
+    let pair = ["source=\"shop/web\"", "destination=\"shop/api\""];
+    assert!(web.metric("corelane_sidecar_requests_total", &pair) >= 2.0);
+    assert!(web.metric("corelane_sidecar_request_seconds_count", &pair) >= 2.0);
+    assert!(
+        must(node.admin, &["get", "service", "api", "-n", "shop", "-o", "yaml"]).contains("http")
+    );
+
+    // The inbound port serves neither plain clients nor TLS clients without a certificate.
+    assert!(super::try_get(api.inbound(), "/head").is_none());
+    let (name, port) = ("80.api.shop.svc.home.test", api.inbound().port());
+    let mut curl = Command::new("curl");
+    curl.args(["-sk", "--resolve", &format!("{name}:{port}:127.0.0.1")]);
+    assert!(!tools::run(curl.arg(format!("https://{name}:{port}/head")), LIMIT).status.success());
+
+    apply(
+        node.admin,
+        "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {name: in, namespace: shop}\n\
+         spec: {rules: [{backendRefs: [{name: api, port: 80}]}]}\n",
+    );
+    let head = await_status(node.http[0], "/head", 200).text();
+    assert!(head.contains("URI=spiffe://home.test/ns/corelane/sa/gateway"), "{head}");
+}
+
+fn a_tcp_server_speaks_first_and_sees_half_closes(driver: &str) {
+    let server = tcp_server::Server::start(|mut stream| {
+        let mut received = Vec::new();
+        if stream.write_all(b"hello").and_then(|()| stream.read_to_end(&mut received)).is_ok() {
+            let _ = stream.write_all(format!("{} bytes", received.len()).as_bytes());
+        }
+    });
+    let folder = Folder::new();
+    let node = cluster(&folder, "home", &[]);
+    let _db =
+        Sidecar::start(&node, "db", &format!("--port 5432:{} --driver {driver}", server.at.port()));
+    let web = Sidecar::start(&node, "web", &format!("--upstream 0=db:5432 --driver {driver}"));
+    let greeted = || {
+        let (mut stream, mut greeting) = (TcpStream::connect(web.upstream("db")).ok()?, [0; 5]);
+        stream.read_exact(&mut greeting).ok().map(|()| stream)
+    };
+    eventually("the server speaks first", LIMIT, || greeted().is_some());
+    let (mut stream, mut rest) = (greeted().expect("a greeting"), String::new());
+    stream.write_all(&[7; 1 << 20]).expect("send");
+    stream.shutdown(Shutdown::Write).expect("a half close");
+    stream.read_to_string(&mut rest).expect("the response");
+    assert_eq!(rest, "1048576 bytes");
+
+    let policy = |workload: &str| {
+        format!(
+            "apiVersion: corelane.dev/v1\nkind: AccessPolicy\nmetadata: {{name: db}}\n\
+             spec: {{targetRefs: [{{kind: Service, name: db}}], rules: [{{workloads: [{workload}]}}]}}\n"
+        )
+    };
+    apply(node.admin, &policy("other/web"));
+    eventually("the policy refuses the caller", LIMIT, || greeted().is_none());
+    apply(node.admin, &policy("web"));
+    eventually("the policy allows the caller", LIMIT, || greeted().is_some());
+}
+
+on_each_driver!(
+    http_has_the_identity_of_its_caller,
+    a_tcp_server_speaks_first_and_sees_half_closes
+);
+
+#[test]
+fn tls_routes_pass_connections_through_by_their_server_name() {
+    let (folder, authority) = (Folder::new(), Authority::new());
+    let program = super::program();
+    let backend = |name: &str| {
+        let mut options = support::Options::default().arg("--https").arg("127.0.0.1:0");
+        options.args.extend(authority.issue(name, &format!("{name}.test")).flags());
+        let node = support::Node::start_with(support::http_node::flags(options, &[program.addr]));
+        let output = node.output();
+        let line =
+            output.lines().find_map(|it| it.strip_prefix("https listening on https://127.0.0.1:"));
+        let documents = format!(
+            "---\napiVersion: gateway.networking.k8s.io/v1\nkind: TLSRoute\nmetadata: {{name: {name}}}\n\
+             spec: {{parentRefs: [{{name: tls}}], hostnames: [{name}.test], \
+             rules: [{{backendRefs: [{{name: {name}, port: 443}}]}}]}}\n\
+             ---\napiVersion: v1\nkind: Service\nmetadata: {{name: {name}}}\nspec: {{ports: [{{port: 443}}]}}\n\
+             ---\napiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
+             metadata: {{name: {name}, labels: {{kubernetes.io/service-name: {name}}}}}\n\
+             addressType: IPv4\nendpoints: [{{addresses: [127.0.0.1]}}]\nports: [{{port: {}}}]\n",
+            line.expect("its port")
+        );
+        (node, documents)
+    };
+    let (one, two) = (backend("one"), backend("two"));
+    let node = cluster(&folder, "home", &[]);
+    let mut port = 0;
+    // Another process may take the free port first.
+    eventually("the Gateway has its port", LIMIT, || {
+        port = free_address().port();
+        let gateway = format!(
+            "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: tls}}\n\
+             spec: {{listeners: [{{name: tls, port: {port}, protocol: TLS, tls: {{mode: Passthrough}}}}]}}\n"
+        );
+        apply(node.admin, &format!("{gateway}{}{}", one.1, two.1));
+        node.output().contains(&format!("listening on 127.0.0.1:{port}\n"))
+            || !must(node.admin, &["status"]).contains("in use")
+    });
+    // curl verifies that each name has reached the backend with its certificate.
+    let reaches = |name: &str| {
+        let mut curl = Command::new("curl");
+        curl.args(["-sf", "--resolve", &format!("{name}:{port}:127.0.0.1"), "--cacert"]);
+        curl.arg(authority.file()).arg(format!("https://{name}:{port}/head"));
+        tools::run(&mut curl, LIMIT).status.success()
+    };
+    eventually("both names are served", LIMIT, || reaches("one.test") && reaches("two.test"));
+    assert!(!reaches("three.test"));
+}
