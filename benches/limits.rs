@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use support::commands::{apply, must};
 use support::http_client::HttpClient;
-use support::http_node::{counter, manifests};
+use support::http_node::{Folder, counter, manifests};
 use support::http_server::Upstream;
 use support::{Node, Options, eventually, quantile, resp, tools};
 
@@ -22,12 +22,15 @@ fn main() {
     support::run_benchmarks(env!("CARGO_BIN_EXE_corelane"), &PARTS);
 }
 
-fn start_cluster(size: usize) -> Vec<Node> {
-    let options = || Options::default().arg("--peer").arg("127.0.0.1:0");
-    let mut nodes = vec![Node::start_with(options())];
+fn start_cluster(size: usize, folder: &Folder) -> Vec<Node> {
+    let options = |n: usize| {
+        let data = folder.path(&n.to_string()).display().to_string();
+        Options::default().arg("--peer").arg("127.0.0.1:0").arg("--data-dir").arg(data)
+    };
+    let mut nodes = vec![Node::start_with(options(0))];
     let line = must(nodes[0].admin, &["cluster", "token"]);
     let token = line.split_whitespace().last().expect("a token");
-    nodes.extend((1..size).map(|_| Node::start_with(options().arg("--join").arg(token))));
+    nodes.extend((1..size).map(|n| Node::start_with(options(n).arg("--join").arg(token))));
     nodes
 }
 
@@ -52,7 +55,8 @@ fn accuracy() {
     const BATCH: usize = 5;
     const INTERVAL: Duration = Duration::from_millis(5);
     const BATCHES: u32 = 3_000;
-    let (nodes, backend) = (start_cluster(10), Upstream::start());
+    let (folder, backend) = (Folder::new(), Upstream::start());
+    let nodes = start_cluster(10, &folder);
     for consistency in ["strict", "eventual"] {
         let scope = format!("scope: cluster, consistency: {consistency}");
         set_limit(&nodes, &backend, &format!("rate: {RATE}, burst: {BURST}, {scope}"));
@@ -84,7 +88,8 @@ fn accuracy() {
 
 /// Processor time of three nodes for each proxied request that one of them admits.
 fn hot_key() {
-    let (nodes, backend) = (start_cluster(3), Upstream::start());
+    let (folder, backend) = (Folder::new(), Upstream::start());
+    let nodes = start_cluster(3, &folder);
     let measure = |scope| {
         set_limit(&nodes, &backend, &format!("rate: 1000000, burst: 1000000, scope: {scope}"));
         let read = || {
@@ -111,7 +116,8 @@ fn hot_key() {
 
 /// Latency of decisions on keys that are used once, about 1,000 times a second.
 fn cold_keys() {
-    let (nodes, backend) = (start_cluster(3), Upstream::start());
+    let (folder, backend) = (Folder::new(), Upstream::start());
+    let nodes = start_cluster(3, &folder);
     for scope in ["node", "cluster", "node", "cluster"] {
         set_limit(&nodes, &backend, &format!("rate: 10, scope: {scope}"));
         let mut client = nodes[0].client();
