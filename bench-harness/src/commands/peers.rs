@@ -5,17 +5,22 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::compare::{REPEATS, ROUNDS};
-use crate::compare::{Comparison, check_counting};
+use crate::compare::{Comparison, check_counting, sweep};
 use crate::interrupt::Interrupt;
 use crate::machine;
-use crate::peers::{BENCHMARKS, Benchmark, Installed, is_peer, missing, put, table};
+use crate::peers::{
+    BENCHMARKS, Benchmark, COMMANDS_TITLE, Installed, is_peer, missing, put, table,
+};
 use crate::verdict::Verdict;
+
+/// The comparison of all command families with Valkey, or else Redis.
+const COMMANDS: &str = "commands";
 
 /// Flags of `corelane-bench peers`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PeersOptions {
     /// Comparisons [default: all]: get, set, get-pipelined, set-pipelined, get-many-keys,
-    /// set-many-keys, get-latency, proxy, proxy-latency.
+    /// set-many-keys, commands, get-latency, proxy, proxy-latency.
     #[arg(value_name = "NAME", value_parser = benchmark)]
     benchmarks: Vec<&'static str>,
     /// Path of a program that is not in PATH: valkey-server=/opt/valkey/bin/valkey-server.
@@ -27,13 +32,22 @@ pub(crate) struct PeersOptions {
     /// Maximum number of repeated runs of each comparison after disturbances by other programs.
     #[arg(long, value_name = "N", default_value_t = REPEATS)]
     repeats: u32,
+    /// With `commands`: only the workloads that contain this text, such as ZUNIONSTORE.
+    #[arg(
+        long,
+        value_name = "TEXT",
+        default_value = "",
+        hide_default_value = true,
+        conflicts_with = "write"
+    )]
+    filter: String,
     /// Page, such as docs/benchmarks.md, in which the tables of these comparisons are replaced.
     #[arg(long, value_name = "FILE")]
     write: Option<PathBuf>,
 }
 
 fn benchmark(name: &str) -> Result<&'static str, String> {
-    let names = BENCHMARKS.iter().map(|benchmark| benchmark.name);
+    let names = BENCHMARKS.iter().map(|benchmark| benchmark.name).chain([COMMANDS]);
     let found = names.clone().find(|known| *known == name);
     found.ok_or_else(|| format!("expected one of {}", names.collect::<Vec<_>>().join(", ")))
 }
@@ -86,13 +100,39 @@ impl PeersOptions {
                 break;
             }
             let figures = table(&results, &benchmark.labels(&installed), benchmark.figures());
-            self.write(benchmark, &figures, &doubts)?;
+            self.write((benchmark.name, benchmark.title), &figures, &doubts)?;
+        }
+        if !interrupt.is_set()
+            && (self.benchmarks.is_empty() || self.benchmarks.contains(&COMMANDS))
+        {
+            self.compare_commands(&installed, &interrupt)?;
         }
         Ok(verdict)
     }
 
+    fn compare_commands(&self, installed: &Installed, interrupt: &Interrupt) -> Result<(), String> {
+        let cache = &BENCHMARKS[0];
+        let mut servers = cache.servers(installed);
+        servers.iter_mut().zip(cache.labels(installed)).for_each(|(it, label)| it.name = label);
+        let [corelane, .., peer, _null_server] = &servers[..] else {
+            return Err(format!("`{COMMANDS}` needs valkey-server or redis-server"));
+        };
+        println!(
+            "\n{COMMANDS_TITLE}: CPU us of {} and {}, and their ratio",
+            corelane.name, peer.name
+        );
+        let mut print = |row: &str| println!("{row}");
+        let table = sweep([corelane, peer], self.rounds, &self.filter, interrupt, &mut print);
+        self.write((COMMANDS, COMMANDS_TITLE), &table.map_err(|error| error.to_string())?, &[])
+    }
+
     /// Puts a table into the page at once, so that nothing that happens later can lose it.
-    fn write(&self, benchmark: &Benchmark, figures: &str, doubts: &[String]) -> Result<(), String> {
+    fn write(
+        &self,
+        (name, title): (&str, &str),
+        figures: &str,
+        doubts: &[String],
+    ) -> Result<(), String> {
         let Some(path) = &self.write else { return Ok(()) };
         let failed = |error: std::io::Error| format!("--write {}: {error}", path.display());
         let page = match std::fs::read_to_string(path) {
@@ -103,10 +143,10 @@ impl PeersOptions {
             ROUNDS => String::new(),
             other => format!(" --rounds {other}"),
         };
-        let command = format!("corelane-bench peers {}{rounds}", benchmark.name);
+        let command = format!("corelane-bench peers {name}{rounds}");
         let mut section = format!("`{command}` on {}\n\n{figures}", machine::name());
         doubts.iter().for_each(|doubt| section += &format!("\n{doubt}\n"));
-        std::fs::write(path, put(&page, benchmark.title, &section)).map_err(failed)
+        std::fs::write(path, put(&page, title, &section)).map_err(failed)
     }
 
     fn comparison(

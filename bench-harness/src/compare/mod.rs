@@ -10,6 +10,7 @@ mod process;
 mod session;
 mod setup;
 mod statistics;
+mod sweep;
 mod system_calls;
 mod table;
 
@@ -21,6 +22,7 @@ use session::Session;
 use statistics::{median, round_order};
 
 pub(crate) use statistics::Ratio;
+pub(crate) use sweep::sweep;
 pub(crate) use system_calls::check_counting;
 pub(crate) use table::{CONFIDENCE, CPU, FIGURES, Figure, P50, P99, markdown, show};
 

@@ -13,7 +13,7 @@ use crate::compare::{CPU, Figure, P50, P99, Program};
 use crate::options::LoadOptions;
 
 pub(crate) use find::Installed;
-pub(crate) use page::put;
+pub(crate) use page::{COMMANDS_TITLE, put};
 pub(crate) use table::table;
 
 /// One comparison.

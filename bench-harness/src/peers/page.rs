@@ -7,6 +7,8 @@ use super::BENCHMARKS;
 /// What stands around the part of a page that is written here.
 const BEGIN: &str = "<!-- written by corelane-bench peers -->\n";
 const END: &str = "<!-- end of what corelane-bench peers writes -->\n";
+/// The title of the comparison of all command families, which is the last section.
+pub(crate) const COMMANDS_TITLE: &str = "Commands, pipelined on one connection";
 /// What stands before the title of a section.
 const SECTION: &str = "\n### ";
 
@@ -33,7 +35,7 @@ pub(crate) fn put(page: &str, title: &str, section: &str) -> String {
     let (before, old, after) = around(page);
     let old: Vec<&str> = old.split(SECTION).skip(1).collect();
     let mut part = format!("{BEGIN}{HEAD}");
-    for known in BENCHMARKS.iter().map(|benchmark| benchmark.title) {
+    for known in BENCHMARKS.iter().map(|benchmark| benchmark.title).chain([COMMANDS_TITLE]) {
         let kept = old.iter().find_map(|section| section.strip_prefix(known)?.strip_prefix('\n'));
         if let Some(content) = if known == title { Some(section) } else { kept } {
             part += &format!("{SECTION}{known}\n{}\n", content.trim_end());

@@ -23,6 +23,14 @@ const CHUNK: usize = 1 << 20;
 trait Stream: Read + Write + Send {}
 impl<S: Read + Write + Send> Stream for S {}
 
+fn open(address: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
+    Ok(stream)
+}
+
 fn is_loading(error: &io::Error) -> bool {
     error.to_string().ends_with(" LOADING")
 }
@@ -55,21 +63,31 @@ impl BlockingClient {
         })
     }
 
+    /// Connects without TLS or a password.
+    pub(crate) fn plain(address: SocketAddr) -> io::Result<Self> {
+        Ok(Self::over(Box::new(open(address)?)))
+    }
+
+    fn over(stream: Box<dyn Stream>) -> Self {
+        Self { stream, scanner: Scanner::default(), buffer: vec![0; 1 << 16] }
+    }
+
+    /// Sends encoded requests, and reads and drops so many replies.
+    pub(crate) fn pipeline(&mut self, requests: &[u8], replies: u64) -> io::Result<()> {
+        self.stream.write_all(requests)?;
+        self.replies(replies)
+    }
+
     fn connect_to(address: SocketAddr, plan: &Plan, work: &Workload) -> io::Result<Self> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
+        let stream = open(address)?;
         let stream: Box<dyn Stream> = match &plan.tls {
             Some(tls) => Box::new(tls.wrap(stream)?),
             None => Box::new(stream),
         };
-        let (scanner, buffer) = (Scanner::default(), vec![0; 1 << 16]);
-        let mut client = Self { stream, scanner, buffer };
+        let mut client = Self::over(stream);
         let mut out = Vec::new();
         let handshakes = Redis::new(work.clone(), 0).write_handshake(&mut out).len();
-        client.stream.write_all(&out)?;
-        client.replies(handshakes as u64)?;
+        client.pipeline(&out, handshakes as u64)?;
         Ok(client)
     }
 
