@@ -4,13 +4,16 @@
 //! type | value as in an RDB file | u16 RDB version | u64 checksum of all before it
 //! ```
 
-use crate::store::Stream;
+use crate::store::{MAX_VALUE_BYTES, Stream};
 
 use super::read::{REDIS, Reader, VALKEY};
 use super::{SUM, Value, kind, put_stream};
 
 /// The RDB version of Redis 7.2, which Valkey reads as well.
 const VERSION: u16 = 11;
+/// Leaves room for a listpack around a value of the maximum size. Without a limit, a compressed
+/// element could overflow the 32-bit length of its journal record.
+const MAX_DECOMPRESSED_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 /// Why a payload cannot be restored. The texts are Valkey's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +53,9 @@ pub fn parse_payload(payload: &[u8]) -> Result<Value, PayloadError> {
         return Err(PayloadError::Footer);
     }
     let (kind, value) = body.split_first().ok_or(PayloadError::Format)?;
-    Reader::without_header(value, version).value(*kind).map_err(|_| PayloadError::Format)
+    let mut reader = Reader::without_header(value, version);
+    reader.max_decompressed_bytes = MAX_DECOMPRESSED_BYTES;
+    reader.value(*kind).map_err(|_| PayloadError::Format)
 }
 
 #[cfg(test)]

@@ -91,6 +91,8 @@ pub struct Reader<R> {
     version: u32,
     db: u32,
     functions: u64,
+    /// A compressed string that claims to be longer counts as damaged.
+    pub(super) max_decompressed_bytes: usize,
 }
 
 impl<R: Read> Reader<R> {
@@ -116,7 +118,8 @@ impl<R: Read> Reader<R> {
     }
 
     pub(super) fn without_header(input: R, version: u32) -> Self {
-        Self { input, sum: SUM.digest(), at: 0, version, db: 0, functions: 0 }
+        let (sum, max_decompressed_bytes) = (SUM.digest(), usize::MAX);
+        Self { input, sum, at: 0, version, db: 0, functions: 0, max_decompressed_bytes }
     }
 
     /// Bytes read so far.
@@ -334,8 +337,9 @@ impl<R: Read> Reader<R> {
             Length::Special(3) => {
                 let (packed, len) = (self.length()?, self.length()?);
                 let packed = self.bytes(packed)?;
-                let string = usize::try_from(len).ok().and_then(|len| decompress(&packed, len));
-                string.ok_or_else(|| self.damaged())
+                let len =
+                    usize::try_from(len).ok().filter(|len| *len <= self.max_decompressed_bytes);
+                len.and_then(|len| decompress(&packed, len)).ok_or_else(|| self.damaged())
             }
             Length::Special(_) => Err(self.damaged()),
         }

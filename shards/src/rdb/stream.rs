@@ -22,16 +22,22 @@ use super::{kind, put_length, put_string};
 const DELETED: i64 = 1;
 /// The entry has the master fields, and stores only values.
 const SAME_FIELDS: i64 = 2;
-/// A node's entries may be at most this many times as large as the node. Entries repeat the master
-/// fields, so a small crafted node could otherwise fill the memory.
+/// A node's entries may be at most this many times as large as the node before decompression.
+/// Entries repeat the master fields, so a small crafted node could otherwise fill the memory.
 const MAX_EXPANSION: usize = 1024;
 
 fn raw_id(bytes: [u8; 16]) -> StreamId {
     StreamId::from_bits(u128::from_be_bytes(bytes))
 }
 
-/// Appends the entries of a node to `stream`; `None` if the node is damaged.
-fn append_node(stream: &mut Stream, master: StreamId, node: &[u8]) -> Option<()> {
+/// Appends the entries of a node to `stream`; `None` if the node is damaged or its strings exceed
+/// `budget` bytes.
+fn append_node(
+    stream: &mut Stream,
+    master: StreamId,
+    node: &[u8],
+    mut budget: usize,
+) -> Option<()> {
     fn take<'a>(items: &mut &'a [Vec<u8>], count: i64) -> Option<&'a [Vec<u8>]> {
         items.split_off(..usize::try_from(count).ok()?)
     }
@@ -42,7 +48,6 @@ fn append_node(stream: &mut Stream, master: StreamId, node: &[u8]) -> Option<()>
     let master_fields = integer(items)?;
     let names = take(items, master_fields)?;
     integer(items)?;
-    let mut budget = node.len().saturating_mul(MAX_EXPANSION);
     for _ in 0..count {
         let flags = integer(items)?;
         let ms = master.ms.wrapping_add_signed(integer(items)?);
@@ -70,13 +75,16 @@ impl<R: Read> Reader<R> {
         let mut stream = Stream::new();
         for _ in 0..self.length()? {
             let master = self.string()?.try_into().map_err(|_| self.damaged())?;
+            let start = self.position();
             let node = self.string()?;
-            append_node(&mut stream, raw_id(master), &node).ok_or_else(|| self.damaged())?;
+            let budget = ((self.position() - start) as usize).saturating_mul(MAX_EXPANSION);
+            append_node(&mut stream, raw_id(master), &node, budget)
+                .ok_or_else(|| self.damaged())?;
         }
         let (len, last_id) = (self.length()?, self.stream_id()?);
         let mut counters = Counters { last_id, max_deleted: StreamId::MIN, entries_added: len };
         if kind >= kind::STREAM_2 {
-            self.stream_id()?; // the first ID, which the entries have told
+            self.stream_id()?; // the first ID, which follows from the entries
             (counters.max_deleted, counters.entries_added) = (self.stream_id()?, self.length()?);
         }
         if len != stream.entries.len() as u64 || Some(last_id) < stream.entries.last_id() {
@@ -207,5 +215,59 @@ fn put_group(out: &mut Vec<u8>, group: &ConsumerGroup, kind: u8) {
         }
         put_length(out, consumer.pending.len() as u64);
         consumer.pending.iter().for_each(|id| out.extend(id.to_bits().to_be_bytes()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A stream with one LZF-compressed node, whose entries share a long field name.
+    fn compressed_stream(entries: i64) -> Vec<u8> {
+        const REPEATS: usize = 100;
+        /// Repeats the previous byte 264 times.
+        const REPEAT: [u8; 3] = [0xE0, 0xFF, 0];
+        fn put_literals(out: &mut Vec<u8>, bytes: &[u8]) {
+            for run in bytes.chunks(32) {
+                out.push(run.len() as u8 - 1);
+                out.extend_from_slice(run);
+            }
+        }
+        let name = b"x".repeat(1 + 264 * REPEATS);
+        let mut node = ListpackWriter::new();
+        [entries, 0, 1].into_iter().for_each(|number| node.integer(number));
+        node.string(&name);
+        node.integer(0);
+        for seq in 1..=entries {
+            [SAME_FIELDS, 0, seq, 0, 4].into_iter().for_each(|number| node.integer(number));
+        }
+        let node = node.finish();
+        let name_at = node.iter().position(|byte| *byte == b'x').unwrap();
+        let mut compressed = Vec::new();
+        put_literals(&mut compressed, &node[..=name_at]);
+        compressed.extend(REPEAT.repeat(REPEATS));
+        put_literals(&mut compressed, &node[name_at + name.len()..]);
+
+        let mut out = vec![1];
+        put_string(&mut out, &[0; 16]);
+        out.push(0xC3);
+        put_length(&mut out, compressed.len() as u64);
+        put_length(&mut out, node.len() as u64);
+        out.extend(compressed);
+        for number in [entries as u64, 0, entries as u64, 0] {
+            put_length(&mut out, number);
+        }
+        out
+    }
+
+    #[test]
+    fn compression_counts_towards_the_expansion_of_a_node() {
+        let is_accepted = |entries: i64| {
+            let bytes = compressed_stream(entries);
+            let mut reader = Reader::without_header(&bytes[..], 9);
+            reader.stream(kind::STREAM).is_ok()
+        };
+        assert!(is_accepted(2));
+        assert!(!is_accepted(100));
     }
 }
