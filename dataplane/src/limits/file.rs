@@ -62,7 +62,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Visits the last record of each bucket that is not full again.
+/// Visits the last record of each bucket, unless the bucket has refilled by `now_us`.
 fn read(path: &Path, now_us: u64, visit: impl FnMut(Record<'_>)) -> io::Result<()> {
     let bytes = match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -27,7 +27,7 @@ pub(super) type Responses = Batch<(Caller, Outcome)>;
 pub enum Command {
     /// An operation on the named bucket. It gets no outcome if the bucket belongs to no limit.
     Apply(Vec<u8>, Operation, SyncSender<Outcome>),
-    /// Lists so many of the shard's most rejected buckets.
+    /// Lists up to this many of the shard's most rejected buckets.
     Top(usize, SyncSender<Vec<(Vec<u8>, u64)>>),
 }
 

@@ -173,7 +173,7 @@ impl Worker {
         }
         let now = self.links.now();
         self.coordinator.save(now);
-        self.carry_out(now);
+        self.handle_output(now);
         self.file.into_iter().for_each(QuotaFile::close);
     }
 
@@ -207,7 +207,7 @@ impl Worker {
             }
         }
         self.coordinator.tick(now);
-        self.carry_out(now);
+        self.handle_output(now);
         self.shared.round_trip_ns.store(self.coordinator.max_round_trip().0, Ordering::Relaxed);
         let is_behind = self.lanes.iter().any(|lane| lane.unsent.is_some());
         let retry = is_behind.then_some(now.mono.after(Nanos::MILLISECOND));
@@ -216,7 +216,7 @@ impl Worker {
         next.map_or(Wait::Forever, |at| Wait::AtMost(at.since(now.mono).0))
     }
 
-    fn carry_out(&mut self, now: Now) {
+    fn handle_output(&mut self, now: Now) {
         for output in self.coordinator.output.drain(..) {
             match output {
                 Output::Send(to, message) => self.links.send(to, &message),

@@ -28,9 +28,11 @@ pub(super) struct RejectionSketch {
     slots: Vec<Slot>,
     /// `LONGEST_NAME` bytes for each slot.
     names: Vec<u8>,
+    /// Rejections since the last recorded one; the weight of the next sample.
     skipped: u32,
     to_skip: u32,
     second_ends: Nanos,
+    /// Samples in the current second.
     recorded: u32,
 }
 

@@ -9,7 +9,7 @@ use crate::notify::EventClass;
 use crate::number;
 use crate::store::{Expiry, Key, NewValue, Value};
 
-use super::options::{integer_or, is, require};
+use super::options::{is, require};
 use super::strings::longest_value;
 
 type Done = Result<(), CommandError>;
@@ -114,7 +114,7 @@ pub(crate) fn bitcount(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn bitpos(c: &mut Context<'_>) -> Done {
-    let bit = integer_or(c.args.at(2), "ERR value is not an integer or out of range")?;
+    let bit = c.integer(2)?;
     require(matches!(bit, 0 | 1), "ERR The bit argument must be 1 or 0.")?;
     let (span, wanted) = (Span::parse(c, 3)?, bit == 1);
     let Some(bytes) = c.string_bytes(c.key(1))? else {

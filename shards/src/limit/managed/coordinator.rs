@@ -22,7 +22,7 @@ const RESPONSE_TIMEOUT: Nanos = CONNECT_TIMEOUT.after(Nanos::SECOND);
 /// Buckets that are copied in each interval after the reachable members have changed.
 const RESYNC_STEP: usize = 4_096;
 
-/// What the caller of a [`Coordinator`] has to carry out.
+/// An effect that the caller of a [`Coordinator`] has to perform.
 #[derive(Debug)]
 pub enum Output<T> {
     /// Send a message. It may be lost.
@@ -215,7 +215,7 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Submits the operations again whose home is gone, and gives buckets their new replicas.
+    /// Resubmits operations whose home is down, and restarts the copying of durable buckets.
     fn reroute(&mut self, now: Now) {
         self.resync = Some(Box::default());
         for (id, waiting) in std::mem::take(&mut self.forwarded) {

@@ -21,7 +21,7 @@ struct Lease {
     expires: Nanos,
 }
 
-/// Requests in windows of [`LEASE_TIME`].
+/// Requests and their tokens in the current and the previous window of [`LEASE_TIME`].
 #[derive(Clone, Copy, Debug, Default)]
 struct Demand {
     window_ends: Nanos,
@@ -179,7 +179,7 @@ impl LeaseCache {
         size
     }
 
-    /// Takes note of the outcome of a `Take` with this cost and lease.
+    /// Stores the lease or rejection that a `Take` with this cost and lease size has returned.
     pub(super) fn complete(
         &mut self,
         rule: Option<&LimitRule>,
@@ -213,7 +213,7 @@ impl LeaseCache {
         slot.rejection = Some(Rejection { cost, until, retry_at: now.after(wait) });
     }
 
-    /// Drops what is known about a bucket that has been reset.
+    /// Drops the remembered rejection of a bucket after a reset or release. Leases stay valid.
     pub(super) fn forget(&mut self, name: &[u8]) {
         if let Some(slot) = self.find(name) {
             slot.rejection = None;

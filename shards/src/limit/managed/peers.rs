@@ -26,6 +26,7 @@ enum Health {
 #[derive(Debug)]
 struct Peer {
     health: Health,
+    /// When the last pong or response arrived.
     heard: Nanos,
     round_trip: Option<Nanos>,
     has_pinged: bool,
@@ -35,6 +36,7 @@ struct Peer {
 pub(super) struct Peers {
     pub(super) me: MemberId,
     others: BTreeMap<MemberId, Peer>,
+    /// When [`Self::silent`] last ran, to detect pauses of this node.
     checked: Nanos,
 }
 

@@ -1,6 +1,6 @@
 //! XADD, XTRIM, XDEL, XSETID, XLEN and the range commands.
 
-use crate::command::types::options::{integer_or, is, require};
+use crate::command::types::options::{is, require};
 use crate::command::{CommandError, Context};
 use crate::store::stream::{Counters, Entries, StreamId, StreamOp};
 
@@ -91,6 +91,7 @@ impl NewId {
 /// The options of XADD and XTRIM.
 struct Options {
     trim: Option<Trim>,
+    /// False with NOMKSTREAM.
     creates: bool,
     id: NewId,
     /// Index of XADD's first field.
@@ -205,7 +206,7 @@ pub(crate) fn xsetid(c: &mut Context<'_>) -> Done {
     for n in (3..c.args.len()).step_by(2) {
         let value = c.args.get(n + 1).ok_or(CommandError::Syntax)?;
         if is(c.args.at(n), "entriesadded") {
-            let count = integer_or(value, "ERR value is not an integer or out of range")?;
+            let count = c.integer(n + 1)?;
             require(count >= 0, "ERR entries_added must be positive")?;
             added = Some(count as u64);
         } else if is(c.args.at(n), "maxdeletedid") {
