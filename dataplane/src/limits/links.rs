@@ -78,7 +78,9 @@ impl Links {
 
     pub(super) fn send(&mut self, to: MemberId, message: &Message) {
         let link = self.outgoing.entry(to).or_default();
-        if link.unsent.len() < MAX_UNSENT_BYTES {
+        // Copies leave room for heartbeats and responses, whose loss would look like a dead node.
+        let is_copy = matches!(message, Message::Copy(..));
+        if link.unsent.len() < if is_copy { MAX_UNSENT_BYTES / 2 } else { MAX_UNSENT_BYTES } {
             message.encode(&mut link.unsent);
         }
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::peers::{CONNECT_TIMEOUT, PING_INTERVAL, Peers};
 use super::protocol::{Message, Operation, Outcome};
 use super::store::{SavedBucket, Store, insert_name};
-use crate::limit::{Policies, Quota, Scope, Verdict};
+use crate::limit::{Algorithm, Policies, Quota, Scope, Verdict};
 use crate::link::MemberId;
 use crate::time::{Nanos, Now};
 
@@ -21,6 +21,10 @@ const SAVE_INTERVAL: Nanos = Nanos::SECOND;
 const RESPONSE_TIMEOUT: Nanos = CONNECT_TIMEOUT.after(Nanos::SECOND);
 /// Buckets that are copied in each interval after the reachable members have changed.
 const RESYNC_STEP: usize = 4_096;
+/// Bytes that end such a step early, so that copies of long logs do not delay heartbeats.
+const RESYNC_STEP_BYTES: usize = 1 << 20;
+/// Rerouted reservations whose late response is still expected. The oldest ones are forgotten.
+const MAX_ABANDONED: usize = 4_096;
 
 /// An effect that the caller of a [`Coordinator`] has to perform.
 #[derive(Debug)]
@@ -58,6 +62,8 @@ pub struct Coordinator<T> {
     store: Store,
     peers: Peers,
     forwarded: BTreeMap<u64, Forwarded<T>>,
+    /// Bucket and cost of reservations that were rerouted, by the ID that the silent home has.
+    abandoned: BTreeMap<u64, (Box<[u8]>, u32)>,
     last_id: u64,
     /// Tokens of eventual limits that were admitted here since the last report.
     unreported: BTreeMap<Box<[u8]>, u32>,
@@ -78,6 +84,7 @@ impl<T> Coordinator<T> {
             store: Store::new(max_buckets),
             peers: Peers::default(),
             forwarded: BTreeMap::new(),
+            abandoned: BTreeMap::new(),
             last_id: first_id,
             unreported: BTreeMap::new(),
             uncopied: BTreeSet::new(),
@@ -119,6 +126,11 @@ impl<T> Coordinator<T> {
             self.execute(&name, operation, now);
             self.broadcast(&name, operation);
         }
+        if matches!(operation, Operation::Release { .. }) && self.is_strict_concurrency(&name) {
+            // A home that has only paused still holds the slot when it returns.
+            let send = |member| Output::Send(member, Message::Request(0, name.clone(), operation));
+            self.output.extend(self.peers.absent().map(send));
+        }
         if home == self.peers.me {
             return self.complete_locally(tag, name, operation, now);
         }
@@ -127,6 +139,21 @@ impl<T> Coordinator<T> {
             .push(Output::Send(home, Message::Request(self.last_id, name.clone(), operation)));
         let forwarded = Forwarded { tag, name, operation, home, sent: now.mono };
         self.forwarded.insert(self.last_id, forwarded);
+    }
+
+    fn is_strict_concurrency(&self, name: &[u8]) -> bool {
+        let rule = self.policies.managed(name);
+        rule.is_some_and(|it| it.scope == Scope::Strict && it.algorithm == Algorithm::Concurrency)
+    }
+
+    /// Frees the slot that a silent home has granted after its request went to another member.
+    fn release_abandoned(&mut self, home: MemberId, id: u64, outcome: Option<Outcome>) {
+        if let Some((name, cost)) = self.abandoned.remove(&id)
+            && let Some(Outcome { verdict: Verdict::Admit, ticket, .. }) = outcome
+        {
+            let release = Message::Request(0, name, Operation::Release { cost, ticket });
+            self.output.push(Output::Send(home, release));
+        }
     }
 
     fn complete_locally(&mut self, tag: T, name: Box<[u8]>, operation: Operation, now: Now) {
@@ -192,7 +219,7 @@ impl<T> Coordinator<T> {
                 self.peers.heard(from, now.mono);
                 let Some(Forwarded { tag, name, operation, .. }) = self.forwarded.remove(&id)
                 else {
-                    return;
+                    return self.release_abandoned(from, id, outcome);
                 };
                 match outcome {
                     Some(outcome) => self.output.push(Output::Done(tag, name, outcome)),
@@ -221,9 +248,17 @@ impl<T> Coordinator<T> {
         for (id, waiting) in std::mem::take(&mut self.forwarded) {
             if self.peers.is_reachable(waiting.home) {
                 self.forwarded.insert(id, waiting);
-            } else {
-                self.submit(waiting.tag, waiting.name, waiting.operation, now);
+                continue;
             }
+            if let Operation::Take { cost, .. } = waiting.operation
+                && self.is_strict_concurrency(&waiting.name)
+            {
+                if self.abandoned.len() == MAX_ABANDONED {
+                    self.abandoned.pop_first();
+                }
+                self.abandoned.insert(id, (waiting.name.clone(), cost));
+            }
+            self.submit(waiting.tag, waiting.name, waiting.operation, now);
         }
     }
 
@@ -261,9 +296,7 @@ impl<T> Coordinator<T> {
             self.broadcast(&name, Operation::Charge(tokens));
         }
         if let Some(last) = self.resync.take() {
-            let names = self.store.names_after(&last, RESYNC_STEP);
-            names.iter().for_each(|name| self.copy(name, now.mono));
-            self.resync = names.into_iter().nth(RESYNC_STEP - 1);
+            self.resync = self.resync_after(&last, now.mono);
         }
         if now.mono >= self.timers.save {
             self.save(now);
@@ -274,22 +307,38 @@ impl<T> Coordinator<T> {
     /// Saves and copies the durable buckets that have changed. Call this before a shutdown, too.
     pub fn save(&mut self, now: Now) {
         self.timers.save = now.mono.after(SAVE_INTERVAL);
-        std::mem::take(&mut self.uncopied).iter().for_each(|name| self.copy(name, now.mono));
+        for name in std::mem::take(&mut self.uncopied) {
+ self.copy(&name, now.mono);
+}
         let unsaved = self.store.take_unsaved(now.mono);
         if !unsaved.is_empty() {
             self.output.push(Output::Save(unsaved));
         }
     }
 
-    fn copy(&mut self, name: &[u8], now: Nanos) {
+    /// Copies the next buckets, and returns the last one unless the resync is complete.
+    fn resync_after(&mut self, last: &[u8], now: Nanos) -> Option<Box<[u8]>> {
+        let mut bytes = 0;
+        for (index, name) in self.store.names_after(last, RESYNC_STEP).into_iter().enumerate() {
+            bytes += self.copy(&name, now);
+            if index + 1 == RESYNC_STEP || bytes >= RESYNC_STEP_BYTES {
+                return Some(name);
+            }
+        }
+        None
+    }
+
+    /// Sends a durable bucket to the members that keep a copy, and returns its size.
+    fn copy(&mut self, name: &[u8], now: Nanos) -> usize {
         let rule = self.policies.managed(name).filter(|rule| rule.is_durable());
         let replicas = match rule.map(|rule| rule.scope) {
             Some(Scope::Strict) => self.peers.replicas(name),
             Some(Scope::Eventual) => self.peers.reachable().collect(),
-            _ => return,
+            _ => return 0,
         };
         let SavedBucket { name, state, .. } = self.store.encode(name, now);
         let send = |member| Output::Send(member, Message::Copy(name.clone(), state.clone()));
         self.output.extend(replicas.into_iter().filter(|_| !state.is_empty()).map(send));
+        state.len()
     }
 }

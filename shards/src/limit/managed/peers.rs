@@ -77,6 +77,12 @@ impl Peers {
         self.all().filter(|member| self.is_reachable(*member))
     }
 
+    /// The members that get no requests, since they are down or have only just returned.
+    pub(super) fn absent(&self) -> impl Iterator<Item = MemberId> {
+        let is_absent = |peer: &Peer| matches!(peer.health, Health::Down | Health::Returning { .. });
+        self.others.iter().filter(move |(_, peer)| is_absent(peer)).map(|(member, _)| *member)
+    }
+
     pub(super) fn is_reachable(&self, member: MemberId) -> bool {
         self.others.get(&member).is_some_and(|peer| peer.health != Health::Down)
     }
