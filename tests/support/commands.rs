@@ -3,8 +3,13 @@
 use std::io::Write;
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
+use super::eventually;
 use super::node::binary;
+
+/// How long a cluster may take to have a leader again.
+const ELECTIONS: Duration = Duration::from_secs(20);
 
 /// What a command has written, and whether it has succeeded.
 #[derive(Debug)]
@@ -52,4 +57,37 @@ pub fn apply(admin: SocketAddr, text: &str) -> String {
     let said = run_with(admin, &["apply", "-f", "-"], text);
     assert!(said.good, "{}{}", said.out, said.err);
     said.out
+}
+
+/// Like [`must`] for a command that may be repeated, in a cluster. On a busy machine an election can
+/// make it fail or warn at any time.
+#[track_caller]
+pub fn must_soon(admin: SocketAddr, args: &[&str]) -> String {
+    repeat_until(admin, args, "", |said| said.good && said.err.is_empty())
+}
+
+/// Like [`apply`], through elections. A repeated change makes no second revision.
+#[track_caller]
+pub fn apply_soon(admin: SocketAddr, text: &str) {
+    repeat_until(admin, &["apply", "-f", "-"], text, |said| said.good);
+}
+
+#[track_caller]
+fn repeat_until(
+    admin: SocketAddr,
+    args: &[&str],
+    input: &str,
+    is_done: fn(&Said) -> bool,
+) -> String {
+    let mut done = None;
+    eventually(&format!("{args:?} succeeds"), ELECTIONS, || {
+        let said = run_with(admin, args, input);
+        if is_done(&said) {
+            done = Some(said.out);
+        } else {
+            println!("{args:?}: {}", said.err);
+        }
+        done.is_some()
+    });
+    done.expect("its output")
 }

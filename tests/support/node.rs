@@ -1,7 +1,7 @@
 //! A node under test: started from the built binary on free ports, ended on drop.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Client, eventually, http};
+use super::{Client, eventually, http, resp};
 
 /// How long a node may take to be ready, and to end.
 const START: Duration = Duration::from_secs(15);
@@ -114,15 +114,30 @@ impl Node {
         if let Some(asked) = asked {
             assert_eq!(node.driver, asked, "the driver that was asked for runs");
         }
-        let mut info = String::new();
+        let mut info = None;
         // A node that has just joined serves no keys until it knows whether they are replicated.
-        crate::eventually("the node serves Redis clients", Duration::from_secs(20), || {
-            info = node.client().call("INFO server").text();
-            !info.starts_with("CLUSTERDOWN")
+        eventually("the node serves Redis clients", Duration::from_secs(20), || {
+            info = node.server_info();
+            info.is_some()
         });
+        let info = info.expect("a reply");
         let line = format!("corelane_driver:{}", node.driver);
         assert!(info.lines().any(|l| l == line), "INFO names the driver {}:\n{info}", node.driver);
         node
+    }
+
+    /// `INFO server`; `None` while the cache has no primary, or if a failover closes the connection.
+    fn server_info(&self) -> Option<String> {
+        let mut client = Client::connect(self.resp);
+        let mut call = |words: &[&str]| {
+            client.stream.write_all(&resp::request(words)).ok()?;
+            let text = client.try_reply().ok()??.text();
+            (!text.starts_with("CLUSTERDOWN")).then_some(text)
+        };
+        if let Some(password) = &self.password {
+            assert_eq!(call(&["AUTH", password.as_str()])?, "OK");
+        }
+        call(&["INFO", "server"])
     }
 
     /// Starts a node; what it wrote, and how it ended, when it does not get ready.

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use support::commands::{apply, must, refused, run_with};
+use support::commands::{apply, apply_soon, must, refused, run_with};
 use support::http_client::HttpClient;
 use support::http_load::Load;
-use support::http_node::{Folder, manifests};
+use support::http_node::{Folder, counter, manifests};
 use support::{Node, Options, eventually, http_peers, tell};
 
 pub(crate) const SOON: Duration = Duration::from_secs(20);
@@ -65,6 +65,23 @@ pub(crate) fn join_three(folder: &Folder, first: &Node, token: &str) -> [Node; 3
     [second, third, fourth]
 }
 
+/// Makes the node with this number the leader. On a busy machine any voter can have won an election.
+#[track_caller]
+pub(crate) fn make_leader(asked: &Node, number: &str) {
+    eventually(&format!("node {number} leads"), SOON, || {
+        run_with(asked.admin, &["cluster", "transfer", number], "").good
+            && in_role(&status(asked), &["leader"]) == [number]
+    });
+}
+
+/// Waits until a node knows three voters in the Raft group of jobs, which gets them last.
+#[track_caller]
+pub(crate) fn wait_for_job_voters(node: &Node) {
+    eventually("three vote on jobs", SOON, || {
+        counter(node, "corelane_raft_voters", &["group=\"jobs\""]) == 3
+    });
+}
+
 pub(crate) fn server(node: SocketAddr) -> Option<String> {
     let answer = HttpClient::try_connect(node).ok()?.try_get("/bytes/10").ok()?;
     answer.field("x-server").map(str::to_owned)
@@ -86,16 +103,16 @@ fn three_nodes_lose_their_leader_and_then_their_majority() {
         assert_eq!(server(node.http[0]).as_deref(), Some("one"));
     }
     // A change on any node is everywhere.
-    apply(third.admin, &texts[1]);
-    settled(&second, 3);
+    apply_soon(third.admin, &texts[1]);
+    // Another node may not know of the revision yet.
+    settled(&third, 3);
     for node in [&first, &second, &third] {
         assert_eq!(server(node.http[0]).as_deref(), Some("two"));
     }
 
     // The leader is killed, and the others go on; it comes back without the line.
     let load = Load::start(third.http[0], 2, &["/bytes/100"], Duration::from_millis(1));
-    must(second.admin, &["cluster", "transfer", "1"]);
-    eventually("node 1 leads", SOON, || in_role(&status(&second), &["leader"]) == ["1"]);
+    make_leader(&second, "1");
     let mut first = first;
     first.signal(Signal::KILL);
     first.wait(SOON);
@@ -134,6 +151,7 @@ fn members_come_and_go() {
     let status = status(&first);
     let fourth = in_role(&status, &["member"]);
     assert_eq!(fourth, ["4"]);
+    make_leader(&first, "1");
     assert!(refused(first.admin, &["cluster", "remove", "1"]).contains("cluster transfer"));
     assert!(must(first.admin, &["cluster", "remove", "2"]).contains("node 2 is removed"));
     // The fourth votes in its place.
@@ -195,8 +213,8 @@ fn ten_thousand_routes() {
     let others = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
     settled(&first, 3);
     let began = Instant::now();
-    apply(others[0].admin, &text);
-    settled(&first, 3);
+    apply_soon(others[0].admin, &text);
+    settled(&others[0], 3);
     tell(&format!("10,000 routes on three nodes after {:?}", began.elapsed()));
     let ask = |node: &Node| {
         let mut client = HttpClient::connect(node.http[0]);
@@ -204,7 +222,7 @@ fn ten_thousand_routes() {
         client.answer().field("x-server").map(str::to_owned)
     };
     let began = Instant::now();
-    apply(others[1].admin, &route(7_000, "two"));
+    apply_soon(others[1].admin, &route(7_000, "two"));
     eventually("all have the change", SOON, || {
         [&first, &others[0], &others[1]].iter().all(|node| ask(node).as_deref() == Some("two"))
     });

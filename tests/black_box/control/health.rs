@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use support::commands::{apply, must, run_with};
+use support::commands::{apply, apply_soon, must, must_soon, run_with};
 use support::http_node::Folder;
 use support::small_disk::SmallDisk;
 use support::{Node, Options, eventually, http, tools};
@@ -54,13 +54,6 @@ fn job(name: &str, action: &str) -> String {
     )
 }
 
-/// Applies a document, however often the cluster changes its leader meanwhile.
-fn apply_soon(node: &Node, text: &str) {
-    eventually("the change is accepted", SOON, || {
-        run_with(node.admin, &["apply", "-f", "-"], text).good
-    });
-}
-
 #[test]
 fn a_voter_reports_a_full_disk_and_catches_up() {
     let folder = Folder::new();
@@ -71,7 +64,7 @@ fn a_voter_reports_a_full_disk_and_catches_up() {
     let padding = "x".repeat(900_000);
     for n in 0..10 {
         apply_soon(
-            &first,
+            first.admin,
             &job("big", &format!("http: {{url: 'http://127.0.0.1:9/', body: {padding}{n}}}")),
         );
     }
@@ -96,8 +89,10 @@ fn a_voter_reports_a_full_disk_and_catches_up() {
 fn a_member_without_quorum_says_so_and_reads_its_own_copy() {
     let folder = Folder::new();
     let [mut first, second] = cluster(&folder, ["a", "b"]);
-    assert_eq!(status(&second).matches("localhost:").count(), 2);
-    assert!(must(first.admin, &["audit"]).contains("cluster join 2 at localhost:"));
+    eventually("both are listed by name", SOON, || {
+        status(&second).matches("localhost:").count() == 2
+            && must_soon(first.admin, &["audit"]).contains("cluster join 2 at localhost:")
+    });
     apply(first.admin, &job("broken", "command: {argv: [sh, -c, 'exit 3']}"));
     eventually("the run starts", SOON, || {
         run_with(first.admin, &["job", "run", "broken"], "").good
@@ -125,7 +120,7 @@ fn a_member_without_quorum_says_so_and_reads_its_own_copy() {
 fn a_copy_of_a_node_is_refused_and_named() {
     let folder = Folder::new();
     let [first, second] = cluster(&folder, ["a", "b"]);
-    apply_soon(&first, &job("any", "command: {argv: ['true']}"));
+    apply_soon(first.admin, &job("any", "command: {argv: ['true']}"));
     // The file follows the log, so the copy will know its cluster.
     eventually("the member has stored it", SOON, || folder.path("b/configuration").exists());
     second.signal(Signal::STOP);

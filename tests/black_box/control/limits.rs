@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use support::commands::{apply, must, refused, run_with};
+use support::commands::{apply, apply_soon, must, refused, run_with};
 use support::http_client::HttpClient;
 use support::http_node::{Folder, counter, manifests};
 use support::http_server::Upstream;
@@ -75,7 +75,7 @@ fn three_nodes_share_one_limit_and_survive_the_loss_of_one() {
         "limits: [{name: strict, rate: 10, period: 1000h, scope: cluster, key: ['query:k']}]";
     let eventual =
         "limits: [{name: loose, rate: 10, period: 1000h, scope: cluster, consistency: eventual}]";
-    apply(nodes[0].admin, &(route_with(&upstream, strict) + &policy("loose", eventual)));
+    apply_soon(nodes[0].admin, &(route_with(&upstream, strict) + &policy("loose", eventual)));
     for node in &nodes {
         eventually("the route is served", SOON, || status(node, "/bytes/1?k=ready") != 404);
     }
@@ -101,7 +101,10 @@ fn three_nodes_share_one_limit_and_survive_the_loss_of_one() {
     assert!(explained.contains("3 node(s)") && explained.contains("at most 11 + "), "{explained}");
 
     let buckets: Vec<String> = (10..30).map(|n| format!("strict:spent-{n}")).collect();
-    buckets.iter().for_each(|bucket| assert!(throttle(&nodes[0], bucket, 10).0));
+    for bucket in &buckets {
+        // A request to a slow home is repeated at the next node, which may know of the first one.
+        eventually("the bucket is spent", SOON, || throttle(&nodes[0], bucket, 10).1 == 0);
+    }
     eventually("two nodes have saved each bucket", SOON, || {
         let read = |n| std::fs::read(folder.path(&format!("{n}/quotas"))).unwrap_or_default();
         let files = [0, 1, 2].map(|n| String::from_utf8_lossy(&read(n)).into_owned());

@@ -8,11 +8,15 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::control_plane::{SOON, in_role, join_three, server, settled, start, status, token};
+use super::control_plane::{
+    SOON, in_role, join_three, make_leader, server, settled, start, status, token,
+    wait_for_job_voters,
+};
 use support::certificates::Authority;
-use support::commands::{apply, must, refused, run_with};
+use support::commands::{apply, apply_soon, must, must_soon, refused, run_with};
 use support::http_load::Load;
 use support::http_node::{Folder, configured, manifests};
+use support::peer::free_address;
 use support::{Node, Options, eventually, http_peers};
 
 /// A user and group as which a service may run: Debian's `nobody`.
@@ -38,8 +42,9 @@ fn all_nodes_are_lost() {
     let said = must(others[0].admin, &["cluster", "backup", &backup]);
     assert!(said.starts_with("revision 2 with 4 documents is in "), "{said}");
     assert!(fs::read_to_string(&backup).expect("read").contains("hidden"), "secrets are in it");
-    let audit = must(first.admin, &["audit"]);
-    assert!(audit.contains("cluster backup"), "whoever has taken them is known: {audit}");
+    eventually("whoever has taken them is known", SOON, || {
+        must_soon(first.admin, &["audit"]).contains("cluster backup")
+    });
 
     kill(first);
     others.into_iter().for_each(kill);
@@ -55,7 +60,7 @@ fn all_nodes_are_lost() {
     let _third = start(&folder, "c", &["--join", &join]);
     settled(&second, 3);
     assert_eq!(server(second.http[0]).as_deref(), Some("one"));
-    assert_eq!(must(second.admin, &["history"]).lines().count(), 3, "with its history");
+    assert_eq!(must_soon(second.admin, &["history"]).lines().count(), 3, "with its history");
 
     // Into a configuration that has gone on it comes as a new revision.
     must(second.admin, &["delete", "secret", "s"]);
@@ -87,9 +92,10 @@ fn the_majority_is_lost() {
     let second = start(&folder, "b", &["--worker", "--join", &join]);
     let third = start(&folder, "c", &["--worker", "--join", &join]);
     settled(&first, 3);
-    apply(first.admin, &manifests(&[one.addr], "", ""));
-    apply(first.admin, JOB);
-    settled(&third, 3);
+    apply_soon(first.admin, &manifests(&[one.addr], "", ""));
+    apply_soon(first.admin, JOB);
+    settled(&first, 3);
+    wait_for_job_voters(&third);
     assert_eq!(token_of_run(&third, "1"), 1);
     kill(first);
     kill(second);
@@ -127,7 +133,9 @@ fn the_majority_is_lost() {
     let _fourth = start(&folder, "d", &["--join", &join]);
     settled(&third, 3);
     assert_eq!(server(second.http[0]).as_deref(), Some("one"));
-    assert!(must(second.admin, &["job", "runs"]).lines().any(|line| line.starts_with("1 ")));
+    eventually("the first run is known", SOON, || {
+        must_soon(second.admin, &["job", "runs"]).lines().any(|line| line.starts_with("1 "))
+    });
     assert!(!leave("d", &[]).0 && !leave("nothing", &[]).0);
 }
 
@@ -203,7 +211,7 @@ fn nodes_come_back_with_other_addresses() {
         eventually("it is written", SOON, || {
             address_of(&nodes[(n + 1) % 3], n + 1).starts_with(&ip)
         });
-        apply(nodes[n].admin, &service(&format!("from-{name}")));
+        apply_soon(nodes[n].admin, &service(&format!("from-{name}")));
     }
 
     // Two at a time: none of them knows where the other is now.
@@ -214,7 +222,7 @@ fn nodes_come_back_with_other_addresses() {
     let first = move_to(&folder, "a", "127.0.0.20", &old[0]);
     let second = move_to(&folder, "b", "127.0.0.21", &old[1]);
     settled(&third, 3);
-    apply(second.admin, &service("last"));
+    apply_soon(second.admin, &service("last"));
     settled(&first, 3);
 }
 
@@ -236,7 +244,8 @@ fn all_nodes_get_new_addresses_at_once() {
         Node::start_with(options.arg("--peer").arg(address(n)).arg("--join").arg(&join))
     });
     eventually("all new addresses are written", SOON, || {
-        (0..3).all(|n| address_of(&nodes[2], usize::from(n) + 1) == address(n))
+        let status = status(&nodes[2]);
+        (0..3u8).all(|n| status["nodes"][usize::from(n)]["address"] == address(n))
     });
     eventually("a change is accepted", SOON, || {
         run_with(nodes[1].admin, &["apply", "-f", "-"], &service("a")).good
@@ -279,16 +288,16 @@ fn a_refused_change_is_not_made_later() {
     let join = token(&first);
     let others = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
     settled(&first, 3);
-    apply(first.admin, &service("accepted"));
-    assert_eq!(in_role(&status(&first), &["leader"]), ["1"], "the one that stays leads");
+    apply_soon(first.admin, &service("accepted"));
+    make_leader(&first, "1");
     others.into_iter().for_each(kill);
     let said = run_with(first.admin, &["apply", "-f", "-"], &service("refused"));
     assert!(!said.good && said.err.contains("no quorum"), "{}{}", said.out, said.err);
     let _others = ["b", "c"].map(|name| start(&folder, name, &[]));
     settled(&first, 3);
     // A change behind it would bring it along.
-    apply(first.admin, &service("next"));
-    let services = must(first.admin, &["get", "service"]);
+    apply_soon(first.admin, &service("next"));
+    let services = must_soon(first.admin, &["get", "service"]);
     assert!(services.contains("accepted") && services.contains("next"), "{services}");
     assert!(!services.contains("refused"), "{services}");
 }
@@ -303,7 +312,10 @@ fn the_authority_is_replaced() {
     let all = [&first, &others[0], &others[1], &others[2]];
     // A node that is off holds it up, and is waited for.
     others[2].signal(Signal::STOP);
-    must(others[0].admin, &["cluster", "rotate"]);
+    eventually("the rotation begins", SOON, || {
+        let said = run_with(others[0].admin, &["cluster", "rotate"], "");
+        said.good || said.err.contains("the last rotation is not done")
+    });
     eventually("it waits for who is off", SOON, || {
         let again = run_with(first.admin, &["cluster", "rotate"], "");
         !again.good && again.err.contains("waits for node 4 at ")
@@ -313,12 +325,14 @@ fn the_authority_is_replaced() {
         said(&all, "the cluster's old authority is trusted no more")
     });
     for node in all {
-        assert!(node.output().contains("the certificate for other nodes is renewed"));
+        eventually("each has a new certificate", SOON, || {
+            node.output().contains("the certificate for other nodes is renewed")
+        });
     }
     settled(&others[0], 4);
     let service =
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n";
-    apply(others[2].admin, service);
+    apply_soon(others[2].admin, service);
     settled(&others[0], 4);
     let data = folder.path("e").display().to_string();
     let late = Options::default().arg("--data-dir").arg(data).arg("--join").arg(old);
@@ -345,7 +359,7 @@ fn one_restart_after_the_other() {
         let other = (n + 1) % 3;
         let load = Load::start(nodes[other].http[0], 2, &["/bytes/100"], Duration::from_millis(1));
         if in_role(&status(&nodes[n]), &["leader"]) == [(n + 1).to_string()] {
-            must(nodes[other].admin, &["cluster", "transfer", &(other + 1).to_string()]);
+            make_leader(&nodes[other], &(other + 1).to_string());
         }
         nodes[n].signal(Signal::TERM);
         assert!(nodes[n].wait(Duration::from_secs(40)).success());
@@ -370,7 +384,7 @@ fn a_change_just_before_the_end_is_kept() {
     let second = start(&folder, "b", &["--join", &join]);
     let mut third = start(&folder, "c", &["--join", &join]);
     settled(&first, 3);
-    apply(third.admin, &manifests(&[one.addr], "", ""));
+    apply_soon(third.admin, &manifests(&[one.addr], "", ""));
     third.signal(Signal::TERM);
     third.wait(Duration::from_secs(40));
     drop(third);
@@ -383,8 +397,8 @@ fn a_change_just_before_the_end_is_kept() {
 #[test]
 fn a_port_of_another_program() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
-    let other = TcpListener::bind("127.0.0.1:0").expect("bind");
-    let at = other.local_addr().expect("an address");
+    let at = free_address();
+    let other = bind_again(at);
     let folder = Folder::new();
     let node = start(&folder, "a", &[]);
     let gateway = format!(
@@ -428,9 +442,7 @@ fn bind_again(at: SocketAddr) -> TcpListener {
 fn an_expired_certificate_stops_no_start() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let (authority, folder) = (Authority::new(), Folder::new());
-    let taken = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("bind"));
-    let [plain, secure] = taken.each_ref().map(|it| it.local_addr().expect("an address"));
-    drop(taken);
+    let (plain, secure) = (free_address(), free_address());
     let expired = authority.issue_expired("old");
     let indented = |path: &std::path::Path| {
         let text = fs::read_to_string(path).expect("read");

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use super::control_plane::{SOON, join_three, start, token};
-use support::commands::{must, refused};
+use support::commands::{must, must_soon, refused};
 use support::http_node::Folder;
 use support::node::binary;
 use support::{eventually, tools};
@@ -32,7 +32,7 @@ fn a_program_gets_a_name() {
     let others = join_three(&folder, &first, &join);
     // The fourth has no vote, and so not the authority's key.
     for node in [&first, &others[2]] {
-        let said = must(node.admin, &issue(name));
+        let said = must_soon(node.admin, &issue(name));
         assert!(
             said.starts_with("spiffe://example.org/shop in ") && said.contains("valid"),
             "{said}"
@@ -51,7 +51,9 @@ fn a_program_gets_a_name() {
         assert_eq!(mode & 0o777, 0o600);
     }
     assert!(refused(first.admin, &issue("spiffe://corelane/node/1")).contains("for nodes"));
-    assert!(must(first.admin, &["audit"]).contains("certificate issue spiffe://example.org/shop"));
+    eventually("it is recorded", SOON, || {
+        must_soon(first.admin, &["audit"]).contains("certificate issue spiffe://example.org/shop")
+    });
 }
 
 /// A command that goes on until it is ended.

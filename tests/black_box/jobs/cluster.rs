@@ -8,9 +8,11 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use support::commands::{apply, must, run_with};
+use support::commands::{apply, apply_soon, must, must_soon, run_with};
 use support::http_node::Folder;
 use support::{Node, Options, eventually};
+
+use crate::control::control_plane::{make_leader, wait_for_job_voters};
 
 pub(super) const SOON: Duration = Duration::from_secs(90);
 
@@ -35,6 +37,7 @@ fn cluster(folder: &Folder, first: Node) -> [Node; 3] {
         let role = |node: &&Value| node["role"] == "voter" || node["role"] == "leader";
         status["nodes"].as_array().expect("nodes").iter().filter(role).count() == 3
     });
+    nodes.iter().for_each(wait_for_job_voters);
     nodes
 }
 
@@ -57,13 +60,24 @@ pub(super) fn states(node: &Node, job: &str) -> Vec<String> {
 }
 
 /// The node of the latest run of a job.
-fn place(node: &Node, job: &str) -> Option<u64> {
-    json(node, &["runs", job]).first()?["node"].as_u64()
+fn place(node: &Node, job: &str) -> u64 {
+    known("the node of a run", || json(node, &["runs", job]).first()?["node"].as_u64())
+}
+
+/// Waits for an answer that is missing during an election.
+#[track_caller]
+fn known<T>(what: &str, ask: impl Fn() -> Option<T>) -> T {
+    let mut answer = None;
+    eventually(what, SOON, || {
+        answer = ask();
+        answer.is_some()
+    });
+    answer.expect(what)
 }
 
 /// Which of them schedules: its metrics know of jobs.
-fn scheduler(nodes: &[Node]) -> Option<usize> {
-    nodes.iter().position(|node| node.metric("corelane_jobs") > 0.0)
+fn scheduler(nodes: &[Node]) -> usize {
+    known("a scheduler", || nodes.iter().position(|node| node.metric("corelane_jobs") > 0.0))
 }
 
 pub(super) fn command(name: &str, more: &str, script: &str) -> String {
@@ -110,7 +124,7 @@ fn no_due_run_is_lost_with_who_schedules() {
     for round in 0..2 {
         let before = lines(&folder, "ticks").len();
         eventually("jobs run", SOON, || lines(&folder, "ticks").len() > before + 3);
-        let at = scheduler(&nodes).expect("one schedules");
+        let at = scheduler(&nodes);
         let (mut dead, name) = (nodes.remove(at), names.remove(at));
         kill(&mut dead);
         drop(dead);
@@ -121,7 +135,7 @@ fn no_due_run_is_lost_with_who_schedules() {
         eventually("it is back", SOON, || workers(&nodes[0]).len() == 3);
         println!("round {round} is over");
     }
-    must(nodes[0].admin, &["job", "pause", "tick"]);
+    must_soon(nodes[0].admin, &["job", "pause", "tick"]);
     eventually("all have ended", SOON, || {
         let states = states(&nodes[2], "tick");
         !states.is_empty() && states.iter().all(|state| state == "Succeeded")
@@ -171,11 +185,11 @@ fn what_one_node_knew_goes_over_to_all() {
         eventually("it knows of both", SOON, || {
             states(node, "old") == ["Succeeded"] && states(node, "long") == ["Running"]
         });
-        assert_eq!(must(node.admin, &["job", "logs", "old"]), "old words\n");
+        assert_eq!(must_soon(node.admin, &["job", "logs", "old"]), "old words\n");
     }
     fs::write(folder.path("end"), "").expect("write");
     eventually("it ends", SOON, || states(&nodes[2], "long") == ["Succeeded"]);
-    assert_eq!(must(nodes[1].admin, &["job", "logs", "long"]), "over\n");
+    assert_eq!(must_soon(nodes[1].admin, &["job", "logs", "long"]), "over\n");
     assert_eq!(lines(&folder, "begun").len(), 1, "it went on, and did not start again");
     assert_eq!(must(nodes[2].admin, &["job", "run", "old"]), "run 3\n");
 }
@@ -206,11 +220,13 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
     let begun = || (lines(&folder, "often").len(), lines(&folder, "once").len());
     eventually("both run", SOON, || begun() == (1, 1));
     assert_eq!(place(&second, "often"), place(&second, "once"));
-    assert_eq!(must(second.admin, &["job", "logs", "often"]), "words\n", "from any node");
+    eventually("any node has the output", SOON, || {
+        must_soon(second.admin, &["job", "logs", "often"]) == "words\n"
+    });
     // Anybody may have it from here on.
     let on = "schedule: \"@yearly\"";
     let once = format!("{on}\n  delivery: atMostOnce");
-    apply(
+    apply_soon(
         first.admin,
         &(command("often", on, &script("often")) + &command("once", &once, &script("once"))),
     );
@@ -219,12 +235,11 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
     eventually("nobody knows of the other", SOON, || states(&first, "once") == ["Unknown"]);
     eventually("it runs", SOON, || states(&second, "often") == ["Running"]);
 
-    let at = place(&second, "often").expect("a node");
-    must(second.admin, &["job", "drain", &at.to_string()]);
+    let at = place(&second, "often");
+    must_soon(second.admin, &["job", "drain", &at.to_string()]);
     eventually("it is moved", SOON, || begun() == (3, 1));
     eventually("to the other one", SOON, || {
-        place(&second, "often").is_some_and(|now| now != at)
-            && states(&second, "often") == ["Running"]
+        place(&second, "often") != at && states(&second, "often") == ["Running"]
     });
     let tokens = lines(&folder, "often");
     let tokens: Vec<u64> = tokens.iter().map(|token| token.parse().expect("a number")).collect();
@@ -246,19 +261,20 @@ fn a_removed_node_ends_its_runs() {
     let [first, second, third] = cluster(&folder, first);
     must(first.admin, &["job", "run", "long"]);
     eventually("it runs", SOON, || lines(&folder, "processes").len() == 1);
-    apply(first.admin, &command("long", "schedule: \"@yearly\"", &script));
-    let node = place(&second, "long").expect("a node").to_string();
+    apply_soon(first.admin, &command("long", "schedule: \"@yearly\"", &script));
+    let node = place(&second, "long").to_string();
     let process = format!("/proc/{}", lines(&folder, "processes")[0]);
     assert!(std::path::Path::new(&process).exists());
-    if run_with(first.admin, &["cluster", "remove", &node], "").err.contains("transfer") {
-        must(first.admin, &["cluster", "transfer", "1"]);
-        eventually("it is removed", SOON, || {
-            run_with(first.admin, &["cluster", "remove", &node], "").good
-        });
-    }
+    eventually("it is removed", SOON, || {
+        let said = run_with(first.admin, &["cluster", "remove", &node], "");
+        if said.err.contains("transfer") {
+            make_leader(&first, "1");
+        }
+        said.good || said.err.contains("there is no node")
+    });
     eventually("its run ends there", SOON, || !std::path::Path::new(&process).exists());
     eventually("it runs elsewhere", SOON, || lines(&folder, "processes").len() == 2);
-    assert!(third.output().contains("removed from its cluster"), "{}", third.output());
-    let audit = must(second.admin, &["audit"]);
+    eventually("it says so", SOON, || third.output().contains("removed from its cluster"));
+    let audit = must_soon(second.admin, &["audit"]);
     assert!(audit.contains("job run long"), "{audit}");
 }

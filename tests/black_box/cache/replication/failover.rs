@@ -117,11 +117,12 @@ fn a_primary_with_a_full_disk_hands_over() {
         disk.fill();
         // The journal's current segments have room for a while.
         let write = format!("SETRANGE ballast 0 {}", "x".repeat(1 << 20));
-        eventually("node 1 notices its full disk", SOON, || {
-            try_call(cluster.node(1).resp, &write);
-            gauge(cluster.node(0), "problems") > 0
-        });
-        eventually("the others go on without it", SOON, || {
+        eventually("node 1 notices its full disk, and the others go on without it", SOON, || {
+            // A pause of the node can be a passing problem, too.
+            if gauge(cluster.node(0), "problems") == 0 {
+                try_call(cluster.node(1).resp, &write);
+                return false;
+            }
             gauge(cluster.node(1), "in_sync_copies") == 2 && gauge(cluster.node(0), "in_sync") == 0
         });
         history.wait_for_progress();

@@ -17,7 +17,7 @@ use rustix::process::Signal;
 use support::commands::{Said, run_with};
 use support::http_node::{Folder, counter};
 use support::machines::Machines;
-use support::{Client, Node, Options, Value, eventually, resp};
+use support::{Client, Node, Options, Value, comes_about, eventually, resp};
 
 use crate::control::control_plane::{settled, token};
 
@@ -157,8 +157,8 @@ impl Cluster {
                 Ok(value) => return value,
                 Err(panic) => panic,
             };
-            self.wait_until_in_sync();
-            if disturbances() == before || attempts == 5 {
+            // Clients are disconnected before the log says why.
+            if attempts == 5 || !comes_about(Duration::from_secs(2), || disturbances() != before) {
                 resume_unwind(panic);
             }
         }
@@ -172,6 +172,9 @@ impl Cluster {
     }
 
     fn restart(&mut self, n: usize) {
+        // The kernel closes a ring's listener some time after its process has ended.
+        let port = SocketAddr::from(([127, 0, 0, 1], 6381 + n as u16));
+        eventually("the port is free", SOON, || Client::try_connect(port).is_err());
         self.nodes[n] = Some(Node::try_start(self.options[n].clone()).expect("the node starts"));
     }
 }

@@ -90,9 +90,17 @@ fn a_node_that_brings_keys_saves_them_first() {
             let is_replica = |node: &&serde_json::Value| {
                 node["role"] == "voter" && node["cache"]["role"] == "replica"
             };
-            let name = nodes.iter().find(is_replica).and_then(|node| node["name"].as_str());
-            leaving = name.unwrap_or("0").to_owned();
-            run_with(newcomer.admin, &["cluster", "remove", &leaving], "").good
+            // A removal that an election has interrupted is finished for the same node.
+            if leaving.is_empty() {
+                let name = nodes.iter().find(is_replica).and_then(|node| node["name"].as_str());
+                let Some(name) = name else { return false };
+                leaving.push_str(name);
+            }
+            let said = run_with(newcomer.admin, &["cluster", "remove", &leaving], "");
+            if said.err.contains("is the leader") {
+                leaving.clear();
+            }
+            said.good || said.err.contains("there is no node")
         });
         eventually("the spare is in sync", SOON, || gauge(&newcomer, "in_sync") == 1);
         let removed = cluster.node(leaving.parse::<usize>().expect("a number") - 1);

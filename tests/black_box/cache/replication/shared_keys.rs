@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rustix::process::Signal;
-use support::commands::{apply, must};
+use support::commands::{apply_soon, must};
 use support::resp::{render, request};
 use support::{Node, Value, eventually};
 
@@ -108,7 +108,7 @@ fn all_members_end_up_with_the_same_keys() {
         eventually("all have the same offset", SOON, || {
             (1..3).all(|n| gauge(cluster.node(n), "offset") == gauge(cluster.node(0), "offset"))
         });
-        apply(
+        apply_soon(
             cluster.node(0).admin,
             "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {name: default}\nspec: {}\n",
         );
@@ -116,6 +116,11 @@ fn all_members_end_up_with_the_same_keys() {
             cluster.running().all(|(_, node)| gauge(node, "epoch") == 0)
         });
         for (n, node) in cluster.running() {
+            // The shards stop relaying a little after the metric has changed.
+            let own = format!("process_id:{}", node.pid());
+            eventually("the node answers itself", SOON, || {
+                call(node, "INFO server").text().lines().any(|line| line == own)
+            });
             assert!(dump(node) == expected, "node {n} has kept a complete copy");
             assert_eq!(call(node, "INCR own").int(), 1, "each node has its own keys again");
         }
