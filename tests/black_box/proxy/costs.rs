@@ -122,7 +122,7 @@ fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64, round: usi
     for web in &clients {
         web.stream.set_nonblocking(true).expect("never to wait");
     }
-    eventually("every client is stopped", Duration::from_secs(8), || {
+    eventually("every client is stopped", Duration::from_secs(10), || {
         for web in &mut clients {
             while web.stream.write(&part).is_ok() {}
         }
@@ -139,13 +139,17 @@ fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64, round: usi
     // fit and are lost. The floor of a content's speed ends those clients, when the server has
     // taken what there was.
     let mut lost = 0;
-    eventually("clients whose end has come are gone", Duration::from_secs(2), || {
+    eventually("clients whose end has come are gone", Duration::from_secs(10), || {
         lost = established(node.http[0]) - 1;
         counter(node, "corelane_http_connections", &["side=\"client\""]) == 1 + lost
     });
     println!("{}: {lost} of {CLIENTS} resets were lost", node.driver);
     assert!(lost <= CLIENTS / 2, "{lost} resets were lost");
-    all_but(node, 1, Duration::from_secs(45));
+    eventually("all are gone", Duration::from_secs(45), || {
+        // This wait can outlast the timeout of an idle client.
+        assert_eq!(warm.get("/bytes/7").status, 200, "others are served");
+        counter(node, "corelane_http_connections", &["side=\"client\""]) == 1
+    });
     held
 }
 

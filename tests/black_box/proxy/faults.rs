@@ -2,6 +2,7 @@
 //! wrong, servers that are killed and come back, the node's own end.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -13,8 +14,8 @@ use support::http_node::{
     reload,
 };
 use support::http_peers;
-use support::http_server::Upstream;
-use support::{Node, Options, eventually, tools};
+use support::http_server::{Asked, Line, Upstream, site};
+use support::{Node, Options, comes_about, eventually, tools};
 
 const NO_PAUSE: Duration = Duration::ZERO;
 
@@ -155,7 +156,7 @@ fn all_servers_are_down(driver: &str) {
         assert_eq!(body["status"], answer.status);
         assert_eq!(body["request_id"].as_str(), answer.field("x-request-id"));
     }
-    let upstream = Upstream::with(addr, support::http_server::site);
+    let upstream = Upstream::with(addr, site);
     assert_eq!(web.get("/bytes/10").status, 200, "it is back at once: there is no other");
     drop(upstream);
 }
@@ -202,7 +203,13 @@ fn clients_cannot_eject(driver: &str) {
                 line.until_closed()
             }
             "/takes" => line.until_closed(),
-            _ => support::http_server::site(line, asked),
+            // A body that took time to compute would make the server the slow side.
+            "/large" => {
+                let part = vec![b'x'; 100_000];
+                line.head("Content-Length: 30000000\r\n")?;
+                (0..300).try_for_each(|_| line.write(&part)).map(|()| true)
+            }
+            _ => site(line, asked),
         }
     });
     let folder = Folder::new();
@@ -211,13 +218,11 @@ fn clients_cannot_eject(driver: &str) {
         let rule = format!("    timeouts: {{{timeout}}}\n");
         let node = of_file(driver, 1, &folder, &manifests(&[server.addr], &rule, ""));
         let mut clients = Vec::new();
-        for path in ["/takes", "/gives-up", "/switches", "/bytes/30000000"] {
+        for path in ["/takes", "/gives-up", "/switches", "/large"] {
             for _ in 0..8 {
                 let mut web = HttpClient::connect(node.http[0]);
                 match path {
-                    "/bytes/30000000" => {
-                        web.send(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n"))
-                    }
+                    "/large" => web.send(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n")),
                     _ => web.send(format!(
                         "POST {path} HTTP/1.1\r\nHost: a\r\nUpgrade: x\r\nConnection: Upgrade\r\n\
                          Content-Length: 100\r\n\r\nabc"
@@ -226,6 +231,9 @@ fn clients_cannot_eject(driver: &str) {
                 clients.push(web);
             }
         }
+        eventually("the switches are refused", Duration::from_secs(10), || {
+            errors(&node, "early_switch") >= 8
+        });
         std::thread::sleep(Duration::from_millis(3_300));
         assert_eq!(counter(&node, "corelane_http_ejections_total", &[]), 0, "{timeout}");
         assert_eq!(errors(&node, "early_switch"), 8, "{timeout}");
@@ -238,7 +246,7 @@ fn clients_cannot_eject(driver: &str) {
 fn a_failing_server_is_left_alone(driver: &str) {
     let bad = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, asked| {
         if asked.target == "/well" {
-            return support::http_server::site(line, asked);
+            return site(line, asked);
         }
         line.write("HTTP/1.1 503 No\r\nContent-Length: 0\r\nX-Server: bad\r\n\r\n").map(|()| true)
     });
@@ -271,20 +279,35 @@ fn a_failing_server_is_left_alone(driver: &str) {
     assert!(bad.requests() <= before + 2, "{} more failures", bad.requests() - before);
 }
 
+/// Answers `/held/PATH` once that file exists.
+fn holding(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
+    let Some(file) = asked.target.strip_prefix("/held") else { return site(line, asked) };
+    comes_about(Duration::from_secs(30), || Path::new(file).exists());
+    let target = "/slow/500/70000".to_owned();
+    site(line, &Asked { method: asked.method.clone(), target, head: asked.head.clone() })
+}
+
 /// SIGTERM amid requests: those that were accepted end well, later connections are refused,
 /// and the node ends with status 0.
 fn an_end_amid_load(driver: &str) {
     for shards in [1, 2] {
-        let upstream = Upstream::start();
+        let upstream = Upstream::with(SocketAddr::from(([127, 0, 0, 1], 0)), holding);
+        let folder = Folder::new();
         let mut node = proxy_on(driver, shards, &[upstream.addr]);
         let addr = node.http[0];
         let mut slow: Vec<HttpClient> = (0..20).map(|_| HttpClient::connect(addr)).collect();
         for web in &mut slow {
-            web.send("GET /slow/4000/70000 HTTP/1.1\r\nHost: a\r\n\r\n");
+            let file = folder.path("released");
+            web.send(format!("GET /held{} HTTP/1.1\r\nHost: a\r\n\r\n", file.display()));
         }
+        eventually("all are under way", Duration::from_secs(10), || upstream.requests() == 20);
         let load = Load::start(addr, 6, &["/slow/1/1000", "/chunked/30000"], NO_PAUSE);
         load.wait_for(200);
         node.signal(Signal::TERM);
+        eventually("the port is closed", Duration::from_secs(5), || {
+            HttpClient::try_connect(addr).is_err()
+        });
+        folder.write("released", "");
         for web in &mut slow {
             let answer = web.answer();
             assert_eq!((answer.status, answer.body.len()), (200, 70_000), "{}", answer.head);

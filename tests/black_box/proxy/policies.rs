@@ -139,7 +139,7 @@ fn an_open_circuit_has_a_metric() {
     };
     assert_eq!(open(), 0);
     assert_eq!(HttpClient::connect(node.http[0]).get("/").status, 500);
-    assert_eq!(open(), 1);
+    eventually("the circuit is open", LIMIT, || open() == 1);
 }
 
 #[test]

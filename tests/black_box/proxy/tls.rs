@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
@@ -320,8 +320,7 @@ pub(crate) fn indented(path: &Path) -> String {
 /// A port with a listener for each name; the names decide who gets which certificate.
 fn gateways(driver: &str) {
     let (authority, upstream) = (Authority::new(), Upstream::start());
-    let free =
-        TcpListener::bind("127.0.0.1:0").expect("bind").local_addr().expect("address").port();
+    let free = free_address().port();
     let gateway = format!(
         "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: default}}\nspec:\n  \
          listeners:\n  - {{name: a, port: {free}, protocol: HTTPS, hostname: a.test, tls: \
