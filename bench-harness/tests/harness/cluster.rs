@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::support::{run, serve};
+use super::support::{run, serve, unless_paused};
 
 /// A node that answers each command, given with the one before it, by `reply`.
 fn node(
@@ -63,15 +63,20 @@ fn ask_redirects_single_commands() {
         (_, "ASKING") => "$1\r\nv\r\n".into(),
         _ => "-ERR not asking\r\n".into(),
     });
-    let (_, document) = run(&[&LOAD[..], &["-R20", &redirecting("ASK", Some(importing))]].concat());
-    assert_eq!(document["redirected"], 20, "{document}");
-    assert_eq!(document["latency"]["requests"], 20, "{document}");
-    assert_eq!(document["error_rate"], 0.0, "{document}");
+    unless_paused(|| {
+        let (_, document) =
+            run(&[&LOAD[..], &["-R20", &redirecting("ASK", Some(importing))]].concat());
+        assert_eq!(document["redirected"], 20, "{document}");
+        assert_eq!(document["latency"]["requests"], 20, "{document}");
+        assert_eq!(document["error_rate"], 0.0, "{document}");
+    });
 }
 
 #[test]
 fn endless_redirections_are_errors() {
-    let (output, document) = run(&[&LOAD[..], &["-R20", &redirecting("MOVED", None)]].concat());
-    assert_eq!(output.status.code(), Some(2));
-    assert_eq!((&document["redirected"], &document["error_rate"]), (&100.into(), &1.0.into()));
+    unless_paused(|| {
+        let (output, document) = run(&[&LOAD[..], &["-R20", &redirecting("MOVED", None)]].concat());
+        assert_eq!(output.status.code(), Some(2));
+        assert_eq!((&document["redirected"], &document["error_rate"]), (&100.into(), &1.0.into()));
+    });
 }

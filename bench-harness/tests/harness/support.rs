@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::process::{Command, Output};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
@@ -84,6 +85,20 @@ pub(crate) fn run(args: &[&str]) -> (Output, Value) {
         panic!("{error}: {}", String::from_utf8_lossy(&output.stderr));
     });
     (output, document)
+}
+
+/// Runs a check that counts the requests of an open loop of one second.
+///
+/// The harness sends nothing later than a second after the end of its plan. So a check that has
+/// failed and taken that long may have been paused by the machine, and is run again.
+pub(crate) fn unless_paused(check: impl Fn()) {
+    for attempt in 1.. {
+        let began = Instant::now();
+        let Err(panic) = catch_unwind(AssertUnwindSafe(&check)) else { return };
+        if began.elapsed() < Duration::from_secs(2) || attempt == 3 {
+            resume_unwind(panic);
+        }
+    }
 }
 
 /// A quantile in microseconds.

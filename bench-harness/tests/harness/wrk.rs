@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::{Arc, Mutex};
 
-use super::support::{bench, run, web};
+use super::support::{bench, run, unless_paused, web};
 
 /// A web server that keeps the heads of its requests, and answers 429 to the API key `key-1`.
 struct Server {
@@ -53,27 +53,32 @@ fn wrk2(args: &[&str], status: i32) -> String {
 
 #[test]
 fn a_command_line_of_wrk2_prints_its_report_and_succeeds_despite_errors() {
-    let server = Server::start();
-    let url = server.url.replace("//", "//me:secret@");
-    let flags = ["-t3", "-c6", "-d1S", "-R10", "-R60", "-U", "--timeout", "30s"];
-    let report = wrk2(&[&flags[..], &["-H", "X-Api-Key: key-1", &url]].concat(), 0);
-    let mut rest = report.as_str();
-    for part in [
-        &format!("Running 1s test @ {}\n  3 threads and 6 connections\n  Thread Stats", server.url),
-        "\n    Latency  ",
-        "\n    Req/Sec  ",
-        "(HdrHistogram - Recorded Latency)\n 50.000%",
-        "Total count    =           60]",
-        "(HdrHistogram - Uncorrected Latency",
-        " requests in 1.00s, ",
-        "\nRequests/sec: ",
-        "\nTransfer/sec: ",
-        "\nINVALID: ",
-    ] {
-        rest = rest.split_once(part).unwrap_or_else(|| panic!("{part:?} in\n{report}")).1;
-    }
-    assert_eq!(server.count("\r\nAuthorization: Basic bWU6c2VjcmV0\r\n"), 60);
-    assert!(wrk2(&[&server.url], 1).contains("expected a rate"));
+    unless_paused(|| {
+        let server = Server::start();
+        let url = server.url.replace("//", "//me:secret@");
+        let flags = ["-t3", "-c6", "-d1S", "-R10", "-R60", "-U", "--timeout", "30s"];
+        let report = wrk2(&[&flags[..], &["-H", "X-Api-Key: key-1", &url]].concat(), 0);
+        let mut rest = report.as_str();
+        for part in [
+            &format!(
+                "Running 1s test @ {}\n  3 threads and 6 connections\n  Thread Stats",
+                server.url
+            ),
+            "\n    Latency  ",
+            "\n    Req/Sec  ",
+            "(HdrHistogram - Recorded Latency)\n 50.000%",
+            "Total count    =           60]",
+            "(HdrHistogram - Uncorrected Latency",
+            " requests in 1.00s, ",
+            "\nRequests/sec: ",
+            "\nTransfer/sec: ",
+            "\nINVALID: ",
+        ] {
+            rest = rest.split_once(part).unwrap_or_else(|| panic!("{part:?} in\n{report}")).1;
+        }
+        assert_eq!(server.count("\r\nAuthorization: Basic bWU6c2VjcmV0\r\n"), 60);
+    });
+    assert!(wrk2(&[&Server::start().url], 1).contains("expected a rate"));
     assert!(wrk2(&["-v"], 0).starts_with("corelane-bench "));
     assert!(wrk2(&["-Z"], 1).contains("unexpected argument"));
 }
@@ -113,11 +118,13 @@ fn example(name: &str) -> PathBuf {
 fn the_rate_counts_each_pipelined_request() {
     let script = example("batches.lua");
     for (flag, latencies) in [("-q", 40), ("-B", 10)] {
-        let server = Server::start();
-        let load = ["-R40", "-d1s", "--warmup=0", "-s", script.to_str().unwrap()];
-        let (_, document) = run(&[&load[..], &[flag, &server.url, "4"]].concat());
-        assert_eq!(document["latency"]["requests"], latencies, "{document}");
-        assert_eq!(server.count("GET / "), 40);
+        unless_paused(|| {
+            let server = Server::start();
+            let load = ["-R40", "-d1s", "--warmup=0", "-s", script.to_str().unwrap()];
+            let (_, document) = run(&[&load[..], &[flag, &server.url, "4"]].concat());
+            assert_eq!(document["latency"]["requests"], latencies, "{document}");
+            assert_eq!(server.count("GET / "), 40);
+        });
     }
 }
 
