@@ -308,8 +308,8 @@ impl<T> Coordinator<T> {
     pub fn save(&mut self, now: Now) {
         self.timers.save = now.mono.after(SAVE_INTERVAL);
         for name in std::mem::take(&mut self.uncopied) {
- self.copy(&name, now.mono);
-}
+            self.copy(&name, now.mono);
+        }
         let unsaved = self.store.take_unsaved(now.mono);
         if !unsaved.is_empty() {
             self.output.push(Output::Save(unsaved));

@@ -79,7 +79,8 @@ impl Peers {
 
     /// The members that get no requests, since they are down or have only just returned.
     pub(super) fn absent(&self) -> impl Iterator<Item = MemberId> {
-        let is_absent = |peer: &Peer| matches!(peer.health, Health::Down | Health::Returning { .. });
+        let is_absent =
+            |peer: &Peer| matches!(peer.health, Health::Down | Health::Returning { .. });
         self.others.iter().filter(move |(_, peer)| is_absent(peer)).map(|(member, _)| *member)
     }
 

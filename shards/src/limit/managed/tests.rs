@@ -141,3 +141,49 @@ fn a_flood_of_keys_locks_out_only_its_own_limit() {
     assert!(store.is_idle());
     assert_eq!(take(&mut store, &rule, 1, at(4 * PERIOD)).verdict, Verdict::Admit);
 }
+
+#[test]
+fn a_home_that_has_paused_keeps_no_slot() {
+    use super::{Coordinator, Message, Output};
+    let policies =
+        crate::limit::Policies::default().with_rules(vec![rule(Algorithm::Concurrency, 2, 2)]);
+    let [mut caller, mut home] = [1, 2].map(|me| {
+        let mut node = Coordinator::<()>::new(16, 1_000);
+        node.set_policies(policies.clone().into());
+        node.set_members(me, &[1, 2], at(0));
+        node
+    });
+    // Delivers the messages of one node to the other, and returns the outcomes of its operations.
+    let deliver = |from: &mut Coordinator<()>, sender, to: &mut Coordinator<()>| {
+        let handle = |output| match output {
+            Output::Send(_, message) => {
+                to.receive(sender, message, at(0));
+                None
+            }
+            Output::Done((), _, outcome) => Some(outcome),
+            _ => None,
+        };
+        std::mem::take(&mut from.output).into_iter().filter_map(handle).collect::<Vec<Outcome>>()
+    };
+    let take = Operation::Take { cost: 1, lease: 0 };
+    let is_remote = |name: &Box<[u8]>| {
+        caller.submit((), name.clone(), Operation::Take { cost: 0, lease: 0 }, at(0));
+        matches!(caller.output.pop(), Some(Output::Send(2, Message::Request(..))))
+    };
+    let name = (0..).map(|n| format!("l:{n}").into_bytes().into()).find(is_remote).unwrap();
+    caller.submit((), name.clone(), take, at(0));
+    deliver(&mut caller, 1, &mut home);
+    deliver(&mut home, 2, &mut caller);
+    let ticket = deliver(&mut caller, 1, &mut home)[0].ticket;
+
+    // The home gets the second request and the release only after the caller has given up on it.
+    caller.submit((), name.clone(), take, at(0));
+    caller.link_failed(2, at(0));
+    let release = Operation::Release { cost: 1, ticket };
+    caller.submit((), name.clone(), release, at(1));
+    deliver(&mut caller, 1, &mut home);
+    deliver(&mut home, 2, &mut caller);
+    deliver(&mut caller, 1, &mut home);
+    home.submit((), name, Operation::Take { cost: 0, lease: 0 }, at(0));
+    assert_eq!(deliver(&mut home, 2, &mut caller)[0].remaining, 2);
+}
