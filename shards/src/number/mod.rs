@@ -7,9 +7,11 @@
 
 mod biguint;
 mod double;
+mod fixed;
 mod x87;
 
 pub use double::{DoubleText, double, parse_double};
+pub use fixed::{write_fixed, write_general};
 pub use x87::{X87Float, is_infinity};
 
 /// Writes `n` in decimal and returns the digits.

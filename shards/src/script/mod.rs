@@ -24,6 +24,7 @@ mod patterns;
 mod reach;
 mod run;
 mod sha1;
+mod stack;
 mod state;
 mod text;
 mod unknown_commands;

@@ -3,10 +3,13 @@
 
 #![forbid(unsafe_code)]
 
+use std::ops::ControlFlow;
+
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::arguments::{Arguments, Failed, finish};
 use super::engine::MAX_RESULT_BYTES;
+use super::stack::{self, Builder, Item, TableRef};
 
 /// Tables within tables that are written; deeper ones are null.
 const DEPTH_WRITTEN: u32 = 16;
@@ -65,55 +68,51 @@ fn write_number(out: &mut Vec<u8>, n: f64) {
     }
 }
 
-fn write(out: &mut Vec<u8>, value: &Value, depth: u32) -> Result<(), Failed> {
+fn write(out: &mut Vec<u8>, value: Item<'_>, depth: u32) -> Result<(), Failed> {
     if out.len() > MAX_RESULT_BYTES {
         return Err("not enough memory".into());
     }
     match value {
-        Value::Boolean(yes) => out.push(if *yes { 0xC3 } else { 0xC2 }),
-        Value::Integer(n) => write_integer(out, *n),
-        Value::Number(n) => write_number(out, *n),
-        Value::String(text) => {
-            let text = text.as_bytes();
+        Item::Boolean(yes) => out.push(if yes { 0xC3 } else { 0xC2 }),
+        Item::Number(n) => match value.integer() {
+            Some(n) => write_integer(out, n),
+            None => write_number(out, n),
+        },
+        Item::String(text) => {
             match text.len() {
                 32..=0xFF => out.extend([0xD9, text.len() as u8]),
                 len => head(out, (0xA0, 31), [0xDA, 0xDB], len),
             }
-            out.extend_from_slice(&text);
+            out.extend_from_slice(text);
         }
-        Value::Table(table) if depth < DEPTH_WRITTEN => return write_table(out, table, depth + 1),
+        Item::Table(table) if depth < DEPTH_WRITTEN => return write_table(out, table, depth + 1),
         _ => out.push(0xC0),
     }
     Ok(())
 }
 
-fn write_table(out: &mut Vec<u8>, table: &Table, depth: u32) -> Result<(), Failed> {
+fn write_table(out: &mut Vec<u8>, table: TableRef<'_>, depth: u32) -> Result<(), Failed> {
     let (mut count, mut max, mut is_array) = (0_usize, 0_i64, true);
-    for pair in table.pairs::<Value, Value>() {
+    table.for_each(|key, _| {
         count += 1;
-        match pair?.0 {
-            Value::Integer(index) if index > 0 => max = max.max(index),
+        match key.integer() {
+            Some(index @ 1..) => max = max.max(index),
             _ => is_array = false,
         }
-    }
+        Ok(ControlFlow::Continue(()))
+    })?;
     if is_array && max == count as i64 {
         head(out, (0x90, 15), [0xDC, 0xDD], count);
-        for index in 1..=max {
-            write(out, &table.raw_get(index)?, depth)?;
-        }
-        return Ok(());
+        return table.for_each_element(count as u64, |value| write(out, value, depth));
     }
     head(out, (0x80, 15), [0xDE, 0xDF], count);
-    for pair in table.pairs::<Value, Value>() {
-        let (key, value) = pair?;
-        write(out, &key, depth)?;
-        write(out, &value, depth)?;
-    }
-    Ok(())
+    table.for_each(|key, value| {
+        write(out, key, depth)?;
+        write(out, value, depth).map(ControlFlow::Continue)
+    })
 }
 
 struct Reader<'a> {
-    lua: &'a Lua,
     rest: &'a [u8],
     depth: u32,
 }
@@ -133,94 +132,72 @@ impl<'a> Reader<'a> {
         Ok(self.bytes::<N>()?.iter().fold(0, |len, byte| len << 8 | usize::from(*byte)))
     }
 
-    fn text(&mut self, len: usize) -> Result<Value, Failed> {
-        let text = self.take(len)?;
-        Ok(Value::String(self.lua.create_string(text)?))
-    }
-
-    fn value(&mut self) -> Result<Value, Failed> {
-        let [code] = self.bytes()?;
+    fn number(&mut self, code: u8) -> Result<f64, Failed> {
         Ok(match code {
-            0x00..=0x7F => Value::Integer(code.into()),
-            0xE0..=0xFF => Value::Integer((code as i8).into()),
-            0x80..=0x8F => return self.map((code & 15).into()),
-            0x90..=0x9F => return self.array((code & 15).into()),
-            0xA0..=0xBF => return self.text((code & 31).into()),
-            0xC0 => Value::Nil,
-            0xC2 => Value::Boolean(false),
-            0xC3 => Value::Boolean(true),
-            0xCA => Value::Number(f32::from_be_bytes(self.bytes()?).into()),
-            0xCB => Value::Number(f64::from_be_bytes(self.bytes()?)),
-            0xCC => Value::Integer(self.bytes::<1>()?[0].into()),
-            0xCD => Value::Integer(u16::from_be_bytes(self.bytes()?).into()),
-            0xCE => Value::Integer(u32::from_be_bytes(self.bytes()?).into()),
-            0xCF => Value::Number(u64::from_be_bytes(self.bytes()?) as f64),
-            0xD0 => Value::Integer(i8::from_be_bytes(self.bytes()?).into()),
-            0xD1 => Value::Integer(i16::from_be_bytes(self.bytes()?).into()),
-            0xD2 => Value::Integer(i32::from_be_bytes(self.bytes()?).into()),
-            0xD3 => Value::Integer(i64::from_be_bytes(self.bytes()?)),
-            0xD9 => {
-                let len = self.len::<1>()?;
-                return self.text(len);
-            }
-            0xDA => {
-                let len = self.len::<2>()?;
-                return self.text(len);
-            }
-            0xDB => {
-                let len = self.len::<4>()?;
-                return self.text(len);
-            }
-            0xDC => {
-                let len = self.len::<2>()?;
-                return self.array(len);
-            }
-            0xDD => {
-                let len = self.len::<4>()?;
-                return self.array(len);
-            }
-            0xDE => {
-                let len = self.len::<2>()?;
-                return self.map(len);
-            }
-            0xDF => {
-                let len = self.len::<4>()?;
-                return self.map(len);
-            }
+            0x00..=0x7F | 0xE0..=0xFF => (code as i8).into(),
+            0xCA => f32::from_be_bytes(self.bytes()?).into(),
+            0xCB => f64::from_be_bytes(self.bytes()?),
+            0xCC => u8::from_be_bytes(self.bytes()?).into(),
+            0xCD => u16::from_be_bytes(self.bytes()?).into(),
+            0xCE => u32::from_be_bytes(self.bytes()?).into(),
+            0xCF => u64::from_be_bytes(self.bytes()?) as f64,
+            0xD0 => i8::from_be_bytes(self.bytes()?).into(),
+            0xD1 => i16::from_be_bytes(self.bytes()?).into(),
+            0xD2 => i32::from_be_bytes(self.bytes()?).into(),
+            0xD3 => i64::from_be_bytes(self.bytes()?) as f64,
             _ => return Err("Bad data format in input.".into()),
         })
     }
 
-    fn descend(&mut self) -> Result<Table, Failed> {
+    /// Pushes the next value.
+    fn value(&mut self, stack: &mut Builder) -> Result<(), Failed> {
+        let [code] = self.bytes()?;
+        let len = match code {
+            0x80..=0x9F => usize::from(code & 15),
+            0xA0..=0xBF => usize::from(code & 31),
+            0xD9 => self.len::<1>()?,
+            0xDA | 0xDC | 0xDE => self.len::<2>()?,
+            0xDB | 0xDD | 0xDF => self.len::<4>()?,
+            _ => 0,
+        };
+        match code {
+            0x80..=0x8F | 0xDE | 0xDF => self.map(stack, len)?,
+            0x90..=0x9F | 0xDC | 0xDD => self.array(stack, len)?,
+            0xA0..=0xBF | 0xD9..=0xDB => stack.push_string(self.take(len)?),
+            0xC0 => stack.push_nil(),
+            0xC2 | 0xC3 => stack.push_boolean(code == 0xC3),
+            _ => stack.push_number(self.number(code)?),
+        }
+        Ok(())
+    }
+
+    fn descend(&mut self, stack: &mut Builder) -> Result<(), Failed> {
         self.depth += 1;
         if self.depth > DEPTH_READ {
             return Err("Too many nested structures in input.".into());
         }
-        Ok(self.lua.create_table()?)
+        stack.push_table()
     }
 
-    fn array(&mut self, len: usize) -> Result<Value, Failed> {
-        let table = self.descend()?;
-        for index in 1..=len {
-            let value = self.value()?;
-            table.raw_set(index, value)?;
+    fn array(&mut self, stack: &mut Builder, len: usize) -> Result<(), Failed> {
+        self.descend(stack)?;
+        for index in (1..).take(len) {
+            self.value(stack)?;
+            stack.set_element(index);
         }
         self.depth -= 1;
-        Ok(Value::Table(table))
+        Ok(())
     }
 
-    fn map(&mut self, len: usize) -> Result<Value, Failed> {
-        let table = self.descend()?;
+    fn map(&mut self, stack: &mut Builder, len: usize) -> Result<(), Failed> {
+        self.descend(stack)?;
         for _ in 0..len {
-            let (key, value) = (self.value()?, self.value()?);
-            match key {
-                Value::Nil => return Err("table index is nil".into()),
-                Value::Number(key) if key.is_nan() => return Err("table index is NaN".into()),
-                key => table.raw_set(key, value)?,
-            }
+            self.value(stack)?;
+            self.value(stack)?;
+            stack.set_field()?;
         }
         self.depth -= 1;
-        Ok(Value::Table(table))
+        Ok(())
     }
 }
 
@@ -243,7 +220,7 @@ fn unpack(
     let rest = text.get(offset as usize..);
     let rest =
         rest.ok_or_else(|| format!("Start offset {offset} greater than input length {len}."))?;
-    let mut reader = Reader { lua, rest, depth: 0 };
+    let mut reader = Reader { rest, depth: 0 };
     let mut found = Vec::new();
     // Neither a limit nor a place is all of it, as in the original.
     let all = limit.is_none_or(|limit| limit == 0 && offset == 0);
@@ -252,7 +229,7 @@ fn unpack(
             let why = "too many return values at once; use unpack_one or unpack_limit instead.";
             return Err(format!("stack overflow ({why})").into());
         }
-        found.push(reader.value()?);
+        found.push(stack::build(lua, |stack| reader.value(stack))?);
     }
     if !all {
         let next = if reader.rest.is_empty() { -1 } else { (len - reader.rest.len()) as i64 };
@@ -265,12 +242,14 @@ fn unpack(
 pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let pack = lua.create_function(|lua, values: MultiValue| {
-        let mut out = Vec::new();
+        let mut out = Vec::with_capacity(256);
         if values.is_empty() {
             let why = "bad argument #0 to 'pack' (MessagePack pack needs input.)";
             return finish(lua, Err::<(), _>(Failed::from(why)));
         }
-        let written = values.iter().try_for_each(|value| write(&mut out, value, 0));
+        let written = values
+            .iter()
+            .try_for_each(|value| stack::read(lua, value, |value| write(&mut out, value, 0)));
         finish(lua, written.and_then(|()| Ok(lua.create_string(out)?)))
     })?;
     table.raw_set("pack", pack)?;

@@ -6,24 +6,29 @@ use mlua::{Lua, Value};
 
 use super::{DEPTH_MAX, Options};
 use crate::script::arguments::Failed;
+use crate::script::stack::{self, Builder};
 
 /// Reads a text that is one value.
 pub(super) fn decode(lua: &Lua, text: &[u8], options: Options) -> Result<Value, Failed> {
     if text.len() >= 2 && text[..2].contains(&0) {
         return Err("JSON parser does not support UTF-16 or UTF-32".into());
     }
-    let mut reader = Reader { lua, text, at: 0, depth: 0, options };
-    let first = reader.next();
-    let value = reader.value(first)?;
-    match reader.next() {
-        (Token::End, _) => Ok(value),
-        found => Err(unexpected("the end", &found)),
-    }
+    let mut reader = Reader { text, at: 0, depth: 0, options, string: Vec::new() };
+    stack::build(lua, |stack| {
+        let first = reader.next();
+        reader.value(stack, first)?;
+        match reader.next() {
+            (Token::End, _) => Ok(()),
+            found => Err(unexpected("the end", &found)),
+        }
+    })
 }
 
+#[derive(Clone, Copy)]
 enum Token {
     Symbol(u8),
-    String(Vec<u8>),
+    /// Its content is in [`Reader::string`] until the next token is read.
+    String,
     Number(f64),
     Boolean(bool),
     Null,
@@ -42,7 +47,7 @@ fn unexpected(expected: &str, (token, at): &Placed) -> Failed {
         Token::Symbol(b']') => "T_ARR_END",
         Token::Symbol(b':') => "T_COLON",
         Token::Symbol(_) => "T_COMMA",
-        Token::String(_) => "T_STRING",
+        Token::String => "T_STRING",
         Token::Number(_) => "T_NUMBER",
         Token::Boolean(_) => "T_BOOLEAN",
         Token::Null => "T_NULL",
@@ -53,24 +58,26 @@ fn unexpected(expected: &str, (token, at): &Placed) -> Failed {
 }
 
 struct Reader<'a> {
-    lua: &'a Lua,
     text: &'a [u8],
     at: usize,
     depth: u32,
     options: Options,
+    string: Vec<u8>,
 }
 
 impl Reader<'_> {
-    fn value(&mut self, first: Placed) -> Result<Value, Failed> {
-        Ok(match first {
-            (Token::String(text), _) => Value::String(self.lua.create_string(text)?),
-            (Token::Number(number), _) => Value::Number(number),
-            (Token::Boolean(yes), _) => Value::Boolean(yes),
-            (Token::Null, _) => Value::NULL,
-            (Token::Symbol(b'{'), _) => return self.object(),
-            (Token::Symbol(b'['), _) => return self.array(),
-            other => return Err(unexpected("value", &other)),
-        })
+    /// Pushes the value that begins with this token.
+    fn value(&mut self, stack: &mut Builder, first: Placed) -> Result<(), Failed> {
+        match first.0 {
+            Token::String => stack.push_string(&self.string),
+            Token::Number(number) => stack.push_number(number),
+            Token::Boolean(yes) => stack.push_boolean(yes),
+            Token::Null => stack.push_null(),
+            Token::Symbol(b'{') => self.object(stack)?,
+            Token::Symbol(b'[') => self.array(stack)?,
+            _ => return Err(unexpected("value", &first)),
+        }
+        Ok(())
     }
 
     fn descend(&mut self) -> Result<(), Failed> {
@@ -82,22 +89,23 @@ impl Reader<'_> {
         Err(format!("Found too many nested data structures ({depth}) at character {at}").into())
     }
 
-    fn object(&mut self) -> Result<Value, Failed> {
+    fn object(&mut self, stack: &mut Builder) -> Result<(), Failed> {
         self.descend()?;
-        let table = self.lua.create_table()?;
+        stack.push_table()?;
         let mut token = self.next();
         if !matches!(token.0, Token::Symbol(b'}')) {
             loop {
-                let (Token::String(key), _) = token else {
+                let (Token::String, _) = token else {
                     return Err(unexpected("object key string", &token));
                 };
+                stack.push_string(&self.string);
                 let colon = self.next();
                 if !matches!(colon.0, Token::Symbol(b':')) {
                     return Err(unexpected("colon", &colon));
                 }
                 let first = self.next();
-                let value = self.value(first)?;
-                table.raw_set(self.lua.create_string(key)?, value)?;
+                self.value(stack, first)?;
+                stack.set_field()?;
                 let after = self.next();
                 match after.0 {
                     Token::Symbol(b'}') => break,
@@ -107,17 +115,17 @@ impl Reader<'_> {
             }
         }
         self.depth -= 1;
-        Ok(Value::Table(table))
+        Ok(())
     }
 
-    fn array(&mut self) -> Result<Value, Failed> {
+    fn array(&mut self, stack: &mut Builder) -> Result<(), Failed> {
         self.descend()?;
-        let table = self.lua.create_table()?;
+        stack.push_table()?;
         let mut token = self.next();
         if !matches!(token.0, Token::Symbol(b']')) {
-            for index in 1_i64.. {
-                let value = self.value(token)?;
-                table.raw_set(index, value)?;
+            for index in 1.. {
+                self.value(stack, token)?;
+                stack.set_element(index);
                 let after = self.next();
                 match after.0 {
                     Token::Symbol(b']') => break,
@@ -127,7 +135,7 @@ impl Reader<'_> {
             }
         }
         self.depth -= 1;
-        Ok(Value::Table(table))
+        Ok(())
     }
 
     /// A byte; beyond the end, the zero with which C's strings end.
@@ -182,7 +190,7 @@ impl Reader<'_> {
     /// A string that begins here; what is wrong with it is told with the place.
     fn string(&mut self, start: usize) -> Placed {
         self.at += 1;
-        let mut text = Vec::new();
+        self.string.clear();
         loop {
             let byte = self.byte(self.at);
             let escaped = match byte {
@@ -197,7 +205,8 @@ impl Reader<'_> {
                     b't' => b'\t',
                     b'u' => match self.unicode() {
                         Some(character) => {
-                            text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+                            self.string
+                                .extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                             continue;
                         }
                         None => return (Token::Error("invalid unicode escape code"), self.at),
@@ -205,16 +214,16 @@ impl Reader<'_> {
                     _ => return (Token::Error("invalid escape code"), self.at),
                 },
                 byte => {
-                    text.push(byte);
+                    self.string.push(byte);
                     self.at += 1;
                     continue;
                 }
             };
-            text.push(escaped);
+            self.string.push(escaped);
             self.at += 2;
         }
         self.at += 1;
-        (Token::String(text), start)
+        (Token::String, start)
     }
 
     /// `\uXXXX`, or two of them for one character beyond 16 bits.
@@ -258,7 +267,10 @@ fn read_number(text: &[u8]) -> Option<(f64, usize)> {
     let negative = text.first() == Some(&b'-');
     let rest = &text[sign..];
     let signed = |number: f64| if negative { -number } else { number };
-    for (word, value) in [("infinity", f64::INFINITY), ("inf", f64::INFINITY), ("nan", f64::NAN)] {
+    let words = [("infinity", f64::INFINITY), ("inf", f64::INFINITY), ("nan", f64::NAN)];
+    for (word, value) in
+        words.into_iter().filter(|_| rest.first().is_some_and(u8::is_ascii_alphabetic))
+    {
         if rest.get(..word.len()).is_some_and(|part| part.eq_ignore_ascii_case(word.as_bytes())) {
             return Some((signed(value), sign + word.len()));
         }

@@ -176,7 +176,7 @@ pub(super) fn functions(lua: &Lua, options: &Rc<Cell<Options>>) -> mlua::Result<
     let of_encode = options.clone();
     let encode = lua.create_function(move |lua, values: MultiValue| {
         let value = one_argument(&Arguments::new(lua, "encode", values));
-        let text = value.and_then(|value| encode::encode(&value, of_encode.get()));
+        let text = value.and_then(|value| encode::encode(lua, &value, of_encode.get()));
         finish(lua, text.and_then(|text| Ok(lua.create_string(text)?)))
     })?;
     let of_decode = options.clone();
