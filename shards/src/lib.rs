@@ -27,6 +27,7 @@ pub mod reply_queue;
 pub mod script;
 pub mod session;
 pub mod settings;
+mod simd;
 pub mod slow_log;
 pub mod snapshot;
 pub mod stats;

@@ -267,11 +267,6 @@ impl Store {
         value
     }
 
-    /// Reads a collection that is no key's.
-    pub(crate) fn view<'a, T: Collection>(&'a self, value: &'a T) -> View<'a, T> {
-        View { value: value.by_ref(), hasher: &self.hasher, now: UnixMs(0) }
-    }
-
     /// Gives a key a whole collection, whatever it had; an empty one removes the key.
     ///
     /// # Errors

@@ -82,6 +82,11 @@ impl Db {
         self.large_values.expiring()
     }
 
+    /// The first slot from `from` on that has keys, or the number of slots.
+    pub(super) fn next_occupied(&self, from: u16) -> u16 {
+        self.index.next_occupied(from)
+    }
+
     pub(super) fn slot_len(&self, slot: SlotId) -> usize {
         self.index.slot_len(slot)
     }

@@ -370,6 +370,16 @@ impl Index {
         self.counts.slot_at_rank(rank, |slot| self.slot_len(slot))
     }
 
+    /// The first slot from `from` on that has keys, or [`SLOTS`].
+    #[inline]
+    pub(super) fn next_occupied(&self, from: u16) -> u16 {
+        let Some(heads) = &self.heads else { return SLOTS };
+        self.counts.next_occupied(from, |slot| {
+            let head = &heads[usize::from(slot)];
+            head.words | head.table != 0
+        })
+    }
+
     /// Moves the leaf that holds `from` if its segment is being drained.
     pub(super) fn relocate_leaf(&mut self, slab: &mut Slab, slot: SlotId, from: TagBound) {
         let (head, bits) = self.head_mut(slot, Tag(from.0));

@@ -41,6 +41,24 @@ impl Members {
         Self { chunks: Vec::new(), pages: 0, open_pages: Vec::new(), bytes: 0 }
     }
 
+    /// Members with the numbers of their positions.
+    pub(super) fn of(members: &[(f64, &[u8])]) -> Self {
+        let (mut new, mut bytes) = (Self::new(), Vec::new());
+        for members in members.chunks(PAGE as usize) {
+            bytes.clear();
+            for (score, name) in members {
+                let code = Code::of(*score);
+                bytes.extend_from_slice(Length::before(code.bytes().len() + name.len()).bytes());
+                bytes.extend_from_slice(code.bytes());
+                bytes.extend_from_slice(name);
+            }
+            let page = new.add_page();
+            new.edit(page * PAGE, |page| *page = bytes.clone());
+            new.open_pages.extend((members.len() < PAGE as usize).then_some(page));
+        }
+        new
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.bytes + self.open_pages.capacity() * size_of::<u32>()
     }

@@ -93,6 +93,11 @@ fn by_number(a: f64, b: f64) -> Ordering {
     a.partial_cmp(&b).unwrap_or(Ordering::Equal) // there is no NaN among scores
 }
 
+/// Sorts scores with their members into the order of a sorted set.
+pub(crate) fn sort(members: &mut [(f64, &[u8])]) {
+    members.sort_unstable_by(|a, b| by_number(a.0, b.0).then_with(|| a.1.cmp(b.1)));
+}
+
 /// A place between members, named by what it is next to.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Edge<'a> {

@@ -22,7 +22,7 @@ impl Store {
     ///
     /// Every key that is there from the first call to the last is visited, and only once
     /// unless it was removed and set again, however much is added, removed or moved between.
-    /// An entry is one unit of work, an empty slot a sixteenth.
+    /// An entry is one unit of work, a line of the index a sixteenth. Empty slots are skipped.
     pub fn scan(
         &self,
         db: DbId,
@@ -51,7 +51,9 @@ impl Store {
                 }
             });
             if bound >= TagBound::END {
-                (slot, bound) = (slot + 1, TagBound::default());
+                // Callers rely on a cursor that stops right behind `last`.
+                let next = self.db(db).next_occupied(id.get() + 1).min(last.get() + 1);
+                (slot, bound) = (next.into(), TagBound::default());
             }
         }
         if slot >= u64::from(SLOTS) {

@@ -23,6 +23,16 @@ impl SlotCounts {
         *count = count.wrapping_add_signed(change);
     }
 
+    /// The first slot from `from` on that has keys, or [`SLOTS`].
+    #[inline]
+    pub(super) fn next_occupied(&self, mut from: u16, has_keys: impl Fn(u16) -> bool) -> u16 {
+        while from < SLOTS && !has_keys(from) {
+            let is_group_empty = self.0[usize::from(from / GROUP_SLOTS)] == 0;
+            from = if is_group_empty { from | (GROUP_SLOTS - 1) } else { from } + 1;
+        }
+        from
+    }
+
     /// The slot of the key at `rank`, counting keys in the order of their slots.
     pub(super) fn slot_at_rank(
         &self,

@@ -21,7 +21,7 @@ use super::{Change, Hasher, Packing, View};
 use crate::journal::{Part, put_string};
 use crate::time::UnixMs;
 
-pub(crate) use super::ranking::Edge;
+pub(crate) use super::ranking::{Edge, sort as sort_members};
 
 /// The bytes of an item from a place on.
 fn bytes<const N: usize>(item: &[u8], at: usize) -> [u8; N] {
@@ -110,11 +110,23 @@ enum FormRef<'a> {
 }
 
 impl Large {
-    fn new() -> Self {
-        let (mut by_hash, mut order) = (Sequence::packed(Vec::new()), Sequence::packed(Vec::new()));
+    /// Builds all parts at once from distinct members in their order.
+    fn of(hasher: &Hasher, members: &[(f64, &[u8])], beyond: bool) -> Self {
+        let mut order = Vec::with_capacity(members.len() * InOrder::SIZE);
+        let mut hashed = Vec::with_capacity(members.len());
+        for (number, (score, name)) in (0_u32..).zip(members) {
+            order.extend_from_slice(&score.to_le_bytes());
+            order.extend_from_slice(&number.to_le_bytes());
+            hashed.push(u64::from(hasher.part(name)) << 32 | u64::from(number));
+        }
+        hashed.sort_unstable();
+        let by_hash: Vec<_> =
+            hashed.into_iter().map(|it| it.rotate_left(32).to_le_bytes()).collect();
+        let (mut by_hash, mut order) =
+            (Sequence::packed(by_hash.into_flattened()), Sequence::packed(order));
         by_hash.spread();
         order.spread();
-        Self { members: Members::new(), by_hash, order, beyond: false }
+        Self { members: Members::of(members), by_hash, order, beyond }
     }
 
     /// Score and name of an item of the order.
@@ -390,6 +402,17 @@ impl Change<'_, SortedSet> {
         old
     }
 
+    /// Fills a set that is being built, and is still empty, with distinct members in any order.
+    pub(crate) fn fill(&mut self, mut members: Vec<(f64, &[u8])>) {
+        debug_assert!(self.log.is_none() && self.value.is_empty(), "nothing is journalled");
+        ranking::sort(&mut members);
+        if members.len() as u64 > self.packing.sorted_set_entries {
+            self.value.0 = Form::Large(Large::of(self.hasher, &members, true));
+        } else {
+            members.into_iter().for_each(|(score, name)| _ = self.set(name, score));
+        }
+    }
+
     /// Makes it a large one if it has become that.
     fn outgrow(&mut self, added: usize) {
         let limits = self.packing;
@@ -408,13 +431,12 @@ impl Change<'_, SortedSet> {
             Form::Small(order) => {
                 let beyond = beyond();
                 if beyond || order.packed_bytes() > Some(PACKED_BYTES) {
-                    let mut large = Large { beyond, ..Large::new() };
+                    let mut members = Vec::new();
                     order.by_ref().walk(Place::default(), |item| {
-                        let (score, name) = ranking::read(item);
-                        large.set(self.hasher, name, score);
+                        members.push(ranking::read(item));
                         true
                     });
-                    self.value.0 = Form::Large(large);
+                    self.value.0 = Form::Large(Large::of(self.hasher, &members, beyond));
                 }
             }
         }
@@ -476,5 +498,31 @@ impl SortedSet {
         ordered!(self.by_ref().0, (order, read) => {
             order.item(Place::default()).map(|item| read(item).0)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The largest size needs three levels of nodes.
+    #[test]
+    fn a_filled_set_can_be_searched_and_changed() {
+        let (hasher, packing) = (Hasher::new(1), Packing::default());
+        for len in [0, 1, 128, 129, 3_000, 140_000] {
+            let names: Vec<String> = (0..len).map(|n| format!("{n:06}")).collect();
+            let members =
+                names.iter().enumerate().rev().map(|(n, it)| ((n / 3) as f64, it.as_bytes()));
+            let mut set = SortedSet::unpack(Vec::new(), false);
+            let mut set = set.edit(&hasher, &packing);
+            set.fill(members.collect());
+            assert_eq!(set.view().encoding(), if len > 128 { "skiplist" } else { "listpack" });
+            assert_eq!(set.set(b"added", -1.0), None);
+            for (n, name) in names.iter().enumerate().step_by(7) {
+                assert_eq!(set.view().rank(name.as_bytes()), Some((n + 1, (n / 3) as f64)));
+            }
+            set.remove_ranks(1..len + 1);
+            assert_eq!((set.view().len(), set.view().score(b"added")), (1, Some(-1.0)));
+        }
     }
 }

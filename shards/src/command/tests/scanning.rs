@@ -33,7 +33,7 @@ fn long_keys_and_patterns_are_compared_in_steps() {
         client.say(&format!("SET {key} v"));
     }
     assert_eq!(client.say("KEYS *a*a*a*c"), "*0");
-    assert!(client.steps > 400_000 / (7 * 256), "{} steps for what has to be read", client.steps);
+    assert!(client.steps > 400_000 / (9 * 256), "{} steps for what has to be read", client.steps);
     assert_eq!(client.say("KEYS *a*b"), format!("*1 $200001 {long}b"));
     let all = client.reply("SCAN 0 COUNT 100 MATCH [as]*");
     assert_eq!(all.blobs.len(), 4, "long keys are sent from where they lie, others between");

@@ -7,6 +7,7 @@ use std::ops::Range;
 use crate::command::{CommandError, Context};
 use crate::notify::EventClass;
 use crate::number;
+use crate::simd;
 use crate::store::{Expiry, Key, NewValue, Value};
 
 use super::options::{is, require};
@@ -104,11 +105,8 @@ pub(crate) fn bitcount(c: &mut Context<'_>) -> Done {
     let bytes = c.string_bytes(c.key(1))?.unwrap_or_default();
     let is_inverted = span.start < 0 && span.end.is_some_and(|end| end < span.start);
     let (head, whole, tail) = split_bits(if is_inverted { 0..0 } else { span.bits(bytes.len()) });
-    let (words, rest) = bytes[whole].as_chunks::<8>();
-    let count =
-        words.iter().map(|word| u64::from_ne_bytes(*word).count_ones() as usize).sum::<usize>()
-            + rest.iter().map(|byte| byte.count_ones() as usize).sum::<usize>()
-            + head.chain(tail).filter(|offset| bit_at(bytes, *offset)).count();
+    let count = simd::count_ones(&bytes[whole])
+        + head.chain(tail).filter(|offset| bit_at(bytes, *offset)).count();
     c.reply.count(count);
     Ok(())
 }

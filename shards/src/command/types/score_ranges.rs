@@ -197,18 +197,15 @@ pub(crate) fn zrevrangebylex(c: &mut Context<'_>) -> Done {
 pub(crate) fn zrangestore(c: &mut Context<'_>) -> Done {
     let query = Query::parse(c, 3, Words { scores: false, ..ANY })?;
     c.expect::<SortedSet>(2..3)?;
-    let (store, db, mut count) = (&c.shard.store, c.session.db, 0);
-    let source = store.peek::<SortedSet>(db, c.key(2), c.now);
-    let stored: SortedSet = c.build(|set: &mut Change<'_, SortedSet>| {
-        if let Some(source) = source {
-            let ranks = query.ranks(source);
-            count = ranks.len();
-            source.walk(ranks, false, |member, score| {
-                set.set(member, score);
-                true
-            });
-        }
-    });
+    let (db, mut members) = (c.session.db, Vec::new());
+    if let Some(source) = c.shard.store.peek::<SortedSet>(db, c.key(2), c.now) {
+        source.walk(query.ranks(source), false, |member, score| {
+            members.push((score, member));
+            true
+        });
+    }
+    let count = members.len();
+    let stored = c.build(|set: &mut Change<'_, SortedSet>| set.fill(members));
     c.shard.store.replace(db, c.key(1), stored, c.now)?;
     c.reply.count(count);
     Ok(())

@@ -169,7 +169,9 @@ impl Combine {
             Self::Inter => {
                 let size = |n: &usize| sets[*n].map_or(0, View::<Set>::len);
                 let smallest = (0..sets.len()).min_by_key(size).unwrap_or(0);
-                take(&sets[smallest], &|member| sets.iter().all(|set| has(set, member)));
+                take(&sets[smallest], &|member| {
+                    sets.iter().enumerate().all(|(n, set)| n == smallest || has(set, member))
+                });
             }
             Self::Union => {
                 for (n, set) in sets.iter().enumerate() {
@@ -198,11 +200,17 @@ fn combine(c: &mut Context<'_>, how: Combine) -> Done {
 fn combine_and_store(c: &mut Context<'_>, how: Combine) -> Done {
     let keys = 2..c.args.len();
     c.expect::<Set>(keys.clone())?;
-    let members = how.members(&c.views(keys), usize::MAX);
-    let count = members.len();
+    let sets = c.views::<Set>(keys);
+    let mut count = 0;
     let set: Set = c.build(|set: &mut Change<'_, Set>| {
-        for member in members {
-            set.add(member);
+        let mut add = |member: &[u8]| {
+            count += usize::from(set.add(member));
+            true
+        };
+        match how {
+            // Adding finds the duplicates, so they need no lookup beforehand.
+            Combine::Union => sets.iter().flatten().for_each(|set| set.walk(&mut add)),
+            _ => how.members(&sets, usize::MAX).into_iter().for_each(|member| _ = add(member)),
         }
     });
     c.shard.store.replace(c.session.db, c.key(1), set, c.now)?;

@@ -5,8 +5,10 @@
 
 use std::ops::Range;
 
+use crate::ids::DbId;
 use crate::number;
-use crate::store::{Change, Kind, Set, SortedSet, View};
+use crate::store::{Change, Hasher, Key, Kind, Set, SortedSet, Store, View, sort_members};
+use crate::time::Now;
 
 use super::sets::limit_at;
 use crate::command::{CommandError, Context};
@@ -88,6 +90,12 @@ struct Options {
 }
 
 impl Options {
+    /// A score of source `n` times its weight.
+    fn weighted(&self, n: usize, score: f64) -> f64 {
+        let score = score * self.weights[n];
+        if score.is_nan() { 0.0 } else { score }
+    }
+
     fn parse(
         c: &Context<'_>,
         keys: &Range<usize>,
@@ -142,83 +150,114 @@ fn keys(c: &mut Context<'_>, at: usize) -> Result<Range<usize>, CommandError> {
     Ok(keys)
 }
 
-fn sources<'a>(c: &'a Context<'_>, keys: Range<usize>) -> Vec<Source<'a>> {
-    let sets = c.views::<Set>(keys.clone()).into_iter();
-    let both = sets.zip(c.views::<SortedSet>(keys));
-    both.map(|both| match both {
-        (Some(set), _) => Source::Set(set),
-        (_, Some(set)) => Source::Sorted(set),
-        _ => Source::Nothing,
-    })
-    .collect()
+fn sources<'a, 'k>(
+    store: &'a Store,
+    db: DbId,
+    keys: impl Iterator<Item = Key<'k>>,
+    now: Now,
+) -> Vec<Source<'a>> {
+    let set = |key| store.peek(db, key, now).map(Source::Set);
+    let sorted = |key| store.peek(db, key, now).map(Source::Sorted);
+    keys.map(|key| set(key).or_else(|| sorted(key)).unwrap_or(Source::Nothing)).collect()
 }
 
-/// Visits the members that are in all; the smallest leads.
-fn intersect<'a>(sources: &[Source<'a>], mut visit: impl FnMut(&'a [u8]) -> bool) {
-    let smallest = sources.iter().min_by_key(|source| source.len());
-    let Some(smallest) = smallest.filter(|source| source.len() > 0) else { return };
-    smallest.walk(|member, _| {
-        let in_all = sources.iter().all(|source| source.score(member).is_some());
-        !in_all || visit(member)
+/// Scores with their members, each member once.
+type Scored<'a> = Vec<(f64, &'a [u8])>;
+
+/// Visits the members that are in all sources, with their score in each. The smallest source leads.
+fn intersect<'a>(sources: &[Source<'a>], mut visit: impl FnMut(&'a [u8], &[f64]) -> bool) {
+    let Some(smallest) = (0..sources.len()).min_by_key(|n| sources[*n].len()) else { return };
+    let mut scores = Vec::with_capacity(sources.len());
+    sources[smallest].walk(|member, own| {
+        let score = |n: usize| if n == smallest { Some(own) } else { sources[n].score(member) };
+        scores.clear();
+        scores.extend((0..sources.len()).map_while(score));
+        scores.len() < sources.len() || visit(member, &scores)
     });
 }
 
-fn combined(c: &Context<'_>, keys: Range<usize>, how: Combine, options: &Options) -> SortedSet {
-    let sources = sources(c, keys);
-    let weighted = |n: usize, score: f64| {
-        let score = score * options.weights[n];
-        if score.is_nan() { 0.0 } else { score }
+/// Merges duplicates in an open-addressing table of positions in the result, plus one.
+fn unite<'a>(sources: &[Source<'a>], hasher: &Hasher, options: &Options) -> Scored<'a> {
+    let (mut result, mut table) = (Scored::new(), Vec::<u32>::new());
+    let find = |table: &[u32], result: &Scored<'_>, member: &[u8]| {
+        let mut at = hasher.part(member) as usize & (table.len() - 1);
+        while table[at] != 0 && result[table[at] as usize - 1].1 != member {
+            at = (at + 1) & (table.len() - 1);
+        }
+        at
     };
-    c.build(|result: &mut Change<'_, SortedSet>| match how {
-        Combine::Inter => intersect(&sources, |member| {
-            let scores = sources.iter().enumerate();
-            let scores = scores.filter_map(|(n, s)| Some(weighted(n, s.score(member)?)));
-            if let Some(score) = scores.reduce(|a, b| options.aggregate.of(a, b)) {
-                result.set(member, score);
-            }
-            true
-        }),
-        Combine::Union => {
-            for (n, source) in sources.iter().enumerate() {
-                source.walk(|member, score| {
-                    let score = weighted(n, score);
-                    let old = result.view().score(member);
-                    result.set(member, old.map_or(score, |old| options.aggregate.of(old, score)));
-                    true
-                });
+    for (n, source) in sources.iter().enumerate() {
+        let most = result.len() + source.len();
+        if table.len() < 2 * most {
+            table = vec![0; (4 * most).next_power_of_two()];
+            for (position, (_, member)) in (1..).zip(&result) {
+                let at = find(&table, &result, member);
+                table[at] = position;
             }
         }
+        source.walk(|member, score| {
+            let (at, score) = (find(&table, &result, member), options.weighted(n, score));
+            if let Some(position) = (table[at] as usize).checked_sub(1) {
+                result[position].0 = options.aggregate.of(result[position].0, score);
+            } else {
+                result.push((score, member));
+                table[at] = result.len() as u32;
+            }
+            true
+        });
+    }
+    result
+}
+
+/// The result in no particular order.
+fn combined<'a>(
+    sources: &[Source<'a>],
+    hasher: &Hasher,
+    how: Combine,
+    options: &Options,
+) -> Scored<'a> {
+    let mut result = Scored::new();
+    match how {
+        Combine::Union => result = unite(sources, hasher, options),
+        Combine::Inter => intersect(sources, |member, scores| {
+            let scores = scores.iter().enumerate().map(|(n, score)| options.weighted(n, *score));
+            result.extend(scores.reduce(|a, b| options.aggregate.of(a, b)).map(|it| (it, member)));
+            true
+        }),
         Combine::Diff => sources[0].walk(|member, score| {
             if !sources[1..].iter().any(|source| source.score(member).is_some()) {
-                result.set(member, score);
+                result.push((score, member));
             }
             true
         }),
-    })
+    }
+    result
 }
 
 fn reply_combined(c: &mut Context<'_>, how: Combine) -> Done {
     let keys = keys(c, 1)?;
     let options = Options::parse(c, &keys, how, true)?;
-    let result = combined(c, keys, how, &options);
-    let result = c.shard.store.view(&result);
+    let sources = sources(&c.shard.store, c.session.db, keys.map(|n| c.key(n)), c.now);
+    let mut result = combined(&sources, c.shard.hasher(), how, &options);
+    sort_members(&mut result);
     c.reply.pairs(result.len(), options.scores);
-    result.walk(0..result.len(), false, |member, score| {
+    for (score, member) in result {
         c.reply.pair(options.scores);
         c.reply.bulk(member);
         if options.scores {
             c.reply.double(score);
         }
-        true
-    });
+    }
     Ok(())
 }
 
 fn store_combined(c: &mut Context<'_>, how: Combine) -> Done {
     let keys = keys(c, 2)?;
     let options = Options::parse(c, &keys, how, false)?;
-    let result = combined(c, keys, how, &options);
-    let count = c.shard.store.view(&result).len();
+    let sources = sources(&c.shard.store, c.session.db, keys.map(|n| c.key(n)), c.now);
+    let members = combined(&sources, c.shard.hasher(), how, &options);
+    let count = members.len();
+    let result = c.build(|set: &mut Change<'_, SortedSet>| set.fill(members));
     c.shard.store.replace(c.session.db, c.key(1), result, c.now)?;
     c.reply.count(count);
     Ok(())
@@ -251,7 +290,7 @@ pub(crate) fn zdiffstore(c: &mut Context<'_>) -> Done {
 pub(crate) fn zintercard(c: &mut Context<'_>) -> Done {
     let keys = keys(c, 1)?;
     let (most, mut count) = (limit_at(c, keys.end)?, 0);
-    intersect(&sources(c, keys), |_| {
+    intersect(&sources(&c.shard.store, c.session.db, keys.map(|n| c.key(n)), c.now), |_, _| {
         count += 1;
         count < most
     });

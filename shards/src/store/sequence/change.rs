@@ -139,14 +139,11 @@ impl<I: Items> Sequence<I> {
     /// A root that is full gets one above it, and one with a single node below goes.
     fn divide_root(&mut self) {
         let Below::Node(root) = &mut self.root else { return };
-        if root.0.len() > FANOUT {
-            let mut branches = std::mem::take(&mut root.0);
-            let mut above = Vec::new();
-            while !branches.is_empty() {
-                let rest = branches.split_off(branches.len().min(FANOUT / 2));
-                above.push(Branch::over(std::mem::replace(&mut branches, rest)));
+        while root.0.len() > FANOUT {
+            let mut branches = std::mem::take(&mut root.0).into_iter();
+            while branches.len() > 0 {
+                root.0.push(Branch::over(branches.by_ref().take(FANOUT / 2).collect()));
             }
-            root.0 = above;
         }
         if let [Branch { below: Below::Node(only), .. }] = &mut root.0[..] {
             let only = std::mem::take(&mut only.0);

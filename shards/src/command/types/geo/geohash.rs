@@ -119,6 +119,13 @@ impl Shape {
     /// The distance of `point` from the center, if it lies within the shape.
     pub(super) fn distance_within(self, center: Point, point: Point) -> Option<f64> {
         match self {
+            // Most candidates are ruled out without trigonometry. The margin covers rounding.
+            Self::Circle { radius }
+                if EARTH_RADIUS_METERS * (point.latitude - center.latitude).to_radians().abs()
+                    > radius + 1.0 =>
+            {
+                None
+            }
             Self::Circle { radius } => {
                 Some(center.distance(point)).filter(|meters| *meters <= radius)
             }

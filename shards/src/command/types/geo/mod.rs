@@ -35,7 +35,9 @@ fn parse_unit(unit: &[u8]) -> Result<f64, CommandError> {
 }
 
 fn reply_distance(reply: &mut Reply, distance: f64) {
-    reply.text(format_args!("{distance:.4}"));
+    let mut text = Vec::with_capacity(16);
+    crate::number::write_fixed(&mut text, distance, 4);
+    reply.bulk(&text);
 }
 
 fn reply_point(reply: &mut Reply, point: Point) {

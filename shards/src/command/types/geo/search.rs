@@ -198,14 +198,10 @@ impl<'a> Query<'a> {
             self.reply(c.reply, &found);
             return Ok(());
         };
-        let (count, result) = (
-            found.len(),
-            c.build(|set: &mut Change<'_, SortedSet>| {
-                for it in &found {
-                    set.set(it.member, if self.stores_distance { it.distance } else { it.score });
-                }
-            }),
-        );
+        let scored = |it: &Match<'_>| if self.stores_distance { it.distance } else { it.score };
+        let members = found.iter().map(|it| (scored(it), it.member)).collect();
+        let (count, result) =
+            (found.len(), c.build(|set: &mut Change<'_, SortedSet>| set.fill(members)));
         c.shard.store.replace(db, destination, result, c.now)?;
         if count > 0 {
             let event = if source == 2 { "geosearchstore" } else { "georadiusstore" };

@@ -6,6 +6,8 @@
 //! sparse   00nnnnnn: n + 1 zeroes | 01nnnnnn nnnnnnnn: n + 1 zeroes | 1vvvvvnn: n + 1 times v + 1
 //! ```
 
+use crate::simd::vectorized;
+
 const INDEX_BITS: u32 = 14;
 pub(super) const REGISTERS: usize = 1 << INDEX_BITS;
 const HEADER_BYTES: usize = 16;
@@ -58,19 +60,42 @@ impl<'a> Hll<'a> {
         (raised > word).then_some((at, raised.to_le_bytes()))
     }
 
-    /// Visits the registers that are not 0, in their order.
-    pub(super) fn walk(self, mut visit: impl FnMut(usize, u8)) -> Result<(), HllError> {
-        let mut rest = &self.0[HEADER_BYTES..];
-        if self.is_dense() {
-            for (n, [a, b, c]) in rest.as_chunks::<3>().0.iter().enumerate() {
-                let word = u32::from_le_bytes([*a, *b, *c, 0]);
-                let values = (0..4).map(|k| (4 * n + k, (word >> (6 * k)) as u8 & 63));
-                values
-                    .filter(|(_, value)| *value > 0)
-                    .for_each(|(index, value)| visit(index, value));
-            }
-            return Ok(());
+    /// Raises `registers` to those of this value.
+    pub(super) fn merge_into(self, registers: &mut Registers) -> Result<(), HllError> {
+        if !self.is_dense() {
+            return self.walk_sparse(|index, value| registers[index] = registers[index].max(value));
         }
+        // Each three bytes hold four registers. Reading from one byte earlier makes them a word.
+        let packed: &[u8; DENSE_BYTES - HEADER_BYTES + 1] =
+            self.0.last_chunk().ok_or(HllError::Corrupted)?;
+        vectorized(
+            #[inline(always)]
+            || {
+                let mut unpacked = [[0; 4]; 64];
+                for (block, registers) in registers.as_chunks_mut::<256>().0.iter_mut().enumerate()
+                {
+                    let packed = &packed[192 * block..][..193];
+                    for (n, four) in unpacked.iter_mut().enumerate() {
+                        let bytes = std::array::from_fn(|k| packed[3 * n + k]);
+                        let word = u32::from_le_bytes(bytes) >> 8;
+                        let spread = word & 0x3F
+                            | word << 2 & 0x3F00
+                            | word << 4 & 0x3F_0000
+                            | word << 6 & 0x3F00_0000;
+                        *four = spread.to_le_bytes();
+                    }
+                    for (register, value) in registers.iter_mut().zip(unpacked.as_flattened()) {
+                        *register = (*register).max(*value);
+                    }
+                }
+            },
+        );
+        Ok(())
+    }
+
+    /// Visits the registers of a sparse value that are not 0, in their order.
+    pub(super) fn walk_sparse(self, mut visit: impl FnMut(usize, u8)) -> Result<(), HllError> {
+        let mut rest = &self.0[HEADER_BYTES..];
         let mut index = 0;
         while let Some(&code) = rest.split_off_first() {
             let low = usize::from(code & 63);
@@ -117,13 +142,22 @@ pub(super) fn encode(registers: &[(usize, u8)], max_sparse_bytes: usize) -> Vec<
             return out;
         }
     }
-    out.truncate(HEADER_BYTES);
-    out.resize(DENSE_BYTES, 0);
-    out[4] = 0;
-    for (index, value) in registers {
-        if let Some((at, bytes)) = Hll(&out).raise_dense(*index, *value) {
-            out[at..at + 2].copy_from_slice(&bytes);
-        }
+    let mut all = [0; REGISTERS];
+    registers.iter().for_each(|(index, value)| all[*index] = *value);
+    encode_dense(&all)
+}
+
+pub(super) fn encode_dense(registers: &Registers) -> Vec<u8> {
+    let mut out = vec![0; DENSE_BYTES];
+    out[..4].copy_from_slice(b"HYLL");
+    out[STALE_AT] = STALE;
+    let packed = out[HEADER_BYTES..].as_chunks_mut::<6>().0;
+    for (six, eight) in packed.iter_mut().zip(registers.as_chunks::<8>().0) {
+        let word = u64::from_le_bytes(*eight);
+        let pairs = word & 0x003F_003F_003F_003F | word >> 2 & 0x0FC0_0FC0_0FC0_0FC0;
+        let fours = pairs & 0x0000_0FFF_0000_0FFF | pairs >> 4 & 0x00FF_F000_00FF_F000;
+        let all = fours & 0xFF_FFFF | fours >> 8 & 0xFFFF_FF00_0000;
+        six.copy_from_slice(&all.to_le_bytes()[..6]);
     }
     out
 }
@@ -155,9 +189,23 @@ fn murmur64a(bytes: &[u8], seed: u64) -> u64 {
 /// Estimates the cardinality, by Otmar Ertl's improved estimator (arXiv:1702.01284).
 pub(super) fn estimate(registers: &Registers) -> i64 {
     const Q: usize = 64 - INDEX_BITS as usize;
-    let mut histogram = [0_u32; 64];
-    registers.iter().for_each(|value| histogram[usize::from(value & 63)] += 1);
-    let (m, histogram) = (REGISTERS as f64, histogram.map(f64::from));
+    // Separate counters keep equal neighbours from waiting for each other.
+    let mut counts = [[0_u16; 64]; 8];
+    let mut zeroes = 0;
+    for eight in registers.as_chunks::<8>().0 {
+        if *eight == [0; 8] {
+            zeroes += 8;
+            continue;
+        }
+        counts
+            .iter_mut()
+            .zip(eight)
+            .for_each(|(counts, value)| counts[usize::from(value & 63)] += 1);
+    }
+    counts[0][0] += zeroes;
+    let histogram: [f64; 64] =
+        std::array::from_fn(|value| counts.iter().map(|counts| counts[value]).sum::<u16>().into());
+    let m = REGISTERS as f64;
     let top = m * tau((m - histogram[Q + 1]) / m);
     let middle = histogram[1..=Q].iter().rev().fold(top, |z, count| (z + count) * 0.5);
     let z = middle + m * sigma(histogram[0] / m);

@@ -8,7 +8,7 @@ use crate::command::{CommandError, Context};
 use crate::notify::EventClass;
 use crate::store::{Expiry, NewValue, Value};
 
-use format::{Hll, HllError, REGISTERS, Registers, STALE, STALE_AT};
+use format::{Hll, HllError, REGISTERS, STALE, STALE_AT};
 
 type Done = Result<(), CommandError>;
 
@@ -23,10 +23,13 @@ fn read<'a>(c: &'a mut Context<'_>, n: usize) -> Result<Option<Hll<'a>>, Command
     Ok(c.string_bytes(c.key(n))?.map(Hll::new).transpose()?)
 }
 
-fn write(c: &mut Context<'_>, registers: &[(usize, u8)], is_dense: bool) -> Done {
-    let max_sparse_bytes = if is_dense { 0 } else { c.shard.settings.packing.hll_sparse_bytes };
-    let bytes = format::encode(registers, max_sparse_bytes as usize);
-    Ok(c.shard.store.set(c.session.db, c.key(1), NewValue::Bytes(&bytes), Expiry::Keep, c.now)?)
+/// Encodes the registers that are not 0, sparsely if `hll-sparse-max-bytes` allows it.
+fn encode(c: &Context<'_>, registers: &[(usize, u8)]) -> Vec<u8> {
+    format::encode(registers, c.shard.settings.packing.hll_sparse_bytes as usize)
+}
+
+fn write(c: &mut Context<'_>, bytes: &[u8]) -> Done {
+    Ok(c.shard.store.set(c.session.db, c.key(1), NewValue::Bytes(bytes), Expiry::Keep, c.now)?)
 }
 
 /// Raises registers of a dense value in place. Returns whether any has changed.
@@ -52,7 +55,7 @@ pub(crate) fn pfadd(c: &mut Context<'_>) -> Done {
     } else {
         let (mut registers, mut has_changed) = (Vec::new(), hll.is_none());
         if let Some(hll) = hll {
-            hll.walk(|index, value| registers.push((index, value)))?;
+            hll.walk_sparse(|index, value| registers.push((index, value)))?;
         }
         for (index, value) in args.from(2).map(format::register_of) {
             match registers.binary_search_by_key(&index, |(index, _)| *index) {
@@ -63,7 +66,7 @@ pub(crate) fn pfadd(c: &mut Context<'_>) -> Done {
             has_changed = true;
         }
         if has_changed {
-            write(c, &registers, false)?;
+            write(c, &encode(c, &registers))?;
         }
         has_changed
     };
@@ -74,10 +77,6 @@ pub(crate) fn pfadd(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-fn merge(registers: &mut Registers, hll: Hll<'_>) -> Result<(), HllError> {
-    hll.walk(|index, value| registers[index] = registers[index].max(value))
-}
-
 pub(crate) fn pfcount(c: &mut Context<'_>) -> Done {
     let (mut registers, keys) = ([0; REGISTERS], c.args.len() - 1);
     for n in 1..=keys {
@@ -86,7 +85,7 @@ pub(crate) fn pfcount(c: &mut Context<'_>) -> Done {
             c.reply.integer(count as i64);
             return Ok(());
         }
-        merge(&mut registers, hll)?;
+        hll.merge_into(&mut registers)?;
     }
     c.reply.integer(format::estimate(&registers));
     Ok(())
@@ -97,11 +96,16 @@ pub(crate) fn pfmerge(c: &mut Context<'_>) -> Done {
     for n in 1..c.args.len() {
         if let Some(hll) = read(c, n)? {
             is_dense |= hll.is_dense();
-            merge(&mut registers, hll)?;
+            hll.merge_into(&mut registers)?;
         }
     }
-    let used: Vec<_> = registers.into_iter().enumerate().filter(|(_, value)| *value > 0).collect();
-    write(c, &used, is_dense)?;
+    let used = registers.iter().copied().enumerate().filter(|(_, value)| *value > 0);
+    let bytes = if is_dense {
+        format::encode_dense(&registers)
+    } else {
+        encode(c, &used.collect::<Vec<_>>())
+    };
+    write(c, &bytes)?;
     c.notify(c.key(1), EventClass::String, "pfadd");
     c.reply.ok();
     Ok(())
