@@ -17,7 +17,7 @@ use super::peer::free_address;
 use super::{eventually, root, tools};
 
 /// How long a server may take to listen.
-const START: Duration = Duration::from_secs(15);
+const START: Duration = Duration::from_secs(60);
 
 /// A server in a process of its own; ended on drop.
 pub struct Process {
@@ -186,6 +186,23 @@ pub fn haproxy(behind: SocketAddr, keep_alive: Duration) -> Process {
         let file = folder.write("haproxy.cfg", &config);
         let mut command = Command::new("haproxy");
         command.args(["-db", "-q", "-f"]).arg(file);
+        command
+    })
+}
+
+/// Envoy in front of `backend`, for HTTP/1.1 and HTTP/2 clients. It replaces a client's connection
+/// after 50 requests. With `rls`, it asks that rate-limit service about the limit `per-user` and the
+/// header `x-user`.
+pub fn envoy(backend: SocketAddr, rls: Option<SocketAddr>) -> Process {
+    told("envoy", |addr, folder| {
+        let config = include_str!("envoy.yaml")
+            .replace("LISTEN_PORT", &addr.port().to_string())
+            .replace("BACKEND_PORT", &backend.port().to_string())
+            .replace("RLS_PORT", &rls.unwrap_or(backend).port().to_string())
+            .replace("RLS_DISABLED", &rls.is_none().to_string());
+        let mut command = Command::new(tools::envoy());
+        command.args(["--disable-hot-restart", "--concurrency", "1", "--log-level", "error", "-c"]);
+        command.arg(folder.write("envoy.yaml", &config));
         command
     })
 }

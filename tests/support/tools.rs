@@ -17,6 +17,11 @@ pub fn python() -> PathBuf {
     installed(cache().join("venv/bin/python"))
 }
 
+/// Envoy, from its Python package: neither Debian nor conda-forge has it.
+pub fn envoy() -> PathBuf {
+    installed(cache().join("venv/bin/envoy"))
+}
+
 /// Valkey's server: Debian 12 has none.
 pub fn valkey_server() -> PathBuf {
     installed(cache().join("valkey/bin/valkey-server"))

@@ -246,6 +246,10 @@ pub trait Driver {
     /// few, a driver may send at once, which spares the turn that the completions would be.
     fn hint_sends(&mut self, _connections: usize) {}
 
+    /// Lets the next turn, if it may sleep, collect events for `delay` instead of returning with
+    /// the first one. Only io_uring does so.
+    fn gather_events(&mut self, _delay: Nanos) {}
+
     /// Sends a payload. Returns it when it left at once; otherwise a `Sent` follows, or a
     /// `SendFailed`. Nothing else may be in flight for this connection.
     fn send(&mut self, conn: ConnKey, payload: Payload) -> Option<Payload>;

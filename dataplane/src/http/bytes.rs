@@ -17,6 +17,8 @@ pub(super) const ODD: u8 = 8;
 pub(super) const HOST: u8 = 16;
 /// `_`, which some servers take for `-` in a field name.
 pub(super) const UNDERSCORE: u8 = 32;
+/// May be in a field name of HTTP/2 (RFC 9113 section 8.2.1).
+pub(super) const LOWER_CASE_TOKEN: u8 = 64;
 
 const CLASS: [u8; 256] = {
     let mut table = [0; 256];
@@ -26,6 +28,9 @@ const CLASS: [u8; 256] = {
         let alnum = (byte as u8).is_ascii_alphanumeric();
         if alnum || in_list(byte as u8, b"!#$%&'*+-.^_`|~") {
             class |= TOKEN;
+            if !(byte as u8).is_ascii_uppercase() {
+                class |= LOWER_CASE_TOKEN;
+            }
         }
         if !in_list(byte as u8, b"?#\\") {
             class |= PATH;

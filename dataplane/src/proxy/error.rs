@@ -67,6 +67,7 @@ causes! {
     Loop 508 "loop": "The request has passed this proxy too often. The proxies forward it in a loop.";
     MaxForwards 501 "max_forwards": "Max-Forwards is 0, and the proxy does not answer OPTIONS and TRACE itself.";
     BodyTooLarge 413 "body_too_large": "The request body exceeds the maximum size.";
+    BackendHeaderLimit 431 "backend_header_limit": "The request headers exceed the size that the HTTP/2 backend accepts.";
     Denied 403 "denied": "An AccessPolicy does not allow this request.";
     Limited 429 "limited": "The request exceeds a rate limit. Retry-After has the number of seconds to wait.";
     NoBucket 503 "no_bucket": "The rate limiter has no free bucket.";

@@ -1,5 +1,7 @@
 //! How an exchange ends: completely, with a response of the proxy itself, or aborted.
 
+use shards::time::Now;
+
 use super::HttpProxy;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId};
@@ -51,7 +53,9 @@ impl HttpProxy {
             exchange.response.error = Some(error);
             self.observers.errors.add(error);
             if exchange.request.head.is_grpc {
-                exchange.response.grpc_status.get_or_insert(GrpcStatus::of_error(error));
+                let status = &mut exchange.response.grpc_status;
+                let failure = status.filter(|status| *status != GrpcStatus::OK);
+                *status = failure.or(Some(GrpcStatus::of_error(error)));
             }
         }
     }
@@ -120,6 +124,17 @@ impl HttpProxy {
             Downstream::HealthCheck(_) => return self.check_response_complete(id),
         }
         self.close_exchange(id);
+    }
+
+    /// Reports the requests that are still open when the shard stops.
+    pub(crate) fn record_unfinished(&mut self, now: Now) {
+        self.now = now;
+        for id in self.exchanges.open_ids() {
+            if self.exchanges.peek(id).is_some_and(|exchange| !exchange.is_health_check()) {
+                self.note_error(id, ProxyError::Draining);
+                self.close_exchange(id);
+            }
+        }
     }
 
     #[inline]

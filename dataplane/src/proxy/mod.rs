@@ -16,6 +16,7 @@
 mod active_config;
 mod admission;
 mod backend;
+mod batching;
 mod buffers;
 mod date;
 mod downstream;
@@ -65,6 +66,7 @@ use crate::publish::{Publisher, Subscriber};
 use crate::shard::Context;
 use crate::telemetry::{Latency, ProxyStats};
 use admission::Admission;
+use batching::Batching;
 use date::Date;
 use exchange::Exchanges;
 use observe::access_log::{AccessLog, MAX_LINE_AGE};
@@ -110,6 +112,7 @@ pub struct HttpProxy {
     io: Io,
     backends: Backends,
     admission: Admission,
+    pub(crate) batching: Batching,
     limit_checks: PendingLimitChecks,
     pending_requests: PendingRequests,
     scratch: Scratch,
@@ -146,6 +149,7 @@ impl HttpProxy {
             io: Io::new(now.mono),
             backends: Backends::new(now.mono),
             admission: Admission { descriptors: setup.descriptors, ..Admission::default() },
+            batching: Batching::default(),
             limit_checks: PendingLimitChecks::default(),
             pending_requests: PendingRequests::default(),
             scratch: Scratch::new(&limits),

@@ -41,7 +41,10 @@ impl HttpProxy {
             method: head.method,
             version: head.version,
             is_idempotent: is_idempotent(head.method),
-            is_chunked: head.body == Framing::Chunked,
+            is_chunked: head.body == Framing::Chunked
+                || head.version == Version::Http2
+                    && !is_complete
+                    && fields.named(bytes, b"trailer").next().is_some(),
             is_grpc: head.version == Version::Http2 && grpc::is_grpc(fields, bytes),
             wants_upgrade: head.upgrade.is_some_and(|upgrade| may_upgrade(upgrade.of(bytes))),
             is_websocket: head
@@ -197,6 +200,13 @@ impl HttpProxy {
             request_id: request.id_text(),
             upgrade: request.head.wants_upgrade,
             extra: text,
+        };
+        let chunked;
+        let head = if request.head.is_chunked && !destination.target.is_http2 {
+            chunked = RequestHead { body: Framing::Chunked, ..*head };
+            &chunked
+        } else {
+            head
         };
         let write = |out: &mut Vec<u8>| http::write::request(out, bytes, head, fields, &rewrite);
         let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);

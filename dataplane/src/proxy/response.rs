@@ -9,7 +9,7 @@ use super::grpc::GrpcStatus;
 use super::input::BodyData;
 use super::state::Scratch;
 use crate::driver::Driver;
-use crate::http::{self, Framing, KnownHeader, RequestInfo, ResponseHead, Scan};
+use crate::http::{self, Framing, KnownHeader, RequestInfo, ResponseHead, Scan, Version};
 use crate::shard::Context;
 
 const LOG_TARGET: &str = "dataplane::proxy::upstream";
@@ -123,6 +123,8 @@ impl HttpProxy {
         let (response, Scratch { fields, text, .. }) = (&mut exchange.response, &mut self.scratch);
         (response.status, response.head_received) = (head.status, Some(now));
         exchange.attempt.has_failed = Some(head.status >= 500);
+        let is_http2 = head.version == Version::Http2;
+        self.batching.note_response(now.since(exchange.deadlines.started), is_http2);
         if let Some(target) =
             exchange.attempt.target.as_ref().filter(|it| it.is_timed && head.status < 500)
         {

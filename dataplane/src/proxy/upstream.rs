@@ -24,10 +24,11 @@ impl HttpProxy {
                 });
             }
             Some(Upstream::Http2(key, stream)) => {
-                replay.push_body(&mut io.buffers, data.bytes);
                 let Some((codec, out)) = self.h2.writer(io, key, data.bytes.len()) else { return };
                 codec.send_data(out, stream, data.bytes, is_last);
-                if codec.backlog(stream) == 0 {
+                let unsent = codec.backlog(stream);
+                replay.push_queued_body(&mut io.buffers, data.bytes, unsent);
+                if unsent == 0 {
                     exchange.await_client(self.now.mono);
                 }
             }
@@ -53,7 +54,7 @@ impl HttpProxy {
                 let lines = &mut self.scratch.outgoing;
                 lines.clear();
                 http::write::trailers(lines, trailers, hop_headers);
-                replay.push_trailers(&mut io.buffers, lines);
+                replay.push_trailers(lines);
                 if let Some((codec, out)) = self.h2.writer(io, key, lines.len()) {
                     codec.send_end(out, stream, lines);
                 }

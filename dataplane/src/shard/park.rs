@@ -26,6 +26,7 @@ impl<D: Driver> EventLoop<D> {
         loop {
             self.prepare_wait()?;
             if self.poll()? {
+                self.protocols.record_unfinished(self.now);
                 return self.end_commit();
             }
         }
@@ -45,6 +46,9 @@ impl<D: Driver> EventLoop<D> {
         } else if self.must_not_park() {
             Some(Wait::Poll)
         } else {
+            if let Some(delay) = self.protocols.batching_delay(self.now.mono) {
+                self.driver.gather_events(delay);
+            }
             Some(self.rest_of_wait())
         };
         Ok(self.pending_wait)

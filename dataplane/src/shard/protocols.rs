@@ -459,6 +459,20 @@ impl Protocols {
         with(&mut self.tcp, (), |tcp| tcp.drain(cx));
     }
 
+    /// The shard stops. Logs the requests and connections that this cuts off.
+    pub(super) fn record_unfinished(&mut self, now: Now) {
+        let (Some(http), Some(tcp)) = (&mut self.http, &mut self.tcp) else { return };
+        tcp.tell().record_unfinished(now);
+        http.tell().record_unfinished(now);
+        http.tell().log(tcp.tell().lines());
+    }
+
+    /// How long the next turn may wait for more events. Redis commands are never delayed.
+    #[inline]
+    pub(super) fn batching_delay(&mut self, now: Nanos) -> Option<Nanos> {
+        self.http.as_mut()?.tell().batching.delay(now, self.resp.requests())
+    }
+
     /// There is no descriptor left: some connections to servers that nobody uses are closed.
     pub(super) fn free_descriptors<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         with(&mut self.http, (), |http| http.make_room(cx));

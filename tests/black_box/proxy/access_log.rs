@@ -385,7 +385,23 @@ fn names_of_requests_differ_after_a_restart() {
     assert_ne!(first_name(), first_name());
 }
 
+fn a_request_that_the_drain_cuts_off_is_logged(driver: &str) {
+    let (upstream, folder) = (Upstream::start(), Folder::new());
+    let log = folder.path("access.log");
+    let options = Options::driver(driver).arg(format!("--access-log={}", log.display()));
+    let mut node = Node::start_with(flags(options.arg("--drain-timeout=1"), &[upstream.addr]));
+    let mut client = HttpClient::connect(node.http[0]);
+    client.send("GET /hold HTTP/1.1\r\nHost: a\r\n\r\n");
+    eventually("the request arrives", Duration::from_secs(60), || upstream.requests() == 1);
+    node.signal(Signal::TERM);
+    node.wait(Duration::from_secs(60));
+    let logged = lines(&log);
+    assert_eq!(logged.len(), 1, "{logged:?}");
+    assert_eq!([&logged[0]["path"], &logged[0]["cause"]], ["/hold", "draining"]);
+}
+
 on_each_driver!(
+    a_request_that_the_drain_cuts_off_is_logged,
     every_request_once,
     what_goes_wrong_is_there,
     a_moved_log_goes_on,

@@ -4,10 +4,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use support::certificates::Authority;
+use support::http_client::{HttpClient, content, difference};
 use support::http_node::{Folder, configured, counter, flags, manifests};
 use support::http_server::Upstream;
 use support::peer::free_address;
-use support::{Node, Options, eventually, root, tools};
+use support::{Node, Options, eventually, http_peers, root, tools};
 
 use super::tls::{path, port};
 
@@ -69,6 +70,22 @@ fn node_js_on_both_sides(driver: &str) {
     run("node", &[&path(&root().join("tests/clients/http2.js")), &ports[0], &ports[1]]);
 }
 
+/// Envoy sends GOAWAY after each 50 requests, which must fail none.
+fn envoy_as_backend(driver: &str) {
+    let server = Upstream::start();
+    let envoy = http_peers::envoy(server.addr, None);
+    let node =
+        Node::start_with(Options::driver(driver).arg(format!("--proxy=h2c://{}", envoy.addr)));
+    let url = format!("http://{}/bytes/5000", node.http[0]);
+    let report = run("h2load", &["-n400", "-c2", "-m10", &url]);
+    assert!(report.contains("400 succeeded") && report.contains("400 2xx"), "{report}");
+    let (mut client, body) = (HttpClient::connect(node.http[0]), content("upload", 300_000));
+    client.send("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 300000\r\n\r\n");
+    client.send(&body);
+    assert_eq!(difference(&body, &client.answer().body), None);
+    server.expect_no_complaints();
+}
+
 const GRPC_DOCUMENTS: &str = "\
 apiVersion: gateway.networking.k8s.io/v1
 kind: GRPCRoute
@@ -120,4 +137,9 @@ fn grpcio_on_both_sides(driver: &str) {
     });
 }
 
-on_each_driver!(clients_in_all_combinations, node_js_on_both_sides, grpcio_on_both_sides);
+on_each_driver!(
+    clients_in_all_combinations,
+    node_js_on_both_sides,
+    envoy_as_backend,
+    grpcio_on_both_sides
+);

@@ -29,11 +29,11 @@ pub(super) fn method_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> P
         }
         (Some(service), Some(method)) if !is_pattern => Path::Exact(format!("/{service}/{method}")),
         (Some(service), None) if !is_pattern => Path::Prefix(format!("/{service}")),
-        _ => Path::Pattern(format!(
-            "/(?:{})/(?:{})",
-            service.unwrap_or(ANY_NAME),
-            method.unwrap_or(ANY_NAME)
-        )),
+        (Some(service), _) => {
+            Path::Pattern(format!("/(?:{service})/(?:{})", method.unwrap_or(ANY_NAME)))
+        }
+        // The Gateway API prefers any match of the service to one of the method alone.
+        (None, Some(method)) => Path::FallbackPattern(format!("/{ANY_NAME}/(?:{method})")),
     }
 }
 

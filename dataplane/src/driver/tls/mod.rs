@@ -326,6 +326,10 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.hint_sends(connections);
     }
 
+    fn gather_events(&mut self, delay: Nanos) {
+        self.inner.gather_events(delay);
+    }
+
     fn send(&mut self, conn: ConnKey, payload: Payload) -> Option<Payload> {
         let Some(session) = self.sessions.get(conn) else {
             return self.inner.send(conn, payload);

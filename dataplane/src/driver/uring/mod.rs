@@ -227,6 +227,10 @@ impl Driver for Uring {
         self.sends_now = connections <= FEW_SENDS;
     }
 
+    fn gather_events(&mut self, delay: Nanos) {
+        self.ring.gather_for = Some(delay);
+    }
+
     fn send(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {
         let Some(conn) = self.conn(key) else { return Some(payload) };
         assert!(conn.sending.is_none(), "one payload in flight per connection");

@@ -9,6 +9,7 @@ use std::os::fd::AsRawFd;
 
 use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{IoUring, Probe, cqueue, opcode, squeue};
+use shards::time::Nanos;
 
 use super::super::Wait;
 
@@ -16,6 +17,8 @@ use super::super::Wait;
 const SUBMISSIONS: u32 = 1024;
 /// Completions kept between two turns; past them the kernel keeps a list of its own.
 const COMPLETIONS: u32 = 8192;
+/// Completions that end a delay early, since a larger batch saves nothing more.
+const FULL_BATCH: usize = 128;
 
 const EINTR: i32 = rustix::io::Errno::INTR.raw_os_error();
 const ETIME: i32 = rustix::io::Errno::TIME.raw_os_error();
@@ -24,6 +27,8 @@ const EAGAIN: i32 = rustix::io::Errno::AGAIN.raw_os_error();
 
 pub(super) struct Ring {
     ring: IoUring,
+    /// How long the next turn collects completions before it returns with any.
+    pub(super) gather_for: Option<Nanos>,
 }
 
 impl Ring {
@@ -57,7 +62,7 @@ impl Ring {
         {
             return Err(rustix::io::Errno::INVAL.into());
         }
-        Ok(Self { ring })
+        Ok(Self { ring, gather_for: None })
     }
 
     pub(super) fn submitter(&self) -> io_uring::Submitter<'_> {
@@ -91,21 +96,29 @@ impl Ring {
 
     /// Submits, waits for a completion, and moves all there are to `into`.
     pub(super) fn turn(&mut self, wait: Wait, into: &mut Vec<cqueue::Entry>) -> io::Result<()> {
+        if let Some(delay) = self.gather_for.take().filter(|_| wait != Wait::Poll) {
+            tolerate(self.wait_for(FULL_BATCH, delay.0))?;
+            if !self.ring.completion().is_empty() {
+                into.extend(self.ring.completion());
+                return Ok(());
+            }
+        }
         let ready = !self.ring.completion().is_empty();
         let result = match wait {
             _ if ready => self.enter(0),
             Wait::Poll => self.enter(0),
             Wait::Forever => self.ring.submit_and_wait(1),
-            Wait::AtMost(ns) => {
-                let span =
-                    Timespec::new().sec(ns / 1_000_000_000).nsec((ns % 1_000_000_000) as u32);
-                let args = SubmitArgs::new().timespec(&span);
-                self.ring.submitter().submit_with_args(1, &args)
-            }
+            Wait::AtMost(ns) => self.wait_for(1, ns),
         };
         tolerate(result)?;
         into.extend(self.ring.completion());
         Ok(())
+    }
+
+    /// Submits, and waits at most `ns` for so many completions.
+    fn wait_for(&mut self, completions: usize, ns: u64) -> io::Result<usize> {
+        let span = Timespec::new().sec(ns / 1_000_000_000).nsec((ns % 1_000_000_000) as u32);
+        self.ring.submitter().submit_with_args(completions, &SubmitArgs::new().timespec(&span))
     }
 
     /// Enters without waiting, and lets the kernel run what it deferred to us.

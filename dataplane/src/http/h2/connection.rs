@@ -54,6 +54,7 @@ pub(super) struct PeerSettings {
     pub(super) has_arrived: bool,
     pub(super) initial_window: u32,
     pub(super) max_streams: u32,
+    pub(super) max_header_list: u32,
     pub(super) table_size: TableSize,
     /// The last stream that the peer may have processed, once it has sent GOAWAY.
     pub(super) goaway: Option<StreamId>,
@@ -129,6 +130,7 @@ impl<T: Copy> Connection<T> {
                 has_arrived: false,
                 initial_window: DEFAULT_WINDOW,
                 max_streams: u32::MAX,
+                max_header_list: u32::MAX,
                 table_size: TableSize::Default,
                 goaway: None,
             },

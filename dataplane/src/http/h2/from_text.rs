@@ -2,7 +2,7 @@
 //!
 //! The text comes from this crate's own writers, so it is well formed and is not checked again.
 
-use super::hpack::encode;
+use super::hpack::{FIELD_OVERHEAD, encode};
 use crate::http::bytes;
 use crate::http::write::Scheme;
 
@@ -10,25 +10,67 @@ use crate::http::write::Scheme;
 const SHORT_NAME: usize = 128;
 
 /// Splits off the first line, without its CRLF.
-#[inline]
+#[inline(always)]
 fn next_line<'a>(text: &mut &'a [u8]) -> &'a [u8] {
     let (line, rest) = text.split_at(bytes::value_end(text, 0));
     *text = rest.get(2..).unwrap_or_default();
     line
 }
 
-/// Encodes a request head whose first header is Host.
-pub(super) fn request(out: &mut Vec<u8>, mut text: &[u8], scheme: Scheme) {
-    let line = next_line(&mut text);
+/// Splits off the request line and Host, which must be the first header. Returns the values of
+/// `:method`, `:path` and `:authority`.
+#[inline]
+fn request_start<'a>(text: &mut &'a [u8]) -> [&'a [u8]; 3] {
+    let line = next_line(text);
     let line = line.strip_suffix(b" HTTP/1.1").unwrap_or(line);
     let mut words = line.splitn(2, |byte| *byte == b' ');
-    encode::field(out, b":method", words.next().unwrap_or_default());
+    let authority = next_line(text).strip_prefix(b"Host: ");
+    [words.next(), words.next(), authority].map(Option::unwrap_or_default)
+}
+
+/// Splits off the next header that is not connection-specific, and returns its name and value.
+#[inline(always)]
+fn next_field<'a>(text: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    loop {
+        let (name, rest) = text.split_at(bytes::token_run(text, 0).0);
+        *text = rest.strip_prefix(b":")?;
+        let value = bytes::trim(next_line(text));
+        let is = |other: &[u8]| name.eq_ignore_ascii_case(other);
+        let is_specific = match name.len() {
+            7 => is(b"upgrade"),
+            10 => is(b"connection") || is(b"keep-alive"),
+            16 => is(b"proxy-connection"),
+            17 => is(b"transfer-encoding"),
+            _ => false,
+        };
+        if !is_specific {
+            return Some((name, value));
+        }
+    }
+}
+
+pub(super) fn request(out: &mut Vec<u8>, mut text: &[u8], scheme: Scheme) {
+    let [method, path, authority] = request_start(&mut text);
+    encode::field(out, b":method", method);
     encode::field(out, b":scheme", scheme.name());
-    encode::field(out, b":path", words.next().unwrap_or_default());
-    if let Some(authority @ [_, ..]) = next_line(&mut text).strip_prefix(b"Host: ") {
+    encode::field(out, b":path", path);
+    if !authority.is_empty() {
         encode::field(out, b":authority", authority);
     }
     fields(out, text);
+}
+
+/// The size of a request's header list, as SETTINGS_MAX_HEADER_LIST_SIZE counts it.
+pub(super) fn request_list_size(mut text: &[u8], scheme: Scheme) -> usize {
+    let [method, path, authority] = request_start(&mut text);
+    let pseudo: [(&[u8], _); 4] = [
+        (b":method", method),
+        (b":scheme", scheme.name()),
+        (b":path", path),
+        (b":authority", authority),
+    ];
+    let all = pseudo.into_iter().chain(std::iter::from_fn(|| next_field(&mut text)));
+    all.map(|(name, value)| name.len() + value.len() + FIELD_OVERHEAD).sum()
 }
 
 pub(super) fn response(out: &mut Vec<u8>, mut text: &[u8]) {
@@ -40,21 +82,12 @@ pub(super) fn response(out: &mut Vec<u8>, mut text: &[u8]) {
 /// Encodes header lines up to the empty line, except for connection-specific ones.
 pub(super) fn fields(out: &mut Vec<u8>, mut text: &[u8]) {
     let (mut short, mut long) = ([0; SHORT_NAME], Vec::new());
-    loop {
-        let line = next_line(&mut text);
-        let Some(colon) = line.iter().position(|byte| *byte == b':') else { return };
-        let name = match short.get_mut(..colon) {
-            Some(name) => name,
-            None => {
-                long.resize(colon, 0);
-                &mut long[..]
-            }
-        };
-        name.iter_mut().zip(line).for_each(|(lower, byte)| *lower = byte.to_ascii_lowercase());
-        match &*name {
-            b"connection" | b"proxy-connection" | b"keep-alive" | b"transfer-encoding"
-            | b"upgrade" => {}
-            name => encode::field(out, name, bytes::trim(&line[colon + 1..])),
-        }
+    while let Some((name, value)) = next_field(&mut text) {
+        let lower = short.get_mut(..name.len()).unwrap_or_else(|| {
+            long.resize(name.len(), 0);
+            &mut long[..]
+        });
+        lower.iter_mut().zip(name).for_each(|(lower, byte)| *lower = byte.to_ascii_lowercase());
+        encode::field(out, lower, value);
     }
 }

@@ -151,6 +151,7 @@ impl<T: Copy> Connection<T> {
                 return Err(ConnectionError::Protocol("invalid SETTINGS_MAX_FRAME_SIZE"));
             }
             setting::MAX_CONCURRENT_STREAMS => self.peer.max_streams = value,
+            setting::MAX_HEADER_LIST_SIZE => self.peer.max_header_list = value,
             setting::INITIAL_WINDOW_SIZE => {
                 let old = std::mem::replace(&mut self.peer.initial_window, value);
                 let mut largest = i64::from(value);

@@ -17,6 +17,14 @@ const MAX_STREAM_WINDOW: u32 = 1 << 20;
 const MAX_WINDOW_GROWTH: u32 = 8 << 20;
 
 impl<T: Copy> Connection<T> {
+    /// Whether the request head in `text` is within the peer's SETTINGS_MAX_HEADER_LIST_SIZE.
+    #[inline]
+    pub fn accepts_request(&self, text: &[u8], scheme: Scheme) -> bool {
+        let limit = self.peer.max_header_list as usize;
+        // The shortest header line has 5 bytes and counts as 33.
+        text.len() * 7 <= limit || from_text::request_list_size(text, scheme) <= limit
+    }
+
     /// Opens a stream with the request head in `text`.
     pub fn send_request(
         &mut self,

@@ -83,7 +83,7 @@ impl Translator<'_> {
         if let [b':', name @ ..] = name {
             return self.pseudo_header(name, value);
         }
-        require(is_token(name) && !name.iter().any(u8::is_ascii_uppercase))?;
+        require(is_lower_case_token(name))?;
         self.start_line()?;
         match (name, self.kind) {
             (
@@ -204,6 +204,13 @@ fn append<const N: usize>(out: &mut Vec<u8>, parts: [&[u8]; N]) {
 #[inline]
 fn is_token(text: &[u8]) -> bool {
     !text.is_empty() && bytes::all(text, bytes::TOKEN)
+}
+
+/// Checks all bytes without a branch, which is faster for the names that are valid.
+#[inline]
+fn is_lower_case_token(name: &[u8]) -> bool {
+    let classes = name.iter().fold(u8::MAX, |classes, byte| classes & bytes::class(*byte));
+    !name.is_empty() && classes & bytes::LOWER_CASE_TOKEN != 0
 }
 
 fn is_scheme(text: &[u8]) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! Each endpoint is checked by one shard, which its slot selects. All shards see the verdict.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use routing::balance::{CheckStreak, Outcome};
@@ -69,13 +70,19 @@ impl HealthChecks {
     /// Adopts a new configuration, and keeps the streaks of endpoints that are still checked.
     fn follow(&mut self, served: &ActiveConfig, (me, shards): (usize, usize), now: Nanos) {
         let before = std::mem::take(&mut self.list);
+        let rules = (0..served.config.rules()).map(|rule| served.config.rule(RuleId(rule)));
+        let grpc_rules = rules.filter(|rule| rule.is_grpc());
+        let grpc_backends: HashSet<_> =
+            grpc_rules.flat_map(|rule| rule.backends().flatten().map(|id| id.0)).collect();
         let backends = (0..served.config.backends()).map(BackendId);
         for backend in backends.filter(|id| served.config.backend(*id).health_check().is_some()) {
             for place in served.members(backend) {
                 let endpoint = &served.endpoints[place as usize];
                 if endpoint.slot as usize % shards == me {
+                    let mut target = served.target(place, RuleId(u32::MAX), backend); // of no rule
+                    target.is_http2 |= grpc_backends.contains(&backend.0);
                     self.list.push(Check {
-                        target: served.target(place, RuleId(u32::MAX), backend), // of no rule
+                        target,
                         shared: endpoint.shared.clone(),
                         streak: CheckStreak::default(),
                         is_running: false,

@@ -90,7 +90,7 @@ pub(super) struct HeadInfo {
     pub(super) method: Method,
     pub(super) version: Version,
     pub(super) is_idempotent: bool,
-    /// Whether the body has no Content-Length, so that HTTP/1.1 needs chunks for it.
+    /// Whether HTTP/1.1 needs chunks for the body: it has no Content-Length, or announces trailers.
     pub(super) is_chunked: bool,
     pub(super) is_grpc: bool,
     pub(super) wants_upgrade: bool,

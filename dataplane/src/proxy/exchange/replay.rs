@@ -2,7 +2,7 @@
 
 use crate::proxy::buffers::Buffers;
 
-/// A longer request is not kept, and so cannot be retried.
+/// A request is not kept, and so cannot be retried, once more of its body has been sent.
 const MAX_REPLAY_BYTES: usize = 64 << 10;
 
 /// All of a request that has been sent to the backend, until the response begins.
@@ -37,17 +37,31 @@ impl Replay {
     /// Adds body bytes, or gives the copy up if it would become too long.
     #[inline]
     pub(in crate::proxy) fn push_body(&mut self, buffers: &mut Buffers, bytes: &[u8]) {
+        self.push_queued_body(buffers, bytes, 0);
+    }
+
+    /// Like [`Self::push_body`], but the last `unsent` bytes of the body do not count towards the
+    /// limit. A backend that refuses a stream grants it no window, so its upload can be of any size.
+    #[inline]
+    pub(in crate::proxy) fn push_queued_body(
+        &mut self,
+        buffers: &mut Buffers,
+        bytes: &[u8],
+        unsent: usize,
+    ) {
         if !self.is_kept {
             return;
         }
-        if self.bytes.len() - self.head_len + bytes.len() > MAX_REPLAY_BYTES {
+        if self.bytes.len() - self.head_len + bytes.len() > MAX_REPLAY_BYTES + unsent {
             return self.discard(buffers);
         }
         self.bytes.extend_from_slice(bytes);
     }
 
-    pub(in crate::proxy) fn push_trailers(&mut self, buffers: &mut Buffers, trailers: &[u8]) {
-        self.push_body(buffers, trailers);
+    pub(in crate::proxy) fn push_trailers(&mut self, trailers: &[u8]) {
+        if self.is_kept {
+            self.bytes.extend_from_slice(trailers);
+        }
         self.trailers_len = trailers.len();
     }
 

@@ -88,6 +88,11 @@ impl Exchanges {
         self.free.push(id.index);
     }
 
+    pub(in crate::proxy) fn open_ids(&self) -> Vec<ExchangeId> {
+        let open = (0..).zip(&self.entries).filter(|(_, entry)| entry.is_open);
+        open.map(|(index, entry)| ExchangeId { index, generation: entry.generation }).collect()
+    }
+
     /// Sets when an open exchange is checked next.
     #[inline]
     pub(in crate::proxy) fn set_timer(&mut self, id: ExchangeId, at: Nanos) {

@@ -77,6 +77,15 @@ impl HttpProxy {
                 .is_some_and(|it| matches!(it.downstream, Downstream::Http1(_)));
             head.body = if needs_length { Framing::Length(0) } else { Framing::None };
         }
+        // Any HTTP/2 response can end with trailers, which HTTP/1.1 only has room for after chunks.
+        if !end
+            && matches!(head.body, Framing::Length(_))
+            && self.exchanges.peek(id).map(|it| it.request.head).is_some_and(|request| {
+                request.accepts_trailers && request.version == Version::Http11
+            })
+        {
+            head.body = Framing::Chunked;
+        }
         self.forward_response_head(id, text, &head, end);
         if end { self.h2_response_end(cx, id, &[]) } else { self.arm_exchange(id) }
     }

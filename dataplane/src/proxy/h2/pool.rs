@@ -147,11 +147,14 @@ impl HttpProxy {
         if !conn.codec.is_ready() {
             return backend.waiting.push(id);
         }
-        backend.unanswered_since.get_or_insert(self.now.mono);
-        conn.idle_since = None;
         let scheme = if backend.target.secured { Scheme::Https } else { Scheme::Http };
         let ([head, body, trailers], is_complete) =
             (exchange.attempt.replay.parts(), exchange.request.is_complete);
+        if !conn.codec.accepts_request(head, scheme) {
+            return self.reject_large_head(id, key);
+        }
+        backend.unanswered_since.get_or_insert(self.now.mono);
+        conn.idle_since = None;
         let (codec, out) = conn.writer(&mut self.io, head.len() + body.len());
         let is_head_only = is_complete && body.is_empty() && trailers.is_empty();
         let stream = codec.send_request(out, id, head, scheme, is_head_only);
@@ -164,6 +167,19 @@ impl HttpProxy {
         exchange.attempt.upstream = Some(Upstream::Http2(key, stream));
         exchange.restart_body_check(self.now.mono);
         exchange.await_client(self.now.mono);
+    }
+
+    /// Rejects a request over whose headers the backend might close a connection that others share.
+    #[cold]
+    fn reject_large_head(&mut self, id: ExchangeId, key: ConnKey) {
+        let error = ProxyError::BackendHeaderLimit;
+        self.cancel_h2_attempt(id, key, None);
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        exchange.attempt.upstream = None;
+        if exchange.is_health_check() {
+            return self.backends.checks.report(id, Err(error.into()));
+        }
+        self.respond_with_error(id, error);
     }
 
     /// The backend's SETTINGS have arrived. Requests beyond its limit move to other connections.

@@ -4,11 +4,13 @@
 
 use std::io;
 
+use shards::time::Now;
+
 use super::TcpProxy;
 use super::relay::{CloseReason, Relay, Side};
 use crate::driver::{ConnKey, Driver};
 use crate::proxy::observe::access_log;
-use crate::proxy::timers;
+use crate::proxy::{ProxyError, timers};
 use crate::shard::Context;
 
 impl TcpProxy {
@@ -175,6 +177,21 @@ impl TcpProxy {
             CloseReason::Idle => &stats.closed_idle,
         };
         counter.add(1);
+        self.log_connection(&mut relay, cause.label());
+    }
+
+    /// Logs the connections that are still open when the shard stops.
+    pub(crate) fn record_unfinished(&mut self, now: Now) {
+        self.now = now;
+        let keys: Vec<_> = self.relays.iter().map(|relay| relay.client.key).collect();
+        for key in keys {
+            if let Some(mut relay) = self.relays.take(key).filter(|it| it.accepted.is_none()) {
+                self.log_connection(&mut relay, ProxyError::Draining.label());
+            }
+        }
+    }
+
+    fn log_connection(&mut self, relay: &mut Relay, cause: &'static str) {
         if self.logs {
             let endpoint = relay.target.as_ref().map(|it| self.served.get().address_text(it));
             let end = access_log::ConnectionEnd {
@@ -183,7 +200,7 @@ impl TcpProxy {
                 us: self.now.mono.since(relay.started).0 / 1_000,
                 tries: relay.tries,
                 endpoint: endpoint.as_ref().map_or(b"", |text| text.get()),
-                cause: cause.label(),
+                cause,
             };
             access_log::finish_connection(&mut relay.record, &end);
             self.lines.bytes.extend_from_slice(&relay.record);

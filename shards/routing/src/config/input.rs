@@ -110,6 +110,8 @@ pub enum Path {
     Prefix(String),
     /// A regular expression that the whole path has to match.
     Pattern(String),
+    /// A regular expression that is tried after all prefixes except `/`.
+    FallbackPattern(String),
 }
 
 impl Default for Path {

@@ -116,7 +116,9 @@ impl ArchivedConfig {
         let rank = match path.kind {
             _ if host.patterns.len.to_native() == 0 => 0,
             ArchivedPathKind::Exact => 0,
+            ArchivedPathKind::Pattern if path.is_fallback => 3,
             ArchivedPathKind::Pattern => 1,
+            ArchivedPathKind::Prefix if text.is_empty() => 4,
             ArchivedPathKind::Prefix => 2,
         };
         let is_exact = matches!(path.kind, ArchivedPathKind::Exact);

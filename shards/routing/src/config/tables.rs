@@ -142,6 +142,8 @@ pub(crate) struct PathEntry {
     pub(crate) parent: u32,
     /// The regular expression, or [`NONE`].
     pub(crate) pattern: u32,
+    /// Whether the regular expression is tried after all prefixes except `/`.
+    pub(crate) is_fallback: bool,
     /// From the most demanding to the least.
     pub(crate) matches: Range,
 }

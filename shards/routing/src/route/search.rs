@@ -113,26 +113,30 @@ fn at_host<H: Headers + ?Sized>(
         }
         failed = NoRoute::Match;
     }
-    if host.patterns.len.to_native() > 0 {
+    let by_pattern = |is_fallback: bool, failed: &mut NoRoute| {
         let places = host.patterns.of(&config.paths).iter().rev();
-        let fits =
-            |one: &&ArchivedPathEntry| patterns.matches(one.pattern.to_native(), request.path);
-        for place in places.filter(fits) {
-            if let Some(rule) = holds(place) {
-                return Ok(rule);
-            }
-            failed = NoRoute::Match;
-        }
+        let fits = |one: &&ArchivedPathEntry| {
+            one.is_fallback == is_fallback
+                && patterns.matches(one.pattern.to_native(), request.path)
+        };
+        places.filter(fits).inspect(|_| *failed = NoRoute::Match).find_map(holds)
+    };
+    let has_patterns = host.patterns.len.to_native() > 0;
+    if has_patterns && let Some(rule) = by_pattern(false, &mut failed) {
+        return Ok(rule);
     }
     let mut at = prefix(config, number, host, request.path);
-    while let Some(place) = at {
+    while let Some(place) = at.filter(|place| place.path.len.to_native() > 0) {
         if let Some(rule) = holds(place) {
             return Ok(rule);
         }
         failed = NoRoute::Match;
         at = config.path(place.parent.to_native());
     }
-    Err(failed)
+    if has_patterns && let Some(rule) = by_pattern(true, &mut failed) {
+        return Ok(rule);
+    }
+    at.map_or(Err(failed), |root| holds(root).ok_or(NoRoute::Match))
 }
 
 fn exact<'a>(

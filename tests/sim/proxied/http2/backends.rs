@@ -2,7 +2,7 @@
 
 use dataplane::http::h2::frame::{GOAWAY, setting};
 
-use super::raw::{GET, POST, RawPeer, WINDOW, data, frame, headers, reset};
+use super::raw::{GET, POST, RawPeer, WINDOW, data, frame, headers, reset, window_update};
 use super::{Scene, accept, scene};
 
 /// A client and a backend with one gRPC call between them.
@@ -135,4 +135,42 @@ fn a_lost_backend_ends_the_call_with_unavailable() {
         client.receive(&mut scene),
         ["HEADERS 1 :status=200", "HEADERS 1 grpc-status=14 END", "RST 1 0"]
     );
+}
+
+#[test]
+fn a_truncated_response_never_ends_with_ok() {
+    let (mut scene, client, backend) = call("");
+    let head = headers(1, ":status=200 grpc-status=0", false);
+    backend.send(&mut scene, &[head, data(1, b"po", false), reset(1, 0)]);
+    assert_eq!(client.receive(&mut scene)[2], "HEADERS 1 grpc-status=14 END");
+}
+
+#[test]
+fn a_long_upload_is_sent_again_after_a_refusal() {
+    const BYTES: usize = 400_000;
+    let mut scene = scene("grpc", WINDOW, 1);
+    let client = scene.connect();
+    let head = format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {BYTES}\r\n\r\n");
+    scene.write(client, &[head.as_bytes(), &vec![b'x'; BYTES]].concat());
+    let first = RawPeer::backend(&mut scene, &[]);
+    first.send(&mut scene, &[frame(GOAWAY, 0, 0, &[0; 8])]);
+    let second = RawPeer::backend(&mut scene, &[(setting::INITIAL_WINDOW_SIZE, 1 << 20)]);
+    second.send(&mut scene, &[window_update(0, 1 << 20)]);
+    let frames = second.receive(&mut scene);
+    let lengths = frames[1..].iter().map(|it| it.split(' ').nth(2).unwrap().parse::<usize>());
+    assert_eq!(lengths.sum::<Result<usize, _>>(), Ok(BYTES));
+    assert!(frames[frames.len() - 1].ends_with("END"));
+}
+
+#[test]
+fn headers_above_the_limit_of_the_backend_get_431() {
+    let mut scene = scene("grpc", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[]);
+    let large = format!("{GET}{}", " a=b".repeat(30));
+    client.send(&mut scene, &[headers(1, &large, true), headers(3, GET, true)]);
+    let backend = RawPeer::backend(&mut scene, &[(setting::MAX_HEADER_LIST_SIZE, 1_000)]);
+    client.send(&mut scene, &[headers(5, &large, true)]);
+    assert_eq!(backend.receive(&mut scene), ["HEADERS 1 :path=/ END"]);
+    let frames = client.receive(&mut scene);
+    assert_eq!([&frames[0], &frames[2]], ["HEADERS 1 :status=431", "HEADERS 5 :status=431"]);
 }

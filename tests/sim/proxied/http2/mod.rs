@@ -3,18 +3,25 @@
 mod backends;
 mod clients;
 mod errors;
+mod grpc_routes;
 mod peers;
 mod raw;
 mod seeds;
+mod translation;
 
 use super::scene::Scene;
 
 /// A node that routes everything to one Service with this `appProtocol`.
 fn scene(protocol: &str, window: usize, seed: u64) -> Scene {
+    let route = "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {name: r}\n\
+                 spec: {rules: [{backendRefs: [{name: s, port: 80}]}]}\n";
+    scene_with(route, protocol, window, seed)
+}
+
+/// A node with these documents, and the Service `s` with this `appProtocol`.
+fn scene_with(documents: &str, protocol: &str, window: usize, seed: u64) -> Scene {
     let yaml = format!(
-        "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: r}}\n\
-         spec: {{rules: [{{backendRefs: [{{name: s, port: 80}}]}}]}}\n---\n\
-         apiVersion: v1\nkind: Service\nmetadata: {{name: s}}\n\
+        "{documents}---\napiVersion: v1\nkind: Service\nmetadata: {{name: s}}\n\
          spec: {{ports: [{{port: 80, appProtocol: {protocol}}}]}}\n---\n\
          apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\naddressType: IPv4\n\
          metadata: {{name: s, labels: {{kubernetes.io/service-name: s}}}}\n\

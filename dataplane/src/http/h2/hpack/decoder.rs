@@ -3,10 +3,7 @@
 use std::collections::VecDeque;
 
 use super::static_table::STATIC_TABLE;
-use super::{DEFAULT_TABLE_SIZE, HpackError, huffman};
-
-/// What a field costs in the table and in a header list, beyond its name and value.
-const FIELD_OVERHEAD: usize = 32;
+use super::{DEFAULT_TABLE_SIZE, FIELD_OVERHEAD, HpackError, huffman};
 
 /// Decodes the header blocks of one connection, in their order.
 #[derive(Debug, Default)]

@@ -79,11 +79,16 @@ pub(super) fn decode(mut input: &[u8], out: &mut Vec<u8>) -> Result<(), HpackErr
     // The next bit is the highest one of `window`.
     let (mut window, mut available) = (0u64, 0);
     loop {
-        while available <= 56
-            && let [byte, rest @ ..] = input
-        {
-            window |= u64::from(*byte) << (56 - available);
-            (input, available) = (rest, available + 8);
+        if available < MAX_CODE_BITS {
+            if let Some((word, rest)) = input.split_first_chunk() {
+                window |= u64::from(u32::from_be_bytes(*word)) << (32 - available);
+                (input, available) = (rest, available + 32);
+            } else {
+                for byte in std::mem::take(&mut input) {
+                    window |= u64::from(*byte) << (56 - available);
+                    available += 8;
+                }
+            }
         }
         let (symbol, bits) = match TABLES.short[(window >> (64 - SHORT_CODE_BITS)) as usize] {
             (_, 0) => long_code(window),

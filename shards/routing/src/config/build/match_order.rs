@@ -42,6 +42,7 @@ impl HostKey {
 struct PathKey {
     kind: PathKind,
     text: Range,
+    is_fallback: bool,
 }
 
 /// How specific a match is beside its path; the smallest is tried first.
@@ -87,6 +88,7 @@ impl Candidate {
             .then_with(|| compare(texts, self.host.name, other.host.name))
             .then_with(|| self.path.kind.cmp(&other.path.kind))
             .then_with(|| compare(texts, self.path.text, other.path.text))
+            .then_with(|| self.path.is_fallback.cmp(&other.path.is_fallback))
             .then_with(|| order(self).cmp(&order(other)))
     }
 }
@@ -224,8 +226,9 @@ fn wider(builder: &Builder, host: &HostKey, general: ops::Range<usize>) -> u32 {
 /// In normal form, a prefix without the slash at its end.
 fn path_key(builder: &mut Builder, path: &Path) -> Result<PathKey, BuildError> {
     let written = match path {
-        Path::Pattern(text) => {
-            return Ok(PathKey { kind: PathKind::Pattern, text: builder.text(text) });
+        Path::Pattern(text) | Path::FallbackPattern(text) => {
+            let is_fallback = matches!(path, Path::FallbackPattern(_));
+            return Ok(PathKey { kind: PathKind::Pattern, text: builder.text(text), is_fallback });
         }
         Path::Exact(written) | Path::Prefix(written) => written,
     };
@@ -235,9 +238,9 @@ fn path_key(builder: &mut Builder, path: &Path) -> Result<PathKey, BuildError> {
     };
     let (kind, text) = match path {
         Path::Prefix(_) => (PathKind::Prefix, normal.strip_suffix('/').unwrap_or(&normal)),
-        Path::Exact(_) | Path::Pattern(_) => (PathKind::Exact, &*normal),
+        _ => (PathKind::Exact, &*normal),
     };
-    Ok(PathKey { kind, text: builder.text(text) })
+    Ok(PathKey { kind, text: builder.text(text), is_fallback: false })
 }
 
 fn route_match(builder: &mut Builder, one: &Match, rule: u32) -> RouteMatch {
@@ -274,7 +277,7 @@ fn lay_out_paths(
 ) {
     let first = builder.config.paths.len();
     for found in found.chunk_by_mut(|a, b| a.path == b.path) {
-        let PathKey { kind, text } = found[0].path;
+        let PathKey { kind, text, is_fallback } = found[0].path;
         sort_by_date(found);
         let start = builder.config.matches.len();
         builder.config.matches.extend(found.iter().map(|one| all[one.row as usize]));
@@ -306,7 +309,15 @@ fn lay_out_paths(
         }
         hashes.push(hash);
         let pattern = if kind == PathKind::Pattern { builder.pattern_at(text) } else { NONE };
-        builder.config.paths.push(PathEntry { host, path: text, kind, parent, pattern, matches });
+        builder.config.paths.push(PathEntry {
+            host,
+            path: text,
+            kind,
+            parent,
+            pattern,
+            is_fallback,
+            matches,
+        });
     }
 }
 

@@ -38,7 +38,7 @@ fn path_fits(path: &Path, asked: &str) -> Option<(bool, usize)> {
             let below = asked.starts_with(&format!("{path}/"));
             (below || (asked == path && !path.is_empty())).then_some((false, path.len()))
         }
-        Path::Pattern(_) => None, // none is made here
+        Path::Pattern(_) | Path::FallbackPattern(_) => None, // none is made here
     }
 }
 
