@@ -156,7 +156,7 @@ fn settings() -> String {
 const ERRORS_HEAD: &str = include_str!("reference/errors.md");
 
 /// What to do about an error of the proxy's own.
-const REMEDIES: [(&str, &str); 33] = [
+const REMEDIES: [(&str, &str); 35] = [
     ("slow_head", "check the client and the network"),
     ("slow_body", "check the client and the network"),
     (
@@ -200,6 +200,8 @@ const REMEDIES: [(&str, &str); 33] = [
     ("upstream_reset", "read the log of the backend, which may have crashed"),
     ("bad_response", "read the log of the node, and correct the backend"),
     ("backend_header_limit", "send fewer headers, or raise the limit of the backend"),
+    ("rls_method", "send other requests to another port than that of `--rls`"),
+    ("rls_message", "correct the client of `--rls`"),
     ("no_descriptor", "raise `ulimit -n` or `LimitNOFILE`"),
     ("too_many_clients", "raise `ulimit -n` or `LimitNOFILE`, or add a node"),
     ("draining", "send the request to another node"),

@@ -300,6 +300,10 @@ pub(crate) struct ServeOptions {
     /// 127.0.0.1.
     #[arg(long, help_heading = PROXY, value_name = "ADDRESS", overrides_with = "http", value_parser = listen_as_in("127.0.0.1:8080"))]
     pub(crate) http: Option<Listen>,
+    /// Address of Envoy's rate-limit service v3 (gRPC without TLS), which uses the limits of
+    /// RateLimitPolicies. Anyone who can connect can take tokens. Default: none.
+    #[arg(long, help_heading = PROXY, value_name = "ADDRESS", value_parser = address_as_in("127.0.0.1:8081"))]
+    pub(crate) rls: Option<SocketAddr>,
     /// PEM file with the server certificate and its intermediate certificates. Opens --https and
     /// --resp-tls. The node reloads a changed file within seconds. Can be repeated: the server name (SNI) of
     /// the client then selects a certificate, and the first one is the default.

@@ -80,6 +80,7 @@ impl Addresses {
         if let Some(why) = &self.no_http {
             lines.push(format!("no http port: {why} with --http"));
         }
+        lines.extend(self.rls.map(|address| format!("rls listening on {address}")));
         lines.extend(self.configured.iter().cloned());
         if let Some(admin) = self.admin {
             lines.push(format!("admin listening on http://{admin}"));

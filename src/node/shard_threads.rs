@@ -44,6 +44,8 @@ pub(crate) struct ShardSetup {
     pub(crate) resp: Option<TcpListener>,
     /// Where those connect that speak TLS.
     pub(crate) resp_tls: Option<TcpListener>,
+    /// Where Envoy asks about rate limits.
+    pub(crate) rls: Option<TcpListener>,
     /// Where clients of a cluster connect: one a shard, or none.
     pub(crate) cluster: Vec<TcpListener>,
     /// The same for those that speak TLS.
@@ -143,7 +145,7 @@ impl ShardSetup {
         storage: &mut NodeStorage,
     ) -> Vec<ThreadSetup> {
         let (seed, budget) = (storage.seed, Arc::new(MemoryBudget::new(self.info.shards)));
-        let (mut resp, mut resp_tls) = (self.resp, self.resp_tls);
+        let (mut resp, mut resp_tls, mut rls) = (self.resp, self.resp_tls, self.rls);
         let (mut cluster, mut links) = (self.cluster.into_iter(), links.into_iter());
         let mut cluster_tls = self.cluster_tls.into_iter();
         let (mut peers, mut replication) = (self.peers.into_iter(), self.replication.into_iter());
@@ -154,12 +156,13 @@ impl ShardSetup {
             let standalone = resp.take().map(|socket| (socket, ServerMode::Standalone));
             let cluster = cluster.next().map(|socket| (socket, ServerMode::Cluster));
             let sockets = standalone.into_iter().chain(cluster);
+            let sockets = sockets.map(|(it, mode)| (it.into(), Service::Resp(mode)));
             let standalone_tls = resp_tls.take().map(|socket| (socket, ServerMode::Standalone));
             let cluster_tls = cluster_tls.next().map(|socket| (socket, ServerMode::Cluster));
             let sockets_tls = standalone_tls.into_iter().chain(cluster_tls);
             let shard = Setup {
                 protocols: ProtocolSetup { proxy: proxies.next() },
-                listeners: sockets.map(|(it, mode)| (it.into(), Service::Resp(mode))).collect(),
+                listeners: sockets.chain(rls.take().map(|it| (it.into(), Service::Rls))).collect(),
                 open_listeners: Vec::new(),
                 mesh: links.next(),
                 budget: budget.clone(),

@@ -18,6 +18,7 @@ pub(crate) struct BoundSockets {
     pub(crate) cluster: Vec<TcpListener>,
     pub(crate) cluster_tls: Vec<TcpListener>,
     pub(crate) http: Listeners,
+    pub(crate) rls: Option<TcpListener>,
     pub(crate) admin: Option<TcpListener>,
     pub(crate) admin_tls: Option<TcpListener>,
     pub(crate) ports: PortRegistry,
@@ -38,6 +39,7 @@ pub(crate) struct Addresses {
     /// A command that reaches a route.
     pub(crate) request: Option<String>,
     pub(crate) no_http: Option<String>,
+    pub(crate) rls: Option<SocketAddr>,
     pub(crate) admin: Option<SocketAddr>,
     pub(crate) admin_tls: Option<SocketAddr>,
 }
@@ -70,6 +72,8 @@ pub(crate) fn open(
         .resp_tls_address()
         .map(|at| taken.listen("--resp-tls", at).map_err(|why| format!("--resp-tls: {why}")))
         .transpose()?;
+    let listen = |at| taken.listen("--rls", at).map_err(|why| format!("--rls: {why}"));
+    let rls = options.rls.map(listen).transpose()?;
     let (http, no_http) =
         Listeners::open(options.http, options.https_address(), loaded, &mut taken, on_fault)?;
     let admin = match options.admin {
@@ -98,13 +102,14 @@ pub(crate) fn open(
         configured: configured(options, &loaded.summary),
         request,
         no_http,
+        rls: rls.as_ref().map(address_of).transpose()?,
         admin: admin.as_ref().map(address_of).transpose()?,
         admin_tls: admin_tls.as_ref().map(address_of).transpose()?,
     };
     let (cluster, cluster_tls) = (cluster.listeners, cluster_tls.listeners);
     let ports = taken;
     let sockets =
-        BoundSockets { resp, resp_tls, cluster, cluster_tls, http, admin, admin_tls, ports };
+        BoundSockets { resp, resp_tls, cluster, cluster_tls, http, rls, admin, admin_tls, ports };
     Ok((sockets, addresses))
 }
 

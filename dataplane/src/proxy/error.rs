@@ -71,6 +71,8 @@ causes! {
     Denied 403 "denied": "An AccessPolicy does not allow this request.";
     Limited 429 "limited": "The request exceeds a rate limit. Retry-After has the number of seconds to wait.";
     NoBucket 503 "no_bucket": "The rate limiter has no free bucket.";
+    RlsMethod 404 "rls_method": "This port serves only gRPC calls of envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit.";
+    RlsMessage 400 "rls_message": "The call does not have one uncompressed RateLimitRequest with at most 64 descriptors.";
     NoBackend 500 "no_backend": "The route names no existing Service, or all its backends have the weight 0.";
     NoEndpoint 503 "no_endpoint": "The Service has no ready endpoint.";
     Unresolved 503 "unresolved": "The host name of the backend has no address yet. The log has the reason.";

@@ -36,6 +36,7 @@ mod policy;
 mod protocol;
 mod request;
 mod response;
+mod rls;
 mod state;
 mod tcp;
 mod timers;

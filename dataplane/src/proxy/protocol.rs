@@ -39,7 +39,11 @@ impl<D: Driver> Protocol<D> for HttpProxy {
     }
 
     fn adopt(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
-        let Service::Http(number) = conn.listener.service else { return };
+        let number = match conn.listener.service {
+            Service::Http(number) => number,
+            Service::Rls => super::rls::RLS_LISTENER,
+            _ => return,
+        };
         self.now = cx.now;
         let forwarded_for = conn.origin.map(|origin| origin.client);
         if !self.accept_client(cx, conn.socket, forwarded_for, (conn.listener, number)) {

@@ -11,6 +11,7 @@ use super::input::{BodyData, Located};
 use super::observe::{request_id, traces};
 use super::peer::Peer;
 use super::phases::{Destination, Incoming, Next, Resume};
+use super::rls::RLS_LISTENER;
 use super::state::Scratch;
 use super::{HttpProxy, grpc};
 use crate::driver::Driver;
@@ -88,6 +89,9 @@ impl HttpProxy {
     ) {
         let Some(peer) = self.exchanges.peek(id).map(|it| it.peer.clone()) else { return };
         let bytes = source.get(cx.driver);
+        if peer.listener == RLS_LISTENER {
+            return self.begin_rls_call(id, bytes, head);
+        }
         let mut path = std::mem::take(&mut self.scratch.path);
         let next = self.run_phases(
             cx.shard,
@@ -138,6 +142,11 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.get(id) else { return };
         if exchange.routing.wait.take_if(|it| *it == wait).is_none() {
             return;
+        }
+        if let (Some(call), Resume::LimitChecked(reply)) =
+            (exchange.routing.rls_call.take(), resume)
+        {
+            return self.check_descriptors(cx.shard, id, call, Some(reply));
         }
         let mut held = std::mem::take(&mut exchange.routing.held_head);
         let version = exchange.request.head.version;

@@ -65,6 +65,8 @@ pub enum Service {
     Http(u16),
     /// The TCP proxy, as the listener of this number in the same.
     Tcp(u16),
+    /// Envoy's rate-limit service, which the HTTP proxy serves.
+    Rls,
 }
 
 impl Service {
@@ -72,7 +74,7 @@ impl Service {
     pub(super) fn owner(self) -> Owner {
         match self {
             Self::Resp(_) => Owner::Resp,
-            Self::Http(_) => Owner::Http,
+            Self::Http(_) | Self::Rls => Owner::Http,
             Self::Tcp(_) => Owner::Tcp,
         }
     }
@@ -82,14 +84,14 @@ impl Service {
         match self {
             Self::Resp(_) => Some(resp_server::PLAIN_REFUSAL),
             Self::Http(_) => Some(proxy::PLAIN_REFUSAL),
-            Self::Tcp(_) => None,
+            Self::Tcp(_) | Self::Rls => None,
         }
     }
 
     /// The listener's number in the proxies' configuration.
     pub(super) fn configured(self) -> Option<usize> {
         match self {
-            Self::Resp(_) => None,
+            Self::Resp(_) | Self::Rls => None,
             Self::Http(number) | Self::Tcp(number) => Some(number.into()),
         }
     }

@@ -191,6 +191,9 @@ counts! {
     counter http2_requests ["http2_requests"]: "Requests of HTTP/2 clients.";
     counter http2_errors ["http2_closed_connections", "cause" = "protocol_error"]: "HTTP/2 connections that the node closed with an error, by cause.";
     counter http2_limits ["http2_closed_connections", "cause" = "limit"]: "HTTP/2 connections that the node closed with an error, by cause.";
+    counter rls_ok ["rls_descriptors", "result" = "ok"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
+    counter rls_over_limit ["rls_descriptors", "result" = "over_limit"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
+    counter rls_unknown ["rls_descriptors", "result" = "unknown"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter would_deny ["http_dry_run_denials"]: "Requests that an AccessPolicy with dryRun would have refused.";
     counter spans ["trace_spans", "fate" = "passed_on"]: "Trace spans by result: passed on to the exporter, lost because of a full queue, or failed to send.";
     counter lost_spans ["trace_spans", "fate" = "lost"]: "Trace spans by result: passed on to the exporter, lost because of a full queue, or failed to send.";

@@ -14,6 +14,7 @@ pub(crate) mod listeners;
 pub(crate) mod names;
 pub(crate) mod nginx;
 pub(crate) mod policies;
+mod rls;
 mod services;
 pub(crate) mod settings;
 pub(crate) mod smuggling;

@@ -29,6 +29,7 @@ use super::peer::Peer;
 use super::policy::filters::FilterPlan;
 use super::policy::gate::Ticket;
 use super::policy::managed_limits::Reservation;
+use super::rls::RlsCall;
 use crate::driver::ConnKey;
 use crate::http::h2::StreamId;
 use crate::http::write::Address;
@@ -128,6 +129,8 @@ pub(super) struct Routing {
     pub(super) held_head: Vec<u8>,
     /// Whether another shard has already been asked for an idle connection.
     pub(super) has_borrowed: bool,
+    /// A call to `--rls` that waits for a limit check.
+    pub(super) rls_call: Option<Box<RlsCall>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,6 +141,8 @@ pub(super) enum Wait {
     ServiceQueue,
     /// An idle connection of another shard, by the number of the request for it.
     SharedConnection(u32),
+    /// The rest of the message of a call to `--rls`.
+    RlsRequest { is_health_check: bool },
 }
 
 /// The latest attempt to get a response from a backend.

@@ -57,11 +57,13 @@ impl HttpProxy {
                 if let Err(error) = self.request_body_received(id, data, end.then_some(&[])) {
                     self.abort_exchange(cx, id, error);
                 }
+                self.continue_rls_request(cx, id);
             }
             Event::Trailers { context: id } => {
                 if let Err(error) = self.request_body_received(id, &[], Some(text)) {
                     self.abort_exchange(cx, id, error);
                 }
+                self.continue_rls_request(cx, id);
             }
             Event::Reset { context: id, by_peer: true, .. } => {
                 self.cancel_exchange(cx, id, ProxyError::ClientGone)

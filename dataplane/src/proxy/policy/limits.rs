@@ -152,7 +152,7 @@ impl HttpProxy {
             let at = buckets.hasher.hash(name);
             let home = buckets.partition.home(at.slot);
             if home != buckets.me {
-                self.limit_checks.push(routed.incoming.id, home, at, name, limit);
+                self.limit_checks.push(routed.incoming.id, (home, at), name, limit, cost.0);
                 name.clear();
                 return Ok(false);
             }
@@ -239,20 +239,20 @@ impl PendingLimitChecks {
         ));
     }
 
-    fn push(
+    pub(in crate::proxy) fn push(
         &mut self,
         exchange: ExchangeId,
-        home: ShardId,
-        at: KeyHash,
+        (home, at): (ShardId, KeyHash),
         name: &[u8],
         limit: LimitView<'_>,
+        cost: u32,
     ) {
         let mut args = self.spare.pop().unwrap_or_default();
         args.iter_mut().for_each(Vec::clear);
         args[0].extend_from_slice(name);
         // A named bucket obeys its policy; the numbers are the policy's as far as they can be.
         let seconds = limit.period().0.div_ceil(Nanos::SECOND.0);
-        let numbers = [u64::from(limit.burst()) - 1, limit.tokens(), seconds, limit.cost().into()];
+        let numbers = [u64::from(limit.burst()) - 1, limit.tokens(), seconds, cost.into()];
         for (arg, n) in args[1..].iter_mut().zip(numbers) {
             decimal(arg, n);
         }

@@ -48,6 +48,12 @@ impl Reservation {
         self.release = self.release.filter(|_| self.is_slot);
         self.earlier.iter_mut().for_each(|earlier| earlier.commit());
     }
+
+    /// Returns no token, and lets concurrency slots expire.
+    pub(in crate::proxy) fn forfeit(&mut self) {
+        self.release = None;
+        self.earlier.iter_mut().for_each(|earlier| earlier.forfeit());
+    }
 }
 
 impl Drop for Reservation {

@@ -1,0 +1,206 @@
+//! Takes the tokens for the descriptors of a call, one after the other, from the buckets of routes.
+//!
+//! A descriptor's first value names the limit, and the others are its key.
+
+use routing::config::LimitView;
+use shards::command::Shard;
+use shards::limit::Verdict;
+use shards::limit::managed::{Operation, Outcome};
+
+use super::messages::{
+    Descriptor, DescriptorStatus, Duration, Header, OK, OVER_LIMIT, RateLimit, RateLimitRequest,
+    RateLimitResponse,
+};
+use crate::proxy::error::ProxyError;
+use crate::proxy::exchange::{ExchangeId, Wait};
+use crate::proxy::policy::limit_headers::{LimitStatus, ceil_seconds};
+use crate::proxy::policy::limits::{Buckets, LimitReply};
+use crate::proxy::{ActiveConfig, HttpProxy};
+
+const LOG_TARGET: &str = "dataplane::proxy::rls";
+
+/// A `ShouldRateLimit` call, with the statuses of the descriptors that have been checked.
+#[derive(Debug)]
+pub(in crate::proxy) struct RlsCall {
+    request: RateLimitRequest,
+    response: RateLimitResponse,
+}
+
+enum Check {
+    Decided(LimitReply),
+    /// Another shard or the limit service will reply.
+    Pending,
+    /// The descriptor names no limit, or its values are no key of that limit.
+    Unknown,
+}
+
+impl RlsCall {
+    pub(super) fn new(request: RateLimitRequest) -> Box<Self> {
+        let response = RateLimitResponse { overall_code: OK, ..RateLimitResponse::default() };
+        Box::new(Self { request, response })
+    }
+
+    fn next_descriptor(&self) -> Option<&Descriptor> {
+        self.request.descriptors.get(self.response.statuses.len())
+    }
+
+    /// As on a route, the limits after a rejection lose no tokens.
+    fn hits(&self, descriptor: &Descriptor) -> u64 {
+        if self.response.overall_code == OVER_LIMIT || descriptor.is_negative_hits {
+            return 0;
+        }
+        descriptor.hits_addend.unwrap_or(self.request.hits_addend.max(1).into())
+    }
+
+    fn add_status(&mut self, status: DescriptorStatus, retry_after: Option<u64>) {
+        let response = &mut self.response;
+        if status.code == OVER_LIMIT && response.overall_code == OK {
+            response.overall_code = OVER_LIMIT;
+            let header =
+                |seconds: u64| Header { key: "retry-after".into(), value: seconds.to_string() };
+            response.response_headers_to_add.extend(retry_after.map(header));
+        }
+        response.statuses.push(status);
+    }
+}
+
+impl HttpProxy {
+    /// Checks the remaining descriptors and responds, unless the call has to wait. `reply` is the
+    /// decision that it has waited for last.
+    pub(in crate::proxy) fn check_descriptors(
+        &mut self,
+        shard: &mut Shard,
+        id: ExchangeId,
+        mut call: Box<RlsCall>,
+        mut reply: Option<Result<LimitReply, ProxyError>>,
+    ) {
+        while let Some(descriptor) = call.next_descriptor() {
+            let check = match reply.take() {
+                Some(reply) => reply.map(Check::Decided),
+                None => self.take_tokens(Buckets::of(shard), id, descriptor, call.hits(descriptor)),
+            };
+            let status = match check {
+                Ok(Check::Decided(reply)) => self.descriptor_status(descriptor, reply),
+                Ok(Check::Unknown) => Ok(self.unknown_descriptor(descriptor)),
+                Ok(Check::Pending) => {
+                    if let Some(routing) = self.exchanges.get(id).map(|it| &mut it.routing) {
+                        (routing.wait, routing.rls_call) = (Some(Wait::LimitCheck), Some(call));
+                    }
+                    return;
+                }
+                Err(error) => Err(error),
+            };
+            match status {
+                Ok((status, retry_after)) => call.add_status(status, retry_after),
+                Err(error) => return self.respond_with_error(id, error),
+            }
+        }
+        // Envoy does not report the end of its request, so concurrency slots have to expire.
+        if let Some(exchange) = self.exchanges.get(id).filter(|_| call.response.overall_code == OK)
+        {
+            exchange.routing.reservation.iter_mut().for_each(|reservation| reservation.forfeit());
+        }
+        self.respond_to_rls_call(id, &call.response);
+    }
+
+    fn take_tokens(
+        &mut self,
+        buckets: Buckets<'_>,
+        id: ExchangeId,
+        descriptor: &Descriptor,
+        hits: u64,
+    ) -> Result<Check, ProxyError> {
+        let (served, now) = (self.served.get(), self.now.mono);
+        let Some(limit) = limit_of(served, descriptor) else { return Ok(Check::Unknown) };
+        let key =
+            descriptor.entries[1..].iter().map(|it| String::from_utf8_lossy(&it.value).into());
+        let Some(name) = served.bucket_name(limit.name(), &key.collect::<Vec<_>>()) else {
+            return Ok(Check::Unknown);
+        };
+        let cost = u32::try_from(hits.saturating_mul(limit.cost().into())).unwrap_or(u32::MAX);
+        let take = Operation::Take { cost, lease: 0 };
+        let outcome = if buckets.limiter.is_managed(&name) {
+            let outcome = buckets.limiter.decide_locally(&name, cost, now);
+            if outcome.is_none() {
+                self.limit_checks.releases.submit(buckets.limiter);
+                buckets.limiter.submit(&name, take, id.as_waiter());
+            }
+            outcome
+        } else {
+            let at = buckets.hasher.hash(&name);
+            let home = buckets.partition.home(at.slot);
+            if home != buckets.me {
+                self.limit_checks.push(id, (home, at), &name, limit, cost);
+                return Ok(Check::Pending);
+            }
+            Some(buckets.limiter.apply(&name, at, take, now).ok_or(ProxyError::NoBucket)?)
+        };
+        Ok(outcome.map_or(Check::Pending, |outcome| Check::Decided(LimitReply::Managed(outcome))))
+    }
+
+    /// The status of a descriptor, and the seconds after which a rejected request may succeed.
+    fn descriptor_status(
+        &mut self,
+        descriptor: &Descriptor,
+        reply: LimitReply,
+    ) -> Result<(DescriptorStatus, Option<u64>), ProxyError> {
+        let Some(limit) = limit_of(self.served.get(), descriptor) else {
+            return Ok(self.unknown_descriptor(descriptor)); // it has just been removed
+        };
+        let (status, rate) = match reply {
+            LimitReply::Shard(reply) => (reply.status(limit), limit.tokens()),
+            LimitReply::Managed(outcome) if outcome.is_enforced => {
+                (status_of(&outcome)?, outcome.quota.rate.into())
+            }
+            LimitReply::Managed(_) => {
+                self.stats.rls_ok.add(1);
+                return Ok(unlimited());
+            }
+        };
+        (if status.limited { &self.stats.rls_over_limit } else { &self.stats.rls_ok }).add(1);
+        let seconds = status.retry_after.unwrap_or(status.more_after);
+        let descriptor_status = DescriptorStatus {
+            code: if status.limited { OVER_LIMIT } else { OK },
+            current_limit: Some(RateLimit::new(limit.name(), rate, limit.period())),
+            limit_remaining: status.remaining.try_into().unwrap_or(u32::MAX),
+            duration_until_reset: Some(Duration { seconds }),
+        };
+        Ok((descriptor_status, status.retry_after))
+    }
+
+    #[cold]
+    fn unknown_descriptor(&mut self, descriptor: &Descriptor) -> (DescriptorStatus, Option<u64>) {
+        self.stats.rls_unknown.add(1);
+        if self.observers.may_warn(self.now.mono) {
+            // The values are not logged, since they can be API keys.
+            let values = descriptor.entries.len();
+            tracing::warn!(
+                target: LOG_TARGET, values,
+                "--rls admits a descriptor that matches no limit; its first value must be the \
+                 name of a limit, and the others that limit's key"
+            );
+        }
+        unlimited()
+    }
+}
+
+fn limit_of<'a>(served: &'a ActiveConfig, descriptor: &Descriptor) -> Option<LimitView<'a>> {
+    let (name, key) = descriptor.entries.split_first()?;
+    let limit = served.config.limit(served.config.limit_named(&name.value)?);
+    [0, key.len()].contains(&limit.keys().len()).then_some(limit)
+}
+
+fn status_of(outcome: &Outcome) -> Result<LimitStatus, ProxyError> {
+    let retry_after = match outcome.verdict {
+        Verdict::TableFull => return Err(ProxyError::NoBucket),
+        Verdict::Refuse { retry_after } => Some(ceil_seconds(retry_after)),
+        Verdict::Admit | Verdict::ExceedsBurst => None,
+    };
+    let (limited, more_after) =
+        (outcome.verdict != Verdict::Admit, ceil_seconds(outcome.more_after));
+    Ok(LimitStatus { limited, remaining: outcome.remaining.into(), retry_after, more_after })
+}
+
+fn unlimited() -> (DescriptorStatus, Option<u64>) {
+    (DescriptorStatus { code: OK, ..DescriptorStatus::default() }, None)
+}

@@ -1,0 +1,63 @@
+"""Calls Envoy's rate-limit service at the address in the first argument. The messages are written by hand."""
+
+import sys
+import time
+
+import grpc
+
+METHOD = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit"
+OK, OVER_LIMIT = 1, 2
+
+
+def field(number: int, content: bytes) -> bytes:
+    assert len(content) < 128
+    return bytes([number << 3 | 2, len(content)]) + content
+
+
+def descriptor(*values: str, hits: int | None = None) -> bytes:
+    entries = b"".join(field(1, field(1, b"k") + field(2, value.encode())) for value in values)
+    return field(2, entries + (b"" if hits is None else field(3, bytes([8, hits]))))
+
+
+def codes(channel: grpc.Channel, *parts: bytes) -> list[int]:
+    """The overall code, and that of each descriptor."""
+    response = channel.unary_unary(METHOD)(field(1, b"domain") + b"".join(parts), timeout=60)
+    found, rest = [response[1]], response[2:]
+    while rest[:1] == b"\x12":
+        found.append(rest[3])
+        rest = rest[2 + rest[1] :]
+    return found
+
+
+def error_of(channel: grpc.Channel, method: str, message: bytes) -> grpc.StatusCode:
+    try:
+        channel.unary_unary(method)(message, timeout=60)
+    except grpc.RpcError as error:
+        return error.code()
+    return grpc.StatusCode.OK
+
+
+def limits(channel: grpc.Channel) -> None:
+    assert codes(channel, descriptor("per-user", "a"), b"\x18\x03") == [OK, OK], "three hits"
+    assert codes(channel, descriptor("per-user", "a"), descriptor("log", hits=5)) == [OVER_LIMIT, OVER_LIMIT, OK]
+    assert codes(channel, descriptor("nothing"), descriptor("per-user"), descriptor()) == [OK] * 4
+    assert codes(channel, descriptor("log", hits=5), descriptor("per-user", "a")) == [OVER_LIMIT, OK, OVER_LIMIT]
+    deadline = time.monotonic() + 60
+    while codes(channel, descriptor("log", hits=5)) != [OK, OK]:
+        assert time.monotonic() < deadline, "the rejected calls have kept tokens"
+    assert codes(channel, descriptor("log")) == [OVER_LIMIT, OVER_LIMIT]
+    assert codes(channel, descriptor("log", "another key")) == [OK, OK]
+    assert [codes(channel, descriptor("slots"))[0] for _ in range(2)] == [OK, OVER_LIMIT]
+
+
+def errors(channel: grpc.Channel) -> None:
+    assert error_of(channel, METHOD, b"\x12\x7f") == grpc.StatusCode.INTERNAL
+    assert error_of(channel, METHOD, descriptor("log") * 65) == grpc.StatusCode.INTERNAL
+    assert error_of(channel, METHOD, bytes(1 << 20)) == grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert error_of(channel, METHOD.replace("v3", "v2"), b"") == grpc.StatusCode.UNIMPLEMENTED
+    assert channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=60) == b"\x08\x01"
+
+
+with grpc.insecure_channel(sys.argv[1], [("grpc.enable_http_proxy", 0)]) as connection:
+    errors(connection)
+    limits(connection)
