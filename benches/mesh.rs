@@ -106,14 +106,11 @@ fn proxy() {
     let api = Sidecar::start(&node, "api", &format!("--port 80:{}/http", backend.addr.port()));
     let web = Sidecar::start(&node, "web", "--upstream 0=api");
     let envoys = envoy::Pair::start(&node, &folder, backend.addr);
-    let mut paths = vec![
+    let mut paths = [
         Path::new("direct", backend.addr, Vec::new()),
         Path::new("two sidecars", web.upstream("api"), vec![web.pid(), api.pid()]),
+        Path::new("two Envoys", envoys.address, envoys.pids()),
     ];
-    match &envoys {
-        Some(pair) => paths.push(Path::new("two Envoys", pair.address, pair.pids())),
-        None => tell("Envoy is not measured: there is no `envoy` in PATH"),
-    }
     for _ in 0..ROUNDS {
         paths.iter_mut().for_each(Path::measure);
     }

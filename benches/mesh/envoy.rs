@@ -18,8 +18,8 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// `None` if Envoy is not installed. The node issues their certificate.
-    pub(crate) fn start(node: &Node, folder: &Folder, backend: SocketAddr) -> Option<Self> {
+    /// The node issues their certificate.
+    pub(crate) fn start(node: &Node, folder: &Folder, backend: SocketAddr) -> Self {
         let out = folder.0.display().to_string();
         must(
             node.admin,
@@ -30,13 +30,15 @@ impl Pair {
         for (name, listen, target) in [("caller", address, inbound), ("callee", inbound, backend)] {
             let config = configuration(listen, target, name == "caller");
             let file = folder.write(&format!("{name}.json"), &config.to_string());
-            let mut command = Command::new("envoy");
+            let mut command = Command::new(support::tools::envoy());
             command
                 .args(["--concurrency", "1", "--disable-hot-restart", "-l", "error", "-c"])
                 .arg(file);
-            pair.processes.push(command.current_dir(&folder.0).stdin(Stdio::null()).spawn().ok()?);
+            pair.processes.push(
+                command.current_dir(&folder.0).stdin(Stdio::null()).spawn().expect("start Envoy"),
+            );
         }
-        Some(pair)
+        pair
     }
 
     pub(crate) fn pids(&self) -> Vec<u32> {

@@ -12,7 +12,7 @@ use shards::time::Nanos;
 
 use super::HttpProxy;
 use super::backend::target::Target;
-use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER};
+use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo};
 use super::peer::Peer;
 use crate::driver::Driver;
 use crate::http;
@@ -28,6 +28,8 @@ const TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
 pub(super) struct Mirrors {
     /// The head that was written last for a rule with a mirror.
     pub(super) head: Vec<u8>,
+    /// Whether that head announces chunks.
+    pub(super) is_chunked: bool,
     /// Copies that are sent at the end of the turn.
     complete: Vec<ExchangeId>,
     open: usize,
@@ -63,7 +65,8 @@ impl HttpProxy {
         };
         let peer = self.mirrors.peer.get_or_insert_with(Peer::none).clone();
         let (copy_id, copy) = self.exchanges.open(Downstream::Mirror, peer);
-        (copy.request.head, copy.attempt.target) = (head, Some(target));
+        copy.request.head = HeadInfo { is_chunked: self.mirrors.is_chunked, ..head };
+        copy.attempt.target = Some(target);
         let write = |out: &mut Vec<u8>| out.extend_from_slice(&self.mirrors.head);
         copy.attempt.replay.start(&mut self.io.buffers, write);
         self.mirrors.open += 1;

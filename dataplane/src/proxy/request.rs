@@ -12,6 +12,7 @@ use super::mesh::{self, Direction};
 use super::observe::{request_id, traces};
 use super::peer::Peer;
 use super::phases::{Destination, Incoming, Next, Resume};
+use super::rls::RLS_LISTENER;
 use super::state::Scratch;
 use super::{HttpProxy, grpc};
 use crate::driver::Driver;
@@ -42,7 +43,10 @@ impl HttpProxy {
             method: head.method,
             version: head.version,
             is_idempotent: is_idempotent(head.method),
-            is_chunked: head.body == Framing::Chunked,
+            is_chunked: head.body == Framing::Chunked
+                || head.version == Version::Http2
+                    && !is_complete
+                    && fields.named(bytes, b"trailer").next().is_some(),
             is_grpc: head.version == Version::Http2 && grpc::is_grpc(fields, bytes),
             wants_upgrade: head.upgrade.is_some_and(|upgrade| may_upgrade(upgrade.of(bytes))),
             is_websocket: head
@@ -86,6 +90,9 @@ impl HttpProxy {
     ) {
         let Some(peer) = self.exchanges.peek(id).map(|it| it.peer.clone()) else { return };
         let bytes = source.get(cx.driver);
+        if peer.listener == RLS_LISTENER {
+            return self.begin_rls_call(id, bytes, head);
+        }
         let mut path = std::mem::take(&mut self.scratch.path);
         let next = self.run_phases(
             cx.shard,
@@ -137,6 +144,11 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.get(id) else { return };
         if exchange.routing.wait.take_if(|it| *it == wait).is_none() {
             return;
+        }
+        if let (Some(call), Resume::LimitChecked(reply)) =
+            (exchange.routing.rls_call.take(), resume)
+        {
+            return self.check_descriptors(cx.shard, id, call, Some(reply));
         }
         let mut held = std::mem::take(&mut exchange.routing.held_head);
         let version = exchange.request.head.version;
@@ -203,12 +215,20 @@ impl HttpProxy {
             upgrade: request.head.wants_upgrade,
             extra: text,
         };
+        let chunked;
+        let head = if request.head.is_chunked && !destination.target.is_http2 {
+            chunked = RequestHead { body: Framing::Chunked, ..*head };
+            &chunked
+        } else {
+            head
+        };
         let write = |out: &mut Vec<u8>| match peer.direction {
             None => http::write::request(out, bytes, head, fields, &rewrite),
             Some(_) => http::write::sidecar_request(out, bytes, head, fields, &rewrite),
         };
         if exchange.routing.filters.as_ref().is_some_and(|filters| filters.mirror.is_some()) {
             write(&mut self.mirrors.head);
+            self.mirrors.is_chunked = head.body == Framing::Chunked;
         }
         let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);
         let Some(Upstream::Http1(key)) = exchange.attempt.upstream else {
