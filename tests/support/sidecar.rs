@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::commands::must;
+use super::commands::{must, run_with};
 use super::http_node::Folder;
 use super::node::binary;
 use super::{Node, eventually, http};
@@ -24,7 +24,13 @@ pub struct Sidecar {
 /// A token for a service, from any node.
 #[track_caller]
 pub fn service_token(node: &Node, service: &str) -> String {
-    must(node.admin, &["cluster", "token", "--service", service, "-q"]).trim().to_owned()
+    let mut token = String::new();
+    // The cluster may be electing a leader.
+    eventually("the node creates a token", LIMIT, || {
+        token = run_with(node.admin, &["cluster", "token", "--service", service, "-q"], "").out;
+        !token.is_empty()
+    });
+    token.trim().to_owned()
 }
 
 /// The states of a service's instances, as `get instances` lists them.

@@ -19,7 +19,7 @@ use super::peer::Peer;
 use crate::http::Fields;
 use crate::tls::UpstreamTls;
 
-/// Tells the caller's sidecar that the program has not seen the request (RFC 9209).
+/// Tells the caller's sidecar that another instance may get the request (RFC 9209).
 const UNREACHED: (&[u8], &[u8]) = (b"Proxy-Status", b"corelane-sidecar; error=connection_refused");
 /// Attempts of a request whose instances' programs refuse the connection.
 const MAX_UNREACHED_ATTEMPTS: u8 = 3;
@@ -127,7 +127,7 @@ pub(super) fn set_client_cert(peer: &Peer, fields: &mut Fields, bytes: &[u8], ou
 }
 
 impl Exchange {
-    /// Whether a response says that the callee's program has not seen the request, so that another
+    /// Whether a response says that the callee's program could not take the request, so that another
     /// instance can get it. Removes that header, which a program might pass on to its own caller.
     #[inline]
     pub(super) fn take_unreached(&mut self, fields: &mut Fields, bytes: &[u8]) -> bool {
@@ -142,12 +142,14 @@ impl Exchange {
 }
 
 impl HttpProxy {
-    /// Marks the error response of a sidecar whose program has refused the connection.
+    /// Marks the error response of a sidecar whose program has refused the connection, or has closed it
+    /// without a response to an idempotent request.
     pub(super) fn mark_unreached(&mut self, id: ExchangeId, error: ProxyError) {
+        let is_lost = matches!(error, ProxyError::UpstreamClosed | ProxyError::UpstreamReset);
         if let Some(exchange) = self.exchanges.get(id)
             && exchange.peer.direction == Some(Direction::Inbound)
-            && error == ProxyError::ConnectFailed
-            && exchange.attempt.retries == 0
+            && (error == ProxyError::ConnectFailed
+                || is_lost && exchange.request.head.is_idempotent)
         {
             for part in [UNREACHED.0, b": ", UNREACHED.1, b"\r\n"] {
                 exchange.response.extra_headers.extend_from_slice(part);

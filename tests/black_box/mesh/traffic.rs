@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::process::Command;
 
 use support::certificates::Authority;
-use support::commands::{apply, must};
+use support::commands::{apply, must, run_with};
 use support::http_client::{HttpClient, content};
 use support::http_node::Folder;
 use support::peer::free_address;
@@ -107,7 +107,11 @@ fn tls_routes_pass_connections_through_by_their_server_name() {
     let (folder, authority) = (Folder::new(), Authority::new());
     let program = super::program();
     let backend = |name: &str| {
-        let mut options = support::Options::default().arg("--https").arg("127.0.0.1:0");
+        let mut options = support::Options::default()
+            .arg("--https")
+            .arg("127.0.0.1:0")
+            .arg("--resp-tls")
+            .arg("off");
         options.args.extend(authority.issue(name, &format!("{name}.test")).flags());
         let node = support::Node::start_with(support::http_node::flags(options, &[program.addr]));
         let output = node.output();
@@ -135,9 +139,10 @@ fn tls_routes_pass_connections_through_by_their_server_name() {
             "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: tls}}\n\
              spec: {{listeners: [{{name: tls, port: {port}, protocol: TLS, tls: {{mode: Passthrough}}}}]}}\n"
         );
-        apply(node.admin, &format!("{gateway}{}{}", one.1, two.1));
-        node.output().contains(&format!("listening on 127.0.0.1:{port}\n"))
-            || !must(node.admin, &["status"]).contains("in use")
+        let said =
+            run_with(node.admin, &["apply", "-f", "-"], &format!("{gateway}{}{}", one.1, two.1));
+        assert!(said.good, "{said:?}");
+        said.err.is_empty()
     });
     // curl verifies that each name has reached the backend with its certificate.
     let reaches = |name: &str| {
