@@ -136,7 +136,7 @@ mod tests {
     fn words_for_kinds() {
         assert_eq!(kind_called("TrafficPolicies"), Some("TrafficPolicy"));
         for (word, hint) in [
-            ("routes", "did you mean HTTPRoute or GRPCRoute or TCPRoute?"),
+            ("routes", "did you mean HTTPRoute or GRPCRoute or TCPRoute or TLSRoute?"),
             ("htproutes", "did you mean HTTPRoute?"),
             ("pod", "`corelane explain` lists them"),
         ] {
