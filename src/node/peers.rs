@@ -23,6 +23,7 @@ const ASK_ATTEMPTS: usize = 6;
 #[derive(Debug)]
 pub(crate) struct ClusterBridge {
     pub(crate) links: PeerLinks,
+    pub(crate) limits: Arc<crate::node::limits::NodeLimits>,
     /// Where snapshots of the mesh go, and who is told.
     pub(crate) mesh: (Arc<MeshInbox>, Orders),
     pub(crate) replication: Arc<Replication>,
@@ -54,6 +55,10 @@ impl DataPlane for ClusterBridge {
     fn update_mesh(&self, snapshot: Arc<controlplane::mesh::Snapshot>) {
         self.mesh.0.put(snapshot);
         self.mesh.1.follow_names();
+    }
+
+    fn decide_limits(&self, calls: Vec<controlplane::mesh::LimitCall>) -> Vec<Vec<u8>> {
+        self.limits.decide_for_sidecar(calls)
     }
 
     fn mesh_gateway(&self) -> Option<std::net::SocketAddr> {

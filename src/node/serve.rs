@@ -357,6 +357,7 @@ impl ControlSetup {
         let served_revision = self.applied.as_ref().map(|state| state.revision());
         let bridge = Arc::new(ClusterBridge {
             links: self.links,
+            limits: limits.clone(),
             mesh: (mesh.clone(), orders.clone()),
             replication: replication.clone(),
             first_revision: awaited_revision.max(served_revision).unwrap_or(0),

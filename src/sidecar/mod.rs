@@ -4,6 +4,7 @@
 //! configuration comes from the view that its agent polls. A node's mesh gateway runs the same way.
 
 pub(crate) mod intercept;
+mod limits;
 mod metrics;
 pub(crate) mod options;
 pub(crate) mod proxy;

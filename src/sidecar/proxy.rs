@@ -102,7 +102,7 @@ pub(crate) struct MeshProxy {
     endpoints: EndpointRegistry,
     config: CompiledConfig,
     thread: Option<JoinHandle<std::io::Result<()>>>,
-    limits: LimitService,
+    pub(crate) limits: LimitService,
     _logs: ShardLogs,
 }
 

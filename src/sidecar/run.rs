@@ -84,6 +84,9 @@ pub(crate) fn run(options: &SidecarOptions, log: &Log) -> Result<(), String> {
         let agent = Agent::start(&join, &spec, options.data_dir.as_deref(), report)?;
         sockets.admin.map_or(Ok(()), |socket| agent.serve_admin(socket, status.clone()))?;
         sockets.dns.into_iter().try_for_each(|it| agent.serve_dns(it, spec.name.namespace()))?;
+        let (delegate, link) = (proxy.limits.delegate(), agent.limit_link());
+        let forward = move || super::limits::forward(&delegate, link);
+        std::thread::Builder::new().name("limit-link".into()).spawn(forward)?;
         std::io::Result::Ok(agent)
     };
     let agent = start_agent().map_err(|error| error.to_string())?;

@@ -27,6 +27,8 @@ pub trait DataPlane: LinkHandler {
     fn cache_report(&self) -> Option<CacheReport>;
     /// Called when the instances of services, the CAs or the node's mesh certificate have changed.
     fn update_mesh(&self, snapshot: Arc<crate::mesh::Snapshot>);
+    /// Decides a sidecar's operations on rate limits. This method may block.
+    fn decide_limits(&self, calls: Vec<crate::mesh::LimitCall>) -> Vec<Vec<u8>>;
     /// The address of `--mesh-gateway`.
     fn mesh_gateway(&self) -> Option<SocketAddr>;
 }

@@ -42,8 +42,14 @@ fn resolve_rule(
     limits: &[(Option<String>, usize)],
     faults: &mut Vec<Diagnostic>,
 ) -> Rule {
-    let from = (route.kind.name(), &*route.id.namespace);
     let laid_out = lay_out_rule(route.kind, rule, |reference| {
+        // A caller's own route needs no grant for the namespace of the Services that it is attached to.
+        let is_of_parents = |namespace: &&String| {
+            route.is_mesh_only()
+                && route.services.iter().all(|parent| parent.namespace == **namespace)
+        };
+        let namespace = reference.namespace.as_ref().map(|it| &it.value).filter(is_of_parents);
+        let from = (route.kind.name(), namespace.unwrap_or(&route.id.namespace).as_str());
         let backend = context.backends.resolve(from, reference, context.known, faults)?;
         Some((backend, context.backends.faults[backend]))
     });

@@ -14,6 +14,8 @@ pub const POLL: u8 = 1;
 pub const CERTIFY: u8 = 2;
 /// Sidecars: removes the instance.
 pub const DEREGISTER: u8 = 3;
+/// Sidecars: decides operations on the buckets of the service's own rate limits.
+pub const LIMITS: u8 = 4;
 /// Other clusters: returns the CAs, the mesh gateways and the exported services.
 pub const EXPORTS: u8 = 32;
 // The numbers from 64 to 127 are for workers.

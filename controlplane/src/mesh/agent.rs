@@ -127,6 +127,11 @@ impl Agent {
         true
     }
 
+    /// A further connection to the nodes, for rate limits.
+    pub fn limit_link(&self) -> super::LimitLink {
+        super::LimitLink { runtime: self.runtime.clone(), client: self.client.another() }
+    }
+
     /// Serves `/healthz`, `/readyz` and `/metrics`.
     ///
     /// # Errors

@@ -33,6 +33,8 @@ pub(crate) struct ServiceDocuments {
     pub(crate) backends: BTreeSet<MemberName>,
     pub(crate) failover: Vec<String>,
     pub(crate) is_exported: bool,
+    /// The names of the limits that target it.
+    pub(crate) limits: Vec<String>,
     has_backend_tls: bool,
     /// What only its own sidecars get: the overrides of a limit may contain API keys.
     policies: Vec<ViewDocument>,
@@ -120,7 +122,13 @@ impl DocumentIndex {
             }
             "AccessPolicy" | "RateLimitPolicy" => {
                 for target in services(&spec["targetRefs"], "HTTPRoute") {
-                    self.service(target).policies.push(document.clone());
+                    let service = self.service(target);
+                    service.policies.push(document.clone());
+                    service.limits.extend(
+                        items(&spec["limits"])
+                            .filter_map(|it| it["name"].as_str())
+                            .map(String::from),
+                    );
                 }
                 return;
             }

@@ -4,8 +4,7 @@ use std::net::Ipv4Addr;
 
 use base::time::Nanos;
 use routing::config::access::Access;
-use routing::config::input::{Backend, HealthCheck, Limit, Rule};
-use routing::config::limits::Scope;
+use routing::config::input::{Backend, HealthCheck, Rule};
 
 use super::plan::{id_of, policy_of};
 use super::{AppProtocol, LocalPort, Plan, PortKey, SidecarSpec, View};
@@ -29,13 +28,11 @@ impl Plan {
         let own = id_of(&spec.name);
         let service = model.services.iter().find(|service| service.id == own);
         let policy = policy_of(model, &own);
-        let instances = view.services.get(&spec.name).map_or(&[][..], |it| &it.instances);
-        let ready = instances.iter().filter(|instance| instance.ready).count().max(1) as u32;
         let mut limits = Vec::new();
         for policy in &model.policies {
             for limit in &policy.limits {
                 limits.push(&policy.services);
-                self.input.limits.push(share_of(limit, ready));
+                self.input.limits.push(limit.clone());
             }
         }
         let has_http = spec.ports.iter().any(|port| port.protocol != AppProtocol::Tcp);
@@ -86,20 +83,4 @@ fn in_domain(access: &Access, trust_domain: &str) -> Access {
         }
     }
     access
-}
-
-/// One instance's part of a limit. With `scope: cluster` the ready instances get equal parts.
-fn share_of(limit: &Limit, instances: u32) -> Limit {
-    let mut limit = limit.clone();
-    if std::mem::take(&mut limit.options.scope) == Scope::Node {
-        return limit;
-    }
-    let cost = limit.cost;
-    let share = |tokens: u32| tokens.div_ceil(instances).max(cost.min(tokens));
-    limit.tokens = share(u32::try_from(limit.tokens).unwrap_or(u32::MAX)).into();
-    limit.burst = share(limit.burst);
-    for (rate, burst) in limit.options.overrides.iter_mut().filter_map(|it| it.quota.as_mut()) {
-        (*rate, *burst) = (share(*rate), share(*burst));
-    }
-    limit
 }

@@ -13,6 +13,7 @@ mod credentials;
 mod dns;
 mod documents;
 mod inbound;
+mod limit_link;
 mod plan;
 mod spec;
 mod view;
@@ -25,6 +26,7 @@ pub use credentials::{Credentials, Snapshot};
 pub use dns::name_servers;
 pub(crate) use documents::{DocumentIndex, RemoteSpec, service_document};
 pub use inbound::INBOUND;
+pub use limit_link::{LimitCall, LimitLink};
 pub use plan::{Plan, PortKey};
 pub use spec::{FlagError, LocalPort, SidecarSpec, Upstream};
 pub use view::{

@@ -10,10 +10,12 @@
 
 #![forbid(unsafe_code)]
 
+mod delegation;
 mod file;
 mod links;
 mod port;
 mod service;
 
+pub use delegation::{Delegate, Delegated};
 pub use port::{Command, LimitPort};
 pub use service::{LimitService, LimitServiceSetup};

@@ -10,6 +10,7 @@ use shards::limit::managed::{Caller, Coordinator, Output};
 use shards::link::MemberId;
 use shards::time::{Nanos, Now};
 
+use super::delegation::{Delegate, Delegated, Delegation};
 use super::file::QuotaFile;
 use super::links::{LinkEvent, Links};
 use super::port::{Command, LimitPort, PortState, Requests, Responses};
@@ -42,6 +43,7 @@ pub struct LimitServiceSetup {
 struct Shared {
     is_closing: AtomicBool,
     round_trip_ns: AtomicU64,
+    delegation: Arc<Delegation>,
 }
 
 /// The handle to a node's limit service. Shards never take its locks.
@@ -99,6 +101,11 @@ impl LimitService {
         if self.incoming.try_send(link).is_ok() {
             self.waker.wake();
         }
+    }
+
+    /// Passes the operations of limits with `scope: cluster` to the returned value from now on.
+    pub fn delegate(&self) -> Delegate {
+        self.shared.delegation.begin(self.waker.clone())
     }
 
     /// Queues a command, or drops it if the queue is full. The caller wakes the shard.
@@ -201,9 +208,25 @@ impl Worker {
                     self.coordinator.set_members(me, &self.members, now);
                 }
                 for (name, caller) in requests.batch.iter() {
-                    self.coordinator.submit((shard, caller), name.into(), caller.operation, now);
+                    if !self.shared.delegation.offer(&self.config, (shard, caller), name) {
+                        self.coordinator.submit(
+                            (shard, caller),
+                            name.into(),
+                            caller.operation,
+                            now,
+                        );
+                    }
                 }
                 self.lanes[shard].waker = Some(requests.shard);
+            }
+        }
+        for Delegated { bucket, caller, outcome, shard } in self.shared.delegation.take_returned() {
+            match outcome {
+                Some(outcome) => self.lanes[shard]
+                    .unsent
+                    .get_or_insert_default()
+                    .push(&bucket, (caller, outcome)),
+                None => self.coordinator.submit((shard, caller), bucket, caller.operation, now),
             }
         }
         self.coordinator.tick(now);

@@ -1,6 +1,7 @@
 //! Serves the admin API's calls on rate limits from the shards and the limit service.
 
 mod guarantee;
+mod sidecars;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};

@@ -129,11 +129,40 @@ fn the_callee_enforces_access_policies_and_rate_limits() {
     await_status(other_port, "/head", 200);
     await_status(web_port, "/bytes/1", 200);
 
+    // A route of the caller's namespace needs no ReferenceGrant, and applies to no other caller.
+    let own = route(
+        "{filters: [{type: URLRewrite, urlRewrite: {hostname: team}}], backendRefs: [{name: api, namespace: default, port: 80}]}",
+    );
+    let own = own
+        .replace("{name: api}\n", "{name: api, namespace: team}\n")
+        .replace("Service,", "Service, namespace: default,");
+    apply(node.admin, &own);
+    let is_rewritten = |port| await_status(port, "/head", 200).text().contains("Host: team\r\n");
+    eventually("the route applies", LIMIT, || is_rewritten(other_port));
+    assert!(!is_rewritten(web_port));
+
     let limit =
         "limits: [{name: callers, rate: 2, period: 1h, key: [client.identity], scope: cluster}]";
     apply(node.admin, &policy("RateLimitPolicy", limit));
     await_status(web_port, "/head", 429);
     assert_eq!(HttpClient::connect(other_port).get("/head").status, 200);
+}
+
+#[test]
+fn a_cluster_limit_counts_for_all_instances() {
+    let folder = Folder::new();
+    let node = cluster(&folder, "home", &[]);
+    let first = instance(&node, "api", "");
+    apply(
+        node.admin,
+        &policy("RateLimitPolicy", "limits: [{name: all, rate: 2, period: 10h, scope: cluster}]"),
+    );
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    await_status(web.upstream("api"), "/head", 429);
+    drop(first);
+    let (program, _second) = instance(&node, "api", "");
+    await_status(web.upstream("api"), "/head", 429);
+    assert_eq!(program.requests(), 0, "the first instance has used up the tokens");
 }
 
 #[test]

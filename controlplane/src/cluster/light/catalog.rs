@@ -98,6 +98,11 @@ impl Catalog {
         &self.common.content
     }
 
+    /// The names of the limits that target a Service.
+    pub(super) fn limits_of(&self, service: &MemberName) -> &[String] {
+        self.documents.services.get(service).map_or(&[], |it| &it.limits)
+    }
+
     pub(super) fn remote_specs(&self) -> &BTreeMap<String, RemoteSpec> {
         &self.documents.remotes
     }

@@ -41,6 +41,7 @@ impl Session<'_> {
         match (&self.claims.role, call) {
             (Role::Service, calls::POLL) => encode(&self.poll(decode(body)?).await?),
             (Role::Service, calls::CERTIFY) => encode(&self.certify(decode(body)?).await?),
+            (Role::Service, calls::LIMITS) => encode(&self.decide_limits(decode(body)?).await?),
             (Role::Service, calls::DEREGISTER) => encode(&self.deregister().await),
             (Role::Cluster, calls::EXPORTS) => encode(&self.exports()?),
             (role, _) => Err(LightError::Failed(format!("a {role} may not make call {call}"))),

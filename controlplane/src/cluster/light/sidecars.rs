@@ -9,7 +9,7 @@ use super::state::Registration;
 use crate::cluster::CertificateRequest;
 use crate::cluster::member::{Member, lock};
 use crate::light::{LightError, MemberName};
-use crate::mesh::{Instance, POLL_TIME, Poll, Signed, Update};
+use crate::mesh::{Instance, LimitCall, POLL_TIME, Poll, Signed, Update};
 
 /// Ports of one instance.
 const MAX_PORTS: usize = 64;
@@ -79,6 +79,24 @@ impl Session<'_> {
         let mut replicated = self.server.member.replicated.clone();
         let removed = replicated.wait_for(|state| state.mesh.instance(service, id).is_none());
         timeout(DEREGISTER_TIMEOUT, removed).await.is_ok()
+    }
+
+    /// Decides operations on buckets, if all of them belong to limits of the token's Service.
+    pub(super) async fn decide_limits(
+        &self,
+        calls: Vec<LimitCall>,
+    ) -> Result<Vec<Vec<u8>>, LightError> {
+        let catalog = self.server.catalog.borrow().clone();
+        let is_own = |call: &LimitCall| {
+            let limit = call.bucket.split(|byte| *byte == b':').next().unwrap_or_default();
+            catalog.limits_of(&self.claims.name).iter().any(|name| name.as_bytes() == limit)
+        };
+        let data_plane =
+            self.server.member.own.data_plane.clone().filter(|_| calls.iter().all(is_own));
+        let data_plane =
+            data_plane.ok_or(LightError::Failed("the service has no such limit".into()))?;
+        let decided = tokio::task::spawn_blocking(move || data_plane.decide_limits(calls)).await;
+        decided.map_err(|error| LightError::Failed(error.to_string()))
     }
 
     /// Signs a public key in PEM for the identity of the token.

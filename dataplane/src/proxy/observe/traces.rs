@@ -258,6 +258,7 @@ mod tests {
     fn begun(percent: u64, received: Option<&str>) -> (Vec<u8>, String) {
         let traces = Traces { spans: AccessLog::default(), share: percent * (1 << 32) / 100 };
         let asked = SpanStart {
+            is_outbound: false,
             method: b"GET",
             scheme: b"http",
             host: b"a.example",

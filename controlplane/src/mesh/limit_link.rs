@@ -1,0 +1,44 @@
+//! The connection on which a sidecar has a node decide its limits with `scope: cluster`.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+
+use crate::light::{LightClient, LightError, calls};
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One operation on a bucket.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LimitCall {
+    /// The limit's name, and the values of its key after colons.
+    pub bucket: Vec<u8>,
+    /// The operation, as a frame of the data plane's protocol for limits.
+    pub frame: Vec<u8>,
+}
+
+/// See the module's text. It connects at its first call.
+#[derive(Debug)]
+pub struct LimitLink {
+    pub(super) runtime: Handle,
+    pub(super) client: LightClient,
+}
+
+impl LimitLink {
+    /// Blocks until the node has returned a response frame for each call.
+    ///
+    /// # Errors
+    /// See [`LightError`].
+    pub fn decide(&mut self, batch: &[LimitCall]) -> Result<Vec<Vec<u8>>, LightError> {
+        self.runtime.block_on(async {
+            match self.client.call_json(calls::LIMITS, &batch, TIMEOUT).await {
+                // The node closes an idle connection, and another node may answer.
+                Err(LightError::Unavailable(_)) => {
+                    self.client.call_json(calls::LIMITS, &batch, TIMEOUT).await
+                }
+                response => response,
+            }
+        })
+    }
+}

@@ -1,0 +1,80 @@
+//! In a sidecar, a node decides the limits with `scope: cluster`. Operations without an answer from
+//! the node are decided locally.
+
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
+
+use shards::limit::Scope;
+use shards::limit::managed::{Caller, Outcome};
+
+use crate::driver::Waker;
+use crate::proxy::ActiveConfig;
+use crate::publish::Publisher;
+
+/// Operations that wait for the node. Further ones are decided locally.
+const MAX_WAITING: usize = 4_096;
+
+/// An operation on a bucket, on its way to a node.
+#[derive(Debug)]
+pub struct Delegated {
+    /// The bucket's name.
+    pub bucket: Box<[u8]>,
+    /// The operation, and who waits for it.
+    pub caller: Caller,
+    /// The node's decision, if there is one.
+    pub outcome: Option<Outcome>,
+    pub(super) shard: usize,
+}
+
+/// The state that the limit service shares with a [`Delegate`].
+#[derive(Default)]
+pub(super) struct Delegation {
+    sender: OnceLock<mpsc::SyncSender<Delegated>>,
+    returned: Mutex<Vec<Delegated>>,
+}
+
+/// Takes the operations of cluster limits from a limit service, and returns them.
+pub struct Delegate {
+    waiting: mpsc::Receiver<Delegated>,
+    delegation: Arc<Delegation>,
+    service: Waker,
+}
+
+impl Delegation {
+    pub(super) fn begin(self: &Arc<Self>, service: Waker) -> Delegate {
+        let (sender, waiting) = mpsc::sync_channel(MAX_WAITING);
+        let _ = self.sender.set(sender); // a second delegate gets nothing
+        Delegate { waiting, delegation: self.clone(), service }
+    }
+
+    /// Returns whether the delegate has taken the operation.
+    pub(super) fn offer(
+        &self,
+        config: &Publisher<ActiveConfig>,
+        (shard, caller): (usize, Caller),
+        bucket: &[u8],
+    ) -> bool {
+        let Some(sender) = self.sender.get() else { return false };
+        let policies = config.subscribe().get().limit_policies();
+        policies.managed(bucket).is_some_and(|rule| rule.scope != Scope::Node)
+            && sender
+                .try_send(Delegated { bucket: bucket.into(), caller, outcome: None, shard })
+                .is_ok()
+    }
+
+    pub(super) fn take_returned(&self) -> Vec<Delegated> {
+        std::mem::take(&mut self.returned.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl Delegate {
+    /// Waits for an operation, and returns up to `max` of them.
+    pub fn next_batch(&self, max: usize) -> Vec<Delegated> {
+        self.waiting.recv().into_iter().chain(self.waiting.try_iter()).take(max).collect()
+    }
+
+    /// Gives operations back, each with or without an outcome.
+    pub fn complete(&self, batch: Vec<Delegated>) {
+        self.delegation.returned.lock().unwrap_or_else(PoisonError::into_inner).extend(batch);
+        self.service.wake();
+    }
+}

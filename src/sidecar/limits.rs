@@ -1,0 +1,45 @@
+//! Has a node decide the sidecar's limits with `scope: cluster`, in batches on a connection of their own.
+
+use std::time::{Duration, Instant};
+
+use controlplane::mesh::{LimitCall, LimitLink};
+use dataplane::limits::Delegate;
+use shards::limit::managed::Message;
+
+/// Operations in one call.
+const MAX_BATCH: usize = 64;
+/// After a failed call the sidecar decides by itself for this long, so that requests do not wait.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// Runs until the process ends.
+pub(super) fn forward(delegate: &Delegate, mut link: LimitLink) {
+    let mut paused_until = Instant::now();
+    loop {
+        let mut batch = delegate.next_batch(MAX_BATCH);
+        if paused_until <= Instant::now() {
+            let calls = batch.iter().map(|operation| {
+                let mut frame = Vec::new();
+                Message::Request(1, [].into(), operation.caller.operation).encode(&mut frame);
+                LimitCall { bucket: operation.bucket.to_vec(), frame }
+            });
+            match link.decide(&calls.collect::<Vec<_>>()) {
+                Ok(frames) => {
+                    for (operation, frame) in batch.iter_mut().zip(frames) {
+                        if let Some(Message::Response(_, outcome)) =
+                            frame.get(4..).and_then(Message::decode)
+                        {
+                            operation.outcome = outcome;
+                        }
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(
+                        "this instance counts cluster limits by itself for now: {error}"
+                    );
+                    paused_until = Instant::now() + PAUSE;
+                }
+            }
+        }
+        delegate.complete(batch);
+    }
+}
