@@ -51,7 +51,7 @@ pub(crate) fn announced(options: &ServeOptions, addresses: &Addresses) -> Endpoi
     })
 }
 
-fn follows_cluster(options: &ServeOptions) -> bool {
+pub(crate) fn follows_cluster(options: &ServeOptions) -> bool {
     options.config.is_empty() && options.proxy.is_empty()
 }
 

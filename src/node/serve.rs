@@ -91,7 +91,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         replication::awaited_revision(options, storage.path.as_deref(), control.applied.as_deref());
     let (ports, shard_ports) = ThreadPorts::new(cores.len(), awaited.is_some());
     shards.replication = shard_ports;
-    let limits = start_limits(&mut shards, &control.links, &served, &storage)?;
+    let limits = start_limits(options, &mut shards, &control.links, &served, &storage)?;
     let mut shards = shards.start(proxies, &mut storage, log)?;
     let directory = control.links.directory().clone();
     let replication = replication::set_up(
@@ -156,6 +156,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
 
 /// Starts the limit service, and connects it to the shards and the peer port.
 fn start_limits(
+    options: &ServeOptions,
     shards: &mut ShardSetup,
     links: &PeerLinks,
     served: &Publisher<ActiveConfig>,
@@ -167,6 +168,8 @@ fn start_limits(
         config: served.clone(),
         directory: links.directory().clone(),
         data_dir: storage.path.clone(),
+        is_rejoining: replication::follows_cluster(options)
+            && storage.path.as_deref().is_some_and(crate::node::data_dir::is_of_cluster),
     })
     .map_err(|error| format!("cannot start the limit service: {error}"))?;
     shards.limits = ports;

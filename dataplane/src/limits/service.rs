@@ -36,6 +36,8 @@ pub struct LimitServiceSetup {
     pub directory: Publisher<PeerDirectory>,
     /// Where quotas are saved; `None` without a data directory.
     pub data_dir: Option<PathBuf>,
+    /// Whether the node was a member of a cluster before this start.
+    pub is_rejoining: bool,
 }
 
 #[derive(Default)]
@@ -154,6 +156,9 @@ impl Worker {
         let links = Links::new()?;
         let now = links.now();
         let mut coordinator = Coordinator::new(setup.max_buckets, now.wall_us << 10);
+        if setup.is_rejoining {
+            coordinator.await_members(now);
+        }
         let restore = |name: &[u8], state: &[u8], age| coordinator.restore(name, state, age, now);
         let file =
             setup.data_dir.map(|dir| QuotaFile::open(&dir, now.wall_us, restore)).transpose()?;

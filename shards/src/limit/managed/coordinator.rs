@@ -26,6 +26,11 @@ const RESYNC_STEP_BYTES: usize = 1 << 20;
 /// Rerouted reservations whose late response is still expected. The oldest ones are forgotten.
 const MAX_ABANDONED: usize = 4_096;
 
+/// How long a restarted member waits to learn the other members before it decides on quotas alone.
+const STARTUP_TIMEOUT: Nanos = Nanos(4 * Nanos::SECOND.0);
+/// How long it then waits for their copies of the usage that it has missed.
+const CATCH_UP_TIME: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
+
 /// An effect that the caller of a [`Coordinator`] has to perform.
 #[derive(Debug)]
 pub enum Output<T> {
@@ -46,6 +51,13 @@ struct Forwarded<T> {
     operation: Operation,
     home: MemberId,
     sent: Nanos,
+}
+
+/// Operations on cluster-wide quotas that wait until a restarted node has caught up.
+#[derive(Debug)]
+struct Startup<T> {
+    deadline: Nanos,
+    held: Vec<(T, Box<[u8]>, Operation)>,
 }
 
 #[derive(Debug, Default)]
@@ -71,6 +83,7 @@ pub struct Coordinator<T> {
     uncopied: BTreeSet<Box<[u8]>>,
     /// The last bucket that the running resync has copied.
     resync: Option<Box<[u8]>>,
+    startup: Option<Startup<T>>,
     timers: Timers,
     /// The caller drains this after its calls.
     pub output: Vec<Output<T>>,
@@ -89,6 +102,7 @@ impl<T> Coordinator<T> {
             unreported: BTreeMap::new(),
             uncopied: BTreeSet::new(),
             resync: None,
+            startup: None,
             timers: Timers::default(),
             output: Vec::new(),
         }
@@ -101,10 +115,21 @@ impl<T> Coordinator<T> {
 
     /// Sets the sorted members of the cluster. They are ignored without cluster limits.
     pub fn set_members(&mut self, me: MemberId, members: &[MemberId], now: Now) {
+        if let Some(startup) = self.startup.as_mut().filter(|_| !members.is_empty()) {
+            let wait = if members.len() > 1 { CATCH_UP_TIME } else { Nanos(0) };
+            startup.deadline = startup.deadline.min(now.mono.after(wait));
+        }
         let members = if self.policies.has_cluster_limits() { members } else { &[] };
         if self.peers.set_members(me, members, now.mono) {
             self.reroute(now);
         }
+    }
+
+    /// Holds operations on cluster-wide quotas until the members are known and have sent their
+    /// copies. Deciding alone, a restarted node would hand out used quotas again.
+    pub fn await_members(&mut self, now: Now) {
+        self.startup =
+            Some(Startup { deadline: now.mono.after(STARTUP_TIMEOUT), held: Vec::new() });
     }
 
     /// Adds a bucket from the disk that was saved `age` ago.
@@ -119,7 +144,14 @@ impl<T> Coordinator<T> {
 
     /// Begins an operation. [`Output::Done`] follows with the same tag.
     pub fn submit(&mut self, tag: T, name: Box<[u8]>, operation: Operation, now: Now) {
-        let scope = self.policies.managed(&name).map_or(Scope::Node, |rule| rule.scope);
+        let rule = self.policies.managed(&name);
+        let scope = rule.map_or(Scope::Node, |rule| rule.scope);
+        if let Some(startup) = &mut self.startup
+            && now.mono < startup.deadline
+            && rule.is_some_and(|rule| scope == Scope::Strict && rule.is_durable())
+        {
+            return startup.held.push((tag, name, operation));
+        }
         let home = if scope == Scope::Strict { self.peers.home(&name) } else { self.peers.me };
         if operation == Operation::Reset && scope != Scope::Node {
             // Copies would bring the old usage back.
@@ -264,7 +296,7 @@ impl<T> Coordinator<T> {
 
     /// When [`Self::tick`] has to be called next.
     pub fn next_tick(&self) -> Option<Nanos> {
-        if self.peers.count() > 1 {
+        if self.peers.count() > 1 || self.startup.is_some() {
             return Some(self.timers.tick);
         }
         // A single node with cluster limits has to notice new members.
@@ -278,6 +310,11 @@ impl<T> Coordinator<T> {
             return;
         }
         self.timers.tick = now.mono.after(REPORT_INTERVAL);
+        if let Some(startup) = self.startup.take_if(|startup| now.mono >= startup.deadline) {
+            for (tag, name, operation) in startup.held {
+                self.submit(tag, name, operation, now);
+            }
+        }
         for member in self.peers.silent(now.mono) {
             self.link_failed(member, now);
         }

@@ -187,3 +187,24 @@ fn a_home_that_has_paused_keeps_no_slot() {
     home.submit((), name, Operation::Take { cost: 0, lease: 0 }, at(0));
     assert_eq!(deliver(&mut home, 2, &mut caller)[0].remaining, 2);
 }
+
+#[test]
+fn a_restarted_node_holds_quotas_until_it_has_caught_up_or_times_out() {
+    use super::{Coordinator, Output};
+    let quota = LimitRule { period: Nanos(HOUR), ..rule(Algorithm::FixedWindow, 5, 5) };
+    let policies = crate::limit::Policies::default().with_rules(vec![quota]);
+    for (members, released_at) in [(&[][..], 4_000), (&[1], 1_000), (&[1, 2], 1_500)] {
+        let mut node = Coordinator::<()>::new(16, 1);
+        node.await_members(at(0));
+        node.set_policies(policies.clone().into());
+        node.submit((), b"l".as_slice().into(), Operation::Take { cost: 1, lease: 0 }, at(0));
+        let is_released = |millis: &u64| {
+            node.set_members(1, if *millis < 1_000 { &[] } else { members }, at(millis * MS));
+            node.tick(at(millis * MS));
+            let is_decision =
+                |it| matches!(it, Output::Done(..) | Output::Send(_, super::Message::Request(..)));
+            node.output.drain(..).any(is_decision)
+        };
+        assert_eq!((0..10_000).step_by(100).find(is_released), Some(released_at));
+    }
+}
