@@ -12,12 +12,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::acl::LogEntry;
 use crate::blocking::BlockedCommand;
 use crate::ids::{ClientId, ShardId};
 use crate::latency::Spike;
 use crate::pubsub::{Publication, Subscriber, Topic};
 use crate::script::Script;
 use crate::slow_log::SlowCommand;
+use crate::tracking::Invalidation;
 use crate::watch::ReadyKeys;
 
 /// See the module's text.
@@ -48,15 +50,38 @@ pub struct Effects {
     pub slow: Vec<Slow>,
     /// What scripts have to say to the operator: levels of `redis.log`, and lines.
     pub log: Vec<(u8, Vec<u8>)>,
+    /// Messages for monitors and tracking clients.
+    pub notices: Vec<Notice>,
 }
 
-/// Something that took long.
+/// A message for monitors or tracking clients, on this shard or on others.
+#[derive(Clone, Debug)]
+pub enum Notice {
+    /// This shard's number of monitors or tracking clients has changed.
+    ObserversChanged,
+    /// An encoded line for all monitors.
+    Monitor(Arc<[u8]>),
+    /// A key has changed, through this client's command or by itself.
+    KeyChanged(Arc<[u8]>, Option<Subscriber>),
+    /// The sender has flushed its keys.
+    Flushed,
+    /// An invalidation for a tracking connection of this shard.
+    Invalidate(u64, Invalidation),
+    /// An invalidation for the target of a redirect.
+    Redirected(ClientId, Invalidation),
+    /// The target of a redirect has disconnected.
+    RedirectTargetGone(ClientId),
+}
+
+/// An entry for the first shard's logs.
 #[derive(Debug)]
 pub enum Slow {
     /// For SLOWLOG.
     Command(Box<SlowCommand>),
     /// For LATENCY.
     Spike(Spike),
+    /// For ACL LOG.
+    Denied(Box<LogEntry>),
 }
 
 /// A subscription that has ended.
@@ -75,13 +100,14 @@ impl Effects {
     #[inline]
     pub fn concern_clients(&self) -> bool {
         // Looked at after each command: without branches.
-        self.close.len() | self.unblock.len() | self.ready.len() | self.publish.len() != 0
+        let waiting = self.close.len() | self.unblock.len() | self.ready.len();
+        waiting | self.publish.len() | self.notices.len() != 0
     }
 
     /// Whether somebody is to be told something in the next turn, however long nothing else
     /// happens.
     pub fn cannot_wait(&self) -> bool {
-        !self.publish.is_empty() || !self.slow.is_empty()
+        !self.publish.is_empty() || !self.slow.is_empty() || !self.notices.is_empty()
     }
 
     /// Asks another shard to evict, unless it has been asked since the last turn's end.

@@ -3,6 +3,7 @@
 //! No sockets, no threads, no clocks and no randomness of its own: bytes, the time and
 //! a seed come in, bytes and effects go out, so that whole shards can be simulated.
 
+pub mod acl;
 pub mod blocking;
 pub mod command;
 pub mod effects;
@@ -31,6 +32,7 @@ pub mod slow_log;
 pub mod snapshot;
 pub mod stats;
 pub mod store;
+pub mod tracking;
 pub mod watch;
 
 pub use base::{ids, link, partition, replica_map, rng, slot, swar, time, timer_wheel};

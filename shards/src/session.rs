@@ -4,10 +4,12 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use crate::command::{CommandSpec, OwnedArgs};
+use crate::acl::DEFAULT_USER;
+use crate::command::{CommandError, CommandSpec, OwnedArgs};
 use crate::ids::{ClientId, DbId, ShardId};
 use crate::pubsub::Topic;
 use crate::reply::Protocol;
@@ -47,6 +49,10 @@ pub struct Transaction {
     pub refused: bool,
     /// Bytes that the queued arguments hold.
     pub bytes: usize,
+    /// The database of the last queued SELECT.
+    pub selected: Option<DbId>,
+    /// Commands that the user may no longer run at EXEC, by their index in the queue.
+    pub denied: BTreeMap<usize, CommandError>,
 }
 
 impl Transaction {
@@ -75,6 +81,12 @@ pub struct Session {
     pub library_version: Box<[u8]>,
     /// Whether it may run commands.
     pub authenticated: bool,
+    /// The name of its ACL user; `None` is the default user.
+    pub user: Option<Arc<[u8]>>,
+    /// Whether it has sent MONITOR.
+    pub is_monitor: bool,
+    /// The path of the Unix socket that it has connected to.
+    pub unix_socket: Option<Arc<str>>,
     /// Open transaction.
     pub transaction: Option<Box<Transaction>>,
     /// Watched keys with their databases.
@@ -138,6 +150,9 @@ impl Session {
             library_name: Box::default(),
             library_version: Box::default(),
             authenticated,
+            user: None,
+            is_monitor: false,
+            unix_socket: None,
             transaction: None,
             watched: Vec::new(),
             replies: ReplyMode::On,
@@ -179,6 +194,16 @@ impl Session {
             && self.transaction.is_none()
             && self.replies == ReplyMode::On
             && self.topics.is_none()
+    }
+
+    /// The name of its ACL user.
+    pub fn username(&self) -> &[u8] {
+        self.user.as_deref().unwrap_or(DEFAULT_USER)
+    }
+
+    /// Whether it gets messages without asking, so that the limits of subscribers apply.
+    pub fn is_listening(&self) -> bool {
+        self.is_subscriber() || self.is_monitor
     }
 
     /// Whether it listens to anything.

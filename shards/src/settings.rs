@@ -41,6 +41,17 @@ pub struct LogLimit {
     pub max_len: u64,
 }
 
+/// Settings of ACL users.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AclSettings {
+    /// Whether new users may use all channels (`acl-pubsub-default`).
+    pub all_channels: bool,
+    /// Entries that ACL LOG keeps.
+    pub log_max_len: u64,
+    /// How often CONFIG SET has changed `requirepass`.
+    pub password_changes: u64,
+}
+
 /// A word of `bind`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BindAddress {
@@ -74,6 +85,12 @@ pub struct Settings {
     pub samples: u8,
     /// Password of the default user. Empty is no password.
     pub requirepass: Vec<u8>,
+    /// Settings of ACL users.
+    pub acl: AclSettings,
+    /// Keys that each shard tracks for its clients. 0 is no limit.
+    pub tracking_table_max_keys: u64,
+    /// Path of the Unix socket, or empty; fixed while the node runs.
+    pub unixsocket: String,
     /// Seconds after which an idle client is closed. 0 is never.
     pub timeout: u32,
     /// Seconds between keep-alive probes; 0 for none.
@@ -143,6 +160,9 @@ impl Default for Settings {
             policy: EvictionPolicy::NoEviction,
             samples: 5,
             requirepass: Vec::new(),
+            acl: AclSettings { all_channels: false, log_max_len: 128, password_changes: 0 },
+            tracking_table_max_keys: 1_000_000,
+            unixsocket: String::new(),
             timeout: 0,
             tcp_keepalive: 300,
             maxclients: 50_000,
@@ -194,10 +214,15 @@ impl Settings {
         self.addresses().all(|address| address.ip.is_loopback())
     }
 
+    /// Whether other machines can connect, so that the default user must have a password.
+    pub(crate) fn needs_password(&self) -> bool {
+        self.is_reachable || !self.is_on_loopback()
+    }
+
     /// What these settings together must not be; `changed` are the parameters that were set.
     pub(crate) fn check(&self, changed: &[&str]) -> Result<(), (&'static str, Refusal)> {
         // Refused at start, too: whoever reaches the port would own the data.
-        let open = self.requirepass.is_empty() && (self.is_reachable || !self.is_on_loopback());
+        let open = self.requirepass.is_empty() && self.needs_password();
         match ["requirepass", "bind"].into_iter().find(|name| changed.contains(name)) {
             Some(name) if open => {
                 Err((name, "a node that listens beyond loopback needs a password"))

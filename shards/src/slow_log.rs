@@ -120,12 +120,14 @@ impl ShownArgs {
     }
 }
 
-fn is_secret(spec: &CommandSpec, args: &Args<'_>, n: usize) -> bool {
+/// Whether an argument must be redacted in logs.
+pub(crate) fn is_secret(spec: &CommandSpec, args: &Args<'_>, n: usize) -> bool {
     let before = |distance: usize, word: &[u8]| {
         n.checked_sub(distance).is_some_and(|n| args.at(n).eq_ignore_ascii_case(word))
     };
     match spec.name {
         "auth" => n > 0,
+        "acl|setuser" | "acl|getuser" | "acl|deluser" => n > 1,
         "hello" => before(1, b"auth") || before(2, b"auth"),
         "config" | "config|set" => n > 2 && n % 2 == 1 && before(1, b"requirepass"),
         _ => false,

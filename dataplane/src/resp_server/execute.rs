@@ -36,6 +36,7 @@ impl RespServer {
             return;
         }
         self.look_for_pause(cx); // it may have begun elsewhere before these requests came
+        self.refresh_hooks(cx);
         let spare = self.spare_batch.take().unwrap_or_default();
         let mut batch = std::mem::replace(&mut self.batch, spare);
         if !batch.large_requests.is_empty() {
@@ -343,6 +344,7 @@ impl RespServer {
         self.unblock_some(cx);
         self.send_publications(cx);
         self.serve_blocked(cx, None);
+        self.send_notices(cx);
     }
 
     fn unblock_some<D: Driver>(&mut self, cx: &mut Context<'_, D>) {

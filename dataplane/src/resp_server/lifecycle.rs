@@ -56,7 +56,8 @@ impl RespServer {
                 return tracing::warn!(%error, "a connection could not be taken over");
             }
         };
-        let open = cx.shard.settings.requirepass.is_empty();
+        self.refresh_hooks(cx);
+        let open = cx.shard.users.default_user().is_open();
         let mut session = Session::new(client, open, cx.now);
         (session.mode, session.peer, session.local) = (mode, peer, local);
         session.connection = number_of(key);

@@ -27,6 +27,7 @@ mod lifecycle;
 mod lock_queue;
 mod multi_shard;
 mod node_view;
+mod notices;
 mod output;
 mod parse;
 mod pause;
@@ -47,7 +48,7 @@ use std::sync::Arc;
 
 use shards::blocking::AwaitedKeys;
 use shards::command::{CommandSpec, NodeInfo, lookup};
-use shards::effects::{Slow, Unsubscribed};
+use shards::effects::{Notice, Slow, Unsubscribed};
 use shards::ids::{ClientId, ShardId};
 
 use shards::lock_table::{LockRequest, OpId};
@@ -142,6 +143,8 @@ pub(crate) struct RespServer {
     scripts: VecDeque<RunningScript>,
     /// The pause that clients are known to be in (CLIENT PAUSE).
     pause: Option<Pause>,
+    /// The version of the node's observers that this shard has read.
+    observers_version: u64,
     /// What a node of several shards needs besides, and one where a script holds locks.
     cross: Option<CrossShard>,
     descriptors: u64,
@@ -192,6 +195,8 @@ pub enum Message {
     Busy(OpId, LockRequest),
     /// Something has taken long: for the shard of its client, or for the first one's logs.
     Slow(Slow),
+    /// Something for monitors or tracking clients.
+    Notice(Notice),
 }
 
 impl RespServer {
@@ -226,6 +231,7 @@ impl RespServer {
             blocked: BlockedClients::new(now),
             scripts: VecDeque::new(),
             pause: None,
+            observers_version: 0,
             cross: setup.shard.map(|me| CrossShard::new(me, now)),
             descriptors: setup.descriptors,
             rng: setup.seed | 1,

@@ -61,6 +61,10 @@ impl RespServer {
     }
 
     fn take_step<D: Driver>(&mut self, cx: &mut Context<'_, D>, number: u64, step: Step) {
+        if cx.shard.has_hooks {
+            let view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+            cx.shard.report_script_events(&view, None, cx.now);
+        }
         let Some(cross) = &mut self.cross else { return };
         let (tasks, done) = match step {
             Step::Go(tasks) => (tasks, false),
@@ -150,6 +154,7 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         mut running: RunningTask,
     ) -> Option<OpId> {
+        self.refresh_hooks(cx);
         if let Some(connection) = running.locking_connection() {
             self.blocked
                 .note_lock(RemoteConn { shard: running.op.shard, conn: key_of(connection) });
@@ -349,6 +354,7 @@ impl RespServer {
             learnt,
             slow: _, // they have gone before
             log: _,
+            notices: _,
         } = &mut cx.shard.effects;
         for script in learnt.drain(..) {
             let others = (0..cx.shard.partition.shards()).map(ShardId);

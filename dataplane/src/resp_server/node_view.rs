@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+use std::io::Read;
 use std::sync::Arc;
 
 use shards::command::{CommandError, ConnStats, NodeApi, NodeInfo, Traffic};
@@ -133,6 +134,12 @@ impl<D: Driver> NodeApi for NodeView<'_, D> {
 
     fn cpu_seconds(&self) -> [f64; 2] {
         cpu_seconds()
+    }
+
+    fn secure_random(&self, len: usize) -> Option<Vec<u8>> {
+        let mut bytes = vec![0; len];
+        std::fs::File::open("/dev/urandom").ok()?.read_exact(&mut bytes).ok()?;
+        Some(bytes)
     }
 
     fn shut_down(&mut self) {

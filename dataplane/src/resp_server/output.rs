@@ -118,7 +118,7 @@ impl RespServer {
     }
 
     pub(super) fn output_limit<D: Driver>(&self, cx: &Context<'_, D>, key: ConnKey) -> OutputLimit {
-        let listens = self.conns.peek(key).is_some_and(|conn| conn.session.is_subscriber());
+        let listens = self.conns.peek(key).is_some_and(|conn| conn.session.is_listening());
         let settings = &cx.shard.settings;
         if listens { settings.pubsub_limit } else { settings.output_limit }
     }
@@ -179,7 +179,7 @@ impl RespServer {
         let Some(conn) = self.conns.get(key) else { return };
         conn.send.look(cx.driver, key, cx.now.mono);
         let allowed = Nanos(u64::from(seconds) * Nanos::SECOND.0);
-        let interval = if conn.session.is_subscriber() { allowed } else { STALL_TIME };
+        let interval = if conn.session.is_listening() { allowed } else { STALL_TIME };
         if interval.0 > 0 {
             let at = cx.now.mono.after(interval);
             conn.timer = Some(self.wheel.insert(at.0, Timer::Output(key)));

@@ -64,9 +64,9 @@ fn single_home(
         return None;
     }
     let first = request.first.map(|at| at.slot);
-    let (partition, args) = (shard.partition, request.args.len());
+    let args = request.args.len();
     if !spec.flags.has(Flags::BLOCKING)
-        && let Some(home) = home_of_one_key(partition, &conn.session, spec, args, first)
+        && let Some(home) = home_of_one_key(shard, &conn.session, spec, args, first)
     {
         return Some(home);
     }
@@ -139,7 +139,7 @@ impl RespServer {
             let request = Request { spec: entry.spec, args: batch.args(entry, bytes), first };
             let Some(spec) = entry.spec else { break };
             let Some(home) = single_home(cx.shard, cx.node, conn, spec, &request) else { break };
-            note_command(&mut conn.session, spec, &request.args);
+            note_command(cx.shard, &mut conn.session, spec, &request.args, cx.now);
             let silent = takes_no_reply(&mut conn.session);
             pipeline.push(home, spec, &request.args, first, silent);
         }
@@ -169,7 +169,7 @@ impl RespServer {
                 next.into_iter().for_each(|next| conn.queued.push_front(next));
                 break;
             };
-            note_command(&mut conn.session, spec, &args.as_args());
+            note_command(cx.shard, &mut conn.session, spec, &args.as_args(), cx.now);
             let silent = takes_no_reply(&mut conn.session);
             pipeline.push(*home, spec, &args.as_args(), first, silent);
         }

@@ -19,7 +19,8 @@ impl RespServer {
         client: RelayedClient,
     ) {
         let RelayedClient { key, id, addresses } = client;
-        let mut session = Session::new(id, cx.shard.settings.requirepass.is_empty(), cx.now);
+        self.refresh_hooks(cx);
+        let mut session = Session::new(id, cx.shard.users.default_user().is_open(), cx.now);
         (session.peer, session.local) = addresses;
         (session.is_relayed, session.connection) = (true, number_of(key));
         let mut conn = Box::new(Conn::new(key, session));

@@ -212,6 +212,7 @@ impl RespServer {
         let (Some(cross), Some(mesh)) = (&mut self.cross, &cx.mesh) else { return };
         match message {
             Message::Publish(_) => {}
+            Message::Notice(notice) => self.handle_notice(cx, notice),
             Message::Learn(script) => cx.shard.scripts.add(script, false),
             Message::Slow(slow) => cx.shard.log_slow(slow),
             Message::Busy(op, slots) => cross.busy.push((op, slots)),

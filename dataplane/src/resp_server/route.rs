@@ -12,7 +12,7 @@ use shards::command::{
 };
 use shards::fault;
 use shards::ids::{DbId, ShardId};
-use shards::multi_shard::{MultiShardOp, OpStart};
+use shards::multi_shard::{MultiShardOp, OpStart, ScriptContext};
 use shards::reply_queue::Seq;
 use shards::session::{ReplyMode, ServerMode, Session};
 use shards::store::KeyHash;
@@ -224,6 +224,10 @@ impl RespServer {
 
     /// Something that held a connection up is over.
     pub(super) fn reopen(&mut self, conn: &mut Conn) {
+        if !conn.held_pushes.is_empty() {
+            let held = std::mem::take(&mut conn.held_pushes);
+            conn.order.buffer(&mut conn.reply).bytes.extend_from_slice(&held);
+        }
         if conn.queued.is_empty() {
             conn.gate = Gate::Open;
             self.parse_later(conn);
@@ -257,8 +261,8 @@ impl<D: Driver> RequestContext<'_, D> {
         let Some(spec) = request.spec else { return self.here(request) };
         let me = self.shard.id;
         let first = request.first.map(|at| at.slot);
-        let (partition, session) = (self.shard.partition, &self.conn.session);
-        let target = match home_of_one_key(partition, session, spec, request.args.len(), first) {
+        let session = &self.conn.session;
+        let target = match home_of_one_key(self.shard, session, spec, request.args.len(), first) {
             Some(home) => CommandTarget::Shard(home),
             None => {
                 learn_script(self.shard, spec, &request.args);
@@ -345,7 +349,7 @@ impl<D: Driver> RequestContext<'_, D> {
         };
         let session = &mut self.conn.session;
         let silent = takes_no_reply(session);
-        note_command(session, spec, &request.args);
+        note_command(self.shard, session, spec, &request.args, self.now);
         let head = CommandInfo {
             spec,
             at: request.first,
@@ -368,21 +372,26 @@ impl<D: Driver> RequestContext<'_, D> {
     }
 
     fn takes_no_reply(&mut self, spec: &'static CommandSpec, args: &Args<'_>) -> bool {
-        note_command(&mut self.conn.session, spec, args);
+        note_command(self.shard, &mut self.conn.session, spec, args, self.now);
         takes_no_reply(&mut self.conn.session) && !command::is_confirmed(spec)
     }
 
     /// Begins an operation over several shards.
     fn begin(&mut self, spec: &'static CommandSpec, args: &Args<'_>) -> Routed {
+        let caller = command::caller_of(self.shard, &self.conn.session);
         let silent = self.takes_no_reply(spec, args);
         let mark = self.conn.reply.mark();
-        if !command::admit(self.shard, spec, self.now, &mut self.conn.reply) {
+        let called = command::resolve(spec, args);
+        if !command::admit(self.shard, called, self.now, &mut self.conn.reply) {
             if silent {
                 self.conn.reply.rewind(mark);
             }
             return Routed::Done(Flow::Done);
         }
         let is_exec = spec.name == "exec";
+        if is_exec && self.shard.has_hooks {
+            command::recheck_transaction(self.shard, &mut self.conn.session, &self.node, self.now);
+        }
         let refused =
             is_exec.then(|| command::refuse_exec(self.shard, &self.conn.session, self.now));
         let runs_scripts = is_exec || spec.request_policy == RequestPolicy::Script;
@@ -393,7 +402,7 @@ impl<D: Driver> RequestContext<'_, D> {
             random: self.random,
             only_shard: (self.conn.session.mode == ServerMode::Cluster).then_some(self.shard.id),
             journaled: self.shard.store.recorder.is_some(),
-            scripts: if runs_scripts { Some(script_context(self.shard, self.now)) } else { None },
+            scripts: if runs_scripts { Some(ScriptContext { caller: caller.as_ref(), ..script_context(self.shard, self.now) }) } else { None },
         };
         let number = start.id.number;
         let timer = OperationTimer::start(&self.conn.session, spec, args, self.now);
@@ -430,8 +439,11 @@ impl<D: Driver> RequestContext<'_, D> {
     }
 }
 
-/// What CLIENT LIST shows of a command that is not dispatched here.
-pub(super) fn note_command(session: &mut Session, spec: &'static CommandSpec, args: &Args<'_>) {
+/// Records a command that is not dispatched here, for CLIENT LIST, MONITOR and tracking.
+pub(super) fn note_command(shard: &mut Shard, session: &mut Session, spec: &'static CommandSpec, args: &Args<'_>, now: Now) {
+    if shard.has_hooks {
+        command::observe_routed(shard, session, spec, args, now);
+    }
     session.last_command = Some(command::resolve(spec, args));
     session.commands += 1;
 }

@@ -82,7 +82,7 @@ impl RespServer {
         // A subscriber gets more whether it takes anything or not.
         let moved = conn.send.look(cx.driver, key, cx.now.mono);
         let is_overdue = moved.max(conn.stall.last_progress).after(span) <= cx.now.mono;
-        if seconds > 0 && (conn.session.is_subscriber() || is_overdue) {
+        if seconds > 0 && (conn.session.is_listening() || is_overdue) {
             return self.close(cx, key, Reason::Output);
         }
         conn.stall.is_stalled = moved.after(STALL_TIME) <= cx.now.mono;
@@ -105,7 +105,7 @@ impl RespServer {
             }
             let silent = now.mono.since(conn.session.last_seen.mono).0 >= timeout;
             let waits = conn.waits_at().is_some() || conn.postponed;
-            let listens = waits || conn.session.is_subscriber();
+            let listens = waits || conn.session.is_listening();
             if conn.closing.is_none() && silent && !listens {
                 idle.push(conn.key);
             }

@@ -72,6 +72,7 @@ impl<D: Driver> Protocol<D> for RespServer {
             self.resume_writers(cx);
         }
         self.look_for_pause(cx);
+        self.refresh_hooks(cx);
         for key in std::mem::take(&mut self.waiting) {
             self.parse_unread(cx, key)?;
         }
@@ -90,6 +91,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         self.apply_effects(cx);
         self.advance(cx);
         self.look_for_pause(cx); // a transaction over several shards may have ended it
+        self.send_broadcasts(cx);
         debug_assert!(!cx.shard.effects.concern_clients(), "each command's are applied after it");
         self.flush(cx);
         self.post_messages(cx);

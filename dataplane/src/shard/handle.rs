@@ -73,6 +73,8 @@ pub struct ShardHandle {
     clients: [ClientCounter; Owner::COUNT],
     /// Until when clients of the node wait, where this is its first shard.
     pub(super) pause: Arc<SharedPause>,
+    /// On the first shard: incremented when any shard's number of monitors or tracking clients changes.
+    pub(crate) observers_version: AtomicU64,
     /// Further addresses for Redis clients, where this is the first shard.
     pub(super) new_addresses: Arc<NewAddresses>,
     /// Clients that are blocked on keys of this shard.

@@ -193,7 +193,7 @@ impl ShardMember {
     pub(super) fn set_walk(&mut self, id: Option<u64>, shard: &mut Shard) {
         let new = |id| OutgoingWalk {
             id,
-            walk: Walk::new(shard.partition.slots(shard.id)),
+            walk: Walk::new(shard.partition.slots(shard.id)).with_catalog(),
             is_held: false,
             is_following: false,
         };
@@ -207,6 +207,9 @@ impl ShardMember {
         self.is_dumping = is_on;
         if is_on {
             let _ = shard.store.begin_dump(BACKUP, now); // otherwise the first read reports an error
+            if shard.id.0 == 0 {
+                shard.store.add_libraries_to_dump(BACKUP);
+            }
         }
     }
 

@@ -180,7 +180,9 @@ impl Homes {
         if records.is_empty() {
             return Ok(());
         }
-        let last = shards::store::ScanCursor(head.to.0 - 1);
+        // The first chunk has the catalog, which every shard needs.
+        let end = if head.from.0 == 0 { shards::store::ScanCursor::END } else { head.to };
+        let last = shards::store::ScanCursor(end.0 - 1);
         let home =
             |at: shards::store::ScanCursor| self.partition.home(at.slot().unwrap_or(SlotId::LAST));
         let homes = home(head.from).0..=home(last).0;

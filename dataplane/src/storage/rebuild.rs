@@ -168,7 +168,7 @@ fn write_snapshot(
     let (folder, node) = (to.path().join(SNAPSHOTS), to.identity().node);
     let mut file = SnapshotWriter::new(bulk, &folder, 1, node, to.identity().seed, now)?;
     let mut recorder = Recorder::new(ShardId(0));
-    let mut walk = Walk::new(Partition::SINGLE.slots(ShardId(0)));
+    let mut walk = Walk::new(Partition::SINGLE.slots(ShardId(0))).with_catalog();
     let (mut chunk, mut returned) = (Chunk::default(), Vec::new());
     while !walk.is_done() {
         let taken = walk.step(store, &mut recorder, Position(0), &mut chunk);

@@ -113,7 +113,7 @@ impl SnapshotPort {
             if let Some(recorder) = &mut store.recorder {
                 recorder.snapshot_begins(begun, &self.persistence);
             }
-            self.walk = Some(Walk::new(self.partition.slots(self.shard)));
+            self.walk = Some(Walk::new(self.partition.slots(self.shard)).with_catalog());
         }
         self.take_chunk(store, end)
     }

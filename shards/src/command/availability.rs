@@ -23,10 +23,10 @@ impl Availability {
     pub(super) fn refusal(self, spec: &CommandSpec) -> Option<&'static str> {
         match self {
             _ if spec.group == Group::Limits => None,
-            Self::Loading if !spec.flags.has(Flags::LOADING) => {
+            Self::Loading if !spec.flags.has(Flags::LOADING) || spec.changes_catalog() => {
                 Some("LOADING Corelane is loading the dataset in memory")
             }
-            Self::NoWrites(why) if spec.flags.has(Flags::WRITE) => Some(why),
+            Self::NoWrites(why) if spec.flags.has(Flags::WRITE) || spec.changes_catalog() => Some(why),
             _ => None,
         }
     }

@@ -11,6 +11,7 @@ use std::borrow::Cow;
 use crate::ids::DbId;
 use crate::notify::EventClass;
 use crate::pubsub::Topic;
+use crate::session::Session;
 use crate::store::{Key, KeyChange, What};
 
 use super::connection::pubsub;
@@ -23,8 +24,12 @@ type Event = (EventClass, &'static str);
 const NEW: Event = (EventClass::New, "new");
 
 /// Tells what a command has done, or, without one, what has happened by itself.
-pub(super) fn tell(shard: &mut Shard, command: Option<(&'static CommandSpec, &Args<'_>)>) {
+pub(super) fn tell(shard: &mut Shard, call: Option<(&Session, &'static CommandSpec, &Args<'_>)>) {
     let mut changes = shard.store.take_changes();
+    let command = call.map(|(_, spec, args)| (spec, args));
+    if shard.has_trackers() {
+        shard.invalidate(&changes, call.map(|(session, ..)| session));
+    }
     // Of a key that moves, clients hear `new` first, then of the old name, then of the new one.
     if command.is_some_and(|(spec, _)| matches!(spec.name, "rename" | "renamenx" | "move")) {
         changes.reverse();
@@ -40,7 +45,7 @@ impl Context<'_> {
     /// Publishes an event of a command that names its own events (see [`names_own_events`]).
     pub(super) fn notify(&mut self, key: Key<'_>, class: EventClass, name: &'static str) {
         if self.shard.store.has_changes() {
-            tell(self.shard, Some((self.spec, self.args))); // `new` and `expired` come first
+            tell(self.shard, Some((self.session, self.spec, self.args))); // `new` and `expired` come first
         }
         say(self.shard, self.session.db, key.bytes, (class, name));
     }
@@ -65,9 +70,13 @@ pub(super) fn tell_missing(shard: &mut Shard, db: DbId, key: Key<'_>) {
 }
 
 /// Tells of a change that is a part of RENAME or COPY between two shards.
-pub(crate) fn tell_as(shard: &mut Shard, name: Option<&'static str>) {
-    for KeyChange { db, key, what } in shard.store.take_changes() {
-        let Some(name) = name else { continue };
+pub(crate) fn tell_as(shard: &mut Shard, session: &Session, name: Option<&'static str>) {
+    let changes = shard.store.take_changes();
+    let Some(name) = name else { return };
+    if shard.has_trackers() {
+        shard.invalidate(&changes, Some(session));
+    }
+    for KeyChange { db, key, what } in changes {
         match what {
             What::Created => say(shard, db, &key, NEW),
             What::Changed { .. } | What::Removed => {

@@ -89,7 +89,7 @@ pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
 }
 
 /// The command or, as `container|name`, the subcommand of that name.
-pub(super) fn find(name: &[u8]) -> Option<&'static CommandSpec> {
+pub(crate) fn find(name: &[u8]) -> Option<&'static CommandSpec> {
     if name.len() > LONGEST {
         return None;
     }

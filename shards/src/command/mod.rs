@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod access;
 mod args;
 mod availability;
 mod connection;
@@ -18,6 +19,7 @@ mod incremental;
 mod key_search;
 mod lookup;
 mod measured;
+mod observers;
 mod policy;
 mod redirect;
 mod scripting;
@@ -34,6 +36,7 @@ mod types;
 
 use std::sync::Arc;
 
+pub use access::{caller_of, recheck_transaction};
 pub use args::{Args, OwnedArgs, SendArgs, Span};
 pub use availability::Availability;
 pub(crate) use connection::handshake::{hello_of, select_of};
@@ -49,6 +52,10 @@ pub(crate) use events::tell_as;
 pub use incremental::{IncrementalOp, STEP_ENTRIES};
 pub use key_search::KeySearch;
 pub use lookup::lookup;
+pub(crate) use lookup::find as find_command;
+pub use observers::{Observers, observe_routed};
+pub(crate) use observers::{cacheable_keys, quote_command};
+pub(crate) use connection::tracking::NO_REDIRECT_TARGET;
 pub(crate) use policy::home_of_keys;
 pub use policy::{
     CommandTarget, RequestPolicy, ResponsePolicy, command_target, each_slot, home_of_one_key,
@@ -56,7 +63,7 @@ pub use policy::{
 };
 pub use redirect::ClusterNode;
 pub use scripting::{BUSY, learn_script, resume_script, script_context};
-pub(crate) use scripting::{reach_of, refused_script, script_of};
+pub(crate) use scripting::{reach_of, refused_script, script_of, unknown_script};
 pub use server::export::ExportFraming;
 pub(crate) use server::info::joined as joined_info;
 pub(crate) use server::memory::joined_memory;
@@ -129,6 +136,10 @@ pub trait NodeApi {
     /// Seconds of CPU time that the process has had, in the kernel and outside of it.
     fn cpu_seconds(&self) -> [f64; 2] {
         [0.0; 2]
+    }
+    /// Unpredictable bytes for passwords, if the system provides them.
+    fn secure_random(&self, _len: usize) -> Option<Vec<u8>> {
+        None
     }
     /// Ends the node as SIGTERM does.
     fn shut_down(&mut self) {}
@@ -233,6 +244,18 @@ impl<'a> Context<'a> {
         databases(self.shard, self.session)
     }
 
+    /// Rejects a subcommand with more than `max` arguments, including its names.
+    fn limit_arguments(&self, max: usize) -> Result<(), CommandError> {
+        if self.args.len() <= max {
+            return Ok(());
+        }
+        let name = String::from_utf8_lossy(self.args.at(1));
+        let parent = self.spec.parent().unwrap_or_default().to_uppercase();
+        Err(CommandError::Other(format!(
+            "ERR unknown subcommand or wrong number of arguments for '{name}'. Try {parent} HELP."
+        )))
+    }
+
     fn touch(&self) -> bool {
         !self.session.no_touch
     }
@@ -291,6 +314,7 @@ pub fn dispatch(
     };
     session.last_command = Some(spec);
     if session.is_plain()
+        && !shard.has_hooks
         && !spec.flags.has(Flags::CONTAINER)
         && spec.takes(args.len())
         && (session.mode == ServerMode::Standalone || redirect::serves(shard, spec, args))
@@ -325,6 +349,11 @@ fn dispatch_slow(
         session.last_command = Some(spec);
     }
     let refusal = refusal.or_else(|| refusal_of(shard, session, spec, args));
+    let has_hooks = shard.has_hooks && !session.is_remote;
+    let refusal = match refusal {
+        None if has_hooks => access::refusal(shard, session, node, (spec, args), now),
+        refusal => refusal,
+    };
     let redirect = redirect::redirect_for(shard, session, spec, args);
     let flow = match (refusal, redirect) {
         (Some(text), _) => {
@@ -339,6 +368,7 @@ fn dispatch_slow(
             transaction::queue(shard, session, spec, args, now, reply);
             Flow::Done
         }
+        _ if has_hooks => execute_observed(shard, session, node, (spec, args), now, reply, false),
         _ => execute(shard, session, node, spec, args, now, reply, false),
     };
     match session.replies {
@@ -354,6 +384,32 @@ fn dispatch_slow(
         Flow::Pending(op) => Flow::Pending(op.silenced()),
         flow => flow,
     }
+}
+
+/// Runs a command of this shard's own client, and reports it to monitors and the tracking table.
+fn execute_observed(
+    shard: &mut Shard,
+    session: &mut Session,
+    node: &mut dyn NodeApi,
+    (spec, args): (&'static CommandSpec, &Args<'_>),
+    now: Now,
+    reply: &mut Reply,
+    in_exec: bool,
+) -> Flow {
+    // A script is shown before its commands, and EXEC after its commands.
+    let is_script = spec.request_policy == RequestPolicy::Script;
+    if is_script {
+        observers::show(shard, session, spec, args, now);
+    }
+    let flow = execute(shard, session, node, spec, args, now, reply, in_exec);
+    if !is_script {
+        observers::show(shard, session, spec, args, now);
+    }
+    observers::track_reads(shard, session, spec, args);
+    if !in_exec {
+        observers::end_command(shard, session, spec);
+    }
+    flow
 }
 
 /// Why a command may not run for this client, if it may not.
@@ -453,7 +509,7 @@ fn execute(
         timing::note_call(&mut context, began);
     }
     if context.shard.store.has_changes() {
-        events::tell(context.shard, Some((spec, args)));
+        events::tell(context.shard, Some((context.session, spec, args)));
     }
     context.flow
 }
@@ -486,7 +542,7 @@ pub(crate) fn run_sub_command(
     let done = (spec.handler)(&mut context);
     let flow = context.flow;
     if shard.store.has_changes() {
-        events::tell(shard, Some((spec, args)));
+        events::tell(shard, Some((session, spec, args)));
     }
     if let Err(error) = done {
         reply = Reply::new(session.protocol);

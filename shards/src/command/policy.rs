@@ -12,7 +12,7 @@ use crate::slot::slot_of;
 
 use super::connection::pubsub::may_run_subscribed;
 use super::redirect::redirect_for;
-use super::{Args, CommandSpec, Flags, Shard, lookup, reach_of, script_of};
+use super::{Args, CommandSpec, Flags, Shard, access, lookup, reach_of, script_of};
 use crate::script::Reach;
 use crate::session::{ServerMode, Session};
 
@@ -84,6 +84,10 @@ pub enum ResponsePolicy {
     ScriptKill,
     /// Figures of MEMORY STATS.
     Memory,
+    /// Users or libraries are changed on all shards at one moment, whichever port the client uses.
+    Catalog,
+    /// The longest reply, which is that of a shard with a running function.
+    Longest,
 }
 
 impl RequestPolicy {
@@ -94,7 +98,7 @@ impl RequestPolicy {
             Self::Cursor => true,
             Self::AllShards(response) => !matches!(
                 response,
-                ResponsePolicy::Clients | ResponsePolicy::Kills | ResponsePolicy::ScriptKill
+                ResponsePolicy::Clients | ResponsePolicy::Kills | ResponsePolicy::ScriptKill | ResponsePolicy::Catalog | ResponsePolicy::Longest
             ),
             _ => false,
         }
@@ -104,7 +108,7 @@ impl RequestPolicy {
 impl ResponsePolicy {
     /// Whether it must see, or change, all shards at one moment.
     pub(crate) const fn needs_locks(self) -> bool {
-        matches!(self, Self::Count | Self::Done | Self::RandomKey)
+        matches!(self, Self::Count | Self::Done | Self::RandomKey | Self::Catalog)
     }
 }
 
@@ -135,7 +139,7 @@ pub fn resolve(spec: &'static CommandSpec, args: &Args<'_>) -> &'static CommandS
 /// [`command_target`] has to look closer.
 #[inline]
 pub fn home_of_one_key(
-    partition: Partition,
+    shard: &Shard,
     session: &Session,
     spec: &CommandSpec,
     args: usize,
@@ -145,8 +149,9 @@ pub fn home_of_one_key(
         && !spec.flags.has(Flags::CONTAINER)
         && spec.takes(args)
         && session.is_plain()
+        && !shard.has_hooks
         && session.mode == ServerMode::Standalone;
-    first.filter(|_| usual).map(|slot| partition.home(slot))
+    first.filter(|_| usual).map(|slot| shard.partition.home(slot))
 }
 
 /// Where a command of a client runs. `first` is the slot of its first key, where it is known.
@@ -163,6 +168,18 @@ pub fn command_target(
     let spec = resolve(spec, args);
     if !session.authenticated || !spec.takes(args.len()) || !may_run_subscribed(session, spec) {
         return CommandTarget::Local;
+    }
+    if shard.has_hooks {
+        if access::is_denied(shard, session, spec, args) {
+            return CommandTarget::Local;
+        }
+        if spec.request_policy == RequestPolicy::Script
+            && session.transaction.is_none()
+            && redirect_for(shard, session, spec, args).is_none()
+            && access::caller_of(shard, session).is_some()
+        {
+            return CommandTarget::MultiShard;
+        }
     }
     if spec.name == "reset" && session.is_subscriber() && shard.partition.shards() > 1 {
         return CommandTarget::MultiShard;

@@ -19,7 +19,7 @@ use crate::time::{Nanos, Now};
 
 use super::policy::RequestPolicy;
 use super::{
-    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, NodeApi, Shard, execute,
+    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, NodeApi, Shard, caller_of, execute,
 };
 
 type Done = Result<(), CommandError>;
@@ -37,7 +37,23 @@ pub const BUSY: &str =
     "BUSY Valkey is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
 
 fn is_by_name(spec: &CommandSpec) -> bool {
-    spec.name.starts_with("evalsha")
+    spec.name.starts_with("evalsha") || is_function_call(spec)
+}
+
+fn is_function_call(spec: &CommandSpec) -> bool {
+    spec.name.starts_with("fcall")
+}
+
+/// The script of a call that [`script_of`] has not found.
+///
+/// # Errors
+/// If the call only names the script, or its first line is invalid.
+pub(crate) fn unknown_script(spec: &CommandSpec, args: &Args<'_>) -> Result<Arc<Script>, CommandError> {
+    match (is_function_call(spec), is_by_name(spec)) {
+        (true, _) => Err(CommandError::Text("ERR Function not found")),
+        (_, true) => Err(NO_SCRIPT),
+        _ => Script::read(args.at(1)).map(Arc::new),
+    }
 }
 
 /// The script that a call of EVAL or EVALSHA is about, if this shard knows it.
@@ -47,6 +63,7 @@ pub(crate) fn script_of<'a>(
     args: &Args<'_>,
 ) -> Option<&'a Arc<Script>> {
     match is_by_name(spec) {
+        true if is_function_call(spec) => scripts.libraries.function(args.get(1)?),
         true => scripts.get(&from_hex(args.get(1)?)?),
         false => scripts.by_text(args.get(1)?),
     }
@@ -80,7 +97,8 @@ pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
     let no_room = !shard.has_room(now);
     let no_writes = no_writes(shard);
     let max_memory = max_memory(shard, shard.node_memory_estimate());
-    ScriptContext { scripts: &shard.scripts, no_room, no_writes, max_memory }
+    let started = now.mono;
+    ScriptContext { scripts: &shard.scripts, no_room, no_writes, max_memory, started, caller: None }
 }
 
 impl Shard {
@@ -120,7 +138,12 @@ fn limits_of(shard: &Shard, session: &Session, spec: &CommandSpec, no_room: bool
 }
 
 pub(super) fn eval(c: &mut Context<'_>) -> Done {
-    if is_by_name(c.spec) && c.args.at(1).len() != 40 {
+    if is_function_call(c.spec) {
+        if script_of(&c.shard.scripts, c.spec, c.args).is_none() {
+            return unknown_script(c.spec, c.args).map(drop);
+        }
+        crate::script::check_function_key_count(c.args)?;
+    } else if is_by_name(c.spec) && c.args.at(1).len() != 40 {
         return Err(NO_SCRIPT);
     }
     // The memory of its first key is on its way while the script is made ready.
@@ -137,7 +160,8 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     // Nothing is evicted between the commands of a transaction.
     let has_room = if c.in_exec { c.shard.transaction_has_room } else { c.shard.has_room(c.now) };
     let limits = limits_of(c.shard, c.session, c.spec, !has_room);
-    let mut run = c.shard.scripts.begin(script, c.args, limits)?;
+    let mut run = c.shard.scripts.begin(script, c.args, limits, c.now.mono)?;
+    run.caller = caller_of(c.shard, c.session);
     let recorded = c.shard.store.recorder.as_mut().map(|recorder| recorder.mark());
     if let Some(key) = &mut first {
         key.hint = c.shard.store.prefetch_entry(db, key.at);
@@ -195,7 +219,11 @@ fn go_on(
     let (mut pauses, mut commands) = (0, 0);
     let mut began = None;
     let done = loop {
-        match run.advance() {
+        let asked = run.advance();
+        if run.caller.is_some() {
+            shard.report_script_events(node, Some(session), now);
+        }
+        match asked {
             Asked::Done => break true,
             Asked::Pause => pauses += 1,
             Asked::Command(spec) => {
@@ -302,7 +330,8 @@ pub(super) fn flush(c: &mut Context<'_>) -> Done {
 }
 
 pub(super) fn kill(c: &mut Context<'_>) -> Done {
-    match c.shard.scripts.kill() {
+    let of_functions = c.spec.name == "function|kill";
+    match c.shard.scripts.kill(of_functions) {
         Some(true) => c.reply.ok(),
         Some(false) => {
             return Err(CommandError::Text(
@@ -310,6 +339,10 @@ pub(super) fn kill(c: &mut Context<'_>) -> Done {
                  You can either wait the script termination or kill the server in a hard way using \
                  the SHUTDOWN NOSAVE command.",
             ));
+        }
+        None if of_functions && c.shard.scripts.is_running() => return Err(CommandError::Text(BUSY)),
+        None if c.shard.scripts.is_running() => {
+            return Err(CommandError::Other(BUSY.replace("SCRIPT KILL", "FUNCTION KILL")));
         }
         None => {
             return Err(CommandError::Text("NOTBUSY No scripts in execution right now."));

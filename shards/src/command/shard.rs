@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use super::connection::transaction;
 use super::measured::Measured;
-use super::{Availability, events};
+use super::{Availability, Observers, events};
+use crate::acl::{AclLog, Users};
 use crate::effects::Effects;
 use crate::ids::{ClientId, DbId, ShardId};
 use crate::latency::Spikes;
@@ -26,6 +27,7 @@ use crate::slow_log::{CommandLog, SlowLog};
 use crate::stats::{Baseline, ShardStats};
 use crate::store::{Hasher, Store, StoreConfig, UseCounting};
 use crate::time::Now;
+use crate::tracking::Tracking;
 
 /// What a shard takes without any key.
 pub const STARTUP_BYTES: usize = size_of::<Shard>() + size_of::<ShardStats>();
@@ -63,6 +65,17 @@ pub struct Shard {
     pub replication: Option<ShardReplication>,
     /// Whether it takes all commands.
     pub availability: Availability,
+    /// Whether commands need permission checks or have observers. The only cost of these features
+    /// while they are unused is a test of this flag.
+    pub has_hooks: bool,
+    /// The node's ACL users.
+    pub users: Users,
+    /// The keys that this shard's clients may have cached.
+    pub tracking: Tracking,
+    /// The node's monitors and tracking clients.
+    pub observers: Observers,
+    /// Denied requests of the node, on its first shard.
+    pub(super) acl_log: AclLog,
     /// Whether the command under way has done that, for those who are told of its changes.
     pub(super) has_expired_fields: bool,
     /// Slow commands of the node and those with much to say, on its first shard.
@@ -91,6 +104,7 @@ impl Shard {
         let partition = Partition::SINGLE;
         let limiter = Limiter::new(settings.limit_buckets, stats.clone());
         let mut new = Self {
+            users: Users::new(&settings),
             store,
             limiter,
             settings,
@@ -106,6 +120,10 @@ impl Shard {
             persistence: Arc::default(),
             replication: None,
             availability: Availability::Open,
+            has_hooks: false,
+            tracking: Tracking::default(),
+            observers: Observers::default(),
+            acl_log: AclLog::default(),
             has_expired_fields: false,
             command_logs: Default::default(),
             spikes: Spikes::default(),
@@ -134,13 +152,19 @@ impl Shard {
 
     /// The operator has set something.
     pub fn set_settings(&mut self, settings: Settings) {
+        let has_new_password = settings.acl.password_changes > self.settings.acl.password_changes;
         self.settings = settings;
+        if has_new_password {
+            self.reset_default_passwords();
+        }
         self.apply_settings();
     }
 
     fn apply_settings(&mut self) {
         let Settings { policy, lfu_log_factor, lfu_decay_time, .. } = self.settings;
-        self.store.note_changes(self.settings.notify.any());
+        self.users.apply_settings(&self.settings);
+        self.update_hooks();
+        self.tracking.shrink(self.settings.tracking_table_max_keys, &mut self.effects.notices);
         let counting = UseCounting { log_factor: lfu_log_factor, decay_minutes: lfu_decay_time };
         self.store.count_uses(policy.counts_uses().then_some(counting));
         self.choose_timed_calls();

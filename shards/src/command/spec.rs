@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 use super::key_search::KeySearch;
-use super::policy::RequestPolicy;
+use super::policy::{RequestPolicy, ResponsePolicy};
 use super::{Args, COMMANDS, CommandError, Context};
 use crate::number;
 
@@ -327,6 +327,11 @@ impl CommandSpec {
         if self.arity >= 0 { args == self.arity as usize } else { args >= -self.arity as usize }
     }
 
+    /// Whether it changes users or libraries.
+    pub fn changes_catalog(&self) -> bool {
+        self.request_policy == RequestPolicy::AllShards(ResponsePolicy::Catalog)
+    }
+
     /// Whether it is a subcommand.
     pub fn parent(&self) -> Option<&'static str> {
         self.name.split_once('|').map(|(parent, _)| parent)
@@ -368,7 +373,7 @@ impl CommandSpec {
         add(self.flags.has(Flags::PUBSUB), "@pubsub");
         add(self.flags.has(Flags::BLOCKING), "@blocking");
         add(self.group == Group::Transactions, "@transaction");
-        let loads = self.group == Group::Scripting && self.flags.has(Flags::NOSCRIPT);
+        let loads = self.group == Group::Scripting && !self.flags.has(Flags::CONTAINER);
         add(loads, "@scripting");
         categories
     }

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod acl;
 mod bitmaps;
 mod cluster;
 mod connection;
@@ -108,7 +109,7 @@ impl CommandSpec {
 
 const SECOND_KEY: Keys = Keys::range(2, 2, 1);
 
-const GROUPS: [&[CommandSpec]; 19] = [
+const GROUPS: [&[CommandSpec]; 20] = [
     strings::ALL,
     hashes::ALL,
     lists::ALL,
@@ -126,6 +127,7 @@ const GROUPS: [&[CommandSpec]; 19] = [
     transactions::ALL,
     connection::ALL,
     server::ALL,
+    acl::ALL,
     cluster::ALL,
     limits::ALL,
 ];

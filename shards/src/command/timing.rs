@@ -106,6 +106,10 @@ impl Shard {
                 self.command_logs[command.log as usize].add(*command, most);
             }
             Slow::Spike(spike) if self.id == ShardId(0) => self.spikes.add(spike),
+            Slow::Denied(entry) if self.id == ShardId(0) => {
+                let max_len = usize::try_from(self.settings.acl.log_max_len).unwrap_or(usize::MAX);
+                self.acl_log.add(*entry, max_len);
+            }
             slow => self.effects.slow.push(slow),
         }
     }

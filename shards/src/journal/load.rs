@@ -196,6 +196,11 @@ impl Loader {
                 let pair = [known_database(store, *db)?, known_database(store, *with)?];
                 return Ok(self.swap(store, pair, slots, at, now)?);
             }
+            // A snapshot has the catalog in its first chunk.
+            Record::Defined { section, name, body } if self.is_news(at, ScanCursor(0)) => {
+                store.catalog.set(*section, name, body);
+            }
+            Record::CatalogCleared if self.is_news(at, ScanCursor(0)) => store.catalog.clear(),
             _ => {}
         }
         let (Some((db, ..)), Some(key)) = (record.key(), key) else { return Ok(()) };
@@ -350,6 +355,7 @@ fn change_key(
                 }
             }
         }
+        Record::Defined { .. } | Record::CatalogCleared => {}
         Record::Removed { .. } | Record::Emptied { .. } | Record::Swapped { .. } => {
             store.remove(db, key, now);
         }

@@ -17,7 +17,7 @@ use crate::ids::{DbId, SlotId};
 use crate::time::UnixMs;
 
 use super::{Bytes, Part};
-use crate::store::Kind;
+use crate::store::{Kind, Section};
 
 /// Length of what precedes a record's body.
 pub(super) const RECORD_HEAD_BYTES: usize = 8;
@@ -44,6 +44,17 @@ pub enum Record<'a> {
         /// Where.
         slots: SlotRange,
     },
+    /// A user or library has this definition. It concerns every shard and belongs to no slot.
+    Defined {
+        /// The kind of definition.
+        section: Section,
+        /// The name of the user or library.
+        name: &'a [u8],
+        /// The stored form; empty if the definition was removed.
+        body: &'a [u8],
+    },
+    /// All users and libraries were removed, at the start of a full resync.
+    CatalogCleared,
     /// A key has this value and this expiry, whatever it had before.
     Set {
         /// Where.
@@ -177,6 +188,8 @@ impl std::error::Error for RecordError {}
 mod kind {
     pub(super) const EMPTIED: u8 = 1;
     pub(super) const SWAPPED: u8 = 2;
+    pub(super) const DEFINED: u8 = 4;
+    pub(super) const CATALOG_CLEARED: u8 = 5;
     pub(super) const SET: u8 = 16;
     pub(super) const REMOVED: u8 = 17;
     pub(super) const EXPIRY: u8 = 18;
@@ -296,6 +309,14 @@ impl<'a> Record<'a> {
                 out.extend_from_slice(&slots.end().get().to_le_bytes());
                 out.push(with.0);
             }
+            Self::Defined { section, name, body } => {
+                head(out, kind::DEFINED, DbId(0), SlotId::FIRST, 5 + name.len() + body.len());
+                out.push(*section as u8);
+                out.extend_from_slice(&(name.len() as u32).to_le_bytes());
+                out.extend_from_slice(name);
+                out.extend_from_slice(body);
+            }
+            Self::CatalogCleared => head(out, kind::CATALOG_CLEARED, DbId(0), SlotId::FIRST, 0),
             Self::Set { db, slot, key, value, expires, modified } => {
                 let (expires, modified) = (*expires, *modified);
                 SetHead { db: *db, slot: *slot, key, expires, modified }.encode(out, value.len());
@@ -365,7 +386,7 @@ impl<'a> Record<'a> {
     #[inline]
     pub(crate) fn key(&self) -> Option<(DbId, SlotId, &'a [u8])> {
         match self {
-            Self::Emptied { .. } | Self::Swapped { .. } => None,
+            Self::Emptied { .. } | Self::Swapped { .. } | Self::Defined { .. } | Self::CatalogCleared => None,
             Self::Set { db, slot, key, .. }
             | Self::Collection { db, slot, key, .. }
             | Self::Part { db, slot, key, .. }
@@ -380,6 +401,7 @@ impl<'a> Record<'a> {
     pub fn slots(&self) -> SlotRange {
         match self {
             Self::Emptied { slots, .. } | Self::Swapped { slots, .. } => slots.clone(),
+            Self::Defined { .. } | Self::CatalogCleared => SlotId::FIRST..=SlotId::LAST,
             Self::Set { slot, .. }
             | Self::Collection { slot, .. }
             | Self::Part { slot, .. }
@@ -438,6 +460,12 @@ fn decode(kind: u8, db: DbId, slot: SlotId, body: &[u8]) -> Result<Record<'_>, R
             let with = DbId(body.u8()?);
             Some(Record::Swapped { db, with, slots })
         }),
+        kind::DEFINED => {
+            let section = body.u8().and_then(Section::numbered).ok_or(RecordError::Unknown { kind })?;
+            let name = body.u32().and_then(|name_len| body.take(name_len as usize));
+            name.map(|name| Record::Defined { section, name, body: std::mem::take(&mut body.0) })
+        }
+        kind::CATALOG_CLEARED => Some(Record::CatalogCleared),
         kind::SET => return set(db, slot, body),
         kind::REMOVED => return Ok(Record::Removed { db, slot, key: body.0 }),
         kind::RENAMED => body

@@ -183,7 +183,7 @@ pub(super) fn kills(replies: Vec<Reply>, protocol: Protocol) -> Reply {
 
 /// Whether a script was ended somewhere; if not, rather that one cannot be than that there is none.
 pub(super) fn script_kills(mut replies: Vec<Reply>) -> Reply {
-    let best = ["+", "-UNKILLABLE"].iter().find_map(|start| {
+    let best = ["+", "-UNKILLABLE", "-BUSY"].iter().find_map(|start| {
         replies.iter().position(|reply| reply.bytes.starts_with(start.as_bytes()))
     });
     match best {

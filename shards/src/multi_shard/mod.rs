@@ -51,10 +51,10 @@ use crate::lock_table::{LockRequest, OpId, SlotSet};
 use crate::partition::Partition;
 use crate::pubsub::Subscriber;
 use crate::reply::{Protocol, Reply};
-use crate::script::{Limits, Scripts};
-use crate::session::{Session, Topics};
+use crate::script::{Caller, Limits, Scripts};
+use crate::session::{Session, Topics, Transaction};
 use crate::slot::slot_of;
-use crate::time::Now;
+use crate::time::{Nanos, Now};
 use isolation::Isolation;
 use split::{OpCommand, Parts, Splitter};
 
@@ -200,6 +200,10 @@ pub struct ScriptContext<'a> {
     pub no_writes: Option<&'static str>,
     /// Bytes that a script may allocate.
     pub max_memory: usize,
+    /// When the operation began.
+    pub started: Nanos,
+    /// The client, if its commands are checked or observed.
+    pub caller: Option<&'a Caller>,
 }
 
 /// Where an operation begins.
@@ -244,6 +248,7 @@ impl MultiShardOp {
         };
         let locks = match spec.request_policy {
             RequestPolicy::AllShards(gather) if !gather.needs_locks() => Vec::new(),
+            _ if spec.changes_catalog() => locks(OpStart { only_shard: None, ..start }, true, slots),
             _ => locks(start, every, slots),
         };
         let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
@@ -259,7 +264,7 @@ impl MultiShardOp {
         refused: Option<CommandError>,
     ) -> (Self, Step) {
         debug_assert!(session.transaction.as_ref().is_some_and(|t| !t.refused), "see `place`");
-        let mut queue = session.transaction.take().map(|t| t.queue).unwrap_or_default();
+        let Transaction { mut queue, denied, .. } = *session.transaction.take().unwrap_or_default();
         if refused.is_some() {
             queue.clear();
         }
@@ -267,11 +272,15 @@ impl MultiShardOp {
         let mut splitter = splitter(start, session, topics.as_ref());
         let (mut items, mut slots, mut every) = (Vec::new(), Vec::new(), false);
         let (mut protocol, mut protocols) = (session.protocol, Vec::new());
-        for (spec, args) in &queue {
+        for (n, (spec, args)) in queue.iter().enumerate() {
+            protocols.push(protocol);
+            if let Some(error) = denied.get(&n) {
+                items.push(OpCommand::Done(spec, sub_command::refused(error, protocol)));
+                continue;
+            }
             let args = args.as_args();
             every |= !splitter.slots(spec, &args, &mut slots);
             items.push(splitter.split(spec, &args));
-            protocols.push(protocol);
             if let Some(db) = select_of(spec, &args, start.databases) {
                 splitter.db = db;
             }
@@ -284,7 +293,8 @@ impl MultiShardOp {
         slots.extend(homes);
         watching.sort_unstable();
         watching.dedup();
-        let locks = locks(start, every, slots);
+        let only_shard = start.only_shard.filter(|_| !queue.iter().any(|(spec, _)| spec.changes_catalog()));
+        let locks = locks(OpStart { only_shard, ..start }, every, slots);
         let mut operation = Self::new(start, session, Kind::Exec, locks, items);
         operation.watched = watching;
         operation.refused = refused;

@@ -114,6 +114,7 @@ impl ScriptOp {
         let args = args.as_args();
         if let Some(db) = select_of(spec, &args, self.splitter.databases) {
             self.splitter.db = db;
+            self.run.as_mut()?.db = db;
             self.run.as_mut()?.answer().ok();
             return None;
         }

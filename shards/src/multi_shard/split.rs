@@ -7,7 +7,7 @@
 
 use crate::command::{
     Args, COMMANDS, CommandSpec, Flags, OwnedArgs, RequestPolicy, ResponsePolicy, home_of_keys,
-    is_subscribe, reach_of, refused_script, resolve, script_of, topic_of,
+    is_subscribe, reach_of, refused_script, resolve, script_of, topic_of, unknown_script, NO_REDIRECT_TARGET,
 };
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::partition::Partition;
@@ -90,16 +90,24 @@ impl<'a> Splitter<'a> {
     /// refuses it.
     fn script(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Option<OpCommand> {
         let (context, limits) = self.scripts?;
-        let script = script_of(context.scripts, spec, args)?.clone();
+        // Only this shard knows the caller, so its script must not be sent to another one.
+        let script = match script_of(context.scripts, spec, args) {
+            Some(script) => script.clone(),
+            None => match context.caller.map(|_| unknown_script(spec, args))? {
+                Ok(script) => script,
+                Err(error) => return Some(OpCommand::Done(spec, refused_script(&error))),
+            },
+        };
         let keys = spec.keys.of(args).count();
         let has_home = keys == 0 || home_of_keys(self.partition, spec, args).is_some();
-        if script.reach == Reach::Keys && has_home {
+        if script.reach == Reach::Keys && has_home && context.caller.is_none() {
             return None;
         }
         let read_only = spec.flags.has(Flags::READONLY);
         let limits = Limits { db: self.db, read_only, ..limits };
-        Some(match context.scripts.begin(script, args, limits) {
-            Ok(run) => {
+        Some(match context.scripts.begin(script, args, limits, context.started) {
+            Ok(mut run) => {
+                run.caller = context.caller.cloned();
                 let script = ScriptOp::new(run, self.of_script(self.db));
                 OpCommand::Staged(spec, Box::new(StagedCommand::Script(script)))
             }
@@ -219,6 +227,12 @@ impl<'a> Splitter<'a> {
 
     /// Tells the other homes of channels who listens to them, or no longer does.
     fn announce(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Parts {
+        if spec.name == "client|tracking" {
+            // Each shard searches the target of REDIRECT.
+            let redirects = args.from(3).any(|word| word.eq_ignore_ascii_case(b"redirect"));
+            let shards = (0..self.partition.shards()).map(ShardId).filter(|_| redirects);
+            return shards.map(|shard| self.part(shard, Work::Command(spec, args.to_owned()))).collect();
+        }
         if spec.name == "reset" {
             let ended = Topic::ALL.map(|topic| self.tell_homes(false, topic, self.names(topic)));
             return ended.into_iter().flatten().collect();
@@ -356,7 +370,7 @@ impl OpCommand {
     pub(super) fn may_change(&self) -> bool {
         match self {
             Self::Local(..) | Self::Done(..) | Self::Announced(..) => false,
-            Self::Split(spec, ..) => spec.flags.has(Flags::WRITE),
+            Self::Split(spec, ..) => spec.flags.has(Flags::WRITE) || spec.changes_catalog(),
             Self::Pipeline(_, _, pipeline) => pipeline.may_change(),
             Self::Staged(_, staged) => staged.may_change(),
         }
@@ -385,6 +399,7 @@ impl OpCommand {
         random: u64,
     ) -> Parts {
         let reply = match self {
+            Self::Announced(..) if answers.iter().all(is_not_found) => refused(&NO_REDIRECT_TARGET, protocol),
             Self::Local(..) | Self::Done(..) | Self::Announced(..) => return Vec::new(),
             Self::Split(_, _, merge) => merged(merge, answers, protocol, random),
             Self::Pipeline(_, _, pipeline) => {
@@ -412,6 +427,11 @@ impl OpCommand {
     }
 }
 
+/// Whether a shard has not found the target of CLIENT TRACKING's REDIRECT.
+fn is_not_found(answer: &SubReply) -> bool {
+    matches!(answer, SubReply::Reply(reply) if reply.bytes == b":0\r\n")
+}
+
 fn merged(merge: &Merge, answers: Vec<SubReply>, protocol: Protocol, random: u64) -> Reply {
     let replies: Vec<Reply> =
         answers.into_iter().map(|answer| answer.into_reply(protocol)).collect();
@@ -425,7 +445,7 @@ fn merged(merge: &Merge, answers: Vec<SubReply>, protocol: Protocol, random: u64
         Merge::Keys(order) => merge::in_order(replies, order, protocol),
         Merge::Values | Merge::Gather(ResponsePolicy::Arrays) => merge::arrays(replies, protocol),
         Merge::Gather(ResponsePolicy::Count) => merge::sum(replies, protocol),
-        Merge::Gather(ResponsePolicy::Done | ResponsePolicy::DoneIndependently) => {
+        Merge::Gather(ResponsePolicy::Done | ResponsePolicy::DoneIndependently | ResponsePolicy::Catalog) => {
             merge::all(replies)
         }
         Merge::Gather(ResponsePolicy::RandomKey) => merge::random_key(replies, protocol, random),
@@ -433,6 +453,7 @@ fn merged(merge: &Merge, answers: Vec<SubReply>, protocol: Protocol, random: u64
         Merge::Gather(ResponsePolicy::Clients) => merge::clients(replies, protocol),
         Merge::Gather(ResponsePolicy::Kills) => merge::kills(replies, protocol),
         Merge::Gather(ResponsePolicy::ScriptKill) => merge::script_kills(replies),
+        Merge::Gather(ResponsePolicy::Longest) => replies.into_iter().max_by_key(Reply::len).unwrap_or_default(),
         Merge::Gather(ResponsePolicy::Memory) => merge::memory(replies, protocol),
     }
 }

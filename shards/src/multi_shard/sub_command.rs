@@ -214,14 +214,14 @@ impl SubCommand {
             }
             Work::Put { key, entry, event } => {
                 let put = shard.store.put_lifted(db, shard.hasher().key(&key), *entry, now);
-                command::tell_as(shard, event);
+                command::tell_as(shard, session, event);
                 SubReply::Put(put)
             }
             Work::Return { key, entry } => {
                 let recorder = shard.store.recorder.take();
                 let put = shard.store.put_lifted(db, shard.hasher().key(&key), *entry, now);
                 shard.store.recorder = recorder;
-                command::tell_as(shard, None);
+                command::tell_as(shard, session, None);
                 SubReply::Put(put)
             }
             Work::Restore { key, entry } => {
@@ -230,7 +230,7 @@ impl SubCommand {
             }
             Work::Remove(key, event) => {
                 let removed = shard.store.remove(db, shard.hasher().key(&key), now);
-                command::tell_as(shard, event);
+                command::tell_as(shard, session, event);
                 SubReply::Flag(removed)
             }
             Work::Subscribe { listens, topic, names, subscriber } => {
@@ -242,6 +242,9 @@ impl SubCommand {
                 match shard.store.begin_dump(session.id, now) {
                     Ok(hashes) => reply.count(hashes),
                     Err(error) => reply.error(format!("ERR {error}").as_bytes()),
+                }
+                if shard.id.0 == 0 {
+                    shard.store.add_libraries_to_dump(session.id);
                 }
                 SubReply::Reply(reply)
             }

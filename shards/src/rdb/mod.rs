@@ -19,8 +19,8 @@ mod stream;
 mod tests;
 mod write;
 
-pub(crate) use payload::seal_payload;
-pub use payload::{PayloadError, parse_payload, stream_payload};
+pub(crate) use payload::{libraries_payload, seal_payload};
+pub use payload::{PayloadError, parse_libraries, parse_payload, stream_payload};
 pub use read::{RdbError, Reader};
 pub(crate) use stream::put_stream;
 pub use write::{Envelope, Writer};

@@ -7,7 +7,7 @@
 use crate::store::Stream;
 
 use super::read::{REDIS, Reader, VALKEY};
-use super::{SUM, Value, kind, put_stream};
+use super::{SUM, Value, kind, mark, put_stream, put_string};
 
 /// The RDB version of Redis 7.2, which Valkey reads as well.
 const VERSION: u16 = 11;
@@ -43,14 +43,45 @@ pub fn stream_payload(stream: &Stream) -> Vec<u8> {
 /// # Errors
 /// If the payload is damaged or comes from a newer server.
 pub fn parse_payload(payload: &[u8]) -> Result<Value, PayloadError> {
+    let (body, version) = unseal(payload)?;
+    let (kind, value) = body.split_first().ok_or(PayloadError::Format)?;
+    Reader::without_header(value, version).value(*kind).map_err(|_| PayloadError::Format)
+}
+
+/// The payload of FUNCTION DUMP.
+pub(crate) fn libraries_payload<'a>(codes: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut payload = Vec::new();
+    for code in codes {
+        payload.push(mark::FUNCTION);
+        put_string(&mut payload, code);
+    }
+    seal_payload(payload)
+}
+
+/// The code of each library in a payload of FUNCTION DUMP.
+///
+/// # Errors
+/// If the payload is damaged or comes from a newer server.
+pub fn parse_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
+    let ((mut body, version), mut codes) = (unseal(payload)?, Vec::new());
+    while let Some(first) = body.split_off_first() {
+        match (*first, Reader::without_header(&mut body, version).value(kind::STRING)) {
+            (mark::FUNCTION, Ok(Value::String(code))) => codes.push(code),
+            _ => return Err(PayloadError::Format),
+        }
+    }
+    Ok(codes)
+}
+
+/// Verifies the footer, and returns the body and the RDB version.
+fn unseal(payload: &[u8]) -> Result<(&[u8], u32), PayloadError> {
     let (checked, sum) = payload.split_last_chunk().ok_or(PayloadError::Footer)?;
     let (body, version) = checked.split_last_chunk().ok_or(PayloadError::Footer)?;
     let version = u32::from(u16::from_le_bytes(*version));
     if (version > REDIS && version != VALKEY) || SUM.checksum(checked) != u64::from_le_bytes(*sum) {
         return Err(PayloadError::Footer);
     }
-    let (kind, value) = body.split_first().ok_or(PayloadError::Format)?;
-    Reader::without_header(value, version).value(*kind).map_err(|_| PayloadError::Format)
+    Ok((body, version))
 }
 
 #[cfg(test)]

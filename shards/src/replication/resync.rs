@@ -32,12 +32,13 @@ impl IncomingResync {
         Self { hasher: Hasher::new(seed), shards: BTreeMap::new(), loaded_width: 0 }
     }
 
-    /// Records that remove all keys.
+    /// Records that remove all keys, users and libraries.
     pub(super) fn flush_records(databases: u8) -> Vec<u8> {
         let mut records = Vec::new();
         for db in (0..databases).map(DbId) {
             Record::Emptied { db, slots: SlotId::FIRST..=SlotId::LAST }.encode(&mut records);
         }
+        Record::CatalogCleared.encode(&mut records);
         records
     }
 

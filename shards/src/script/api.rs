@@ -262,7 +262,7 @@ unsafe extern "C-unwind" fn set_repl(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// Whoever may run a script may run all commands.
+/// Whether the script's user may run a command.
 unsafe extern "C-unwind" fn acl_check_cmd(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {
@@ -272,7 +272,11 @@ unsafe extern "C-unwind" fn acl_check_cmd(lua: *mut lua_State) -> c_int {
         if bytes_at(lua, 1).and_then(lookup).is_none() {
             return raise(lua, "Invalid command passed to server.acl_check_cmd()");
         }
-        ffi::lua_pushboolean(lua, 1);
+        if !take_arguments(lua) {
+            return raise(lua, "Command arguments must be strings or integers");
+        }
+        suspend(Event::Check);
+        ffi::lua_pushboolean(lua, c_int::from((*current()).is_allowed));
         1
     }
 }
@@ -542,15 +546,21 @@ pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
         let (keys, all) = ((*current()).keys, (*current()).args.as_args().len());
         let registered = (*current()).registered;
         ffi::lua_rawgeti(lua, ffi::LUA_REGISTRYINDEX, registered.globals as ffi::lua_Integer);
-        push_list(lua, 0, keys);
-        ffi::lua_setfield(lua, 2, c"KEYS".as_ptr());
-        push_list(lua, keys, all);
-        ffi::lua_setfield(lua, 2, c"ARGV".as_ptr());
+        // A function gets both lists as parameters, and must not see those of an earlier script.
+        let is_function = (*current()).script.as_ref().is_some_and(|it| it.library.is_some());
+        for (name, from, to) in [(c"KEYS", 0, keys), (c"ARGV", keys, all)] {
+            if is_function { ffi::lua_pushnil(lua) } else { push_list(lua, from, to) }
+            ffi::lua_setfield(lua, 2, name.as_ptr());
+        }
         ffi::lua_settop(lua, 1);
         ffi::lua_rawgeti(lua, ffi::LUA_REGISTRYINDEX, registered.describe as ffi::lua_Integer);
         ffi::lua_insert(lua, 1);
+        if is_function {
+            push_list(lua, 0, keys);
+            push_list(lua, keys, all);
+        }
         ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, INSTRUCTIONS);
-        let failed = ffi::lua_pcall(lua, 0, 1, 1) != 0;
+        let failed = ffi::lua_pcall(lua, if is_function { 2 } else { 0 }, 1, 1) != 0;
         ffi::lua_sethook(lua, None, 0, 0);
         (*current()).reply.clear();
         (*current()).reply.protocol = (*current()).client_protocol;
@@ -560,6 +570,19 @@ pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
             write_value(lua)
         }
         0
+    }
+}
+
+/// `pcall` for a function with two results that has to pause like a script.
+pub(super) unsafe extern "C-unwind" fn interruptible(lua: *mut lua_State) -> c_int {
+    // SAFETY: as above.
+    unsafe {
+        ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, INSTRUCTIONS);
+        let failed = ffi::lua_pcall(lua, ffi::lua_gettop(lua) - 1, 2, 0) != 0;
+        ffi::lua_sethook(lua, None, 0, 0);
+        ffi::lua_pushboolean(lua, c_int::from(!failed));
+        ffi::lua_insert(lua, 1);
+        ffi::lua_gettop(lua)
     }
 }
 
@@ -591,8 +614,8 @@ pub(super) unsafe extern "C-unwind" fn describe(lua: *mut lua_State) -> c_int {
                 break;
             }
             ffi::lua_getinfo(lua, c"Sl".as_ptr(), &mut about);
-            if !about.source.is_null() && CStr::from_ptr(about.source) == c"@user_script" {
-                push_bytes(lua, b"@user_script");
+            if !about.source.is_null() && [c"@user_script", c"@user_function"].contains(&CStr::from_ptr(about.source)) {
+                ffi::lua_pushstring(lua, about.source);
                 ffi::lua_setfield(lua, 1, c"source".as_ptr());
                 ffi::lua_pushinteger(lua, about.currentline as ffi::lua_Integer);
                 ffi::lua_setfield(lua, 1, c"line".as_ptr());

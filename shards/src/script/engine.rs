@@ -23,6 +23,7 @@ use std::sync::Arc;
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 
+use super::library::Registration;
 use super::matcher::Failure;
 use super::state::{Registered, State};
 use super::text::Script;
@@ -37,11 +38,17 @@ pub(super) const MAX_RESULT_BYTES: usize = 128 << 20;
 /// within tables are written one level of calls each.
 const STACK_BYTES: usize = 16 << 20;
 
+/// Pauses after which the code of a library must have ended: about half a second. Counting them
+/// gives the same result on every shard.
+const MAX_LOAD_PAUSES: u32 = 10_000;
+
 /// Why a script has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     /// It calls a command and wants its reply.
     Call,
+    /// It asks whether its user may run a command.
+    Check,
     /// It has run for long and may go on.
     Pause,
     /// It has ended.
@@ -52,6 +59,7 @@ pub(super) enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Request {
     Load,
+    LoadLibrary,
     Run,
     End,
 }
@@ -89,6 +97,10 @@ pub(super) struct Exchange {
     /// Of `math.random`: 48 bits.
     pub(super) random: u64,
     pub(super) registered: Registered,
+    /// The answer to [`Event::Check`].
+    pub(super) is_allowed: bool,
+    /// The functions of the library that was just loaded.
+    registrations: Vec<Registration>,
 }
 
 /// Errors of commands that are counted for one script: it may call in vain for minutes.
@@ -180,6 +192,8 @@ impl Engine {
             scratch: Vec::new(),
             random: seed & ((1 << 48) - 1),
             registered: Registered::default(),
+            is_allowed: false,
+            registrations: Vec::new(),
         }));
         let stack = Coroutine::with_stack(stack, move |yielder, ()| serve(yielder, exchange));
         let mut new = Self { stack, exchange, idle: true };
@@ -218,6 +232,23 @@ impl Engine {
         exchange.script = Some(script.clone());
         self.resume();
         self.exchange().refused.take().map_or(Ok(()), |why| Err(CommandError::Other(why)))
+    }
+
+    /// Evaluates the code of a library, and returns the functions that it registers.
+    pub(super) fn load_library(&mut self, source: &Arc<Script>) -> Result<Vec<Registration>, CommandError> {
+        let exchange = self.exchange();
+        (exchange.request, exchange.refused, exchange.killed) = (Request::LoadLibrary, None, None);
+        exchange.script = Some(source.clone());
+        let mut pauses = 0;
+        while self.resume() != Event::Idle {
+            pauses += 1;
+            if pauses == MAX_LOAD_PAUSES {
+                self.exchange().killed = Some("FUNCTION LOAD timeout");
+            }
+        }
+        let exchange = self.exchange();
+        let registrations = std::mem::take(&mut exchange.registrations);
+        exchange.refused.take().map_or(Ok(registrations), |why| Err(CommandError::Other(why)))
     }
 
     /// Begins a script with these arguments, of which the first are its keys.
@@ -270,6 +301,15 @@ fn serve(yielder: &Yielder<(), Event>, exchange: *mut Exchange) {
                 let refused = state.function(&script).err();
                 // SAFETY: as above.
                 unsafe { (*exchange).refused = refused };
+            }
+            (Request::LoadLibrary, Some(source)) => {
+                let loaded = state.load_library(&source);
+                // SAFETY: as above.
+                let exchange = unsafe { &mut *exchange };
+                match loaded {
+                    Ok((_, registrations)) => exchange.registrations = registrations,
+                    Err(why) => exchange.refused = Some(why),
+                }
             }
             (Request::Run, Some(script)) => {
                 // SAFETY: as above.

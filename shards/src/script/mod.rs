@@ -14,9 +14,11 @@
 mod api;
 mod arguments;
 mod bits;
+mod caller;
 mod convert;
 mod engine;
 mod json;
+mod library;
 mod matcher;
 mod msgpack;
 mod packing;
@@ -34,6 +36,10 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::rc::Rc;
 use std::sync::Arc;
 
+pub use caller::Caller;
+pub(crate) use caller::ScriptEvent;
+pub(crate) use library::{Libraries, read_metadata};
+pub(crate) use run::check_function_key_count;
 pub use engine::DEFAULT_MEMORY_LIMIT;
 pub use reach::Reach;
 pub use run::{Asked, Limits, RunControl, ScriptRun, check_key_count};
@@ -42,6 +48,7 @@ pub use text::{Script, ScriptFlags};
 
 use crate::command::{Args, CommandError};
 use crate::rng::Rng;
+use crate::time::Nanos;
 use engine::Engine;
 use unknown_commands::UnknownCommands;
 
@@ -67,6 +74,7 @@ pub(crate) struct Pool {
     running: RefCell<Vec<Rc<RunControl>>>,
     /// Errors that nobody has counted yet.
     errors: RefCell<Vec<Vec<u8>>>,
+    events: RefCell<Vec<ScriptEvent>>,
     unknown_commands: RefCell<UnknownCommands>,
     seed: Cell<u64>,
 }
@@ -115,6 +123,7 @@ pub struct Scripts {
     uses: u64,
     evaluated: usize,
     pool: Rc<Pool>,
+    pub(crate) libraries: Libraries,
 }
 
 fn text_hash(text: &[u8]) -> u64 {
@@ -233,8 +242,24 @@ impl Scripts {
         script: Arc<Script>,
         args: &Args<'_>,
         limits: Limits,
+        now: Nanos,
     ) -> Result<ScriptRun, CommandError> {
-        ScriptRun::new(&self.pool, script, args, limits)
+        ScriptRun::new(&self.pool, script, args, limits, now)
+    }
+
+    /// What scripts with a [`Caller`] have done since the last call.
+    pub(crate) fn take_events(&self) -> Vec<ScriptEvent> {
+        self.pool.events.take()
+    }
+
+    /// Whether a script or function runs.
+    pub(crate) fn is_running(&self) -> bool {
+        !self.pool.running.borrow().is_empty()
+    }
+
+    /// The function that has run longest, if any runs.
+    pub(crate) fn running_function(&self) -> Option<Rc<RunControl>> {
+        self.pool.running.borrow().iter().find(|control| control.function.is_some()).cloned()
     }
 
     /// Errors of scripts that have ended, as far as no command has counted them: of calls that were
@@ -250,8 +275,9 @@ impl Scripts {
 
     /// Ends a script that runs and has written nothing (SCRIPT KILL); `None` when none runs, `false`
     /// when it has written.
-    pub fn kill(&self) -> Option<bool> {
-        let running = self.pool.running.borrow();
+    pub fn kill(&self, of_functions: bool) -> Option<bool> {
+        let mut running = self.pool.running.borrow().clone();
+        running.retain(|control| control.function.is_some() == of_functions);
         running.first()?;
         let mut killed = false;
         for control in running.iter().filter(|control| !control.has_written.get()) {

@@ -1,7 +1,7 @@
 -- What a script finds: Redis' libraries, and globals that it cannot change.
 --
 -- Runs once for each Lua state. Gets what is written in Rust, and returns the environment of scripts,
--- the table behind it, and what loads text that a script has made. Everything here is a local, since
+-- the table behind it, and the loader of libraries. Everything here is a local, since
 -- scripts may look at the environment of any function.
 
 local native = ...
@@ -267,9 +267,101 @@ end
 globals.server = protect(server)
 globals.redis = globals.server
 
-setmetatable(globals, {__index = function(_, name)
+local strict = {__index = function(_, name)
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
-end})
+end}
+setmetatable(globals, strict)
+
+local function reject(why)
+    error({err = 'ERR ' .. why})
+end
+
+local function is_text(value)
+    return type(value) == 'string' or type(value) == 'number'
+end
+
+-- The one argument of server.register_function, as a registration and its callback.
+local function read_named(named)
+    if type(named) ~= 'table' then
+        reject('calling server.register_function with a single argument is only applicable to Lua '
+            .. 'table (representing named arguments).')
+    end
+    local entry, callback = {flags = {}}, nil
+    for key, value in rawpairs(named) do
+        if not is_text(key) then
+            reject('named argument key given to server.register_function is not a string')
+        end
+        key = strings.lower(key)
+        if key == 'function_name' or key == 'description' then
+            if not is_text(value) then
+                reject(key .. ' argument given to server.register_function must be a string')
+            end
+            entry[key == 'description' and key or 'name'] = tostring(value)
+        elseif key == 'callback' then
+            if type(value) ~= 'function' then
+                reject('callback argument given to server.register_function must be a function')
+            end
+            callback = value
+        elseif key ~= 'flags' then
+            reject('unknown argument given to server.register_function')
+        elseif type(value) ~= 'table' then
+            reject('flags argument to server.register_function must be a table representing function flags')
+        else
+            for n = 1, #value do
+                entry.flags[n] = tostring(value[n])
+            end
+        end
+    end
+    if not entry.name then
+        reject('server.register_function must get a function name argument')
+    elseif not callback then
+        reject('server.register_function must get a callback argument')
+    end
+    return entry, callback
+end
+
+local function read_registration(count, name, callback)
+    if count == 1 then
+        return read_named(name)
+    elseif count ~= 2 then
+        reject('wrong number of arguments to server.register_function')
+    elseif not is_text(name) then
+        reject('first argument to server.register_function must be a string')
+    elseif type(callback) ~= 'function' then
+        reject('second argument to server.register_function must be a function')
+    end
+    return {name = tostring(name), flags = {}}, callback
+end
+
+-- Evaluates a library. Its code sees only a small `server` table, and its functions see all globals.
+local function load_library(chunk)
+    local callbacks, entries, taken, is_loading = {}, {}, {}, true
+    local api = {}
+    for name, value in rawpairs(server) do
+        if name == 'log' or type(value) ~= 'function' then
+            api[name] = value
+        end
+    end
+    function api.register_function(...)
+        if not is_loading then
+            reject('server.register_function can only be called on FUNCTION LOAD command')
+        end
+        local entry, callback = read_registration(globals.select('#', ...), ...)
+        if taken[strings.lower(entry.name)] then
+            reject('Function already exists in the library')
+        end
+        taken[strings.lower(entry.name)], callbacks[entry.name] = true, callback
+        entries[#entries + 1] = entry
+    end
+    setfenv(api.register_function, environment)
+    api = protect(setmetatable(api, strict))
+    local visible = setmetatable({server = api, redis = api}, strict)
+    local access = {__index = visible, __newindex = refuse, __metatable = seal}
+    local face = setmetatable({}, access)
+    setfenv(chunk, face)()
+    access.__index, shown[face], is_loading = globals, globals, false
+    return callbacks, entries
+end
 
 -- All functions above, so that none of them shows more.
 local function hide(functions)
@@ -284,4 +376,4 @@ for face in rawpairs(shown) do
     hide(shown[face])
 end
 
-return environment, globals
+return environment, globals, load_library

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::engine::{Engine, Event};
 use super::text::{Script, ScriptFlags};
-use super::{Pool, Sha};
+use super::{Caller, Pool, Sha};
 use crate::command::{
     Args, CommandError, CommandSpec, Flags, OwnedArgs, lookup, resolve, unknown_subcommand,
 };
@@ -19,6 +19,7 @@ use crate::ids::DbId;
 use crate::number;
 use crate::reply::{Protocol, Reply};
 use crate::session::ServerMode;
+use crate::time::Nanos;
 
 /// What holds for a script that its text does not say.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +47,8 @@ pub struct RunControl {
     pub has_written: Cell<bool>,
     /// Whether it is to end.
     pub killed: Cell<bool>,
+    /// For a function: the call of FCALL, and when it began.
+    pub function: Option<(OwnedArgs, Nanos)>,
 }
 
 /// What a script asks.
@@ -85,6 +88,8 @@ pub struct ScriptRun {
     has_called: bool,
     /// Whether nobody counts the errors of commands where they run.
     pub(crate) counts_errors: bool,
+    /// The client, if its commands are checked or observed.
+    pub(crate) caller: Option<Caller>,
 }
 
 const KILLED: &str = "Script killed by user with SCRIPT KILL.";
@@ -99,6 +104,12 @@ pub fn check_key_count(args: &Args<'_>) -> Result<usize, CommandError> {
         return Err(CommandError::Text("ERR Number of keys can't be greater than number of args"));
     }
     usize::try_from(count).map_err(|_| CommandError::Text("ERR Number of keys can't be negative"))
+}
+
+/// The same for FCALL.
+pub(crate) fn check_function_key_count(args: &Args<'_>) -> Result<usize, CommandError> {
+    number::integer(args.at(2)).ok_or(CommandError::Text("ERR Bad number of keys provided"))?;
+    check_key_count(args)
 }
 
 /// Why a script may not begin, as it says itself.
@@ -135,18 +146,20 @@ impl ScriptRun {
         script: Arc<Script>,
         args: &Args<'_>,
         limits: Limits,
+        now: Nanos,
     ) -> Result<Self, CommandError> {
-        let keys = check_key_count(args)?;
+        let function = script.library.is_some().then(|| (args.to_owned(), now));
+        let keys = if function.is_some() { check_function_key_count(args)? } else { check_key_count(args)? };
         check(script.flags, &limits)?;
         let mut engine = pool.take()?;
         let (flags, sha) = (script.flags, script.sha);
         engine.begin(script, (args, 3, keys), limits.protocol);
         engine.exchange().max_memory = limits.max_memory;
-        let control = Rc::new(RunControl::default());
+        let control = Rc::new(RunControl { function, ..RunControl::default() });
         pool.running.borrow_mut().push(control.clone());
         let (pool, db) = (pool.clone(), limits.db);
         let (engine, has_called, counts_errors) = (Some(engine), false, false);
-        Ok(Self { engine, pool, control, flags, limits, sha, db, has_called, counts_errors })
+        Ok(Self { engine, pool, control, flags, limits, sha, db, has_called, counts_errors, caller: None })
     }
 
     /// Its script's name.
@@ -191,6 +204,13 @@ impl ScriptRun {
             match engine.resume() {
                 Event::Pause => return Asked::Pause,
                 Event::Idle => return Asked::Done,
+                Event::Check => {
+                    let exchange = engine.exchange();
+                    let (args, db) = (exchange.call.as_args(), self.db);
+                    let spec = lookup(args.at(0)).map(|spec| resolve(spec, &args));
+                    let denial = self.caller.as_ref().zip(spec).and_then(|(it, spec)| it.denial(spec, &args, db));
+                    exchange.is_allowed = denial.is_none();
+                }
                 Event::Call => match self.permitted() {
                     Ok(spec) => {
                         self.prepare_answer();
@@ -239,6 +259,10 @@ impl ScriptRun {
         if spec.flags.has(Flags::NOSCRIPT) {
             return Err("ERR This Valkey command is not allowed from script".into());
         }
+        if let Some((error, event)) = self.caller.as_ref().and_then(|it| it.denial(spec, &args, self.db)) {
+            self.pool.events.borrow_mut().push(event);
+            return Err(error);
+        }
         let writes = spec.flags.has(Flags::WRITE);
         if read_only && (writes || spec.name == "publish" || spec.name == "spublish") {
             return Err("ERR Write commands are not allowed from read-only scripts.".into());
@@ -253,6 +277,9 @@ impl ScriptRun {
             }
         }
         self.control.has_written.set(self.control.has_written.get() || writes);
+        if let Some(caller) = &self.caller {
+            caller.observe(spec, &args, self.db, &mut self.pool.events.borrow_mut());
+        }
         Ok(spec)
     }
 

@@ -9,10 +9,11 @@ use std::hash::BuildHasherDefault;
 use std::rc::Rc;
 
 use mlua::chunk::ChunkMode;
-use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Table, Value, ffi};
+use mlua::{Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, ffi};
 
 use super::arguments::{Arguments, Failed, finish};
 use super::engine::{DEFAULT_MEMORY_LIMIT, current};
+use super::library::Registration;
 use super::sha1::Sha;
 use super::text::Script;
 use super::{FirstBytes, api, bits, json, msgpack, packing, patterns};
@@ -40,6 +41,12 @@ pub(super) struct State {
     environment: Table,
     compiled: HashMap<Sha, Function, BuildHasherDefault<FirstBytes>>,
     json: Rc<Cell<json::Options>>,
+    /// Evaluates a library, and returns its callbacks and registrations (`prelude.lua`).
+    library_loader: Function,
+    /// Calls a function so that it pauses like a script, and returns what `pcall` does.
+    interruptible: Function,
+    /// The callbacks of each evaluated library, by name.
+    libraries: HashMap<Sha, Table, BuildHasherDefault<FirstBytes>>,
 }
 
 impl State {
@@ -50,7 +57,7 @@ impl State {
         let json = Rc::default();
         let natives = natives(&lua, &json)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=corelane");
-        let (environment, globals): (Table, Table) = prelude.call(natives)?;
+        let (environment, globals, library_loader): (Table, Table, Function) = prelude.call(natives)?;
         // SAFETY: a function that expects an error as its argument.
         let describe = unsafe { lua.create_c_function(api::describe) }?;
         // SAFETY: takes both from the stack, and leaves it as it was.
@@ -66,15 +73,59 @@ impl State {
         lua.set_memory_limit(DEFAULT_MEMORY_LIMIT)?;
         let compiled = HashMap::default();
         let registered = Registered { globals, describe };
-        Ok((Self { lua, runner, environment, compiled, json }, registered))
+        // SAFETY: a function that expects another one and its arguments.
+        let interruptible = unsafe { lua.create_c_function(api::interruptible) }?;
+        let libraries = HashMap::default();
+        let state = Self { lua, runner, environment, compiled, json, library_loader, interruptible, libraries };
+        Ok((state, registered))
+    }
+
+    /// Evaluates the code of a library. Returns its callbacks by name, and its registrations.
+    pub(super) fn load_library(&mut self, source: &Script) -> Result<(Table, Vec<Registration>), String> {
+        let failed = |why: String| format!("ERR Error registering functions: {why}");
+        let chunk = compile(&self.lua, source.code(), "@user_function", &self.environment)
+            .map_err(|why| format!("ERR Error compiling function: {why}"))?;
+        let called = self.interruptible.call::<(bool, Value, Option<Table>)>((&self.library_loader, chunk));
+        let (callbacks, list) = match called.map_err(|error| failed(said(&error)))? {
+            (true, Value::Table(callbacks), Some(list)) => (callbacks, list),
+            (_, Value::Table(error), _) => return Err(failed(error.raw_get("err").unwrap_or_default())),
+            (_, error, _) => return Err(failed(format!("ERR {}", error.to_string().unwrap_or_default()))),
+        };
+        let registration = |entry: mlua::Result<Table>| {
+            let (entry, bytes) = (entry?, |text: LuaString| text.as_bytes().to_vec());
+            Ok(Registration {
+                name: bytes(entry.raw_get("name")?),
+                description: entry.raw_get::<Option<LuaString>>("description")?.map(bytes),
+                flags: entry.raw_get("flags")?,
+            })
+        };
+        let registrations: mlua::Result<_> = list.sequence_values().map(registration).collect();
+        if self.libraries.len() == COMPILED_MAX {
+            self.libraries.clear();
+        }
+        self.libraries.insert(source.sha, callbacks.clone());
+        Ok((callbacks, registrations.map_err(|error| failed(said(&error)))?))
+    }
+
+    /// The callback of a library's function.
+    fn callback(&mut self, source: &Script, name: &[u8]) -> Result<Function, String> {
+        let callbacks = match self.libraries.get(&source.sha) {
+            Some(callbacks) => callbacks.clone(),
+            None => self.load_library(source)?.0,
+        };
+        let callback = self.lua.create_string(name).and_then(|name| callbacks.raw_get(name));
+        callback.map_err(|error| format!("ERR the function could not be run: {}", said(&error)))
     }
 
     /// A script as a function; or why it is none.
     pub(super) fn function(&mut self, script: &Script) -> Result<Function, String> {
+        if let Some(source) = &script.library {
+            return self.callback(source, &script.text);
+        }
         if let Some(function) = self.compiled.get(&script.sha) {
             return Ok(function.clone());
         }
-        let function = compile(&self.lua, script.code(), &self.environment)
+        let function = compile(&self.lua, script.code(), "@user_script", &self.environment)
             .map_err(|why| format!("ERR Error compiling script (new function): {why}"))?;
         if self.compiled.len() == COMPILED_MAX {
             self.compiled.clear();
@@ -112,9 +163,9 @@ fn said(error: &mlua::Error) -> String {
 
 /// Compiles text, never what a compiler has made of it. Nothing is collected meanwhile: Lua 5.1 may
 /// lose the name of what it compiles (CVE-2025-49844).
-fn compile(lua: &Lua, code: &[u8], environment: &Table) -> Result<Function, String> {
+fn compile(lua: &Lua, code: &[u8], name: &str, environment: &Table) -> Result<Function, String> {
     lua.gc_stop();
-    let chunk = lua.load(code).set_name("@user_script").set_mode(ChunkMode::Text);
+    let chunk = lua.load(code).set_name(name).set_mode(ChunkMode::Text);
     let function = chunk.set_environment(environment.clone()).into_function();
     lua.gc_restart();
     function.map_err(|error| said(&error))
@@ -181,7 +232,7 @@ fn natives(lua: &Lua, options: &Rc<Cell<json::Options>>) -> mlua::Result<Table> 
     natives.raw_set("randomseed", seed)?;
     let load = lua.create_function(|lua, text: mlua::LuaString| {
         // Its environment is the prelude's to set.
-        match compile(lua, &text.as_bytes(), &lua.globals()) {
+        match compile(lua, &text.as_bytes(), "@user_script", &lua.globals()) {
             Ok(function) => Ok((Value::Function(function), Value::Nil)),
             Err(why) => Ok((Value::Nil, Value::String(lua.create_string(why)?))),
         }

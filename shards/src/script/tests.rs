@@ -19,7 +19,7 @@ const LIMITS: Limits = Limits {
 fn begin(scripts: &mut Scripts, text: &str) -> ScriptRun {
     let (script, _) = scripts.learn(text.as_bytes(), false).unwrap();
     let args = OwnedArgs::of(&[b"eval", text.as_bytes(), b"1", b"key", b"arg"]);
-    scripts.begin(script, &args.as_args(), LIMITS).unwrap()
+    scripts.begin(script, &args.as_args(), LIMITS, Nanos(0)).unwrap()
 }
 
 fn reply_of(run: ScriptRun) -> String {
@@ -101,11 +101,11 @@ fn what_runs_for_long_pauses_and_can_be_ended() {
                 Asked::Command(_) => run.answer().null(),
             }
         }
-        assert_eq!(scripts.kill(), Some(true));
+        assert_eq!(scripts.kill(false), Some(true));
         while run.advance() != Asked::Done {}
         let reply = reply_of(run);
         assert!(reply.contains("Script killed by user with SCRIPT KILL"), "{text}: {reply}");
-        assert_eq!(scripts.kill(), None, "none runs any more");
+        assert_eq!(scripts.kill(false), None, "none runs any more");
         assert_eq!(super::tests::run(&mut scripts, "return 1"), ":1", "the state is as before");
     }
 }
@@ -117,7 +117,7 @@ fn what_has_written_is_not_killed() {
     assert!(matches!(run.advance(), Asked::Command(_)));
     run.answer().ok();
     assert_eq!(run.advance(), Asked::Pause);
-    assert_eq!(scripts.kill(), Some(false));
+    assert_eq!(scripts.kill(false), Some(false));
     assert_eq!(run.advance(), Asked::Pause);
     drop(run); // ends it whatever it does
     assert_eq!(super::tests::run(&mut scripts, "return 1"), ":1");

@@ -4,6 +4,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::sync::Arc;
+
 use super::reach::Reach;
 use super::sha1::{Sha, digest};
 use crate::command::CommandError;
@@ -36,6 +38,8 @@ pub struct Script {
     pub flags: ScriptFlags,
     /// Which keys it can touch.
     pub reach: Reach,
+    /// For a function: the code of its library. `text` is then the function's name.
+    pub library: Option<Arc<Script>>,
 }
 
 impl Script {
@@ -51,6 +55,7 @@ impl Script {
             flags,
             reach: Reach::of(&text[shebang..]),
             text: text.into(),
+            library: None,
         })
     }
 

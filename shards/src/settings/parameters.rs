@@ -210,6 +210,29 @@ fn list_size(value: &[u8]) -> Result<i32, Refusal> {
 
 /// All parameters, by name.
 pub const PARAMETERS: &[Parameter] = &[
+    settable(
+        "acl-pubsub-default",
+        |s| if s.acl.all_channels { "allchannels" } else { "resetchannels" }.into(),
+        |s, value| {
+            s.acl.all_channels = match value.to_ascii_lowercase().as_slice() {
+                b"allchannels" => true,
+                b"resetchannels" => false,
+                _ => return Err("argument(s) must be one of the following: allchannels, resetchannels"),
+            };
+            Ok(())
+        },
+        "Channels of new users: `resetchannels` or `allchannels`.",
+    ),
+    fixed("aclfile", |_| Vec::new(), "Always empty. Users are stored in the journal."),
+    settable(
+        "acllog-max-len",
+        |s| s.acl.log_max_len.to_string().into(),
+        |s, value| {
+            s.acl.log_max_len = entries(value)?;
+            Ok(())
+        },
+        "Number of entries that ACL LOG keeps.",
+    ),
     unused!("active-defrag-ignore-bytes"),
     unused!("active-expire-effort"),
     unused!("activedefrag"),
@@ -511,6 +534,7 @@ pub const PARAMETERS: &[Parameter] = &[
         "requirepass",
         |s| s.requirepass.clone(),
         |s, value| {
+            s.acl.password_changes += u64::from(s.requirepass != value);
             s.requirepass = value.to_vec();
             Ok(())
         },
@@ -586,6 +610,16 @@ pub const PARAMETERS: &[Parameter] = &[
         },
         "Seconds after which an idle client is closed. 0 is never.",
     ),
+    settable(
+        "tracking-table-max-keys",
+        |s| s.tracking_table_max_keys.to_string().into(),
+        |s, value| {
+            s.tracking_table_max_keys = entries(value)?;
+            Ok(())
+        },
+        "Keys that each shard remembers for CLIENT TRACKING. Further keys invalidate others. 0 is no limit.",
+    ),
+    fixed("unixsocket", |s| s.unixsocket.clone().into(), "Path of the Unix socket. Set by --resp-socket at the start."),
     packing!(
         "zset-max-listpack-entries",
         sorted_set_entries,

@@ -41,6 +41,7 @@ pub struct Walk {
     large: Option<LargePlace>,
     /// Held while only a part of a slot has been taken.
     within_slot: Option<WholeValues>,
+    has_catalog: bool,
 }
 
 impl Walk {
@@ -55,7 +56,13 @@ impl Walk {
             weights: Vec::new(),
             large: None,
             within_slot: None,
+            has_catalog: false,
         }
+    }
+
+    /// The same walk as part of a whole node's copy: the first chunk of slot 0 also has the catalog.
+    pub fn with_catalog(self) -> Self {
+        Self { has_catalog: true, ..self }
     }
 
     /// Whether all slots have been taken.
@@ -77,6 +84,10 @@ impl Walk {
         chunk: &mut Chunk,
     ) -> Result<(), SlotId> {
         let outcome = self.take_chunk(store, recorder, now_at, chunk);
+        if self.has_catalog && outcome.is_ok() && !chunk.goes_on && chunk.head.from == ScanCursor(0) {
+            store.catalog.records().for_each(|record| chunk.records.push(&record));
+            chunk.head.len = chunk.records.len() as u64;
+        }
         let is_between_slots =
             self.next.slot().is_none_or(|slot| self.next == ScanCursor::within(slot, 0, 1));
         self.within_slot =

@@ -12,7 +12,7 @@ use crate::time::{Now, UnixMs};
 
 use super::leaf::TAG_BITS;
 use super::rdb::Encoder;
-use super::{Key, ScanCursor, Store, StoredEntry};
+use super::{Key, ScanCursor, Section, Store, StoredEntry};
 
 const MAX_DUMPS: usize = 4;
 const STEP_BYTES: usize = 64 << 10;
@@ -125,6 +125,13 @@ impl Store {
             out: Encoder::default(),
         });
         Ok(dbs.map(|db| self.with_expiring_fields(db)).sum())
+    }
+
+    /// Adds the libraries of functions to the dump of `client`. Only one shard of a node does so.
+    pub fn add_libraries_to_dump(&mut self, client: ClientId) {
+        if let Some(dump) = self.dumps.iter_mut().find(|dump| dump.client == client) {
+            self.catalog.iter(Section::Library).for_each(|(_, code)| dump.out.add_library(code));
+        }
     }
 
     /// The next chunk of the dump of `client`. The last chunk ends the dump.

@@ -7,6 +7,7 @@
 
 mod active_expiry;
 mod blob;
+mod catalog;
 mod collections;
 mod db;
 mod defrag;
@@ -57,6 +58,7 @@ use std::sync::Arc;
 pub use blob::{Blob, BlobBuilder, SendBlob};
 pub(crate) use collections::{Change, View};
 pub use dump::{DumpChunk, DumpError};
+pub use catalog::{Catalog, Section};
 pub use evict::{Eviction, EvictionPolicy};
 pub(crate) use export::StoredCollection;
 pub use export::StoredEntry;
@@ -190,6 +192,8 @@ pub struct Store {
     eviction_pool: EvictionPool,
     random: Rng,
     stats: Arc<ShardStats>,
+    /// ACL users and function libraries.
+    pub catalog: Catalog,
     /// Who wants to know of changed keys.
     pub watches: WatchTable,
     /// Slots that expiry and eviction must leave alone.
@@ -226,6 +230,7 @@ impl Store {
             eviction_pool: EvictionPool::default(),
             random: Rng::new(config.seed | 1),
             stats: config.stats,
+            catalog: Catalog::default(),
             watches: WatchTable::default(),
             pins: PinnedSlots::default(),
             defrag: DefragState::default(),

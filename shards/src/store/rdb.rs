@@ -26,6 +26,12 @@ impl Encoder {
         std::mem::take(self).out
     }
 
+    /// Encodes a library of functions.
+    pub(super) fn add_library(&mut self, code: &[u8]) {
+        self.out.push(mark::FUNCTION);
+        put_string(&mut self.out, code);
+    }
+
     /// Encodes `entry` as a key of the database `db`.
     pub(super) fn add(&mut self, db: DbId, entry: &StoredEntry<'_>) {
         if self.selected.replace(db) != Some(db) {

@@ -11,7 +11,8 @@ use crate::session::{ReplyMode, Session};
 use crate::time::Now;
 
 use super::client_filter::{ClientFilter, capabilities, flags, seconds_since, shown_address};
-use crate::command::{CommandError, ConnStats, Context, Flow};
+use crate::command::{CommandError, ConnStats, Context, Flow, Shard};
+use super::tracking::redirect_of;
 
 type Done = Result<(), CommandError>;
 
@@ -78,9 +79,10 @@ pub(crate) fn capa(c: &mut Context<'_>) -> Done {
 }
 
 /// One line of CLIENT LIST; fields as in Redis, those that mean nothing here left out.
-fn describe(session: &Session, stats: ConnStats, now: Now) -> Vec<u8> {
+pub(crate) fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> Vec<u8> {
     let (age, idle) = (seconds_since(now, session.created), seconds_since(now, session.last_seen));
-    let flags = flags(session, stats);
+    let tracker = shard.tracking.get(session.connection);
+    let flags = flags(session, stats, tracker);
     let queued = session.transaction.as_ref().map_or(-1, |t| t.queue.len() as i64);
     let multi_bytes = session.transaction.as_ref().map_or(0, |t| t.memory());
     let resp = if session.protocol == Protocol::Resp3 { 3 } else { 2 };
@@ -94,11 +96,11 @@ fn describe(session: &Session, stats: ConnStats, now: Now) -> Vec<u8> {
         "id={} addr={} laddr={} fd={} name={} age={age} idle={idle} flags={flags} capa={} db={} sub={} \
          psub={} ssub={} multi={queued} watch={} qbuf={} qbuf-free=0 argv-mem=0 \
          multi-mem={multi_bytes} rbs=0 rbp=0 obl={} oll=0 omem={} tot-mem={} events=r \
-         cmd={command} user=default redir=-1 resp={resp} lib-name={} lib-ver={} tot-net-in={} \
+         cmd={command} user={} redir={} resp={resp} lib-name={} lib-ver={} tot-net-in={} \
          tot-net-out={} tot-cmds={}",
         session.id.0,
-        shown_address(session.peer),
-        shown_address(session.local),
+        shown_address(session, session.peer),
+        shown_address(session, session.local),
         stats.descriptor,
         text(&session.name),
         capabilities(session),
@@ -111,6 +113,8 @@ fn describe(session: &Session, stats: ConnStats, now: Now) -> Vec<u8> {
         stats.unsent,
         stats.unsent,
         size_of::<Session>() + stats.unread + stats.unsent + multi_bytes,
+        text(session.username()),
+        redirect_of(tracker),
         text(&session.library_name),
         text(&session.library_version),
         stats.received,
@@ -122,7 +126,7 @@ fn describe(session: &Session, stats: ConnStats, now: Now) -> Vec<u8> {
 }
 
 pub(crate) fn info(c: &mut Context<'_>) -> Done {
-    let line = describe(c.session, c.node.own_stats(), c.now);
+    let line = describe(c.shard, c.session, c.node.own_stats(), c.now);
     c.reply.verbatim(&line);
     Ok(())
 }
@@ -132,13 +136,13 @@ pub(crate) fn list(c: &mut Context<'_>) -> Done {
     let (me, skip_me) = (c.session.id, filter.skip_me == Some(true));
     let (own, now) = (c.node.own_stats(), c.now);
     let mut lines = Vec::new();
-    if !c.session.is_remote && !skip_me && filter.meets(c.session, own, now) {
-        lines.push((c.session.id, describe(c.session, own, now)));
+    if !c.session.is_remote && !skip_me && filter.meets(c.shard, c.session, own, now) {
+        lines.push((c.session.id, describe(c.shard, c.session, own, now)));
     }
     c.each_client(&mut |session, stats| {
         // A session that acts for a remote client meets that client among the others.
-        if filter.meets(session, stats, now) && !(skip_me && session.id == me) {
-            lines.push((session.id, describe(session, stats, now)));
+        if filter.meets(c.shard, session, stats, now) && !(skip_me && session.id == me) {
+            lines.push((session.id, describe(c.shard, session, stats, now)));
         }
     });
     lines.sort();
@@ -154,12 +158,12 @@ pub(crate) fn kill(c: &mut Context<'_>) -> Done {
     let spares_me = filter.skip_me != Some(false);
     let (own, now) = (c.node.own_stats(), c.now);
     let (me, mut doomed) = (c.session.id, Vec::<ClientId>::new());
-    let mut mine = !c.session.is_remote && !spares_me && filter.meets(c.session, own, now);
+    let mut mine = !c.session.is_remote && !spares_me && filter.meets(c.shard, c.session, own, now);
     c.each_client(&mut |session, stats| {
         // See `list`.
         if session.id == me {
-            mine |= !spares_me && filter.meets(session, stats, now);
-        } else if filter.meets(session, stats, now) {
+            mine |= !spares_me && filter.meets(c.shard, session, stats, now);
+        } else if filter.meets(c.shard, session, stats, now) {
             doomed.push(session.id);
         }
     });

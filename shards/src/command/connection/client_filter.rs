@@ -11,7 +11,8 @@ use crate::number;
 use crate::session::Session;
 use crate::time::Now;
 
-use crate::command::{CommandError, ConnStats, Context};
+use crate::command::{CommandError, ConnStats, Context, Shard};
+use crate::tracking::{Tracker, TrackingMode};
 
 /// Letters of the field `flags` that Valkey knows; those of ours are among them.
 const FLAGS: &[u8] = b"ABEIMNOPRSTUbcdeirtux";
@@ -51,7 +52,7 @@ enum Condition<'a> {
     Peer(&'a [u8]),
     Local(&'a [u8]),
     Ip(&'a [u8]),
-    User,
+    User(&'a [u8]),
     Name(&'a [u8]),
     LibraryName(&'a [u8]),
     LibraryVersion(&'a [u8]),
@@ -66,8 +67,8 @@ enum Condition<'a> {
 }
 
 impl Condition<'_> {
-    fn holds(&self, session: &Session, stats: ConnStats, now: Now) -> bool {
-        let shown = |wanted: &[u8], address| *wanted == *shown_address(address).as_bytes();
+    fn holds(&self, shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> bool {
+        let shown = |wanted: &[u8], address| *wanted == *shown_address(session, address).as_bytes();
         let has = |wanted: &[u8], value: &[u8]| !value.is_empty() && wanted == value;
         match *self {
             Self::Kind(kind) => Kind::of(session) == kind,
@@ -76,12 +77,12 @@ impl Condition<'_> {
             Self::Ip(ip) => {
                 session.peer.is_some_and(|peer| *ip == *peer.ip().to_string().as_bytes())
             }
-            Self::User => true, // there is only one
+            Self::User(name) => session.username() == name,
             Self::Name(name) => has(name, &session.name),
             Self::LibraryName(name) => has(name, &session.library_name),
             Self::LibraryVersion(version) => has(version, &session.library_version),
             Self::Flags(wanted) => {
-                let flags = flags(session, stats);
+                let flags = flags(session, stats, shard.tracking.get(session.connection));
                 wanted.iter().all(|flag| flags.as_bytes().contains(flag))
             }
             Self::Capabilities(wanted) => {
@@ -152,10 +153,10 @@ impl<'a> ClientFilter<'a> {
     }
 
     /// Whether it means this client.
-    pub(crate) fn meets(&self, session: &Session, stats: ConnStats, now: Now) -> bool {
+    pub(crate) fn meets(&self, shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> bool {
         (self.ids.is_empty() || self.ids.contains(&session.id.0))
             && !self.not_ids.contains(&session.id.0)
-            && self.conditions.iter().all(|(wanted, one)| one.holds(session, stats, now) == *wanted)
+            && self.conditions.iter().all(|(wanted, one)| one.holds(shard, session, stats, now) == *wanted)
     }
 }
 
@@ -178,7 +179,7 @@ fn condition<'a>(
         b"addr" => Condition::Peer(value),
         b"laddr" => Condition::Local(value),
         b"ip" => Condition::Ip(value),
-        b"user" if value == b"default" => Condition::User,
+        b"user" if c.shard.users.get(value).is_some() => Condition::User(value),
         b"user" => {
             let shown = String::from_utf8_lossy(value);
             return Err(CommandError::Other(format!("ERR No such user '{shown}'")));
@@ -236,8 +237,9 @@ fn yes_or_no(word: &[u8]) -> Result<bool, CommandError> {
 }
 
 /// An address as CLIENT LIST shows it.
-pub(crate) fn shown_address(address: Option<SocketAddr>) -> String {
-    address.map_or_else(|| "?:0".into(), |address| address.to_string())
+pub(crate) fn shown_address(session: &Session, address: Option<SocketAddr>) -> String {
+    let without_ip = || format!("{}:0", session.unix_socket.as_deref().unwrap_or("?"));
+    address.map_or_else(without_ip, |address| address.to_string())
 }
 
 pub(crate) fn seconds_since(now: Now, then: Now) -> u64 {
@@ -250,12 +252,17 @@ pub(crate) fn capabilities(session: &Session) -> &'static str {
 }
 
 /// The letters of a client in the field `flags`.
-pub(crate) fn flags(session: &Session, stats: ConnStats) -> String {
+pub(crate) fn flags(session: &Session, stats: ConnStats, tracker: Option<&Tracker>) -> String {
     let flags = [
+        (session.is_monitor, 'O'),
         (session.readonly, 'r'),
         (session.is_subscriber(), 'P'),
         (session.transaction.is_some(), 'x'),
         (stats.blocked, 'b'),
+        (tracker.is_some(), 't'),
+        (tracker.is_some_and(|tracker| tracker.is_redirect_broken), 'R'),
+        (tracker.is_some_and(|tracker| tracker.mode == TrackingMode::Broadcast), 'B'),
+        (session.unix_socket.is_some(), 'U'),
         (session.no_evict, 'e'),
         (session.no_touch, 'T'),
     ];

@@ -9,7 +9,8 @@ use crate::session::{ReplyMode, ServerMode, Session};
 
 use super::client::valid_name;
 use super::{pubsub, transaction};
-use crate::command::{Args, CommandError, CommandSpec, Context, Flow};
+use crate::command::{Args, CommandError, CommandSpec, Context, Flow, observers};
+use crate::command::access::authenticate;
 
 type Done = Result<(), CommandError>;
 
@@ -63,35 +64,16 @@ pub(crate) fn select(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Compares without telling by its time where the first difference is.
-fn same_secret(given: &[u8], expected: &[u8]) -> bool {
-    let differs = given.iter().zip(expected).fold(0, |seen, (a, b)| seen | (a ^ b));
-    given.len() == expected.len() && differs == 0
-}
-
-fn check_password(c: &mut Context<'_>, user: &[u8], password: &[u8]) -> Done {
-    let expected = &c.shard.settings.requirepass;
-    let known = user == b"default" && (expected.is_empty() || same_secret(password, expected));
-    if !known {
-        c.shard.stats.refused_password.add(1);
-        return Err(CommandError::Text(
-            "WRONGPASS invalid username-password pair or user is disabled.",
-        ));
-    }
-    c.session.authenticated = true;
-    Ok(())
-}
-
 pub(crate) fn auth(c: &mut Context<'_>) -> Done {
     match c.args.len() {
-        2 if c.shard.settings.requirepass.is_empty() => {
+        2 if c.shard.users.default_user().credentials.nopass => {
             return Err(CommandError::Text(
                 "ERR AUTH <password> called without any password configured for the default \
                  user. Are you sure your configuration is correct?",
             ));
         }
-        2 => check_password(c, b"default", c.args.at(1))?,
-        3 => check_password(c, c.args.at(1), c.args.at(2))?,
+        2 => authenticate(c, b"default", c.args.at(1))?,
+        3 => authenticate(c, c.args.at(1), c.args.at(2))?,
         _ => return Err(CommandError::Syntax),
     }
     c.reply.ok();
@@ -128,7 +110,7 @@ pub(crate) fn hello(c: &mut Context<'_>) -> Done {
         }
     }
     if let Some((user, password)) = credentials {
-        check_password(c, user, password)?;
+        authenticate(c, user, password)?;
     }
     if !c.session.authenticated {
         return Err(CommandError::Text(
@@ -178,6 +160,7 @@ pub(crate) fn reset(c: &mut Context<'_>) -> Done {
     }
     transaction::forget(c.shard, c.session);
     pubsub::forget_all(c.shard, c.session);
+    observers::stop_observing(c.shard, c.session);
     let session = &mut *c.session;
     session.db = DbId(0);
     session.protocol = Protocol::Resp2;
@@ -187,7 +170,8 @@ pub(crate) fn reset(c: &mut Context<'_>) -> Done {
     session.no_evict = false;
     session.no_touch = false;
     session.readonly = false;
-    session.authenticated = c.shard.settings.requirepass.is_empty();
+    session.user = None;
+    session.authenticated = c.shard.users.default_user().is_open();
     c.reply.simple("RESET");
     Ok(())
 }

@@ -5,4 +5,5 @@ pub(super) mod client_filter;
 pub(super) mod handshake;
 pub(super) mod pause;
 pub(super) mod pubsub;
+pub(super) mod tracking;
 pub(super) mod transaction;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::effects::Notice;
 use crate::ids::{ClientId, DbId, ShardId, SlotId};
 use crate::reply::Reply;
 use crate::session::{Session, Transaction};
@@ -12,7 +13,7 @@ use crate::time::Now;
 
 use super::pubsub;
 use crate::command::{
-    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard, execute,
+    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard, access, databases, execute, execute_observed, observers, select_of,
 };
 
 type Done = Result<(), CommandError>;
@@ -29,6 +30,7 @@ pub(crate) fn queue(
     now: Now,
     reply: &mut Reply,
 ) {
+    let selected = select_of(spec, args, databases(shard, session));
     let Some(transaction) = &mut session.transaction else { return };
     let (stats, queued) = (shard.stats.clone(), transaction.memory());
     let mut refuse = |text: String| {
@@ -49,6 +51,7 @@ pub(crate) fn queue(
         return refuse("ERR the transaction is too large: at most 1 GiB may be queued".into());
     }
     transaction.bytes += args.memory();
+    transaction.selected = selected.or(transaction.selected);
     transaction.queue.push((spec, args));
     reply.simple("QUEUED");
 }
@@ -127,6 +130,10 @@ pub(crate) fn unwatch(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn exec(c: &mut Context<'_>) -> Done {
+    let has_hooks = c.shard.has_hooks;
+    if has_hooks {
+        access::recheck_transaction(c.shard, c.session, c.node, c.now);
+    }
     let Some(transaction) = c.session.transaction.take() else {
         return Err(CommandError::Text("ERR EXEC without MULTI"));
     };
@@ -158,9 +165,17 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
         return Err(refusal);
     }
     c.reply.array(transaction.queue.len());
-    for (spec, args) in &transaction.queue {
+    for (n, (spec, args)) in transaction.queue.iter().enumerate() {
+        if let Some(error) = transaction.denied.get(&n) {
+            c.reply.error(error.text().as_bytes());
+            continue;
+        }
         let args = args.as_args();
-        let flow = execute(c.shard, c.session, c.node, spec, &args, c.now, c.reply, true);
+        let flow = if has_hooks || c.shard.has_hooks {
+            execute_observed(c.shard, c.session, c.node, (spec, &args), c.now, c.reply, true)
+        } else {
+            execute(c.shard, c.session, c.node, spec, &args, c.now, c.reply, true)
+        };
         debug_assert!(!matches!(flow, Flow::Pending(_)), "nothing is put off within EXEC");
         // A connection that is to be closed stays so, whatever comes after that.
         if let Flow::Close | Flow::Paused = flow
@@ -198,4 +213,8 @@ pub(crate) fn refusal(
 pub fn leave(shard: &mut Shard, session: &mut Session) {
     forget(shard, session);
     pubsub::forget_all(shard, session);
+    observers::stop_observing(shard, session);
+    if shard.tracking.redirect_targets.remove(&session.id).is_some() {
+        shard.effects.notices.push(Notice::RedirectTargetGone(session.id));
+    }
 }

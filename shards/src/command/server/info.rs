@@ -129,7 +129,7 @@ fn clients(c: &Context<'_>, out: &mut String) {
     line(out, "pubsub_clients", subscribers);
     line(out, "watching_clients", watching);
     line(out, "total_watched_keys", watched);
-    line(out, "tracking_clients", 0);
+    line(out, "tracking_clients", c.shard.tracking.clients());
     line(out, "total_blocking_keys", c.shard.store.watches.awaited());
     let pause = c.shard.pause.at(c.now);
     let left = pause.map_or(0, |pause| pause.until.since(c.now.mono).0.div_ceil(1_000_000));
@@ -192,8 +192,8 @@ fn memory(c: &Context<'_>, out: &mut String) {
     line(out, "used_memory_scripts", scripts);
     line(out, "used_memory_scripts_human", human(scripts));
     line(out, "number_of_cached_scripts", c.shard.scripts.len());
-    line(out, "number_of_functions", 0);
-    line(out, "number_of_libraries", 0);
+    line(out, "number_of_functions", c.shard.scripts.libraries.function_count());
+    line(out, "number_of_libraries", c.shard.scripts.libraries.iter().len());
     line(out, "maxmemory", limit);
     line(out, "maxmemory_human", human(limit));
     line(out, "maxmemory_policy", c.shard.settings.policy_name());
@@ -276,6 +276,14 @@ fn stats(c: &Context<'_>, out: &mut String) {
     line(out, "latest_fork_usec", 0);
     line(out, "total_forks", 0);
     line(out, "acl_access_denied_auth", since(|stats| &stats.refused_password));
+    line(out, "acl_access_denied_cmd", since(|stats| &stats.acl_denied_commands));
+    line(out, "acl_access_denied_key", since(|stats| &stats.acl_denied_keys));
+    line(out, "acl_access_denied_channel", since(|stats| &stats.acl_denied_channels));
+    line(out, "acl_access_denied_db", since(|stats| &stats.acl_denied_databases));
+    let [_, keys, items, prefixes] = c.shard.tracking.counts();
+    line(out, "tracking_total_keys", keys);
+    line(out, "tracking_total_items", items);
+    line(out, "tracking_total_prefixes", prefixes);
     line(out, "total_error_replies", since(|stats| &stats.errors));
     line(out, "total_reads_processed", traffic.receives);
     line(out, "total_writes_processed", traffic.sends);

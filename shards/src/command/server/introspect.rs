@@ -78,10 +78,10 @@ fn key_specs(reply: &mut Reply, spec: &CommandSpec) {
             _ if access.ends_with("variable_flags") => {
                 Some("RW and ACCESS due to the optional `GET` argument")
             }
-            "eval" => Some(
+            "eval" | "fcall" => Some(
                 "We cannot tell how the keys will be used so we assume the worst, RW and UPDATE",
             ),
-            "eval_ro" => Some(
+            "eval_ro" | "fcall_ro" => Some(
                 "We cannot tell how the keys will be used so we assume the worst, RO and ACCESS",
             ),
             _ => None,

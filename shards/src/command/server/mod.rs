@@ -1,5 +1,6 @@
 //! Commands that inspect or administer the node.
 
+pub(super) mod acl;
 pub(super) mod cluster;
 pub(super) mod config;
 pub(super) mod export;

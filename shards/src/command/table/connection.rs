@@ -3,7 +3,8 @@
 #![forbid(unsafe_code)]
 
 use super::command;
-use crate::command::connection::{client, handshake, pause};
+use crate::command::connection::{client, handshake, pause, tracking};
+use crate::command::observers;
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
 use crate::command::server::introspect;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
@@ -16,6 +17,9 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("client", -2, "", introspect::help)
         .is(Group::Connection, &[Flags::CONTAINER], Keys::NONE)
         .doc("2.4.0", "Depends on the subcommand", "Lists and changes connections."),
+    command("client|caching", 3, "( YES | NO )", tracking::caching)
+        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY], Keys::NONE)
+        .doc("6.0.0", "O(1)", "Selects whether the keys of the next command are tracked."),
     command("client|capa", -3, "<capability> ...", client::capa)
         .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY], Keys::NONE)
         .doc("8.0.0", "O(1)", "Notes what the client can do, which CLIENT LIST shows. The only \
@@ -23,6 +27,9 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("client|getname", 2, "", client::getname)
         .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY], Keys::NONE)
         .doc("2.6.9", "O(1)", "Returns the name of the connection."),
+    command("client|getredir", 2, "", tracking::getredir)
+        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY], Keys::NONE)
+        .doc("6.0.0", "O(1)", "Returns the client that gets the invalidations of the connection."),
     command("client|help", 2, "", introspect::help)
         .is(Group::Connection, &[Flags::LOADING, Flags::STALE], Keys::NONE)
         .doc("5.0.0", "O(1)", "Returns the subcommands."),
@@ -64,6 +71,13 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY], Keys::NONE)
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
         .doc("2.6.9", "O(1)", "Names the connection."),
+    command("client|tracking", -3, "( ON | OFF ) [ REDIRECT <client-id> ] [ PREFIX <prefix> ] [ BCAST ] [ OPTIN ] [ OPTOUT ] [ NOLOOP ]", tracking::tracking)
+        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], Keys::NONE)
+        .request_policy(RequestPolicy::Subscribe)
+        .doc("6.0.0", "O(1)", "Switches invalidations for a client-side cache on or off."),
+    command("client|trackinginfo", 2, "", tracking::trackinginfo)
+        .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], Keys::NONE)
+        .doc("6.2.0", "O(1)", "Returns the tracking options of the connection."),
     command("client|unblock", -3, "<client-id> [ TIMEOUT | ERROR ]", client::unblock)
         .is(Group::Connection, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], Keys::NONE)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Kills))
@@ -78,6 +92,9 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Connection, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY], Keys::NONE)
         .doc("6.0.0", "O(1)", "Selects the protocol version and returns information about the \
             server."),
+    command("monitor", 1, "", observers::monitor)
+        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], Keys::NONE)
+        .doc("1.0.0", "O(1)", "Streams the commands of all clients."),
     command("ping", -1, "[ <message> ]", handshake::ping)
         .is(Group::Connection, &[Flags::FAST], Keys::NONE)
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])

@@ -1,4 +1,4 @@
-//! Scripts, and functions, of which there are none.
+//! Scripts and functions.
 
 #![forbid(unsafe_code)]
 
@@ -24,6 +24,9 @@ const EVAL_RO: &[Flags] = &[
     Flags::MOVABLEKEYS,
 ];
 
+const CATALOG: RequestPolicy = RequestPolicy::AllShards(ResponsePolicy::Catalog);
+const ALL_SHARDS: &[&str] = &["request_policy:all_shards", "response_policy:all_succeeded"];
+
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[
     command("eval", -3, "<script> <numkeys> [ <key> ... ] [ <arg> ... ]", scripting::eval)
@@ -47,20 +50,59 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RO access"])
         .doc("7.0.0", "as the script", "Runs a stored script that cannot write by the SHA-1 hash \
             of its text."),
+    command("fcall", -3, "<function> <numkeys> [ <key> ... ] [ <arg> ... ]", scripting::eval)
+        .is(Group::Scripting, EVAL, Keys::COUNTED_SECOND)
+        .request_policy(RequestPolicy::Script)
+        .key_access(&["RW access update"])
+        .doc("7.0.0", "as the function", "Calls a function with these keys and arguments."),
+    command("fcall_ro", -3, "<function> <numkeys> [ <key> ... ] [ <arg> ... ]", scripting::eval)
+        .is(Group::Scripting, EVAL_RO, Keys::COUNTED_SECOND)
+        .request_policy(RequestPolicy::Script)
+        .key_access(&["RO access"])
+        .doc("7.0.0", "as the function", "Calls a function that has the flag `no-writes`."),
     command("function", -2, "", introspect::help)
         .is(Group::Scripting, &[Flags::CONTAINER], Keys::NONE)
-        .doc("7.0.0", "as the subcommand", "Returns information about functions. There are none."),
+        .doc("7.0.0", "as the subcommand", "Manages libraries of functions."),
+    command("function|delete", 3, "<library-name>", functions::delete)
+        .is(Group::Scripting, &[Flags::WRITE, Flags::NOSCRIPT], Keys::NONE)
+        .request_policy(CATALOG)
+        .tips(ALL_SHARDS)
+        .doc("7.0.0", "O(1)", "Removes a library."),
+    command("function|dump", 2, "", functions::dump)
+        .is(Group::Scripting, &[Flags::NOSCRIPT], Keys::NONE)
+        .doc("7.0.0", "O(N) in the length of the code", "Serializes all libraries."),
     command("function|flush", -2, "[ ASYNC | SYNC ]", functions::flush)
         .is(Group::Scripting, &[Flags::WRITE, Flags::NOSCRIPT], Keys::NONE)
-        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .doc("7.0.0", "O(1)", "Accepted without an effect, because there are no functions."),
+        .request_policy(CATALOG)
+        .tips(ALL_SHARDS)
+        .doc("7.0.0", "O(N) in the number of functions", "Removes all libraries."),
     command("function|help", 2, "", introspect::help)
         .is(Group::Scripting, &[Flags::LOADING, Flags::STALE], Keys::NONE)
         .doc("7.0.0", "O(1)", "Returns the subcommands."),
+    command("function|kill", 2, "", scripting::kill)
+        .is(Group::Scripting, &[Flags::NOSCRIPT, Flags::ALLOW_BUSY], Keys::NONE)
+        .request_policy(RequestPolicy::AllShards(ResponsePolicy::ScriptKill))
+        .tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
+        .doc("7.0.0", "O(1)", "Ends all running functions that have not written anything."),
     command("function|list", -2, "[ LIBRARYNAME <library-name-pattern> ] [ WITHCODE ]", functions::list)
         .is(Group::Scripting, &[Flags::NOSCRIPT], Keys::NONE)
         .tips(&["nondeterministic_output_order"])
-        .doc("7.0.0", "O(1)", "Returns an empty list, because there are no functions."),
+        .doc("7.0.0", "O(N) in the number of functions", "Lists libraries and their functions."),
+    command("function|load", -3, "[ REPLACE ] <function-code>", functions::load)
+        .is(Group::Scripting, &[Flags::WRITE, Flags::DENYOOM, Flags::NOSCRIPT], Keys::NONE)
+        .request_policy(CATALOG)
+        .tips(ALL_SHARDS)
+        .doc("7.0.0", "O(N) in the length of the code", "Stores a library."),
+    command("function|restore", -3, "<serialized-value> [ FLUSH | APPEND | REPLACE ]", functions::restore)
+        .is(Group::Scripting, &[Flags::WRITE, Flags::DENYOOM, Flags::NOSCRIPT], Keys::NONE)
+        .request_policy(CATALOG)
+        .tips(ALL_SHARDS)
+        .doc("7.0.0", "O(N) in the length of the code", "Stores the libraries of FUNCTION DUMP."),
+    command("function|stats", 2, "", functions::stats)
+        .is(Group::Scripting, &[Flags::NOSCRIPT, Flags::ALLOW_BUSY], Keys::NONE)
+        .request_policy(RequestPolicy::AllShards(ResponsePolicy::Longest))
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
+        .doc("7.0.0", "O(1)", "Returns a running function and the number of libraries."),
     command("script", -2, "", introspect::help)
         .is(Group::Scripting, &[Flags::CONTAINER], Keys::NONE)
         .doc("2.6.0", "as the subcommand", "Keeps scripts."),

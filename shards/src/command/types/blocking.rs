@@ -133,7 +133,7 @@ pub fn resume_blocked(
     let flow = context.flow;
     let took = Nanos(context.node.monotonic().since(began).0 + blocked.spent.0);
     if shard.store.has_changes() {
-        events::tell(shard, Some((spec, args)));
+        events::tell(shard, Some((session, spec, args)));
     }
     if let Err(error) = done {
         let text = error.text();

@@ -239,6 +239,7 @@ fn flush_mode(c: &Context<'_>) -> Done {
 pub(crate) fn flushdb(c: &mut Context<'_>) -> Done {
     flush_mode(c)?;
     c.shard.store.flush(c.session.db);
+    c.shard.invalidate_all(c.session);
     c.reply.ok();
     Ok(())
 }
@@ -251,6 +252,7 @@ pub(crate) fn flushall(c: &mut Context<'_>) -> Done {
     } else {
         c.shard.store.flush_all();
     }
+    c.shard.invalidate_all(c.session);
     c.reply.ok();
     Ok(())
 }

@@ -1,0 +1,131 @@
+//! ACL users: their rules, the permission check, and the log of denied requests.
+//!
+//! Users are stored in the [catalog](crate::store::Catalog). A shard checks the commands of its own
+//! clients before it routes them, so the home of a key needs no user.
+
+#![forbid(unsafe_code)]
+
+mod check;
+mod log;
+mod selector;
+#[cfg(test)]
+mod tests;
+mod user;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub use check::{Denial, Reason, Request};
+pub(crate) use log::AclLog;
+pub use log::LogEntry;
+pub(crate) use selector::{Selector, categories, is_in_category};
+pub(crate) use user::hex;
+pub use user::User;
+
+use crate::settings::Settings;
+
+/// The user of connections that have not authenticated as another one.
+pub const DEFAULT_USER: &[u8] = b"default";
+/// Users of a node, including the default user.
+pub const MAX_USERS: usize = 10_000;
+/// Bytes of one user's stored rules.
+pub const MAX_RULE_BYTES: usize = 1 << 20;
+
+/// Why a rule of ACL SETUSER is invalid. The texts are Valkey's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RuleError {
+    #[error("Syntax error")]
+    Syntax,
+    #[error("Unknown command or category name in ACL")]
+    UnknownName,
+    #[error(
+        "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not \
+         have any effect. Try 'resetkeys' to start with an empty list of patterns"
+    )]
+    AfterAllKeys,
+    #[error(
+        "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does \
+         not have any effect. Try 'resetchannels' to start with an empty list of channels"
+    )]
+    AfterAllChannels,
+    #[error("The password you are trying to remove from the user does not exist")]
+    NoSuchPassword,
+    #[error(
+        "The password hash must be exactly 64 characters and contain only lowercase hexadecimal \
+         characters"
+    )]
+    InvalidHash,
+    #[error("Allowing first-arg of a subcommand is not supported")]
+    FirstArgOfSubcommand,
+    #[error("The provided database ID is out of range")]
+    DatabaseRange,
+}
+
+/// The parsed users of a node.
+#[derive(Debug)]
+pub struct Users {
+    /// Users from the catalog, without the default user.
+    named: BTreeMap<Arc<[u8]>, Arc<User>>,
+    /// The default user from the catalog, if ACL SETUSER has changed it.
+    stored_default: Option<User>,
+    /// The default user in force, which also depends on `requirepass`.
+    default: Arc<User>,
+}
+
+impl Users {
+    /// Only the default user.
+    pub fn new(settings: &Settings) -> Self {
+        let default = Arc::new(User::initial_default().with_requirepass(settings));
+        Self { named: BTreeMap::new(), stored_default: None, default }
+    }
+
+    /// The user with this name.
+    pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
+        if name == DEFAULT_USER { Some(&self.default) } else { self.named.get(name) }
+    }
+
+    /// The default user.
+    pub fn default_user(&self) -> &Arc<User> {
+        &self.default
+    }
+
+    /// The default user as it is stored, without `requirepass`.
+    pub(crate) fn stored_default(&self) -> Option<&User> {
+        self.stored_default.as_ref()
+    }
+
+    /// All users, sorted by name.
+    pub(crate) fn all(&self) -> Vec<&Arc<User>> {
+        let mut all: Vec<_> = self.named.values().chain([&self.default]).collect();
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        all
+    }
+
+    /// The number of users.
+    pub(crate) fn count(&self) -> usize {
+        self.named.len() + 1
+    }
+
+    /// Whether some client may need a permission check.
+    pub(crate) fn are_in_use(&self) -> bool {
+        !self.named.is_empty() || !self.default.is_unrestricted()
+    }
+
+    /// Adds, replaces or removes a user.
+    pub(crate) fn set(&mut self, name: &[u8], user: Option<User>, settings: &Settings) {
+        match user {
+            user if name == DEFAULT_USER => {
+                self.stored_default = user;
+                self.apply_settings(settings);
+            }
+            Some(user) => drop(self.named.insert(user.name.clone(), Arc::new(user))),
+            None => drop(self.named.remove(name)),
+        }
+    }
+
+    /// Gives the default user the current `requirepass`.
+    pub(crate) fn apply_settings(&mut self, settings: &Settings) {
+        let stored = self.stored_default.clone().unwrap_or_else(User::initial_default);
+        self.default = Arc::new(stored.with_requirepass(settings));
+    }
+}

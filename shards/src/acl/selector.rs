@@ -1,0 +1,245 @@
+//! A selector: one set of rules for commands, keys, channels and databases.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+use super::RuleError;
+use crate::command::{COMMANDS, CommandSpec, Flags, find_command};
+use crate::number;
+
+/// Names of the categories, in the order of ACL CAT.
+#[rustfmt::skip]
+const CATEGORIES: [&str; 21] = [
+    "keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap",
+    "hyperloglog", "geo", "stream", "pubsub", "admin", "fast", "slow", "blocking", "dangerous",
+    "connection", "transaction", "scripting",
+];
+
+/// One bit for each category, by the number of the command.
+static CATEGORY_BITS: LazyLock<Vec<u32>> = LazyLock::new(|| {
+    let bit = |name: &&str| category_bit(&name.as_bytes()[1..]).unwrap_or(0);
+    COMMANDS.iter().map(|spec| spec.categories().iter().map(bit).sum()).collect()
+});
+
+fn category_bit(name: &[u8]) -> Option<u32> {
+    let position = CATEGORIES.iter().position(|known| name.eq_ignore_ascii_case(known.as_bytes()));
+    position.map(|position| 1 << position)
+}
+
+/// The names of all categories.
+pub(crate) fn categories() -> &'static [&'static str] {
+    &CATEGORIES
+}
+
+/// A filter for the commands of a category; `None` if there is no such category.
+pub(crate) fn is_in_category(name: &[u8]) -> Option<impl Fn(&'static CommandSpec) -> bool + use<>> {
+    let bit = category_bit(name)?;
+    Some(move |spec: &'static CommandSpec| CATEGORY_BITS[spec.number()] & bit != 0)
+}
+
+/// Permission to read a key.
+pub(super) const READ: u8 = 1;
+/// Permission to write a key.
+pub(super) const WRITE: u8 = 2;
+
+/// A request is allowed if one selector allows all its parts.
+#[derive(Clone, Debug)]
+pub(crate) struct Selector {
+    /// Whether each command is allowed, by its number.
+    pub(super) commands: Vec<bool>,
+    /// Denied commands that are allowed with this first argument, such as `+select|0`.
+    pub(super) first_args: Vec<(usize, Box<[u8]>)>,
+    /// Whether `command_rules` start from `+@all`.
+    starts_from_all: bool,
+    /// The later command rules, in the order in which they apply.
+    command_rules: Vec<Vec<u8>>,
+    /// Key patterns with their permissions; `None` is all keys.
+    pub(super) keys: Option<Vec<(Box<[u8]>, u8)>>,
+    /// Channel patterns; `None` is all channels.
+    pub(super) channels: Option<Vec<Box<[u8]>>>,
+    /// `None` is all databases.
+    pub(super) databases: Option<BTreeSet<i64>>,
+}
+
+fn has_spaces(pattern: &[u8]) -> bool {
+    pattern.iter().any(|byte| byte.is_ascii_whitespace() || matches!(byte, 0 | 0x0B))
+}
+
+impl Selector {
+    /// A selector without commands and keys. `all_channels` is `acl-pubsub-default`.
+    pub(super) fn new(all_channels: bool) -> Self {
+        Self {
+            commands: vec![false; COMMANDS.len()],
+            first_args: Vec::new(),
+            starts_from_all: false,
+            command_rules: Vec::new(),
+            keys: Some(Vec::new()),
+            channels: (!all_channels).then(Vec::new),
+            databases: None,
+        }
+    }
+
+    /// Whether the selector allows every request.
+    pub(super) fn is_unrestricted(&self) -> bool {
+        self.starts_from_all
+            && self.command_rules.is_empty()
+            && self.keys.is_none()
+            && self.channels.is_none()
+            && self.databases.is_none()
+    }
+
+    pub(super) fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
+        match rule.to_ascii_lowercase().as_slice() {
+            b"allkeys" | b"~*" => self.keys = None,
+            b"resetkeys" => self.keys = Some(Vec::new()),
+            b"allchannels" | b"&*" => self.channels = None,
+            b"resetchannels" => self.channels = Some(Vec::new()),
+            b"alldbs" => self.databases = None,
+            b"resetdbs" => self.databases = Some(BTreeSet::new()),
+            b"allcommands" | b"+@all" => self.reset_commands(true),
+            b"nocommands" | b"-@all" => self.reset_commands(false),
+            [b'~' | b'%', ..] => self.add_key_pattern(rule)?,
+            [b'&', ..] => self.add_channel_pattern(&rule[1..])?,
+            [b'd', b'b', b'=', list @ ..] => self.databases = Some(parse_databases(list)?),
+            lowercase @ [sign @ (b'+' | b'-'), name @ ..] => {
+                self.change_commands(name, *sign == b'+')?;
+                // A rule replaces earlier ones for the same name and for its subcommands.
+                self.command_rules.retain(|old| {
+                    !matches!(old[1..].strip_prefix(name), Some([] | [b'|', ..]))
+                });
+                self.command_rules.push(lowercase.to_vec());
+            }
+            _ => return Err(RuleError::Syntax),
+        }
+        Ok(())
+    }
+
+    fn reset_commands(&mut self, is_allowed: bool) {
+        self.commands.fill(is_allowed);
+        self.first_args.clear();
+        self.command_rules.clear();
+        self.starts_from_all = is_allowed;
+    }
+
+    fn change_commands(&mut self, name: &[u8], is_allowed: bool) -> Result<(), RuleError> {
+        let specs: Vec<&'static CommandSpec> = if let Some(category) = name.strip_prefix(b"@") {
+            let is_member = is_in_category(category).ok_or(RuleError::UnknownName)?;
+            COMMANDS.iter().filter(|spec| is_member(spec)).collect()
+        } else if let Some(spec) = find_command(name) {
+            vec![spec]
+        } else if is_allowed {
+            return self.allow_first_arg(name);
+        } else {
+            return Err(RuleError::UnknownName);
+        };
+        // A container's rule covers its subcommands. Categories name them one by one.
+        let is_category = name.starts_with(b"@");
+        for spec in specs {
+            for spec in spec.subcommands().filter(|_| !is_category).chain([spec]) {
+                self.commands[spec.number()] = is_allowed;
+                self.first_args.retain(|(number, _)| *number != spec.number());
+            }
+        }
+        Ok(())
+    }
+
+    fn allow_first_arg(&mut self, name: &[u8]) -> Result<(), RuleError> {
+        let bar = name.iter().rposition(|byte| *byte == b'|').ok_or(RuleError::UnknownName)?;
+        let spec = find_command(&name[..bar]).ok_or(RuleError::UnknownName)?;
+        match &name[bar + 1..] {
+            _ if spec.is_subcommand => return Err(RuleError::FirstArgOfSubcommand),
+            [] => return Err(RuleError::Syntax),
+            _ if spec.flags.has(Flags::CONTAINER) => return Err(RuleError::UnknownName),
+            arg => self.first_args.push((spec.number(), arg.into())),
+        }
+        Ok(())
+    }
+
+    fn add_key_pattern(&mut self, rule: &[u8]) -> Result<(), RuleError> {
+        let patterns = self.keys.as_mut().ok_or(RuleError::AfterAllKeys)?;
+        let tilde = rule.iter().position(|byte| *byte == b'~').unwrap_or(rule.len());
+        let mut permissions = if tilde == 0 { READ | WRITE } else { 0 };
+        for letter in rule[..tilde].iter().skip(1) {
+            permissions |= match letter.to_ascii_uppercase() {
+                b'R' => READ,
+                b'W' => WRITE,
+                _ => return Err(RuleError::Syntax),
+            };
+        }
+        let pattern = rule.get(tilde + 1..).unwrap_or_default();
+        if permissions == 0 || has_spaces(pattern) {
+            return Err(RuleError::Syntax);
+        }
+        match patterns.iter_mut().find(|(known, _)| **known == *pattern) {
+            Some((_, known)) => *known |= permissions,
+            None => patterns.push((pattern.into(), permissions)),
+        }
+        Ok(())
+    }
+
+    fn add_channel_pattern(&mut self, pattern: &[u8]) -> Result<(), RuleError> {
+        let patterns = self.channels.as_mut().ok_or(RuleError::AfterAllChannels)?;
+        if has_spaces(pattern) {
+            return Err(RuleError::Syntax);
+        }
+        if !patterns.iter().any(|known| **known == *pattern) {
+            patterns.push(pattern.into());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn command_rules(&self) -> Vec<Vec<u8>> {
+        let first = if self.starts_from_all { b"+@all" } else { b"-@all" };
+        [first.to_vec()].into_iter().chain(self.command_rules.iter().cloned()).collect()
+    }
+
+    pub(crate) fn key_rules(&self) -> Vec<Vec<u8>> {
+        let Some(patterns) = &self.keys else { return vec![b"~*".to_vec()] };
+        let prefix = |permissions| match permissions {
+            READ => &b"%R~"[..],
+            WRITE => b"%W~",
+            _ => b"~",
+        };
+        patterns.iter().map(|(pattern, permissions)| [prefix(*permissions), pattern].concat()).collect()
+    }
+
+    pub(crate) fn channel_rules(&self) -> Vec<Vec<u8>> {
+        let Some(patterns) = &self.channels else { return vec![b"&*".to_vec()] };
+        patterns.iter().map(|pattern| [b"&", &**pattern].concat()).collect()
+    }
+
+    /// `None` if no database is allowed.
+    pub(crate) fn database_rule(&self) -> Option<Vec<u8>> {
+        let Some(databases) = &self.databases else { return Some(b"alldbs".to_vec()) };
+        let numbers: Vec<String> = databases.iter().map(i64::to_string).collect();
+        (!numbers.is_empty()).then(|| format!("db={}", numbers.join(",")).into_bytes())
+    }
+
+    /// The rules as ACL LIST shows them.
+    pub(super) fn rules(&self) -> Vec<Vec<u8>> {
+        let mut rules = self.key_rules();
+        rules.extend(self.channels.is_some().then(|| b"resetchannels".to_vec()));
+        rules.extend(self.channel_rules());
+        rules.push(self.database_rule().unwrap_or_else(|| b"resetdbs".to_vec()));
+        rules.extend(self.command_rules());
+        rules
+    }
+
+    /// Rules that recreate the selector exactly.
+    pub(super) fn stored_rules(&self) -> Vec<Vec<u8>> {
+        let mut rules = self.rules();
+        // `%R~* %W~*` is shown as `~*`, which would reject the patterns after it.
+        for rule in rules.iter_mut().filter(|rule| self.keys.is_some() && *rule == b"~*") {
+            *rule = b"%RW~*".to_vec();
+        }
+        rules
+    }
+}
+
+fn parse_databases(list: &[u8]) -> Result<BTreeSet<i64>, RuleError> {
+    let parse = |text| match number::integer(text).ok_or(RuleError::Syntax)? {
+        id @ 0..=0x7FFF_FFFF => Ok(id),
+        _ => Err(RuleError::DatabaseRange),
+    };
+    list.split(|byte| *byte == b',').map(parse).collect()
+}

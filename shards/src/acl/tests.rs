@@ -1,0 +1,44 @@
+//! The stored form of users, and the default user's password.
+
+use proptest::prelude::*;
+
+use super::*;
+
+#[rustfmt::skip]
+const RULES: &[&str] = &[
+    "on", ">a", "nopass", "reset", "~a*", "%R~*", "%W~*", "allkeys", "resetkeys", "&c", "&*",
+    "db=1,2", "resetdbs", "+@all", "-@all", "+@read", "-@slow", "+config", "-config|set", "+get",
+    "-select", "+select|0", "+select", "(~b) +set)", "(%R~* %W~* ~x)", "clearselectors",
+];
+
+proptest! {
+    #[test]
+    fn a_user_survives_its_stored_form(rules in prop::collection::vec(prop::sample::select(RULES), 0..12)) {
+        let mut user = User::new(b"u", false);
+        rules.iter().for_each(|rule| _ = user.apply(rule.as_bytes(), false));
+        let loaded = User::decode(b"u", &user.encode()).unwrap();
+        prop_assert_eq!(loaded.describe(), user.describe());
+        for (loaded, original) in loaded.selectors.iter().zip(&user.selectors) {
+            prop_assert_eq!(&loaded.commands, &original.commands);
+        }
+    }
+}
+
+#[test]
+fn a_new_requirepass_overrides_stored_passwords() {
+    let with = |password: &str| Settings { requirepass: password.into(), ..Settings::default() };
+    let mut stored = User::initial_default();
+    stored.apply(b">own", false).unwrap();
+    stored.replace_requirepass(&with("old"));
+    let accepted = |settings: Settings| {
+        let user = stored.clone().with_requirepass(&settings);
+        ["own", "old", "new"].map(|password| user.accepts(password.as_bytes()))
+    };
+    assert_eq!(accepted(with("old")), [true, false, false]);
+    assert_eq!(accepted(with("")), [true, false, false]);
+    assert_eq!(accepted(with("new")), [false, false, true]);
+
+    stored.apply(b"nopass", false).unwrap();
+    assert!(stored.clone().with_requirepass(&with("old")).is_open());
+    assert!(!stored.with_requirepass(&Settings { is_reachable: true, ..with("old") }).is_open());
+}

@@ -1,0 +1,234 @@
+//! Applies ACL users to the commands of clients, and keeps the parsed catalog up to date.
+//!
+//! All checks happen on the client's shard. A script of a restricted or observed client therefore
+//! runs there too, with a [`Caller`], and sends each of its commands to the key's home.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use super::connection::client::describe;
+use super::{
+    Args, Availability, CommandError, CommandSpec, Context, Flags, NodeApi, Shard, databases,
+    select_of,
+};
+use crate::acl::{DEFAULT_USER, Denial, LogEntry, Reason, Request, User};
+use crate::effects::Slow;
+use crate::ids::ShardId;
+use crate::journal::Record;
+use crate::script::{Caller, ScriptEvent};
+use crate::session::Session;
+use crate::store::Section;
+use crate::time::Now;
+use crate::tracking::Tracker;
+
+impl Shard {
+    /// Stores a definition in this shard's catalog; an empty body removes it.
+    pub(super) fn define(&mut self, section: Section, name: &[u8], body: &[u8]) {
+        self.store.catalog.set(section, name, body);
+        if let Some(recorder) = self.store.recorder.as_mut().filter(|_| self.id == ShardId(0)) {
+            recorder.record(&Record::Defined { section, name, body });
+        }
+        self.parse_catalog();
+    }
+
+    /// Takes over the definitions that the journal or a primary has changed. Returns whether the
+    /// present clients must reconnect, because the default user's passwords were unknown so far.
+    #[inline]
+    pub fn follow_catalog(&mut self) -> bool {
+        if !self.store.catalog.has_changes() || self.availability == Availability::Loading {
+            return false;
+        }
+        let before = self.users.default_user().clone();
+        self.parse_catalog();
+        !before.has_same_login(self.users.default_user())
+    }
+
+    #[cold]
+    fn parse_catalog(&mut self) {
+        let changed = self.store.catalog.take_changed();
+        // A function may have moved between two libraries, so all old versions go first.
+        for (_, name) in changed.iter().filter(|(section, _)| *section == Section::Library) {
+            self.scripts.libraries.remove(name);
+        }
+        for (section, name) in changed {
+            let error = match (section, self.store.catalog.get(section, &name)) {
+                (Section::User, body) => {
+                    let user = body.map(|body| User::decode(&name, body)).transpose();
+                    let error = user.as_ref().err().map(ToString::to_string);
+                    let user = user.unwrap_or_else(|_| Some(User::new(&name, false)));
+                    self.users.set(&name, user, &self.settings);
+                    error
+                }
+                (Section::Library, Some(code)) => {
+                    let library = self.scripts.compile_library(code);
+                    let added = library.map(|library| self.scripts.libraries.insert(library));
+                    added.err().map(|error| error.text())
+                }
+                (Section::Library, None) => None,
+            };
+            let name = String::from_utf8_lossy(&name);
+            let warning = error.map(|error| format!("cannot load {section:?} {name}: {error}"));
+            self.effects.log.extend(warning.map(|warning| (3, warning.into_bytes())));
+        }
+        self.update_hooks();
+    }
+
+    /// CONFIG SET requirepass replaces the passwords that ACL SETUSER gave the default user.
+    pub(super) fn reset_default_passwords(&mut self) {
+        if let Some(user) = self.users.stored_default().and_then(User::without_own_passwords) {
+            self.define(Section::User, DEFAULT_USER, &user.encode());
+        }
+    }
+
+    fn log_denial(&mut self, mut entry: LogEntry, client_info: Vec<u8>, now: Now) {
+        let counter = match entry.reason {
+            Reason::Auth => &self.stats.refused_password,
+            Reason::Command => &self.stats.acl_denied_commands,
+            Reason::Key => &self.stats.acl_denied_keys,
+            Reason::Channel => &self.stats.acl_denied_channels,
+            Reason::Database => &self.stats.acl_denied_databases,
+            Reason::SortPattern => return,
+        };
+        counter.add(1);
+        (entry.client_info, entry.at) = (client_info, now.unix_ms());
+        self.log_slow(Slow::Denied(Box::new(entry)));
+    }
+
+    /// Handles what the scripts with a [`Caller`] have done. `session` is the client that `node`
+    /// does not list, if there is one.
+    pub fn report_script_events(&mut self, node: &dyn NodeApi, session: Option<&Session>, now: Now) {
+        for event in self.scripts.take_events() {
+            match event {
+                ScriptEvent::Read(connection, key) => self.track(connection, &key),
+                ScriptEvent::Called(db, command) => self.feed_monitors(db, "lua", &command, now),
+                ScriptEvent::Denied(connection, entry) => {
+                    let mut client_info = Vec::new();
+                    let mut visit = |session: &Session, stats| {
+                        if !session.is_remote && session.connection == connection {
+                            client_info = describe(self, session, stats, now);
+                        }
+                    };
+                    session.into_iter().for_each(|session| visit(session, node.own_stats()));
+                    node.each_client(&mut visit);
+                    self.log_denial(entry, client_info, now);
+                }
+            }
+        }
+    }
+}
+
+/// The user of a client, unless it may run everything. A removed user may run nothing.
+fn restricted_user(shard: &Shard, session: &Session) -> Option<Arc<User>> {
+    match shard.users.get(session.username()) {
+        Some(user) => (!user.is_unrestricted()).then(|| user.clone()),
+        None => Some(Arc::new(User::new(session.username(), false))),
+    }
+}
+
+/// What a script needs to know of its client; `None` if nobody restricts or observes it.
+#[inline]
+pub fn caller_of(shard: &Shard, session: &Session) -> Option<Caller> {
+    if !shard.has_hooks || session.is_remote {
+        return None;
+    }
+    let caller = Caller {
+        connection: session.connection,
+        user: restricted_user(shard, session),
+        databases: databases(shard, session),
+        tracks_reads: shard.tracking.get(session.connection).is_some_and(Tracker::tracks_reads),
+        is_monitored: shard.observers.has_monitors(),
+    };
+    (caller.user.is_some() || caller.tracks_reads || caller.is_monitored).then_some(caller)
+}
+
+/// Checks a client's command. Within MULTI it is checked for the database that it will run in.
+fn check<'a>(
+    shard: &Shard,
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &'a Args<'a>,
+) -> Result<(), (Denial, Request<'a>)> {
+    let db = session.transaction.as_ref().and_then(|it| it.selected).unwrap_or(session.db);
+    let request = Request { spec, args, db, databases: databases(shard, session) };
+    let verdict = match shard.users.get(session.username()) {
+        Some(user) => user.check(&request),
+        None => User::new(session.username(), false).check(&request),
+    };
+    verdict.map_err(|denial| (denial, request))
+}
+
+fn is_denied_to_monitor(session: &Session, spec: &CommandSpec) -> bool {
+    let touches_keys = spec.flags.has(Flags::READONLY) || spec.flags.has(Flags::WRITE);
+    session.is_monitor && (touches_keys || !spec.keys.is_none())
+}
+
+/// Whether [`refusal`] will refuse the command.
+pub(super) fn is_denied(shard: &Shard, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> bool {
+    is_denied_to_monitor(session, spec) || check(shard, session, spec, args).is_err()
+}
+
+/// The error for a command that the client may not run. Logs the denial.
+pub(super) fn refusal(
+    shard: &mut Shard,
+    session: &Session,
+    node: &dyn NodeApi,
+    (spec, args): (&'static CommandSpec, &Args<'_>),
+    now: Now,
+) -> Option<String> {
+    if is_denied_to_monitor(session, spec) {
+        return Some("ERR Replica can't interact with the keyspace".into());
+    }
+    let (denial, request) = check(shard, session, spec, args).err()?;
+    let context = if session.transaction.is_some() { "multi" } else { "toplevel" };
+    let entry = LogEntry::new(denial.reason, context, denial.object(&request), session.username());
+    shard.log_denial(entry, describe(shard, session, node.own_stats(), now), now);
+    let code = if denial.reason == Reason::SortPattern { "ERR" } else { "NOPERM" };
+    Some(format!("{code} {}", denial.message(session.username(), &request, false)))
+}
+
+/// Checks the queued commands again at EXEC, because the user's rules may have changed.
+pub fn recheck_transaction(shard: &mut Shard, session: &mut Session, node: &dyn NodeApi, now: Now) {
+    let Some(user) = restricted_user(shard, session) else { return };
+    let Some(transaction) = session.transaction.as_ref().filter(|it| !it.refused) else { return };
+    let (mut db, databases, mut denied) = (session.db, databases(shard, session), Vec::new());
+    for (n, (spec, args)) in transaction.queue.iter().enumerate() {
+        let request = Request { spec, args: &args.as_args(), db, databases };
+        let Err(denial) = user.check(&request) else {
+            db = select_of(spec, request.args, databases).unwrap_or(db);
+            continue;
+        };
+        let entry = LogEntry::new(denial.reason, "multi", denial.object(&request), &user.name);
+        shard.log_denial(entry, describe(shard, session, node.own_stats(), now), now);
+        let reason = match denial.reason {
+            Reason::Command => "no permission to execute the command or subcommand",
+            Reason::Key => "no permission to touch the specified keys",
+            Reason::Channel => "no permission to access one of the channels used as arguments",
+            _ => "no permission",
+        };
+        let error = CommandError::Other(format!(
+            "NOPERM ACLs rules changed between the moment the transaction was accumulated and the \
+             EXEC call. This command is no longer allowed for the following reason: {reason}"
+        ));
+        denied.push((n, error));
+    }
+    if let Some(transaction) = &mut session.transaction {
+        transaction.denied = denied.into_iter().collect();
+    }
+}
+
+/// Authenticates a client for AUTH or HELLO.
+pub(super) fn authenticate(c: &mut Context<'_>, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
+    if let Some(user) = c.shard.users.get(name).filter(|user| user.accepts(password)) {
+        c.session.user = (name != DEFAULT_USER).then(|| user.name.clone());
+        c.session.authenticated = true;
+        return Ok(());
+    }
+    if c.shard.availability == Availability::Loading && name != DEFAULT_USER {
+        return Err(CommandError::Text("LOADING Corelane is loading the dataset in memory"));
+    }
+    let context = if c.in_exec { "multi" } else { "toplevel" };
+    let entry = LogEntry::new(Reason::Auth, context, c.spec.name.as_bytes(), name);
+    c.shard.log_denial(entry, describe(c.shard, c.session, c.node.own_stats(), c.now), c.now);
+    Err(CommandError::Text("WRONGPASS invalid username-password pair or user is disabled."))
+}

@@ -1,0 +1,212 @@
+//! Reports commands and changed keys to MONITOR and CLIENT TRACKING.
+//!
+//! A command is reported by its client's shard, and a changed key by its home. None of this runs
+//! while [`Shard::has_hooks`] is false.
+
+#![forbid(unsafe_code)]
+
+use std::collections::BTreeSet;
+use std::io::Write;
+
+use super::connection::client_filter::shown_address;
+use super::{Args, CommandError, CommandSpec, Context, Flags, RequestPolicy, Shard, resolve, select_of};
+use crate::effects::Notice;
+use crate::ids::{DbId, ShardId};
+use crate::pubsub::Subscriber;
+use crate::session::{ServerMode, Session};
+use crate::slow_log::is_secret;
+use crate::store::{KeyChange, What};
+use crate::time::Now;
+use crate::tracking::Tracker;
+
+/// MONITOR truncates a line here, so that one large value does not exceed a monitor's output limit.
+const MAX_LINE_BYTES: usize = 1 << 20;
+
+/// Who observes the commands and keys of a node, as far as this shard knows.
+#[derive(Debug, Default)]
+pub struct Observers {
+    /// The connections of this shard that have sent MONITOR.
+    pub monitors: BTreeSet<u64>,
+    /// Other shards with monitors.
+    pub monitoring_shards: Vec<ShardId>,
+    /// Other shards with tracking clients.
+    pub tracking_shards: Vec<ShardId>,
+}
+
+impl Observers {
+    pub(super) fn has_monitors(&self) -> bool {
+        !self.monitors.is_empty() || !self.monitoring_shards.is_empty()
+    }
+}
+
+impl Shard {
+    /// Whether any client of the node has tracking on.
+    pub(super) fn has_trackers(&self) -> bool {
+        self.tracking.clients() > 0 || !self.observers.tracking_shards.is_empty()
+    }
+
+    /// Must be called after the users or the observers have changed.
+    pub fn update_hooks(&mut self) {
+        self.has_hooks =
+            self.users.are_in_use() || self.tracking.clients() > 0 || self.observers.has_monitors();
+        self.store.note_changes(self.settings.notify.any() || self.has_trackers());
+    }
+
+    /// Lets the other shards know that this shard's observers have changed.
+    pub(super) fn publish_observers(&mut self) {
+        self.stats.tracking_clients.set(self.tracking.clients() as u64);
+        self.stats.monitors.set(self.observers.monitors.len() as u64);
+        self.effects.notices.push(Notice::ObserversChanged);
+        self.update_hooks();
+    }
+
+    /// Reports changed keys. `writer` is the session whose command has changed them.
+    pub(super) fn invalidate(&mut self, changes: &[KeyChange], writer: Option<&Session>) {
+        let writer = writer.and_then(|session| match session.is_remote {
+            true => session.stands_for.map(|(shard, connection)| Subscriber { shard, connection }),
+            false => Some(Subscriber { shard: self.id, connection: session.connection }),
+        });
+        for change in changes.iter().filter(|change| !matches!(change.what, What::Created | What::Emptied)) {
+            let is_automatic = matches!(change.what, What::Expired | What::PartsExpired | What::Evicted);
+            let writer = writer.filter(|_| !is_automatic);
+            let own = writer.filter(|writer| writer.shard == self.id).map(|writer| writer.connection);
+            self.tracking.key_changed(&change.key, own, &mut self.effects.notices);
+            if !self.observers.tracking_shards.is_empty() {
+                self.effects.notices.push(Notice::KeyChanged(change.key.as_ref().into(), writer));
+            }
+        }
+    }
+
+    /// Reports FLUSHDB or FLUSHALL. From a cluster port they only run on this shard.
+    pub(super) fn invalidate_all(&mut self, session: &Session) {
+        self.tracking.flushed(&mut self.effects.notices);
+        if session.mode == ServerMode::Cluster && !self.observers.tracking_shards.is_empty() {
+            self.effects.notices.push(Notice::Flushed);
+        }
+    }
+
+    /// Adds a key to the tracking table.
+    pub(super) fn track(&mut self, connection: u64, key: &[u8]) {
+        self.tracking.remember(connection, key);
+        self.tracking.shrink(self.settings.tracking_table_max_keys, &mut self.effects.notices);
+    }
+
+    /// Sends a line to all monitors. `command` comes from [`quote_command`].
+    pub(super) fn feed_monitors(&mut self, db: DbId, source: &str, command: &[u8], now: Now) {
+        let (seconds, micros) = (now.wall_us / 1_000_000, now.wall_us % 1_000_000);
+        let head = format!("+{seconds}.{micros:06} [{} {source}]", db.0);
+        self.effects.notices.push(Notice::Monitor([head.as_bytes(), command, b"\r\n"].concat().into()));
+    }
+}
+
+/// The keys that a tracking client may cache after this command.
+pub(crate) fn cacheable_keys<'a>(
+    spec: &CommandSpec,
+    args: &Args<'a>,
+) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let (args, is_script) = (*args, spec.request_policy == RequestPolicy::Script);
+    let keys = (spec.flags.has(Flags::READONLY) && !is_script).then(|| spec.keys.of(&args));
+    keys.into_iter().flatten().map(move |n| args.at(n))
+}
+
+/// A command as MONITOR shows it; `None` if it is hidden.
+pub(crate) fn quote_command(spec: &CommandSpec, args: &Args<'_>) -> Option<Vec<u8>> {
+    if spec.flags.has(Flags::ADMIN) {
+        return None;
+    }
+    let mut line = Vec::new();
+    for n in 0..args.len() {
+        let arg = if is_secret(spec, args, n) { b"(redacted)" } else { args.at(n) };
+        line.extend_from_slice(b" \"");
+        for byte in arg {
+            match byte {
+                _ if line.len() >= MAX_LINE_BYTES => break,
+                b'\\' | b'"' | b'\n' | b'\r' | b'\t' => line.extend(byte.escape_ascii()),
+                0x07 => line.extend_from_slice(b"\\a"),
+                0x08 => line.extend_from_slice(b"\\b"),
+                b' '..=b'~' => line.push(*byte),
+                _ => _ = write!(line, "\\x{byte:02x}"),
+            }
+        }
+        line.push(b'"');
+        if line.len() > MAX_LINE_BYTES {
+            line.extend_from_slice(b" \"(truncated)\"");
+            break;
+        }
+    }
+    Some(line)
+}
+
+/// Shows a client's command to the monitors.
+pub(super) fn show(shard: &mut Shard, session: &Session, spec: &CommandSpec, args: &Args<'_>, now: Now) {
+    if shard.observers.has_monitors()
+        && let Some(command) = quote_command(spec, args)
+    {
+        let source = match &session.unix_socket {
+            Some(path) => format!("unix:{path}"),
+            None => shown_address(session, session.peer),
+        };
+        shard.feed_monitors(session.db, &source, &command, now);
+    }
+}
+
+/// Tracks the keys that a client's command reads.
+pub(super) fn track_reads(shard: &mut Shard, session: &Session, spec: &CommandSpec, args: &Args<'_>) {
+    if shard.tracking.get(session.connection).is_some_and(Tracker::tracks_reads) {
+        cacheable_keys(spec, args).for_each(|key| shard.track(session.connection, key));
+    }
+}
+
+/// CLIENT CACHING holds for the next command or transaction.
+pub(super) fn end_command(shard: &mut Shard, session: &Session, spec: &CommandSpec) {
+    let is_within_transaction = session.transaction.is_some() && spec.name != "exec";
+    if let Some(tracker) = shard.tracking.get_mut(session.connection) {
+        tracker.has_caching_flag &= is_within_transaction || spec.name == "client|caching";
+    }
+}
+
+/// Reports a command that is about to be sent to other shards, or to wait for a lock.
+#[cold]
+pub fn observe_routed(
+    shard: &mut Shard,
+    session: &mut Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+    now: Now,
+) {
+    let (spec, db) = (resolve(spec, args), session.db);
+    if let Some(transaction) = session.transaction.take_if(|_| spec.name == "exec") {
+        for (spec, args) in &transaction.queue {
+            let args = args.as_args();
+            session.db = select_of(spec, &args, shard.store.databases()).unwrap_or(session.db);
+            show(shard, session, spec, &args, now);
+            track_reads(shard, session, spec, &args);
+        }
+        session.transaction = Some(transaction);
+    }
+    show(shard, session, spec, args, now);
+    session.db = db;
+    track_reads(shard, session, spec, args);
+    end_command(shard, session, spec);
+}
+
+/// Ends a client's MONITOR and tracking, for RESET or because it has disconnected.
+pub(super) fn stop_observing(shard: &mut Shard, session: &mut Session) {
+    if std::mem::take(&mut session.is_monitor) || shard.tracking.get(session.connection).is_some() {
+        shard.observers.monitors.remove(&session.connection);
+        shard.tracking.disable(session.connection);
+        shard.publish_observers();
+    }
+}
+
+pub(super) fn monitor(c: &mut Context<'_>) -> Result<(), CommandError> {
+    if c.in_exec {
+        return Err(CommandError::Text("ERR MONITOR isn't allowed for DENY BLOCKING client"));
+    }
+    if !std::mem::replace(&mut c.session.is_monitor, true) {
+        c.shard.observers.monitors.insert(c.session.connection);
+        c.shard.publish_observers();
+        c.reply.ok();
+    }
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! ACL users.
+
+#![forbid(unsafe_code)]
+
+use super::command;
+use crate::command::policy::{RequestPolicy, ResponsePolicy};
+use crate::command::server::{acl, introspect};
+use crate::command::spec::{CommandSpec, Flags, Group, Keys};
+
+const ANYONE: &[Flags] = &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE];
+const ADMIN: &[Flags] = &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE];
+const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
+
+#[rustfmt::skip]
+pub(super) const ALL: &[CommandSpec] = &[
+    command("acl", -2, "", introspect::help)
+        .is(Group::Server, &[Flags::CONTAINER], Keys::NONE)
+        .doc("6.0.0", "Depends on the subcommand", "Manages users and their permissions."),
+    command("acl|cat", -2, "[ <category> ]", acl::cat)
+        .is(Group::Server, ANYONE, Keys::NONE)
+        .doc("6.0.0", "O(1)", "Lists the categories, or the commands of one."),
+    command("acl|deluser", -3, "<username> ...", acl::deluser)
+        .is(Group::Server, ADMIN, Keys::NONE)
+        .request_policy(RequestPolicy::AllShards(ResponsePolicy::Catalog))
+        .tips(ALL_NODES)
+        .doc("6.0.0", "O(N) in the number of connections", "Removes users and closes their \
+            connections."),
+    command("acl|dryrun", -4, "<username> <command> [ <arg> ... ]", acl::dryrun)
+        .is(Group::Server, ADMIN, Keys::NONE)
+        .doc("7.0.0", "O(1)", "Tests whether a user may run a command."),
+    command("acl|genpass", -2, "[ <bits> ]", acl::genpass)
+        .is(Group::Server, ANYONE, Keys::NONE)
+        .doc("6.0.0", "O(1)", "Returns a random password."),
+    command("acl|getuser", 3, "<username>", acl::getuser)
+        .is(Group::Server, ADMIN, Keys::NONE)
+        .doc("6.0.0", "O(N) in the number of rules", "Returns the rules of a user."),
+    command("acl|help", 2, "", introspect::help)
+        .is(Group::Server, &[Flags::LOADING, Flags::STALE], Keys::NONE)
+        .doc("6.0.0", "O(1)", "Returns the subcommands."),
+    command("acl|list", 2, "", acl::list)
+        .is(Group::Server, ADMIN, Keys::NONE)
+        .doc("6.0.0", "O(N) in the number of users", "Lists all users with their rules."),
+    command("acl|load", 2, "", acl::no_file)
+        .is(Group::Server, ADMIN, Keys::NONE)
+        .doc("6.0.0", "O(1)", "Returns an error, because there is no ACL file."),
+    command("acl|log", -2, "[ <count> | RESET ]", acl::log)
+        .is(Group::Server, ADMIN, Keys::NONE)
+        .request_policy(RequestPolicy::FirstShard)
+        .doc("6.0.0", "O(N) in the number of entries", "Lists recently denied requests."),
+    command("acl|save", 2, "", acl::no_file)
+        .is(Group::Server, ADMIN, Keys::NONE)
+        .tips(ALL_NODES)
+        .doc("6.0.0", "O(1)", "Returns an error, because users are stored in the journal."),
+    command("acl|setuser", -3, "<username> [ <rule> ... ]", acl::setuser)
+        .is(Group::Server, ADMIN, Keys::NONE)
+        .request_policy(RequestPolicy::AllShards(ResponsePolicy::Catalog))
+        .tips(ALL_NODES)
+        .doc("6.0.0", "O(N) in the number of rules and connections", "Creates or changes a user."),
+    command("acl|users", 2, "", acl::users)
+        .is(Group::Server, ADMIN, Keys::NONE)
+        .doc("6.0.0", "O(N) in the number of users", "Lists the names of all users."),
+    command("acl|whoami", 2, "", acl::whoami)
+        .is(Group::Server, ANYONE, Keys::NONE)
+        .doc("6.0.0", "O(1)", "Returns the user of the connection."),
+];

@@ -1,0 +1,62 @@
+//! The client of a script, where ACL rules restrict it or MONITOR and tracking observe it.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use crate::acl::{LogEntry, Request, User};
+use crate::command::{Args, CommandSpec, cacheable_keys, quote_command};
+use crate::ids::DbId;
+
+/// The client for which a script runs.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// The client's connection on this shard.
+    pub connection: u64,
+    /// The client's user, unless it may run everything.
+    pub user: Option<Arc<User>>,
+    /// The number of databases that the client sees.
+    pub databases: u8,
+    /// Whether the keys that the script reads are tracked.
+    pub tracks_reads: bool,
+    /// Whether the node has monitors.
+    pub is_monitored: bool,
+}
+
+/// Something that a script has done and its shard has to report.
+#[derive(Debug)]
+pub(crate) enum ScriptEvent {
+    /// The script of this connection has read a key.
+    Read(u64, Box<[u8]>),
+    /// A script has called this quoted command.
+    Called(DbId, Vec<u8>),
+    /// The script of this connection was denied a command.
+    Denied(u64, LogEntry),
+}
+
+impl Caller {
+    /// The error and log entry for a command that the user may not run.
+    pub(super) fn denial(
+        &self,
+        spec: &'static CommandSpec,
+        args: &Args<'_>,
+        db: DbId,
+    ) -> Option<(String, ScriptEvent)> {
+        let (user, request) = (self.user.as_ref()?, Request { spec, args, db, databases: self.databases });
+        let denial = user.check(&request).err()?;
+        let message = denial.message(&user.name, &request, false);
+        let entry = LogEntry::new(denial.reason, "lua", denial.object(&request), &user.name);
+        Some((format!("ERR ACL failure in script: {message}"), ScriptEvent::Denied(self.connection, entry)))
+    }
+
+    /// Notes a command that is about to run.
+    pub(super) fn observe(&self, spec: &CommandSpec, args: &Args<'_>, db: DbId, events: &mut Vec<ScriptEvent>) {
+        if self.is_monitored {
+            events.extend(quote_command(spec, args).map(|command| ScriptEvent::Called(db, command)));
+        }
+        if self.tracks_reads {
+            let keys = cacheable_keys(spec, args);
+            events.extend(keys.map(|key| ScriptEvent::Read(self.connection, key.into())));
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Count-Min sketches (Cormode and Muthukrishnan, 2005), with counters of 32 bits.
+
+use super::Probes;
+use crate::journal::Bytes;
+
+/// Width, depth and total count precede the counters.
+pub const HEADER_BYTES: usize = 16;
+/// The offset of the total count.
+pub const COUNT_OFFSET: usize = 8;
+/// Rows of a sketch. Each update visits all of them.
+pub const MAX_DEPTH: u32 = 1_100;
+
+/// The shape of a sketch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Dimensions {
+    /// Counters in each row.
+    pub width: u32,
+    /// Rows.
+    pub depth: u32,
+}
+
+impl Dimensions {
+    /// An estimate exceeds the true count by more than `error` times the total count with at most
+    /// this probability.
+    pub fn for_error(error: f64, probability: f64) -> Self {
+        Self { width: (2.0 / error).ceil() as u32, depth: (-probability.log2()).ceil() as u32 }
+    }
+
+    /// The length of the buffer.
+    pub fn bytes(self) -> usize {
+        (self.width as usize * self.depth as usize).saturating_mul(4).saturating_add(HEADER_BYTES)
+    }
+
+    /// The first bytes of the buffer.
+    pub fn encode(self) -> Vec<u8> {
+        [self.width, self.depth].map(u32::to_le_bytes).concat()
+    }
+}
+
+/// A validated sketch.
+#[derive(Clone, Copy, Debug)]
+pub struct Counters<'a> {
+    /// Its shape.
+    pub dimensions: Dimensions,
+    /// The sum of all increments.
+    pub count: u64,
+    /// All counters, row by row.
+    pub cells: &'a [[u8; 4]],
+}
+
+impl<'a> Counters<'a> {
+    /// Opens a buffer; `None` if it is not a whole sketch.
+    pub fn open(buffer: &'a [u8]) -> Option<Self> {
+        let mut rest = Bytes(buffer);
+        let dimensions = Dimensions { width: rest.u32()?, depth: rest.u32()? };
+        let (count, cells) = (rest.u64()?, rest.0.as_chunks().0);
+        let is_valid = !cells.is_empty() && dimensions.depth <= MAX_DEPTH;
+        (is_valid && dimensions.bytes() == buffer.len()).then_some(Self { dimensions, count, cells })
+    }
+
+    /// The offset and value of an item's counter in each row.
+    pub fn of(&self, mut item: Probes) -> impl Iterator<Item = (usize, u32)> + use<'a> {
+        let (width, cells) = (u64::from(self.dimensions.width), self.cells);
+        (0..u64::from(self.dimensions.depth)).map(move |row| {
+            let index = (row * width + item.next(width)) as usize;
+            (HEADER_BYTES + 4 * index, u32::from_le_bytes(cells[index]))
+        })
+    }
+
+    /// An item's count, which is never too low.
+    pub fn estimate(&self, item: Probes) -> u32 {
+        self.of(item).map(|(_, value)| value).min().unwrap_or(0)
+    }
+}

@@ -1,0 +1,28 @@
+//! Bloom filters and Count-Min sketches, as layouts of bytes.
+//!
+//! Clients can supply the bytes through RESTORE, so each layout is validated when it is opened.
+//! The layouts and the hash function are stored in files: see docs/storage-format.md.
+
+#![forbid(unsafe_code)]
+
+pub mod bloom;
+pub mod count_min;
+
+/// The positions of an item: independent numbers, of which each is scaled to its own range.
+#[derive(Clone, Copy, Debug)]
+pub struct Probes(u64);
+
+impl Probes {
+    /// The positions of `item`.
+    pub fn of(item: &[u8]) -> Self {
+        Self(rapidhash::v3::rapidhash_v3(item))
+    }
+
+    /// The next position below `range`, by SplitMix64.
+    fn next(&mut self, range: u64) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
+        ((u128::from(mixed ^ mixed >> 31) * u128::from(range)) >> 64) as u64
+    }
+}

@@ -1,0 +1,82 @@
+//! Definitions that belong to the whole node and to no slot: ACL users and function libraries.
+//!
+//! Every shard has a full copy, and only the first one journals changes. The catalog stores
+//! definitions as bytes; the command layer parses those that have changed.
+
+#![forbid(unsafe_code)]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::journal::Record;
+
+/// The kind of a definition. The numbers are stored in files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Section {
+    /// An ACL user.
+    User = 0,
+    /// A library of functions.
+    Library = 1,
+}
+
+impl Section {
+    /// The section with this number in files.
+    pub(crate) fn numbered(number: u8) -> Option<Self> {
+        [Self::User, Self::Library].get(usize::from(number)).copied()
+    }
+}
+
+/// The section and name of a definition.
+type DefinitionId = (Section, Box<[u8]>);
+
+/// One shard's copy of the node's definitions.
+#[derive(Debug, Default)]
+pub struct Catalog {
+    definitions: BTreeMap<DefinitionId, Box<[u8]>>,
+    changed: BTreeSet<DefinitionId>,
+}
+
+impl Catalog {
+    /// The stored form of a definition.
+    pub fn get(&self, section: Section, name: &[u8]) -> Option<&[u8]> {
+        self.definitions.get(&(section, name.into())).map(|body| &**body)
+    }
+
+    /// The names and stored forms of a section, sorted by name.
+    pub fn iter(&self, section: Section) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let all = self.definitions.iter().filter(move |(id, _)| id.0 == section);
+        all.map(|((_, name), body)| (&**name, &**body))
+    }
+
+    /// Stores a definition. An empty body removes it.
+    pub(crate) fn set(&mut self, section: Section, name: &[u8], body: &[u8]) {
+        let id = (section, Box::from(name));
+        if body.is_empty() {
+            self.definitions.remove(&id);
+        } else {
+            self.definitions.insert(id.clone(), body.into());
+        }
+        self.changed.insert(id);
+    }
+
+    /// Removes all definitions.
+    pub(crate) fn clear(&mut self) {
+        self.changed.extend(std::mem::take(&mut self.definitions).into_keys());
+    }
+
+    /// Whether a definition has changed since [`Catalog::take_changed`].
+    #[inline]
+    pub fn has_changes(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    /// The definitions that were stored or removed since the last call.
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<DefinitionId> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// Records that recreate all definitions, for a snapshot.
+    pub(crate) fn records(&self) -> impl Iterator<Item = Record<'_>> {
+        let all = self.definitions.iter();
+        all.map(|((section, name), body)| Record::Defined { section: *section, name, body })
+    }
+}

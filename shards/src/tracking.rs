@@ -1,0 +1,247 @@
+//! CLIENT TRACKING: which keys the clients of this shard may have cached.
+//!
+//! The table is on the client's shard, not at the key's home, so a read carries nothing extra between
+//! shards. Instead every shard reports its changed keys to the shards that have tracking clients.
+
+#![forbid(unsafe_code)]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::effects::Notice;
+use crate::ids::ClientId;
+use crate::reply::{Protocol, Reply};
+
+/// Bytes of key names in one shard's table. Beyond that, keys are invalidated to make room.
+const MAX_TABLE_BYTES: usize = 256 << 20;
+
+/// Which reads of a client are tracked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TrackingMode {
+    /// All reads.
+    #[default]
+    Default,
+    /// Reads after `CLIENT CACHING YES`.
+    OptIn,
+    /// All reads except those after `CLIENT CACHING NO`.
+    OptOut,
+    /// No reads: the client hears of all keys with its prefixes.
+    Broadcast,
+}
+
+/// The tracking options of one client.
+#[derive(Clone, Debug, Default)]
+pub struct Tracker {
+    /// Which reads are tracked.
+    pub mode: TrackingMode,
+    /// The client that gets the invalidations instead.
+    pub redirect: Option<ClientId>,
+    /// Whether that client has disconnected.
+    pub is_redirect_broken: bool,
+    /// Whether the client's own writes cause no invalidation.
+    pub noloop: bool,
+    /// Whether the previous command was CLIENT CACHING.
+    pub has_caching_flag: bool,
+    /// The prefixes of the broadcast mode.
+    pub prefixes: BTreeSet<Box<[u8]>>,
+}
+
+impl Tracker {
+    /// Whether the keys of the next read are tracked.
+    pub(crate) fn tracks_reads(&self) -> bool {
+        match self.mode {
+            TrackingMode::Default => true,
+            TrackingMode::OptIn => self.has_caching_flag,
+            TrackingMode::OptOut => !self.has_caching_flag,
+            TrackingMode::Broadcast => false,
+        }
+    }
+}
+
+/// Keys that a client has to drop from its cache; `None` is all keys.
+#[derive(Clone, Debug)]
+pub struct Invalidation(pub Option<Vec<Box<[u8]>>>);
+
+impl Invalidation {
+    /// The push message, or in RESP2 the message on the channel `__redis__:invalidate`.
+    pub fn encode(&self, protocol: Protocol) -> Reply {
+        let mut reply = Reply::new(protocol);
+        let head: &[&str] = match protocol {
+            Protocol::Resp3 => &["invalidate"],
+            Protocol::Resp2 => &["message", "__redis__:invalidate"],
+        };
+        reply.push(head.len() + 1);
+        head.iter().for_each(|word| reply.bulk(word.as_bytes()));
+        match &self.0 {
+            None => reply.null(),
+            Some(keys) => {
+                reply.array(keys.len());
+                keys.iter().for_each(|key| reply.bulk(key));
+            }
+        }
+        reply
+    }
+}
+
+/// The subscribers of one prefix.
+#[derive(Debug, Default)]
+struct Broadcast {
+    connections: BTreeSet<u64>,
+    /// Keys changed in this turn, each with its only writer if that is a client of this shard.
+    changed: BTreeMap<Box<[u8]>, Option<u64>>,
+}
+
+/// The tracking state of one shard. Clients are known by the numbers of their connections.
+#[derive(Debug, Default)]
+pub struct Tracking {
+    trackers: BTreeMap<u64, Tracker>,
+    readers: BTreeMap<Box<[u8]>, BTreeSet<u64>>,
+    key_bytes: usize,
+    broadcasts: BTreeMap<Box<[u8]>, Broadcast>,
+    /// The connections of this shard's clients to which some client redirects.
+    pub redirect_targets: BTreeMap<ClientId, u64>,
+}
+
+impl Tracking {
+    /// The options of a client, if it has tracking on.
+    pub fn get(&self, connection: u64) -> Option<&Tracker> {
+        self.trackers.get(&connection)
+    }
+
+    pub(crate) fn get_mut(&mut self, connection: u64) -> Option<&mut Tracker> {
+        self.trackers.get_mut(&connection)
+    }
+
+    /// The numbers of clients, keys, pairs of key and client, and prefixes.
+    pub(crate) fn counts(&self) -> [usize; 4] {
+        let items = self.readers.values().map(BTreeSet::len).sum();
+        [self.clients(), self.readers.len(), items, self.broadcasts.len()]
+    }
+
+    pub(crate) fn clients(&self) -> usize {
+        self.trackers.len()
+    }
+
+    pub(crate) fn enable(&mut self, connection: u64, tracker: Tracker) {
+        for prefix in &tracker.prefixes {
+            self.broadcasts.entry(prefix.clone()).or_default().connections.insert(connection);
+        }
+        self.trackers.insert(connection, tracker);
+    }
+
+    pub(crate) fn disable(&mut self, connection: u64) {
+        let Some(tracker) = self.trackers.remove(&connection) else { return };
+        for prefix in &tracker.prefixes {
+            if let Some(broadcast) = self.broadcasts.get_mut(prefix)
+                && broadcast.connections.remove(&connection)
+                && broadcast.connections.is_empty()
+            {
+                self.broadcasts.remove(prefix);
+            }
+        }
+        if self.trackers.is_empty() {
+            (self.readers, self.key_bytes) = (BTreeMap::new(), 0);
+        }
+    }
+
+    /// A client has read a key.
+    pub(crate) fn remember(&mut self, connection: u64, key: &[u8]) {
+        let Some(readers) = self.readers.get_mut(key) else {
+            self.key_bytes += key.len();
+            self.readers.insert(key.into(), BTreeSet::from([connection]));
+            return;
+        };
+        readers.insert(connection);
+        // A key that never changes would otherwise collect the readers that have disconnected.
+        if readers.len() > 2 * self.trackers.len() {
+            readers.retain(|reader| self.trackers.contains_key(reader));
+        }
+    }
+
+    /// Invalidates keys until the table has at most `max_keys`; 0 is no limit.
+    pub(crate) fn shrink(&mut self, max_keys: u64, notices: &mut Vec<Notice>) {
+        while (max_keys > 0 && self.readers.len() as u64 > max_keys || self.key_bytes > MAX_TABLE_BYTES)
+            && let Some(key) = self.readers.keys().next().cloned()
+        {
+            self.invalidate_readers(&key, None, notices);
+        }
+    }
+
+    /// A key has changed. `writer` is the connection that changed it, if that is on this shard.
+    pub fn key_changed(&mut self, key: &[u8], writer: Option<u64>, notices: &mut Vec<Notice>) {
+        for (_, broadcast) in self.broadcasts.iter_mut().filter(|(prefix, _)| key.starts_with(prefix)) {
+            let only_writer = broadcast.changed.entry(key.into()).or_insert(writer);
+            *only_writer = only_writer.filter(|earlier| Some(*earlier) == writer);
+        }
+        self.invalidate_readers(key, writer, notices);
+    }
+
+    fn invalidate_readers(&mut self, key: &[u8], writer: Option<u64>, notices: &mut Vec<Notice>) {
+        let Some(readers) = self.readers.remove(key) else { return };
+        self.key_bytes -= key.len();
+        for reader in readers {
+            if let Some(tracker) = self.trackers.get(&reader)
+                && tracker.mode != TrackingMode::Broadcast
+                && !(tracker.noloop && writer == Some(reader))
+            {
+                notices.push(Notice::Invalidate(reader, Invalidation(Some(vec![key.into()]))));
+            }
+        }
+    }
+
+    /// A database was flushed, which invalidates all keys of all clients.
+    pub fn flushed(&mut self, notices: &mut Vec<Notice>) {
+        (self.readers, self.key_bytes) = (BTreeMap::new(), 0);
+        let all = self.trackers.keys();
+        notices.extend(all.map(|connection| Notice::Invalidate(*connection, Invalidation(None))));
+    }
+
+    /// Produces one invalidation for each prefix and subscriber, with all keys of this turn.
+    pub fn end_turn(&mut self, notices: &mut Vec<Notice>) {
+        for broadcast in self.broadcasts.values_mut().filter(|it| !it.changed.is_empty()) {
+            let changed = std::mem::take(&mut broadcast.changed);
+            for connection in &broadcast.connections {
+                let noloop = self.trackers.get(connection).is_some_and(|tracker| tracker.noloop);
+                let keys = changed.iter().filter(|(_, writer)| !noloop || **writer != Some(*connection));
+                let keys: Vec<_> = keys.map(|(key, _)| key.clone()).collect();
+                if !keys.is_empty() {
+                    notices.push(Notice::Invalidate(*connection, Invalidation(Some(keys))));
+                }
+            }
+        }
+    }
+
+    /// A client to which others may redirect has disconnected.
+    pub fn break_redirects(&mut self, target: ClientId) {
+        for tracker in self.trackers.values_mut().filter(|it| it.redirect == Some(target)) {
+            tracker.is_redirect_broken = true;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_invalidates_keys_to_stay_within_its_limit() {
+        let (mut tracking, mut notices) = (Tracking::default(), Vec::new());
+        tracking.enable(1, Tracker::default());
+        for n in 0..100 {
+            tracking.remember(1, &[n]);
+            tracking.shrink(10, &mut notices);
+        }
+        assert_eq!((tracking.counts(), notices.len()), ([1, 10, 10, 0], 90));
+    }
+
+    #[test]
+    fn disconnected_readers_do_not_accumulate() {
+        let mut tracking = Tracking::default();
+        tracking.enable(0, Tracker::default());
+        for connection in 1..100 {
+            tracking.enable(connection, Tracker::default());
+            tracking.remember(connection, b"hot");
+            tracking.disable(connection);
+        }
+        assert!(tracking.counts()[2] <= 4, "{:?}", tracking.counts());
+    }
+}

@@ -1,0 +1,24 @@
+//! The Unix socket of `--resp-socket`.
+
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::{fs, io};
+
+/// Listens at `path`. A socket that an ended process has left there is replaced.
+///
+/// # Errors
+/// If another process listens there, or the path is another kind of file.
+pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
+    if let Ok(metadata) = fs::symlink_metadata(path) {
+        if !metadata.file_type().is_socket() {
+            return Err(io::Error::other("the file exists and is not a socket"));
+        }
+        match UnixStream::connect(path) {
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path)?,
+            Err(error) => return Err(error),
+            Ok(_) => return Err(io::Error::other("another process listens there")),
+        }
+    }
+    UnixListener::bind(path)
+}
