@@ -4,13 +4,16 @@
 //! type | value as in an RDB file | u16 RDB version | u64 checksum of all before it
 //! ```
 
-use crate::store::Stream;
+use crate::store::{MAX_VALUE_BYTES, Stream};
 
 use super::read::{REDIS, Reader, VALKEY};
 use super::{SUM, Value, kind, mark, put_stream, put_string};
 
 /// The RDB version of Redis 7.2, which Valkey reads as well.
 const VERSION: u16 = 11;
+/// Leaves room for a listpack around a value of the maximum size. Without a limit, a compressed
+/// element could overflow the 32-bit length of its journal record.
+const MAX_DECOMPRESSED_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 /// Why a payload cannot be restored. The texts are Valkey's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,7 +48,9 @@ pub fn stream_payload(stream: &Stream) -> Vec<u8> {
 pub fn parse_payload(payload: &[u8]) -> Result<Value, PayloadError> {
     let (body, version) = unseal(payload)?;
     let (kind, value) = body.split_first().ok_or(PayloadError::Format)?;
-    Reader::without_header(value, version).value(*kind).map_err(|_| PayloadError::Format)
+    let mut reader = Reader::without_header(value, version);
+    reader.max_decompressed_bytes = MAX_DECOMPRESSED_BYTES;
+    reader.value(*kind).map_err(|_| PayloadError::Format)
 }
 
 /// The payload of FUNCTION DUMP.
@@ -63,9 +68,13 @@ pub(crate) fn libraries_payload<'a>(codes: impl Iterator<Item = &'a [u8]>) -> Ve
 /// # Errors
 /// If the payload is damaged or comes from a newer server.
 pub fn parse_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
-    let ((mut body, version), mut codes) = (unseal(payload)?, Vec::new());
+    let ((mut body, version), mut codes, mut total) = (unseal(payload)?, Vec::new(), 0);
     while let Some(first) = body.split_off_first() {
-        match (*first, Reader::without_header(&mut body, version).value(kind::STRING)) {
+        let mut reader = Reader::without_header(&mut body, version);
+        reader.budget = MAX_VALUE_BYTES.saturating_sub(total);
+        let code = reader.value(kind::STRING);
+        total = MAX_VALUE_BYTES - reader.budget;
+        match (*first, code) {
             (mark::FUNCTION, Ok(Value::String(code))) => codes.push(code),
             _ => return Err(PayloadError::Format),
         }
