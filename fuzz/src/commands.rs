@@ -16,7 +16,7 @@ use shards::time::{Nanos, Now};
 use crate::resp_parser::requests;
 
 /// A node with nobody else on it.
-struct Alone {
+pub(crate) struct Alone {
     info: NodeInfo,
     settings: Settings,
 }
@@ -54,7 +54,7 @@ fn node(port: u16) -> ClusterNode {
     ClusterNode { id: "1".repeat(40), shard_id: "2".repeat(40), port, tls_port: None }
 }
 
-fn alone() -> Alone {
+pub(crate) fn alone() -> Alone {
     let info = NodeInfo {
         version: "0".into(),
         driver: "none",
@@ -104,7 +104,13 @@ pub fn commands(data: &[u8]) {
     }
 }
 
-fn execute(shard: &mut Shard, session: &mut Session, node: &mut Alone, args: Args<'_>, now: Now) {
+pub(crate) fn execute(
+    shard: &mut Shard,
+    session: &mut Session,
+    node: &mut Alone,
+    args: Args<'_>,
+    now: Now,
+) {
     let name = args.get(0).expect("a request that is not empty");
     let spec = lookup(name);
     // As the data plane does: the first key's entry is looked for beforehand.

@@ -15,6 +15,7 @@ mod rdb;
 mod resp_parser;
 mod schedules;
 mod stored;
+mod values;
 
 pub use commands::commands;
 pub use http1::{http1_chunked, http1_request, http1_response};
@@ -26,3 +27,4 @@ pub use rdb::rdb_files;
 pub use resp_parser::{requests, resp_parser};
 pub use schedules::schedules;
 pub use stored::stored_records;
+pub use values::{hyperloglog, restore};

@@ -127,6 +127,16 @@ fn stored_records() {
 }
 
 #[test]
+fn restore() {
+    replay("restore", corelane_fuzz::restore);
+}
+
+#[test]
+fn hyperloglog() {
+    replay("hyperloglog", corelane_fuzz::hyperloglog);
+}
+
+#[test]
 fn rdb_files() {
     replay("rdb_files", corelane_fuzz::rdb_files);
 }

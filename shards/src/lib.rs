@@ -28,6 +28,7 @@ pub mod reply_queue;
 pub mod script;
 pub mod session;
 pub mod settings;
+pub mod sketch;
 pub mod slow_log;
 pub mod snapshot;
 pub mod stats;

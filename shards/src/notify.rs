@@ -23,7 +23,7 @@ pub enum EventClass {
     Evicted,
     /// Streams, of which there are none.
     Stream,
-    /// Keys of modules, of which there are none.
+    /// Bloom filters and Count-Min sketches, which are modules in Redis.
     Module,
     /// On the channel of the key.
     KeySpace,

@@ -159,7 +159,8 @@ impl Tracking {
 
     /// Invalidates keys until the table has at most `max_keys`; 0 is no limit.
     pub(crate) fn shrink(&mut self, max_keys: u64, notices: &mut Vec<Notice>) {
-        while (max_keys > 0 && self.readers.len() as u64 > max_keys || self.key_bytes > MAX_TABLE_BYTES)
+        while (max_keys > 0 && self.readers.len() as u64 > max_keys
+            || self.key_bytes > MAX_TABLE_BYTES)
             && let Some(key) = self.readers.keys().next().cloned()
         {
             self.invalidate_readers(&key, None, notices);
@@ -168,7 +169,9 @@ impl Tracking {
 
     /// A key has changed. `writer` is the connection that changed it, if that is on this shard.
     pub fn key_changed(&mut self, key: &[u8], writer: Option<u64>, notices: &mut Vec<Notice>) {
-        for (_, broadcast) in self.broadcasts.iter_mut().filter(|(prefix, _)| key.starts_with(prefix)) {
+        for (_, broadcast) in
+            self.broadcasts.iter_mut().filter(|(prefix, _)| key.starts_with(prefix))
+        {
             let only_writer = broadcast.changed.entry(key.into()).or_insert(writer);
             *only_writer = only_writer.filter(|earlier| Some(*earlier) == writer);
         }
@@ -201,7 +204,8 @@ impl Tracking {
             let changed = std::mem::take(&mut broadcast.changed);
             for connection in &broadcast.connections {
                 let noloop = self.trackers.get(connection).is_some_and(|tracker| tracker.noloop);
-                let keys = changed.iter().filter(|(_, writer)| !noloop || **writer != Some(*connection));
+                let keys =
+                    changed.iter().filter(|(_, writer)| !noloop || **writer != Some(*connection));
                 let keys: Vec<_> = keys.map(|(key, _)| key.clone()).collect();
                 if !keys.is_empty() {
                     notices.push(Notice::Invalidate(*connection, Invalidation(Some(keys))));

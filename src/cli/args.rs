@@ -291,6 +291,9 @@ pub(crate) struct ServeOptions {
     /// --cluster and --resp-tls unless you set them.
     #[arg(long, help_heading = CACHE, value_name = "ADDRESS", default_value = "127.0.0.1:6379", value_parser = listen_as_in("127.0.0.1:6379"))]
     pub(crate) resp: Listen,
+    /// Unix socket for Redis clients on this machine. Default: none.
+    #[arg(long, help_heading = CACHE, value_name = "PATH")]
+    pub(crate) resp_socket: Option<PathBuf>,
     /// Address for Redis Cluster clients of the first shard. Each further shard gets the next port.
     /// Default: 127.0.0.1:7000, or none if a port is taken. `off`: none.
     #[arg(long, help_heading = CACHE, value_name = "ADDRESS", value_parser = listen_as_in("127.0.0.1:7000"))]

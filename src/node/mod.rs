@@ -27,4 +27,5 @@ pub(crate) mod sockets;
 pub(crate) mod storage;
 pub(crate) mod traces;
 pub(crate) mod trim;
+mod unix_socket;
 pub(crate) mod upstream_tls;

@@ -64,6 +64,9 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
     if let Some(flag) = options.durability {
         settings.durability = flag.into();
     }
+    if let Some(path) = &options.resp_socket {
+        settings.unixsocket = path.display().to_string();
+    }
     if let Some(path) = &options.requirepass_file {
         settings.requirepass = password(path)?;
     }

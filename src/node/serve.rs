@@ -254,6 +254,7 @@ impl Prepared {
             info: node_settings::info(settings.port, cores.len() as u16, cluster)?,
             resp: sockets.resp,
             resp_tls: sockets.resp_tls,
+            resp_socket: sockets.resp_socket,
             cluster: sockets.cluster,
             cluster_tls: sockets.cluster_tls,
             certificates: certificates.published(),

@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
@@ -44,6 +45,8 @@ pub(crate) struct ShardSetup {
     pub(crate) resp: Option<TcpListener>,
     /// Where those connect that speak TLS.
     pub(crate) resp_tls: Option<TcpListener>,
+    /// The Unix socket for Redis clients.
+    pub(crate) resp_socket: Option<UnixListener>,
     /// Where clients of a cluster connect: one a shard, or none.
     pub(crate) cluster: Vec<TcpListener>,
     /// The same for those that speak TLS.
@@ -143,7 +146,7 @@ impl ShardSetup {
         storage: &mut NodeStorage,
     ) -> Vec<ThreadSetup> {
         let (seed, budget) = (storage.seed, Arc::new(MemoryBudget::new(self.info.shards)));
-        let (mut resp, mut resp_tls) = (self.resp, self.resp_tls);
+        let (mut resp, mut resp_tls, mut unix) = (self.resp, self.resp_tls, self.resp_socket);
         let (mut cluster, mut links) = (self.cluster.into_iter(), links.into_iter());
         let mut cluster_tls = self.cluster_tls.into_iter();
         let (mut peers, mut replication) = (self.peers.into_iter(), self.replication.into_iter());
@@ -153,13 +156,14 @@ impl ShardSetup {
         let setup = |handle: &Arc<ShardHandle>| {
             let standalone = resp.take().map(|socket| (socket, ServerMode::Standalone));
             let cluster = cluster.next().map(|socket| (socket, ServerMode::Cluster));
-            let sockets = standalone.into_iter().chain(cluster);
+            let sockets = standalone.into_iter().chain(cluster).map(|(it, mode)| (it.into(), mode));
+            let sockets = sockets.chain(unix.take().map(|it| (it.into(), ServerMode::Standalone)));
             let standalone_tls = resp_tls.take().map(|socket| (socket, ServerMode::Standalone));
             let cluster_tls = cluster_tls.next().map(|socket| (socket, ServerMode::Cluster));
             let sockets_tls = standalone_tls.into_iter().chain(cluster_tls);
             let shard = Setup {
                 protocols: ProtocolSetup { proxy: proxies.next() },
-                listeners: sockets.map(|(it, mode)| (it.into(), Service::Resp(mode))).collect(),
+                listeners: sockets.map(|(it, mode)| (it, Service::Resp(mode))).collect(),
                 open_listeners: Vec::new(),
                 mesh: links.next(),
                 budget: budget.clone(),

@@ -1,6 +1,7 @@
 //! The sockets of a node: bound before anything else is started.
 
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::net::UnixListener;
 
 use controlplane::{Loaded, Summary};
 use dataplane::net;
@@ -14,6 +15,7 @@ use crate::node::listeners::{Listeners, OnFault};
 pub(crate) struct BoundSockets {
     pub(crate) resp: Option<TcpListener>,
     pub(crate) resp_tls: Option<TcpListener>,
+    pub(crate) resp_socket: Option<UnixListener>,
     /// One a shard, or none.
     pub(crate) cluster: Vec<TcpListener>,
     pub(crate) cluster_tls: Vec<TcpListener>,
@@ -83,6 +85,11 @@ pub(crate) fn open(
     let cluster_tls = Cluster::open_tls(options.cluster_tls, shards, &mut taken)?;
     // Last, so that the default ports of this are nobody's whom the user has named.
     let cluster = Cluster::open(options.cluster_flag(), shards, &mut taken)?;
+    let resp_socket = options.resp_socket.as_deref().map(|path| {
+        super::unix_socket::listen(path)
+            .map_err(|error| format!("--resp-socket {}: {error}", path.display()))
+    });
+    let resp_socket = resp_socket.transpose()?;
     let example = loaded.example.as_ref();
     let request = example.and_then(|it| {
         let at = http.at(it.port)?;
@@ -103,8 +110,17 @@ pub(crate) fn open(
     };
     let (cluster, cluster_tls) = (cluster.listeners, cluster_tls.listeners);
     let ports = taken;
-    let sockets =
-        BoundSockets { resp, resp_tls, cluster, cluster_tls, http, admin, admin_tls, ports };
+    let sockets = BoundSockets {
+        resp,
+        resp_tls,
+        resp_socket,
+        cluster,
+        cluster_tls,
+        http,
+        admin,
+        admin_tls,
+        ports,
+    };
     Ok((sockets, addresses))
 }
 

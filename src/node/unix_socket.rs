@@ -15,7 +15,9 @@ pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
             return Err(io::Error::other("the file exists and is not a socket"));
         }
         match UnixStream::connect(path) {
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path)?,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                fs::remove_file(path)?
+            }
             Err(error) => return Err(error),
             Ok(_) => return Err(io::Error::other("another process listens there")),
         }

@@ -60,6 +60,9 @@ impl RespServer {
         let open = cx.shard.users.default_user().is_open();
         let mut session = Session::new(client, open, cx.now);
         (session.mode, session.peer, session.local) = (mode, peer, local);
+        let socket = &cx.shard.settings.unixsocket;
+        session.unix_socket =
+            (local.is_none() && !socket.is_empty()).then(|| socket.as_str().into());
         session.connection = number_of(key);
         self.conns.put(Box::new(Conn::new(key, session)));
         self.clients += 1;

@@ -91,7 +91,12 @@ impl RespServer {
         }
     }
 
-    fn invalidate<D: Driver>(&mut self, cx: &mut Context<'_, D>, connection: u64, keys: Invalidation) {
+    fn invalidate<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        connection: u64,
+        keys: Invalidation,
+    ) {
         let Some(tracker) = cx.shard.tracking.get(connection) else { return };
         let conn = self.conns.peek(key_of(connection));
         let takes_pushes = conn.is_some_and(|conn| conn.session.protocol == Protocol::Resp3);
@@ -109,7 +114,12 @@ impl RespServer {
         }
     }
 
-    fn redirect<D: Driver>(&mut self, cx: &mut Context<'_, D>, target: ClientId, keys: Invalidation) {
+    fn redirect<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        target: ClientId,
+        keys: Invalidation,
+    ) {
         let notice = Notice::Redirected(target, keys);
         match &mut cx.mesh {
             Some(mesh) if !cx.shard.tracking.redirect_targets.contains_key(&target) => {
@@ -137,7 +147,8 @@ impl RespServer {
             conn.order.pending() > 1 || spec.is_some_and(|spec| spec.name == "xread")
         };
         if !is_blocked || may_cache(conn) {
-            if matches!(conn.gate, Gate::MultiShard | Gate::Long(_) | Gate::Blocked(Place::Across)) {
+            if matches!(conn.gate, Gate::MultiShard | Gate::Long(_) | Gate::Blocked(Place::Across))
+            {
                 conn.held_pushes.extend_from_slice(&message.bytes);
             } else {
                 conn.order.buffer(&mut conn.reply).append_copy(message);
@@ -152,7 +163,10 @@ fn read_observers<D: Driver>(cx: &mut Context<'_, D>) {
     let (me, node) = (cx.shard.id, cx.node);
     let shards_with = |count: fn(&ShardStats) -> u64| {
         let others = (0..).map(ShardId).zip(node).filter(|(shard, _)| *shard != me);
-        others.filter(|(_, handle)| count(&handle.shard_stats) > 0).map(|(shard, _)| shard).collect()
+        others
+            .filter(|(_, handle)| count(&handle.shard_stats) > 0)
+            .map(|(shard, _)| shard)
+            .collect()
     };
     cx.shard.observers.monitoring_shards = shards_with(|stats| stats.monitors.get());
     cx.shard.observers.tracking_shards = shards_with(|stats| stats.tracking_clients.get());

@@ -402,7 +402,14 @@ impl<D: Driver> RequestContext<'_, D> {
             random: self.random,
             only_shard: (self.conn.session.mode == ServerMode::Cluster).then_some(self.shard.id),
             journaled: self.shard.store.recorder.is_some(),
-            scripts: if runs_scripts { Some(ScriptContext { caller: caller.as_ref(), ..script_context(self.shard, self.now) }) } else { None },
+            scripts: if runs_scripts {
+                Some(ScriptContext {
+                    caller: caller.as_ref(),
+                    ..script_context(self.shard, self.now)
+                })
+            } else {
+                None
+            },
         };
         let number = start.id.number;
         let timer = OperationTimer::start(&self.conn.session, spec, args, self.now);
@@ -440,7 +447,13 @@ impl<D: Driver> RequestContext<'_, D> {
 }
 
 /// Records a command that is not dispatched here, for CLIENT LIST, MONITOR and tracking.
-pub(super) fn note_command(shard: &mut Shard, session: &mut Session, spec: &'static CommandSpec, args: &Args<'_>, now: Now) {
+pub(super) fn note_command(
+    shard: &mut Shard,
+    session: &mut Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+    now: Now,
+) {
     if shard.has_hooks {
         command::observe_routed(shard, session, spec, args, now);
     }

@@ -111,7 +111,8 @@ impl Selector {
     }
 
     fn allows_command(&self, Request { spec, args, .. }: &Request<'_>) -> bool {
-        let is_first = |arg: &[u8]| args.get(1).is_some_and(|first| first.eq_ignore_ascii_case(arg));
+        let is_first =
+            |arg: &[u8]| args.get(1).is_some_and(|first| first.eq_ignore_ascii_case(arg));
         self.commands[spec.number()]
             || self.first_args.iter().any(|(number, arg)| *number == spec.number() && is_first(arg))
     }
@@ -120,7 +121,9 @@ impl Selector {
         let (allowed, Request { spec, args, .. }) = (self.databases.as_ref()?, request);
         let is_denied = |n: &usize| {
             let id = args.get(*n).and_then(number::integer);
-            id.is_some_and(|id| (0..request.databases.into()).contains(&id) && !allowed.contains(&id))
+            id.is_some_and(|id| {
+                (0..request.databases.into()).contains(&id) && !allowed.contains(&id)
+            })
         };
         let named = match spec.name {
             "flushall" | "sync" | "cl.export" => return Some(0),
@@ -169,7 +172,10 @@ impl Selector {
 
     fn denied_sort_option(&self, Request { spec, args, .. }: &Request<'_>) -> Option<usize> {
         let patterns = self.keys.as_ref().filter(|_| matches!(spec.name, "sort" | "sort_ro"))?;
-        if patterns.iter().any(|(pattern, permissions)| **pattern == *b"*" && permissions & READ != 0) {
+        if patterns
+            .iter()
+            .any(|(pattern, permissions)| **pattern == *b"*" && permissions & READ != 0)
+        {
             return None;
         }
         let mut n = 2;

@@ -19,8 +19,8 @@ pub use check::{Denial, Reason, Request};
 pub(crate) use log::AclLog;
 pub use log::LogEntry;
 pub(crate) use selector::{Selector, categories, is_in_category};
-pub(crate) use user::hex;
 pub use user::User;
+pub(crate) use user::hex;
 
 use crate::settings::Settings;
 

@@ -104,9 +104,8 @@ impl Selector {
             lowercase @ [sign @ (b'+' | b'-'), name @ ..] => {
                 self.change_commands(name, *sign == b'+')?;
                 // A rule replaces earlier ones for the same name and for its subcommands.
-                self.command_rules.retain(|old| {
-                    !matches!(old[1..].strip_prefix(name), Some([] | [b'|', ..]))
-                });
+                self.command_rules
+                    .retain(|old| !matches!(old[1..].strip_prefix(name), Some([] | [b'|', ..])));
                 self.command_rules.push(lowercase.to_vec());
             }
             _ => return Err(RuleError::Syntax),
@@ -200,7 +199,10 @@ impl Selector {
             WRITE => b"%W~",
             _ => b"~",
         };
-        patterns.iter().map(|(pattern, permissions)| [prefix(*permissions), pattern].concat()).collect()
+        patterns
+            .iter()
+            .map(|(pattern, permissions)| [prefix(*permissions), pattern].concat())
+            .collect()
     }
 
     pub(crate) fn channel_rules(&self) -> Vec<Vec<u8>> {

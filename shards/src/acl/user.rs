@@ -168,7 +168,11 @@ impl User {
     pub(crate) fn flags(&self) -> Vec<&'static str> {
         let mut flags = vec![if self.is_enabled { "on" } else { "off" }];
         flags.extend(self.credentials.nopass.then_some("nopass"));
-        flags.push(if self.skips_sanitization { "skip-sanitize-payload" } else { "sanitize-payload" });
+        flags.push(if self.skips_sanitization {
+            "skip-sanitize-payload"
+        } else {
+            "sanitize-payload"
+        });
         flags
     }
 

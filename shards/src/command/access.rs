@@ -97,7 +97,12 @@ impl Shard {
 
     /// Handles what the scripts with a [`Caller`] have done. `session` is the client that `node`
     /// does not list, if there is one.
-    pub fn report_script_events(&mut self, node: &dyn NodeApi, session: Option<&Session>, now: Now) {
+    pub fn report_script_events(
+        &mut self,
+        node: &dyn NodeApi,
+        session: Option<&Session>,
+        now: Now,
+    ) {
         for event in self.scripts.take_events() {
             match event {
                 ScriptEvent::Read(connection, key) => self.track(connection, &key),
@@ -164,7 +169,12 @@ fn is_denied_to_monitor(session: &Session, spec: &CommandSpec) -> bool {
 }
 
 /// Whether [`refusal`] will refuse the command.
-pub(super) fn is_denied(shard: &Shard, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> bool {
+pub(super) fn is_denied(
+    shard: &Shard,
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+) -> bool {
     is_denied_to_monitor(session, spec) || check(shard, session, spec, args).is_err()
 }
 
@@ -218,7 +228,11 @@ pub fn recheck_transaction(shard: &mut Shard, session: &mut Session, node: &dyn 
 }
 
 /// Authenticates a client for AUTH or HELLO.
-pub(super) fn authenticate(c: &mut Context<'_>, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
+pub(super) fn authenticate(
+    c: &mut Context<'_>,
+    name: &[u8],
+    password: &[u8],
+) -> Result<(), CommandError> {
     if let Some(user) = c.shard.users.get(name).filter(|user| user.accepts(password)) {
         c.session.user = (name != DEFAULT_USER).then(|| user.name.clone());
         c.session.authenticated = true;

@@ -26,7 +26,9 @@ impl Availability {
             Self::Loading if !spec.flags.has(Flags::LOADING) || spec.changes_catalog() => {
                 Some("LOADING Corelane is loading the dataset in memory")
             }
-            Self::NoWrites(why) if spec.flags.has(Flags::WRITE) || spec.changes_catalog() => Some(why),
+            Self::NoWrites(why) if spec.flags.has(Flags::WRITE) || spec.changes_catalog() => {
+                Some(why)
+            }
             _ => None,
         }
     }

@@ -25,6 +25,8 @@ pub fn reference_markdown() -> String {
         Group::Bitmap,
         Group::HyperLogLog,
         Group::Geo,
+        Group::Bloom,
+        Group::CountMin,
         Group::Generic,
         Group::PubSub,
         Group::Transactions,

@@ -53,8 +53,15 @@ impl Context<'_> {
 
 /// Whether a command publishes its events itself, because changed keys alone do not tell them.
 fn names_own_events(spec: &CommandSpec) -> bool {
-    matches!(spec.group, Group::Stream | Group::Bitmap | Group::HyperLogLog | Group::Geo)
-        || matches!(spec.name, "restore" | "sort")
+    matches!(
+        spec.group,
+        Group::Stream
+            | Group::Bitmap
+            | Group::HyperLogLog
+            | Group::Geo
+            | Group::Bloom
+            | Group::CountMin
+    ) || matches!(spec.name, "restore" | "sort")
 }
 
 /// Whether a command reads keys for their values, rather than to change them.

@@ -53,12 +53,17 @@ fn add(c: &mut Context<'_>, codes: &[&[u8]], policy: Policy, quote: &str) -> Don
     for (name, code) in names.iter().zip(codes) {
         if result.contains(name) {
             let name = shown(name);
-            return Err(CommandError::Other(format!("ERR Library {quote}{name}{quote} already exists")));
+            return Err(CommandError::Other(format!(
+                "ERR Library {quote}{name}{quote} already exists"
+            )));
         }
         let library = c.shard.scripts.compile_library(code)?;
         let mut functions = library.functions.iter().map(|function| &function.script.text);
         if let Some(taken) = functions.find(|name| result.function(name).is_some()) {
-            return Err(CommandError::Other(format!("ERR Function {} already exists", shown(taken))));
+            return Err(CommandError::Other(format!(
+                "ERR Function {} already exists",
+                shown(taken)
+            )));
         }
         result.insert(library);
     }
@@ -153,7 +158,9 @@ pub(super) fn list(c: &mut Context<'_>) -> Done {
         reply.array(library.functions.len());
         for function in &library.functions {
             reply.map(3);
-            [&b"name"[..], &function.script.text, b"description"].iter().for_each(|it| reply.bulk(it));
+            [&b"name"[..], &function.script.text, b"description"]
+                .iter()
+                .for_each(|it| reply.bulk(it));
             match &function.description {
                 Some(description) => reply.bulk(description),
                 None => reply.null(),

@@ -43,6 +43,7 @@ pub(crate) use connection::handshake::{hello_of, select_of};
 pub use connection::pause::is_postponed;
 pub use connection::pubsub::is_confirmed;
 pub(crate) use connection::pubsub::{is_subscribe, topic_of};
+pub(crate) use connection::tracking::NO_REDIRECT_TARGET;
 pub use connection::transaction::leave;
 pub(crate) use connection::transaction::note_watches;
 use connection::{pubsub, transaction};
@@ -51,11 +52,10 @@ pub use error::CommandError;
 pub(crate) use events::tell_as;
 pub use incremental::{IncrementalOp, STEP_ENTRIES};
 pub use key_search::KeySearch;
-pub use lookup::lookup;
 pub(crate) use lookup::find as find_command;
+pub use lookup::lookup;
 pub use observers::{Observers, observe_routed};
 pub(crate) use observers::{cacheable_keys, quote_command};
-pub(crate) use connection::tracking::NO_REDIRECT_TARGET;
 pub(crate) use policy::home_of_keys;
 pub use policy::{
     CommandTarget, RequestPolicy, ResponsePolicy, command_target, each_slot, home_of_one_key,

@@ -9,7 +9,9 @@ use std::collections::BTreeSet;
 use std::io::Write;
 
 use super::connection::client_filter::shown_address;
-use super::{Args, CommandError, CommandSpec, Context, Flags, RequestPolicy, Shard, resolve, select_of};
+use super::{
+    Args, CommandError, CommandSpec, Context, Flags, RequestPolicy, Shard, resolve, select_of,
+};
 use crate::effects::Notice;
 use crate::ids::{DbId, ShardId};
 use crate::pubsub::Subscriber;
@@ -66,10 +68,14 @@ impl Shard {
             true => session.stands_for.map(|(shard, connection)| Subscriber { shard, connection }),
             false => Some(Subscriber { shard: self.id, connection: session.connection }),
         });
-        for change in changes.iter().filter(|change| !matches!(change.what, What::Created | What::Emptied)) {
-            let is_automatic = matches!(change.what, What::Expired | What::PartsExpired | What::Evicted);
+        for change in
+            changes.iter().filter(|change| !matches!(change.what, What::Created | What::Emptied))
+        {
+            let is_automatic =
+                matches!(change.what, What::Expired | What::PartsExpired | What::Evicted);
             let writer = writer.filter(|_| !is_automatic);
-            let own = writer.filter(|writer| writer.shard == self.id).map(|writer| writer.connection);
+            let own =
+                writer.filter(|writer| writer.shard == self.id).map(|writer| writer.connection);
             self.tracking.key_changed(&change.key, own, &mut self.effects.notices);
             if !self.observers.tracking_shards.is_empty() {
                 self.effects.notices.push(Notice::KeyChanged(change.key.as_ref().into(), writer));
@@ -95,7 +101,9 @@ impl Shard {
     pub(super) fn feed_monitors(&mut self, db: DbId, source: &str, command: &[u8], now: Now) {
         let (seconds, micros) = (now.wall_us / 1_000_000, now.wall_us % 1_000_000);
         let head = format!("+{seconds}.{micros:06} [{} {source}]", db.0);
-        self.effects.notices.push(Notice::Monitor([head.as_bytes(), command, b"\r\n"].concat().into()));
+        self.effects
+            .notices
+            .push(Notice::Monitor([head.as_bytes(), command, b"\r\n"].concat().into()));
     }
 }
 
@@ -138,20 +146,31 @@ pub(crate) fn quote_command(spec: &CommandSpec, args: &Args<'_>) -> Option<Vec<u
 }
 
 /// Shows a client's command to the monitors.
-pub(super) fn show(shard: &mut Shard, session: &Session, spec: &CommandSpec, args: &Args<'_>, now: Now) {
+pub(super) fn show(
+    shard: &mut Shard,
+    session: &Session,
+    spec: &CommandSpec,
+    args: &Args<'_>,
+    now: Now,
+) {
     if shard.observers.has_monitors()
         && let Some(command) = quote_command(spec, args)
     {
         let source = match &session.unix_socket {
             Some(path) => format!("unix:{path}"),
-            None => shown_address(session, session.peer),
+            None => shown_address(None, session.peer),
         };
         shard.feed_monitors(session.db, &source, &command, now);
     }
 }
 
 /// Tracks the keys that a client's command reads.
-pub(super) fn track_reads(shard: &mut Shard, session: &Session, spec: &CommandSpec, args: &Args<'_>) {
+pub(super) fn track_reads(
+    shard: &mut Shard,
+    session: &Session,
+    spec: &CommandSpec,
+    args: &Args<'_>,
+) {
     if shard.tracking.get(session.connection).is_some_and(Tracker::tracks_reads) {
         cacheable_keys(spec, args).for_each(|key| shard.track(session.connection, key));
     }

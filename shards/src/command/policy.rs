@@ -98,7 +98,11 @@ impl RequestPolicy {
             Self::Cursor => true,
             Self::AllShards(response) => !matches!(
                 response,
-                ResponsePolicy::Clients | ResponsePolicy::Kills | ResponsePolicy::ScriptKill | ResponsePolicy::Catalog | ResponsePolicy::Longest
+                ResponsePolicy::Clients
+                    | ResponsePolicy::Kills
+                    | ResponsePolicy::ScriptKill
+                    | ResponsePolicy::Catalog
+                    | ResponsePolicy::Longest
             ),
             _ => false,
         }

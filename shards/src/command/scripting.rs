@@ -19,7 +19,8 @@ use crate::time::{Nanos, Now};
 
 use super::policy::RequestPolicy;
 use super::{
-    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, NodeApi, Shard, caller_of, execute,
+    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, NodeApi, Shard, caller_of,
+    execute,
 };
 
 type Done = Result<(), CommandError>;
@@ -48,7 +49,10 @@ fn is_function_call(spec: &CommandSpec) -> bool {
 ///
 /// # Errors
 /// If the call only names the script, or its first line is invalid.
-pub(crate) fn unknown_script(spec: &CommandSpec, args: &Args<'_>) -> Result<Arc<Script>, CommandError> {
+pub(crate) fn unknown_script(
+    spec: &CommandSpec,
+    args: &Args<'_>,
+) -> Result<Arc<Script>, CommandError> {
     match (is_function_call(spec), is_by_name(spec)) {
         (true, _) => Err(CommandError::Text("ERR Function not found")),
         (_, true) => Err(NO_SCRIPT),
@@ -340,7 +344,9 @@ pub(super) fn kill(c: &mut Context<'_>) -> Done {
                  the SHUTDOWN NOSAVE command.",
             ));
         }
-        None if of_functions && c.shard.scripts.is_running() => return Err(CommandError::Text(BUSY)),
+        None if of_functions && c.shard.scripts.is_running() => {
+            return Err(CommandError::Text(BUSY));
+        }
         None if c.shard.scripts.is_running() => {
             return Err(CommandError::Other(BUSY.replace("SCRIPT KILL", "FUNCTION KILL")));
         }

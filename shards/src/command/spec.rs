@@ -129,6 +129,10 @@ pub enum Group {
     HyperLogLog,
     /// Positions in sorted sets.
     Geo,
+    /// Bloom filters.
+    Bloom,
+    /// Count-Min sketches.
+    CountMin,
     /// The connection itself.
     Connection,
     /// The node.
@@ -159,6 +163,8 @@ impl Group {
             Self::Bitmap => "bitmap",
             Self::HyperLogLog => "hyperloglog",
             Self::Geo => "geo",
+            Self::Bloom => "bloom",
+            Self::CountMin => "count-min",
             Self::Connection => "connection",
             Self::Server => "server",
             Self::PubSub => "pubsub",

@@ -20,6 +20,7 @@ mod pubsub;
 mod scripting;
 mod server;
 mod sets;
+mod sketches;
 mod sort;
 mod sorted_sets;
 mod streams;
@@ -109,7 +110,7 @@ impl CommandSpec {
 
 const SECOND_KEY: Keys = Keys::range(2, 2, 1);
 
-const GROUPS: [&[CommandSpec]; 20] = [
+const GROUPS: [&[CommandSpec]; 21] = [
     strings::ALL,
     hashes::ALL,
     lists::ALL,
@@ -119,6 +120,7 @@ const GROUPS: [&[CommandSpec]; 20] = [
     bitmaps::ALL,
     hyperloglog::ALL,
     geo::ALL,
+    sketches::ALL,
     keys::ALL,
     dump::ALL,
     sort::ALL,

@@ -4,6 +4,7 @@ mod changes;
 mod connections;
 mod memory;
 mod scanning;
+mod sketches;
 mod table;
 mod transactions;
 mod values;

@@ -12,8 +12,8 @@
 use crate::ids::{DbId, SlotId};
 use crate::store::stream::StreamOp;
 use crate::store::{
-    Change, End, Expiry, Hash, Key, Kind, List, Packing, Refused, Set, SortedSet, Store,
-    StoredCollection, Stream,
+    Bloom, Change, CountMin, End, Expiry, Hash, Key, Kind, List, Packing, Refused, Set, SortedSet,
+    Store, StoredCollection, Stream, export_sketch,
 };
 use crate::time::{Now, UnixMs};
 
@@ -53,10 +53,14 @@ pub enum Part {
     ScoresRemoved = 81,
     /// A stream has changed: tagged items, one for each change.
     StreamChanged = 96,
+    /// Bytes of a Bloom filter were written: u32 offset, string.
+    BloomWritten = 97,
+    /// Bytes of a Count-Min sketch were written: u32 offset, string.
+    CountMinWritten = 98,
 }
 
 impl Part {
-    const ALL: [Self; 13] = [
+    const ALL: [Self; 15] = [
         Self::FieldsSet,
         Self::FieldsRemoved,
         Self::FieldsExpire,
@@ -70,6 +74,8 @@ impl Part {
         Self::ScoresSet,
         Self::ScoresRemoved,
         Self::StreamChanged,
+        Self::BloomWritten,
+        Self::CountMinWritten,
     ];
 
     /// The part with this number among the kinds of records.
@@ -85,6 +91,8 @@ impl Part {
             Kind::Set => Some(Self::MembersAdded),
             Kind::SortedSet => Some(Self::ScoresSet),
             Kind::Stream => Some(Self::StreamChanged),
+            Kind::Bloom => Some(Self::BloomWritten),
+            Kind::CountMin => Some(Self::CountMinWritten),
             Kind::String => None,
         }
     }
@@ -185,6 +193,7 @@ pub(super) fn encode_whole(
             });
             true
         }),
+        StoredCollection::Sketch(_, buffer) => _ = export_sketch(buffer, 0, usize::MAX, &mut add),
         StoredCollection::Stream(view) => {
             view.stream().export(None, usize::MAX, &mut |op| add(&|out| op.encode(out)));
         }
@@ -248,6 +257,13 @@ pub(super) fn apply(
         }
         Part::ScoresSet | Part::ScoresRemoved => {
             store.change(db, key, &packing, now, |set| change_sorted_set(set, part, items))?
+        }
+        Part::BloomWritten => {
+            store.change(db, key, &packing, now, |it: &mut Change<'_, Bloom>| it.replay(items))?
+        }
+        Part::CountMinWritten => {
+            store
+                .change(db, key, &packing, now, |it: &mut Change<'_, CountMin>| it.replay(items))?
         }
         Part::StreamChanged => {
             store.change(db, key, &packing, now, |stream| change_stream(stream, items))?

@@ -8,7 +8,7 @@
 
 use crate::ids::{DbId, SlotId};
 use crate::store::stream::{StreamId, StreamOp};
-use crate::store::{End, StoredCollection};
+use crate::store::{End, StoredCollection, export_sketch};
 
 use super::part::{count_strings, take_string};
 use super::record::{CollectionHead, begin, finish};
@@ -85,6 +85,11 @@ pub(crate) fn encode_portion(
                 true
             });
             if to == list.len() { Progress::Done } else { Progress::Elements(to) }
+        }
+        StoredCollection::Sketch(_, buffer) => {
+            let next =
+                export_sketch(buffer, progress.cursor() as usize, count, &mut |write| write(out));
+            next.map_or(Progress::Done, |offset| Progress::Scan(offset as u64))
         }
         StoredCollection::Stream(view) => {
             let cursor = if let Progress::Stream(id) = progress { Some(id) } else { None };

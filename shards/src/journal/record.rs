@@ -204,8 +204,15 @@ pub(super) const RENAMED: u8 = kind::RENAMED;
 
 const TYPE_STRING: u8 = 0;
 /// Types of collections, by their numbers in files.
-const TYPES: [(u8, Kind); 5] =
-    [(1, Kind::Hash), (2, Kind::List), (3, Kind::Set), (4, Kind::SortedSet), (5, Kind::Stream)];
+const TYPES: [(u8, Kind); 7] = [
+    (1, Kind::Hash),
+    (2, Kind::List),
+    (3, Kind::Set),
+    (4, Kind::SortedSet),
+    (5, Kind::Stream),
+    (6, Kind::Bloom),
+    (7, Kind::CountMin),
+];
 const FLAG_EXPIRES: u8 = 1;
 const FLAG_MODIFIED: u8 = 2;
 
@@ -386,7 +393,10 @@ impl<'a> Record<'a> {
     #[inline]
     pub(crate) fn key(&self) -> Option<(DbId, SlotId, &'a [u8])> {
         match self {
-            Self::Emptied { .. } | Self::Swapped { .. } | Self::Defined { .. } | Self::CatalogCleared => None,
+            Self::Emptied { .. }
+            | Self::Swapped { .. }
+            | Self::Defined { .. }
+            | Self::CatalogCleared => None,
             Self::Set { db, slot, key, .. }
             | Self::Collection { db, slot, key, .. }
             | Self::Part { db, slot, key, .. }
@@ -461,7 +471,8 @@ fn decode(kind: u8, db: DbId, slot: SlotId, body: &[u8]) -> Result<Record<'_>, R
             Some(Record::Swapped { db, with, slots })
         }),
         kind::DEFINED => {
-            let section = body.u8().and_then(Section::numbered).ok_or(RecordError::Unknown { kind })?;
+            let section =
+                body.u8().and_then(Section::numbered).ok_or(RecordError::Unknown { kind })?;
             let name = body.u32().and_then(|name_len| body.take(name_len as usize));
             name.map(|name| Record::Defined { section, name, body: std::mem::take(&mut body.0) })
         }

@@ -248,7 +248,9 @@ impl MultiShardOp {
         };
         let locks = match spec.request_policy {
             RequestPolicy::AllShards(gather) if !gather.needs_locks() => Vec::new(),
-            _ if spec.changes_catalog() => locks(OpStart { only_shard: None, ..start }, true, slots),
+            _ if spec.changes_catalog() => {
+                locks(OpStart { only_shard: None, ..start }, true, slots)
+            }
             _ => locks(start, every, slots),
         };
         let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
@@ -293,7 +295,8 @@ impl MultiShardOp {
         slots.extend(homes);
         watching.sort_unstable();
         watching.dedup();
-        let only_shard = start.only_shard.filter(|_| !queue.iter().any(|(spec, _)| spec.changes_catalog()));
+        let only_shard =
+            start.only_shard.filter(|_| !queue.iter().any(|(spec, _)| spec.changes_catalog()));
         let locks = locks(OpStart { only_shard, ..start }, every, slots);
         let mut operation = Self::new(start, session, Kind::Exec, locks, items);
         operation.watched = watching;

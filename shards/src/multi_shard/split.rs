@@ -6,8 +6,9 @@
 #![forbid(unsafe_code)]
 
 use crate::command::{
-    Args, COMMANDS, CommandSpec, Flags, OwnedArgs, RequestPolicy, ResponsePolicy, home_of_keys,
-    is_subscribe, reach_of, refused_script, resolve, script_of, topic_of, unknown_script, NO_REDIRECT_TARGET,
+    Args, COMMANDS, CommandSpec, Flags, NO_REDIRECT_TARGET, OwnedArgs, RequestPolicy,
+    ResponsePolicy, home_of_keys, is_subscribe, reach_of, refused_script, resolve, script_of,
+    topic_of, unknown_script,
 };
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::partition::Partition;
@@ -231,7 +232,9 @@ impl<'a> Splitter<'a> {
             // Each shard searches the target of REDIRECT.
             let redirects = args.from(3).any(|word| word.eq_ignore_ascii_case(b"redirect"));
             let shards = (0..self.partition.shards()).map(ShardId).filter(|_| redirects);
-            return shards.map(|shard| self.part(shard, Work::Command(spec, args.to_owned()))).collect();
+            return shards
+                .map(|shard| self.part(shard, Work::Command(spec, args.to_owned())))
+                .collect();
         }
         if spec.name == "reset" {
             let ended = Topic::ALL.map(|topic| self.tell_homes(false, topic, self.names(topic)));
@@ -399,7 +402,9 @@ impl OpCommand {
         random: u64,
     ) -> Parts {
         let reply = match self {
-            Self::Announced(..) if answers.iter().all(is_not_found) => refused(&NO_REDIRECT_TARGET, protocol),
+            Self::Announced(..) if answers.iter().all(is_not_found) => {
+                refused(&NO_REDIRECT_TARGET, protocol)
+            }
             Self::Local(..) | Self::Done(..) | Self::Announced(..) => return Vec::new(),
             Self::Split(_, _, merge) => merged(merge, answers, protocol, random),
             Self::Pipeline(_, _, pipeline) => {
@@ -445,15 +450,17 @@ fn merged(merge: &Merge, answers: Vec<SubReply>, protocol: Protocol, random: u64
         Merge::Keys(order) => merge::in_order(replies, order, protocol),
         Merge::Values | Merge::Gather(ResponsePolicy::Arrays) => merge::arrays(replies, protocol),
         Merge::Gather(ResponsePolicy::Count) => merge::sum(replies, protocol),
-        Merge::Gather(ResponsePolicy::Done | ResponsePolicy::DoneIndependently | ResponsePolicy::Catalog) => {
-            merge::all(replies)
-        }
+        Merge::Gather(
+            ResponsePolicy::Done | ResponsePolicy::DoneIndependently | ResponsePolicy::Catalog,
+        ) => merge::all(replies),
         Merge::Gather(ResponsePolicy::RandomKey) => merge::random_key(replies, protocol, random),
         Merge::Gather(ResponsePolicy::Info) => merge::info(replies, protocol),
         Merge::Gather(ResponsePolicy::Clients) => merge::clients(replies, protocol),
         Merge::Gather(ResponsePolicy::Kills) => merge::kills(replies, protocol),
         Merge::Gather(ResponsePolicy::ScriptKill) => merge::script_kills(replies),
-        Merge::Gather(ResponsePolicy::Longest) => replies.into_iter().max_by_key(Reply::len).unwrap_or_default(),
+        Merge::Gather(ResponsePolicy::Longest) => {
+            replies.into_iter().max_by_key(Reply::len).unwrap_or_default()
+        }
         Merge::Gather(ResponsePolicy::Memory) => merge::memory(replies, protocol),
     }
 }

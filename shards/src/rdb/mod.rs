@@ -14,19 +14,25 @@ mod lzf;
 mod packed;
 mod payload;
 mod read;
+mod sketch;
 mod stream;
 #[cfg(test)]
 mod tests;
 mod write;
 
-pub(crate) use payload::{libraries_payload, seal_payload};
-pub use payload::{PayloadError, parse_libraries, parse_payload, stream_payload};
+pub(crate) use payload::libraries_payload;
+pub use payload::{
+    PayloadError, parse_libraries, parse_payload, parse_payload_within, seal_payload,
+    stream_payload,
+};
 pub use read::{RdbError, Reader};
+pub(crate) use sketch::put_sketch;
+pub use sketch::sketch_payload;
 pub(crate) use stream::put_stream;
 pub use write::{Envelope, Writer};
 pub(crate) use write::{put_length, put_string};
 
-use crate::store::Stream;
+use crate::store::{Kind, Stream};
 use crate::time::UnixMs;
 
 /// A key and all that is kept of it.
@@ -60,6 +66,8 @@ pub enum Value {
     Hash(Vec<Field>),
     /// Entries and consumer groups.
     Stream(Box<Stream>),
+    /// The buffer of a Bloom filter or Count-Min sketch of Corelane.
+    Sketch(Kind, Vec<u8>),
     /// Something that only other servers have, by its name.
     Foreign(&'static str),
 }

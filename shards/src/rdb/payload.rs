@@ -27,7 +27,7 @@ pub enum PayloadError {
 }
 
 /// Appends the version and the checksum to a type and its value.
-pub(crate) fn seal_payload(mut payload: Vec<u8>) -> Vec<u8> {
+pub fn seal_payload(mut payload: Vec<u8>) -> Vec<u8> {
     let needs_valkey = payload.first() == Some(&kind::HASH_EXPIRING);
     payload.extend(if needs_valkey { VALKEY as u16 } else { VERSION }.to_le_bytes());
     payload.extend(SUM.checksum(&payload).to_le_bytes());
@@ -46,10 +46,18 @@ pub fn stream_payload(stream: &Stream) -> Vec<u8> {
 /// # Errors
 /// If the payload is damaged or comes from a newer server.
 pub fn parse_payload(payload: &[u8]) -> Result<Value, PayloadError> {
+    parse_payload_within(payload, usize::MAX)
+}
+
+/// Decodes a payload whose compressed and packed parts expand to at most `budget` bytes.
+///
+/// # Errors
+/// If the payload is damaged, comes from a newer server, or exceeds the budget.
+pub fn parse_payload_within(payload: &[u8], budget: usize) -> Result<Value, PayloadError> {
     let (body, version) = unseal(payload)?;
     let (kind, value) = body.split_first().ok_or(PayloadError::Format)?;
     let mut reader = Reader::without_header(value, version);
-    reader.max_decompressed_bytes = MAX_DECOMPRESSED_BYTES;
+    (reader.max_decompressed_bytes, reader.budget) = (MAX_DECOMPRESSED_BYTES, budget);
     reader.value(*kind).map_err(|_| PayloadError::Format)
 }
 
@@ -113,6 +121,19 @@ mod tests {
     #[test]
     fn a_stream_survives_its_payload() {
         assert_eq!(parse_payload(&stream_payload(&stream())), Ok(Value::Stream(stream().into())));
+    }
+
+    #[test]
+    fn packed_items_count_against_the_budget() {
+        let mut body = vec![kind::SET_INTSET];
+        let members = (0..100_u16).flat_map(u16::to_le_bytes);
+        put_string(
+            &mut body,
+            &[2, 0, 0, 0, 100, 0, 0, 0].into_iter().chain(members).collect::<Vec<_>>(),
+        );
+        let payload = seal_payload(body);
+        assert!(parse_payload_within(&payload, 10_000).is_ok());
+        assert_eq!(parse_payload_within(&payload, 1_000), Err(PayloadError::Format));
     }
 
     proptest! {

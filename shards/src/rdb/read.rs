@@ -13,6 +13,8 @@ use crate::time::UnixMs;
 use super::lzf::decompress;
 use super::{Digest, Entry, Field, SUM, Value, kind, mark, packed};
 
+/// Memory of a decoded item besides its bytes.
+const ITEM_BYTES: usize = 32;
 /// The newest version of Redis' that is read.
 pub(super) const REDIS: u32 = 14;
 /// Valkey's own versions begin here.
@@ -90,7 +92,9 @@ pub struct Reader<R> {
     at: u64,
     version: u32,
     db: u32,
-    functions: u64,
+    libraries: Vec<Vec<u8>>,
+    /// Memory that the decoded strings may still take.
+    pub(super) budget: usize,
     /// A compressed string that claims to be longer counts as damaged.
     pub(super) max_decompressed_bytes: usize,
 }
@@ -119,7 +123,16 @@ impl<R: Read> Reader<R> {
 
     pub(super) fn without_header(input: R, version: u32) -> Self {
         let (sum, max_decompressed_bytes) = (SUM.digest(), usize::MAX);
-        Self { input, sum, at: 0, version, db: 0, functions: 0, max_decompressed_bytes }
+        Self {
+            input,
+            sum,
+            at: 0,
+            version,
+            db: 0,
+            libraries: Vec::new(),
+            budget: usize::MAX,
+            max_decompressed_bytes,
+        }
     }
 
     /// Bytes read so far.
@@ -127,9 +140,25 @@ impl<R: Read> Reader<R> {
         self.at
     }
 
-    /// Libraries of functions that have been skipped so far.
-    pub fn skipped_functions(&self) -> u64 {
-        self.functions
+    /// The code of the libraries of functions that have been read so far.
+    pub fn take_libraries(&mut self) -> Vec<Vec<u8>> {
+        std::mem::take(&mut self.libraries)
+    }
+
+    /// Counts decoded bytes against the budget.
+    pub(super) fn charge(&mut self, bytes: usize) -> Outcome<()> {
+        self.budget = self.budget.checked_sub(bytes).ok_or_else(|| self.damaged())?;
+        Ok(())
+    }
+
+    /// Reads a listpack or similar string, if its items fit the budget even when all are tiny.
+    pub(super) fn packed_string(&mut self) -> Outcome<Vec<u8>> {
+        let (start, bytes) = (self.at, self.string()?);
+        let is_dense = bytes.len() as u64 > 4 * (self.at - start);
+        if is_dense && bytes.len() / 2 * ITEM_BYTES > self.budget {
+            return Err(self.damaged());
+        }
+        Ok(bytes)
     }
 
     /// The input, to read what follows the end of the file.
@@ -154,8 +183,8 @@ impl<R: Read> Reader<R> {
                 mark::IDLE => self.skip_lengths(1)?,
                 mark::FREQUENCY => drop(self.byte()?),
                 mark::FUNCTION => {
-                    self.string()?;
-                    self.functions += 1;
+                    let code = self.string()?;
+                    self.libraries.push(code);
                 }
                 mark::NOTE => drop((self.string()?, self.string()?)),
                 mark::MODULE_DATA => {
@@ -226,11 +255,7 @@ impl<R: Read> Reader<R> {
                 self.skip_array()?;
                 Value::Foreign("array")
             }
-            kind::MODULE => {
-                self.skip_lengths(1)?;
-                self.skip_module()?;
-                Value::Foreign("value of a module")
-            }
+            kind::MODULE => self.module_value()?,
             kind => return Err(RdbError::Unknown { kind, at: self.at }),
         })
     }
@@ -276,8 +301,9 @@ impl<R: Read> Reader<R> {
     }
 
     fn packed(&mut self, unpack: fn(&[u8]) -> Option<Vec<Vec<u8>>>) -> Outcome<Vec<Vec<u8>>> {
-        let bytes = self.string()?;
-        unpack(&bytes).ok_or_else(|| self.damaged())
+        let items = unpack(&self.packed_string()?).ok_or_else(|| self.damaged())?;
+        self.charge(items.len() * ITEM_BYTES)?;
+        Ok(items)
     }
 
     fn packed_pairs(
@@ -339,6 +365,7 @@ impl<R: Read> Reader<R> {
                 let packed = self.bytes(packed)?;
                 let len =
                     usize::try_from(len).ok().filter(|len| *len <= self.max_decompressed_bytes);
+                self.charge(len.unwrap_or(0))?;
                 len.and_then(|len| decompress(&packed, len)).ok_or_else(|| self.damaged())
             }
             Length::Special(_) => Err(self.damaged()),
@@ -370,7 +397,7 @@ impl<R: Read> Reader<R> {
     }
 
     /// What a module has written: marks with numbers and strings, up to an end.
-    fn skip_module(&mut self) -> Outcome<()> {
+    pub(super) fn skip_module(&mut self) -> Outcome<()> {
         loop {
             match self.length()? {
                 0 => return Ok(()),

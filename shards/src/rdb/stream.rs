@@ -76,10 +76,12 @@ impl<R: Read> Reader<R> {
         for _ in 0..self.length()? {
             let master = self.string()?.try_into().map_err(|_| self.damaged())?;
             let start = self.position();
-            let node = self.string()?;
+            let node = self.packed_string()?;
             let budget = ((self.position() - start) as usize).saturating_mul(MAX_EXPANSION);
-            append_node(&mut stream, raw_id(master), &node, budget)
+            let before = stream.memory();
+            append_node(&mut stream, raw_id(master), &node, budget.min(self.budget))
                 .ok_or_else(|| self.damaged())?;
+            self.charge(stream.memory().saturating_sub(before))?;
         }
         let (len, last_id) = (self.length()?, self.stream_id()?);
         let mut counters = Counters { last_id, max_deleted: StreamId::MIN, entries_added: len };

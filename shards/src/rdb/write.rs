@@ -9,7 +9,7 @@ use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 
 use crate::time::UnixMs;
 
-use super::{Digest, Entry, Field, SUM, Value, kind, mark, put_stream};
+use super::{Digest, Entry, Field, SUM, Value, kind, mark, put_sketch, put_stream};
 
 const REDIS_7: &[u8; 9] = b"REDIS0010";
 const VALKEY_9: &[u8; 9] = b"VALKEY080";
@@ -77,6 +77,7 @@ impl<W: Write + Seek> Writer<W> {
             Value::Hash(fields) if expire(fields) => kind::HASH_EXPIRING,
             Value::Hash(_) => kind::HASH,
             Value::Stream(_) => kind::STREAM_2,
+            Value::Sketch(..) => kind::MODULE,
             Value::Foreign(_) => return Ok(()),
         };
         if self.db != Some(*db) {
@@ -109,8 +110,22 @@ impl<W: Write + Seek> Writer<W> {
                 put_stream(&mut encoded, stream, kind);
                 self.put(&encoded)
             }
+            Value::Sketch(sketch, buffer) => {
+                let mut encoded = Vec::new();
+                put_sketch(&mut encoded, *sketch, buffer);
+                self.put(&encoded)
+            }
             Value::Foreign(_) => Ok(()),
         }
+    }
+
+    /// Adds a library of functions.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn add_library(&mut self, code: &[u8]) -> io::Result<()> {
+        self.put(&[mark::FUNCTION])?;
+        self.string(code)
     }
 
     fn hash(&mut self, fields: &[Field]) -> io::Result<()> {

@@ -549,7 +549,11 @@ pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
         // A function gets both lists as parameters, and must not see those of an earlier script.
         let is_function = (*current()).script.as_ref().is_some_and(|it| it.library.is_some());
         for (name, from, to) in [(c"KEYS", 0, keys), (c"ARGV", keys, all)] {
-            if is_function { ffi::lua_pushnil(lua) } else { push_list(lua, from, to) }
+            if is_function {
+                ffi::lua_pushnil(lua)
+            } else {
+                push_list(lua, from, to)
+            }
             ffi::lua_setfield(lua, 2, name.as_ptr());
         }
         ffi::lua_settop(lua, 1);
@@ -614,7 +618,9 @@ pub(super) unsafe extern "C-unwind" fn describe(lua: *mut lua_State) -> c_int {
                 break;
             }
             ffi::lua_getinfo(lua, c"Sl".as_ptr(), &mut about);
-            if !about.source.is_null() && [c"@user_script", c"@user_function"].contains(&CStr::from_ptr(about.source)) {
+            if !about.source.is_null()
+                && [c"@user_script", c"@user_function"].contains(&CStr::from_ptr(about.source))
+            {
                 ffi::lua_pushstring(lua, about.source);
                 ffi::lua_setfield(lua, 1, c"source".as_ptr());
                 ffi::lua_pushinteger(lua, about.currentline as ffi::lua_Integer);

@@ -42,17 +42,28 @@ impl Caller {
         args: &Args<'_>,
         db: DbId,
     ) -> Option<(String, ScriptEvent)> {
-        let (user, request) = (self.user.as_ref()?, Request { spec, args, db, databases: self.databases });
+        let (user, request) =
+            (self.user.as_ref()?, Request { spec, args, db, databases: self.databases });
         let denial = user.check(&request).err()?;
         let message = denial.message(&user.name, &request, false);
         let entry = LogEntry::new(denial.reason, "lua", denial.object(&request), &user.name);
-        Some((format!("ERR ACL failure in script: {message}"), ScriptEvent::Denied(self.connection, entry)))
+        Some((
+            format!("ERR ACL failure in script: {message}"),
+            ScriptEvent::Denied(self.connection, entry),
+        ))
     }
 
     /// Notes a command that is about to run.
-    pub(super) fn observe(&self, spec: &CommandSpec, args: &Args<'_>, db: DbId, events: &mut Vec<ScriptEvent>) {
+    pub(super) fn observe(
+        &self,
+        spec: &CommandSpec,
+        args: &Args<'_>,
+        db: DbId,
+        events: &mut Vec<ScriptEvent>,
+    ) {
         if self.is_monitored {
-            events.extend(quote_command(spec, args).map(|command| ScriptEvent::Called(db, command)));
+            events
+                .extend(quote_command(spec, args).map(|command| ScriptEvent::Called(db, command)));
         }
         if self.tracks_reads {
             let keys = cacheable_keys(spec, args);

@@ -235,7 +235,10 @@ impl Engine {
     }
 
     /// Evaluates the code of a library, and returns the functions that it registers.
-    pub(super) fn load_library(&mut self, source: &Arc<Script>) -> Result<Vec<Registration>, CommandError> {
+    pub(super) fn load_library(
+        &mut self,
+        source: &Arc<Script>,
+    ) -> Result<Vec<Registration>, CommandError> {
         let exchange = self.exchange();
         (exchange.request, exchange.refused, exchange.killed) = (Request::LoadLibrary, None, None);
         exchange.script = Some(source.clone());

@@ -97,14 +97,16 @@ fn check_name(kind: &str, name: &[u8]) -> Result<(), CommandError> {
 
 /// Reads the first line, `#!lua name=NAME`. Returns its length and the name.
 pub(crate) fn read_metadata(code: &[u8]) -> Result<(usize, Box<[u8]>), CommandError> {
-    let rest = code.strip_prefix(b"#!").ok_or(CommandError::Text("ERR Missing library metadata"))?;
+    let rest =
+        code.strip_prefix(b"#!").ok_or(CommandError::Text("ERR Missing library metadata"))?;
     let end = rest.iter().position(|byte| *byte == b'\n');
     let end = end.ok_or(CommandError::Text("ERR Invalid library metadata"))?;
     let line = String::from_utf8_lossy(&rest[..end]);
     let (engine, options) = line.split_once(char::is_whitespace).unwrap_or((&line, ""));
     let mut name = None;
     for word in options.split_ascii_whitespace() {
-        let Some((_, value)) = word.split_once('=').filter(|(key, _)| key.eq_ignore_ascii_case("name"))
+        let Some((_, value)) =
+            word.split_once('=').filter(|(key, _)| key.eq_ignore_ascii_case("name"))
         else {
             return Err(CommandError::Other(format!("ERR Invalid metadata value given: {word}")));
         };
@@ -154,7 +156,8 @@ impl Scripts {
         self.uses += 1;
         let sha = sha1::digest(&self.uses.to_le_bytes());
         let (flags, reach) = (ScriptFlags::default(), Reach::Anything);
-        let source = Arc::new(Script { sha, text: code.into(), shebang, flags, reach, library: None });
+        let source =
+            Arc::new(Script { sha, text: code.into(), shebang, flags, reach, library: None });
         let mut engine = self.pool.take()?;
         let registrations = engine.load_library(&source);
         self.pool.put(engine);

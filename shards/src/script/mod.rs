@@ -38,10 +38,10 @@ use std::sync::Arc;
 
 pub use caller::Caller;
 pub(crate) use caller::ScriptEvent;
-pub(crate) use library::{Libraries, read_metadata};
-pub(crate) use run::check_function_key_count;
 pub use engine::DEFAULT_MEMORY_LIMIT;
+pub(crate) use library::{Libraries, read_metadata};
 pub use reach::Reach;
+pub(crate) use run::check_function_key_count;
 pub use run::{Asked, Limits, RunControl, ScriptRun, check_key_count};
 pub use sha1::{Sha, from_hex, hex};
 pub use text::{Script, ScriptFlags};

@@ -149,7 +149,11 @@ impl ScriptRun {
         now: Nanos,
     ) -> Result<Self, CommandError> {
         let function = script.library.is_some().then(|| (args.to_owned(), now));
-        let keys = if function.is_some() { check_function_key_count(args)? } else { check_key_count(args)? };
+        let keys = if function.is_some() {
+            check_function_key_count(args)?
+        } else {
+            check_key_count(args)?
+        };
         check(script.flags, &limits)?;
         let mut engine = pool.take()?;
         let (flags, sha) = (script.flags, script.sha);
@@ -159,7 +163,18 @@ impl ScriptRun {
         pool.running.borrow_mut().push(control.clone());
         let (pool, db) = (pool.clone(), limits.db);
         let (engine, has_called, counts_errors) = (Some(engine), false, false);
-        Ok(Self { engine, pool, control, flags, limits, sha, db, has_called, counts_errors, caller: None })
+        Ok(Self {
+            engine,
+            pool,
+            control,
+            flags,
+            limits,
+            sha,
+            db,
+            has_called,
+            counts_errors,
+            caller: None,
+        })
     }
 
     /// Its script's name.
@@ -208,7 +223,11 @@ impl ScriptRun {
                     let exchange = engine.exchange();
                     let (args, db) = (exchange.call.as_args(), self.db);
                     let spec = lookup(args.at(0)).map(|spec| resolve(spec, &args));
-                    let denial = self.caller.as_ref().zip(spec).and_then(|(it, spec)| it.denial(spec, &args, db));
+                    let denial = self
+                        .caller
+                        .as_ref()
+                        .zip(spec)
+                        .and_then(|(it, spec)| it.denial(spec, &args, db));
                     exchange.is_allowed = denial.is_none();
                 }
                 Event::Call => match self.permitted() {
@@ -259,7 +278,9 @@ impl ScriptRun {
         if spec.flags.has(Flags::NOSCRIPT) {
             return Err("ERR This Valkey command is not allowed from script".into());
         }
-        if let Some((error, event)) = self.caller.as_ref().and_then(|it| it.denial(spec, &args, self.db)) {
+        if let Some((error, event)) =
+            self.caller.as_ref().and_then(|it| it.denial(spec, &args, self.db))
+        {
             self.pool.events.borrow_mut().push(event);
             return Err(error);
         }

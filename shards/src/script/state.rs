@@ -57,7 +57,8 @@ impl State {
         let json = Rc::default();
         let natives = natives(&lua, &json)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=corelane");
-        let (environment, globals, library_loader): (Table, Table, Function) = prelude.call(natives)?;
+        let (environment, globals, library_loader): (Table, Table, Function) =
+            prelude.call(natives)?;
         // SAFETY: a function that expects an error as its argument.
         let describe = unsafe { lua.create_c_function(api::describe) }?;
         // SAFETY: takes both from the stack, and leaves it as it was.
@@ -76,20 +77,37 @@ impl State {
         // SAFETY: a function that expects another one and its arguments.
         let interruptible = unsafe { lua.create_c_function(api::interruptible) }?;
         let libraries = HashMap::default();
-        let state = Self { lua, runner, environment, compiled, json, library_loader, interruptible, libraries };
+        let state = Self {
+            lua,
+            runner,
+            environment,
+            compiled,
+            json,
+            library_loader,
+            interruptible,
+            libraries,
+        };
         Ok((state, registered))
     }
 
     /// Evaluates the code of a library. Returns its callbacks by name, and its registrations.
-    pub(super) fn load_library(&mut self, source: &Script) -> Result<(Table, Vec<Registration>), String> {
+    pub(super) fn load_library(
+        &mut self,
+        source: &Script,
+    ) -> Result<(Table, Vec<Registration>), String> {
         let failed = |why: String| format!("ERR Error registering functions: {why}");
         let chunk = compile(&self.lua, source.code(), "@user_function", &self.environment)
             .map_err(|why| format!("ERR Error compiling function: {why}"))?;
-        let called = self.interruptible.call::<(bool, Value, Option<Table>)>((&self.library_loader, chunk));
+        let called =
+            self.interruptible.call::<(bool, Value, Option<Table>)>((&self.library_loader, chunk));
         let (callbacks, list) = match called.map_err(|error| failed(said(&error)))? {
             (true, Value::Table(callbacks), Some(list)) => (callbacks, list),
-            (_, Value::Table(error), _) => return Err(failed(error.raw_get("err").unwrap_or_default())),
-            (_, error, _) => return Err(failed(format!("ERR {}", error.to_string().unwrap_or_default()))),
+            (_, Value::Table(error), _) => {
+                return Err(failed(error.raw_get("err").unwrap_or_default()));
+            }
+            (_, error, _) => {
+                return Err(failed(format!("ERR {}", error.to_string().unwrap_or_default())));
+            }
         };
         let registration = |entry: mlua::Result<Table>| {
             let (entry, bytes) = (entry?, |text: LuaString| text.as_bytes().to_vec());

@@ -217,7 +217,11 @@ pub const PARAMETERS: &[Parameter] = &[
             s.acl.all_channels = match value.to_ascii_lowercase().as_slice() {
                 b"allchannels" => true,
                 b"resetchannels" => false,
-                _ => return Err("argument(s) must be one of the following: allchannels, resetchannels"),
+                _ => {
+                    return Err(
+                        "argument(s) must be one of the following: allchannels, resetchannels",
+                    );
+                }
             };
             Ok(())
         },
@@ -619,7 +623,11 @@ pub const PARAMETERS: &[Parameter] = &[
         },
         "Keys that each shard remembers for CLIENT TRACKING. Further keys invalidate others. 0 is no limit.",
     ),
-    fixed("unixsocket", |s| s.unixsocket.clone().into(), "Path of the Unix socket. Set by --resp-socket at the start."),
+    fixed(
+        "unixsocket",
+        |s| s.unixsocket.clone().into(),
+        "Path of the Unix socket. Set by --resp-socket at the start.",
+    ),
     packing!(
         "zset-max-listpack-entries",
         sorted_set_entries,

@@ -55,12 +55,20 @@ impl Options {
     pub fn create(self, max_bytes: usize) -> Result<Writes, BloomError> {
         let error_rate = if self.expansion == 0 { self.error_rate } else { self.error_rate / 2.0 };
         let mut writes = new_layer(HEADER_BYTES, self.capacity, error_rate, max_bytes)?;
-        writes.push((0, [&self.error_rate.to_le_bytes()[..], &self.expansion.to_le_bytes()].concat()));
+        writes.push((
+            0,
+            [&self.error_rate.to_le_bytes()[..], &self.expansion.to_le_bytes()].concat(),
+        ));
         Ok(writes)
     }
 }
 
-fn new_layer(offset: usize, capacity: u64, error_rate: f64, max_bytes: usize) -> Result<Writes, BloomError> {
+fn new_layer(
+    offset: usize,
+    capacity: u64,
+    error_rate: f64,
+    max_bytes: usize,
+) -> Result<Writes, BloomError> {
     let hashes = (-error_rate.log2()).round().max(1.0);
     // The size at which this whole number of hashes gives exactly the error rate.
     let bits_per_item = -hashes / (-(error_rate.ln() / hashes).exp()).ln_1p();
@@ -87,7 +95,9 @@ impl<'a> Layer<'a> {
     fn parse(buffer: &'a [u8], offset: usize) -> Option<Self> {
         let mut rest = Bytes(buffer.get(offset..)?);
         let (capacity, items, len, hashes) = (rest.u64()?, rest.u64()?, rest.u32()?, rest.u32()?);
-        let is_valid = len > 0 && (1..=MAX_HASHES).contains(&hashes) && (items.max(1)..1 << 48).contains(&capacity);
+        let is_valid = len > 0
+            && (1..=MAX_HASHES).contains(&hashes)
+            && (items.max(1)..1 << 48).contains(&capacity);
         is_valid.then_some(Self { offset, capacity, items, hashes, bits: rest.take(len as usize)? })
     }
 
@@ -98,7 +108,9 @@ impl<'a> Layer<'a> {
     /// The index and mask of each of an item's bits.
     fn positions(&self, mut probes: Probes) -> impl Iterator<Item = (usize, u8)> + use<> {
         let range = self.bits.len() as u64 * 8;
-        (0..self.hashes).map(move |_| probes.next(range)).map(|bit| (bit as usize / 8, 1 << (bit % 8)))
+        (0..self.hashes)
+            .map(move |_| probes.next(range))
+            .map(|bit| (bit as usize / 8, 1 << (bit % 8)))
     }
 }
 
@@ -118,7 +130,12 @@ impl<'a> Filter<'a> {
         let mut header = Bytes(buffer);
         let (error_rate, expansion) = (f64::from_bits(header.u64()?), header.u32()?);
         let last = layers(buffer).last().filter(|last| last.end() == buffer.len())?;
-        (error_rate > 0.0 && error_rate < 1.0).then_some(Self { buffer, error_rate, expansion, last })
+        (error_rate > 0.0 && error_rate < 1.0).then_some(Self {
+            buffer,
+            error_rate,
+            expansion,
+            last,
+        })
     }
 
     /// Whether an item may have been added.
@@ -163,7 +180,9 @@ impl<'a> Filter<'a> {
             writes.push((at, [earlier.map_or(bits[index], |(_, [byte])| *byte) | mask]));
         }
         let count = (offset + 8..).zip((items + 1).to_le_bytes());
-        writes.extend(count.filter(|(at, byte)| self.buffer[*at] != *byte).map(|(at, byte)| (at, [byte])));
+        writes.extend(
+            count.filter(|(at, byte)| self.buffer[*at] != *byte).map(|(at, byte)| (at, [byte])),
+        );
     }
 }
 

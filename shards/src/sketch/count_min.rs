@@ -55,7 +55,11 @@ impl<'a> Counters<'a> {
         let dimensions = Dimensions { width: rest.u32()?, depth: rest.u32()? };
         let (count, cells) = (rest.u64()?, rest.0.as_chunks().0);
         let is_valid = !cells.is_empty() && dimensions.depth <= MAX_DEPTH;
-        (is_valid && dimensions.bytes() == buffer.len()).then_some(Self { dimensions, count, cells })
+        (is_valid && dimensions.bytes() == buffer.len()).then_some(Self {
+            dimensions,
+            count,
+            cells,
+        })
     }
 
     /// The offset and value of an item's counter in each row.

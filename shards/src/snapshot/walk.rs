@@ -84,7 +84,8 @@ impl Walk {
         chunk: &mut Chunk,
     ) -> Result<(), SlotId> {
         let outcome = self.take_chunk(store, recorder, now_at, chunk);
-        if self.has_catalog && outcome.is_ok() && !chunk.goes_on && chunk.head.from == ScanCursor(0) {
+        if self.has_catalog && outcome.is_ok() && !chunk.goes_on && chunk.head.from == ScanCursor(0)
+        {
             store.catalog.records().for_each(|record| chunk.records.push(&record));
             chunk.head.len = chunk.records.len() as u64;
         }

@@ -14,7 +14,9 @@ use super::index::TagBound;
 use super::large_values::HeldValue;
 use super::leaf::TAG_BITS;
 use super::object::Object;
-use super::{Hash, Key, Kind, List, ScanCursor, Set, SortedSet, Store, Stream, Value, View};
+use super::{
+    Bloom, CountMin, Hash, Key, Kind, List, ScanCursor, Set, SortedSet, Store, Stream, Value, View,
+};
 
 /// Collections from this size on are written down in several steps.
 const LARGE_BYTES: usize = if cfg!(test) { 2 << 10 } else { 64 << 10 };
@@ -46,6 +48,8 @@ pub(crate) enum StoredCollection<'a> {
     Set(View<'a, Set>),
     SortedSet(View<'a, SortedSet>),
     Stream(View<'a, Stream>),
+    /// The buffer of a Bloom filter or Count-Min sketch.
+    Sketch(Kind, &'a [u8]),
 }
 
 impl StoredCollection<'_> {
@@ -56,6 +60,7 @@ impl StoredCollection<'_> {
             Self::Set(_) => Kind::Set,
             Self::SortedSet(_) => Kind::SortedSet,
             Self::Stream(_) => Kind::Stream,
+            Self::Sketch(kind, _) => *kind,
         }
     }
 }
@@ -147,6 +152,14 @@ impl Store {
             Kind::Set => StoredCollection::Set(self.view_of(content, entry)?),
             Kind::SortedSet => StoredCollection::SortedSet(self.view_of(content, entry)?),
             Kind::Stream => StoredCollection::Stream(self.view_of(content, entry)?),
+            Kind::Bloom => StoredCollection::Sketch(
+                Kind::Bloom,
+                self.view_of::<Bloom>(content, entry)?.buffer(),
+            ),
+            Kind::CountMin => StoredCollection::Sketch(
+                Kind::CountMin,
+                self.view_of::<CountMin>(content, entry)?.buffer(),
+            ),
             Kind::String => return None,
         })
     }

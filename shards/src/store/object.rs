@@ -11,6 +11,7 @@ use super::field_names::FieldNames;
 use super::hash::Hash;
 use super::list::List;
 use super::set::Set;
+use super::sketch::{Bloom, CountMin};
 use super::sorted_set::SortedSet;
 use super::stream::Stream;
 use crate::time::UnixMs;
@@ -35,12 +36,24 @@ pub enum Kind {
     Hash,
     /// Entries of fields, in the order of their time.
     Stream,
+    /// A Bloom filter.
+    Bloom,
+    /// A Count-Min sketch.
+    CountMin,
 }
 
 impl Kind {
     /// All, by their numbers in an entry.
-    pub const ALL: [Self; 6] =
-        [Self::String, Self::List, Self::Set, Self::SortedSet, Self::Hash, Self::Stream];
+    pub const ALL: [Self; 8] = [
+        Self::String,
+        Self::List,
+        Self::Set,
+        Self::SortedSet,
+        Self::Hash,
+        Self::Stream,
+        Self::Bloom,
+        Self::CountMin,
+    ];
 
     /// As TYPE names it.
     pub fn name(self) -> &'static str {
@@ -51,6 +64,8 @@ impl Kind {
             Self::SortedSet => "zset",
             Self::Hash => "hash",
             Self::Stream => "stream",
+            Self::Bloom => "MBbloom--",
+            Self::CountMin => "CMSk-TYPE",
         }
     }
 
@@ -85,6 +100,10 @@ pub enum Object {
     Hash(Box<Hash>),
     /// A stream of any size.
     Stream(Box<Stream>),
+    /// A Bloom filter of any size.
+    Bloom(Box<Bloom>),
+    /// A Count-Min sketch of any size.
+    CountMin(Box<CountMin>),
 }
 
 const _: () = {
@@ -101,6 +120,8 @@ macro_rules! each {
             Object::SortedSet($it) => $do,
             Object::Hash($it) => $do,
             Object::Stream($it) => $do,
+            Object::Bloom($it) => $do,
+            Object::CountMin($it) => $do,
         }
     };
 }

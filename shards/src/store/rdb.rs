@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::DbId;
-use crate::rdb::{kind, mark, put_length, put_stream, put_string, seal_payload};
+use crate::rdb::{kind, mark, put_length, put_sketch, put_stream, put_string, seal_payload};
 
 use super::{End, StoredCollection, StoredEntry};
 
@@ -103,6 +103,10 @@ fn put_value(out: &mut Vec<u8>, entry: &StoredEntry<'_>, stream_kind: u8) -> u8 
                 }
             });
             if has_expiries { kind::HASH_EXPIRING } else { kind::HASH }
+        }
+        Some(StoredCollection::Sketch(sketch, buffer)) => {
+            put_sketch(out, sketch, buffer);
+            kind::MODULE
         }
         Some(StoredCollection::Stream(view)) => {
             put_stream(out, view.stream(), stream_kind);

@@ -115,7 +115,11 @@ where
             buffer[*offset..end].copy_from_slice(bytes.as_ref());
         }
         self.changed = true;
-        let part = if PART == Part::BloomWritten as u8 { Part::BloomWritten } else { Part::CountMinWritten };
+        let part = if PART == Part::BloomWritten as u8 {
+            Part::BloomWritten
+        } else {
+            Part::CountMinWritten
+        };
         self.note(part, |out| {
             writes.iter().for_each(|(offset, bytes)| put_item(out, *offset, bytes.as_ref()));
         });

@@ -57,6 +57,13 @@ impl Keys {
         Ok(Self { server, databases, cursor, total, seen, hashers, fields_expire })
     }
 
+    /// The code of the server's libraries; none if it has no FUNCTION DUMP or does not allow it.
+    pub(super) fn libraries(&mut self) -> Result<Vec<Vec<u8>>, String> {
+        let replies = self.server.ask(Pipeline::new().cmd("FUNCTION").arg("DUMP"))?;
+        let Some(Value::BulkString(payload)) = replies.first() else { return Ok(Vec::new()) };
+        shards::rdb::parse_libraries(payload).map_err(|error| format!("FUNCTION DUMP: {error}"))
+    }
+
     /// How many there were at the beginning.
     pub(super) fn total(&self) -> u64 {
         self.total
@@ -123,7 +130,7 @@ impl Keys {
                 b"set" => commands.cmd("SMEMBERS").arg(name),
                 b"zset" => commands.cmd("ZRANGE").arg(name).arg(0).arg(-1).arg("WITHSCORES"),
                 b"hash" => commands.cmd("HGETALL").arg(name),
-                b"stream" => commands.cmd("DUMP").arg(name),
+                b"stream" | b"MBbloom--" | b"CMSk-TYPE" => commands.cmd("DUMP").arg(name),
                 // Nothing but its place among the replies.
                 _ => commands.cmd("EXISTS").arg(name),
             };
@@ -197,7 +204,7 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
         Some(pairs)
     };
     let value = match (kind, reply) {
-        (b"string" | b"stream", Value::Nil) => return Some(None),
+        (b"string" | b"stream" | b"MBbloom--" | b"CMSk-TYPE", Value::Nil) => return Some(None),
         (b"string", reply) => Held::String(string(reply)?),
         (b"list", reply) => Held::List(strings(reply)?),
         (b"set", reply) => Held::Set(strings(reply)?),
@@ -213,13 +220,16 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
         (b"stream", reply) => {
             parse_payload(&string(reply)?).unwrap_or(Held::Foreign("stream in an unknown format"))
         }
+        (b"MBbloom--" | b"CMSk-TYPE", reply) => {
+            parse_payload(&string(reply)?).unwrap_or(Held::Foreign("value of a module"))
+        }
         _ => Held::Foreign("value of a module"),
     };
     let is_empty = match &value {
         Held::List(items) | Held::Set(items) => items.is_empty(),
         Held::SortedSet(members) => members.is_empty(),
         Held::Hash(fields) => fields.is_empty(),
-        Held::String(_) | Held::Stream(_) | Held::Foreign(_) => false,
+        Held::String(_) | Held::Stream(_) | Held::Sketch(..) | Held::Foreign(_) => false,
     };
     Some((!is_empty).then_some(value))
 }

@@ -82,12 +82,13 @@ pub(crate) struct ExportOptions {
     access: Access,
 }
 
-/// Counts of unsupported keys, by type, and of function libraries.
+/// The parts of a source that do not reach the sink of keys.
 #[derive(Default)]
 struct LeftOut {
+    /// Counts of unsupported keys, by type.
     keys: BTreeMap<&'static str, u64>,
-    /// Libraries of FUNCTION LOAD.
-    functions: u64,
+    /// The code of libraries, which are written after the keys.
+    libraries: Vec<Vec<u8>>,
 }
 
 impl LeftOut {
@@ -104,12 +105,7 @@ impl LeftOut {
 
     fn result(&self) -> Result<(), String> {
         if self.keys.is_empty() {
-            return match self.functions {
-                0 => Ok(()),
-                count => Err(format!(
-                    "libraries of functions are not supported and were left out ({count})"
-                )),
-            };
+            return Ok(());
         }
         let each: Vec<_> =
             self.keys.iter().map(|(what, count)| format!("{what}: {count}")).collect();
@@ -150,6 +146,11 @@ pub(crate) fn import(options: &ImportOptions) -> Result<(), String> {
     }
     if expired > 0 {
         println!("{} had expired", counted(expired));
+    }
+    match target.load_libraries(&left_out.libraries)? {
+        0 => {}
+        1 => println!("1 library of functions imported"),
+        more => println!("{more} libraries of functions imported"),
     }
     match (left_out.result(), target.check_evictions()) {
         (Err(left_out), Err(evicted)) => Err(format!("{left_out}\n{evicted}")),
@@ -243,5 +244,6 @@ fn write_keys(
         count += entries.len() as u64;
         entries.iter().try_for_each(|entry| writer.add(entry)).map_err(&failed)
     })?;
+    left_out.libraries.iter().try_for_each(|code| writer.add_library(code)).map_err(&failed)?;
     Ok((count, writer.finish().map_err(&failed)?))
 }

@@ -39,6 +39,9 @@ impl Scan {
     pub(super) fn read(self, left_out: &mut LeftOut, sink: Sink<'_>) -> Result<(), String> {
         let progress = progress(self.0.iter().map(Keys::total).sum(), "keys");
         for mut keys in self.0 {
+            if left_out.libraries.is_empty() {
+                left_out.libraries = keys.libraries()?; // all primaries of a cluster have the same
+            }
             while let Some((seen, mut entries)) = keys.next_batch()? {
                 progress.inc(seen);
                 left_out.remove_unsupported(&mut entries);
@@ -157,7 +160,7 @@ fn read_rdb<R: Read>(
         }
         if ended {
             progress.finish_and_clear();
-            left_out.functions += reader.skipped_functions();
+            left_out.libraries = reader.take_libraries();
             return Ok(reader.into_rest());
         }
     }
@@ -185,6 +188,7 @@ fn size(entry: &Entry) -> usize {
         Value::SortedSet(members) => members.iter().map(|(_, member)| 8 + member.len()).sum(),
         Value::Hash(fields) => fields.iter().map(|(f, value, _)| f.len() + value.len()).sum(),
         Value::Stream(stream) => stream.memory(),
+        Value::Sketch(_, buffer) => buffer.len(),
         Value::Foreign(_) => 0,
     };
     entry.key.len() + value

@@ -4,7 +4,7 @@
 //! part of it and none stays for ever that should not.
 
 use redis::{Pipeline, Value};
-use shards::rdb::{Entry, Value as Held, stream_payload};
+use shards::rdb::{Entry, Value as Held, sketch_payload, stream_payload};
 use shards::time::UnixMs;
 
 use super::server::Server;
@@ -88,6 +88,25 @@ impl Target {
                 counted(evicted)
             )),
         }
+    }
+
+    /// Loads libraries of functions, and returns how many are new or replaced.
+    pub(super) fn load_libraries(&mut self, codes: &[Vec<u8>]) -> Result<usize, String> {
+        let mut loaded = 0;
+        for code in codes {
+            let mut load = redis::cmd("FUNCTION");
+            load.arg("LOAD")
+                .arg((self.on_existing == OnExisting::Replace).then_some("REPLACE"))
+                .arg(&code[..]);
+            match self.server.ask_one(load) {
+                Ok(_) => loaded += 1,
+                Err(why)
+                    if self.on_existing == OnExisting::Skip && why.contains("' already exists") => {
+                }
+                Err(why) => return Err(why),
+            }
+        }
+        Ok(loaded)
     }
 
     /// Writes some keys.
@@ -186,6 +205,9 @@ fn put(commands: &mut Pipeline, entry: &Entry, replace: bool) {
         }
         Held::Stream(stream) => {
             commands.cmd("RESTORE").arg(key).arg(0).arg(&stream_payload(stream)[..]);
+        }
+        Held::Sketch(kind, buffer) => {
+            commands.cmd("RESTORE").arg(key).arg(0).arg(&sketch_payload(*kind, buffer)[..]);
         }
         Held::String(_) | Held::Foreign(_) => {}
     }

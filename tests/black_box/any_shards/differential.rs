@@ -70,6 +70,8 @@ fn find<'a>(
 fn fresh(addr: SocketAddr, protocol: u64) -> Client {
     let mut client = Client::connect(addr);
     assert_eq!(client.call("FLUSHALL"), Value::ok());
+    assert_eq!(client.call("FUNCTION FLUSH"), Value::ok());
+    assert!(!client.call("ACL DELUSER u").is_error());
     if protocol == 3 {
         client.call("HELLO 3");
     }
@@ -147,11 +149,11 @@ fn reply_to_arity(reply: &Value) -> bool {
     matches!(reply, Value::Error(text) if text.starts_with(b"ERR wrong number"))
 }
 
-/// Plays one script on both; the script up to the first difference, if there is one.
+/// Plays one script on both, made of `shapes` if there are any; the script up to the first difference, if there is one.
 fn difference(
     node: &Node,
     peer: &Peer,
-    kind: Kind,
+    (kind, shapes): (Kind, &[&str]),
     seed: u64,
     compared: &mut usize,
 ) -> Option<String> {
@@ -161,7 +163,12 @@ fn difference(
     let (mut ours, mut theirs) = (Side::new(node.resp, protocol), Side::new(peer.addr, protocol));
     let mut said = Vec::new();
     for _ in 0..COMMANDS {
-        let words = writer.command();
+        let words = if shapes.is_empty() {
+            writer.command()
+        } else {
+            let shape = *writer.rng.pick(shapes);
+            writer.words(shape)
+        };
         if kind == Kind::Redis && !collections::redis_has(&words) {
             continue;
         }
@@ -205,18 +212,18 @@ fn is_a_race(told: &str) -> bool {
     ours.is_some_and(|line| line.contains("EXPIRE") && (line.contains("GT") || line.contains("LT")))
 }
 
-fn compare(driver: &str, kind: Kind) {
+fn compare(driver: &str, kind: Kind, shapes: &[&str]) {
     let (mut node, peer) = (Node::start(driver), Peer::start(kind));
     let first = seed();
     println!("CORELANE_SEED={first} against {}", peer.version);
     let (mut found, mut compared) = (Vec::new(), 0);
     for seed in (first..).take(SCRIPTS) {
-        let mut differs = difference(&node, &peer, kind, seed, &mut compared);
+        let mut differs = difference(&node, &peer, (kind, shapes), seed, &mut compared);
         // The same expiry again is later with GT if a millisecond has passed, which is neither's
         // fault: what differs each time is.
         for _ in 0..3 {
             if differs.as_deref().is_some_and(is_a_race) {
-                differs = difference(&node, &peer, kind, seed, &mut compared);
+                differs = difference(&node, &peer, (kind, shapes), seed, &mut compared);
             }
         }
         found.extend(differs);
@@ -237,11 +244,16 @@ fn compare(driver: &str, kind: Kind) {
 }
 
 fn same_as_redis(driver: &str) {
-    compare(driver, Kind::Redis);
+    compare(driver, Kind::Redis, &[]);
 }
 
 fn same_as_valkey(driver: &str) {
-    compare(driver, Kind::Valkey);
+    compare(driver, Kind::Valkey, &[]);
+}
+
+#[test]
+fn more_types_and_features_are_the_same_as_valkey() {
+    compare("epoll", Kind::Valkey, super::more_shapes::SHAPES);
 }
 
 on_each_driver!(same_as_redis, same_as_valkey);

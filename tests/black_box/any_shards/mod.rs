@@ -10,6 +10,8 @@ mod fairness;
 mod interleavings;
 mod messages;
 mod metrics;
+mod more_shapes;
+mod observers;
 mod pipelining;
 mod proxy_abuse;
 mod proxy_clients;

@@ -7,4 +7,5 @@ pub(crate) mod manual;
 pub(crate) mod metrics_page;
 pub(crate) mod released;
 pub(crate) mod released_additions;
+pub(crate) mod released_catalog;
 pub(crate) mod startup;

@@ -11,8 +11,8 @@ use crate::session::{ReplyMode, Session};
 use crate::time::Now;
 
 use super::client_filter::{ClientFilter, capabilities, flags, seconds_since, shown_address};
-use crate::command::{CommandError, ConnStats, Context, Flow, Shard};
 use super::tracking::redirect_of;
+use crate::command::{CommandError, ConnStats, Context, Flow, Shard};
 
 type Done = Result<(), CommandError>;
 
@@ -99,8 +99,8 @@ pub(crate) fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: 
          cmd={command} user={} redir={} resp={resp} lib-name={} lib-ver={} tot-net-in={} \
          tot-net-out={} tot-cmds={}",
         session.id.0,
-        shown_address(session, session.peer),
-        shown_address(session, session.local),
+        shown_address(session.unix_socket.as_deref(), session.peer),
+        shown_address(session.unix_socket.as_deref(), session.local),
         stats.descriptor,
         text(&session.name),
         capabilities(session),

@@ -68,7 +68,9 @@ enum Condition<'a> {
 
 impl Condition<'_> {
     fn holds(&self, shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> bool {
-        let shown = |wanted: &[u8], address| *wanted == *shown_address(session, address).as_bytes();
+        let shown = |wanted: &[u8], address| {
+            *wanted == *shown_address(session.unix_socket.as_deref(), address).as_bytes()
+        };
         let has = |wanted: &[u8], value: &[u8]| !value.is_empty() && wanted == value;
         match *self {
             Self::Kind(kind) => Kind::of(session) == kind,
@@ -153,10 +155,19 @@ impl<'a> ClientFilter<'a> {
     }
 
     /// Whether it means this client.
-    pub(crate) fn meets(&self, shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> bool {
+    pub(crate) fn meets(
+        &self,
+        shard: &Shard,
+        session: &Session,
+        stats: ConnStats,
+        now: Now,
+    ) -> bool {
         (self.ids.is_empty() || self.ids.contains(&session.id.0))
             && !self.not_ids.contains(&session.id.0)
-            && self.conditions.iter().all(|(wanted, one)| one.holds(shard, session, stats, now) == *wanted)
+            && self
+                .conditions
+                .iter()
+                .all(|(wanted, one)| one.holds(shard, session, stats, now) == *wanted)
     }
 }
 
@@ -237,8 +248,8 @@ fn yes_or_no(word: &[u8]) -> Result<bool, CommandError> {
 }
 
 /// An address as CLIENT LIST shows it.
-pub(crate) fn shown_address(session: &Session, address: Option<SocketAddr>) -> String {
-    let without_ip = || format!("{}:0", session.unix_socket.as_deref().unwrap_or("?"));
+pub(crate) fn shown_address(socket: Option<&str>, address: Option<SocketAddr>) -> String {
+    let without_ip = || format!("{}:0", socket.unwrap_or("?"));
     address.map_or_else(without_ip, |address| address.to_string())
 }
 

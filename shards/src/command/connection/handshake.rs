@@ -9,8 +9,8 @@ use crate::session::{ReplyMode, ServerMode, Session};
 
 use super::client::valid_name;
 use super::{pubsub, transaction};
-use crate::command::{Args, CommandError, CommandSpec, Context, Flow, observers};
 use crate::command::access::authenticate;
+use crate::command::{Args, CommandError, CommandSpec, Context, Flow, observers};
 
 type Done = Result<(), CommandError>;
 

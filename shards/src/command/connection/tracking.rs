@@ -53,7 +53,8 @@ fn parse<'a>(c: &Context<'a>) -> Result<Options<'a>, CommandError> {
 
 /// Registers a client of this shard as the target of a redirect; `false` if it is not here.
 fn find_target(c: &mut Context<'_>, target: ClientId) -> bool {
-    let mut found = (!c.session.is_remote && c.session.id == target).then_some(c.session.connection);
+    let mut found =
+        (!c.session.is_remote && c.session.id == target).then_some(c.session.connection);
     c.each_client(&mut |session, _| {
         found = found.or((session.id == target).then_some(session.connection));
     });
@@ -88,11 +89,14 @@ fn mode_of(options: &Options<'_>, old: Option<TrackingMode>) -> Result<TrackingM
 
 fn check_prefixes(new: &[&[u8]], existing: &BTreeSet<Box<[u8]>>) -> Done {
     if new.len() + existing.len() > MAX_PREFIXES {
-        return Err(CommandError::Other(format!("ERR A client has at most {MAX_PREFIXES} prefixes")));
+        return Err(CommandError::Other(format!(
+            "ERR A client has at most {MAX_PREFIXES} prefixes"
+        )));
     }
     for (n, prefix) in new.iter().enumerate() {
         let existing = existing.iter().map(|other| ("an existing", &**other));
-        let mut others = existing.chain(new[n + 1..].iter().map(|other| ("another provided", *other)));
+        let mut others =
+            existing.chain(new[n + 1..].iter().map(|other| ("another provided", *other)));
         if let Some((kind, other)) =
             others.find(|(_, other)| other.starts_with(prefix) || prefix.starts_with(other))
         {
@@ -144,9 +148,15 @@ pub(crate) fn caching(c: &mut Context<'_>) -> Done {
          OPTOUT mode enabled",
     ))?;
     let (mode, error) = if is(c.args.at(2), "yes") {
-        (TrackingMode::OptIn, "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.")
+        (
+            TrackingMode::OptIn,
+            "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.",
+        )
     } else if is(c.args.at(2), "no") {
-        (TrackingMode::OptOut, "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.")
+        (
+            TrackingMode::OptOut,
+            "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.",
+        )
     } else {
         return Err(CommandError::Syntax);
     };

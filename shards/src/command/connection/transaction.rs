@@ -13,7 +13,8 @@ use crate::time::Now;
 
 use super::pubsub;
 use crate::command::{
-    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard, access, databases, execute, execute_observed, observers, select_of,
+    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, Shard, access,
+    databases, execute, execute_observed, observers, select_of,
 };
 
 type Done = Result<(), CommandError>;

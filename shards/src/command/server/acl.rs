@@ -41,7 +41,8 @@ fn join_selectors<'a>(args: impl Iterator<Item = &'a [u8]>) -> Result<Vec<Vec<u8
 
 /// Closes the matching clients of this shard. The calling client gets its reply first.
 fn close_clients(c: &mut Context<'_>, matches: impl Fn(&Session) -> bool) {
-    let mut clients = Vec::from_iter((!c.session.is_remote && matches(c.session)).then_some(c.session.id));
+    let mut clients =
+        Vec::from_iter((!c.session.is_remote && matches(c.session)).then_some(c.session.id));
     c.each_client(&mut |session, _| clients.extend(matches(session).then_some(session.id)));
     for client in clients {
         if client == c.session.id {
@@ -55,12 +56,15 @@ fn close_clients(c: &mut Context<'_>, matches: impl Fn(&Session) -> bool) {
 fn has_denied_subscription(user: &User, session: &Session) -> bool {
     let Some(topics) = &session.topics else { return false };
     Topic::ALL.into_iter().any(|topic| {
-        topics.0[topic as usize].iter().any(|name| !user.may_subscribe(name, topic == Topic::Pattern))
+        topics.0[topic as usize]
+            .iter()
+            .any(|name| !user.may_subscribe(name, topic == Topic::Pattern))
     })
 }
 
 pub(crate) fn setuser(c: &mut Context<'_>) -> Done {
-    const TOO_LONG: CommandError = CommandError::Text("ERR The rules of a user are limited to 1 MiB");
+    const TOO_LONG: CommandError =
+        CommandError::Text("ERR The rules of a user are limited to 1 MiB");
     let (name, settings) = (c.args.at(2), &c.shard.settings);
     if name.iter().any(|byte| byte.is_ascii_whitespace() || *byte == 0) {
         return Err(CommandError::Text("ERR Usernames can't contain spaces or null characters"));
@@ -71,7 +75,9 @@ pub(crate) fn setuser(c: &mut Context<'_>) -> Done {
     let mut user = match c.shard.users.get(name) {
         Some(user) => User::clone(user),
         None if c.shard.users.count() < MAX_USERS => User::new(name, settings.acl.all_channels),
-        None => return Err(CommandError::Other(format!("ERR A node has at most {MAX_USERS} users"))),
+        None => {
+            return Err(CommandError::Other(format!("ERR A node has at most {MAX_USERS} users")));
+        }
     };
     let old_credentials = user.credentials.clone();
     for rule in join_selectors(c.args.from(3))? {
@@ -82,7 +88,8 @@ pub(crate) fn setuser(c: &mut Context<'_>) -> Done {
     }
     if name == DEFAULT_USER && user.credentials != old_credentials {
         if user.credentials.nopass && settings.needs_password() {
-            let text = "ERR The default user of a node that listens beyond loopback needs a password";
+            let text =
+                "ERR The default user of a node that listens beyond loopback needs a password";
             return Err(CommandError::Text(text));
         }
         user.replace_requirepass(settings);
@@ -92,7 +99,9 @@ pub(crate) fn setuser(c: &mut Context<'_>) -> Done {
         return Err(TOO_LONG);
     }
     c.shard.define(Section::User, name, &body);
-    close_clients(c, |session| session.username() == name && has_denied_subscription(&user, session));
+    close_clients(c, |session| {
+        session.username() == name && has_denied_subscription(&user, session)
+    });
     c.reply.ok();
     Ok(())
 }
@@ -211,7 +220,8 @@ pub(crate) fn log(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn dryrun(c: &mut Context<'_>) -> Done {
-    let not_found = |kind, n| CommandError::Other(format!("ERR {kind} '{}' not found", shown(c.args.at(n))));
+    let not_found =
+        |kind, n| CommandError::Other(format!("ERR {kind} '{}' not found", shown(c.args.at(n))));
     let user = c.shard.users.get(c.args.at(2)).ok_or_else(|| not_found("User", 2))?;
     let line = c.args.pick(&Vec::from_iter(3..c.args.len()));
     let args = line.as_args();

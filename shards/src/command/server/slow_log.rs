@@ -59,7 +59,7 @@ fn reply_latest(
         });
         c.reply.array(slow.args.iter().len());
         slow.args.iter().for_each(|arg| c.reply.bulk(arg));
-        c.reply.bulk(shown_address(slow.peer).as_bytes());
+        c.reply.bulk(shown_address(None, slow.peer).as_bytes());
         c.reply.bulk(&slow.name);
     }
     Ok(())

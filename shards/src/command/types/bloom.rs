@@ -74,7 +74,8 @@ pub(crate) fn reserve(c: &mut Context<'_>) -> Done {
     }
     require(scales || rate.unwrap_or(0) == 0, "ERR Nonscaling filters cannot expand")?;
     let expansion = if scales { rate.unwrap_or(Options::default().expansion) } else { 0 };
-    let (key, writes) = (c.key(1), Options { error_rate, capacity, expansion }.create(max_bytes(c))?);
+    let (key, writes) =
+        (c.key(1), Options { error_rate, capacity, expansion }.create(max_bytes(c))?);
     c.change(key, |bloom: &mut Change<'_, Bloom>| {
         require(bloom.buffer().is_empty(), "ERR item exists").map(|()| bloom.write(&writes))
     })??;
@@ -84,7 +85,11 @@ pub(crate) fn reserve(c: &mut Context<'_>) -> Done {
 }
 
 /// Adds an item; `false` if it may have been there.
-fn add_item(bloom: &mut Change<'_, Bloom>, item: &[u8], max_bytes: usize) -> Result<bool, CommandError> {
+fn add_item(
+    bloom: &mut Change<'_, Bloom>,
+    item: &[u8],
+    max_bytes: usize,
+) -> Result<bool, CommandError> {
     let (item, filter) = (Probes::of(item), Filter::open(bloom.buffer()).ok_or(INCOMPLETE)?);
     if filter.contains(item) {
         return Ok(false);
@@ -152,7 +157,9 @@ pub(crate) fn insert(c: &mut Context<'_>) -> Done {
 }
 
 /// The filter of the key, if there is one, with its size in bytes.
-fn read<'a>(c: &'a mut Context<'_>) -> Result<(Option<(Filter<'a>, usize)>, &'a mut Reply), CommandError> {
+fn read<'a>(
+    c: &'a mut Context<'_>,
+) -> Result<(Option<(Filter<'a>, usize)>, &'a mut Reply), CommandError> {
     let (found, reply) = c.read::<Bloom>(c.key(1))?;
     let open = |buffer| Filter::open(buffer).map(|filter| (filter, buffer.len())).ok_or(INCOMPLETE);
     Ok((found.map(|view| open(view.buffer())).transpose()?, reply))
@@ -193,7 +200,11 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
     let fields = fields.iter().filter(|(option, ..)| wanted.is_none_or(|word| is(word, option)));
     require(fields.clone().count() > 0, "ERR Invalid information value")?;
     let has_names = wanted.is_none() || reply.protocol == Protocol::Resp3;
-    if has_names { reply.map(fields.clone().count()) } else { reply.array(1) }
+    if has_names {
+        reply.map(fields.clone().count())
+    } else {
+        reply.array(1)
+    }
     for (_, name, value) in fields {
         if has_names {
             reply.simple(name);

@@ -24,7 +24,8 @@ fn create(c: &mut Context<'_>, dimensions: Dimensions) -> Done {
     require(dimensions.bytes() <= max_bytes(c), "CMS: Insufficient memory to create the key")?;
     let (key, writes) = (c.key(1), [(dimensions.bytes(), Vec::new()), (0, dimensions.encode())]);
     c.change(key, |sketch: &mut Change<'_, CountMin>| {
-        require(sketch.buffer().is_empty(), "CMS: key already exists").map(|()| sketch.write(&writes))
+        require(sketch.buffer().is_empty(), "CMS: key already exists")
+            .map(|()| sketch.write(&writes))
     })??;
     c.notify(key, EventClass::Module, c.spec.name);
     c.reply.ok();
@@ -51,10 +52,14 @@ pub(crate) fn initbyprob(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn incrby(c: &mut Context<'_>) -> Done {
-    require(c.args.len().is_multiple_of(2), "ERR wrong number of arguments for 'cms.incrby' command")?;
+    require(
+        c.args.len().is_multiple_of(2),
+        "ERR wrong number of arguments for 'cms.incrby' command",
+    )?;
     let (key, args, mut increments) = (c.key(1), *c.args, Vec::new());
     for text in args.from(3).step_by(2) {
-        let increment = number::integer(text).ok_or(CommandError::Text("CMS: Cannot parse number"))?;
+        let increment =
+            number::integer(text).ok_or(CommandError::Text("CMS: Cannot parse number"))?;
         require(increment >= 0, "CMS: Number cannot be negative")?;
         increments.push(u32::try_from(increment).unwrap_or(u32::MAX));
     }
@@ -101,7 +106,8 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
 /// The weighted sum of sketches, as the bytes from [`COUNT_OFFSET`] on; `None` if it overflows.
 fn weighted_sum(sources: &[(Counters<'_>, i64)], cells: usize) -> Option<Vec<u8>> {
     let sum = |value: &dyn Fn(&Counters<'_>) -> u64| {
-        let mut terms = sources.iter().map(|(it, weight)| i128::from(value(it)) * i128::from(*weight));
+        let mut terms =
+            sources.iter().map(|(it, weight)| i128::from(value(it)) * i128::from(*weight));
         terms.try_fold(0, i128::checked_add)
     };
     let mut merged = u64::try_from(sum(&|source| source.count)?).ok()?.to_le_bytes().to_vec();
@@ -124,7 +130,8 @@ pub(crate) fn merge(c: &mut Context<'_>) -> Done {
         Some(_) => return Err(CommandError::Text("CMS: wrong number of keys/weights")),
     };
     let key = c.key(1);
-    let (dimensions, cells) = open(c.read::<CountMin>(key)?.0).map(|it| (it.dimensions, it.cells.len()))?;
+    let (dimensions, cells) =
+        open(c.read::<CountMin>(key)?.0).map(|it| (it.dimensions, it.cells.len()))?;
     c.expect::<CountMin>(keys.clone())?;
     let sources = c.views::<CountMin>(keys).into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
     require(sources.iter().all(|it| it.dimensions == dimensions), "CMS: width/depth is not equal")?;

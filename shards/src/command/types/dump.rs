@@ -5,12 +5,19 @@
 use crate::command::{CommandError, Context};
 use crate::notify::EventClass;
 use crate::rdb::{self, PayloadError, Value};
-use crate::store::{Change, Collection, End, Expiry, Hash, Key, List, NewValue, Set, SortedSet};
+use crate::store::{
+    Bloom, Change, Collection, CountMin, End, Expiry, Hash, Key, Kind, List, NewValue, Set, Sketch,
+    SortedSet,
+};
 use crate::time::UnixMs;
 
 use super::options::{is, require};
 
 type Done = Result<(), CommandError>;
+
+/// Bounds of the memory to which a payload may expand. Between them it is twice `maxmemory`.
+const MIN_EXPANDED_BYTES: usize = 64 << 20;
+const MAX_EXPANDED_BYTES: usize = 4 << 30;
 
 impl From<PayloadError> for CommandError {
     fn from(error: PayloadError) -> Self {
@@ -58,7 +65,11 @@ pub(crate) fn restore(c: &mut Context<'_>) -> Done {
     require(ttl >= 0, "ERR Invalid TTL value, must be >= 0")?;
     let at = ttl.checked_add(if is_absolute { 0 } else { now.0 as i64 });
     let at = UnixMs(at.ok_or(CommandError::ExpireTime("restore"))? as u64);
-    let value = rdb::parse_payload(c.args.at(3))?;
+    let budget = match c.shard.settings.maxmemory as usize {
+        0 => MAX_EXPANDED_BYTES,
+        limit => limit.saturating_mul(2).clamp(MIN_EXPANDED_BYTES, MAX_EXPANDED_BYTES),
+    };
+    let value = rdb::parse_payload_within(c.args.at(3), budget)?;
     if ttl > 0 && at <= now {
         c.shard.store.remove(db, key, c.now);
     } else {
@@ -97,6 +108,13 @@ fn store_value(c: &mut Context<'_>, key: Key<'_>, value: Value) -> Done {
                     || hash.set(field, value, at.map_or(Expiry::Never, Expiry::At))
             })
         }
+        Value::Sketch(Kind::Bloom, buffer) => {
+            Ok(c.shard.store.replace::<Bloom>(db, key, Sketch(buffer), now)?)
+        }
+        Value::Sketch(_, buffer) => {
+            Ok(c.shard.store.replace::<CountMin>(db, key, Sketch(buffer), now)?)
+        }
+        Value::Stream(stream) if stream.has_long_names() => Err(PayloadError::Format.into()),
         Value::Stream(stream) => Ok(c.shard.store.replace(db, key, *stream, now)?),
         Value::Foreign(_) => Err(PayloadError::Format.into()),
     }

@@ -3,7 +3,9 @@
 pub(super) mod bitfield;
 pub(super) mod bitmaps;
 pub(super) mod blocking;
+pub(super) mod bloom;
 pub(super) mod collections;
+pub(super) mod count_min;
 pub(super) mod counters;
 pub(super) mod dump;
 pub(super) mod expiry;

@@ -54,6 +54,7 @@ fn content(store: &Store) -> Content {
                 });
                 items.sort();
             }
+            Some(StoredCollection::Sketch(..)) => unreachable!("the test creates no sketch"),
             Some(StoredCollection::Stream(view)) => {
                 view.stream().export(None, usize::MAX, &mut |op| {
                     let mut bytes = Vec::new();

@@ -218,6 +218,19 @@ impl Stream {
     }
 }
 
+/// Bytes of a group's or consumer's name. The journal repeats both for each pending entry.
+pub(crate) const MAX_NAME_BYTES: usize = 1_024;
+
+impl Stream {
+    /// Whether a name exceeds [`MAX_NAME_BYTES`].
+    pub(crate) fn has_long_names(&self) -> bool {
+        self.groups.iter().any(|(name, group)| {
+            name.len() > MAX_NAME_BYTES
+                || group.consumers.keys().any(|it| it.len() > MAX_NAME_BYTES)
+        })
+    }
+}
+
 impl Collection for Stream {
     const KIND: Kind = Kind::Stream;
     type Ref<'a> = &'a Stream;

@@ -4,6 +4,7 @@
 //! the primary is when they need to know, and repeat what a failover has interrupted.
 
 mod clients;
+mod definitions;
 mod failover;
 mod history;
 mod set_up;

@@ -60,6 +60,7 @@ fn apply(c: &mut Context<'_>, op: GroupOp<'_>, event: &'static str) -> Result<bo
 }
 
 pub(crate) fn create(c: &mut Context<'_>) -> Done {
+    super::check_name(c.args.at(3))?;
     let (creates_stream, entries_read) = parse_options(c, true)?;
     let (group, id) = (c.args.at(3), c.args.at(4));
     let stream = c.stream(c.key(2))?.0;
@@ -96,6 +97,7 @@ pub(crate) fn destroy(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn create_consumer(c: &mut Context<'_>) -> Done {
+    super::check_name(c.args.at(4))?;
     let is_new = pending_of_consumer(c)?.is_none();
     if is_new {
         let activity = Activity { seen_at: c.now.unix_ms().0, active_at: None };

@@ -47,6 +47,12 @@ fn parse_end(text: &[u8]) -> Result<StreamId, CommandError> {
     id.previous().ok_or(CommandError::Text("ERR invalid end ID for the interval"))
 }
 
+/// Rejects the name of a group or consumer that may be created, if it is too long.
+fn check_name(name: &[u8]) -> Result<(), CommandError> {
+    let error = "ERR The names of groups and consumers are limited to 1024 bytes";
+    super::options::require(name.len() <= crate::store::stream::MAX_NAME_BYTES, error)
+}
+
 fn reply_id(reply: &mut Reply, id: StreamId) {
     reply.bulk(id.format(&mut [0; 41]));
 }

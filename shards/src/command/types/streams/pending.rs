@@ -233,6 +233,7 @@ fn require_group(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn xclaim(c: &mut Context<'_>) -> Done {
+    super::check_name(c.args.at(3))?;
     require_group(c)?;
     let min_idle = integer_or(c.args.at(4), "ERR Invalid min-idle-time argument for XCLAIM")?;
     let mut claim = Claim::new(c, min_idle);
@@ -250,6 +251,7 @@ pub(crate) fn xclaim(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn xautoclaim(c: &mut Context<'_>) -> Done {
+    super::check_name(c.args.at(3))?;
     const BAD_COUNT: &str = "ERR COUNT must be > 0";
     let min_idle = integer_or(c.args.at(4), "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
     let (mut claim, start) = (Claim::new(c, min_idle), parse_start(c.args.at(5))?);

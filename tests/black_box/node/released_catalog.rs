@@ -1,0 +1,70 @@
+//! The records of users, libraries, Bloom filters and Count-Min sketches open in this release.
+//!
+//! `./test quick released_catalog::write_files --ignored` has written the archive, once.
+
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use support::http_node::Folder;
+use support::{Client, Value, resp, tools};
+
+use super::released::{end, folder_of, start, unpack};
+
+/// The first commit that writes these records.
+const RELEASE: &str = "RELEASE_ID";
+const ARCHIVE: &str = "catalog.tar.gz";
+
+fn write_all(client: &mut Client, name: &str) {
+    for command in [
+        "ACL SETUSER NAME on >secret ~NAME* +@all (~shared +get)",
+        "ACL SETUSER removed",
+        "ACL DELUSER removed",
+        "FUNCTION LOAD #!lua\tname=NAME\nredis.register_function('NAME',function()return(7)end)",
+        "BF.INSERT NAME:filter CAPACITY 2 ITEMS a b c",
+        "CMS.INITBYDIM NAME:sketch 100 3",
+        "CMS.INCRBY NAME:sketch a 5",
+    ] {
+        let command = command.replace("NAME", name);
+        assert!(!client.command(&command.split(' ').collect::<Vec<_>>()).is_error(), "{command}");
+    }
+}
+
+#[test]
+fn the_catalog_opens() {
+    for shards in ["1", "3"] {
+        let folder = unpack(RELEASE, ARCHIVE);
+        let node = start(&folder, "data", &["--shards", shards]);
+        // Clients that are connected at the same time are on different shards.
+        for mut client in [(); 3].map(|()| node.client()) {
+            for name in ["snapshot", "journal"] {
+                let mut say = |line: &str| resp::render(&client.call(&line.replace("NAME", name)));
+                assert_eq!(say("AUTH NAME secret"), "+OK");
+                assert_eq!(say("ACL USERS"), r#"["default" "journal" "snapshot"]"#);
+                assert_eq!(say("GET shared"), "$-1");
+                assert!(say("SET shared 1").starts_with("-NOPERM"));
+                assert_eq!(say("FCALL NAME 0"), ":7");
+                assert_eq!(say("BF.MEXISTS NAME:filter a b c d"), "[:1 :1 :1 :0]");
+                assert_eq!(say("CMS.QUERY NAME:sketch a b"), "[:5 :0]");
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "by hand, once"]
+fn write_files() {
+    let folder = Folder::new();
+    let node = start(&folder, "data", &["--shards", "2", "--durability", "always"]);
+    let mut client = node.client();
+    write_all(&mut client, "snapshot");
+    assert_eq!(client.call("SAVE"), Value::ok());
+    write_all(&mut client, "journal");
+    end(node, Signal::KILL);
+    let archive = folder_of(RELEASE).join(ARCHIVE);
+    assert!(!archive.exists(), "released files never change");
+    std::fs::create_dir_all(folder_of(RELEASE)).expect("a folder");
+    let mut tar = Command::new("tar");
+    tar.args(["--owner=0", "--group=0", "--exclude=lock", "-I", "gzip -9", "-cf"]);
+    tools::must(tar.arg(archive).arg("-C").arg(&folder.0).arg("data"), Duration::from_secs(20));
+}
