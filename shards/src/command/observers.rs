@@ -176,11 +176,11 @@ pub(super) fn track_reads(
     }
 }
 
-/// CLIENT CACHING holds for the next command or transaction.
+/// CLIENT CACHING holds for the next command other than CLIENT, or for a transaction.
 pub(super) fn end_command(shard: &mut Shard, session: &Session, spec: &CommandSpec) {
     let is_within_transaction = session.transaction.is_some() && spec.name != "exec";
     if let Some(tracker) = shard.tracking.get_mut(session.connection) {
-        tracker.has_caching_flag &= is_within_transaction || spec.name == "client|caching";
+        tracker.has_caching_flag &= is_within_transaction || spec.parent() == Some("client");
     }
 }
 
@@ -198,6 +198,10 @@ pub fn observe_routed(
         for (spec, args) in &transaction.queue {
             let args = args.as_args();
             session.db = select_of(spec, &args, shard.store.databases()).unwrap_or(session.db);
+            if let Some(tracker) = shard.tracking.get_mut(session.connection) {
+                // The queued command itself only runs after the reads that follow it.
+                tracker.has_caching_flag |= spec.name == "client|caching";
+            }
             show(shard, session, spec, &args, now);
             track_reads(shard, session, spec, &args);
         }

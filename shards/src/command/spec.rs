@@ -351,7 +351,10 @@ impl CommandSpec {
 
     /// Categories of Redis' access lists, which follow from flags and group.
     pub fn categories(&self) -> Vec<&'static str> {
-        let mut categories = Vec::new();
+        if self.flags.has(Flags::CONTAINER) && self.name != "command" {
+            return vec!["@slow"];
+        }
+        let (mut categories, sorts) = (Vec::new(), matches!(self.name, "sort" | "sort_ro"));
         let mut add = |on: bool, name| {
             if on {
                 categories.push(name);
@@ -359,11 +362,12 @@ impl CommandSpec {
         };
         let dangerous = self.flags.has(Flags::ADMIN) || self.flags.has(Flags::DANGEROUS);
         add(self.flags.has(Flags::KEYSPACE), "@keyspace");
-        add(self.flags.has(Flags::READONLY) && self.group != Group::Scripting, "@read");
+        let reads = self.flags.has(Flags::READONLY) && self.group != Group::Scripting;
+        add(reads || self.name == "lolwut", "@read");
         add(self.flags.has(Flags::WRITE), "@write");
-        add(self.group == Group::Set, "@set");
-        add(self.group == Group::SortedSet, "@sortedset");
-        add(self.group == Group::List, "@list");
+        add(self.group == Group::Set || sorts, "@set");
+        add(self.group == Group::SortedSet || sorts, "@sortedset");
+        add(self.group == Group::List || sorts, "@list");
         add(self.group == Group::Hash, "@hash");
         add(self.group == Group::String, "@string");
         add(self.group == Group::Bitmap, "@bitmap");
@@ -375,12 +379,12 @@ impl CommandSpec {
         add(!self.flags.has(Flags::FAST), "@slow");
         add(dangerous, "@dangerous");
         let of_clients = self.group == Group::Cluster && self.flags.has(Flags::FAST);
-        add(self.group == Group::Connection || of_clients, "@connection");
+        let lists_commands = self.parent().unwrap_or(self.name) == "command";
+        add(self.group == Group::Connection || of_clients || lists_commands, "@connection");
         add(self.flags.has(Flags::PUBSUB), "@pubsub");
-        add(self.flags.has(Flags::BLOCKING), "@blocking");
+        add(self.flags.has(Flags::BLOCKING) || self.name == "wait", "@blocking");
         add(self.group == Group::Transactions, "@transaction");
-        let loads = self.group == Group::Scripting && !self.flags.has(Flags::CONTAINER);
-        add(loads, "@scripting");
+        add(self.group == Group::Scripting, "@scripting");
         categories
     }
 }

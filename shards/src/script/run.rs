@@ -93,6 +93,7 @@ pub struct ScriptRun {
 }
 
 const KILLED: &str = "Script killed by user with SCRIPT KILL.";
+const FUNCTION_KILLED: &str = "Script killed by user with FUNCTION KILL.";
 
 /// How many keys EVAL has been given; all of them are there.
 ///
@@ -214,7 +215,7 @@ impl ScriptRun {
         loop {
             let Some(engine) = &mut self.engine else { return Asked::Done };
             if self.control.killed.get() {
-                engine.exchange().killed = Some(KILLED);
+                engine.exchange().killed = Some(if self.control.function.is_some() { FUNCTION_KILLED } else { KILLED });
             }
             match engine.resume() {
                 Event::Pause => return Asked::Pause,

@@ -100,6 +100,9 @@ impl Side {
                 let kind = self.client.command(&["TYPE", &key]).text();
                 let value = collections::shows(&kind).map_or(kind, |words| {
                     let words = [&words[..1], &[&key], &words[1..]].concat();
+                    // Valkey caches the count within the string, and we do not.
+                    let is_estimate = key.starts_with("{t}h") || key == "h3";
+                    let words = if is_estimate { vec!["PFCOUNT", &key] } else { words };
                     let any_order = ["HGETALL", "SMEMBERS"].contains(&words[0]);
                     resp::shown(self.client.command(&words), any_order)
                 });

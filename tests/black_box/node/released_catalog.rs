@@ -12,7 +12,7 @@ use support::{Client, Value, resp, tools};
 use super::released::{end, folder_of, start, unpack};
 
 /// The first commit that writes these records.
-const RELEASE: &str = "RELEASE_ID";
+const RELEASE: &str = "3e083b7d";
 const ARCHIVE: &str = "catalog.tar.gz";
 
 fn write_all(client: &mut Client, name: &str) {

@@ -94,7 +94,7 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("xreadgroup", -7, "GROUP <group> <consumer> [ COUNT <count> ] [ BLOCK <milliseconds> ] [ NOACK ] STREAMS <key> ... <id> ...", read::xread)
         .is(Group::Stream, &[Flags::WRITE, Flags::BLOCKING, Flags::MOVABLEKEYS], Keys::STREAMS)
         .request_policy(RequestPolicy::Together)
-        .key_access(&["RW access update"])
+        .key_access(&["RO access"])
         .doc("5.0.0", "O(N) in the number of entries returned", "Delivers new or pending entries to a consumer, or waits for some."),
     command("xrevrange", -4, "<key> <end> <start> [ COUNT <count> ]", entries::xrevrange)
         .is(Group::Stream, &[Flags::READONLY], Keys::ONE)

@@ -64,12 +64,12 @@ pub(crate) fn restore(c: &mut Context<'_>) -> Done {
     let ttl = c.integer(2)?;
     require(ttl >= 0, "ERR Invalid TTL value, must be >= 0")?;
     let at = ttl.checked_add(if is_absolute { 0 } else { now.0 as i64 });
-    let at = UnixMs(at.ok_or(CommandError::ExpireTime("restore"))? as u64);
     let budget = match c.shard.settings.maxmemory as usize {
         0 => MAX_EXPANDED_BYTES,
         limit => limit.saturating_mul(2).clamp(MIN_EXPANDED_BYTES, MAX_EXPANDED_BYTES),
     };
     let value = rdb::parse_payload_within(c.args.at(3), budget)?;
+    let at = UnixMs(at.ok_or(CommandError::ExpireTime("restore"))? as u64);
     if ttl > 0 && at <= now {
         c.shard.store.remove(db, key, c.now);
     } else {
