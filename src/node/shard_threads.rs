@@ -47,6 +47,8 @@ pub(crate) struct ShardSetup {
     pub(crate) resp_tls: Option<TcpListener>,
     /// The Unix socket for Redis clients.
     pub(crate) resp_socket: Option<UnixListener>,
+    /// Where Envoy asks about rate limits.
+    pub(crate) rls: Option<TcpListener>,
     /// Where clients of a cluster connect: one a shard, or none.
     pub(crate) cluster: Vec<TcpListener>,
     /// The same for those that speak TLS.
@@ -146,7 +148,8 @@ impl ShardSetup {
         storage: &mut NodeStorage,
     ) -> Vec<ThreadSetup> {
         let (seed, budget) = (storage.seed, Arc::new(MemoryBudget::new(self.info.shards)));
-        let (mut resp, mut resp_tls, mut unix) = (self.resp, self.resp_tls, self.resp_socket);
+        let (mut resp, mut resp_tls, mut rls) = (self.resp, self.resp_tls, self.rls);
+        let mut unix = self.resp_socket;
         let (mut cluster, mut links) = (self.cluster.into_iter(), links.into_iter());
         let mut cluster_tls = self.cluster_tls.into_iter();
         let (mut peers, mut replication) = (self.peers.into_iter(), self.replication.into_iter());
@@ -156,14 +159,16 @@ impl ShardSetup {
         let setup = |handle: &Arc<ShardHandle>| {
             let standalone = resp.take().map(|socket| (socket, ServerMode::Standalone));
             let cluster = cluster.next().map(|socket| (socket, ServerMode::Cluster));
-            let sockets = standalone.into_iter().chain(cluster).map(|(it, mode)| (it.into(), mode));
-            let sockets = sockets.chain(unix.take().map(|it| (it.into(), ServerMode::Standalone)));
+            let sockets = standalone.into_iter().chain(cluster);
+            let sockets = sockets.map(|(it, mode)| (it.into(), Service::Resp(mode)));
+            let local = unix.take().map(|it| (it.into(), Service::Resp(ServerMode::Standalone)));
+            let sockets = sockets.chain(local);
             let standalone_tls = resp_tls.take().map(|socket| (socket, ServerMode::Standalone));
             let cluster_tls = cluster_tls.next().map(|socket| (socket, ServerMode::Cluster));
             let sockets_tls = standalone_tls.into_iter().chain(cluster_tls);
             let shard = Setup {
                 protocols: ProtocolSetup { proxy: proxies.next() },
-                listeners: sockets.map(|(it, mode)| (it, Service::Resp(mode))).collect(),
+                listeners: sockets.chain(rls.take().map(|it| (it.into(), Service::Rls))).collect(),
                 open_listeners: Vec::new(),
                 mesh: links.next(),
                 budget: budget.clone(),

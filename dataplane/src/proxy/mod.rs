@@ -16,6 +16,7 @@
 mod active_config;
 mod admission;
 mod backend;
+mod batching;
 mod buffers;
 mod date;
 mod downstream;
@@ -35,6 +36,7 @@ mod policy;
 mod protocol;
 mod request;
 mod response;
+mod rls;
 mod state;
 mod tcp;
 mod timers;
@@ -65,6 +67,7 @@ use crate::publish::{Publisher, Subscriber};
 use crate::shard::Context;
 use crate::telemetry::{Latency, ProxyStats};
 use admission::Admission;
+use batching::Batching;
 use date::Date;
 use exchange::Exchanges;
 use observe::access_log::{AccessLog, MAX_LINE_AGE};
@@ -110,6 +113,7 @@ pub struct HttpProxy {
     io: Io,
     backends: Backends,
     admission: Admission,
+    pub(crate) batching: Batching,
     limit_checks: PendingLimitChecks,
     pending_requests: PendingRequests,
     scratch: Scratch,
@@ -146,6 +150,7 @@ impl HttpProxy {
             io: Io::new(now.mono),
             backends: Backends::new(now.mono),
             admission: Admission { descriptors: setup.descriptors, ..Admission::default() },
+            batching: Batching::default(),
             limit_checks: PendingLimitChecks::default(),
             pending_requests: PendingRequests::default(),
             scratch: Scratch::new(&limits),

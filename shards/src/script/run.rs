@@ -215,7 +215,8 @@ impl ScriptRun {
         loop {
             let Some(engine) = &mut self.engine else { return Asked::Done };
             if self.control.killed.get() {
-                engine.exchange().killed = Some(if self.control.function.is_some() { FUNCTION_KILLED } else { KILLED });
+                engine.exchange().killed =
+                    Some(if self.control.function.is_some() { FUNCTION_KILLED } else { KILLED });
             }
             match engine.resume() {
                 Event::Pause => return Asked::Pause,

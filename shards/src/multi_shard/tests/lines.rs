@@ -11,6 +11,23 @@ use super::seat::{DATABASES, LONG_ARGUMENT};
 /// Commands; `<k>` stands for a key, `<v>` for a value, `<i>` for an integer, `<d>` for a
 /// database and `<p>` for a pattern.
 pub(super) const LINES: &[&str] = &[
+    // Bloom filters and Count-Min sketches
+    "BF.RESERVE <k> 0.1 2",
+    "BF.ADD <k> <v>",
+    "BF.MADD <k> <v> <v>",
+    "BF.INSERT <k> NOCREATE ITEMS <v>",
+    "BF.EXISTS <k> <v>",
+    "BF.MEXISTS <k> <v> <v>",
+    "BF.CARD <k>",
+    "BF.INFO <k>",
+    "BF.SCANDUMP <k> 0",
+    "BF.LOADCHUNK <k> 1 x",
+    "CMS.INITBYDIM <k> 4 1",
+    "CMS.INITBYPROB <k> 0.5 0.5",
+    "CMS.INCRBY <k> <v> 2",
+    "CMS.QUERY <k> <v>",
+    "CMS.MERGE <k> 2 <k> <k>",
+    "CMS.INFO <k>",
     // Streams, bitmaps, HyperLogLog, geo, SORT and DUMP
     "XADD <k> MAXLEN 3 1-* f <v>",
     "XLEN <k>",
