@@ -103,8 +103,10 @@ fn commands_do_what_their_pages_say() {
         ("docs/rate-limits.md", &["RateLimit: \"per-client\";r=4", "0\n5\n4\n-1\n"]),
         ("docs/replication.md", &["hello\n", "primary  0-16383"]),
         ("docs/scripts.md", &["5\n"]),
+        ("docs/sketches.md", &["OK\n1\n0\nOK\n3\n3\n"]),
         ("docs/tcp-proxy.md", &["hello from the backend"]),
         ("docs/tls.md", &["hello from the backend\nOK"]),
+        ("docs/users.md", &["OK\nOK\nUser shop has no permissions"]),
     ] {
         let text = page(name);
         let mut script = String::new();
