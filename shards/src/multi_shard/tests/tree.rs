@@ -66,7 +66,7 @@ fn read(bytes: &[u8]) -> (Tree, &[u8]) {
     let (line, rest) = (&bytes[..end], &bytes[end + 2..]);
     let len = || std::str::from_utf8(&line[1..]).unwrap().parse::<i64>().unwrap();
     match line[0] {
-        b'+' | b'-' | b':' | b',' => (Tree::Line(line.to_vec()), rest),
+        b'+' | b'-' | b':' | b'#' | b',' => (Tree::Line(line.to_vec()), rest),
         b'_' => (Tree::Null, rest),
         b'$' | b'*' if len() < 0 => (Tree::Null, rest),
         b'$' => {
