@@ -7,7 +7,7 @@
 use crate::store::{MAX_VALUE_BYTES, Stream};
 
 use super::read::{REDIS, Reader, VALKEY};
-use super::{SUM, Value, kind, put_stream};
+use super::{SUM, Value, kind, mark, put_stream, put_string};
 
 /// The RDB version of Redis 7.2, which Valkey reads as well.
 const VERSION: u16 = 11;
@@ -27,7 +27,7 @@ pub enum PayloadError {
 }
 
 /// Appends the version and the checksum to a type and its value.
-pub(crate) fn seal_payload(mut payload: Vec<u8>) -> Vec<u8> {
+pub fn seal_payload(mut payload: Vec<u8>) -> Vec<u8> {
     let needs_valkey = payload.first() == Some(&kind::HASH_EXPIRING);
     payload.extend(if needs_valkey { VALKEY as u16 } else { VERSION }.to_le_bytes());
     payload.extend(SUM.checksum(&payload).to_le_bytes());
@@ -46,16 +46,59 @@ pub fn stream_payload(stream: &Stream) -> Vec<u8> {
 /// # Errors
 /// If the payload is damaged or comes from a newer server.
 pub fn parse_payload(payload: &[u8]) -> Result<Value, PayloadError> {
+    parse_payload_within(payload, usize::MAX)
+}
+
+/// Decodes a payload whose compressed and packed parts expand to at most `budget` bytes.
+///
+/// # Errors
+/// If the payload is damaged, comes from a newer server, or exceeds the budget.
+pub fn parse_payload_within(payload: &[u8], budget: usize) -> Result<Value, PayloadError> {
+    let (body, version) = unseal(payload)?;
+    let (kind, value) = body.split_first().ok_or(PayloadError::Format)?;
+    let mut reader = Reader::without_header(value, version);
+    (reader.max_decompressed_bytes, reader.budget) = (MAX_DECOMPRESSED_BYTES, budget);
+    reader.value(*kind).map_err(|_| PayloadError::Format)
+}
+
+/// The payload of FUNCTION DUMP.
+pub(crate) fn libraries_payload<'a>(codes: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut payload = Vec::new();
+    for code in codes {
+        payload.push(mark::FUNCTION);
+        put_string(&mut payload, code);
+    }
+    seal_payload(payload)
+}
+
+/// The code of each library in a payload of FUNCTION DUMP.
+///
+/// # Errors
+/// If the payload is damaged or comes from a newer server.
+pub fn parse_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
+    let ((mut body, version), mut codes, mut total) = (unseal(payload)?, Vec::new(), 0);
+    while let Some(first) = body.split_off_first() {
+        let mut reader = Reader::without_header(&mut body, version);
+        reader.budget = MAX_VALUE_BYTES.saturating_sub(total);
+        let code = reader.value(kind::STRING);
+        total = MAX_VALUE_BYTES - reader.budget;
+        match (*first, code) {
+            (mark::FUNCTION, Ok(Value::String(code))) => codes.push(code),
+            _ => return Err(PayloadError::Format),
+        }
+    }
+    Ok(codes)
+}
+
+/// Verifies the footer, and returns the body and the RDB version.
+fn unseal(payload: &[u8]) -> Result<(&[u8], u32), PayloadError> {
     let (checked, sum) = payload.split_last_chunk().ok_or(PayloadError::Footer)?;
     let (body, version) = checked.split_last_chunk().ok_or(PayloadError::Footer)?;
     let version = u32::from(u16::from_le_bytes(*version));
     if (version > REDIS && version != VALKEY) || SUM.checksum(checked) != u64::from_le_bytes(*sum) {
         return Err(PayloadError::Footer);
     }
-    let (kind, value) = body.split_first().ok_or(PayloadError::Format)?;
-    let mut reader = Reader::without_header(value, version);
-    reader.max_decompressed_bytes = MAX_DECOMPRESSED_BYTES;
-    reader.value(*kind).map_err(|_| PayloadError::Format)
+    Ok((body, version))
 }
 
 #[cfg(test)]
@@ -78,6 +121,19 @@ mod tests {
     #[test]
     fn a_stream_survives_its_payload() {
         assert_eq!(parse_payload(&stream_payload(&stream())), Ok(Value::Stream(stream().into())));
+    }
+
+    #[test]
+    fn packed_items_count_against_the_budget() {
+        let mut body = vec![kind::SET_INTSET];
+        let members = (0..100_u16).flat_map(u16::to_le_bytes);
+        put_string(
+            &mut body,
+            &[2, 0, 0, 0, 100, 0, 0, 0].into_iter().chain(members).collect::<Vec<_>>(),
+        );
+        let payload = seal_payload(body);
+        assert!(parse_payload_within(&payload, 10_000).is_ok());
+        assert_eq!(parse_payload_within(&payload, 1_000), Err(PayloadError::Format));
     }
 
     proptest! {

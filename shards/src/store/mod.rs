@@ -7,6 +7,7 @@
 
 mod active_expiry;
 mod blob;
+mod catalog;
 mod collections;
 mod db;
 mod defrag;
@@ -41,6 +42,7 @@ mod scan;
 mod sequence;
 mod set;
 mod size_classes;
+mod sketch;
 pub(crate) mod slab;
 mod slot_counts;
 mod sorted_set;
@@ -55,6 +57,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 pub use blob::{Blob, BlobBuilder, SendBlob};
+pub use catalog::{Catalog, Section};
 pub(crate) use collections::{Change, View};
 pub use dump::{DumpChunk, DumpError};
 pub use evict::{Eviction, EvictionPolicy};
@@ -72,6 +75,8 @@ pub use object::{Kind, Object, Packing, WrongKind};
 pub use pins::PinnedSlots;
 pub use remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
 pub use set::Set;
+pub(crate) use sketch::export_sketch;
+pub use sketch::{Bloom, CountMin, MAX_SKETCH_BYTES, Sketch};
 pub use sorted_set::SortedSet;
 pub(crate) use sorted_set::{Edge, sort_members};
 pub use stream::Stream;
@@ -190,6 +195,8 @@ pub struct Store {
     eviction_pool: EvictionPool,
     random: Rng,
     stats: Arc<ShardStats>,
+    /// ACL users and function libraries.
+    pub catalog: Catalog,
     /// Who wants to know of changed keys.
     pub watches: WatchTable,
     /// Slots that expiry and eviction must leave alone.
@@ -226,6 +233,7 @@ impl Store {
             eviction_pool: EvictionPool::default(),
             random: Rng::new(config.seed | 1),
             stats: config.stats,
+            catalog: Catalog::default(),
             watches: WatchTable::default(),
             pins: PinnedSlots::default(),
             defrag: DefragState::default(),
