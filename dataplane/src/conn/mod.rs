@@ -8,6 +8,7 @@
 
 mod deadline;
 mod pool;
+mod receive_path;
 mod send_list;
 mod send_state;
 mod table;
@@ -16,6 +17,7 @@ use shards::time::Nanos;
 
 pub(crate) use deadline::Deadline;
 pub(crate) use pool::{MAX_KEPT, NEW_BUFFER_BYTES, Pool};
+pub(crate) use receive_path::ReceivePath;
 pub(crate) use send_list::SendList;
 pub(crate) use send_state::SendState;
 pub(crate) use table::{Keyed, Table};

@@ -5,7 +5,8 @@
 
 #![forbid(unsafe_code)]
 
-use std::io::{self, IoSlice};
+use std::io;
+use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -18,12 +19,12 @@ use rustix::net::{
 use shards::time::Nanos;
 
 use super::conn_slots::ConnSlots;
+use super::direct::{DirectIo, DirectState, send_memory};
 use super::heap_buffers::HeapBuffers;
-use super::payload::MAX_PIECES;
 use super::waker::EventFd;
 use super::{
-    ConnKey, Driver, DriverKind, Event, ListenerId, Payload, RecvBuffer, RetainedBuffer,
-    SEND_CHUNK_BYTES, Socket, Wait, Waker, clock,
+    ConnKey, Driver, DriverKind, Event, ListenerId, PathCounts, Payload, ReceiveMode, RecvBuffer,
+    RetainedBuffer, SEND_CHUNK_BYTES, Socket, Wait, Waker, clock,
 };
 use crate::net;
 
@@ -50,6 +51,7 @@ struct Conn {
     /// Whether nothing can come of it any more.
     closed: bool,
     sending: Option<Payload>,
+    direct: DirectState,
     /// What the poll set is told to watch, besides errors and hang-ups; `None` while it is not
     /// in the set, since those would be reported for ever.
     watched: Option<EventFlags>,
@@ -63,6 +65,7 @@ pub struct Epoll {
     listeners: Vec<Option<Arc<OwnedFd>>>,
     accept_paused_until: Option<Nanos>,
     buffers: HeapBuffers,
+    direct: DirectIo,
     /// Events made outside `turn`, delivered by the next one.
     pending: Vec<Event>,
     waker: EventFd,
@@ -84,6 +87,7 @@ impl Epoll {
             listeners: Vec::new(),
             accept_paused_until: None,
             buffers: HeapBuffers::default(),
+            direct: DirectIo::default(),
             pending: Vec::new(),
             waker,
         })
@@ -125,20 +129,18 @@ impl Epoll {
                 let part = &bytes[..bytes.len().min(SEND_CHUNK_BYTES)];
                 send(&conn.fd, part, SendFlags::NOSIGNAL | SendFlags::DONTWAIT)
             }
-            None => {
-                let mut pieces = [IoSlice::new(&[]); MAX_PIECES];
-                let mut n = 0;
-                payload.each_piece(SEND_CHUNK_BYTES, |piece| {
-                    pieces[n] = IoSlice::new(piece);
-                    n += 1;
-                });
-                let mut control = rustix::net::SendAncillaryBuffer::default();
-                let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
-                rustix::net::sendmsg(&conn.fd, &pieces[..n], &mut control, flags)
-            }
+            None => match self.direct.send_piped(conn.fd.as_fd(), payload) {
+                Ok(true) if payload.left() > 0 => {
+                    send_memory(conn.fd.as_fd(), payload, usize::MAX, SendFlags::empty())
+                }
+                piped => piped.map(|_| 0),
+            },
         };
         match outcome {
-            Ok(n) => payload.advance(n),
+            Ok(n) => {
+                payload.advance(n);
+                self.direct.counts.sent_copied += n as u64;
+            }
             Err(Errno::AGAIN | Errno::INTR) => {}
             Err(errno) => {
                 conn.sending = None;
@@ -183,13 +185,18 @@ impl Epoll {
     }
 
     fn receive(&mut self, key: ConnKey, events: &mut Vec<Event>) {
-        let Some(conn) = self.conns.get(key).filter(|conn| conn.receiving) else { return };
+        let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.receiving) else { return };
+        conn.direct.is_declined = conn.direct.notifies();
+        if conn.direct.is_declined {
+            return events.push(Event::Received(key, RecvBuffer::NOTIFICATION));
+        }
         match recv(&conn.fd, self.buffers.next(), RecvFlags::DONTWAIT) {
             Ok((0, _)) => {
                 self.pause(key);
                 events.push(Event::PeerClosed(key));
             }
             Ok((n, _)) => {
+                self.direct.counts.received_buffered += n as u64;
                 events.push(Event::Received(key, self.buffers.take(n)));
             }
             Err(Errno::AGAIN | Errno::INTR) => {}
@@ -223,8 +230,16 @@ impl Epoll {
         let watched = if connecting { EventFlags::OUT } else { EventFlags::IN };
         epoll::add(&self.set, &fd, data_of(key), watched)?;
         let watched = Some(watched);
-        let (receiving, closed) = (true, false);
-        Ok(self.conns.put(Conn { fd, connecting, receiving, closed, sending: None, watched }))
+        let (receiving, closed, direct) = (true, false, DirectState::default());
+        Ok(self.conns.put(Conn {
+            fd,
+            connecting,
+            receiving,
+            closed,
+            sending: None,
+            direct,
+            watched,
+        }))
     }
 
     /// Nothing can come any more.
@@ -233,6 +248,13 @@ impl Epoll {
             (conn.receiving, conn.closed) = (false, true);
             self.watch(key);
         }
+    }
+
+    /// A direct transfer has found the connection broken.
+    fn receive_failed<T: Default>(&mut self, key: ConnKey, errno: Errno) -> T {
+        self.set_closed(key);
+        self.pending.push(Event::Reset(key, errno.into()));
+        T::default()
     }
 
     /// An error or a hang-up of a connection that is paused and sends nothing: it would be
@@ -271,7 +293,9 @@ impl Epoll {
                 }
                 // What a failed send says comes before the end that it has caused.
                 events.append(&mut self.pending);
-                self.receive(key, events);
+                if flags != EventFlags::OUT {
+                    self.receive(key, events);
+                }
             }
         }
     }
@@ -322,7 +346,7 @@ impl Driver for Epoll {
 
     fn pause(&mut self, key: ConnKey) {
         if let Some(conn) = self.conns.get_mut(key) {
-            conn.receiving = false;
+            (conn.receiving, conn.direct.is_declined) = (false, false);
             self.watch(key);
         }
     }
@@ -332,6 +356,34 @@ impl Driver for Epoll {
             (conn.receiving, conn.closed) = (true, false);
             self.watch(key);
         }
+    }
+
+    fn is_plain_socket(&self, _: ConnKey) -> bool {
+        true
+    }
+
+    fn set_receive_mode(&mut self, key: ConnKey, mode: ReceiveMode) {
+        if let Some(conn) = self.conns.get_mut(key) {
+            conn.direct.mode = mode;
+        }
+    }
+
+    fn splice(&mut self, from: ConnKey, to: ConnKey, max: usize) -> Option<RetainedBuffer> {
+        let to = self.conns.get_mut(to)?;
+        to.direct.set_nonblocking(to.fd.as_fd()).then_some(())?;
+        let conn = self.conns.get_mut(from)?;
+        let piece = self.direct.splice_from((conn.fd.as_fd(), &mut conn.direct), max);
+        piece.unwrap_or_else(|errno| self.receive_failed(from, errno))
+    }
+
+    fn read_into<'a>(&mut self, key: ConnKey, memory: &'a mut [MaybeUninit<u8>]) -> &'a [u8] {
+        let Some(conn) = self.conns.get_mut(key) else { return &[] };
+        let bytes = self.direct.read_into((conn.fd.as_fd(), &mut conn.direct), memory);
+        bytes.unwrap_or_else(|errno| self.receive_failed(key, errno))
+    }
+
+    fn path_counts(&self) -> PathCounts {
+        self.direct.counts
     }
 
     fn send(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {
@@ -388,6 +440,7 @@ impl Driver for Epoll {
 
     fn turn(&mut self, wait: Wait, events: &mut Vec<Event>) -> io::Result<()> {
         self.buffers.reclaim();
+        let wait = self.direct.pipes.sweep(wait);
         let mut wait = if self.pending.is_empty() { wait } else { Wait::Poll };
         events.append(&mut self.pending);
         if let Some(until) = self.accept_paused_until {

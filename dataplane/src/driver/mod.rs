@@ -13,9 +13,11 @@
 
 pub mod clock;
 mod conn_slots;
+mod direct;
 pub mod epoll;
 mod heap_buffers;
 mod payload;
+mod pipes;
 mod retained;
 pub mod select;
 mod send_queue;
@@ -26,6 +28,7 @@ pub mod uring;
 mod waker;
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -33,6 +36,7 @@ use std::sync::Arc;
 use shards::time::{Nanos, Now};
 
 pub(crate) use conn_slots::make_room;
+pub use direct::{PathCounts, ReceiveMode};
 pub use payload::Payload;
 pub use retained::RetainedBuffer;
 pub use select::{DriverChoice, DriverKind};
@@ -93,6 +97,15 @@ pub struct RecvBuffer {
 }
 
 impl RecvBuffer {
+    /// An empty buffer, which says that a connection in [`ReceiveMode::Notify`] is readable.
+    const NOTIFICATION: Self = Self { id: 0, len: 0 };
+
+    /// Whether the bytes are still in the kernel, for [`Driver::splice`] or [`Driver::read_into`].
+    #[inline]
+    pub fn is_notification(self) -> bool {
+        self.len == 0
+    }
+
     /// How many bytes are in it: as [`Driver::bytes`] gives them.
     #[inline]
     pub(crate) fn len(self) -> usize {
@@ -240,6 +253,32 @@ pub trait Driver {
     fn set_bulk_receive(&mut self, conn: ConnKey, on: bool) -> bool {
         let _ = (conn, on);
         false
+    }
+
+    /// Whether the connection is a socket without TLS, which [`Driver::splice`] needs on both ends.
+    fn is_plain_socket(&self, _conn: ConnKey) -> bool {
+        false
+    }
+
+    /// Chooses how a connection's next bytes are delivered. Only a plain socket obeys, and some
+    /// buffers may still arrive before the first notification.
+    fn set_receive_mode(&mut self, _conn: ConnKey, _mode: ReceiveMode) {}
+
+    /// After a notification, moves up to `max` bytes into a pipe, to be sent to `to`. With `None`,
+    /// they come in a buffer next, unless the connection is paused first.
+    fn splice(&mut self, _from: ConnKey, _to: ConnKey, _max: usize) -> Option<RetainedBuffer> {
+        None
+    }
+
+    /// After a notification, receives into `memory` and returns the part that is filled. If that
+    /// is empty, the driver continues as for [`Driver::splice`].
+    fn read_into<'a>(&mut self, _conn: ConnKey, _memory: &'a mut [MaybeUninit<u8>]) -> &'a [u8] {
+        &[]
+    }
+
+    /// The bytes received and sent so far.
+    fn path_counts(&self) -> PathCounts {
+        PathCounts::default()
     }
 
     /// Says to how many connections is about to be sent before the next turn. Where they are

@@ -8,6 +8,7 @@
 use shards::store::Blob;
 
 use super::RetainedBuffer;
+use super::pipes::Pipe;
 
 /// Most pieces of one vectored send.
 pub(super) const MAX_PIECES: usize = 16;
@@ -17,6 +18,7 @@ pub(super) const MAX_PIECES: usize = 16;
 pub struct Payload {
     bytes: Vec<u8>,
     spliced: Spliced,
+    /// Bytes that have left from memory. Those that leave from a pipe reduce `total` instead.
     sent: usize,
     total: usize,
 }
@@ -65,7 +67,7 @@ impl Payload {
     pub fn forwarding(bytes: Vec<u8>, kept: Vec<(usize, RetainedBuffer)>) -> Self {
         debug_assert!(kept.is_sorted_by_key(|(at, _)| *at));
         debug_assert!(kept.iter().all(|(at, _)| *at <= bytes.len()));
-        let total = bytes.len() + kept.iter().map(|(_, kept)| kept.bytes().len()).sum::<usize>();
+        let total = bytes.len() + kept.iter().map(|(_, kept)| kept.size()).sum::<usize>();
         Self { bytes, spliced: Spliced::Received(kept), sent: 0, total }
     }
 
@@ -85,8 +87,30 @@ impl Payload {
         assert!(self.sent <= self.total, "the kernel sent more than it was given");
     }
 
+    /// The first pipe that still has bytes, and how many bytes from memory must leave before it.
+    #[inline]
+    pub(super) fn next_pipe(&self) -> Option<(usize, &Pipe)> {
+        let Spliced::Received(kept) = &self.spliced else { return None };
+        let mut retained = 0;
+        kept.iter().find_map(|(offset, buffer)| {
+            retained += buffer.bytes().len();
+            let pipe = buffer.pipe().filter(|pipe| pipe.len() > 0)?;
+            Some((offset + retained - self.sent, pipe))
+        })
+    }
+
+    /// Notes that `n` bytes have left from a pipe.
+    pub(super) fn advance_pipe(&mut self, n: usize) {
+        self.total -= n;
+    }
+
+    /// Whether it has a stored value of at least `len` bytes.
+    pub(super) fn has_value_of(&self, len: usize) -> bool {
+        matches!(&self.spliced, Spliced::Blobs(blobs) if blobs.iter().any(|(_, blob)| blob.len() >= len))
+    }
+
     /// Calls `each` with the next pieces to send, at most `limit` bytes and [`MAX_PIECES`] of
-    /// them.
+    /// them. Pipes are skipped, so `limit` must end before the next one.
     pub(crate) fn each_piece<'a>(&'a self, limit: usize, mut each: impl FnMut(&'a [u8])) {
         let (mut skip, mut room, mut pieces) = (self.sent, limit, 0);
         let mut push = |part: &'a [u8]| {

@@ -9,6 +9,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
+use super::pipes::Pipe;
 use super::uring::RingShare;
 
 /// See the module's text.
@@ -24,6 +25,8 @@ enum Memory {
     Ring(RingShare),
     /// A buffer by itself.
     Heap(Rc<Box<[u8]>>),
+    /// Bytes that stay in the kernel. They can only be sent, as a whole and once.
+    Pipe(Rc<Pipe>),
 }
 
 impl RetainedBuffer {
@@ -35,12 +38,28 @@ impl RetainedBuffer {
         Self { memory: Memory::Heap(buffer), range: 0..len }
     }
 
-    /// The bytes.
+    pub(super) fn of_pipe(pipe: Rc<Pipe>) -> Self {
+        Self { memory: Memory::Pipe(pipe), range: 0..0 }
+    }
+
+    #[inline]
+    pub(super) fn pipe(&self) -> Option<&Pipe> {
+        if let Memory::Pipe(pipe) = &self.memory { Some(pipe) } else { None }
+    }
+
+    /// The number of bytes, in memory or in a pipe.
+    #[inline]
+    pub fn size(&self) -> usize {
+        self.pipe().map_or(self.range.len(), Pipe::len)
+    }
+
+    /// The bytes, or none if they are in a pipe.
     #[inline]
     pub fn bytes(&self) -> &[u8] {
         let all: &[u8] = match &self.memory {
             Memory::Ring(share) => share.bytes(),
             Memory::Heap(buffer) => buffer,
+            Memory::Pipe(_) => &[],
         };
         &all[self.range.clone()]
     }

@@ -52,6 +52,25 @@ impl Body {
         }
     }
 
+    /// How many of the next bytes are known to be content, which can be passed on unseen.
+    #[inline]
+    pub fn opaque_bytes(&self) -> u64 {
+        match self {
+            Self::Length(left) => *left,
+            Self::Chunked(chunked) => chunked.data_left(),
+            Self::UntilClose => 0,
+        }
+    }
+
+    /// Consumes at most [`Body::opaque_bytes`] without reading them.
+    pub fn skip(&mut self, len: u64) {
+        match self {
+            Self::Length(left) => *left -= len,
+            Self::Chunked(chunked) => chunked.skip(len),
+            Self::UntilClose => {}
+        }
+    }
+
     /// Whether the message is whole when its connection ends now (RFC 9112 section 8).
     pub fn may_end(&self) -> bool {
         self.is_done() || *self == Self::UntilClose

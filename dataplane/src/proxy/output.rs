@@ -61,11 +61,21 @@ impl Output {
                 false => self.bytes.extend_from_slice(data.bytes),
             };
         };
+        self.push_retained(buffers, buffer.slice(start..start + len), is_chunked);
+    }
+
+    /// Appends a piece of an HTTP/1 body that is sent from its receive buffer or its pipe.
+    pub(super) fn push_retained(
+        &mut self,
+        buffers: &mut Buffers,
+        piece: RetainedBuffer,
+        is_chunked: bool,
+    ) {
         if is_chunked {
-            http::write::chunk_size(&mut self.bytes, len as u64);
+            http::write::chunk_size(&mut self.bytes, piece.size() as u64);
         }
         buffers.fill_list(&mut self.kept);
-        self.splice(buffer.slice(start..start + len));
+        self.splice(piece);
         if is_chunked {
             self.bytes.extend_from_slice(b"\r\n");
         }
@@ -100,7 +110,7 @@ impl Output {
 
     /// Adds received bytes from where they are.
     pub(crate) fn splice(&mut self, kept: RetainedBuffer) {
-        self.kept_bytes += kept.bytes().len();
+        self.kept_bytes += kept.size();
         self.kept.push((self.bytes.len(), kept));
     }
 
@@ -108,7 +118,7 @@ impl Output {
     pub(crate) fn put_back(&mut self, unsent: (Vec<u8>, Vec<(usize, RetainedBuffer)>)) {
         debug_assert_eq!(self.encoded(), 0, "it is the first to be sent");
         (self.bytes, self.kept) = unsent;
-        self.kept_bytes = self.kept.iter().map(|(_, kept)| kept.bytes().len()).sum();
+        self.kept_bytes = self.kept.iter().map(|(_, kept)| kept.size()).sum();
     }
 
     /// Sends what is encoded, unless something is in flight; returns the payload when it left at once.

@@ -7,11 +7,14 @@
 
 #![forbid(unsafe_code)]
 
+use std::mem::MaybeUninit;
+
 use shards::command::Span;
 use shards::store::{Blob, BlobBuilder, BlobSource};
 
 use super::backlog::Backlog;
-use crate::conn::Pool;
+use crate::conn::{Pool, ReceivePath};
+use crate::driver::{ConnKey, Driver};
 use crate::resp::Parser;
 
 /// See the module's text.
@@ -28,6 +31,7 @@ pub(super) struct Input {
     pub(super) large: Option<Box<Large>>,
     /// Received bytes that follow all other input, and that the parser has not seen.
     pub(super) backlog: Backlog,
+    pub(super) path: ReceivePath,
 }
 
 /// A long bulk on its way in.
@@ -61,6 +65,28 @@ impl Large {
         self.ends_well &= rest[..line_end] == *expected;
         self.line_end -= line_end;
         &rest[line_end..]
+    }
+
+    /// Receives what has arrived of the bulk and its CRLF straight from the socket. Returns how
+    /// many bytes that were.
+    pub(super) fn read_from(&mut self, driver: &mut impl Driver, key: ConnKey) -> usize {
+        let mut len = 0;
+        if self.missing > 0 {
+            len = self.builder.extend_with(self.missing, |memory| driver.read_into(key, memory));
+            self.missing -= len;
+        }
+        if self.missing == 0 {
+            let mut memory = [MaybeUninit::uninit(); LINE_END.len()];
+            let line_end = driver.read_into(key, &mut memory[..self.line_end]);
+            len += line_end.len();
+            self.take(line_end);
+        }
+        len
+    }
+
+    /// Bytes of the bulk that are still to come.
+    pub(super) fn missing(&self) -> usize {
+        self.missing
     }
 
     /// Bytes of it that have come.

@@ -23,6 +23,7 @@ mod execute;
 mod export;
 mod in_flight;
 mod input_buffer;
+mod large_value;
 mod lifecycle;
 mod lock_queue;
 mod multi_shard;

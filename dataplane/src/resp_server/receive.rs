@@ -21,6 +21,21 @@ impl RespServer {
         loan: RecvBuffer,
     ) -> io::Result<()> {
         self.stats.receives.add(1);
+        if loan.is_notification() {
+            return self.read_large_value(cx, key);
+        }
+        self.parse_buffer(cx, key, loan)?;
+        self.choose_receive_path(cx, key);
+        Ok(())
+    }
+
+    #[inline]
+    fn parse_buffer<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        loan: RecvBuffer,
+    ) -> io::Result<()> {
         self.stats.received_bytes.add(loan.len() as u64);
         let behind = cx.is_journal_behind() || self.eviction.is_behind();
         loop {
@@ -95,6 +110,16 @@ impl RespServer {
         if !conn.input.append(&mut self.pool, bytes) {
             return Ok(());
         }
+        self.after_append(cx, key)
+    }
+
+    /// Parses the bytes that were just added to the input, if the connection may go on.
+    pub(super) fn after_append<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+    ) -> io::Result<()> {
+        let Some(conn) = self.conns.get(key) else { return Ok(()) };
         if conn.is_open() && conn.input.held() as u64 > cx.shard.settings.client_query_buffer_limit
         {
             self.batch.refuse(conn, Fault::TooLong);

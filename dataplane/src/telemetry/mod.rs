@@ -13,6 +13,8 @@ pub use stages::{Latency, STAGES, StageTimes, Stages};
 
 use shards::stats::Counter;
 
+use crate::driver::PathCounts;
+
 /// One count, as the metrics page shows it.
 pub struct Metric<S> {
     /// In snake case, without prefix and `_total`.
@@ -64,6 +66,13 @@ counts! {
     counter batches: "Batches of commands executed.";
     counter received_bytes: "Bytes received.";
     counter sent_bytes: "Bytes sent.";
+    counter received_buffered ["socket_received_bytes", "path" = "buffer"]: "Bytes received on all connections of the shard: into a buffer, directly into a value, or by splice.";
+    counter received_direct ["socket_received_bytes", "path" = "direct"]: "Bytes received on all connections of the shard: into a buffer, directly into a value, or by splice.";
+    counter received_spliced ["socket_received_bytes", "path" = "splice"]: "Bytes received on all connections of the shard: into a buffer, directly into a value, or by splice.";
+    counter sent_copied ["socket_sent_bytes", "path" = "copy"]: "Bytes sent on all connections of the shard: with a copy, by splice, with SEND_ZC, or with SEND_ZC that the kernel turned into a copy.";
+    counter sent_spliced ["socket_sent_bytes", "path" = "splice"]: "Bytes sent on all connections of the shard: with a copy, by splice, with SEND_ZC, or with SEND_ZC that the kernel turned into a copy.";
+    counter sent_zero_copy ["socket_sent_bytes", "path" = "zero_copy"]: "Bytes sent on all connections of the shard: with a copy, by splice, with SEND_ZC, or with SEND_ZC that the kernel turned into a copy.";
+    counter sent_zero_copy_fallback ["socket_sent_bytes", "path" = "zero_copy_fallback"]: "Bytes sent on all connections of the shard: with a copy, by splice, with SEND_ZC, or with SEND_ZC that the kernel turned into a copy.";
     counter receives: "Receive completions.";
     counter sends: "Payloads sent.";
     counter pauses: "Times that the node stopped receiving from a client because it had too much unprocessed data.";
@@ -105,6 +114,19 @@ counts! {
     counter closed_quit ["closed_connections", "reason" = "quit"]: "Connections closed, by reason.";
     counter closed_failover ["closed_connections", "reason" = "failover"]: "Connections closed, by reason.";
     counter closed_memory ["closed_connections", "reason" = "memory"]: "Connections closed, by reason.";
+}
+
+impl LoopStats {
+    /// Publishes the driver's counts.
+    pub(crate) fn set_path_counts(&self, counts: PathCounts) {
+        self.received_buffered.set(counts.received_buffered);
+        self.received_direct.set(counts.received_direct);
+        self.received_spliced.set(counts.received_spliced);
+        self.sent_copied.set(counts.sent_copied);
+        self.sent_spliced.set(counts.sent_spliced);
+        self.sent_zero_copy.set(counts.sent_zero_copy);
+        self.sent_zero_copy_fallback.set(counts.sent_zero_copy_fallback);
+    }
 }
 
 counts! {

@@ -11,6 +11,7 @@
 
 use std::cell::Cell;
 use std::fmt;
+use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -395,6 +396,37 @@ impl BlobBuilder {
         }
         self.0.memory.grow(bytes.len());
         self.0.memory.take(bytes.len());
+    }
+
+    /// Lets `fill` write up to `max` more bytes in place, and appends the first part of that memory,
+    /// which it returns. Returns the length of that part.
+    pub fn extend_with(
+        &mut self,
+        max: usize,
+        fill: impl FnOnce(&mut [MaybeUninit<u8>]) -> &[u8],
+    ) -> usize {
+        assert!(max <= self.room(), "past the capacity");
+        let old = self.0.storage.len();
+        let start = match &mut self.0.storage {
+            Storage::Heap(vec) => vec.as_mut_ptr(),
+            Storage::Mapped(region) => region.memory.start().as_ptr(),
+        };
+        // SAFETY: the memory is within the capacity by the assertion, and only the builder has it.
+        let spare = unsafe { std::slice::from_raw_parts_mut(start.add(old).cast(), max) };
+        let filled = fill(spare);
+        let len = filled.len();
+        assert!(
+            len == 0 || filled.as_ptr() == start.wrapping_add(old) && len <= max,
+            "not a prefix"
+        );
+        match &mut self.0.storage {
+            // SAFETY: `filled` has shown that these bytes are initialized.
+            Storage::Heap(vec) => unsafe { vec.set_len(old + len) },
+            Storage::Mapped(region) => region.len = old + len,
+        }
+        self.0.memory.grow(len);
+        self.0.memory.take(len);
+        len
     }
 
     /// Appends zeroes; memory of a long blob is zero as it comes, and stays untouched.

@@ -16,3 +16,4 @@ mod proxy_clients;
 mod proxy_servers;
 mod scripts;
 mod shutdown;
+mod zero_copy;

@@ -22,6 +22,7 @@ mod tests;
 
 use std::collections::VecDeque;
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -32,8 +33,8 @@ use shards::time::{Nanos, Now};
 
 use super::heap_buffers::HeapBuffers;
 use super::{
-    ConnKey, Driver, DriverKind, Event, ListenerId, Payload, RecvBuffer, RetainedBuffer, Socket,
-    Wait, Waker,
+    ConnKey, Driver, DriverKind, Event, ListenerId, PathCounts, Payload, ReceiveMode, RecvBuffer,
+    RetainedBuffer, Socket, Wait, Waker,
 };
 use crate::conn::{Pool, Table};
 use crate::telemetry::TlsStats;
@@ -320,6 +321,29 @@ impl<D: Driver> Driver for Tls<D> {
 
     fn set_bulk_receive(&mut self, conn: ConnKey, on: bool) -> bool {
         !self.sessions.has(conn) && self.inner.set_bulk_receive(conn, on)
+    }
+
+    fn is_plain_socket(&self, conn: ConnKey) -> bool {
+        !self.sessions.has(conn) && self.inner.is_plain_socket(conn)
+    }
+
+    fn set_receive_mode(&mut self, conn: ConnKey, mode: ReceiveMode) {
+        if !self.sessions.has(conn) {
+            self.inner.set_receive_mode(conn, mode);
+        }
+    }
+
+    fn splice(&mut self, from: ConnKey, to: ConnKey, max: usize) -> Option<RetainedBuffer> {
+        (self.is_plain_socket(from) && self.is_plain_socket(to))
+            .then(|| self.inner.splice(from, to, max))?
+    }
+
+    fn read_into<'a>(&mut self, conn: ConnKey, memory: &'a mut [MaybeUninit<u8>]) -> &'a [u8] {
+        if self.sessions.has(conn) { &[] } else { self.inner.read_into(conn, memory) }
+    }
+
+    fn path_counts(&self) -> PathCounts {
+        self.inner.path_counts()
     }
 
     fn hint_sends(&mut self, connections: usize) {

@@ -7,9 +7,9 @@ use std::os::fd::AsRawFd;
 use io_uring::{opcode, squeue, types};
 
 use super::completion::Op;
-use super::table::{Conn, Receive};
+use super::table::{Conn, Receive, ReceiveOp};
 use super::{ACCEPTS_PER_TURN, BULK_GROUP, GROUP, Listener, Uring};
-use crate::driver::{ConnKey, RECEIVE_BUFFERS};
+use crate::driver::{ConnKey, RECEIVE_BUFFERS, ReceiveMode};
 
 impl Uring {
     /// Watches for a reset, which goes on when the connection receives again.
@@ -79,14 +79,22 @@ impl Uring {
         {
             conn.receive = Receive::Armed;
             let fd = types::Fd(conn.fd.as_raw_fd());
-            let pieces = conn.pieces;
-            self.in_flight += 1;
-            let entry = if pieces {
-                let piece = opcode::Recv::new(fd, std::ptr::null_mut(), 0).buf_group(BULK_GROUP);
-                piece.build().flags(squeue::Flags::BUFFER_SELECT)
-            } else {
-                opcode::RecvMulti::new(fd, GROUP).build()
+            let single = |group| {
+                let entry = opcode::Recv::new(fd, std::ptr::null_mut(), 0).buf_group(group);
+                (ReceiveOp::Single, entry.build().flags(squeue::Flags::BUFFER_SELECT))
             };
+            let (op, entry) = match conn.direct.mode {
+                _ if conn.direct.notifies() => {
+                    (ReceiveOp::Poll, opcode::PollAdd::new(fd, libc::POLLIN as u32).build())
+                }
+                ReceiveMode::Buffers | ReceiveMode::Notify if conn.pieces => single(BULK_GROUP),
+                ReceiveMode::Buffers => {
+                    (ReceiveOp::Multishot, opcode::RecvMulti::new(fd, GROUP).build())
+                }
+                ReceiveMode::Stepwise | ReceiveMode::Notify => single(GROUP),
+            };
+            (conn.receive_op, conn.direct.is_declined) = (op, false);
+            self.in_flight += 1;
             self.push(entry, Op::Receive, key);
         }
     }
@@ -105,7 +113,7 @@ impl Uring {
         while let Some(key) = self.watches.pop() {
             self.watch(key);
         }
-        while let Some(key) = self.starved.pop() {
+        while let Some(key) = self.to_rearm.pop() {
             self.arm_receive(key);
         }
         if !self.wake_armed {

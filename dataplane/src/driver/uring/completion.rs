@@ -8,7 +8,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use io_uring::cqueue;
 use rustix::io::Errno;
 
-use super::table::Receive;
+use super::table::{Receive, ReceiveOp};
 use super::{ACCEPT_PAUSE, Uring};
 use crate::driver::conn_slots::GENERATIONS;
 use crate::driver::{ConnKey, Event, ListenerId, RecvBuffer, clock};
@@ -29,6 +29,10 @@ pub(super) enum Op {
     Connect,
     /// Watching for a reset.
     Watch,
+    /// Waiting for room to send from a pipe.
+    Writable,
+    /// Its key names an entry of `zero_copy_sends`, not a connection.
+    SendZeroCopy,
 }
 
 impl Op {
@@ -46,7 +50,9 @@ impl Op {
             5 => Self::Notify,
             6 => Self::Notified,
             7 => Self::Connect,
-            _ => Self::Watch,
+            8 => Self::Watch,
+            9 => Self::Writable,
+            _ => Self::SendZeroCopy,
         };
         let generation = (token >> 32) as u32 & (GENERATIONS - 1);
         (op, ConnKey { index: token as u32, generation })
@@ -63,7 +69,12 @@ impl Uring {
         match op {
             Op::Accept => self.accepted(key.index as usize, cqe, events),
             Op::Receive => self.received(key, cqe, events),
-            Op::Send => self.sent(key, cqe.result(), events),
+            Op::Send => {
+                self.direct.counts.sent_copied += cqe.result().max(0) as u64;
+                self.sent(key, cqe.result(), events)
+            }
+            Op::Writable => self.writable(key, events),
+            Op::SendZeroCopy => self.zero_copy_completed(key, cqe, events),
             Op::Cancel => {}
             Op::Wake => {
                 self.waker.clear();
@@ -141,6 +152,9 @@ impl Uring {
         if !more {
             conn.receive = Receive::Quiet;
         }
+        if conn.receive_op == ReceiveOp::Poll {
+            return self.readable(key, error_of(cqe.result()), events);
+        }
         let (closing, leaving) = (conn.closing, conn.closing || conn.detaching);
         match (error_of(cqe.result()), buffer) {
             _ if closing => {}
@@ -148,8 +162,9 @@ impl Uring {
                 events.push(Event::Received(key, RecvBuffer { id, len: cqe.result() as u32 }));
                 if !more {
                     conn.wanted &= !conn.pieces;
-                    self.arm_receive(key);
+                    self.to_rearm.push(key);
                 }
+                self.direct.counts.received_buffered += cqe.result() as u64;
             }
             (None, _) => {
                 conn.wanted = false;
@@ -157,7 +172,7 @@ impl Uring {
                 events.push(Event::PeerClosed(key));
             }
             (Some(Errno::NOBUFS), _) => {
-                self.starved.push(key);
+                self.to_rearm.push(key);
                 self.starved_count += 1;
             }
             (Some(Errno::CANCELED), _) => self.arm_receive(key),

@@ -17,24 +17,29 @@ mod arm;
 mod buffers;
 mod completion;
 mod connect;
+mod direct;
 mod msg_ring;
 mod ring;
 mod send;
 mod table;
+mod zero_copy;
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
 use io_uring::{cqueue, opcode, squeue};
 use rustix::net::{Shutdown, shutdown};
 
 use super::conn_slots::ConnSlots;
+use super::direct::DirectIo;
 use super::waker::EventFd;
 use super::{
-    BULK_BUFFER_BYTES, BULK_BUFFERS, ConnKey, Driver, DriverKind, Event, ListenerId, Payload,
-    RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RecvBuffer, RetainedBuffer, Socket, Wait, Waker, clock,
+    BULK_BUFFER_BYTES, BULK_BUFFERS, ConnKey, Driver, DriverKind, Event, ListenerId, PathCounts,
+    Payload, RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, ReceiveMode, RecvBuffer, RetainedBuffer,
+    Socket, Wait, Waker, clock,
 };
 use crate::net;
 use buffers::BufferRing;
@@ -44,6 +49,7 @@ use msg_ring::MsgRing;
 use ring::Ring;
 use shards::time::Nanos;
 use table::{Conn, Receive};
+use zero_copy::ZeroCopySend;
 
 /// Buffer group of all receives but those of long content.
 const GROUP: u16 = 0;
@@ -73,6 +79,10 @@ pub struct Uring {
     buffers: BufferRing,
     bulk_buffers: BufferRing,
     conns: ConnSlots<Conn>,
+    direct: DirectIo,
+    /// Payloads whose memory the kernel may still read, even after their connection is closed.
+    zero_copy_sends: ConnSlots<ZeroCopySend>,
+    may_pin_memory: bool,
     listeners: Vec<Option<Listener>>,
     /// Until when accepting pauses after a failure.
     accept_paused_until: Option<Nanos>,
@@ -82,8 +92,9 @@ pub struct Uring {
     /// Connections whose peers have ended, or that are broken: watched from the next turn on, if
     /// they are open and do not receive then.
     watches: Vec<ConnKey>,
-    /// Connections whose receive ended for want of buffers; armed anew next turn.
-    starved: Vec<ConnKey>,
+    /// Connections whose receive is armed anew in the next turn: it has found no buffer, or the
+    /// protocol has to see its result first.
+    to_rearm: Vec<ConnKey>,
     starved_count: u64,
     completions: Vec<cqueue::Entry>,
     /// What calls outside the ring have led to.
@@ -117,12 +128,15 @@ impl Uring {
             buffers,
             bulk_buffers,
             conns: ConnSlots::default(),
+            direct: DirectIo::default(),
+            zero_copy_sends: ConnSlots::default(),
+            may_pin_memory: zero_copy::may_pin_memory(),
             listeners: Vec::new(),
             accept_paused_until: None,
             buffers_in_use: Vec::new(),
             detached: Vec::new(),
             watches: Vec::new(),
-            starved: Vec::new(),
+            to_rearm: Vec::new(),
             starved_count: 0,
             completions: Vec::new(),
             pending: Vec::new(),
@@ -188,7 +202,7 @@ impl Driver for Uring {
 
     fn pause(&mut self, key: ConnKey) {
         let Some(conn) = self.conn(key) else { return };
-        conn.wanted = false;
+        (conn.wanted, conn.direct.is_declined) = (false, false);
         let broken = conn.broken;
         if conn.receive == Receive::Armed {
             conn.receive = Receive::Cancelling;
@@ -223,6 +237,34 @@ impl Driver for Uring {
         true
     }
 
+    fn is_plain_socket(&self, _: ConnKey) -> bool {
+        true
+    }
+
+    fn set_receive_mode(&mut self, key: ConnKey, mode: ReceiveMode) {
+        self.change_receive_mode(key, mode);
+    }
+
+    fn splice(&mut self, from: ConnKey, to: ConnKey, max: usize) -> Option<RetainedBuffer> {
+        let to = self.conns.get_mut(to)?;
+        to.direct.set_nonblocking(to.fd.as_fd()).then_some(())?;
+        let conn = self.conns.get_mut(from).filter(|conn| conn.may_read_directly())?;
+        let piece = self.direct.splice_from((conn.fd.as_fd(), &mut conn.direct), max);
+        piece.unwrap_or_else(|errno| self.receive_failed(from, errno))
+    }
+
+    fn read_into<'a>(&mut self, key: ConnKey, memory: &'a mut [MaybeUninit<u8>]) -> &'a [u8] {
+        let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.may_read_directly()) else {
+            return &[];
+        };
+        let bytes = self.direct.read_into((conn.fd.as_fd(), &mut conn.direct), memory);
+        bytes.unwrap_or_else(|errno| self.receive_failed(key, errno))
+    }
+
+    fn path_counts(&self) -> PathCounts {
+        self.direct.counts
+    }
+
     fn hint_sends(&mut self, connections: usize) {
         self.sends_now = connections <= FEW_SENDS;
     }
@@ -238,7 +280,7 @@ impl Driver for Uring {
             return Some(payload);
         }
         let mut payload = payload;
-        if self.sends_now {
+        if self.sends_now || payload.next_pipe().is_some() {
             if !self.send_now(key, &mut payload) {
                 return None;
             }
@@ -283,6 +325,9 @@ impl Driver for Uring {
             return;
         }
         conn.closing = true;
+        if conn.is_sending_zero_copy() {
+            net::reset(&conn.fd); // a peer that reads nothing would pin the values for minutes
+        }
         if conn.connecting_to.is_some() {
             self.cancel_connect(key);
         } else if conn.receive != Receive::Quiet || conn.sending.is_some() {
@@ -309,6 +354,7 @@ impl Driver for Uring {
 
     fn turn(&mut self, wait: Wait, events: &mut Vec<Event>) -> io::Result<()> {
         self.prepare();
+        let wait = self.direct.pipes.sweep(wait);
         let mut wait = if self.pending.is_empty() { wait } else { Wait::Poll };
         events.append(&mut self.pending);
         self.accept_paused_until =
@@ -364,6 +410,7 @@ impl Drop for Uring {
     fn drop(&mut self) {
         if self.in_flight > 0 {
             std::mem::forget(std::mem::take(&mut self.conns));
+            std::mem::forget(std::mem::take(&mut self.zero_copy_sends));
             self.buffers.leak();
             self.bulk_buffers.leak();
         }

@@ -3,7 +3,7 @@
 //! Owns the form in which the kernel reads a vectored send. Unsafe because of that.
 #![allow(unsafe_code)]
 
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 
 use io_uring::{opcode, types};
 use rustix::io::Errno;
@@ -11,6 +11,7 @@ use rustix::net::{SendFlags, send};
 
 use super::Uring;
 use super::completion::{Op, error_of};
+use super::zero_copy::{REPORT_USAGE, ZeroCopyState};
 use crate::driver::{ConnKey, Event, Payload, SEND_CHUNK_BYTES};
 
 /// Most bytes of a payload that is sent outside the ring.
@@ -21,13 +22,14 @@ pub(super) struct Message {
     header: libc::msghdr,
     /// What the header points to.
     pieces: Vec<libc::iovec>,
+    pub(super) zero_copy: ZeroCopyState,
 }
 
 impl Default for Message {
     fn default() -> Self {
         // SAFETY: all-zero is a valid msghdr: no name, no pieces, no control data.
         let header = unsafe { std::mem::zeroed() };
-        Self { header, pieces: Vec::new() }
+        Self { header, pieces: Vec::new(), zero_copy: ZeroCopyState::default() }
     }
 }
 
@@ -47,15 +49,20 @@ impl Message {
 }
 
 impl Uring {
-    /// Sends what the kernel takes of a small payload at once; `false` when the peer takes
-    /// nothing any more, which is told.
+    /// Sends at once what the kernel takes of a small payload, or of one with a pipe; `false` when
+    /// the peer takes nothing any more, which is told.
     pub(super) fn send_now(&mut self, key: ConnKey, payload: &mut Payload) -> bool {
         let Some(conn) = self.conns.get(key) else { return true };
-        let Some(bytes) = payload.plain().filter(|bytes| bytes.len() <= SMALL_BYTES) else {
-            return true;
+        let sent = match payload.plain() {
+            Some(bytes) if bytes.len() > SMALL_BYTES => return true,
+            Some(bytes) => send(&conn.fd, bytes, SendFlags::NOSIGNAL | SendFlags::DONTWAIT),
+            None => self.direct.send_piped(conn.fd.as_fd(), payload).map(|_| 0),
         };
-        match send(&conn.fd, bytes, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
-            Ok(n) => payload.advance(n),
+        match sent {
+            Ok(n) => {
+                payload.advance(n);
+                self.direct.counts.sent_copied += n as u64;
+            }
             Err(Errno::AGAIN | Errno::INTR) => {}
             Err(errno) => {
                 self.pending.push(Event::SendFailed(key, errno.into()));
@@ -69,45 +76,50 @@ impl Uring {
     pub(super) fn continue_send(&mut self, key: ConnKey) {
         let Some(conn) = self.conn(key) else { return };
         let Some(payload) = &conn.sending else { return };
-        let fd = types::Fd(conn.fd.as_raw_fd());
-        let entry = if let Some(bytes) = payload.plain() {
-            let len = bytes.len().min(SEND_CHUNK_BYTES) as u32;
-            opcode::Send::new(fd, bytes.as_ptr(), len).flags(libc::MSG_NOSIGNAL).build()
-        } else {
-            let message = conn.message.get_or_insert_default();
-            message.fill(payload);
-            opcode::SendMsg::new(fd, &raw const message.header)
-                .flags(libc::MSG_NOSIGNAL as u32)
-                .build()
+        let Some(bytes) = payload.plain() else {
+            let has_pipe = payload.next_pipe().is_some();
+            return if has_pipe { self.await_room(key) } else { self.send_vectored(key) };
         };
+        let (fd, len) = (types::Fd(conn.fd.as_raw_fd()), bytes.len().min(SEND_CHUNK_BYTES) as u32);
+        let entry = opcode::Send::new(fd, bytes.as_ptr(), len).flags(libc::MSG_NOSIGNAL).build();
         self.in_flight += 1;
         self.push(entry, Op::Send, key);
+    }
+
+    fn send_vectored(&mut self, key: ConnKey) {
+        let zero_copy = self.zero_copy_entry(key);
+        let Some(conn) = self.conn(key) else { return };
+        let Some(payload) = &conn.sending else { return };
+        let message = conn.message.get_or_insert_default();
+        message.fill(payload);
+        let (fd, header) = (types::Fd(conn.fd.as_raw_fd()), &raw const message.header);
+        let flags = libc::MSG_NOSIGNAL as u32;
+        self.in_flight += 1;
+        match zero_copy {
+            Some(entry) => {
+                let send = opcode::SendMsgZc::new(fd, header).ioprio(REPORT_USAGE).flags(flags);
+                self.push(send.build(), Op::SendZeroCopy, entry);
+            }
+            None => self.push(opcode::SendMsg::new(fd, header).flags(flags).build(), Op::Send, key),
+        }
     }
 
     pub(super) fn sent(&mut self, key: ConnKey, result: i32, events: &mut Vec<Event>) {
         self.in_flight -= 1;
         let Some(conn) = self.conn(key) else { return };
         let Some(mut payload) = conn.sending.take() else { return };
+        let error = error_of(result).filter(|errno| !matches!(*errno, Errno::AGAIN | Errno::INTR));
+        payload.advance(result.max(0) as usize);
         let closing = conn.closing;
-        match error_of(result) {
-            None => payload.advance(result as usize),
-            Some(Errno::AGAIN | Errno::INTR) => {}
-            Some(errno) => {
-                if closing {
-                    self.settle(key);
-                } else {
-                    events.push(Event::SendFailed(key, errno.into()));
-                }
-                return;
-            }
-        }
-        if closing {
-            self.settle(key);
-        } else if payload.left() == 0 {
-            events.push(Event::Sent(key, payload));
-        } else {
+        if !closing && error.is_none() && payload.left() > 0 {
             conn.sending = Some(payload);
-            self.continue_send(key);
+            return self.continue_send(key);
+        }
+        let payload = self.release_payload(key, payload);
+        match error {
+            _ if closing => self.settle(key),
+            Some(errno) => events.push(Event::SendFailed(key, errno.into())),
+            None => events.push(Event::Sent(key, payload)),
         }
     }
 }

@@ -10,6 +10,7 @@ use rustix::net::sockopt;
 
 use super::send::Message;
 use super::{Uring, connect};
+use crate::driver::direct::DirectState;
 use crate::driver::{ConnKey, Event, Payload};
 
 /// Where a connection's multishot receive stands.
@@ -21,9 +22,19 @@ pub(super) enum Receive {
     Cancelling,
 }
 
+/// The request that receives for a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReceiveOp {
+    Multishot,
+    Single,
+    Poll,
+}
+
 pub(super) struct Conn {
     pub(super) fd: OwnedFd,
     pub(super) receive: Receive,
+    pub(super) receive_op: ReceiveOp,
+    pub(super) direct: DirectState,
     /// Whether it receives large pieces, one at a time.
     pub(super) pieces: bool,
     /// Whether the caller wants to receive; differs from `receive` while that settles.
@@ -43,6 +54,11 @@ pub(super) struct Conn {
 }
 
 impl Conn {
+    /// Whether the ring has no receive whose bytes a direct read could overtake.
+    pub(super) fn may_read_directly(&self) -> bool {
+        self.receive == Receive::Quiet || self.receive_op == ReceiveOp::Poll
+    }
+
     /// That it is broken, and why.
     pub(super) fn failed(&self, key: ConnKey) -> Event {
         let error = sockopt::socket_error(&self.fd).and_then(|outcome| outcome).err();
@@ -68,6 +84,8 @@ impl Uring {
         self.conns.put(Conn {
             fd,
             receive: Receive::Quiet,
+            receive_op: ReceiveOp::Multishot,
+            direct: DirectState::default(),
             pieces: false,
             wanted: true,
             sending: None,

@@ -82,6 +82,20 @@ impl Chunked {
         self.state == State::Done
     }
 
+    /// The bytes that are left of the current chunk's data.
+    pub fn data_left(&self) -> u64 {
+        if self.state == State::Data { self.left } else { 0 }
+    }
+
+    /// Consumes from 1 to [`Self::data_left`] bytes.
+    #[inline]
+    pub fn skip(&mut self, len: u64) {
+        self.left -= len;
+        if self.left == 0 {
+            self.state = State::DataCr;
+        }
+    }
+
     /// See [`crate::http::Body::next`].
     ///
     /// # Errors
@@ -96,10 +110,7 @@ impl Chunked {
                         return Ok((at, BodyEvent::More));
                     }
                     let end = at + self.left.min(rest) as usize;
-                    self.left -= (end - at) as u64;
-                    if self.left == 0 {
-                        self.state = State::DataCr;
-                    }
+                    self.skip((end - at) as u64);
                     return Ok((end, BodyEvent::Data(at..end)));
                 }
                 State::Trailers => return self.trailers(&bytes[at..], at),

@@ -7,7 +7,7 @@
 
 use shards::time::Nanos;
 
-use crate::conn::{Deadline, Keyed};
+use crate::conn::{Deadline, Keyed, ReceivePath};
 use crate::driver::{ConnKey, Driver, Event, Payload};
 use crate::http::{Body, Scan};
 use crate::proxy::HttpProxy;
@@ -40,6 +40,7 @@ pub(in crate::proxy) struct BackendConn {
     pub(in crate::proxy) is_paused: bool,
     /// Whether it receives a long body in large pieces, and is paused after each.
     pub(in crate::proxy) is_bulk: bool,
+    pub(super) path: ReceivePath,
     /// Whether the backend takes no more bytes.
     pub(in crate::proxy) has_send_failed: bool,
     /// Whether the backend has reset the connection. Its earlier bytes can still be read.
@@ -82,6 +83,7 @@ impl BackendConn {
             is_reused: false,
             is_paused: false,
             is_bulk: false,
+            path: ReceivePath::default(),
             has_send_failed: false,
             is_reset: false,
             has_ended: false,
@@ -135,6 +137,9 @@ impl HttpProxy {
                 if !self.h1.backends.has(key) =>
             {
                 self.share_failed(cx, key);
+            }
+            Event::Received(key, loan) if loan.is_notification() => {
+                self.h1_backend_readable(cx, key)
             }
             Event::Received(key, loan) => self.h1_backend_received(cx, key, loan),
             Event::PeerClosed(key) => self.h1_backend_ended(cx, key, ProxyError::UpstreamClosed),

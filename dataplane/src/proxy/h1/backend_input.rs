@@ -36,6 +36,7 @@ impl HttpProxy {
         match backend.state {
             State::Busy(id) | State::Connecting(id) => {
                 response.has_begun = true;
+                backend.path.note_buffer(cx.driver, key);
                 let input = if response.input.is_empty() {
                     Input::new(cx.driver, loan, response.body.is_some())
                 } else {
@@ -50,6 +51,7 @@ impl HttpProxy {
             }
             State::Tunnel(id) => {
                 self.tunnel_to_client(id, cx.driver.bytes(loan));
+                self.note_tunnel_buffer(cx, id, key, loan.len());
                 self.throttle_backend(cx, key, id);
             }
             State::Idle => {
@@ -85,6 +87,7 @@ impl HttpProxy {
                     if !had_head {
                         self.arm_exchange(id);
                     }
+                    self.choose_response_path(cx, key, id);
                     self.throttle_backend(cx, key, id);
                 }
                 Progress::Switched => {
@@ -184,7 +187,9 @@ impl HttpProxy {
         has_surplus: bool,
     ) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
-        if let Some(backend) = self.h1.backends.get(key).filter(|backend| backend.is_bulk) {
+        let Some(backend) = self.h1.backends.get(key) else { return };
+        backend.path.set_direct(cx.driver, key, false);
+        if backend.is_bulk {
             // After a long response, the next one is likely to be long, too.
             (backend.is_paused, backend.is_bulk) =
                 (true, exchange.response.body_bytes >= BULK_FROM_BYTES);

@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use shards::time::Nanos;
 
-use crate::conn::{Deadline, Keyed};
+use crate::conn::{Deadline, Keyed, ReceivePath};
 use crate::driver::ConnKey;
 use crate::http::write::ResponseFraming;
 use crate::http::{self, Body, Framing, Scan};
@@ -58,6 +58,7 @@ pub(in crate::proxy) struct ClientConn {
     pub(super) since: Nanos,
     /// Whether receiving is stopped.
     pub(in crate::proxy) is_paused: bool,
+    pub(super) path: ReceivePath,
     pub(super) close: CloseState,
 }
 
@@ -112,6 +113,7 @@ impl ClientConn {
             timer: Deadline::default(),
             since: Nanos(0),
             is_paused: false,
+            path: ReceivePath::default(),
             close: CloseState::default(),
         }
     }

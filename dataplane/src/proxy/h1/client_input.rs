@@ -42,6 +42,14 @@ impl HttpProxy {
         key: ConnKey,
         loan: RecvBuffer,
     ) {
+        if loan.is_notification() {
+            return self.h1_client_readable(cx, key);
+        }
+        if let Some(Stage::Tunnel(id)) = self.h1.clients.peek(key).map(|client| client.stage) {
+            self.note_tunnel_buffer(cx, id, key, loan.len());
+        } else if let Some(client) = self.h1.clients.get(key) {
+            client.path.note_buffer(cx.driver, key);
+        }
         let Some(client) = self.h1.clients.get(key) else { return };
         self.stats.received_bytes.add(loan.len() as u64);
         if client.stage == Stage::Closing {
@@ -128,6 +136,7 @@ impl HttpProxy {
             }
         }
         self.keep_unparsed(cx, key, input, at);
+        self.choose_request_path(cx, key);
         self.after_parsing(cx, key, credit);
     }
 

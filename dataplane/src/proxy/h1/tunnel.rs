@@ -99,6 +99,12 @@ impl HttpProxy {
         tunnel.restart_timer();
     }
 
+    pub(super) fn restart_tunnel_timer(&mut self, id: ExchangeId) {
+        if let Some(mut tunnel) = self.tunnel(id) {
+            tunnel.restart_timer();
+        }
+    }
+
     pub(super) fn tunnel_client_ended<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -59,6 +59,7 @@ impl TcpProxy {
         if to.send_failed {
             return self.relays.put(relay);
         }
+        from.path.note_stream(cx.driver, (from.key, to.key), len);
         let kept = if len >= SPLICE_FROM_BYTES { cx.driver.retain(loan) } else { None };
         if let Some(kept) = kept {
             self.buffers.fill_list(&mut to.out.kept);

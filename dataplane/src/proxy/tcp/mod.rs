@@ -16,6 +16,7 @@ mod close;
 mod connect;
 mod flow;
 mod relay;
+mod splice;
 
 use std::io;
 use std::sync::Arc;
@@ -192,6 +193,7 @@ impl<D: Driver> Protocol<D> for TcpProxy {
     fn event(&mut self, cx: &mut Context<'_, D>, event: Event) -> io::Result<()> {
         self.now = cx.now;
         match event {
+            Event::Received(key, loan) if loan.is_notification() => self.splice(cx, key),
             Event::Received(key, loan) => self.received(cx, key, loan),
             Event::Sent(key, payload) => self.sent(cx, key, payload),
             Event::Connected(key) => self.connected(cx, key),

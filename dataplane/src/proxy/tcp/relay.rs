@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use shards::time::Nanos;
 
-use crate::conn::{Deadline, Keyed};
+use crate::conn::{Deadline, Keyed, ReceivePath};
 use crate::driver::ConnKey;
 use crate::proxy::backend::target::Target;
 use crate::proxy::output::Output;
@@ -22,6 +22,7 @@ pub(super) struct End {
     pub(super) out: Output,
     /// Bytes that have come of it.
     pub(super) received: u64,
+    pub(super) path: ReceivePath,
     /// Whether receiving is stopped, since the other side takes too little.
     pub(super) paused: bool,
     /// Whether it will send no more.
@@ -151,6 +152,7 @@ impl End {
             key,
             out: Output::default(),
             received: 0,
+            path: ReceivePath::default(),
             paused: false,
             ended: false,
             finishing: false,

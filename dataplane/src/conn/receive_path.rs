@@ -1,0 +1,79 @@
+//! Chooses the [`ReceiveMode`] of a connection as bulk data begins and ends.
+
+use crate::driver::{ConnKey, Driver, RECEIVE_BUFFER_BYTES, ReceiveMode};
+
+/// Buffers without bulk data after which a connection returns to the cheapest receive. They hold
+/// more than the part of an upload that is kept for a retry.
+const MAX_STEPWISE_BUFFERS: u8 = 6;
+/// Full pieces in a row that make a stream bulk data, and short ones that end it.
+const STREAM_STREAK: u8 = 4;
+
+/// The receive mode of one connection, as its protocol keeps it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ReceivePath {
+    mode: ReceiveMode,
+    /// Pieces in a row that speak for another mode.
+    streak: u8,
+}
+
+impl ReceivePath {
+    /// Whether the protocol takes the bytes from the socket itself.
+    #[inline]
+    pub(crate) fn is_direct(self) -> bool {
+        self.mode == ReceiveMode::Notify
+    }
+
+    #[inline]
+    pub(crate) fn is_default(self) -> bool {
+        self.mode == ReceiveMode::Buffers
+    }
+
+    /// Begins or ends a long body. The next message is likely to be long, too.
+    #[inline]
+    pub(crate) fn set_direct(&mut self, driver: &mut impl Driver, key: ConnKey, is_direct: bool) {
+        if is_direct != self.is_direct() {
+            self.set(
+                driver,
+                key,
+                if is_direct { ReceiveMode::Notify } else { ReceiveMode::Stepwise },
+            );
+        }
+    }
+
+    /// Counts a buffer of a protocol with messages.
+    #[inline]
+    pub(crate) fn note_buffer(&mut self, driver: &mut impl Driver, key: ConnKey) {
+        if self.mode == ReceiveMode::Stepwise {
+            self.streak += 1;
+            if self.streak > MAX_STEPWISE_BUFFERS {
+                self.set(driver, key, ReceiveMode::Buffers);
+            }
+        }
+    }
+
+    /// Counts `len` bytes of a stream without messages, which goes to the connection `to`. Short
+    /// pieces are copied, since that takes fewer system calls.
+    #[inline]
+    pub(crate) fn note_stream(
+        &mut self,
+        driver: &mut impl Driver,
+        (key, to): (ConnKey, ConnKey),
+        len: usize,
+    ) {
+        let is_full = len >= RECEIVE_BUFFER_BYTES;
+        self.streak = if is_full == self.is_direct() { 0 } else { self.streak + 1 };
+        if self.streak >= STREAM_STREAK {
+            let is_direct = is_full && driver.is_plain_socket(key) && driver.is_plain_socket(to);
+            self.set(
+                driver,
+                key,
+                if is_direct { ReceiveMode::Notify } else { ReceiveMode::Buffers },
+            );
+        }
+    }
+
+    fn set(&mut self, driver: &mut impl Driver, key: ConnKey, mode: ReceiveMode) {
+        *self = Self { mode, streak: 0 };
+        driver.set_receive_mode(key, mode);
+    }
+}

@@ -1,0 +1,158 @@
+//! Transfers that bypass the receive buffers. Both real drivers make them with plain system calls.
+//!
+//! In [`ReceiveMode::Notify`] a driver only reports that a socket is readable. The protocol then
+//! takes the bytes itself, into a pipe or into their final memory. If it takes none, the driver
+//! makes one ordinary receive. That covers EOF, urgent data and a lack of pipes.
+
+#![forbid(unsafe_code)]
+
+use std::io::IoSlice;
+use std::mem::MaybeUninit;
+use std::os::fd::BorrowedFd;
+
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
+
+use super::payload::MAX_PIECES;
+use super::pipes::PipePool;
+use super::{Payload, RetainedBuffer, SEND_CHUNK_BYTES};
+
+/// How the bytes of a connection reach its protocol.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ReceiveMode {
+    /// In as many receive buffers as they fill.
+    #[default]
+    Buffers,
+    /// In one buffer each turn, so that a long body stays in the kernel behind its head.
+    Stepwise,
+    /// They stay in the kernel, and [`super::RecvBuffer::is_notification`] announces them.
+    Notify,
+}
+
+/// The bytes of all connections of a driver, by the way that they took.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PathCounts {
+    /// Received into the driver's buffers.
+    pub received_buffered: u64,
+    /// Received into their final memory.
+    pub received_direct: u64,
+    /// Received into a pipe.
+    pub received_spliced: u64,
+    /// Sent with a copy from user space.
+    pub sent_copied: u64,
+    /// Sent from a pipe.
+    pub sent_spliced: u64,
+    /// Sent with `SEND_ZC`, and not copied.
+    pub sent_zero_copy: u64,
+    /// Sent with `SEND_ZC`, but copied by the kernel.
+    pub sent_zero_copy_fallback: u64,
+}
+
+/// The receive mode of one connection, as its driver keeps it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct DirectState {
+    pub(super) mode: ReceiveMode,
+    /// Whether the protocol has taken nothing after the last notification.
+    pub(super) is_declined: bool,
+    is_nonblocking: bool,
+}
+
+impl DirectState {
+    /// Whether the next event is a notification instead of a buffer.
+    #[inline]
+    pub(super) fn notifies(self) -> bool {
+        self.mode == ReceiveMode::Notify && !self.is_declined
+    }
+
+    /// Prepares a socket for splice, whose flags do not keep it from blocking there.
+    pub(super) fn set_nonblocking(&mut self, socket: BorrowedFd<'_>) -> bool {
+        self.is_nonblocking =
+            self.is_nonblocking || rustix::io::ioctl_fionbio(socket, true).is_ok();
+        self.is_nonblocking
+    }
+}
+
+/// The pipes and counts of one driver. The methods fail if the connection is broken.
+#[derive(Debug, Default)]
+pub(super) struct DirectIo {
+    pub(super) pipes: PipePool,
+    pub(super) counts: PathCounts,
+}
+
+impl DirectIo {
+    pub(super) fn splice_from(
+        &mut self,
+        (socket, state): (BorrowedFd<'_>, &mut DirectState),
+        max: usize,
+    ) -> Result<Option<RetainedBuffer>, Errno> {
+        let Some(pipe) = self.pipes.take().filter(|_| state.set_nonblocking(socket)) else {
+            return Ok(None);
+        };
+        let len = unless_blocked(pipe.fill(socket, max))?;
+        state.is_declined &= len == 0;
+        self.counts.received_spliced += len as u64;
+        Ok((len > 0).then(|| RetainedBuffer::of_pipe(pipe)))
+    }
+
+    pub(super) fn read_into<'a>(
+        &mut self,
+        (socket, state): (BorrowedFd<'_>, &mut DirectState),
+        memory: &'a mut [MaybeUninit<u8>],
+    ) -> Result<&'a [u8], Errno> {
+        let max = memory.len().min(SEND_CHUNK_BYTES);
+        let bytes = recv(socket, &mut memory[..max], RecvFlags::DONTWAIT);
+        let bytes = unless_blocked(bytes.map(|((bytes, _), _)| &*bytes))?;
+        state.is_declined &= bytes.is_empty();
+        self.counts.received_direct += bytes.len() as u64;
+        Ok(bytes)
+    }
+
+    /// Sends a payload up to the end of its last pipe. Returns `false` if the socket is full before.
+    pub(super) fn send_piped(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        payload: &mut Payload,
+    ) -> Result<bool, Errno> {
+        while let Some((before, pipe)) = payload.next_pipe() {
+            let sent = if before == 0 {
+                let sent = unless_blocked(pipe.drain(socket))?;
+                payload.advance_pipe(sent);
+                self.counts.sent_spliced += sent as u64;
+                sent
+            } else {
+                let sent = unless_blocked(send_memory(socket, payload, before, SendFlags::MORE))?;
+                payload.advance(sent);
+                self.counts.sent_copied += sent as u64;
+                sent
+            };
+            if sent == 0 {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Sends up to `max` of the next bytes that a payload has in memory, without blocking.
+pub(super) fn send_memory(
+    socket: BorrowedFd<'_>,
+    payload: &Payload,
+    max: usize,
+    flags: SendFlags,
+) -> Result<usize, Errno> {
+    let (mut pieces, mut count) = ([IoSlice::new(&[]); MAX_PIECES], 0);
+    payload.each_piece(max.min(SEND_CHUNK_BYTES), |piece| {
+        pieces[count] = IoSlice::new(piece);
+        count += 1;
+    });
+    let flags = flags | SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
+    sendmsg(socket, &pieces[..count], &mut SendAncillaryBuffer::default(), flags)
+}
+
+/// Takes a call that would have blocked for one that has transferred nothing.
+fn unless_blocked<T: Default>(result: Result<T, Errno>) -> Result<T, Errno> {
+    match result {
+        Err(Errno::AGAIN | Errno::INTR) => Ok(T::default()),
+        result => result,
+    }
+}

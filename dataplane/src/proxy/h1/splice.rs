@@ -1,0 +1,183 @@
+//! Splices long bodies and the bulk data of tunnels between two HTTP/1 connections without TLS.
+//!
+//! A piece is only taken from the sender when the receiver has no output left. Otherwise the sender
+//! is paused, so each direction holds at most one pipe.
+
+use super::backend::State;
+use super::client::Stage;
+use crate::conn::ReceivePath;
+use crate::driver::{ConnKey, Driver};
+use crate::http::{Body, Framing};
+use crate::proxy::HttpProxy;
+use crate::proxy::exchange::{Downstream, ExchangeId, Upstream};
+use crate::shard::Context;
+
+/// Splicing begins when so much of a body or a chunk is left. For less, a copy is cheaper.
+const MIN_SPLICE_BYTES: u64 = 48 << 10;
+
+/// Whether the next bytes of `body` are worth splicing.
+#[inline]
+fn is_long(body: &Body, path: ReceivePath) -> bool {
+    body.opaque_bytes() >= if path.is_direct() { 1 } else { MIN_SPLICE_BYTES }
+}
+
+impl HttpProxy {
+    /// The connections to the client and to the backend, if bytes can be spliced between them.
+    fn splice_ends(&self, driver: &impl Driver, id: ExchangeId) -> Option<(ConnKey, ConnKey)> {
+        let exchange = self.exchanges.peek(id)?;
+        let (Downstream::Http1(client), Some(Upstream::Http1(backend))) =
+            (exchange.downstream, exchange.attempt.upstream)
+        else {
+            return None;
+        };
+        (driver.is_plain_socket(client) && driver.is_plain_socket(backend))
+            .then_some((client, backend))
+    }
+
+    /// The backend to which the rest of an upload can be spliced. A copy for a retry rules that out.
+    fn upload_target(&self, driver: &impl Driver, id: ExchangeId) -> Option<ConnKey> {
+        let (_, key) = self.splice_ends(driver, id)?;
+        let (exchange, backend) = (self.exchanges.peek(id)?, self.h1.backends.peek(key)?);
+        let is_open = backend.state == State::Busy(id) && !backend.has_send_failed;
+        (is_open && !exchange.attempt.replay.is_kept()).then_some(key)
+    }
+
+    /// Decides whether the next bytes of a response are spliced.
+    pub(super) fn choose_response_path<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        id: ExchangeId,
+    ) {
+        let Some(backend) = self.h1.backends.peek(key) else { return };
+        let is_direct = backend.response.body.as_ref().is_some_and(|it| is_long(it, backend.path))
+            && self.splice_ends(cx.driver, id).is_some();
+        if let Some(backend) = self.h1.backends.get(key) {
+            backend.path.set_direct(cx.driver, key, is_direct);
+        }
+    }
+
+    /// Decides whether the next bytes of a request are spliced.
+    #[inline]
+    pub(super) fn choose_request_path<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(client) = self.h1.clients.peek(key) else { return };
+        let is_direct = match client.stage {
+            Stage::Exchange(id) => {
+                is_long(&client.body, client.path) && self.upload_target(cx.driver, id).is_some()
+            }
+            Stage::Tunnel(_) => return,
+            Stage::Head | Stage::Closing => false,
+        };
+        if let Some(client) = self.h1.clients.get(key) {
+            client.path.set_direct(cx.driver, key, is_direct);
+        }
+    }
+
+    /// A backend has bytes that are still in the kernel.
+    pub(super) fn h1_backend_readable<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let state = self.h1.backends.peek(key).map(|backend| backend.state);
+        let Some(State::Busy(id) | State::Tunnel(id)) = state else { return };
+        let Some((client_key, _)) = self.splice_ends(cx.driver, id) else { return };
+        let (Some(exchange), Some(client), Some(backend)) =
+            (self.exchanges.get(id), self.h1.clients.get(client_key), self.h1.backends.get(key))
+        else {
+            return;
+        };
+        if client.out.pending() > 0 {
+            backend.is_paused = true;
+            exchange.deadlines.paused_since.get_or_insert(self.now.mono);
+            return cx.driver.pause(key);
+        }
+        let (max, body) = match (backend.state, &mut backend.response.body) {
+            (State::Tunnel(_), _) => (usize::MAX, None),
+            (_, Some(body)) => (body.opaque_bytes() as usize, Some(body)),
+            (_, None) => return,
+        };
+        let Some(piece) = cx.driver.splice(key, client_key, max) else { return };
+        let (len, is_chunked) = (piece.size(), client.response.body == Framing::Chunked);
+        client.output(&mut self.io);
+        client.out.push_retained(&mut self.io.buffers, piece, is_chunked);
+        self.stats.upstream_bytes.add(len as u64);
+        exchange.response.body_bytes += len as u64;
+        exchange.deadlines.last_progress = self.now.mono;
+        let Some(body) = body else {
+            backend.path.note_stream(cx.driver, (key, client_key), len);
+            return self.restart_tunnel_timer(id);
+        };
+        body.skip(len as u64);
+        backend.path.set_direct(cx.driver, key, body.opaque_bytes() > 0);
+        if body.is_done() {
+            self.forward_response_end(id, &[]);
+            self.response_complete(cx, key, id, false);
+        }
+    }
+
+    /// A client has bytes that are still in the kernel.
+    pub(super) fn h1_client_readable<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some((id, backend_key, max)) = self.client_splice(cx.driver, key) else {
+            return self.choose_request_path(cx, key);
+        };
+        let (Some(exchange), Some(client), Some(backend)) =
+            (self.exchanges.get(id), self.h1.clients.get(key), self.h1.backends.get(backend_key))
+        else {
+            return;
+        };
+        if backend.out.pending() > 0 {
+            client.is_paused = true;
+            return cx.driver.pause(key);
+        }
+        let Some(piece) = cx.driver.splice(key, backend_key, max) else { return };
+        let (len, is_tunnel) = (piece.size(), client.stage == Stage::Tunnel(id));
+        backend.out.prepare(backend_key, &mut self.io);
+        let is_chunked = exchange.request.head.is_chunked && !is_tunnel;
+        backend.out.push_retained(&mut self.io.buffers, piece, is_chunked);
+        self.stats.received_bytes.add(len as u64);
+        exchange.request.body_bytes += len as u64;
+        if is_tunnel {
+            client.path.note_stream(cx.driver, (key, backend_key), len);
+            return self.restart_tunnel_timer(id);
+        }
+        client.body.skip(len as u64);
+        client.path.set_direct(cx.driver, key, client.body.opaque_bytes() > 0);
+        if client.body.is_done() {
+            self.forward_request_end(id, &[]);
+        } else if exchange.deadlines.client_has_sent(self.now.mono) {
+            self.arm_exchange(id);
+        }
+    }
+
+    /// The exchange and the backend for a client's next bytes, and how many of them may be spliced.
+    fn client_splice(
+        &self,
+        driver: &impl Driver,
+        key: ConnKey,
+    ) -> Option<(ExchangeId, ConnKey, usize)> {
+        let client = self.h1.clients.peek(key).filter(|client| !client.has_input())?;
+        let id = client.exchange()?;
+        if client.stage == Stage::Tunnel(id) {
+            return Some((id, self.splice_ends(driver, id)?.1, usize::MAX));
+        }
+        // The bytes beyond `maxBodySize` come in a buffer, and are rejected there.
+        let sent = self.exchanges.peek(id)?.request.body_bytes;
+        let max = client.body.opaque_bytes().min(self.settings.max_body_bytes.saturating_sub(sent));
+        Some((id, self.upload_target(driver, id).filter(|_| max > 0)?, max as usize))
+    }
+
+    /// Counts a buffer that one side of a tunnel has sent.
+    pub(super) fn note_tunnel_buffer<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        from: ConnKey,
+        len: usize,
+    ) {
+        let Some((client, backend)) = self.splice_ends(cx.driver, id) else { return };
+        let (path, to) = match from == client {
+            true => (self.h1.clients.get(from).map(|it| &mut it.path), backend),
+            false => (self.h1.backends.get(from).map(|it| &mut it.path), client),
+        };
+        if let Some(path) = path {
+            path.note_stream(cx.driver, (from, to), len);
+        }
+    }
+}

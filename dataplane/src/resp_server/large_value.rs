@@ -1,0 +1,50 @@
+//! Receives long arguments from the socket into the memory that will hold the value.
+
+#![forbid(unsafe_code)]
+
+use std::io;
+
+use super::RespServer;
+use crate::driver::{ConnKey, Driver};
+use crate::shard::Context;
+
+/// Direct receiving begins when so much of an argument is missing. For less, a copy is cheaper.
+const MIN_DIRECT_BYTES: usize = 64 << 10;
+
+impl RespServer {
+    /// Decides after a buffer of a client where its next bytes go.
+    #[inline]
+    pub(super) fn choose_receive_path<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(input) = self.conns.get(key).map(|conn| &mut conn.input) else { return };
+        if input.large.is_none() && input.path.is_default() {
+            return;
+        }
+        let min = if input.path.is_direct() { 0 } else { MIN_DIRECT_BYTES };
+        let is_direct = input.large.as_ref().is_some_and(|large| large.missing() >= min);
+        input.path.note_buffer(cx.driver, key);
+        input.path.set_direct(cx.driver, key, is_direct);
+    }
+
+    /// A client has bytes that are still in the kernel.
+    pub(super) fn read_large_value<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+    ) -> io::Result<()> {
+        let Some(conn) = self.conns.get(key) else { return Ok(()) };
+        let may_read = conn.closing.is_none() && conn.input.backlog.is_empty();
+        let Some(large) = conn.input.large.as_mut().filter(|_| may_read) else {
+            conn.input.path.set_direct(cx.driver, key, false);
+            return Ok(());
+        };
+        let len = large.read_from(cx.driver, key) as u64;
+        conn.received += len;
+        conn.session.last_seen = cx.now;
+        self.stats.received_bytes.add(len);
+        if !conn.input.append(&mut self.pool, &[]) {
+            return Ok(());
+        }
+        conn.input.path.set_direct(cx.driver, key, false);
+        self.after_append(cx, key)
+    }
+}
