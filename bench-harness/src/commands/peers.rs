@@ -20,7 +20,8 @@ const COMMANDS: &str = "commands";
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PeersOptions {
     /// Comparisons [default: all]: get, set, get-pipelined, set-pipelined, get-many-keys,
-    /// set-many-keys, commands, get-latency, proxy, proxy-latency.
+    /// set-many-keys, commands, get-latency, proxy, proxy-latency, proxy-16k, proxy-1m,
+    /// proxy-upload, tcp-1m, http2-backend, http2, grpc.
     #[arg(value_name = "NAME", value_parser = benchmark)]
     benchmarks: Vec<&'static str>,
     /// Path of a program that is not in PATH: valkey-server=/opt/valkey/bin/valkey-server.
@@ -157,7 +158,7 @@ impl PeersOptions {
     ) -> Result<Comparison, String> {
         Ok(Comparison {
             servers: benchmark.servers(installed),
-            helpers: benchmark.helpers(),
+            helpers: benchmark.helpers(installed),
             load: benchmark.load()?,
             rounds: self.rounds,
             server_cores: vec![0],

@@ -4,13 +4,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Configurations that are part of this program.
-const CONFIGS: [(&str, &str); 3] = [
-    ("nginx.conf", include_str!("nginx.conf")),
-    ("haproxy.cfg", include_str!("haproxy.cfg")),
-    ("envoy.yaml", include_str!("envoy.yaml")),
-];
-
 /// Programs by name, and a directory with their configurations, which goes with this value.
 pub(crate) struct Installed {
     named: Vec<(String, PathBuf)>,
@@ -26,7 +19,7 @@ impl Installed {
         let configs = std::env::temp_dir().join(format!("corelane-peers-{}", std::process::id()));
         let failed = |error: std::io::Error| format!("{}: {error}", configs.display());
         fs::create_dir_all(&configs).map_err(failed)?;
-        for (name, content) in CONFIGS {
+        for (name, content) in super::configs::files() {
             fs::write(configs.join(name), content).map_err(failed)?;
         }
         Ok(Self { named, configs })

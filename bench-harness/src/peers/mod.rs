@@ -3,8 +3,10 @@
 //!
 //! Each is set up as its own documentation would for one core, without logs.
 
+mod configs;
 mod find;
 mod page;
+mod servers;
 mod table;
 
 use std::path::{Path, PathBuf};
@@ -14,6 +16,7 @@ use crate::options::LoadOptions;
 
 pub(crate) use find::Installed;
 pub(crate) use page::{COMMANDS_TITLE, put};
+use servers::{CORELANE, PEERS, Peer};
 pub(crate) use table::table;
 
 /// One comparison.
@@ -30,7 +33,25 @@ pub(crate) struct Benchmark {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Cache,
+    /// HTTP/1.1 in front of a null server. The other proxies are in front of nginx.
     Proxy,
+    /// HTTP/1.1, set up for long bodies.
+    BulkProxy,
+    TcpProxy,
+    /// HTTP/2 to the backend.
+    Http2Proxy,
+}
+
+/// The body of a POST in an HTTP/1.1 load.
+const UPLOAD_BYTES: usize = 256 << 10;
+
+const fn proxy(
+    name: &'static str,
+    title: &'static str,
+    role: Role,
+    load: &'static str,
+) -> Benchmark {
+    Benchmark { name, title, role, load }
 }
 
 /// Of all caches: keys of 16 bytes with values of 64, and 100,000 of them if the load does not say.
@@ -39,7 +60,7 @@ const fn cache(name: &'static str, title: &'static str, load: &'static str) -> B
 }
 
 /// All comparisons, in the order of the page.
-pub(crate) const BENCHMARKS: [Benchmark; 9] = [
+pub(crate) const BENCHMARKS: [Benchmark; 16] = [
     cache("get", "GET, 50 connections", "{closed: true, mix: get, connections: 50}"),
     cache("set", "SET, 50 connections", "{closed: true, mix: set, connections: 50}"),
     cache(
@@ -79,53 +100,47 @@ pub(crate) const BENCHMARKS: [Benchmark; 9] = [
         role: Role::Proxy,
         load: "{rate: 10k, connections: 64, arrivals: poisson}",
     },
-];
-
-/// A server, and its command behind the path of its program.
-struct Peer {
-    /// What people call it.
-    label: &'static str,
-    program: &'static str,
-    role: Role,
-    arguments: &'static str,
-}
-
-const fn peer(
-    label: &'static str,
-    program: &'static str,
-    role: Role,
-    arguments: &'static str,
-) -> Peer {
-    Peer { label, program, role, arguments }
-}
-
-const CORELANE: &str = "corelane";
-
-/// Corelane comes first: a comparison measures the others by the first one.
-const PEERS: [Peer; 7] = [
-    peer(
-        "Corelane",
-        CORELANE,
-        Role::Cache,
-        "serve --cpus 0 --resp 127.0.0.1:{port} --cluster off --http off --admin off \
-         --durability none",
+    proxy(
+        "proxy-16k",
+        "Responses of 16 KiB through a proxy, 32 connections",
+        Role::BulkProxy,
+        "{closed: true, connections: 32, path: [/16k]}",
     ),
-    peer("Redis", "redis-server", Role::Cache, "--port {port} --save '' --appendonly no"),
-    peer("Valkey", "valkey-server", Role::Cache, "--port {port} --save '' --appendonly no"),
-    peer(
-        "Corelane",
-        CORELANE,
-        Role::Proxy,
-        "serve --cpus 0 --http 127.0.0.1:{port} --proxy http://127.0.0.1:{backend} \
-         --resp 127.0.0.1:0 --cluster off --admin off --durability none",
+    proxy(
+        "proxy-1m",
+        "Responses of 1 MiB through a proxy, 32 connections",
+        Role::BulkProxy,
+        "{closed: true, connections: 32, path: [/1m]}",
     ),
-    peer("nginx", "nginx", Role::Proxy, "-e stderr -c {file:{configs}/nginx.conf}"),
-    peer("HAProxy", "haproxy", Role::Proxy, "-db -f {file:{configs}/haproxy.cfg}"),
-    peer(
-        "Envoy",
-        "envoy",
-        Role::Proxy,
-        "-c {file:{configs}/envoy.yaml} --concurrency 1 --disable-hot-restart -l warning",
+    proxy(
+        "proxy-upload",
+        "Uploads of 256 KiB through a proxy, 32 connections",
+        Role::BulkProxy,
+        "{closed: true, connections: 32, path: [/upload], method: POST}",
+    ),
+    proxy(
+        "tcp-1m",
+        "Responses of 1 MiB through a TCP proxy, 32 connections",
+        Role::TcpProxy,
+        "{closed: true, connections: 32, path: [/1m]}",
+    ),
+    proxy(
+        "http2-backend",
+        "HTTP/1.1 clients and an HTTP/2 backend, 64 connections",
+        Role::Http2Proxy,
+        "{closed: true, connections: 64, path: [/128]}",
+    ),
+    proxy(
+        "http2",
+        "HTTP/2 on both sides, 8 connections with 16 streams",
+        Role::Http2Proxy,
+        "{closed: true, connections: 8, streams: 16, http2: true, path: [/128]}",
+    ),
+    proxy(
+        "grpc",
+        "Unary gRPC, 8 connections with 16 streams",
+        Role::Http2Proxy,
+        "{closed: true, connections: 8, streams: 16, grpc: true, path: [/bench.Echo/Call], body: hello}",
     ),
 ];
 
@@ -156,13 +171,18 @@ impl Benchmark {
     pub(crate) fn servers(&self, installed: &Installed) -> Vec<Program> {
         let mut servers: Vec<Program> = Vec::new();
         for (peer, path) in self.peers(installed) {
-            let arguments = peer.arguments.replace("{configs}", &installed.configs());
+            let arguments = peer.arguments(self.role).unwrap_or_default();
+            let arguments = arguments.replace("{configs}", &installed.configs());
             let name = peer.program.trim_end_matches("-server").to_owned();
             servers.push(Program { name, command: format!("{} {arguments}", quote(&path)) });
         }
         let floor = match self.role {
             Role::Cache => "{bench} floor resp --port {port}",
-            Role::Proxy => "{bench} floor relay --port {port} --to 127.0.0.1:{backend}",
+            // The relay translates nothing, so its backend must speak the protocol of the load.
+            _ if self.load().is_ok_and(|load| load.uses_http2()) => {
+                "{bench} floor relay --port {port} --to 127.0.0.1:{h2}"
+            }
+            _ => "{bench} floor relay --port {port} --to 127.0.0.1:{backend}",
         };
         servers.push(Program { name: "floor".into(), command: floor.into() });
         servers
@@ -178,7 +198,7 @@ impl Benchmark {
     }
 
     fn peers(&self, installed: &Installed) -> impl Iterator<Item = (&'static Peer, PathBuf)> {
-        let peers = PEERS.iter().filter(|peer| peer.role == self.role);
+        let peers = PEERS.iter().filter(|peer| peer.arguments(self.role).is_some());
         peers.filter_map(|peer| Some((peer, installed.path(peer.program)?)))
     }
 
@@ -188,13 +208,24 @@ impl Benchmark {
     }
 
     /// What proxies pass requests on to.
-    pub(crate) fn helpers(&self) -> Vec<Program> {
+    pub(crate) fn helpers(&self, installed: &Installed) -> Vec<Program> {
+        let nginx = |name: &str, config: &str| {
+            let program = quote(&installed.path("nginx").unwrap_or_else(|| "nginx".into()));
+            let configs = installed.configs();
+            let command =
+                format!("{program} -e stderr -p {configs} -c {{file:{configs}/{config}}}");
+            Program { name: name.into(), command }
+        };
         match self.role {
             Role::Cache => Vec::new(),
             Role::Proxy => vec![Program {
                 name: "backend".into(),
                 command: "{bench} floor http --port {port}".into(),
             }],
+            Role::BulkProxy | Role::TcpProxy => vec![nginx("backend", "backend.conf")],
+            Role::Http2Proxy => {
+                vec![nginx("backend", "backend.conf"), nginx("h2", "backend-h2.conf")]
+            }
         }
     }
 
@@ -208,8 +239,11 @@ impl Benchmark {
         load.fill = self.role == Role::Cache;
         load.url = Some(match self.role {
             Role::Cache => "redis://127.0.0.1:{port}".into(),
-            Role::Proxy => "http://127.0.0.1:{port}/".into(),
+            _ => "http://127.0.0.1:{port}/".into(),
         });
+        if load.method.as_deref() == Some("POST") {
+            load.body = Some("x".repeat(UPLOAD_BYTES));
+        }
         load.duration = Some("2s".into());
         load.warmup = Some("200ms".into());
         Ok(load)

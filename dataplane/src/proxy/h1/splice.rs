@@ -85,6 +85,7 @@ impl HttpProxy {
         };
         if client.out.pending() > 0 {
             backend.is_paused = true;
+            self.stats.upstream_pauses.add(1);
             exchange.deadlines.paused_since.get_or_insert(self.now.mono);
             return cx.driver.pause(key);
         }
@@ -124,6 +125,7 @@ impl HttpProxy {
         };
         if backend.out.pending() > 0 {
             client.is_paused = true;
+            self.stats.pauses.add(1);
             return cx.driver.pause(key);
         }
         let Some(piece) = cx.driver.splice(key, backend_key, max) else { return };

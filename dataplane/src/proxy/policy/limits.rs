@@ -360,6 +360,8 @@ pub(in crate::proxy) fn bucket_name<'a>(
             }
             (KeyPart::ClientAddress { v4, v6 }, Ok(ip)) => address(&mut name, ip, v4, v6),
             (KeyPart::Path, _) if value.starts_with('/') => {
+                // Envoy's `:path` includes the query.
+                let value = value.split('?').next().unwrap_or_default();
                 let mut scratch = Vec::new();
                 path(
                     &mut name,
@@ -480,7 +482,7 @@ mod tests {
 
     #[test]
     fn spellings_of_a_path_share_a_bucket() {
-        for spelling in ["/a/b", "//a///b", "/%61/./c/../b"] {
+        for spelling in ["/a/b", "//a///b", "/%61/./c/../b", "/a/b?c=/d"] {
             let spelling = spelling.to_owned();
             assert_eq!(bucket_name(b"x", [(KeyPart::Path, &spelling)].into_iter()), b"x:/a/b");
         }

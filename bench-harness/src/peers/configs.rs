@@ -1,0 +1,39 @@
+//! The files that the compared servers and their backend read.
+//!
+//! The configurations for bulk data and HTTP/2 differ from the plain ones only in the lines here.
+
+const NGINX: &str = include_str!("nginx.conf");
+const HAPROXY: &str = include_str!("haproxy.cfg");
+const ENVOY: &str = include_str!("envoy.yaml");
+const BACKEND: &str = include_str!("backend.conf");
+
+const NGINX_BULK: &str = "proxy_buffering off; proxy_request_buffering off; proxy_buffer_size 64k;
+            client_body_buffer_size 64k; proxy_http_version";
+
+const ENVOY_HTTP2: &str = r#"    typed_extension_protocol_options:
+      envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
+        "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
+        explicit_http_config: {http2_protocol_options: {}}
+"#;
+
+/// Names and contents.
+pub(super) fn files() -> [(&'static str, String); 14] {
+    let haproxy_bulk =
+        HAPROXY.replace("defaults\n", "    tune.bufsize 65536\ndefaults\n    option splice-auto\n");
+    [
+        ("nginx.conf", NGINX.into()),
+        ("nginx-bulk.conf", NGINX.replace("proxy_http_version", NGINX_BULK)),
+        ("haproxy.cfg", HAPROXY.into()),
+        ("haproxy-tcp.cfg", haproxy_bulk.replace("mode http\n    http-reuse always", "mode tcp")),
+        ("haproxy-bulk.cfg", haproxy_bulk),
+        ("haproxy-h2.cfg", HAPROXY.replace("{backend}", "{h2} proto h2")),
+        ("envoy.yaml", ENVOY.into()),
+        ("envoy-h2.yaml", ENVOY.replace("{backend}", "{h2}") + ENVOY_HTTP2),
+        ("envoy-tcp.yaml", include_str!("envoy-tcp.yaml").into()),
+        ("backend.conf", BACKEND.into()),
+        ("backend-h2.conf", BACKEND.replace(":{port};", ":{port} http2;")),
+        ("128", "x".repeat(128)),
+        ("16k", "x".repeat(16 << 10)),
+        ("1m", "x".repeat(1 << 20)),
+    ]
+}

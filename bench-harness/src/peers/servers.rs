@@ -1,0 +1,84 @@
+//! The servers that are compared, and their commands for each role.
+
+use super::Role;
+
+/// A server, and its command behind the path of its program.
+pub(super) struct Peer {
+    /// What people call it.
+    pub(super) label: &'static str,
+    pub(super) program: &'static str,
+    /// The roles in which it is compared, each with the text that replaces `{role}` in `arguments`.
+    roles: &'static [(Role, &'static str)],
+    arguments: &'static str,
+}
+
+pub(super) const CORELANE: &str = "corelane";
+
+/// Corelane comes first: a comparison measures the others by the first one.
+pub(super) const PEERS: [Peer; 6] = [
+    Peer {
+        label: "Corelane",
+        program: CORELANE,
+        roles: &[
+            (Role::Cache, "--resp 127.0.0.1:{port} --http off"),
+            (Role::Proxy, HTTP_PROXY),
+            (Role::BulkProxy, HTTP_PROXY),
+            (
+                Role::TcpProxy,
+                "--resp 127.0.0.1:0 --http off --proxy :{port}=tcp://127.0.0.1:{backend}",
+            ),
+            (
+                Role::Http2Proxy,
+                "--resp 127.0.0.1:0 --http 127.0.0.1:{port} --proxy h2c://127.0.0.1:{h2}",
+            ),
+        ],
+        arguments: "serve --cpus 0 {role} --cluster off --admin off --durability none",
+    },
+    Peer { label: "Redis", program: "redis-server", roles: &[(Role::Cache, "")], arguments: REDIS },
+    Peer {
+        label: "Valkey",
+        program: "valkey-server",
+        roles: &[(Role::Cache, "")],
+        arguments: REDIS,
+    },
+    Peer {
+        label: "nginx",
+        program: "nginx",
+        roles: &[(Role::Proxy, "nginx.conf"), (Role::BulkProxy, "nginx-bulk.conf")],
+        arguments: "-e stderr -c {file:{configs}/{role}}",
+    },
+    Peer {
+        label: "HAProxy",
+        program: "haproxy",
+        roles: &[
+            (Role::Proxy, "haproxy.cfg"),
+            (Role::BulkProxy, "haproxy-bulk.cfg"),
+            (Role::TcpProxy, "haproxy-tcp.cfg"),
+            (Role::Http2Proxy, "haproxy-h2.cfg"),
+        ],
+        arguments: "-db -f {file:{configs}/{role}}",
+    },
+    Peer {
+        label: "Envoy",
+        program: "envoy",
+        roles: &[
+            (Role::Proxy, "envoy.yaml"),
+            (Role::BulkProxy, "envoy.yaml"),
+            (Role::TcpProxy, "envoy-tcp.yaml"),
+            (Role::Http2Proxy, "envoy-h2.yaml"),
+        ],
+        arguments: "-c {file:{configs}/{role}} --concurrency 1 --disable-hot-restart -l warning",
+    },
+];
+
+const HTTP_PROXY: &str =
+    "--resp 127.0.0.1:0 --http 127.0.0.1:{port} --proxy http://127.0.0.1:{backend}";
+const REDIS: &str = "--port {port} --save '' --appendonly no";
+
+impl Peer {
+    /// Its arguments, if it is compared in this role.
+    pub(super) fn arguments(&self, role: Role) -> Option<String> {
+        let (_, text) = self.roles.iter().find(|(own, _)| *own == role)?;
+        Some(self.arguments.replace("{role}", text))
+    }
+}
