@@ -46,8 +46,17 @@ def limits(channel: grpc.Channel) -> None:
     while codes(channel, descriptor("log", hits=5)) != [OK, OK]:
         assert time.monotonic() < deadline, "the rejected calls have kept tokens"
     assert codes(channel, descriptor("log")) == [OVER_LIMIT, OVER_LIMIT]
+    assert codes(channel, descriptor("log", hits=0)) == [OVER_LIMIT, OVER_LIMIT], "no token is left"
     assert codes(channel, descriptor("log", "another key")) == [OK, OK]
     assert [codes(channel, descriptor("slots"))[0] for _ in range(2)] == [OK, OVER_LIMIT]
+
+
+def flood(channel: grpc.Channel) -> None:
+    """A limit without a free bucket rejects, since Envoy admits after an error."""
+    for key in range(10_000):
+        if codes(channel, descriptor("per-user", f"key{key}")) == [OVER_LIMIT, OVER_LIMIT]:
+            return
+    raise AssertionError("the buckets never ran out")
 
 
 def errors(channel: grpc.Channel) -> None:
@@ -61,3 +70,4 @@ def errors(channel: grpc.Channel) -> None:
 with grpc.insecure_channel(sys.argv[1], [("grpc.enable_http_proxy", 0)]) as connection:
     errors(connection)
     limits(connection)
+    flood(connection)

@@ -8,7 +8,7 @@ const ENVOY: &str = include_str!("envoy.yaml");
 const BACKEND: &str = include_str!("backend.conf");
 
 const NGINX_BULK: &str = "proxy_buffering off; proxy_request_buffering off; proxy_buffer_size 64k;
-            client_body_buffer_size 64k; proxy_http_version";
+            proxy_buffers 8 64k; client_body_buffer_size 64k; proxy_http_version";
 
 const ENVOY_HTTP2: &str = r#"    typed_extension_protocol_options:
       envoy.extensions.upstreams.http.v3.HttpProtocolOptions:

@@ -60,10 +60,10 @@ impl ReceivePath {
         (key, to): (ConnKey, ConnKey),
         len: usize,
     ) {
-        let is_full = len >= RECEIVE_BUFFER_BYTES;
-        self.streak = if is_full == self.is_direct() { 0 } else { self.streak + 1 };
+        let is_bulk = len >= RECEIVE_BUFFER_BYTES && driver.has_free_pipe();
+        self.streak = if is_bulk == self.is_direct() { 0 } else { self.streak + 1 };
         if self.streak >= STREAM_STREAK {
-            let is_direct = is_full && driver.is_plain_socket(key) && driver.is_plain_socket(to);
+            let is_direct = is_bulk && driver.is_plain_socket(key) && driver.is_plain_socket(to);
             self.set(
                 driver,
                 key,

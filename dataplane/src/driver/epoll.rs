@@ -362,6 +362,10 @@ impl Driver for Epoll {
         true
     }
 
+    fn has_free_pipe(&self) -> bool {
+        self.direct.pipes.has_free()
+    }
+
     fn set_receive_mode(&mut self, key: ConnKey, mode: ReceiveMode) {
         if let Some(conn) = self.conns.get_mut(key) {
             conn.direct.mode = mode;

@@ -260,6 +260,11 @@ pub trait Driver {
         false
     }
 
+    /// Whether [`Driver::splice`] would find a pipe now. Without one, ordinary receives are faster.
+    fn has_free_pipe(&self) -> bool {
+        false
+    }
+
     /// Chooses how a connection's next bytes are delivered. Only a plain socket obeys, and some
     /// buffers may still arrive before the first notification.
     fn set_receive_mode(&mut self, _conn: ConnKey, _mode: ReceiveMode) {}

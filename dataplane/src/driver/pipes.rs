@@ -99,6 +99,12 @@ impl PipePool {
         Some(pipe)
     }
 
+    /// Whether [`Self::take`] can be expected to succeed.
+    pub(super) fn has_free(&self) -> bool {
+        self.pipes.iter().any(|pipe| Rc::strong_count(pipe) == 1)
+            || self.pipes.len() < self.max_pipes && self.retry_at <= clock::monotonic()
+    }
+
     fn open(&mut self) -> Option<Rc<Pipe>> {
         // The bytes that a closed connection has left in a pipe must reach nobody else.
         self.pipes.retain(|pipe| Rc::strong_count(pipe) > 1);
@@ -140,7 +146,7 @@ mod tests {
     fn pipes_are_bounded_and_never_handed_out_with_bytes() {
         let mut pool = PipePool { max_pipes: 2, ..PipePool::default() };
         let (first, second) = (pool.take().unwrap(), pool.take().unwrap());
-        assert!(pool.take().is_none());
+        assert!(!pool.has_free() && pool.take().is_none());
         let (socket, mut peer) = UnixStream::pair().unwrap();
         peer.write_all(b"secret").unwrap();
         assert_eq!(first.fill(socket.as_fd(), 100), Ok(6));

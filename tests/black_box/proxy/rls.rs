@@ -31,7 +31,7 @@ spec:
 fn start(driver: &str, backend: SocketAddr, folder: &Folder) -> (Node, SocketAddr) {
     let file = folder.write("a.yaml", &manifests(&[backend], "", POLICIES));
     let options = Options::driver(driver).arg("--shards").arg("3").arg("--rls=127.0.0.1:0");
-    let node = Node::start_with(configured(options, &file));
+    let node = Node::start_with(configured(options.arg("--limit-buckets=300"), &file));
     let output = node.output();
     let address = output.lines().find_map(|line| line.strip_prefix("rls listening on "));
     let address = address.expect("the address is announced").parse().unwrap();

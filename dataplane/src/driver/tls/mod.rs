@@ -327,6 +327,10 @@ impl<D: Driver> Driver for Tls<D> {
         !self.sessions.has(conn) && self.inner.is_plain_socket(conn)
     }
 
+    fn has_free_pipe(&self) -> bool {
+        self.inner.has_free_pipe()
+    }
+
     fn set_receive_mode(&mut self, conn: ConnKey, mode: ReceiveMode) {
         if !self.sessions.has(conn) {
             self.inner.set_receive_mode(conn, mode);

@@ -241,6 +241,10 @@ impl Driver for Uring {
         true
     }
 
+    fn has_free_pipe(&self) -> bool {
+        self.direct.pipes.has_free()
+    }
+
     fn set_receive_mode(&mut self, key: ConnKey, mode: ReceiveMode) {
         self.change_receive_mode(key, mode);
     }

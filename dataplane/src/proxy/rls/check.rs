@@ -79,21 +79,21 @@ impl HttpProxy {
                 Some(reply) => reply.map(Check::Decided),
                 None => self.take_tokens(Buckets::of(shard), id, descriptor, call.hits(descriptor)),
             };
-            let status = match check {
-                Ok(Check::Decided(reply)) => self.descriptor_status(descriptor, reply),
-                Ok(Check::Unknown) => Ok(self.unknown_descriptor(descriptor)),
+            let (status, retry_after) = match check {
+                Ok(Check::Decided(reply)) => {
+                    let is_probe = call.hits(descriptor) == 0 && !descriptor.is_negative_hits;
+                    self.descriptor_status(descriptor, reply, is_probe)
+                }
+                Ok(Check::Unknown) => self.unknown_descriptor(descriptor),
                 Ok(Check::Pending) => {
                     if let Some(routing) = self.exchanges.get(id).map(|it| &mut it.routing) {
                         (routing.wait, routing.rls_call) = (Some(Wait::LimitCheck), Some(call));
                     }
                     return;
                 }
-                Err(error) => Err(error),
+                Err(error) => self.undecided_descriptor(error),
             };
-            match status {
-                Ok((status, retry_after)) => call.add_status(status, retry_after),
-                Err(error) => return self.respond_with_error(id, error),
-            }
+            call.add_status(status, retry_after);
         }
         // Envoy does not report the end of its request, so concurrency slots have to expire.
         if let Some(exchange) = self.exchanges.get(id).filter(|_| call.response.overall_code == OK)
@@ -139,24 +139,30 @@ impl HttpProxy {
     }
 
     /// The status of a descriptor, and the seconds after which a rejected request may succeed.
+    /// A probe, which takes no tokens, is rejected if none is left.
     fn descriptor_status(
         &mut self,
         descriptor: &Descriptor,
         reply: LimitReply,
-    ) -> Result<(DescriptorStatus, Option<u64>), ProxyError> {
+        is_probe: bool,
+    ) -> (DescriptorStatus, Option<u64>) {
         let Some(limit) = limit_of(self.served.get(), descriptor) else {
-            return Ok(self.unknown_descriptor(descriptor)); // it has just been removed
+            return self.unknown_descriptor(descriptor); // it has just been removed
         };
-        let (status, rate) = match reply {
+        let (mut status, rate) = match reply {
             LimitReply::Shard(reply) => (reply.status(limit), limit.tokens()),
-            LimitReply::Managed(outcome) if outcome.is_enforced => {
-                (status_of(&outcome)?, outcome.quota.rate.into())
-            }
+            LimitReply::Managed(outcome) if outcome.is_enforced => match status_of(&outcome) {
+                Ok(status) => (status, outcome.quota.rate.into()),
+                Err(error) => return self.undecided_descriptor(error),
+            },
             LimitReply::Managed(_) => {
                 self.stats.rls_ok.add(1);
-                return Ok(unlimited());
+                return unlimited();
             }
         };
+        if is_probe && status.remaining == 0 {
+            (status.limited, status.retry_after) = (true, Some(status.more_after.max(1)));
+        }
         (if status.limited { &self.stats.rls_over_limit } else { &self.stats.rls_ok }).add(1);
         let seconds = status.retry_after.unwrap_or(status.more_after);
         let descriptor_status = DescriptorStatus {
@@ -165,7 +171,16 @@ impl HttpProxy {
             limit_remaining: status.remaining.try_into().unwrap_or(u32::MAX),
             duration_until_reset: Some(Duration { seconds }),
         };
-        Ok((descriptor_status, status.retry_after))
+        (descriptor_status, status.retry_after)
+    }
+
+    /// Rejects a descriptor that has found no bucket. After an error, Envoy would by default admit
+    /// the request, whatever the other limits of the call say.
+    #[cold]
+    fn undecided_descriptor(&self, error: ProxyError) -> (DescriptorStatus, Option<u64>) {
+        self.observers.errors.add(error);
+        self.stats.rls_over_limit.add(1);
+        (DescriptorStatus { code: OVER_LIMIT, ..DescriptorStatus::default() }, None)
     }
 
     #[cold]
