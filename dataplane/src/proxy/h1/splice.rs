@@ -51,7 +51,8 @@ impl HttpProxy {
     ) {
         let Some(backend) = self.h1.backends.peek(key) else { return };
         let is_direct = backend.response.body.as_ref().is_some_and(|it| is_long(it, backend.path))
-            && self.splice_ends(cx.driver, id).is_some() && cx.driver.has_free_pipe();
+            && self.splice_ends(cx.driver, id).is_some()
+            && cx.driver.has_free_pipe();
         if let Some(backend) = self.h1.backends.get(key) {
             backend.path.set_direct(cx.driver, key, is_direct);
         }
@@ -63,7 +64,9 @@ impl HttpProxy {
         let Some(client) = self.h1.clients.peek(key) else { return };
         let is_direct = match client.stage {
             Stage::Exchange(id) => {
-                is_long(&client.body, client.path) && self.upload_target(cx.driver, id).is_some() && cx.driver.has_free_pipe()
+                is_long(&client.body, client.path)
+                    && self.upload_target(cx.driver, id).is_some()
+                    && cx.driver.has_free_pipe()
             }
             Stage::Tunnel(_) => return,
             Stage::Head | Stage::Closing => false,

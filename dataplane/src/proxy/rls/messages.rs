@@ -106,10 +106,11 @@ impl RateLimit {
     pub(super) fn new(name: &str, rate: u64, period: Nanos) -> Self {
         const DAY: u64 = 86_400 * Nanos::SECOND.0;
         let (month, year) = ((5, period.0.clamp(28 * DAY, 31 * DAY)), (6, 365 * DAY));
-        let units = [(1, Nanos::SECOND.0), (2, DAY / 1_440), (3, DAY / 24), (4, DAY), (7, 7 * DAY), month];
+        let units =
+            [(1, Nanos::SECOND.0), (2, DAY / 1_440), (3, DAY / 24), (4, DAY), (7, 7 * DAY), month];
         let (unit, nanos) = units.into_iter().find(|(_, it)| *it >= period.0).unwrap_or(year);
         let requests = u128::from(rate) * u128::from(nanos);
- let requests = (requests / u128::from(period.0.max(1))).max(1);
+        let requests = (requests / u128::from(period.0.max(1))).max(1);
         Self { requests_per_unit: requests.try_into().unwrap_or(u32::MAX), unit, name: name.into() }
     }
 }
@@ -131,7 +132,9 @@ mod tests {
             (1_000, (10, 1)),
             (10_000, (60, 2)),
             (86_400_000, (10, 4)),
-            (604_800_000, (10, 7)), (2_592_000_000, (10, 5)), (31_536_000_000, (10, 6)),
+            (604_800_000, (10, 7)),
+            (2_592_000_000, (10, 5)),
+            (31_536_000_000, (10, 6)),
         ] {
             let limit = RateLimit::new("a", 10, Nanos(millis * Nanos::MILLISECOND.0));
             assert_eq!((limit.requests_per_unit, limit.unit), expected, "{millis} ms");
