@@ -18,3 +18,4 @@ mod proxy_clients;
 mod proxy_servers;
 mod scripts;
 mod shutdown;
+mod zero_copy;
