@@ -101,6 +101,7 @@ counts! {
     counter refused_descriptors ["refused_connections", "reason" = "descriptors"]: "Connections refused, by reason.";
     counter refused_accepts ["refused_connections", "reason" = "failed"]: "Connections refused, by reason.";
     counter refused_draining ["refused_connections", "reason" = "draining"]: "Connections refused, by reason.";
+    counter refused_dispatch ["refused_connections", "reason" = "server_name"]: "Connections refused, by reason.";
     counter refused_header ["refused_connections", "reason" = "proxy_header"]: "Connections refused, by reason.";
     counter closed_protocol ["closed_connections", "reason" = "protocol"]: "Connections closed, by reason.";
     counter closed_query ["closed_connections", "reason" = "query_limit"]: "Connections closed, by reason.";
@@ -161,6 +162,7 @@ counts! {
     counter ejections ["tcp_ejections"]: "Times that an endpoint was paused after failures.";
     counter closed_done ["tcp_closed_connections", "cause" = "done"]: "Ended connections of TCP clients, by cause.";
     counter closed_no_route ["tcp_closed_connections", "cause" = "no_route"]: "Ended connections of TCP clients, by cause.";
+    counter closed_denied ["tcp_closed_connections", "cause" = "denied"]: "Ended connections of TCP clients, by cause.";
     counter closed_no_endpoint ["tcp_closed_connections", "cause" = "no_endpoint"]: "Ended connections of TCP clients, by cause.";
     counter closed_overloaded ["tcp_closed_connections", "cause" = "overloaded"]: "Ended connections of TCP clients, by cause.";
     counter closed_circuit_open ["tcp_closed_connections", "cause" = "circuit_open"]: "Ended connections of TCP clients, by cause.";
@@ -213,6 +215,8 @@ counts! {
     counter http2_requests ["http2_requests"]: "Requests of HTTP/2 clients.";
     counter http2_errors ["http2_closed_connections", "cause" = "protocol_error"]: "HTTP/2 connections that the node closed with an error, by cause.";
     counter http2_limits ["http2_closed_connections", "cause" = "limit"]: "HTTP/2 connections that the node closed with an error, by cause.";
+    counter mirrors_sent ["http_mirrored_requests", "outcome" = "sent"]: "Copies of requests for a RequestMirror filter, by outcome.";
+    counter mirrors_dropped ["http_mirrored_requests", "outcome" = "dropped"]: "Copies of requests for a RequestMirror filter, by outcome.";
     counter rls_ok ["rls_descriptors", "result" = "ok"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_over_limit ["rls_descriptors", "result" = "over_limit"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_unknown ["rls_descriptors", "result" = "unknown"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";

@@ -1,5 +1,7 @@
 //! What operators do with light members: create tokens, revoke them, and list instances.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use raft::now_ms;
@@ -12,8 +14,8 @@ use crate::cluster::features::{Feature, FeatureError};
 use crate::cluster::machine::{Answer, Command};
 use crate::cluster::member::Member;
 use crate::cluster::{Cluster, ClusterError};
-use crate::light::{Claims, MemberName, Role, RoleToken};
-use crate::mesh::Instance;
+use crate::light::{Claims, InvalidName, MemberName, Role, RoleToken};
+use crate::mesh::AppProtocol;
 use crate::resources::is_server_name;
 use crate::runtime::random;
 
@@ -45,6 +47,13 @@ pub struct RevokeRequest {
     pub name: MemberName,
 }
 
+/// `POST /api/v1/cluster/export`
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ExportRequest {
+    /// The name that this cluster is to have in other clusters.
+    pub name: String,
+}
+
 /// `GET /api/v1/instances`
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct InstanceList {
@@ -59,9 +68,12 @@ pub struct InstanceStatus {
     pub service: MemberName,
     /// Its SPIFFE ID.
     pub identity: String,
-    /// Address, ports and readiness.
-    #[serde(flatten)]
-    pub instance: Instance,
+    /// The inbound port of its sidecar.
+    pub address: SocketAddr,
+    /// The ports of the Service that it serves.
+    pub ports: BTreeMap<u16, AppProtocol>,
+    /// Whether its program passes the health check.
+    pub ready: bool,
 }
 
 /// Why a token is not created or revoked.
@@ -77,6 +89,10 @@ pub(crate) enum RoleError {
     InvalidDomain,
     #[error("--trust-domain: the cluster already has the trust domain {0}, which cannot change")]
     OtherDomain(String),
+    #[error("RemoteCluster {0}: spec.trustDomain: {1} is the trust domain of this cluster")]
+    OwnDomain(String, String),
+    #[error("expected a name of at most 63 lowercase letters, digits and dashes, as in east")]
+    ClusterName(#[from] InvalidName),
     #[error("{0}")]
     Feature(#[from] FeatureError),
     #[error("{0}")]
@@ -158,11 +174,15 @@ impl Cluster {
     pub(crate) fn instances(&self) -> InstanceList {
         let mesh = self.member.replicated.borrow().mesh.clone();
         let mut items = Vec::new();
-        for (name, service) in &mesh.services {
+        for (name, service) in
+            mesh.services.iter().filter(|(name, _)| **name != MemberName::gateway())
+        {
             items.extend(service.distinct_instances().into_iter().map(|instance| InstanceStatus {
                 service: name.clone(),
                 identity: name.spiffe_id(&mesh.trust_domain),
-                instance,
+                address: instance.address,
+                ports: instance.ports,
+                ready: instance.ready,
             }));
         }
         InstanceList { items }
