@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
@@ -44,6 +45,8 @@ pub(crate) struct ShardSetup {
     pub(crate) resp: Option<TcpListener>,
     /// Where those connect that speak TLS.
     pub(crate) resp_tls: Option<TcpListener>,
+    /// The Unix socket for Redis clients.
+    pub(crate) resp_socket: Option<UnixListener>,
     /// Where Envoy asks about rate limits.
     pub(crate) rls: Option<TcpListener>,
     /// Where clients of a cluster connect: one a shard, or none.
@@ -146,6 +149,7 @@ impl ShardSetup {
     ) -> Vec<ThreadSetup> {
         let (seed, budget) = (storage.seed, Arc::new(MemoryBudget::new(self.info.shards)));
         let (mut resp, mut resp_tls, mut rls) = (self.resp, self.resp_tls, self.rls);
+        let mut unix = self.resp_socket;
         let (mut cluster, mut links) = (self.cluster.into_iter(), links.into_iter());
         let mut cluster_tls = self.cluster_tls.into_iter();
         let (mut peers, mut replication) = (self.peers.into_iter(), self.replication.into_iter());
@@ -157,6 +161,8 @@ impl ShardSetup {
             let cluster = cluster.next().map(|socket| (socket, ServerMode::Cluster));
             let sockets = standalone.into_iter().chain(cluster);
             let sockets = sockets.map(|(it, mode)| (it.into(), Service::Resp(mode)));
+            let local = unix.take().map(|it| (it.into(), Service::Resp(ServerMode::Standalone)));
+            let sockets = sockets.chain(local);
             let standalone_tls = resp_tls.take().map(|socket| (socket, ServerMode::Standalone));
             let cluster_tls = cluster_tls.next().map(|socket| (socket, ServerMode::Cluster));
             let sockets_tls = standalone_tls.into_iter().chain(cluster_tls);

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod acl;
 mod bitmaps;
 mod cluster;
 mod connection;
@@ -19,6 +20,7 @@ mod pubsub;
 mod scripting;
 mod server;
 mod sets;
+mod sketches;
 mod sort;
 mod sorted_sets;
 mod streams;
@@ -108,7 +110,7 @@ impl CommandSpec {
 
 const SECOND_KEY: Keys = Keys::range(2, 2, 1);
 
-const GROUPS: [&[CommandSpec]; 19] = [
+const GROUPS: [&[CommandSpec]; 21] = [
     strings::ALL,
     hashes::ALL,
     lists::ALL,
@@ -118,6 +120,7 @@ const GROUPS: [&[CommandSpec]; 19] = [
     bitmaps::ALL,
     hyperloglog::ALL,
     geo::ALL,
+    sketches::ALL,
     keys::ALL,
     dump::ALL,
     sort::ALL,
@@ -126,6 +129,7 @@ const GROUPS: [&[CommandSpec]; 19] = [
     transactions::ALL,
     connection::ALL,
     server::ALL,
+    acl::ALL,
     cluster::ALL,
     limits::ALL,
 ];

@@ -17,6 +17,7 @@ mod connect;
 mod flow;
 mod mesh;
 mod relay;
+mod splice;
 
 use std::io;
 use std::sync::Arc;
@@ -193,6 +194,7 @@ impl<D: Driver> Protocol<D> for TcpProxy {
     fn event(&mut self, cx: &mut Context<'_, D>, event: Event) -> io::Result<()> {
         self.now = cx.now;
         match event {
+            Event::Received(key, loan) if loan.is_notification() => self.splice(cx, key),
             Event::Received(key, loan) => self.received(cx, key, loan),
             Event::Sent(key, payload) => self.sent(cx, key, payload),
             Event::Connected(key) => self.connected(cx, key),
