@@ -131,6 +131,7 @@ impl MeshProxy {
             config: served.clone(),
             directory: PeerLinks::new(1).0.directory().clone(),
             data_dir: None,
+            is_rejoining: false,
         })
         .map_err(|error| format!("cannot start the limit service: {error}"))?;
         let setup = shard_setup(proxy, &handle, settings)?;
