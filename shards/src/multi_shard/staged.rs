@@ -63,6 +63,7 @@ pub(super) enum MoveStage {
 
 /// See the module's text.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each script an allocation")]
 pub(super) enum StagedCommand {
     SetAllIfNone { looks: Parts, sets: Parts },
     Move { from: KeyLocation, to: KeyLocation, kind: MoveKind, stage: MoveStage },

@@ -77,13 +77,16 @@ fn put_item(out: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     put_string(out, bytes);
 }
 
+/// Gets a function that encodes one item.
+type ItemVisitor<'a> = dyn FnMut(&dyn Fn(&mut Vec<u8>)) + 'a;
+
 /// Visits the journal items for `blocks` blocks of a buffer, from offset `from` on. Returns the next
 /// offset, or `None` at the end. Blocks of zeroes are left out.
 pub(crate) fn export_sketch(
     buffer: &[u8],
     from: usize,
     blocks: usize,
-    visit: &mut dyn FnMut(&dyn Fn(&mut Vec<u8>)),
+    visit: &mut ItemVisitor<'_>,
 ) -> Option<usize> {
     visit(&|out| put_item(out, buffer.len(), &[]));
     let mut offset = from;

@@ -145,7 +145,11 @@ fn a_value_that_changes_during_its_send_arrives_intact(driver: &str) {
         assert_eq!(difference(value.as_bytes(), &reply), None, "{change}");
     }
     assert!(bytes_by(&node, "received", "direct") > BYTES as u64);
-    if driver == "uring" {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    let version: Vec<u32> = release.split('.').map_while(|part| part.parse().ok()).collect();
+    if driver != "uring" || version < vec![6, 2] {
+        assert_eq!(bytes_by(&node, "sent", "zero_copy_fallback"), 0, "SEND_ZC is not available");
+    } else {
         eventually("the kernel reports its copies", LIMIT, || {
             bytes_by(&node, "sent", "zero_copy_fallback") > 0
         });

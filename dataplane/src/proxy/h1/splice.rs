@@ -34,12 +34,14 @@ impl HttpProxy {
             .then_some((client, backend))
     }
 
-    /// The backend to which the rest of an upload can be spliced. A copy for a retry rules that out.
+    /// The backend to which the rest of an upload can be spliced. A copy for a retry or a mirror
+    /// rules that out.
     fn upload_target(&self, driver: &impl Driver, id: ExchangeId) -> Option<ConnKey> {
         let (_, key) = self.splice_ends(driver, id)?;
         let (exchange, backend) = (self.exchanges.peek(id)?, self.h1.backends.peek(key)?);
         let is_open = backend.state == State::Busy(id) && !backend.has_send_failed;
-        (is_open && !exchange.attempt.replay.is_kept()).then_some(key)
+        let is_copied = exchange.attempt.replay.is_kept() || exchange.routing.mirror.is_some();
+        (is_open && !is_copied).then_some(key)
     }
 
     /// Decides whether the next bytes of a response are spliced.

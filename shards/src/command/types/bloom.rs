@@ -156,10 +156,13 @@ pub(crate) fn insert(c: &mut Context<'_>) -> Done {
     add_items(c, n + 1, creates.then_some(options))
 }
 
-/// The filter of the key, if there is one, with its size in bytes.
+/// A filter and its size in bytes.
+type SizedFilter<'a> = (Filter<'a>, usize);
+
+/// The filter of the key, if there is one.
 fn read<'a>(
     c: &'a mut Context<'_>,
-) -> Result<(Option<(Filter<'a>, usize)>, &'a mut Reply), CommandError> {
+) -> Result<(Option<SizedFilter<'a>>, &'a mut Reply), CommandError> {
     let (found, reply) = c.read::<Bloom>(c.key(1))?;
     let open = |buffer| Filter::open(buffer).map(|filter| (filter, buffer.len())).ok_or(INCOMPLETE);
     Ok((found.map(|view| open(view.buffer())).transpose()?, reply))

@@ -166,11 +166,12 @@ fn a_home_that_has_paused_keeps_no_slot() {
         std::mem::take(&mut from.output).into_iter().filter_map(handle).collect::<Vec<Outcome>>()
     };
     let take = Operation::Take { cost: 1, lease: 0 };
-    let is_remote = |name: &Box<[u8]>| {
-        caller.submit((), name.clone(), Operation::Take { cost: 0, lease: 0 }, at(0));
+    let is_remote = |name: &String| {
+        caller.submit((), name.as_bytes().into(), Operation::Take { cost: 0, lease: 0 }, at(0));
         matches!(caller.output.pop(), Some(Output::Send(2, Message::Request(..))))
     };
-    let name = (0..).map(|n| format!("l:{n}").into_bytes().into()).find(is_remote).unwrap();
+    let name: Box<[u8]> =
+        (0..).map(|n| format!("l:{n}")).find(is_remote).unwrap().into_bytes().into();
     caller.submit((), name.clone(), take, at(0));
     deliver(&mut caller, 1, &mut home);
     deliver(&mut home, 2, &mut caller);
