@@ -63,7 +63,7 @@ pub(super) enum MoveStage {
 
 /// See the module's text.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost each script an allocation")]
+#[expect(clippy::large_enum_variant, reason = "the whole command is boxed")]
 pub(super) enum StagedCommand {
     SetAllIfNone { looks: Parts, sets: Parts },
     Move { from: KeyLocation, to: KeyLocation, kind: MoveKind, stage: MoveStage },

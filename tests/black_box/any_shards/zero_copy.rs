@@ -31,8 +31,8 @@ fn until_spliced(node: &Node, bytes: usize, mut transfer: impl FnMut()) {
 }
 
 fn connect(address: SocketAddr) -> TcpStream {
-    let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    let stream = TcpStream::connect(address).expect("socket I/O");
+    stream.set_read_timeout(Some(LIMIT)).expect("socket I/O");
     stream
 }
 
@@ -41,9 +41,12 @@ fn echo(mut stream: &TcpStream, bytes: &[u8]) {
     let mut echoed = Vec::new();
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            stream.write_all(bytes).and_then(|()| stream.shutdown(Shutdown::Write)).unwrap()
+            stream
+                .write_all(bytes)
+                .and_then(|()| stream.shutdown(Shutdown::Write))
+                .expect("socket I/O")
         });
-        stream.read_to_end(&mut echoed).unwrap();
+        stream.read_to_end(&mut echoed).expect("socket I/O");
     });
     assert_eq!(difference(bytes, &echoed), None);
 }
@@ -69,10 +72,10 @@ fn tunnels_splice(driver: &str) {
         let (mut stream, mut head) = (connect(node.http[0]), Vec::new());
         let request =
             "GET /upgrade HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n";
-        stream.write_all(request.as_bytes()).unwrap();
+        stream.write_all(request.as_bytes()).expect("socket I/O");
         while !head.ends_with(b"\r\n\r\n") {
             let mut byte = [0];
-            stream.read_exact(&mut byte).unwrap();
+            stream.read_exact(&mut byte).expect("socket I/O");
             head.extend(byte);
         }
         assert!(head.starts_with(b"HTTP/1.1 101 "));
@@ -98,9 +101,9 @@ fn http_bodies_splice(driver: &str) {
         let requests = [head.as_bytes(), &body, end.as_bytes(), next.as_bytes()].concat();
         until_spliced(&node, BYTES * 3 / 2, || {
             let mut writer = connect(node.http[0]);
-            let mut client = HttpClient::over(writer.try_clone().unwrap());
+            let mut client = HttpClient::over(writer.try_clone().expect("socket I/O"));
             std::thread::scope(|scope| {
-                scope.spawn(|| writer.write_all(&requests).unwrap());
+                scope.spawn(|| writer.write_all(&requests).expect("socket I/O"));
                 assert_eq!(difference(&body, &client.answer().body), None);
                 assert_eq!(client.answer().body.len(), 7);
             });
@@ -119,12 +122,12 @@ fn urgent_data_does_not_stall_a_splice(driver: &str) {
     let node = Node::start_with(Options::driver(driver).arg(route));
     let (mut stream, bytes, mut total) = (connect(at), vec![7; BYTES], BYTES as u64);
     until_spliced(&node, 1, || {
-        stream.write_all(&bytes).unwrap();
+        stream.write_all(&bytes).expect("socket I/O");
         total += BYTES as u64;
     });
-    rustix::net::send(&stream, b"!", rustix::net::SendFlags::OOB).unwrap();
-    stream.write_all(&bytes).and_then(|()| stream.shutdown(Shutdown::Write)).unwrap();
-    assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+    rustix::net::send(&stream, b"!", rustix::net::SendFlags::OOB).expect("socket I/O");
+    stream.write_all(&bytes).and_then(|()| stream.shutdown(Shutdown::Write)).expect("socket I/O");
+    assert_eq!(stream.read(&mut [0]).expect("socket I/O"), 0);
     assert_eq!(counter(&node, "corelane_tcp_received_bytes_total", &[]), total);
 }
 
@@ -136,12 +139,12 @@ fn a_value_that_changes_during_its_send_arrives_intact(driver: &str) {
     for change in ["SETRANGE k 20000000 changed", "SET k other", "DEL k", "FLUSHALL SYNC"] {
         assert_eq!(writer.command(&["SET", "k", &value]), Value::ok());
         let (mut reader, mut reply) = (connect(node.resp), format!("${BYTES}\r\n").into_bytes());
-        reader.write_all(b"GET k\r\n").unwrap();
-        reader.read_exact(&mut reply).unwrap();
+        reader.write_all(b"GET k\r\n").expect("socket I/O");
+        reader.read_exact(&mut reply).expect("socket I/O");
         writer.call(change);
         assert_eq!(writer.command(&["SET", "filler", &"x".repeat(BYTES)]), Value::ok());
         reply.resize(BYTES, 0);
-        reader.read_exact(&mut reply).unwrap();
+        reader.read_exact(&mut reply).expect("socket I/O");
         assert_eq!(difference(value.as_bytes(), &reply), None, "{change}");
     }
     assert!(bytes_by(&node, "received", "direct") > BYTES as u64);

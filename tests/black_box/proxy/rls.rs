@@ -34,7 +34,7 @@ fn start(driver: &str, backend: SocketAddr, folder: &Folder) -> (Node, SocketAdd
     let node = Node::start_with(configured(options.arg("--limit-buckets=300"), &file));
     let output = node.output();
     let address = output.lines().find_map(|line| line.strip_prefix("rls listening on "));
-    let address = address.expect("the address is announced").parse().unwrap();
+    let address = address.expect("the address is announced").parse().expect("an address");
     (node, address)
 }
 
@@ -51,7 +51,7 @@ fn envoy_and_routes_share_buckets(driver: &str) {
     for user in 0..8 {
         let first = get_as(&mut through_envoy, user);
         assert_eq!((first.status, first.field("x-ratelimit-remaining")), (200, Some("2")));
-        let limit = first.field("x-ratelimit-limit").unwrap();
+        let limit = first.field("x-ratelimit-limit").expect("a value");
         assert!(limit.contains("3;w=86400"), "{limit}");
         assert_eq!(get_as(&mut direct, user).status, 200);
         assert_eq!(get_as(&mut through_envoy, user).status, 200);
