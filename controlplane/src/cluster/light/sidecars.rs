@@ -1,5 +1,6 @@
 //! The calls of sidecars. The service's name always comes from the token, never from a request.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
@@ -60,6 +61,10 @@ impl Session<'_> {
         if instance.address.ip().is_unspecified() {
             instance.address.set_ip(self.from);
         }
+        if !may_advertise(self.from, instance.address.ip()) {
+            let text = format!("a sidecar at {} cannot advertise {}", self.from, instance.address);
+            return Err(LightError::Failed(text));
+        }
         let (service, id) = (&self.claims.name, self.instance);
         self.server.registrar.renew(id);
         let is_new =
@@ -74,9 +79,12 @@ impl Session<'_> {
     /// Removes the instance. Returns whether the cluster has stored that in time.
     pub(super) async fn deregister(&self) -> bool {
         let (service, id) = (&self.claims.name, self.instance);
-        let removal = Registration { service: service.clone(), id, instance: None };
-        self.server.registrar.register(removal);
         let mut replicated = self.server.member.replicated.clone();
+        let predecessors = replicated.borrow().mesh.instances_sharing_address(service, id);
+        for id in predecessors.into_iter().chain([id]) {
+            let removal = Registration { service: service.clone(), id, instance: None };
+            self.server.registrar.register(removal);
+        }
         let removed = replicated.wait_for(|state| state.mesh.instance(service, id).is_none());
         timeout(DEREGISTER_TIMEOUT, removed).await.is_ok()
     }
@@ -119,5 +127,33 @@ impl Member {
             authorities: issued.authorities,
             until_ms: issued.until_ms,
         })
+    }
+}
+
+/// Mesh gateways dial what instances advertise, which must not lead into a node's own machine.
+fn may_advertise(from: IpAddr, advertised: IpAddr) -> bool {
+    let (from, advertised) = (from.to_canonical(), advertised.to_canonical());
+    let is_link_local = match advertised {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    if advertised.is_loopback() {
+        return from.is_loopback();
+    }
+    advertised == from
+        || !(is_link_local || advertised.is_multicast() || advertised.is_unspecified())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_local_sidecars_advertise_local_addresses() {
+        let may = |from: &str, ip: &str| may_advertise(from.parse().unwrap(), ip.parse().unwrap());
+        assert!(may("127.0.0.1", "127.0.0.2") && may("10.0.0.1", "10.0.0.2"));
+        for ip in ["127.0.0.1", "::ffff:127.0.0.1", "::ffff:0.0.0.0", "fe80::1", "224.0.0.1"] {
+            assert!(!may("10.0.0.1", ip), "{ip}");
+        }
     }
 }

@@ -97,6 +97,14 @@ impl MeshState {
         self.services.get(service)?.instances.get(&id)
     }
 
+    /// The other instances at the address of `id`: killed processes whose leases still run.
+    pub(super) fn instances_sharing_address(&self, service: &MemberName, id: u64) -> Vec<u64> {
+        let address = self.instance(service, id).map(|it| it.address);
+        let instances = self.services.get(service).into_iter().flat_map(|it| &it.instances);
+        let others = instances.filter(|(other, it)| **other != id && Some(it.address) == address);
+        others.map(|(other, _)| *other).collect()
+    }
+
     pub(in crate::cluster) fn apply(&mut self, command: MeshCommand) -> Answer {
         self.version += 1;
         match command {
