@@ -3,6 +3,7 @@
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use base::link::Preface;
 use controlplane::placement::{CacheReport, CacheStatus};
@@ -38,7 +39,7 @@ impl DataPlane for ClusterBridge {
         self.links.publish(&directory(cluster));
         if cluster.revision >= Some(self.first_revision) {
             self.replication.update(ClusterUpdate {
-                map: cluster.replica_map.clone(),
+                map: cluster.replica_map.clone().map(Arc::new),
                 me: cluster.me,
                 nodes: cluster.members.keys().copied().collect(),
                 has_leader: cluster.has_leader,
@@ -53,13 +54,14 @@ impl DataPlane for ClusterBridge {
 
     fn cache_report(&self) -> Option<CacheReport> {
         let (handles, wakers) = &self.shards;
-        let mut has_keys = false;
+        let (mut has_keys, mut has_other_databases) = (false, false);
         for shard in handles.iter().zip(wakers) {
             // An answer brings the shard's gauges up to date.
             (0..ASK_ATTEMPTS).find_map(|_| metrics::ask(shard))?;
             has_keys |= shard.0.shard_stats.keys.get() > 0;
+            has_other_databases |= shard.0.has_other_databases.load(Ordering::Relaxed);
         }
-        Some(CacheReport { has_keys, incarnation: self.replication.first_incarnation() })
+        Some(CacheReport { has_keys, has_other_databases, incarnation: self.replication.first_incarnation() })
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use controlplane::admin::exposition::Page;
 use controlplane::configuration::ConfigState;
-use controlplane::placement::{self, CacheRole, CacheStatus};
+use controlplane::placement::{self, CacheMove, CacheRole, CacheShare, CacheStatus};
 use controlplane::resources::model::Keyspace;
 use dataplane::peer::PeerDirectory;
 use dataplane::publish::Publisher;
@@ -13,7 +13,7 @@ use dataplane::replication::{
     CHECKPOINT_FILE, Replication, ReplicationSetup, ReplicationStatus, ThreadPorts,
     read_checkpoint, write_checkpoint,
 };
-use shards::replication::{Endpoint, Role};
+use shards::replication::{Endpoint, MoveObstacle, MoveProgress, Role};
 
 use crate::cli::args::ServeOptions;
 use crate::node::data_dir;
@@ -28,12 +28,12 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<Endpoint, &'static str> {
     let endpoint = text.rsplit_once(':').and_then(|(host, port)| {
         let host = host.trim_matches(['[', ']']);
         let is_host = !host.is_empty() && host.bytes().all(is_allowed);
-        is_host.then_some(Endpoint { host: host.into(), port: port.parse().ok()?, tls_port: None })
+        is_host.then_some(Endpoint { host: host.into(), port: port.parse().ok()?, ..Endpoint::default() })
     });
     endpoint.ok_or("expected HOST:PORT, such as cache-1.example.com:6379")
 }
 
-/// Where Sentinel clients are told that this node is. The host is empty if it listens on all addresses.
+/// Where Sentinel and cluster clients are told that this node is. The host is empty if it listens on all addresses.
 pub(crate) fn announced(options: &ServeOptions, addresses: &Addresses) -> Endpoint {
     options.resp_announce.clone().unwrap_or_else(|| {
         let resp = addresses.resp.or(addresses.resp_tls);
@@ -47,6 +47,8 @@ pub(crate) fn announced(options: &ServeOptions, addresses: &Addresses) -> Endpoi
             host: ip.map(|ip| ip.to_string()).unwrap_or_default(),
             port: resp.map_or(0, |address| address.port()),
             tls_port: addresses.resp_tls.map(|address| address.port()),
+            shard_ports: addresses.cluster.iter().map(|address| address.port()).collect(),
+            shard_tls_ports: addresses.cluster_tls.iter().map(|address| address.port()).collect(),
         }
     })
 }
@@ -129,6 +131,15 @@ fn role(role: Role) -> (CacheRole, &'static str) {
     }
 }
 
+fn cache_move(MoveProgress { to, slots, state }: MoveProgress) -> CacheMove {
+    let waits_for = state.err().map(|obstacle| match obstacle {
+        MoveObstacle::Memory { .. } => "memory",
+        MoveObstacle::Export => "an export",
+        MoveObstacle::NotReady => "both replica sets to be ready",
+    });
+    CacheMove { to, slots, percent: state.unwrap_or(0), waits_for: waits_for.map(str::to_owned) }
+}
+
 pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
     let progress = status.progress;
     CacheStatus {
@@ -139,6 +150,17 @@ pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
         copies: status.in_sync,
         offset: progress.offset,
         lag: progress.lag,
+        share: status.share.map(|share| CacheShare {
+            set: share.set.map(|index| index + 1),
+            slots: share.slots,
+            unbalanced_slots: share.unbalanced_slots,
+            primaries: share.primaries,
+            sets: share.sets,
+            takes_clients: share.takes_clients,
+        }),
+        moving: progress.moving.map(cache_move),
+        used_bytes: status.capacity.used,
+        limit_bytes: status.capacity.limit,
         resync_percent: progress.resync_percent,
         problems: status.problems,
         saved_keys: status.saved_keys.map(|path| data_dir::absolute(&path).display().to_string()),
@@ -148,7 +170,7 @@ pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
 /// All values are 0 while the cache is not replicated.
 pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) {
     type Read = fn(&ReplicationStatus) -> u64;
-    const METRICS: [(&str, &str, Read); 12] = [
+    const METRICS: [(&str, &str, Read); 16] = [
         (
             "epoch",
             "Epoch of the replicated cache. It rises with each failover and handover.",
@@ -182,6 +204,18 @@ pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) 
         }),
         ("partial_resyncs_total", "Replicas that resumed from this node's backlog.", |it| {
             it.progress.counters.partial_resyncs
+        }),
+        ("slots", "Slots of this node's replica set.", |it| match it.share {
+            Some(share) => share.slots as u64,
+            None if it.progress.role == Role::Spare => 0,
+            None => base::ids::SLOTS.into(),
+        }),
+        ("unbalanced_slots", "Slots of the whole cache that are still to move to another primary.", |it| {
+            it.share.map_or(0, |share| share.unbalanced_slots as u64)
+        }),
+        ("moves_total", "Moves of slots that this node has finished as their source.", |it| it.progress.counters.moves),
+        ("cancelled_moves_total", "Moves of slots from this node that were cancelled.", |it| {
+            it.progress.counters.cancelled_moves
         }),
     ];
     page.family(

@@ -87,6 +87,9 @@ pub struct Written {
     pub documents: Vec<Outcome>,
     /// What has no effect, and was probably meant to have one.
     pub warnings: Vec<Fault>,
+    /// The steps that a change of `spec.cluster.primaries` leads to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rebalancing: Vec<String>,
 }
 
 /// What becomes of a document.

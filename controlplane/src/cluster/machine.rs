@@ -148,6 +148,7 @@ impl ConfigMachine {
             }
             Command::Removed(node) => {
                 state.removed.insert(node);
+                state.replica_map.iter_mut().for_each(|map| _ = map.draining.insert(node));
                 Answer::Done
             }
             Command::Trust(trust) if trust.number == state.trust.number + 1 => {

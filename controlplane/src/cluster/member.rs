@@ -323,6 +323,9 @@ impl Member {
 
     /// Carries out a change of members, here or by the leader.
     pub(super) async fn manage_soon(&self, change: Management) -> Result<(), ClusterError> {
+        if let Management::Remove(node) = change {
+            self.drain(node).await.map_err(ClusterError::Failed)?;
+        }
         let end = Instant::now() + PATIENCE;
         while Instant::now() < end {
             let status = self.group.status();

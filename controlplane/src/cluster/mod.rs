@@ -53,6 +53,7 @@ pub(crate) use leave::{forget_cluster, keep_jobs, newest_in_log};
 use machine::{Answer, Command, ConfigMachine};
 pub(crate) use member::ClusterError;
 pub use member::Management;
+pub(crate) use replication::ReplicationPlan;
 use member::{Member, lock};
 pub(crate) use member_reports::{OwnState, Report};
 pub use node_status::NodeStatus;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use base::replica_map::{ClusterSpec, Proposal, ReplicaSet};
+use base::replica_map::{ClusterSpec, MapChange, Proposal, ReplicaMap, ReplicaSet};
 use futures_util::future::join_all;
 use raft::NodeId;
 use serde::de::DeserializeOwned;
@@ -22,7 +22,20 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long `apply` waits for the replicas' first sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long `cluster remove` waits until other nodes have taken a node's role.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What a new or changed `spec.cluster` leads to.
+#[derive(Debug, Default)]
+pub(crate) struct ReplicationPlan {
+    /// The set that the map begins with, if there is no map yet.
+    pub(crate) first_set: Option<ReplicaSet>,
+    /// The steps of the rebalancing, for people.
+    pub(crate) steps: Vec<String>,
+    /// Whether keys have to move, which can take long.
+    pub(crate) moves_keys: bool,
+}
 
 /// Sends proposals to Raft in the background. Their outcome shows in the next map.
 pub(super) fn proposer(member: &Arc<Member>) -> Arc<dyn Fn(Proposal) + Send + Sync> {
@@ -38,6 +51,38 @@ pub(super) fn proposer(member: &Arc<Member>) -> Arc<dyn Fn(Proposal) + Send + Sy
 impl Member {
     pub(super) fn cache_status(&self) -> Option<CacheStatus> {
         self.own.data_plane.as_ref()?.cache_status()
+    }
+
+    fn replica_map(&self) -> Option<ReplicaMap> {
+        self.replicated.borrow().replica_map.clone()
+    }
+
+    /// Has other nodes take the role of a running node, before it is removed.
+    pub(super) async fn drain(&self, node: NodeId) -> Result<(), String> {
+        let (Some(map), group) = (self.replica_map(), self.group.status()) else { return Ok(()) };
+        let Some(address) = group.members.get(&node).filter(|_| group.leader != Some(node)) else {
+            return Ok(()); // the removal itself is refused
+        };
+        let is_running = async || {
+            node == self.id() || self.ask::<Option<CacheStatus>>((node, address), CACHE_STATUS, &(), 2 * SHORT).await.is_ok()
+        };
+        if map.set_of(node).is_none() || !is_running().await {
+            return Ok(());
+        }
+        placement::check_removal(&map, node, &group.members.keys().copied().collect()).map_err(|error| error.to_string())?;
+        let proposal = Proposal { map_id: map.id, change: MapChange::Drain(node, true) };
+        self.decide(&Command::Place(proposal)).await.map_err(|error| error.to_string())?;
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        while self.replica_map().is_some_and(|map| map.set_of(node).is_some()) {
+            if Instant::now() > deadline {
+                return Err(format!(
+                    "node {node} is still passing its keys on; run this command again when `corelane status` \
+                     shows it as a spare"
+                ));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Whether the replicated cache would lose its keys with this node.
@@ -81,11 +126,11 @@ impl Cluster {
         }
     }
 
-    /// Checks a new or changed `spec.cluster`. Returns the first set if there is no map yet.
+    /// Checks a new or changed `spec.cluster`.
     pub(crate) fn plan_replication(
         &self,
         spec: ClusterSpec,
-    ) -> Result<Option<ReplicaSet>, TopologyError> {
+    ) -> Result<ReplicationPlan, TopologyError> {
         let (member, deadline) = (&self.member, Instant::now() + VOTERS_TIMEOUT);
         loop {
             let group = member.group.status();
@@ -98,19 +143,48 @@ impl Cluster {
                 checked => break checked?,
             }
         }
-        if member.replicated.borrow().replica_map.is_some() {
-            return Ok(None);
+        let before = member.replica_map();
+        if before.as_ref().is_some_and(|map| map.spec.primaries == spec.primaries) {
+            return Ok(ReplicationPlan::default());
         }
-        let reports = async { member.ask_all(CACHE_REPORT, member.cache_report().await).await };
-        placement::first_set(&self.runtime.block_on(reports)).map(Some)
+        let reports = self.runtime.block_on(async { member.ask_all(CACHE_REPORT, member.cache_report().await).await });
+        let (mut map, first_set) = match before {
+            Some(map) => (map, None),
+            None => {
+                let set = placement::first_set(&reports)?;
+                (ReplicaMap::new(0, ClusterSpec { primaries: 1, ..spec }, set.clone()), Some(set))
+            }
+        };
+        let primary = map.sets[0].primary;
+        if spec.primaries > 1 && !map.is_sharded() && reports.get(&primary).copied().flatten().is_some_and(|it| it.has_other_databases) {
+            return Err(TopologyError::OtherDatabases(primary));
+        }
+        map.set_spec(spec);
+        let statuses = self.runtime.block_on(member.ask_all(CACHE_STATUS, member.cache_status()));
+        placement::check_rebalancing(&map, &statuses)?;
+        let has_keys = reports.values().flatten().any(|report| report.has_keys);
+        Ok(ReplicationPlan { first_set, steps: placement::describe_plan(&map), moves_keys: has_keys && !map.is_balanced() })
+    }
+
+    /// Whether several primaries hold the keys, or are about to.
+    pub(crate) fn is_sharded(&self) -> bool {
+        self.member.replica_map().is_some_and(|map| map.is_sharded())
     }
 
     /// Waits a while until every node serves the shared keys and all replicas are in sync.
-    pub(crate) fn wait_for_replicas(&self, spec: ClusterSpec) -> bool {
+    ///
+    /// With `moves_keys` it waits only until all nodes follow the spec.
+    pub(crate) fn wait_for_replicas(&self, spec: ClusterSpec, moves_keys: bool) -> bool {
         let member = &self.member;
         let is_ready = |status: &Option<CacheStatus>| {
             status.as_ref().is_some_and(|it| {
-                it.primary.is_some()
+                let share = it.share.filter(|share| share.primaries == spec.primaries && share.takes_clients);
+                if moves_keys {
+                    return share.is_some();
+                }
+                let is_single = it.share.is_none() && spec.primaries == 1;
+                (is_single || share.is_some_and(|share| share.is_balanced()))
+                    && it.primary.is_some()
                     && it.copies > spec.replicas
                     && (it.in_sync || it.role == CacheRole::Spare)
             })

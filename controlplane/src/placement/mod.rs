@@ -3,6 +3,7 @@
 //! The map begins with the revision that adds `spec.cluster` to the Keyspace, and ends with the one
 //! that removes it. In between, only the nodes' data planes change it.
 
+mod rebalancing;
 mod status;
 mod topology;
 
@@ -11,7 +12,8 @@ use serde_json::Value;
 
 use crate::configuration::{Change, ConfigState, DocumentChange};
 use crate::resources::Key;
-pub use status::{CacheReport, CacheRole, CacheStatus};
+pub(crate) use rebalancing::{check_rebalancing, check_removal, describe_plan};
+pub use status::{CacheMove, CacheReport, CacheRole, CacheShare, CacheStatus};
 pub(crate) use topology::{TopologyError, check_topology, first_set};
 
 const KIND: &str = "Keyspace";
@@ -36,6 +38,12 @@ pub(crate) fn changed_spec(state: &ConfigState, changes: &[DocumentChange]) -> O
     parse_spec(keyspace.text.as_ref()?).filter(|spec| Some(*spec) != spec_of(state))
 }
 
+/// Whether these changes leave the configuration without `spec.cluster`.
+pub(crate) fn removes_spec(changes: &[DocumentChange]) -> bool {
+    let mut keyspaces = changes.iter().filter(|change| change.key.kind == KIND);
+    keyspaces.any(|change| change.text.as_ref().and_then(|text| parse_spec(text)).is_none())
+}
+
 /// Brings the map into line with a new revision. `first` is the set that a new map begins with.
 pub(crate) fn follow_spec(
     map: &mut Option<ReplicaMap>,
@@ -46,7 +54,7 @@ pub(crate) fn follow_spec(
         (None, _) => *map = None,
         (Some(spec), Some(map)) => map.set_spec(spec),
         (Some(spec), None) => {
-            *map = first.map(|set| ReplicaMap { id: state.revision(), spec, sets: vec![set] });
+            *map = first.map(|set| ReplicaMap::new(state.revision(), spec, set));
         }
     }
 }

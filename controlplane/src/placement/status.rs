@@ -34,6 +34,16 @@ pub struct CacheStatus {
     pub offset: Option<u64>,
     /// Batches that the node lacked at the primary's last heartbeat.
     pub lag: u64,
+    /// The node's place in a cache that is sharded, or has been.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share: Option<CacheShare>,
+    /// The slots that this primary is sending.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<CacheMove>,
+    /// Bytes that the node's keys use.
+    pub used_bytes: u64,
+    /// `maxmemory`, or else the machine's memory.
+    pub limit_bytes: u64,
     /// How far the node's full resync is, during one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resync_percent: Option<u8>,
@@ -45,12 +55,54 @@ pub struct CacheStatus {
     pub saved_keys: Option<String>,
 }
 
-/// What `apply` asks each node before it turns replication on.
+/// A node's place in a sharded cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct CacheShare {
+    /// The number of its replica set, from 1; none for a spare.
+    pub set: Option<usize>,
+    /// How many slots that set owns.
+    pub slots: usize,
+    /// Slots of the whole cache that are still to move.
+    pub unbalanced_slots: usize,
+    /// `spec.cluster.primaries`.
+    pub primaries: usize,
+    /// The replica sets that exist.
+    pub sets: usize,
+    /// Whether Redis clients can connect to the node.
+    pub takes_clients: bool,
+}
+
+impl CacheShare {
+    /// Whether no slot has to move, and no set has to be added or removed.
+    pub fn is_balanced(&self) -> bool {
+        self.unbalanced_slots == 0 && self.sets == self.primaries
+    }
+}
+
+/// Slots that a primary is sending to another one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct CacheMove {
+    /// The node that gets them.
+    pub to: u64,
+    /// How many slots.
+    pub slots: usize,
+    /// The share of their keys that has been sent.
+    pub percent: u8,
+    /// What the move waits for before it can begin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waits_for: Option<String>,
+}
+
+/// What `apply` asks each node before it turns replication or sharding on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CacheReport {
     /// Whether the node holds any key.
     pub has_keys: bool,
+    /// Whether it holds keys outside database 0.
+    pub has_other_databases: bool,
     /// The incarnation under which it would become the first primary.
     pub incarnation: Incarnation,
 }

@@ -31,6 +31,21 @@ pub(crate) enum TopologyError {
          `corelane export` and `corelane import`, and run FLUSHALL on the others"
     )]
     SeveralHaveKeys(String),
+    #[error(
+        "cannot have several primaries while node {0} has keys outside database 0, which cluster \
+         clients cannot select. Move or remove them"
+    )]
+    OtherDatabases(NodeId),
+    #[error(
+        "cannot have {primaries} primaries: node {node} would need about {} MiB of memory, and its \
+         limit is {} MiB. Raise maxmemory or remove keys first", needed.div_ceil(1 << 20), limit >> 20
+    )]
+    Memory { primaries: usize, node: NodeId, needed: u64, limit: u64 },
+    #[error(
+        "cannot be removed while several primaries hold the keys; apply `primaries: 1` first, and \
+         wait until `corelane status` shows one primary"
+    )]
+    Sharded,
 }
 
 pub(crate) fn check_topology(spec: ClusterSpec, group: &GroupStatus) -> Result<(), TopologyError> {

@@ -141,6 +141,7 @@ impl ControlPlane {
             revision: state.revision(),
             documents: state.documents().keys().map(created).collect(),
             warnings: self.warnings(state.revision()),
+            rebalancing: Vec::new(),
         })
     }
 }

@@ -228,7 +228,7 @@ impl ControlPlane {
             let Plan { changes, unchanged, warnings } = plan(&state).map_err(WriteError::Plan)?;
             self.require_features(&changes, dry_run)?;
             let spec = placement::changed_spec(&state, &changes);
-            let first_set = spec.map(|spec| self.plan_replication(spec)).transpose()?.flatten();
+            let replication = self.plan_replication(spec, &changes)?;
             let outcome = |change| views::outcome(&state, change, dry_run);
             let mut documents: Vec<Outcome> = changes.iter().map(outcome).collect();
             let as_before =
@@ -237,7 +237,7 @@ impl ControlPlane {
             let warnings = warnings.iter().map(Into::into).chain(refused_user(&changes));
             let warnings = warnings.chain(spec.and_then(replication::advice)).collect();
             let revision = state.revision();
-            let planned = Written { revision, documents, warnings };
+            let planned = Written { revision, documents, warnings, rebalancing: replication.steps };
             if !dry_run && !changes.is_empty() {
                 let change = Change {
                     base: revision,
@@ -248,12 +248,12 @@ impl ControlPlane {
                     what: what.into(),
                     documents: changes,
                 };
-                let Some(revision) = self.commit(&state, change, first_set)? else {
+                let Some(revision) = self.commit(&state, change, replication.first_set)? else {
                     sent = Some(planned);
                     continue;
                 };
                 let mut written = self.written(revision, planned);
-                written.warnings.extend(spec.and_then(|spec| self.await_replication(spec)));
+                written.warnings.extend(spec.and_then(|spec| self.await_replication(spec, replication.moves_keys)));
                 return Ok(written);
             }
             self.compiler.forget_checked();
@@ -283,9 +283,9 @@ impl ControlPlane {
     /// The answer to a change that has made this revision.
     fn written(&self, revision: u64, planned: Written) -> Written {
         self.log_change(revision);
-        let Written { documents, mut warnings, .. } = planned;
+        let Written { documents, mut warnings, rebalancing, .. } = planned;
         warnings.extend(self.warnings(revision));
-        Written { revision, documents, warnings }
+        Written { revision, documents, warnings, rebalancing }
     }
 
     /// Why this node does not serve a revision, or not all of it.

@@ -1,10 +1,12 @@
 //! What a change of `spec.cluster` needs before it is written, and what it warns of.
 
-use base::replica_map::{Acknowledge, ClusterSpec, ReplicaSet};
+use base::replica_map::{Acknowledge, ClusterSpec};
 
 use super::{ControlPlane, WriteError};
 use crate::api::Fault;
-use crate::placement::TopologyError;
+use crate::cluster::ReplicationPlan;
+use crate::configuration::DocumentChange;
+use crate::placement::{self, TopologyError};
 
 pub(super) fn warning(text: &str) -> Fault {
     Fault { file: "Keyspace default".into(), line: 0, column: 0, text: text.into() }
@@ -21,20 +23,26 @@ pub(super) fn advice(spec: ClusterSpec) -> Option<Fault> {
 }
 
 impl ControlPlane {
-    /// Checks a new or changed spec against the cluster. Returns the first set of a new map.
+    /// Checks what some changes do to `spec.cluster`. `spec` is its new value, if they change it.
     pub(super) fn plan_replication(
         &self,
-        spec: ClusterSpec,
-    ) -> Result<Option<ReplicaSet>, WriteError> {
-        let planned =
-            self.cluster()?.ok_or(TopologyError::Alone).and_then(|it| it.plan_replication(spec));
+        spec: Option<ClusterSpec>,
+        changes: &[DocumentChange],
+    ) -> Result<ReplicationPlan, WriteError> {
+        let planned = match spec {
+            Some(spec) => self.cluster()?.ok_or(TopologyError::Alone).and_then(|it| it.plan_replication(spec)),
+            None if placement::removes_spec(changes) && self.cluster.get().is_some_and(|it| it.is_sharded()) => {
+                Err(TopologyError::Sharded)
+            }
+            None => Ok(ReplicationPlan::default()),
+        };
         planned
             .map_err(|error| WriteError::Refused(format!("Keyspace default: spec.cluster {error}")))
     }
 
     /// Waits until a written spec is in effect, so that writes after `apply` are protected.
-    pub(super) fn await_replication(&self, spec: ClusterSpec) -> Option<Fault> {
-        (!self.cluster.get()?.wait_for_replicas(spec)).then(|| {
+    pub(super) fn await_replication(&self, spec: ClusterSpec, moves_keys: bool) -> Option<Fault> {
+        (!self.cluster.get()?.wait_for_replicas(spec, moves_keys)).then(|| {
             warning("not all replicas are in sync yet; `corelane status` shows their progress")
         })
     }

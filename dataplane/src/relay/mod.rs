@@ -117,7 +117,7 @@ impl Relay {
 
     /// The next waiting client, if this node serves clients itself by now.
     pub(crate) fn next_local<D: Driver>(&mut self, cx: &Context<'_, D>) -> Option<AcceptedConn> {
-        (cx.route() == Route::Local).then(|| self.waiting.pop_front())?.map(|waiting| waiting.conn)
+        cx.route().is_here().then(|| self.waiting.pop_front())?.map(|waiting| waiting.conn)
     }
 
     fn add(&mut self, key: ConnKey, state: State, is_client: bool, deadline: Option<Nanos>) {

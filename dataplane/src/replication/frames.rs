@@ -19,6 +19,8 @@ const HEAD_BYTES: usize = 5;
 /// Bulk bytes in one send.
 const PIECE_BYTES: usize = 256 << 10;
 const MAX_FRAME_BYTES: usize = 1 << 20;
+/// Queued bulk bytes from which messages of PUBLISH are dropped.
+const MAX_BULK_BYTES: usize = 32 << 20;
 
 /// What a node says when a link opens, and again when something of it changes.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -41,6 +43,10 @@ impl Hello {
         let mut bytes = self.map_id.to_le_bytes().to_vec();
         bytes.extend(self.endpoint.port.to_le_bytes());
         bytes.extend(self.endpoint.tls_port.unwrap_or(0).to_le_bytes());
+        for ports in [&self.endpoint.shard_ports, &self.endpoint.shard_tls_ports] {
+            bytes.extend((ports.len() as u16).to_le_bytes());
+            bytes.extend(ports.iter().flat_map(|port| port.to_le_bytes()));
+        }
         for text in [self.endpoint.host.as_bytes(), &self.first_password, &self.password] {
             bytes.extend((text.len() as u32).to_le_bytes());
             bytes.extend_from_slice(text);
@@ -52,8 +58,10 @@ impl Hello {
         let mut bytes = Bytes(bytes);
         let (map_id, port) = (bytes.u64()?, bytes.u16()?);
         let tls_port = Some(bytes.u16()?).filter(|port| *port != 0);
+        let mut ports = || (0..bytes.u16()?).map(|_| bytes.u16()).collect::<Option<Vec<u16>>>();
+        let (shard_ports, shard_tls_ports) = (ports()?, ports()?);
         let mut text = || bytes.u32().and_then(|len| Some(bytes.take(len as usize)?.to_vec()));
-        let endpoint = Endpoint { host: String::from_utf8(text()?).ok()?, port, tls_port };
+        let endpoint = Endpoint { host: String::from_utf8(text()?).ok()?, port, tls_port, shard_ports, shard_tls_ports };
         Some(Self { map_id, endpoint, first_password: text()?, password: text()? })
     }
 }
@@ -77,6 +85,7 @@ fn put_frame(out: &mut Vec<u8>, kind: u8, write_body: impl FnOnce(&mut Vec<u8>))
 pub(super) struct Outbox {
     control: Vec<u8>,
     bulk: VecDeque<Message>,
+    bulk_bytes: usize,
     /// Bytes of the first bulk message's records that have been sent.
     sent: usize,
 }
@@ -87,7 +96,11 @@ impl Outbox {
     }
 
     pub(super) fn add(&mut self, message: Message) {
+        if message.is_droppable() && self.bulk_bytes > MAX_BULK_BYTES {
+            return;
+        }
         if message.is_bulk() {
+            self.bulk_bytes += message.records().len();
             self.bulk.push_back(message);
         } else {
             put_frame(&mut self.control, CONTROL, |out| message.encode_head(out));
@@ -119,6 +132,7 @@ impl Outbox {
                 out.extend_from_slice(piece);
             });
             self.sent += piece.len();
+            self.bulk_bytes -= piece.len();
             if is_last {
                 self.bulk.pop_front();
                 self.sent = 0;

@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 
 use shards::link::MemberId;
 use shards::replica_map::{Incarnation, Proposal, ReplicaMap};
-use shards::replication::{Endpoint, Progress};
+use shards::replication::{Capacity, Endpoint, Progress};
 use shards::settings::Settings;
 
 use super::port::{Shared, ThreadPorts};
@@ -45,7 +45,7 @@ pub struct ReplicationSetup {
 #[derive(Clone)]
 pub struct ClusterUpdate {
     /// `None` if the cache is not replicated.
-    pub map: Option<ReplicaMap>,
+    pub map: Option<Arc<ReplicaMap>>,
     /// This node.
     pub me: MemberId,
     /// All nodes of the cluster.
@@ -65,10 +65,31 @@ pub struct ReplicationStatus {
     pub primary: Option<MemberId>,
     /// Copies that are in sync, including the primary's.
     pub in_sync: usize,
+    /// The replica set's share of a cache that is sharded, or has been.
+    pub share: Option<ShareStatus>,
+    /// The node's memory.
+    pub capacity: Capacity,
     /// What an operator should know, one sentence each.
     pub problems: Vec<String>,
     /// The file with the keys that the node had before it replicated.
     pub saved_keys: Option<PathBuf>,
+}
+
+/// A node's place in a sharded cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShareStatus {
+    /// The index of its replica set; `None` for a spare.
+    pub set: Option<usize>,
+    /// The slots of that set.
+    pub slots: usize,
+    /// Slots of the whole cache that are still to move.
+    pub unbalanced_slots: usize,
+    /// `spec.cluster.primaries`.
+    pub primaries: usize,
+    /// The replica sets that exist.
+    pub sets: usize,
+    /// Whether Redis clients can connect to this node.
+    pub takes_clients: bool,
 }
 
 /// The thread's mailbox. Shards never take its lock.

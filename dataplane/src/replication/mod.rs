@@ -18,10 +18,11 @@ pub(crate) mod port;
 mod report;
 mod service;
 mod session;
+mod slots;
 mod stores;
 
 pub use disk::{CHECKPOINT_FILE, read_checkpoint, write_checkpoint};
-pub use handle::{ClusterUpdate, Replication, ReplicationSetup, ReplicationStatus};
+pub use handle::{ClusterUpdate, Replication, ReplicationSetup, ReplicationStatus, ShareStatus};
 pub use port::{ReplicationPort, ThreadPorts};
 
 use rustix::time::{ClockId, clock_gettime};

@@ -6,8 +6,9 @@ use std::sync::{Arc, OnceLock};
 use shards::journal::{Batches, Position};
 use shards::link::MemberId;
 use shards::replica_map::Epoch;
-use shards::replication::{ConfirmedPositions, ResyncChunk, Topology};
+use shards::replication::{ClusterTopology, ConfirmedPositions, ResyncChunk, SlotPlan, Topology};
 use shards::store::{DumpChunk, DumpError};
+use shards::stripes::StripeSet;
 
 use crate::driver::Waker;
 use crate::mesh::ring::{Receiver, Sender, ring};
@@ -37,6 +38,28 @@ pub(crate) enum Route {
     Remote(MemberId, Epoch),
     /// Nowhere yet: new clients wait.
     Wait,
+    /// On the primaries of a sharded cache. This node takes clients and redirects them.
+    Redirect,
+}
+
+impl Route {
+    /// Whether this node reads the requests of new clients itself.
+    pub(crate) fn is_here(self) -> bool {
+        matches!(self, Self::Local | Self::Redirect)
+    }
+}
+
+/// What the shards of a sharded cache do with the slots.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SlotDirective {
+    /// Rises with each change of the plan or the route.
+    pub(crate) generation: u64,
+    pub(crate) plan: SlotPlan,
+    /// Slots whose new commands run.
+    pub(crate) admitted: StripeSet,
+    /// Slots whose new commands wait: those of the plan, and those that some shard may not execute yet.
+    pub(crate) held: StripeSet,
+    pub(crate) topology: Arc<ClusterTopology>,
 }
 
 /// The state that a shard must take. The thread repeats it, to see that the shard is alive.
@@ -48,6 +71,7 @@ pub(crate) struct Directive {
     /// The node's last batch. Earlier commands hold all of it that concerns a replica's shard.
     pub(crate) end: Position,
     pub(crate) topology: Option<Arc<Topology>>,
+    pub(crate) slots: Option<SlotDirective>,
 }
 
 /// From the thread to a shard.
@@ -56,8 +80,12 @@ pub(crate) enum Command {
     Direct(Directive),
     /// The shard's part of some batches of the primary.
     Apply(Batches),
-    /// Begin a walk through the store with this id, or stop it.
-    Walk(Option<u64>),
+    /// The shard's part of the records of slots that move to this node.
+    Import(Vec<u8>),
+    /// Messages that were published on another node.
+    Publish(Arc<Vec<u8>>),
+    /// Begin a walk with this id through these slots, or stop it.
+    Walk(Option<(u64, StripeSet)>),
     /// Begin a dump of the store for a backup, or stop it.
     Dump(bool),
 }
@@ -72,6 +100,8 @@ pub(crate) struct StreamBuffer {
     /// A chunk, with the node's last batch when it was taken.
     pub(crate) chunk: Option<(Position, ResyncChunk)>,
     pub(crate) dump: Option<Result<DumpChunk, DumpError>>,
+    /// Messages of PUBLISH for the other nodes.
+    pub(crate) published: Vec<u8>,
 }
 
 /// What one shard and the thread tell each other outside the rings.
@@ -93,6 +123,16 @@ pub(crate) struct ShardFlags {
     /// Whether it could not apply a batch.
     pub(crate) has_failed: AtomicBool,
     pub(crate) has_ended: AtomicBool,
+    /// The last [`SlotDirective`] whose plan it follows.
+    pub(crate) slots_settled: AtomicU64,
+    /// Whether the slots that this plan discards are empty.
+    pub(crate) is_clean: AtomicBool,
+    /// Whether imported keys did not fit into `maxmemory`.
+    pub(crate) import_is_full: AtomicBool,
+    /// Whether it could not apply imported records.
+    pub(crate) import_has_failed: AtomicBool,
+    pub(crate) used_bytes: AtomicU64,
+    pub(crate) has_dumps: AtomicBool,
 }
 
 /// What all shards share with the thread.

@@ -1,10 +1,11 @@
 //! What the replication thread tells commands, `status` and the log.
 
-use shards::replication::{Endpoint, ReplicaInfo, Role, Topology};
+use shards::replication::{Endpoint, MoveObstacle, MoveProgress, ReplicaInfo, Role, Topology};
 use shards::time::Nanos;
 
-use super::handle::ReplicationStatus;
+use super::handle::{ReplicationStatus, ShareStatus};
 use super::links::Links;
+use super::port::Route;
 use super::session::{Resources, Session};
 
 /// The replica set for ROLE, INFO and SENTINEL. A replica without a link has no known address.
@@ -22,7 +23,7 @@ pub(super) fn topology(session: &Session, links: &Links, own: &Endpoint) -> Opti
     })
 }
 
-pub(super) fn status(session: &Session, node: &mut Resources, now: Nanos) -> ReplicationStatus {
+pub(super) fn status(session: &Session, node: &mut Resources, memory_limit: u64, now: Nanos) -> ReplicationStatus {
     let progress = session.replicator.progress();
     let mut problems: Vec<String> = node.disk.fault().into_iter().map(str::to_owned).collect();
     problems.extend(session.fault.iter().map(|fault| fault.reason.clone()));
@@ -38,8 +39,27 @@ pub(super) fn status(session: &Session, node: &mut Resources, now: Nanos) -> Rep
     problems.extend(
         rejected.map(|peer| format!("its Redis password differs from that of node {peer}")),
     );
-    let set = session.cluster.map.as_ref().and_then(|map| map.sets.first());
+    if let Some(MoveProgress { to, slots, state: Err(MoveObstacle::Memory { needed, free }) }) = progress.moving {
+        let (needed, free) = (needed.div_ceil(1 << 20), free >> 20);
+        problems.push(format!(
+            "the move of {slots} slots to node {to} is refused: they need about {needed} MiB of memory, and \
+             it has {free} MiB free; raise maxmemory or remove keys"
+        ));
+    }
+    let map = session.cluster.map.as_ref();
+    let index = map.and_then(|map| map.set_of(session.cluster.me));
+    let set = map.map(|map| &map.sets[index.unwrap_or(0)]);
+    let share = map.filter(|map| map.slots.is_some()).map(|map| ShareStatus {
+        set: index,
+        slots: index.map_or(0, |index| map.owned_by(index).slot_count()),
+        unbalanced_slots: session.unbalanced_slots,
+        primaries: map.spec.primaries,
+        sets: map.sets.len(),
+        takes_clients: node.stores.route() != Route::Wait,
+    });
     ReplicationStatus {
+        share,
+        capacity: node.stores.capacity(memory_limit),
         progress,
         primary: session.replicator.serving_primary().map(|(node, _)| node),
         in_sync: set.map_or(0, |set| set.in_sync.len()),
@@ -72,7 +92,17 @@ pub(super) fn log_changes(before: Option<&ReplicationStatus>, now: &ReplicationS
             false => tracing::info!(epoch, "this replica is no longer in sync"),
         }
     }
-    let is_new = |problem: &&String| before.is_none_or(|status| !status.problems.contains(problem));
+    if let Some((old, share)) = before.and_then(|status| status.share).zip(now.share)
+        && new.role == Role::Primary
+        && old.slots != share.slots
+    {
+        tracing::info!(epoch, slots = share.slots, left = share.unbalanced_slots, "slots have moved");
+    }
+    // The details after a colon may change from moment to moment.
+    let subject = |problem: &str| problem.split(':').next().map(str::to_owned);
+    let is_new = |problem: &&String| {
+        before.is_none_or(|status| !status.problems.iter().any(|old| subject(old) == subject(problem)))
+    };
     for problem in now.problems.iter().filter(is_new) {
         tracing::warn!("this node has a replication problem: {problem}");
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use shards::persistence::Durability;
 use shards::replica_map::Incarnation;
 use shards::replication::{
-    ClusterView, FailureDomain, Health, LocalState, NodeIdentity, Replicator, StoreMode, millis,
+    ClusterView, FailureDomain, Health, LocalState, NodeIdentity, Replicator, Role, StoreMode, millis,
 };
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
@@ -20,6 +20,7 @@ use super::links::{LinkEvent, Links};
 use super::port::{Mode, Route};
 use super::report;
 use super::session::{GATHER_TIME, Resources, Session};
+use super::slots::SlotControl;
 use super::stores::Stores;
 use crate::driver::Wait;
 use crate::peer::PeerDirectory;
@@ -34,6 +35,9 @@ const TICK: Nanos = millis(20);
 const DRAIN_TIME: Nanos = millis(100);
 /// How long a node that shuts down waits for its successor, or for its removal from the in-sync set.
 const LEAVE_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
+
+/// How long a node of a sharded cache lets new clients wait until it knows the addresses of all primaries.
+const DISCOVERY_TIME: Nanos = millis(2_000);
 
 pub(super) struct Service {
     node: Resources,
@@ -55,6 +59,15 @@ pub(super) struct Service {
     /// Whether the control plane has said anything yet.
     has_cluster_state: bool,
     leaving_since: Option<Nanos>,
+    /// When the current session began.
+    session_start: Nanos,
+    system_memory: u64,
+}
+
+/// The machine's memory in bytes; 0 if it is unknown.
+fn system_memory() -> u64 {
+    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    text.split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) << 10
 }
 
 fn now() -> Now {
@@ -76,7 +89,7 @@ impl Service {
             Stores::new(ports.shared, ports.rings, wakers, ports.starts_as_replica, lease_clock());
 
         Ok(Self {
-            node: Resources { stores, disk, links, data_dir: setup.data_dir },
+            node: Resources { stores, disk, links, slots: SlotControl::default(), data_dir: setup.data_dir },
             session: None,
             mailbox,
             shards,
@@ -91,6 +104,8 @@ impl Service {
             next_housekeeping: Nanos(0),
             has_cluster_state: false,
             leaving_since: None,
+            session_start: Nanos(0),
+            system_memory: system_memory(),
         })
     }
 
@@ -156,17 +171,15 @@ impl Service {
             self.node.disk.save(None);
         }
         self.next_housekeeping = Nanos(0);
-        let Some((map, set)) = update.map.as_ref().and_then(|map| Some((map, map.sets.first()?)))
-        else {
-            return;
-        };
-        let (nodes, has_leader) = (update.nodes.clone(), update.has_leader);
-        let view = ClusterView { spec: map.spec, set: set.clone(), nodes, has_leader };
+        let Some(map) = update.map.clone() else { return };
+        self.update_host();
+        self.node.slots.update_topology(&map, (update.me, &self.hello.endpoint), &self.node.links);
+        let view = ClusterView::new(map.clone(), update.me, update.nodes.clone(), update.has_leader);
         if let Some(session) = &mut self.session {
             session.replicator.set_view(view, lease_clock());
-            session.cluster = update;
-            return;
+            return session.set_cluster(update);
         }
+        self.session_start = lease_clock();
         let mut stored = read_checkpoint(&self.node.data_dir).filter(|it| it.map_id == map.id);
         if let Some(stored) = &mut stored {
             stored.recover(self.node.disk.end());
@@ -231,8 +244,9 @@ impl Service {
         let is_ready = stores.mode() == Mode::Standalone && stores.is_settled();
         let route =
             if is_ready || stores.route() == Route::Local { Route::Local } else { Route::Wait };
-        if self.has_cluster_state && stores.needs_directive(Mode::Standalone, route, now) {
-            stores.direct(Mode::Standalone, route, None, self.node.disk.end(), now);
+        let slots = self.node.slots.directive(None, route, stores);
+        if self.has_cluster_state && stores.needs_directive(Mode::Standalone, route, &slots, now) {
+            stores.direct(Mode::Standalone, route, None, slots, self.node.disk.end(), now);
         }
         if route == Route::Local { Wait::Forever } else { Wait::AtMost(TICK.0) }
     }
@@ -251,7 +265,7 @@ impl Service {
         let written = self.node.disk.written();
         let local = session.local_state(&mut self.node, always, now.mono);
         let local =
-            LocalState { health: self.health(session, now.mono), domain: self.domain, ..local };
+            LocalState { health: self.health(session, now.mono), domain: self.domain, capacity: self.node.stores.capacity(self.memory_limit()), ..local };
         session.replicator.tick(local, now);
         session.act(&mut self.node, is_stalled, now);
         self.node.links.flush();
@@ -264,14 +278,20 @@ impl Service {
         self.direct_shards(session, now.mono);
 
         let awaits_disk = always && local.mode == Some(StoreMode::Replica);
+        let awaits_slots = session.replicator.wanted_slots() != local.slots;
         match session.gathered_since {
             _ if awaits_disk && !self.node.disk.may_sleep_after(written) => Wait::Poll,
+            _ if awaits_slots => Wait::AtMost(Nanos::MILLISECOND.0),
             Some(_) => Wait::AtMost(GATHER_TIME.0),
             None if local.is_congested || local.mode.is_none() || self.leaving_since.is_some() => {
                 Wait::AtMost(2 * Nanos::MILLISECOND.0)
             }
             None => Wait::AtMost(TICK.0),
         }
+    }
+
+    fn memory_limit(&self) -> u64 {
+        Some(self.settings.get().maxmemory).filter(|limit| *limit > 0).unwrap_or(self.system_memory)
     }
 
     fn health(&self, session: &Session, now: Nanos) -> Health {
@@ -286,33 +306,47 @@ impl Service {
 
     fn direct_shards(&mut self, session: &mut Session, now: Nanos) {
         let mode = session.next_mode(&mut self.node);
+        let is_sharded = session.cluster.map.as_ref().is_some_and(|map| map.is_sharded());
         let route = match session.replicator.serving_primary() {
+            _ if is_sharded && session.replicator.role() != Role::Primary => {
+                let knows_all = self.node.slots.knows_all_primaries() || now.since(self.session_start) > DISCOVERY_TIME;
+                if mode == Mode::Replica && knows_all { Route::Redirect } else { Route::Wait }
+            }
             Some((node, epoch)) if node != session.cluster.me => Route::Remote(node, epoch),
             Some(_) if mode == Mode::Primary => Route::Local,
             _ => Route::Wait,
         };
-        if self.node.stores.needs_directive(mode, route, now) {
+        let slots = self.node.slots.directive(session.replicator.wanted_slots(), route, &self.node.stores);
+        if self.node.stores.needs_directive(mode, route, &slots, now) {
             let topology = report::topology(session, &self.node.links, &self.hello.endpoint);
             let topology = topology.filter(|_| mode == Mode::Primary).map(Arc::new);
-            self.node.stores.direct(mode, route, topology, self.node.disk.end(), now);
+            self.node.stores.direct(mode, route, topology, slots, self.node.disk.end(), now);
         }
+    }
+
+    fn update_host(&mut self) {
+        let directory = self.directory.get();
+        let host = directory.members.get(&directory.me).map_or("", |member| &member.host);
+        self.domain = FailureDomain::new(&self.settings.get().availability_zone, host);
+        self.hello.endpoint.host =
+            if self.announced_host.is_empty() { host } else { &self.announced_host }.to_owned();
     }
 
     /// Follows settings and members, and reports the status.
     fn do_housekeeping(&mut self, now: Nanos) {
-        let directory = self.directory.get();
+        self.update_host();
+        let (directory, memory_limit) = (self.directory.get(), self.memory_limit());
         self.node.links.maintain(directory, now);
+        if let Some(ClusterUpdate { map: Some(map), me, .. }) = self.session.as_ref().map(|it| &it.cluster) {
+            self.node.slots.update_topology(map, (*me, &self.hello.endpoint), &self.node.links);
+        }
         let status =
-            self.session.as_ref().map(|session| report::status(session, &mut self.node, now));
+            self.session.as_ref().map(|session| report::status(session, &mut self.node, memory_limit, now));
         let before = std::mem::replace(&mut lock(&self.mailbox).status, status.clone());
         let Some(status) = status else { return };
         report::log_changes(before.as_ref(), &status);
 
         let settings = self.settings.get();
-        let host = directory.members.get(&directory.me).map_or("", |member| &member.host);
-        self.domain = FailureDomain::new(&settings.availability_zone, host);
-        self.hello.endpoint.host =
-            if self.announced_host.is_empty() { host } else { &self.announced_host }.to_owned();
         self.hello.password.clone_from(&settings.requirepass);
         self.node.links.set_hello(Some(self.hello.clone()));
         let primary = self.node.links.peers().find(|(node, _)| Some(*node) == status.primary);

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use shards::journal::{Position, split_records};
-use shards::replica_map::{Proposal, ReplicaSet};
+use shards::replica_map::{MapChange, Proposal};
 use shards::replication::{
     Action, Anchor, Checkpoint, LocalState, Offset, Replicator, StoreMode, join_ranges, millis,
 };
@@ -14,6 +14,7 @@ use super::disk::Disk;
 use super::handle::ClusterUpdate;
 use super::links::Links;
 use super::port::Mode;
+use super::slots::SlotControl;
 use super::stores::{Output, Stores};
 
 /// Batches are gathered up to this size before the shards and the journal get them.
@@ -32,6 +33,7 @@ pub(super) struct Resources {
     pub(super) stores: Stores,
     pub(super) disk: Disk,
     pub(super) links: Links,
+    pub(super) slots: SlotControl,
     pub(super) data_dir: PathBuf,
 }
 
@@ -39,6 +41,8 @@ pub(super) struct Session {
     pub(super) replicator: Replicator,
     pub(super) cluster: ClusterUpdate,
     pub(super) checkpoint: Checkpoint,
+    /// Slots of the whole cache that are still to move.
+    pub(super) unbalanced_slots: usize,
     /// Whether the stores may hold keys from before this map, which a full resync would destroy.
     has_own_keys: bool,
     backup: Option<Backup>,
@@ -58,6 +62,10 @@ fn backup_paths(data_dir: &Path, map_id: u64) -> impl Iterator<Item = PathBuf> {
     suffixes.map(move |suffix| data_dir.join(format!("before-replication-{map_id}{suffix}.rdb")))
 }
 
+fn unbalanced_slots(cluster: &ClusterUpdate) -> usize {
+    cluster.map.iter().flat_map(|map| map.plan()).map(|transfer| transfer.stripes.slot_count()).sum()
+}
+
 /// Why a node cannot replicate for a while.
 pub(super) struct Fault {
     pub(super) reason: String,
@@ -75,6 +83,7 @@ impl Session {
     ) -> Self {
         Self {
             replicator,
+            unbalanced_slots: unbalanced_slots(&cluster),
             cluster,
             has_own_keys: stored.is_none(),
             checkpoint: stored.unwrap_or(Checkpoint { map_id, copy: None }),
@@ -87,6 +96,10 @@ impl Session {
         }
     }
 
+    pub(super) fn set_cluster(&mut self, cluster: ClusterUpdate) {
+        (self.unbalanced_slots, self.cluster) = (unbalanced_slots(&cluster), cluster);
+    }
+
     /// Gives the replicator what the shards have produced.
     pub(super) fn collect(&mut self, node: &mut Resources, now: Nanos) {
         let (outputs, has_discarded) = node.stores.collect();
@@ -94,6 +107,7 @@ impl Session {
             match output {
                 Output::Batches(bytes, count) => self.replicator.append(bytes, count),
                 Output::Chunk(chunk) => self.replicator.add_chunk(chunk),
+                Output::Published(messages) => self.replicator.publish(messages),
                 Output::Dump(chunk) => {
                     if let Some(backup) = &self.backup {
                         backup.add(chunk);
@@ -194,7 +208,7 @@ impl Session {
         node.disk.save(Some(checkpoint));
     }
 
-    /// The node's state, apart from its health and failure domain.
+    /// The node's state, apart from its health, capacity and failure domain.
     pub(super) fn local_state(
         &mut self,
         node: &mut Resources,
@@ -208,7 +222,13 @@ impl Session {
         if mode == Some(StoreMode::Replica) && !is_congested {
             self.confirmed = if always { durable } else { offset(node.disk.end()) };
         }
+        let reached = node.slots.reached(&node.stores, &node.disk, always);
+        if let Some(is_full) = node.stores.take_import_failure() {
+            self.replicator.import_failed(is_full);
+        }
         LocalState {
+            slots: reached.map(|(plan, _)| plan),
+            is_clean: reached.is_some_and(|(_, is_clean)| is_clean),
             mode,
             confirmed: self.confirmed,
             durable,
@@ -228,7 +248,13 @@ impl Session {
                 Action::Send(to, _) if is_silent => node.links.disconnect(to),
                 Action::Propose(_) if is_silent => {}
                 Action::Send(to, message) => node.links.send(to, message),
-                Action::Propose(next) => self.propose(next),
+                Action::Propose(change) => self.propose(change),
+                Action::Import(records) => {
+                    if node.stores.import(records).is_err() {
+                        self.replicator.import_failed(false);
+                    }
+                }
+                Action::Publish(messages) => node.stores.publish(&messages),
                 Action::Apply(block) => {
                     block.batches().for_each(|records| self.store(node, records, now.mono))
                 }
@@ -256,7 +282,7 @@ impl Session {
                     self.checkpoint.copy = self.checkpoint.anchor().zip(Some(history));
                     self.save_checkpoint(node);
                 }
-                Action::Walk(id) => node.stores.walk(id),
+                Action::Walk(walk) => node.stores.walk(walk),
             }
         }
         if has_anchor {
@@ -268,8 +294,8 @@ impl Session {
         }
     }
 
-    fn propose(&self, next: ReplicaSet) {
-        (self.cluster.propose)(Proposal { map_id: self.checkpoint.map_id, set: 0, next });
+    fn propose(&self, change: MapChange) {
+        (self.cluster.propose)(Proposal { map_id: self.checkpoint.map_id, change });
     }
 
     /// Journals one batch and queues it for the shards.

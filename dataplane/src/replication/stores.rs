@@ -2,15 +2,16 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use shards::journal::{Batches, Position, Record, RecordError};
 use shards::partition::Partition;
-use shards::replication::{ResyncChunk, Topology, millis};
+use shards::replication::{Capacity, ResyncChunk, Topology, millis};
 use shards::store::{DumpChunk, DumpError};
+use shards::stripes::StripeSet;
 use shards::time::Nanos;
 
-use super::port::{Command, Directive, Mode, Route, ShardFlags, ShardRings, Shared, StreamBuffer};
+use super::port::{Command, Directive, Mode, Route, ShardFlags, ShardRings, Shared, SlotDirective, StreamBuffer};
 use crate::driver::Waker;
 
 /// How often the directive is repeated.
@@ -22,12 +23,17 @@ const CHUNK_CREDIT: u32 = 4;
 /// A buffer with more memory is freed instead of reused.
 const KEPT_BUFFER_BYTES: usize = 256 << 10;
 
+/// Commands that may wait for a shard before messages of PUBLISH are dropped.
+const MAX_WAITING_PUBLISHES: usize = 4_096;
+
 /// What the shards have produced, in the order of the stream.
 pub(super) enum Output {
     /// So many batches, each as its length and records.
     Batches(Vec<u8>, u64),
     Chunk(ResyncChunk),
     Dump(Result<DumpChunk, DumpError>),
+    /// Messages of PUBLISH, which are outside the stream.
+    Published(Vec<u8>),
 }
 
 struct ShardChannel {
@@ -141,7 +147,7 @@ impl Stores {
         let partition = Partition::new(channels.len() as u16).unwrap_or(Partition::SINGLE);
         let (mode, route) =
             if is_held { (Mode::Replica, Route::Wait) } else { (Mode::Standalone, Route::Local) };
-        let directive = Directive { generation: 0, mode, route, end: Position(0), topology: None };
+        let directive = Directive { generation: 0, mode, route, end: Position(0), topology: None, slots: None };
         let (directed_at, mode_generation, next_batch) = (Nanos(0), 1, None);
         Self { shared, channels, partition, directive, directed_at, mode_generation, next_batch }
     }
@@ -177,6 +183,31 @@ impl Stores {
         failed.count() > 0
     }
 
+    /// Whether an import has failed since the last call, and whether that was for lack of memory.
+    pub(super) fn take_import_failure(&self) -> Option<bool> {
+        let any = |flag: fn(&ShardFlags) -> &AtomicBool| {
+            let is_set = |flags: &&ShardFlags| flag(flags).load(Ordering::Acquire) && flag(flags).swap(false, Ordering::AcqRel);
+            self.running().filter(is_set).count() > 0
+        };
+        let (is_full, has_failed) = (any(|it| &it.import_is_full), any(|it| &it.import_has_failed));
+        (is_full || has_failed).then_some(is_full)
+    }
+
+    /// `None` unless all shards follow this [`SlotDirective`]; then whether its discarded slots are empty.
+    pub(super) fn slots_settled(&self, generation: u64) -> Option<bool> {
+        let mut shards = self.shared.shards.iter();
+        let is_settled = shards.clone().all(|flags| flags.slots_settled.load(Ordering::Acquire) == generation);
+        is_settled.then(|| shards.all(|flags| flags.is_clean.load(Ordering::Acquire)))
+    }
+
+    pub(super) fn capacity(&self, limit: u64) -> Capacity {
+        Capacity {
+            used: self.running().map(|flags| flags.used_bytes.load(Ordering::Relaxed)).sum(),
+            limit,
+            is_exporting: self.running().any(|flags| flags.has_dumps.load(Ordering::Relaxed)),
+        }
+    }
+
     pub(super) fn is_congested(&self) -> bool {
         self.channels.iter().any(|channel| !channel.overflow.is_empty())
     }
@@ -197,8 +228,8 @@ impl Stores {
     }
 
     /// Whether [`Stores::direct`] would send a directive.
-    pub(super) fn needs_directive(&self, mode: Mode, route: Route, now: Nanos) -> bool {
-        let has_changed = (mode, route) != (self.directive.mode, self.directive.route);
+    pub(super) fn needs_directive(&self, mode: Mode, route: Route, slots: &Option<SlotDirective>, now: Nanos) -> bool {
+        let has_changed = (mode, route, slots) != (self.directive.mode, self.directive.route, &self.directive.slots);
         let is_idle = mode == Mode::Standalone && self.directive.generation > 0;
         has_changed
             || !is_idle && !self.is_congested() && now.since(self.directed_at) >= DIRECTIVE_INTERVAL
@@ -210,6 +241,7 @@ impl Stores {
         mode: Mode,
         route: Route,
         topology: Option<Arc<Topology>>,
+        slots: Option<SlotDirective>,
         end: Position,
         now: Nanos,
     ) {
@@ -219,7 +251,7 @@ impl Stores {
             self.mode_generation = generation;
         }
         (self.directive, self.directed_at) =
-            (Directive { generation, mode, route, end, topology }, now);
+            (Directive { generation, mode, route, end, topology, slots }, now);
         self.channels
             .iter_mut()
             .for_each(|channel| channel.send(Command::Direct(self.directive.clone())));
@@ -256,8 +288,32 @@ impl Stores {
         }
     }
 
-    pub(super) fn walk(&mut self, id: Option<u64>) {
-        self.channels.iter_mut().for_each(|channel| channel.send(Command::Walk(id)));
+    /// Divides records of slots that move to this node among the shards.
+    pub(super) fn import(&mut self, records: Vec<u8>) -> Result<(), RecordError> {
+        if self.partition.is_single() {
+            self.channels[0].send(Command::Import(records));
+            return Ok(());
+        }
+        let mut parts = vec![Vec::new(); self.channels.len()];
+        let (mut rest, mut before) = (&records[..], &records[..]);
+        while let Some(record) = Record::next(&mut rest)? {
+            let home = self.partition.home(*record.slots().start());
+            parts[usize::from(home.0)].extend_from_slice(&before[..before.len() - rest.len()]);
+            before = rest;
+        }
+        for (channel, part) in self.channels.iter_mut().zip(parts).filter(|(_, part)| !part.is_empty()) {
+            channel.send(Command::Import(part));
+        }
+        Ok(())
+    }
+
+    pub(super) fn publish(&mut self, messages: &Arc<Vec<u8>>) {
+        let with_room = self.channels.iter_mut().filter(|it| it.overflow.len() < MAX_WAITING_PUBLISHES);
+        with_room.for_each(|channel| channel.send(Command::Publish(messages.clone())));
+    }
+
+    pub(super) fn walk(&mut self, walk: Option<(u64, StripeSet)>) {
+        self.channels.iter_mut().for_each(|channel| channel.send(Command::Walk(walk)));
     }
 
     pub(super) fn dump(&mut self, is_on: bool) {
@@ -300,20 +356,28 @@ impl Stores {
         self.channels.iter().any(|channel| !channel.rings.buffers.is_empty())
     }
 
-    fn receive(&mut self) {
+    fn receive(&mut self, published: &mut Vec<u8>) {
         for channel in &mut self.channels {
-            channel.received.extend(std::iter::from_fn(|| Some((channel.rings.buffers.pop()?, 0))));
+            while let Some(mut buffer) = channel.rings.buffers.pop() {
+                published.extend(std::mem::take(&mut buffer.published));
+                if buffer.marks.is_empty() && buffer.chunk.is_none() && buffer.dump.is_none() {
+                    let _ = channel.rings.empty_buffers.push(buffer); // freed if the shard has enough
+                } else {
+                    channel.received.push_back((buffer, 0));
+                }
+            }
         }
     }
 
     /// Merges what the shards have sent. The flag says that batches outside the stream were dropped.
     pub(super) fn collect(&mut self) -> (Vec<Output>, bool) {
-        self.receive();
+        let mut published = Vec::new();
+        self.receive(&mut published);
         // A chunk was sent before any later batch on its keys. So once a batch has been seen, the
         // second pass finds all chunks that must precede it.
         let newest = self.channels.iter().filter_map(|channel| channel.positions().last()).max();
         let limit = newest.map_or(Position(0), Position::next);
-        self.receive();
+        self.receive(&mut published);
         let (mut out, mut has_discarded) = (Vec::new(), false);
         let mut next = self.next_batch.unwrap_or(Position(u64::MAX));
         loop {
@@ -332,6 +396,7 @@ impl Stores {
             }
         }
         self.next_batch = self.next_batch.map(|_| next);
+        out.extend((!published.is_empty()).then_some(Output::Published(published)));
         (out, has_discarded)
     }
 

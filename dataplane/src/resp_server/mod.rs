@@ -38,6 +38,7 @@ mod remote;
 mod reservations;
 mod route;
 mod scripts;
+mod slots;
 mod throttle;
 mod timers;
 mod work;
@@ -142,6 +143,8 @@ pub(crate) struct RespServer {
     scripts: VecDeque<RunningScript>,
     /// The pause that clients are known to be in (CLIENT PAUSE).
     pause: Option<Pause>,
+    /// The change of slots that is under way in a sharded cache.
+    slots: slots::SlotChange,
     /// What a node of several shards needs besides, and one where a script holds locks.
     cross: Option<CrossShard>,
     descriptors: u64,
@@ -226,6 +229,7 @@ impl RespServer {
             blocked: BlockedClients::new(now),
             scripts: VecDeque::new(),
             pause: None,
+            slots: slots::SlotChange::default(),
             cross: setup.shard.map(|me| CrossShard::new(me, now)),
             descriptors: setup.descriptors,
             rng: setup.seed | 1,

@@ -134,7 +134,7 @@ impl RespServer {
                     let snapshot = self.cross.as_mut().map(|cross| &mut cross.snapshot);
                     if snapshot.and_then(|asked| asked.take_if(|asked| *asked == op)).is_some() {
                         cx.step_snapshot();
-                    } else {
+                    } else if !self.slot_lock_granted(cx, op) {
                         self.run_waiting(cx, op);
                     }
                     Some(op)

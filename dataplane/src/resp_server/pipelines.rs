@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use shards::command::{
-    CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, command_target,
+    Admission, admission, CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, command_target,
     home_of_one_key, resolve,
 };
 use shards::fault;
@@ -60,7 +60,8 @@ fn single_home(
     let may_wait_for_limit = spec.group == Group::Limits
         && request.args.len() > 1
         && shard.limiter.is_managed(request.args.at(1));
-    if may_wait_for_limit || may_overtake_waiter(spec, node) {
+    let is_admitted = admission(shard, &conn.session, spec, &request.args) == Admission::Serve;
+    if !is_admitted || may_wait_for_limit || may_overtake_waiter(spec, node) {
         return None;
     }
     let first = request.first.map(|at| at.slot);

@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{
-    self, Args, BUSY, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group, OperationTimer,
+    self, Admission, Args, BUSY, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group, OperationTimer,
     RequestPolicy, Shard, command_target, dispatch, each_slot, home_of_one_key, learn_script,
     needs_whole_shard, script_context,
 };
@@ -255,6 +255,18 @@ fn own_traffic<D: Driver>(
 impl<D: Driver> RequestContext<'_, D> {
     fn carry_out(&mut self, request: &Request<'_>) -> Routed {
         let Some(spec) = request.spec else { return self.here(request) };
+        if self.shard.routing.is_some() {
+            learn_script(self.shard, spec, &request.args); // its text says which keys it may use
+            match command::admission(self.shard, &self.conn.session, spec, &request.args) {
+                Admission::Serve => {}
+                Admission::Redirect if self.conn.in_flight.is_empty() => return self.here(request),
+                Admission::Redirect => return Routed::Queued,
+                Admission::Hold => {
+                    self.conn.postponed = true;
+                    return Routed::Queued;
+                }
+            }
+        }
         let me = self.shard.id;
         let first = request.first.map(|at| at.slot);
         let (partition, session) = (self.shard.partition, &self.conn.session);

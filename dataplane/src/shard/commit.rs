@@ -110,7 +110,8 @@ impl Commit {
         }
         if let (Some(port), Some(recorder)) = (&mut self.port, shard.store.recorder.as_deref_mut())
         {
-            let urgent = self.closing || replies_wait(&self.held, &shard.settings);
+            let needs_sync = self.member.as_ref().is_some_and(|member| member.slots.needs_sync());
+            let urgent = self.closing || needs_sync || replies_wait(&self.held, &shard.settings);
             self.again = port.end_turn(recorder, now.mono, urgent);
         }
     }
@@ -147,6 +148,7 @@ impl Commit {
                 recorder.discard_all();
             }
         }
+        member.take_published(shard);
         member.flush();
         if let Some(replication) = &mut shard.replication {
             (replication.batch_ends, replication.end) = (replication.batch_ends + 1, self.end());
@@ -312,7 +314,8 @@ impl<D: Driver> EventLoop<D> {
         if let Some(recorder) = &mut self.shard.store.recorder {
             port.take_back(recorder);
         }
-        port.set_always(self.shard.settings.durability == Durability::Always);
+        let needs_sync = self.commit.member.as_ref().is_some_and(|member| member.slots.needs_sync());
+        port.set_always(needs_sync || self.shard.settings.durability == Durability::Always);
         self.commit.refused_since = match port.state() {
             JournalState::Open => None,
             _ => self.commit.refused_since.or(Some(self.now.mono)),

@@ -77,6 +77,8 @@ pub struct ShardHandle {
     pub(super) new_addresses: Arc<NewAddresses>,
     /// Clients that are blocked on keys of this shard.
     pub(crate) waiters: crate::resp_server::WaiterCounts,
+    /// Whether databases other than 0 had keys when `stages` was last answered.
+    pub has_other_databases: AtomicBool,
     /// Counts of the loop.
     pub loop_stats: Arc<LoopStats>,
     /// Counts of the proxies.

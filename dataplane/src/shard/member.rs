@@ -7,11 +7,13 @@ use std::sync::atomic::{Ordering, fence};
 
 use shards::command::Shard;
 use shards::ids::{ClientId, DbId, SlotId};
-use shards::journal::{Batches, Loader, Position, Recorder, WholeValues};
+use shards::journal::{Batches, Loader, Position, Recorder, SlotRange, WholeValues};
 use shards::replication::{ResyncChunk, ShardReplication};
 use shards::snapshot::{Chunk, Walk};
+use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
 
+use super::slots::ShardSlots;
 use crate::driver::{ConnKey, Payload, Wait};
 use crate::replication::port::{Directive, Mode, Route, StreamBuffer};
 use crate::replication::{ReplicationPort, lease_clock};
@@ -28,6 +30,8 @@ pub(super) type HeldReply = (Position, ConnKey, Payload);
 struct OutgoingWalk {
     id: u64,
     walk: Walk,
+    /// The ranges of slots after that of `walk`, the last one first.
+    rest: Vec<SlotRange>,
     /// Whether the last step had to wait, for an operation or for a snapshot.
     is_held: bool,
     /// Whether it is amid a large collection, whose changes the recorder follows for it.
@@ -50,6 +54,7 @@ pub(super) struct ShardMember {
     /// full resync may have taken the two keys at different times.
     whole_values: Option<WholeValues>,
     pub(super) gated: VecDeque<HeldReply>,
+    pub(super) slots: ShardSlots,
 }
 
 impl ShardMember {
@@ -70,18 +75,24 @@ impl ShardMember {
             is_dumping: false,
             whole_values: None,
             gated,
+            slots: ShardSlots::default(),
         }
     }
 
-    /// Takes the state of a directive. The caller closes the clients that the new route affects.
+    /// Takes the state of a directive. Returns whether clients may stay if the route has changed.
     pub(super) fn direct(
         &mut self,
         directive: Directive,
         shard: &mut Shard,
         has_journal: bool,
         now: Now,
-    ) {
-        let Directive { generation, mode, route, end, topology } = directive;
+    ) -> bool {
+        let Directive { generation, mode, route, end, topology, slots } = directive;
+        // No reply is in doubt if the node has served no slots, or has moved them all away.
+        let has_no_slots = shard.routing.as_ref().is_some_and(|it| (it.executed | it.held).is_empty());
+        let was_serving = self.route == Route::Local && !has_no_slots;
+        self.slots.direct(slots, route, shard);
+        let keeps_clients = shard.is_sharded() && !was_serving;
         if !has_journal && mode == Mode::Standalone {
             shard.store.recorder = None;
         } else if !has_journal && shard.store.recorder.is_none() {
@@ -95,7 +106,7 @@ impl ShardMember {
         self.unsettled = Some((generation, since));
         (self.mode, self.route, self.applied) =
             (mode, route, (mode == Mode::Replica).then_some(end));
-        if route != Route::Local {
+        if route != Route::Local && !keeps_clients {
             self.gated.clear();
         }
         let (batch_ends, end) =
@@ -108,6 +119,7 @@ impl ShardMember {
             end,
         });
         self.port.flags().seen.store(generation, Ordering::Relaxed);
+        keeps_clients
     }
 
     /// Tells the replication thread that the mode of the last directive is reached.
@@ -131,8 +143,10 @@ impl ShardMember {
         // A snapshot that is amid a large collection must see its changes, which only the recorder shows.
         let idle_recorder = store.recorder.take_if(|recorder| !recorder.is_following());
         let mark = store.recorder.as_mut().map(|recorder| recorder.mark());
-        let applied =
-            batches.iter().try_for_each(|(at, records)| loader.batch(store, at, records, now));
+        let applied = shard.without_key_events(|store| {
+            batches.iter().try_for_each(|(at, records)| loader.batch(store, at, records, now))
+        });
+        let store = &mut shard.store;
         match store.recorder.as_mut().zip(mark) {
             Some((recorder, mark)) => recorder.discard_open(mark),
             None => store.recorder = idle_recorder,
@@ -150,6 +164,17 @@ impl ShardMember {
         let buffer = self.buffer.get_or_insert_with(|| empty.pop().unwrap_or_default());
         recorder.last_batch(&mut |piece| buffer.bytes.extend_from_slice(piece));
         buffer.marks.push((position, buffer.bytes.len()));
+    }
+
+    /// Adds the shard's messages of PUBLISH to the next buffer, unless that has some already.
+    pub(super) fn take_published(&mut self, shard: &mut Shard) {
+        if let Some(routing) = shard.routing.as_mut().filter(|routing| !routing.published.is_empty()) {
+            let empty = &mut self.port.empty_buffers;
+            let buffer = self.buffer.get_or_insert_with(|| empty.pop().unwrap_or_default());
+            if buffer.published.is_empty() {
+                buffer.published = std::mem::take(&mut routing.published);
+            }
+        }
     }
 
     /// Passes the copied batches on, unless the ring is full.
@@ -173,6 +198,7 @@ impl ShardMember {
     pub(super) fn is_open_for(&self, end: Position) -> bool {
         let shared = &*self.port.shared;
         self.mode == Mode::Standalone
+            || self.route != Route::Local && self.slots.is_routing()
             || end.0 < shared.first_unconfirmed.load(Ordering::Acquire)
                 && lease_clock().0 < shared.lease_until.load(Ordering::Acquire)
     }
@@ -190,14 +216,13 @@ impl ShardMember {
         self.is_open_for(*end)
     }
 
-    pub(super) fn set_walk(&mut self, id: Option<u64>, shard: &mut Shard) {
-        let new = |id| OutgoingWalk {
-            id,
-            walk: Walk::new(shard.partition.slots(shard.id)),
-            is_held: false,
-            is_following: false,
+    pub(super) fn set_walk(&mut self, walk: Option<(u64, StripeSet)>, shard: &mut Shard) {
+        let new = |(id, stripes): (u64, StripeSet)| {
+            let mut rest = stripes.ranges(&shard.partition.slots(shard.id));
+            rest.reverse();
+            Some(OutgoingWalk { id, walk: Walk::new(rest.pop()?), rest, is_held: false, is_following: false })
         };
-        if std::mem::replace(&mut self.walk, id.map(new)).is_some_and(|old| old.is_following) {
+        if std::mem::replace(&mut self.walk, walk.and_then(new)).is_some_and(|old| old.is_following) {
             shard.store.recorder.iter_mut().for_each(|recorder| recorder.unfollow());
         }
     }
@@ -207,6 +232,7 @@ impl ShardMember {
         self.is_dumping = is_on;
         if is_on {
             let _ = shard.store.begin_dump(BACKUP, now); // otherwise the first read reports an error
+            shard.store.dump_hidden_slots(BACKUP);
         }
     }
 
@@ -247,6 +273,9 @@ impl ShardMember {
         }
         let range = (!chunk.goes_on).then_some((chunk.head.from, chunk.head.to));
         let chunk = ResyncChunk { resync: walk.id, shard: shard.id.0, range, records };
+        if walk.walk.is_done() && let Some(slots) = walk.rest.pop() {
+            walk.walk = Walk::new(slots);
+        }
         self.walk.take_if(|walk| walk.walk.is_done());
         self.send_chunk(StreamBuffer { chunk: Some((end, chunk)), ..StreamBuffer::default() });
         None
@@ -260,6 +289,7 @@ impl ShardMember {
 
     /// How long the shard may sleep as far as replication is concerned.
     pub(super) fn wait(&self, wait: Wait) -> Wait {
+        let wait = self.slots.wait(wait);
         let is_free =
             self.walk.as_ref().is_none_or(|walk| !walk.is_held) && !self.port.buffers.is_full();
         if !self.port.commands.is_empty() || self.may_walk() && is_free {

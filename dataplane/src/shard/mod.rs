@@ -31,6 +31,7 @@ mod resting;
 mod roles;
 mod runner;
 mod shutdown;
+mod slots;
 mod spin;
 mod turn;
 

@@ -14,6 +14,7 @@ use shards::command::NodeInfo;
 use shards::ids::{ClientId, ShardId, SlotId};
 use shards::limit::managed::Waiter;
 use shards::multi_shard::SendReply;
+use shards::replication::SlotPlan;
 use shards::reply_queue::EncodedReply;
 use shards::session::ServerMode;
 use shards::settings::Settings;
@@ -30,7 +31,6 @@ use crate::peer::IncomingLink;
 use crate::proxy::{self, ErrorCounts, HttpProxy, TcpProxy, TcpSetup};
 use crate::publish::Publisher;
 use crate::relay::{self, Relay};
-use crate::replication::port::Route;
 use crate::resp_server::{self, RespServer};
 use crate::telemetry::{ProxyStats, Stages, TcpStats};
 
@@ -278,7 +278,7 @@ impl Protocols {
     /// A client that this shard is to serve.
     pub(super) fn adopt<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         match conn.listener.service.owner() {
-            Owner::Resp if cx.route() == Route::Local => self.resp.adopt(cx, conn),
+            Owner::Resp if cx.route().is_here() => self.resp.adopt(cx, conn),
             Owner::Resp | Owner::Relay => self.relay(cx.now).adopt(cx, conn),
             Owner::Http => with(&mut self.http, (), |http| http.adopt(cx, conn)),
             Owner::Tcp => with(&mut self.tcp, (), |tcp| tcp.adopt(cx, conn)),
@@ -297,10 +297,22 @@ impl Protocols {
         self.relay.get_or_insert_with(|| Box::new(Relay::new(now)))
     }
 
-    /// Redis clients are served elsewhere from now on, so the present ones must reconnect.
-    pub(super) fn reroute<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        self.resp.close_all(cx);
+    /// Redis clients are served elsewhere from now on. Unless they follow redirections, they must reconnect.
+    pub(super) fn reroute<D: Driver>(&mut self, cx: &mut Context<'_, D>, keeps_clients: bool) {
+        if !keeps_clients {
+            self.resp.close_all(cx);
+        }
         self.relay(cx.now).reroute(cx);
+    }
+
+    /// The slots that the shard admits or holds may have changed.
+    pub(super) fn routing_changed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.resp.routing_changed(cx);
+    }
+
+    /// Takes the next step towards a plan for the slots; `true` when the shard has reached it.
+    pub(super) fn follow_slot_plan<D: Driver>(&mut self, cx: &mut Context<'_, D>, generation: u64, plan: SlotPlan) -> bool {
+        self.resp.follow_slot_plan(cx, generation, plan)
     }
 
     /// How many clients of a protocol a shard has, to which so many have been assigned.

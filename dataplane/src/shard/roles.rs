@@ -39,20 +39,24 @@ impl<D: Driver> EventLoop<D> {
         let has_journal = self.commit.has_journal();
         for _ in 0..COMMANDS_PER_TURN {
             let Some(member) = &mut self.commit.member else { return };
-            let route = member.route;
+            let (route, mut keeps_clients) = (member.route, None);
             match member.port.commands.pop().map(|command| *command) {
                 Some(Command::Direct(directive)) => {
-                    member.direct(directive, &mut self.shard, has_journal, self.now)
+                    keeps_clients = Some(member.direct(directive, &mut self.shard, has_journal, self.now));
                 }
                 Some(Command::Apply(batches)) => member.apply(&batches, &mut self.shard, self.now),
-                Some(Command::Walk(id)) => member.set_walk(id, &mut self.shard),
+                Some(Command::Import(records)) => member.import(&records, &mut self.shard, self.now),
+                Some(Command::Publish(messages)) => self.shard.deliver_published(&messages),
+                Some(Command::Walk(walk)) => member.set_walk(walk, &mut self.shard),
                 Some(Command::Dump(is_on)) => member.set_dump(is_on, &mut self.shard, self.now),
                 None => break,
             }
-            if member.route != route {
-                let (mut cx, protocols, _) = self.split();
-                protocols.reroute(&mut cx);
+            let (Some(keeps_clients), is_rerouted) = (keeps_clients, member.route != route) else { continue };
+            let (mut cx, protocols, _) = self.split();
+            if is_rerouted {
+                protocols.reroute(&mut cx, keeps_clients);
             }
+            protocols.routing_changed(&mut cx);
         }
         let may_settle = self.may_settle();
         let Some(member) = &mut self.commit.member else { return };
@@ -60,13 +64,14 @@ impl<D: Driver> EventLoop<D> {
             member.settle(&self.shard);
         }
         if member.mode == Mode::Replica {
-            // Also stops eviction. No client is here to be told so.
+            // Also stops eviction. Only a sharded cache has clients here, and it sets its own value.
             self.shard.availability = Availability::Loading;
         } else if !has_journal {
             self.shard.availability = Availability::Open;
         }
         let is_behind = member.mode == Mode::Primary && member.is_behind();
         self.commit.behind = is_behind || has_journal && self.commit.behind;
+        self.follow_slots();
     }
 
     /// Whether the mode is reached. Fencing is reached when nothing that clients began can change keys.

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use std::io;
+use std::sync::atomic::Ordering;
 
 use shards::ids::DbId;
 use shards::store::NextTick;
@@ -152,6 +153,8 @@ impl<D: Driver> EventLoop<D> {
             stats.cpu_ns.set(self.driver.cpu_time().0);
             let all = (0..store.databases()).map(DbId);
             counts.keys.set(all.clone().map(|db| store.len(db) as u64).sum());
+            let has_others = all.clone().skip(1).any(|db| store.len(db) > 0);
+            self.handle.has_other_databases.store(has_others, Ordering::Relaxed);
             counts.expiring_keys.set(all.map(|db| store.expires(db) as u64).sum());
             counts.memory_used_bytes.set(store.memory_used() as u64);
             limiter.report();

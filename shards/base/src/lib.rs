@@ -12,6 +12,8 @@ pub mod replica_map;
 pub mod rng;
 pub mod size;
 pub mod slot;
+pub mod slot_map;
+pub mod stripes;
 pub mod swar;
 pub mod time;
 pub mod timer_wheel;

@@ -10,12 +10,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::link::MemberId;
+use crate::slot_map::{Move, SlotMap, Transfer};
+use crate::stripes::StripeSet;
 
 /// Most replicas of one primary.
 pub const MAX_REPLICAS: usize = 8;
 
 /// Counts the primaries of a replica set. Each epoch has exactly one.
+///
+/// The upper half is the id of the set, so that the logs of two sets are never taken for each other.
 pub type Epoch = u64;
+
+const EPOCH_BITS: u32 = 32;
+
+/// The id of the replica set that an epoch belongs to. The first set has 0, and no id is used twice.
+pub const fn set_id(epoch: Epoch) -> u32 {
+    (epoch >> EPOCH_BITS) as u32
+}
+
+/// An epoch as people see it: how many primaries its set has had.
+pub const fn epoch_number(epoch: Epoch) -> u64 {
+    epoch as u32 as u64
+}
 
 /// A random number that identifies one copy of the keys in one process. It changes with a restart
 /// and with a full resync, because both can lose batches that the node has confirmed.
@@ -90,6 +106,21 @@ impl ReplicaSet {
         }
     }
 
+    /// See [`set_id`].
+    pub fn id(&self) -> u32 {
+        set_id(self.epoch)
+    }
+
+    /// The members, and former members that are still listed as in sync. A node may come twice.
+    pub fn nodes(&self) -> impl Iterator<Item = MemberId> {
+        self.members.iter().chain(self.in_sync.keys()).copied()
+    }
+
+    /// Whether a node is among [`ReplicaSet::nodes`].
+    pub fn has(&self, node: MemberId) -> bool {
+        self.members.contains(&node) || self.in_sync.contains_key(&node)
+    }
+
     /// Whether this copy of the keys is in sync.
     pub fn is_in_sync(&self, node: MemberId, incarnation: Incarnation) -> bool {
         self.in_sync.get(&node) == Some(&incarnation)
@@ -104,38 +135,149 @@ pub struct ReplicaMap {
     pub id: u64,
     /// The current `spec.cluster`.
     pub spec: ClusterSpec,
-    /// One set for each primary. A single set owns all slots.
+    /// One set for each primary. Sets are added and removed at the end.
     pub sets: Vec<ReplicaSet>,
+    /// The owners of the slots. `None` until the cache is first sharded: the only set owns all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slots: Option<SlotMap>,
+    /// Nodes that give up their roles, because they are about to be removed or have been.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub draining: BTreeSet<MemberId>,
 }
 
-/// A compare-and-swap of one replica set.
+/// A change of the map. Each has a condition, because it can commit long after it was proposed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum MapChange {
+    /// Replaces a set, if this is its next version and it takes no node of another set.
+    Set(ReplicaSet),
+    /// Makes a spare the primary of a new set, if there are too few sets.
+    AddSet(MemberId, Incarnation),
+    /// Removes the last set, if it has this epoch, is not needed and owns no slots.
+    RemoveSet(Epoch),
+    /// Begins a move, if none has begun since its source read the map.
+    BeginMove(Move),
+    /// Gives the slots of the move with this id to its target, if it is still under way.
+    FinishMove(u64),
+    /// Cancels the move with this id, if it is still under way.
+    CancelMove(u64),
+    /// Marks a node as draining, or takes the mark away.
+    Drain(MemberId, bool),
+}
+
+/// A change of one map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Proposal {
     /// See [`ReplicaMap::id`].
     pub map_id: u64,
-    /// Index into [`ReplicaMap::sets`].
-    pub set: usize,
-    /// The new value. It replaces only the version directly before its own.
-    pub next: ReplicaSet,
+    /// The change.
+    pub change: MapChange,
 }
 
 impl ReplicaMap {
-    /// Applies a proposal; `false` if another change came first.
+    /// A map whose only set owns all slots.
+    pub fn new(id: u64, spec: ClusterSpec, first: ReplicaSet) -> Self {
+        let slots = (spec.primaries > 1).then(SlotMap::default);
+        Self { id, spec, sets: vec![first], slots, draining: BTreeSet::new() }
+    }
+
+    /// Whether clients must follow redirections.
+    pub fn is_sharded(&self) -> bool {
+        self.spec.primaries > 1 || self.sets.len() > 1
+    }
+
+    /// The index of the set that a node belongs to; `None` for a spare.
+    pub fn set_of(&self, node: MemberId) -> Option<usize> {
+        self.sets.iter().position(|set| set.has(node))
+    }
+
+    /// The stripes of the set with this index.
+    pub fn owned_by(&self, set: usize) -> StripeSet {
+        self.slots.as_ref().map_or(StripeSet::ALL, |slots| slots.owned_by(set))
+    }
+
+    /// The move that is under way.
+    pub fn moving(&self) -> Option<Move> {
+        self.slots.as_ref()?.moving
+    }
+
+    /// The transfers that are still needed for `spec.primaries`.
+    pub fn plan(&self) -> Vec<Transfer> {
+        self.slots.as_ref().map(|slots| slots.plan(self.spec.primaries)).unwrap_or_default()
+    }
+
+    /// Whether the sets and their slots are as `spec.primaries` says.
+    pub fn is_balanced(&self) -> bool {
+        self.sets.len() == self.spec.primaries && self.plan().is_empty()
+    }
+
+    /// Applies a proposal; `false` if its condition does not hold.
     pub fn commit(&mut self, proposal: Proposal) -> bool {
-        let Some(set) = self.sets.get_mut(proposal.set) else { return false };
-        let is_current = proposal.map_id == self.id && proposal.next.version == set.version + 1;
-        if is_current {
-            *set = proposal.next;
+        proposal.map_id == self.id && self.apply(proposal.change).is_some()
+    }
+
+    fn apply(&mut self, change: MapChange) -> Option<()> {
+        match change {
+            MapChange::Set(next) => self.replace_set(next)?,
+            MapChange::AddSet(node, incarnation) => {
+                (self.sets.len() < self.spec.primaries && self.set_of(node).is_none()).then_some(())?;
+                let slots = self.slots.as_mut()?;
+                slots.last_set += 1;
+                let epoch = Epoch::from(slots.last_set) << EPOCH_BITS | 1;
+                self.sets.push(ReplicaSet { epoch, ..ReplicaSet::new(node, incarnation) });
+            }
+            MapChange::RemoveSet(epoch) => {
+                let last = self.sets.len() - 1;
+                let is_unused = last >= self.spec.primaries && self.owned_by(last).is_empty();
+                self.sets.pop_if(|set| is_unused && set.epoch == epoch)?;
+            }
+            MapChange::BeginMove(new) => self.begin_move(new)?,
+            MapChange::FinishMove(id) => {
+                let slots = self.slots.as_mut()?;
+                let done = slots.moving.take_if(|moving| moving.id == id)?;
+                slots.reassign(done.transfer);
+            }
+            MapChange::CancelMove(id) => _ = self.slots.as_mut()?.moving.take_if(|it| it.id == id)?,
+            MapChange::Drain(node, true) => _ = self.draining.insert(node),
+            MapChange::Drain(node, false) => _ = self.draining.remove(&node),
         }
-        is_current
+        Some(())
+    }
+
+    fn replace_set(&mut self, next: ReplicaSet) -> Option<()> {
+        let index = self.sets.iter().position(|set| set.id() == next.id())?;
+        let is_free = |node| self.set_of(node).is_none_or(|set| set == index);
+        (next.version == self.sets[index].version + 1 && next.nodes().all(is_free)).then_some(())?;
+        let (epoch, old) = (next.epoch, std::mem::replace(&mut self.sets[index], next).epoch);
+        if let Some(slots) = self.slots.as_mut().filter(|_| epoch != old) {
+            slots.moving.take_if(|moving| moving.epochs.contains(&old));
+        }
+        Some(())
+    }
+
+    fn begin_move(&mut self, new: Move) -> Option<()> {
+        let Transfer { from, to, stripes } = new.transfer;
+        let epochs = [self.sets.get(from)?.epoch, self.sets.get(to)?.epoch];
+        let slots = self.slots.as_mut()?;
+        let is_valid = slots.moving.is_none()
+            && new.id == slots.last_move + 1
+            && new.epochs == epochs
+            && to < self.spec.primaries
+            && (stripes - slots.owned_by(from)).is_empty();
+        is_valid.then(|| (slots.last_move, slots.moving) = (new.id, Some(new)))
     }
 
     /// Changes the spec. Proposals that were made under the old one can no longer commit.
     pub fn set_spec(&mut self, spec: ClusterSpec) {
-        if self.spec != spec {
-            self.spec = spec;
-            self.sets.iter_mut().for_each(|set| set.version += 1);
+        if self.spec == spec {
+            return;
         }
+        if self.spec.primaries != spec.primaries {
+            let slots = self.slots.get_or_insert_default();
+            (slots.last_move, slots.moving) = (slots.last_move + 1, None);
+        }
+        self.spec = spec;
+        self.sets.iter_mut().for_each(|set| set.version += 1);
     }
 }

@@ -23,6 +23,7 @@ mod redirect;
 mod scripting;
 mod server;
 mod shard;
+mod sharded;
 mod spec;
 mod syntax;
 mod table;
@@ -61,6 +62,7 @@ pub use server::export::ExportFraming;
 pub(crate) use server::info::joined as joined_info;
 pub(crate) use server::memory::joined_memory;
 pub use shard::{STARTUP_BYTES, Shard};
+pub use sharded::{Admission, ImportError, READ_ONLY, admission};
 pub use spec::{CommandSpec, Flags, Group, Keys};
 pub use table::COMMANDS;
 pub use throttle::{throttle_cost, throttle_reply};
@@ -270,7 +272,7 @@ impl<'a> Context<'a> {
 
 /// Databases that a client may use: a cluster has one, as in Redis.
 pub fn databases(shard: &Shard, session: &Session) -> u8 {
-    if session.mode == ServerMode::Cluster { 1 } else { shard.store.databases() }
+    if shard.is_cluster_for(session) { 1 } else { shard.store.databases() }
 }
 
 /// Executes one command and encodes its reply.
@@ -294,6 +296,7 @@ pub fn dispatch(
         && !spec.flags.has(Flags::CONTAINER)
         && spec.takes(args.len())
         && (session.mode == ServerMode::Standalone || redirect::serves(shard, spec, args))
+        && shard.routing.as_ref().is_none_or(|it| sharded::is_plainly_served(it, session, spec, args))
     {
         return execute(shard, session, node, spec, args, now, reply, false);
     }

@@ -15,7 +15,7 @@ use crate::slot::slot_of;
 
 use super::connection::transaction;
 use super::policy::RequestPolicy;
-use super::{Args, CommandSpec, Flags, NodeApi, Shard, count_rejected};
+use super::{Args, CommandSpec, Flags, NodeApi, Shard, count_rejected, sharded};
 
 /// One shard as a node of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +37,10 @@ pub(super) enum Redirect {
     Moved(SlotId, ShardId),
     /// Its keys are in several slots.
     CrossSlot,
+    /// Its slot is not served by this node of a sharded cache.
+    OtherNode(SlotId),
+    /// It has no keys, but only a primary can run it.
+    NotPrimary,
 }
 
 /// Whether keys of these slots are served here together.
@@ -50,7 +54,7 @@ fn served(shard: &Shard, mut slots: impl Iterator<Item = SlotId>) -> Result<(), 
     if home == shard.id { Ok(()) } else { Err(Redirect::Moved(first, home)) }
 }
 
-fn slots_of(spec: &CommandSpec, args: &Args<'_>) -> impl Iterator<Item = SlotId> {
+pub(super) fn slots_of(spec: &CommandSpec, args: &Args<'_>) -> impl Iterator<Item = SlotId> {
     spec.keys.of(args).map(|n| args.known_slot(n).unwrap_or_else(|| slot_of(args.at(n))))
 }
 
@@ -82,9 +86,12 @@ pub(super) fn serves(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool
 pub(super) fn redirect_for(
     shard: &Shard,
     session: &Session,
-    spec: &CommandSpec,
+    spec: &'static CommandSpec,
     args: &Args<'_>,
 ) -> Option<Redirect> {
+    if let Some(redirect) = shard.routing.as_ref().and_then(|it| sharded::redirect_for(it, session, spec, args)) {
+        return Some(redirect);
+    }
     if session.mode == ServerMode::Standalone {
         return None;
     }
@@ -110,7 +117,14 @@ pub(super) fn reply_redirect(
     redirect: Redirect,
     reply: &mut Reply,
 ) {
+    let topology = shard.routing.as_ref().map(|routing| &routing.topology);
     let text = match redirect {
+        Redirect::NotPrimary if spec.flags.has(Flags::WRITE) => sharded::READ_ONLY.into(),
+        Redirect::NotPrimary => "ERR This node is not a primary; CLUSTER NODES lists the primaries".into(),
+        Redirect::OtherNode(slot) => {
+            shard.stats.redirected.add(1);
+            topology.map(|topology| topology.redirection(slot, session)).unwrap_or_default()
+        }
         Redirect::CrossSlot => {
             shard.stats.refused_cross_slot.add(1);
             "CROSSSLOT Keys in request don't hash to the same slot".into()
@@ -120,7 +134,8 @@ pub(super) fn reply_redirect(
             let nodes = &node.info().cluster;
             let home = nodes.get(usize::from(home.0));
             let port = home.map_or(0, |node| reached_port(session, nodes, node));
-            format!("MOVED {} {}:{port}", slot.get(), reached_address(session))
+            let announced = topology.and_then(|topology| topology.moved_here(slot, session));
+            announced.unwrap_or_else(|| format!("MOVED {} {}:{port}", slot.get(), reached_address(session)))
         }
     };
     if spec.request_policy == RequestPolicy::Exec {

@@ -12,9 +12,10 @@ use crate::blocking::BlockedCommand;
 use crate::multi_shard::ScriptContext;
 use crate::reply::Reply;
 use crate::script::{Asked, Limits, Reach, Script, ScriptRun, Scripts, from_hex, hex};
-use crate::session::{ReplyMode, ServerMode, Session};
+use crate::session::{ReplyMode, Session};
 use crate::slot::slot_of;
 use crate::store::Key;
+use crate::stripes::StripeSet;
 use crate::time::{Nanos, Now};
 
 use super::policy::RequestPolicy;
@@ -80,7 +81,8 @@ pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
     let no_room = !shard.has_room(now);
     let no_writes = no_writes(shard);
     let max_memory = max_memory(shard, shard.node_memory_estimate());
-    ScriptContext { scripts: &shard.scripts, no_room, no_writes, max_memory }
+    let served = shard.routing.as_ref().map_or(StripeSet::ALL, |routing| routing.admitted);
+    ScriptContext { scripts: &shard.scripts, no_room, no_writes, max_memory, served }
 }
 
 impl Shard {
@@ -241,14 +243,13 @@ fn answer(
     {
         args = args.with_key(number, key.at, key.hint);
     }
-    if shard.partition.shards() > 1
-        && spec.keys.of(&args).any(|n| shard.partition.home(slot_of(args.at(n))) != shard.id)
+    let is_local = |slot| shard.partition.home(slot) == shard.id && shard.script_may_use(session, slot);
+    if (shard.partition.shards() > 1 || shard.routing.is_some())
+        && !spec.keys.of(&args).all(|n| is_local(slot_of(args.at(n))))
     {
-        let why = match session.mode {
-            ServerMode::Cluster => {
-                "ERR Script attempted to access a non local key in a cluster node"
-            }
-            ServerMode::Standalone => "ERR Script attempted to access a key of another shard",
+        let why = match shard.is_cluster_for(session) {
+            true => "ERR Script attempted to access a non local key in a cluster node",
+            false => "ERR Script attempted to access a key of another shard",
         };
         shard.stats.count_error(why);
         return reply.error(why.as_bytes());

@@ -19,7 +19,7 @@ use crate::pause::SharedPause;
 use crate::persistence::Persistence;
 use crate::pubsub::Subscriptions;
 use crate::refreshes::Refreshes;
-use crate::replication::ShardReplication;
+use crate::replication::{ShardReplication, SlotRouting};
 use crate::script::Scripts;
 use crate::settings::Settings;
 use crate::slow_log::{CommandLog, SlowLog};
@@ -61,6 +61,8 @@ pub struct Shard {
     pub persistence: Arc<Persistence>,
     /// The replica set, while this node is the primary of a replicated cache.
     pub replication: Option<ShardReplication>,
+    /// Which slots this node serves, once the cache has been sharded.
+    pub routing: Option<Box<SlotRouting>>,
     /// Whether it takes all commands.
     pub availability: Availability,
     /// Whether the command under way has done that, for those who are told of its changes.
@@ -105,6 +107,7 @@ impl Shard {
             effects: Effects::default(),
             persistence: Arc::default(),
             replication: None,
+            routing: None,
             availability: Availability::Open,
             has_expired_fields: false,
             command_logs: Default::default(),

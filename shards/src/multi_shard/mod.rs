@@ -200,6 +200,8 @@ pub struct ScriptContext<'a> {
     pub no_writes: Option<&'static str>,
     /// Bytes that a script may allocate.
     pub max_memory: usize,
+    /// The slots that the node serves. No slot moves away while an operation runs.
+    pub served: crate::stripes::StripeSet,
 }
 
 /// Where an operation begins.

@@ -11,6 +11,7 @@ use crate::command::{CommandError, CommandSpec, select_of};
 use crate::reply::{Protocol, Reply};
 use crate::script::{Asked, ScriptRun};
 use crate::slot::slot_of;
+use crate::stripes::StripeSet;
 
 use super::merge;
 use super::split::{Merge, OpCommand, Parts, Splitter};
@@ -23,6 +24,8 @@ pub(super) struct ScriptOp {
     run: Option<ScriptRun>,
     /// Divides what it calls.
     splitter: Splitter<'static>,
+    /// The slots that it may use.
+    served: StripeSet,
     /// The command that is under way.
     call: Option<OpCommand>,
     /// Whether it has ended.
@@ -30,9 +33,9 @@ pub(super) struct ScriptOp {
 }
 
 impl ScriptOp {
-    pub(super) fn new(mut run: ScriptRun, splitter: Splitter<'static>) -> Self {
+    pub(super) fn new(mut run: ScriptRun, splitter: Splitter<'static>, served: StripeSet) -> Self {
         run.counts_errors = true;
-        Self { run: Some(run), splitter, call: None, done: false }
+        Self { run: Some(run), splitter, served, call: None, done: false }
     }
 
     /// A part that leads to nothing but the next step.
@@ -118,8 +121,9 @@ impl ScriptOp {
             return None;
         }
         let partition = self.splitter.partition;
-        let mut homes = spec.keys.of(&args).map(|n| partition.home(slot_of(args.at(n))));
-        if self.splitter.only_shard.is_some_and(|only| homes.any(|home| home != only)) {
+        let (served, only_shard) = (self.served, self.splitter.only_shard);
+        let is_local = |slot| served.contains(slot) && only_shard.is_none_or(|only| partition.home(slot) == only);
+        if !spec.keys.of(&args).all(|n| is_local(slot_of(args.at(n)))) {
             let why = "ERR Script attempted to access a non local key in a cluster node";
             self.run.as_mut()?.answer().error(CommandError::Text(why).text().as_bytes());
             return None;

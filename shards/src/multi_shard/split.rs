@@ -100,7 +100,7 @@ impl<'a> Splitter<'a> {
         let limits = Limits { db: self.db, read_only, ..limits };
         Some(match context.scripts.begin(script, args, limits) {
             Ok(run) => {
-                let script = ScriptOp::new(run, self.of_script(self.db));
+                let script = ScriptOp::new(run, self.of_script(self.db), context.served);
                 OpCommand::Staged(spec, Box::new(StagedCommand::Script(script)))
             }
             Err(error) => OpCommand::Done(spec, refused_script(&error)),

@@ -1,18 +1,21 @@
 //! The state that a node keeps across its roles, and the types it exchanges with its host.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use super::log::{Block, History, Log, Offset};
-use super::message::{Body, FailureDomain, Health, Message};
+use super::log::{Block, History, Log, LogPosition, Offset};
+use super::message::{Body, Capacity, FailureDomain, Health, Message};
+use super::moves::SlotPlan;
 use super::peers::Peers;
 use super::replicator::Counters;
 use super::{Mutant, millis};
 use crate::link::MemberId;
-use crate::replica_map::{ClusterSpec, Epoch, Incarnation, ReplicaSet};
+use crate::replica_map::{ClusterSpec, Epoch, Incarnation, MapChange, ReplicaMap, ReplicaSet, set_id};
+use crate::stripes::StripeSet;
 use crate::time::Nanos;
 
 /// Time after which a proposal is made again. The earlier one may still commit.
-const PROPOSAL_RETRY: Nanos = millis(100);
+pub(super) const PROPOSAL_RETRY: Nanos = millis(100);
 
 /// What identifies a node's copy of the keys when its process starts.
 #[derive(Clone, Copy, Debug)]
@@ -30,14 +33,33 @@ pub struct NodeIdentity {
 /// What the control plane has committed, as far as this node knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterView {
-    /// `spec.cluster`.
-    pub spec: ClusterSpec,
-    /// The replica set.
-    pub set: ReplicaSet,
+    pub(super) map: Arc<ReplicaMap>,
+    pub(super) spec: ClusterSpec,
+    /// The node's replica set. Spares follow the first one.
+    pub(super) set: ReplicaSet,
+    /// The index of that set in the map.
+    pub(super) index: usize,
     /// All nodes of the cluster.
-    pub nodes: BTreeSet<MemberId>,
+    pub(super) nodes: BTreeSet<MemberId>,
     /// Whether Raft has a leader, so that a proposal is likely to commit.
-    pub has_leader: bool,
+    pub(super) has_leader: bool,
+}
+
+impl ClusterView {
+    /// The view of node `me`. `nodes` are all nodes of the cluster.
+    pub fn new(map: Arc<ReplicaMap>, me: MemberId, nodes: BTreeSet<MemberId>, has_leader: bool) -> Self {
+        let index = map.set_of(me).unwrap_or(0);
+        Self { spec: map.spec, set: map.sets[index].clone(), index, map, nodes, has_leader }
+    }
+
+    /// Whether a node belongs to another set.
+    pub(super) fn is_taken(&self, node: MemberId) -> bool {
+        self.map.set_of(node).is_some_and(|set| set != self.index)
+    }
+
+    pub(super) fn is_draining(&self, node: MemberId) -> bool {
+        self.map.draining.contains(&node)
+    }
 }
 
 /// Who changes a node's stores.
@@ -65,6 +87,12 @@ pub struct LocalState {
     pub health: Health,
     /// Where the node runs.
     pub domain: FailureDomain,
+    /// The node's memory.
+    pub capacity: Capacity,
+    /// The plan that all shards have reached; `None` while they follow a new one.
+    pub slots: Option<SlotPlan>,
+    /// Whether the stores have no key in the slots that this plan discards.
+    pub is_clean: bool,
 }
 
 /// What the host must do, in this order. It publishes the [`super::Gate`] first.
@@ -72,8 +100,12 @@ pub struct LocalState {
 pub enum Action {
     /// Send a message, or drop it if there is no link.
     Send(MemberId, Message),
-    /// Propose the next version of the replica set to Raft.
-    Propose(ReplicaSet),
+    /// Propose a change of the map to Raft.
+    Propose(MapChange),
+    /// Apply records of slots that move to this primary, as its own writes.
+    Import(Vec<u8>),
+    /// Deliver messages that were published on another node.
+    Publish(Arc<Vec<u8>>),
     /// Journal each batch as one batch, and apply it to the stores.
     Apply(Block),
     /// Journal and apply records of a full resync, in batches of any size.
@@ -84,8 +116,8 @@ pub enum Action {
     Anchor(Offset, History),
     /// Store a checkpoint with the same anchor and this history.
     SaveHistory(History),
-    /// Walk through all stores for the full resync with this id, or stop walking.
-    Walk(Option<u64>),
+    /// Walk through these slots for the full resync or move with this id, or stop walking.
+    Walk(Option<(u64, StripeSet)>),
 }
 
 /// The part of a node's state that both the primary and the follower role use.
@@ -118,9 +150,16 @@ impl Context {
     }
 
     pub(super) fn broadcast(&mut self, body: &Body) {
-        let others = self.view.nodes.iter().filter(|node| **node != self.me);
+        let is_for_all = !matches!(body, Body::Heartbeat(_));
+        let hears = |node: MemberId| node != self.me && (is_for_all || !self.view.is_taken(node));
+        let others = self.view.nodes.iter().filter(|node| hears(**node));
         let message = || Message { epoch: self.epoch, body: body.clone() };
         self.actions.extend(others.map(|node| Action::Send(*node, message())));
+    }
+
+    /// The end of the log, unless the log is incomplete or left over from another replica set.
+    pub(super) fn position(&self) -> Option<LogPosition> {
+        self.log.position().filter(|position| set_id(position.epoch) == self.view.set.id())
     }
 
     pub(super) fn health(&self) -> Health {
@@ -142,7 +181,7 @@ impl Context {
     pub(super) fn propose(&mut self, next: ReplicaSet) {
         let version = self.view.set.version;
         (self.proposed_version, self.proposed_at) = (version, self.now);
-        self.actions.push(Action::Propose(ReplicaSet { version: version + 1, ..next }));
+        self.actions.push(Action::Propose(MapChange::Set(ReplicaSet { version: version + 1, ..next })));
     }
 
     /// The set of the next epoch. The old primary leaves the in-sync set unless too few would remain.

@@ -50,7 +50,7 @@ impl Follower {
             Body::Batches(previous, block) => self.receive_batches(cx, previous, &block),
             Body::Resync(start) => self.begin_resync(cx, start),
             Body::Chunk(chunk) => self.receive_chunk(cx, chunk),
-            Body::Status(_) | Body::Ack(_) => {}
+            _ => {}
         }
     }
 
@@ -114,7 +114,9 @@ impl Follower {
             Health::ClockSkewed | Health::Faulted => silence.0 >= 3 * FAILOVER_TIMEOUT.0,
             Health::Leaving => false,
         };
-        if !may_take_over || !cx.view.nodes.contains(&cx.me) {
+        // With several sets, a spare may be about to join any of them.
+        let may_compete = cx.view.set.has(cx.me) || !cx.view.map.is_sharded();
+        if !may_take_over || !may_compete || !cx.view.nodes.contains(&cx.me) {
             return;
         }
         let is_in_sync = cx.is_in_sync();
@@ -136,8 +138,8 @@ impl Follower {
         let ack = Ack {
             incarnation: cx.incarnation,
             heartbeat,
-            position: cx.log.position(),
-            confirmed: cx.local.confirmed.filter(|_| cx.log.is_complete),
+            position: cx.position(),
+            confirmed: cx.local.confirmed.filter(|_| cx.position().is_some()),
             resync: held_back.filter(|_| cx.local.is_congested).unwrap_or(self.resync_received),
             health: cx.health(),
         };
@@ -181,7 +183,8 @@ fn elect_after_total_loss(cx: &Context) -> Option<ReplicaSet> {
     let set = &cx.view.set;
     let rank = |node: MemberId, position| (position, node == set.primary, std::cmp::Reverse(node));
     for &node in cx.view.nodes.iter().filter(|node| **node != cx.me) {
-        let status = cx.peers.status(node, cx.now);
+        let competes = set.has(node) || !cx.view.map.is_sharded();
+        let status = cx.peers.status(node, cx.now).filter(|it| competes && it.set == set.id());
         // A status with an older version could come from a process before the listed one.
         let has_restarted = status.is_some_and(|status| {
             status.version == set.version && !set.is_in_sync(node, status.incarnation)
@@ -191,7 +194,7 @@ fn elect_after_total_loss(cx: &Context) -> Option<ReplicaSet> {
         if is_awaited {
             return None;
         }
-        let own = rank(cx.me, cx.log.position());
+        let own = rank(cx.me, cx.position());
         let is_better = status.is_some_and(|status| rank(node, status.position) > own);
         let is_better = Mutant::ElectsAnyCopy.replace(is_better, false);
         if is_better {

@@ -40,16 +40,21 @@ impl Membership {
             cx.now.since(*self.last_fit.get(node).unwrap_or(&self.since)) >= REPLACE_AFTER
         };
         let replicas = set.members.intersection(nodes).copied().filter(|node| *node != cx.me);
+        let (draining, replicas): (Vec<_>, Vec<_>) = replicas.partition(|node| cx.view.is_draining(*node));
+        let replicas = replicas.into_iter();
+        // A primary that drains needs a successor in addition to the replicas.
+        let wanted = cx.view.spec.replicas + usize::from(cx.view.is_draining(cx.me));
         let (absent, mut chosen): (Vec<_>, Vec<_>) = replicas.partition(is_absent);
         chosen.sort_by_key(|node| !set.in_sync.contains_key(node));
 
         let has_heard_all = nodes.iter().all(|node| *node == cx.me || status(*node).is_some());
         let may_choose = has_heard_all || self.is_settled(cx.now);
-        while may_choose && chosen.len() < cx.view.spec.replicas {
+        while may_choose && chosen.len() < wanted {
             let domains = chosen.iter().filter_map(|node| Some(status(*node)?.domain));
             let used: Vec<FailureDomain> = domains.chain([cx.local.domain]).collect();
-            let spares =
-                nodes.iter().copied().filter(|node| is_fit(node) && !chosen.contains(node));
+            let is_free = |node: &MemberId| !cx.view.is_taken(*node) && !cx.view.is_draining(*node);
+            let spares = nodes.iter().copied().filter(is_free);
+            let spares = spares.filter(|node| is_fit(node) && !chosen.contains(node));
             let best = spares.min_by_key(|node| {
                 let domain = status(*node).map(|it| it.domain).unwrap_or_default();
                 let shares_zone = used.iter().any(|other| other.zone == domain.zone);
@@ -58,6 +63,10 @@ impl Membership {
             let Some(spare) = best else { break };
             chosen.push(spare);
         }
-        chosen.into_iter().chain(absent).take(cx.view.spec.replicas).chain([cx.me]).collect()
+        chosen.truncate(wanted);
+        // A replica that drains stays until those that replace it are in sync.
+        let is_replaced = may_choose && chosen.iter().all(|node| set.in_sync.contains_key(node));
+        let kept = draining.into_iter().filter(|node| !is_replaced && set.in_sync.contains_key(node));
+        chosen.into_iter().chain(absent).take(wanted).chain(kept).chain([cx.me]).collect()
     }
 }

@@ -1,5 +1,7 @@
 //! The messages between the nodes of a replicated cache.
 
+use std::sync::Arc;
+
 use super::log::{Block, LogPosition, Offset};
 use crate::replica_map::{Epoch, Incarnation};
 use crate::store::ScanCursor;
@@ -41,6 +43,24 @@ impl FailureDomain {
     }
 }
 
+/// Whether a node can take more keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Capacity {
+    /// Bytes that its keys use.
+    pub used: u64,
+    /// `maxmemory`, or else the machine's memory. 0 if neither is known.
+    pub limit: u64,
+    /// Whether an export is reading its keys.
+    pub is_exporting: bool,
+}
+
+impl Capacity {
+    /// Bytes that a move may use. A reserve is left for the writes of clients.
+    pub fn free(&self) -> u64 {
+        if self.limit == 0 { u64::MAX } else { (self.limit - self.limit / 32).saturating_sub(self.used) }
+    }
+}
+
 /// A message with the highest epoch that its sender knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
@@ -65,6 +85,46 @@ pub enum Body {
     Resync(ResyncStart),
     /// Keys of a full resync.
     Chunk(ResyncChunk),
+    /// From the source of a move to its target.
+    MoveData(MoveData),
+    /// From the target of a move to its source.
+    MoveAck(MoveAck),
+    /// Messages of PUBLISH, from any node to all others.
+    Publish(Arc<Vec<u8>>),
+}
+
+/// The stages of a move, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum MoveStage {
+    /// Keys and their changes are being sent.
+    Copying,
+    /// All keys have been sent. Changes still follow.
+    Copied,
+    /// Nothing follows.
+    Sealed,
+}
+
+/// A piece of the stream of a move.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MoveData {
+    pub(super) id: u64,
+    /// Bytes of the stream before this piece, which reveals a gap.
+    pub(super) offset: u64,
+    /// The source's stage after this piece.
+    pub(super) stage: MoveStage,
+    pub(super) records: Vec<u8>,
+}
+
+/// How far the target of a move is. The first one says that its slots are empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MoveAck {
+    pub(super) id: u64,
+    /// Bytes of the stream that the target has taken, for flow control.
+    pub(super) received: u64,
+    /// The stage up to which the target and its in-sync replicas have everything.
+    pub(super) stage: MoveStage,
+    /// Whether the target has run out of memory.
+    pub(super) is_full: bool,
 }
 
 /// What a node says about itself, for elections, the choice of members and the clock check.
@@ -77,6 +137,9 @@ pub struct Status {
     pub(super) health: Health,
     pub(super) domain: FailureDomain,
     pub(super) wall_clock: UnixMs,
+    /// The id of the replica set that `version` and `position` belong to.
+    pub(super) set: u32,
+    pub(super) capacity: Capacity,
 }
 
 /// Asks for a lease.
@@ -147,6 +210,12 @@ impl ResyncChunk {
 impl Message {
     /// Whether the message can be long. A link keeps these in order, and lets all others overtake them.
     pub fn is_bulk(&self) -> bool {
-        matches!(self.body, Body::Batches(..) | Body::Resync(_) | Body::Chunk(_))
+        use Body::{Batches, Chunk, MoveData, Publish, Resync};
+        matches!(self.body, Batches(..) | Resync(_) | Chunk(_) | MoveData(_) | Publish(_))
+    }
+
+    /// Whether a link may drop the message when it is congested.
+    pub fn is_droppable(&self) -> bool {
+        matches!(self.body, Body::Publish(_))
     }
 }

@@ -18,23 +18,29 @@ mod follower;
 mod log;
 mod membership;
 mod message;
+mod moves;
 mod peers;
 mod primary;
 mod ranges;
 mod replicator;
 mod resync;
+mod routing;
 #[cfg(test)]
 mod simulation;
+mod spare;
 mod topology;
 mod wire;
 
 pub use checkpoint::{Anchor, CHECKPOINT_BYTES, Checkpoint};
 pub use context::{Action, ClusterView, LocalState, NodeIdentity, StoreMode};
 pub use log::{BACKLOG_BYTES, Block, History, LogPosition, Offset};
-pub use message::{Body, FailureDomain, Health, Message, ResyncChunk};
+pub use message::{Body, Capacity, FailureDomain, Health, Message, ResyncChunk};
+pub use moves::{MoveObstacle, MoveProgress, SlotPlan};
 pub use primary::Gate;
 pub use ranges::join_ranges;
 pub use replicator::{Counters, Progress, ReplicaState, Replicator, Role};
+pub(crate) use routing::port_index;
+pub use routing::{ClusterTopology, KnownNode, SlotRouting};
 pub use topology::{ConfirmedPositions, Endpoint, ReplicaInfo, ShardReplication, Topology};
 pub use wire::WireError;
 
@@ -69,6 +75,11 @@ enum Mutant {
     ElectsAnyCopy,
     ServesDuringHandover,
     ResumesDivergedLog,
+    ServesAfterProposingMove,
+    FinishesBeforeSeal,
+    ConfirmsMoveUnreplicated,
+    KeepsCancelledImport,
+    IgnoresFlushDuringMove,
 }
 
 impl Mutant {

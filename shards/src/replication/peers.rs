@@ -84,6 +84,8 @@ mod tests {
                     health,
                     domain,
                     wall_clock,
+                    set: 0,
+                    capacity: Default::default(),
                 };
                 peers.receive(*node, status, now, UnixMs(own_clock));
             }

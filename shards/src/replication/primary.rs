@@ -12,6 +12,7 @@ use super::{CLIENT_TIMEOUT, FAILOVER_TIMEOUT, HEARTBEAT_INTERVAL, Mutant, millis
 use crate::journal::BatchHead;
 use crate::link::MemberId;
 use crate::replica_map::{Acknowledge, Epoch, Incarnation, ReplicaSet};
+use crate::stripes::StripeSet;
 use crate::time::Nanos;
 
 /// How long a new primary waits for the next sign of a longer log at another replica.
@@ -59,7 +60,12 @@ pub(super) struct Primary {
 }
 
 impl Primary {
-    pub(super) fn new(cx: &Context) -> Self {
+    pub(super) fn new(cx: &mut Context) -> Self {
+        if cx.log.is_complete && cx.position().is_none() {
+            // The log is left over from another set. Its keys are discarded like all of other slots.
+            cx.log = Log::new(None);
+            cx.actions.push(Action::Invalidate);
+        }
         let set = &cx.view.set;
         let leases_expire =
             if set.is_handover { cx.now } else { cx.last_grant.after(FAILOVER_TIMEOUT) };
@@ -92,6 +98,21 @@ impl Primary {
 
     pub(super) fn is_serving(&self, now: Nanos) -> bool {
         self.last_served.is_some_and(|at| now.since(at) < CLIENT_TIMEOUT)
+    }
+
+    /// Whether the epoch has begun, and the shards take writes.
+    pub(super) fn is_active(&self, cx: &Context) -> bool {
+        matches!(self.phase, Phase::Active(_)) && cx.local.mode == Some(StoreMode::Primary)
+    }
+
+    /// Whether the shards walk through their stores for a full resync.
+    pub(super) fn is_resyncing(&self) -> bool {
+        self.walk.is_some()
+    }
+
+    /// Whether all replicas that are in sync, or may become so, have the batches up to `offset`.
+    pub(super) fn is_replicated(&self, cx: &Context, offset: Offset) -> bool {
+        self.awaited(cx).all(|feed| feed.and_then(|feed| feed.confirmed) >= Some(offset))
     }
 
     /// Whether a handover has taken too long.
@@ -225,7 +246,7 @@ impl Primary {
             feed.send(cx, node);
         }
         if std::mem::replace(&mut self.walk, walk) != walk {
-            cx.actions.push(Action::Walk(walk));
+            cx.actions.push(Action::Walk(walk.map(|id| (id, StripeSet::ALL))));
         }
     }
 
@@ -330,17 +351,27 @@ impl Primary {
     /// The in-sync replicas that could take over now.
     fn successors<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = (MemberId, &'a Feed)> {
         let feeds = self.in_sync(cx).filter_map(|(node, feed)| Some((node, feed?)));
-        feeds.filter(|(_, feed)| feed.is_working(cx))
+        feeds.filter(|(node, feed)| feed.is_working(cx) && !cx.view.is_draining(*node))
     }
 
     pub(super) fn has_successor(&self, cx: &Context) -> bool {
         self.successors(cx).next().is_some()
     }
 
+    /// Whether the set is as whole without this node as it can become.
+    fn is_replaced(&self, cx: &Context) -> bool {
+        let set = &cx.view.set;
+        let is_complete = self.wanted_members.iter().all(|node| set.in_sync.contains_key(node));
+        is_complete
+            && self.membership.is_settled(cx.now)
+            && cx.view.has_leader
+            && self.successors(cx).count() >= cx.view.spec.min_in_sync()
+    }
+
     fn should_hand_over(&self, cx: &Context) -> bool {
         let health = cx.health();
         if health == Health::Good {
-            return false;
+            return cx.view.is_draining(cx.me) && self.is_replaced(cx);
         }
         let has_healthy = self.successors(cx).any(|(_, feed)| feed.ack.health == Health::Good);
         // A faulted primary still serves reads, which a set that is too small would not.

@@ -7,10 +7,12 @@ use super::feed::Feed;
 use super::follower::Follower;
 use super::log::{Block, History, Log, Offset};
 use super::message::{Body, Health, Message, ResyncChunk, Status};
+use super::moves::{MoveProgress, Mover, SlotPlan};
 use super::peers::{Peers, STATUS_INTERVAL};
 use super::primary::{Gate, Primary};
+use super::spare::Spare;
 use crate::link::MemberId;
-use crate::replica_map::{Epoch, Incarnation};
+use crate::replica_map::{Epoch, Incarnation, epoch_number, set_id};
 use crate::time::{Nanos, Now};
 
 /// A gap between two ticks that shows that this node was paused. Others are not to blame for it.
@@ -36,6 +38,10 @@ pub struct Counters {
     pub full_resyncs: u64,
     /// Streams that it has resumed from its backlog.
     pub partial_resyncs: u64,
+    /// Moves of slots that it has finished as their source.
+    pub moves: u64,
+    /// Moves from this node that were cancelled.
+    pub cancelled_moves: u64,
 }
 
 /// The primary's view of one replica.
@@ -56,8 +62,8 @@ pub struct ReplicaState {
 pub struct Progress {
     /// The node's role.
     pub role: Role,
-    /// The highest epoch that it knows.
-    pub epoch: Epoch,
+    /// The highest epoch that it knows, as a count of its set's primaries.
+    pub epoch: u64,
     /// Whether the map lists its copy as in sync.
     pub is_in_sync: bool,
     /// The end of its log; `None` without a complete copy.
@@ -72,6 +78,8 @@ pub struct Progress {
     pub clock_skew_ms: Option<i64>,
     /// Events so far.
     pub counters: Counters,
+    /// The slots that this primary is sending, or cannot send.
+    pub moving: Option<MoveProgress>,
 }
 
 #[derive(Debug)]
@@ -88,6 +96,8 @@ enum State {
 pub struct Replicator {
     cx: Context,
     state: State,
+    mover: Mover,
+    spare: Spare,
     /// The last epoch that this process was the primary of. It never serves that epoch again.
     led_epoch: Epoch,
     next_status: Nanos,
@@ -120,15 +130,21 @@ impl Replicator {
             actions: Vec::new(),
         };
         let state = State::Follower(Follower::new(now));
-        let mut replicator = Self { cx, state, led_epoch: 0, next_status: now, last_tick: now };
+        let mut replicator = Self { cx, state, mover: Mover::default(), spare: Spare::new(now), led_epoch: 0, next_status: now, last_tick: now };
         replicator.update_role();
         replicator
     }
 
     /// The control plane has news. Call [`Replicator::tick`] before the gate is used again.
     pub fn set_view(&mut self, view: ClusterView, now: Nanos) {
-        if view.set.version >= self.cx.view.set.version {
+        let has_changed_set = view.set.id() != self.cx.view.set.id();
+        if has_changed_set || view.set.version >= self.cx.view.set.version {
             self.cx.now = now;
+            if has_changed_set {
+                // The log stays: after a restart, Raft replays maps that are long outdated.
+                (self.cx.epoch, self.led_epoch, self.cx.proposed_version) = (view.set.epoch, 0, 0);
+                self.step_down();
+            }
             self.observe_epoch(view.set.epoch);
             self.cx.view = view;
             self.update_role();
@@ -147,6 +163,7 @@ impl Replicator {
             self.cx.actions.push(Action::Walk(None));
         }
         self.state = State::Follower(Follower::new(self.cx.now));
+        self.mover = Mover::default();
     }
 
     fn update_role(&mut self) {
@@ -161,7 +178,7 @@ impl Replicator {
             }
             State::Follower(_) if is_named && set.epoch > self.led_epoch => {
                 self.led_epoch = set.epoch;
-                self.state = State::Primary(Primary::new(cx));
+                self.state = State::Primary(Primary::new(&mut self.cx));
                 self.cx.counters.promotions += 1;
             }
             _ => {}
@@ -171,12 +188,18 @@ impl Replicator {
     /// Handles a message from a member of the cluster.
     pub fn receive(&mut self, from: MemberId, Message { epoch, body }: Message, now: Now) {
         self.cx.now = now.mono;
-        self.observe_epoch(epoch);
-        if let Body::Status(status) = body {
-            return self.cx.peers.receive(from, status, now.mono, now.unix_ms());
+        if set_id(epoch) == self.cx.view.set.id() {
+            self.observe_epoch(epoch);
         }
+        let body = match body {
+            Body::Status(status) => return self.cx.peers.receive(from, status, now.mono, now.unix_ms()),
+            Body::Publish(messages) => return self.cx.actions.push(Action::Publish(messages)),
+            Body::MoveData(data) => return self.mover.receive_data(&mut self.cx, data),
+            Body::MoveAck(ack) => return self.mover.receive_ack(&self.cx, ack),
+            body => body,
+        };
         match &mut self.state {
-            _ if epoch < self.cx.epoch => {}
+            _ if epoch != self.cx.epoch => {}
             State::Follower(follower) => follower.receive(&mut self.cx, from, body),
             State::Primary(primary) => primary.receive(&mut self.cx, from, body),
         }
@@ -185,6 +208,7 @@ impl Replicator {
     /// The link to a node has broken or is new, so messages may have been lost.
     pub fn link_reset(&mut self, peer: MemberId) {
         self.next_status = self.cx.now;
+        self.mover.link_reset(peer);
         match &mut self.state {
             State::Follower(follower) => follower.link_reset(peer),
             State::Primary(primary) => primary.link_reset(peer),
@@ -195,17 +219,36 @@ impl Replicator {
     pub fn append(&mut self, bytes: Vec<u8>, count: u64) {
         let tail = self.cx.log.tail();
         let bytes = Arc::new(bytes);
-        self.cx.log.append(Block { epoch: tail.epoch, first: tail.offset + 1, count, bytes });
+        let block = Block { epoch: tail.epoch, first: tail.offset + 1, count, bytes };
+        self.mover.observe(&block);
+        self.cx.log.append(block);
+    }
+
+    /// Sends messages of PUBLISH to all other nodes, at most once.
+    pub fn publish(&mut self, messages: Vec<u8>) {
+        self.cx.broadcast(&Body::Publish(Arc::new(messages)));
+    }
+
+    /// A shard could not apply an [`Action::Import`]. Call this before a later plan is reported as reached.
+    pub fn import_failed(&mut self, is_full: bool) {
+        self.mover.import_failed(is_full);
+    }
+
+    /// What the shards must do with the slots; `None` if the cache has never been sharded.
+    pub fn wanted_slots(&self) -> Option<SlotPlan> {
+        self.cx.view.map.slots.as_ref()?;
+        let is_primary = self.wanted_mode() == StoreMode::Primary;
+        Some(if is_primary { self.mover.plan(&self.cx) } else { SlotPlan::default() })
     }
 
     /// Whether the shards should continue their walk.
     pub fn wants_chunks(&self) -> bool {
-        matches!(&self.state, State::Primary(primary) if primary.feeds.values().any(Feed::wants_chunks))
+        self.mover.wants_chunks() || matches!(&self.state, State::Primary(primary) if primary.feeds.values().any(Feed::wants_chunks))
     }
 
     /// Adds a chunk of a walk, after all batches that it contains and before all others on its keys.
     pub fn add_chunk(&mut self, chunk: ResyncChunk) {
-        if let State::Primary(primary) = &mut self.state {
+        if let (State::Primary(primary), Some(chunk)) = (&mut self.state, self.mover.add_chunk(chunk)) {
             primary.add_chunk(&self.cx, chunk);
         }
     }
@@ -233,18 +276,26 @@ impl Replicator {
         }
         let cx = &mut self.cx;
         match &mut self.state {
-            State::Follower(follower) => follower.tick(cx),
-            State::Primary(primary) => primary.tick(cx),
+            State::Follower(follower) => {
+                follower.tick(cx);
+                self.spare.tick(cx);
+            }
+            State::Primary(primary) => {
+                primary.tick(cx);
+                self.mover.tick(cx, primary);
+            }
         }
         if cx.now >= self.next_status {
             self.next_status = cx.now.after(STATUS_INTERVAL);
             cx.broadcast(&Body::Status(Status {
                 version: cx.view.set.version,
                 incarnation: cx.incarnation,
-                position: cx.log.position(),
+                position: cx.position(),
                 health: cx.health(),
                 domain: local.domain,
                 wall_clock: now.unix_ms(),
+                set: cx.view.set.id(),
+                capacity: local.capacity,
             }));
         }
     }
@@ -266,7 +317,10 @@ impl Replicator {
     pub fn gate(&self) -> Gate {
         match &self.state {
             State::Follower(_) => Gate::default(),
-            State::Primary(primary) => primary.gate(&self.cx),
+            State::Primary(primary) => {
+                let gate = primary.gate(&self.cx);
+                Gate { is_behind: gate.is_behind || self.mover.is_behind(), ..gate }
+            }
         }
     }
 
@@ -313,27 +367,35 @@ impl Replicator {
         })
     }
 
+    /// The node's part in its replica set.
+    pub fn role(&self) -> Role {
+        match &self.state {
+            State::Primary(_) => Role::Primary,
+            State::Follower(_) if self.cx.view.set.members.contains(&self.cx.me) => Role::Replica,
+            State::Follower(_) => Role::Spare,
+        }
+    }
+
     /// The node's state, for people.
     pub fn progress(&self) -> Progress {
         let cx = &self.cx;
-        let (role, follower) = match &self.state {
-            State::Primary(_) => (Role::Primary, None),
-            State::Follower(it) if cx.view.set.members.contains(&cx.me) => {
-                (Role::Replica, Some(it))
-            }
-            State::Follower(_) => (Role::Spare, None),
+        let role = self.role();
+        let follower = match &self.state {
+            State::Follower(follower) if role == Role::Replica => Some(follower),
+            _ => None,
         };
         let primary_end = follower.and_then(Follower::primary_end);
         Progress {
             role,
-            epoch: cx.epoch,
+            epoch: epoch_number(cx.epoch),
             is_in_sync: cx.is_in_sync(),
-            offset: cx.log.position().map(|position| position.offset),
+            offset: cx.position().map(|position| position.offset),
             lag: primary_end.map_or(0, |end| end.saturating_sub(cx.log.end())),
             resync_percent: follower.and_then(Follower::resync_percent),
             backlog_bytes: cx.log.backlog_bytes(),
             clock_skew_ms: cx.peers.clock_skew_ms,
             counters: cx.counters,
+            moving: self.mover.progress(),
         }
     }
 }

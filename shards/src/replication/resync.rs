@@ -71,10 +71,15 @@ impl IncomingResync {
         kept
     }
 
-    fn is_loaded(&self, key: &[u8]) -> bool {
+    pub(super) fn is_loaded(&self, key: &[u8]) -> bool {
         let at = ScanCursor(self.hasher.hash(key).short());
         let mut ranges = self.shards.values().filter_map(|shard| shard.loaded);
         ranges.any(|(from, to)| (from..to).contains(&at))
+    }
+
+    /// The share of [`ScanCursor::END`] that the chunks so far cover.
+    pub(super) fn loaded_width(&self) -> u64 {
+        self.loaded_width
     }
 
     pub(super) fn is_done(&self) -> bool {

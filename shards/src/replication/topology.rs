@@ -17,6 +17,10 @@ pub struct Endpoint {
     pub port: u16,
     /// The port for Redis clients with TLS, if the node has one.
     pub tls_port: Option<u16>,
+    /// The cluster port of each shard; empty if the node announces none.
+    pub shard_ports: Vec<u16>,
+    /// The same with TLS.
+    pub shard_tls_ports: Vec<u16>,
 }
 
 /// One replica of the primary.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::log::{Block, LogPosition};
 use super::message::{
-    Ack, Body, FailureDomain, Health, Heartbeat, Message, ResyncChunk, ResyncProgress, ResyncStart,
+    Ack, Body, Capacity, FailureDomain, Health, Heartbeat, Message, MoveAck, MoveData, MoveStage, ResyncChunk, ResyncProgress, ResyncStart,
     Status,
 };
 use crate::journal::{BatchHead, Bytes};
@@ -18,6 +18,9 @@ const FETCH: u64 = 4;
 const BATCHES: u64 = 5;
 const RESYNC: u64 = 6;
 const CHUNK: u64 = 7;
+const MOVE_DATA: u64 = 8;
+const MOVE_ACK: u64 = 9;
+const PUBLISH: u64 = 10;
 
 /// Stands for an absent offset, epoch or cursor.
 const NONE: u64 = u64::MAX;
@@ -44,6 +47,8 @@ impl Message {
                 put(&position_words(status.position));
                 let FailureDomain { zone, host } = status.domain;
                 put(&[status.health as u64, zone, host, status.wall_clock.0]);
+                let Capacity { used, limit, is_exporting } = status.capacity;
+                put(&[status.set.into(), used, limit, is_exporting.into()]);
             }
             Body::Heartbeat(beat) => {
                 put(&[HEARTBEAT, beat.sent_at.0, beat.end, beat.is_serving.into()]);
@@ -65,6 +70,11 @@ impl Message {
                 put(&[CHUNK, chunk.resync, chunk.shard.into()]);
                 put(&chunk.range.map_or([NONE; 2], |(from, to)| [from.0, to.0]));
             }
+            Body::MoveData(data) => put(&[MOVE_DATA, data.id, data.offset, data.stage as u64]),
+            Body::MoveAck(ack) => {
+                put(&[MOVE_ACK, ack.id, ack.received, ack.stage as u64, ack.is_full.into()]);
+            }
+            Body::Publish(_) => put(&[PUBLISH]),
         }
     }
 
@@ -73,6 +83,8 @@ impl Message {
         match &self.body {
             Body::Batches(_, block) => &block.bytes,
             Body::Chunk(chunk) => &chunk.records,
+            Body::MoveData(data) => &data.records,
+            Body::Publish(messages) => messages,
             _ => &[],
         }
     }
@@ -114,6 +126,11 @@ impl Reader<'_> {
         all.into_iter().find(|health| *health as u64 == number).ok_or(WireError)
     }
 
+    fn stage(&mut self) -> Result<MoveStage, WireError> {
+        let (all, number) = ([MoveStage::Copying, MoveStage::Copied, MoveStage::Sealed], self.word()?);
+        all.into_iter().find(|stage| *stage as u64 == number).ok_or(WireError)
+    }
+
     fn body(&mut self) -> Result<Body, WireError> {
         Ok(match self.word()? {
             STATUS => Body::Status(Status {
@@ -123,6 +140,8 @@ impl Reader<'_> {
                 health: self.health()?,
                 domain: FailureDomain { zone: self.word()?, host: self.word()? },
                 wall_clock: UnixMs(self.word()?),
+                set: self.word()?.try_into().map_err(|_| WireError)?,
+                capacity: Capacity { used: self.word()?, limit: self.word()?, is_exporting: self.word()? != 0 },
             }),
             HEARTBEAT => Body::Heartbeat(Heartbeat {
                 sent_at: Nanos(self.word()?),
@@ -150,6 +169,19 @@ impl Reader<'_> {
                 range: self.offset()?.map(ScanCursor).zip(self.offset()?.map(ScanCursor)),
                 records: self.0.0.to_vec(),
             }),
+            MOVE_DATA => Body::MoveData(MoveData {
+                id: self.word()?,
+                offset: self.word()?,
+                stage: self.stage()?,
+                records: self.0.0.to_vec(),
+            }),
+            MOVE_ACK => Body::MoveAck(MoveAck {
+                id: self.word()?,
+                received: self.word()?,
+                stage: self.stage()?,
+                is_full: self.word()? != 0,
+            }),
+            PUBLISH => Body::Publish(Arc::new(self.0.0.to_vec())),
             _ => return Err(WireError),
         })
     }
@@ -177,8 +209,8 @@ mod tests {
         /// The simulation sends every message through the codec, so this covers only bad input.
         #[test]
         fn arbitrary_words_decode_to_an_error_or_round_trip(
-            kind in 0..9u64,
-            words in prop::collection::vec(prop_oneof![0..4u64, Just(NONE), any::<u64>()], 0..12),
+            kind in 0..12u64,
+            words in prop::collection::vec(prop_oneof![0..4u64, Just(NONE), any::<u64>()], 0..16),
         ) {
             let bytes: Vec<u8> = [1, kind].iter().chain(&words).flat_map(|word| word.to_le_bytes()).collect();
             if let Ok(message) = Message::decode(&bytes) {

@@ -147,7 +147,8 @@ impl Store {
         now: Now,
         left: &mut usize,
     ) -> (SlotWalk, bool) {
-        let pinned_at = self.pins.time_of(walk.slot);
+        let hidden_at = self.hidden.contains(walk.slot).then_some(UnixMs(0));
+        let pinned_at = hidden_at.or_else(|| self.pins.time_of(walk.slot));
         let unix = pinned_at.map_or(now.unix_ms(), |time| time.min(now.unix_ms()));
         let now = Now { wall_us: unix.0 * 1_000, ..now };
         let mut due = std::mem::take(&mut self.active_expiry.due);

@@ -8,6 +8,7 @@
 use std::collections::HashSet;
 
 use crate::ids::{ClientId, DbId};
+use crate::stripes::StripeSet;
 use crate::time::{Now, UnixMs};
 
 use super::leaf::TAG_BITS;
@@ -49,6 +50,8 @@ pub struct DumpChunk {
 pub(super) struct Dump {
     client: ClientId,
     started: UnixMs,
+    /// Slots that were hidden at the start.
+    hidden: StripeSet,
     /// Keys before this cursor have been encoded.
     cursor: ScanCursor,
     /// The number that each database had at the start; `None` once it has been flushed.
@@ -63,6 +66,7 @@ pub(super) struct Dump {
 impl Dump {
     fn add(&mut self, entry: &StoredEntry<'_>) {
         if let Some(origin) = self.origins[usize::from(entry.db.0)]
+            && !self.hidden.contains(entry.slot)
             && entry.expires.is_none_or(|at| at > self.started)
             && !self.skipped[usize::from(origin.0)].contains(entry.key.bytes())
         {
@@ -73,7 +77,7 @@ impl Dump {
     fn save_key(&mut self, store: &Store, db: DbId, key: Key<'_>) {
         let Some(origin) = self.origins[usize::from(db.0)] else { return };
         let origin = usize::from(origin.0);
-        if ScanCursor(key.at.short()) < self.cursor || self.skipped[origin].contains(key.bytes) {
+        if self.hidden.contains(key.at.slot) || ScanCursor(key.at.short()) < self.cursor || self.skipped[origin].contains(key.bytes) {
             return;
         }
         if let Some(entry) = store.stored_entry(db, key) {
@@ -117,6 +121,7 @@ impl Store {
         self.dumps.push(Dump {
             client,
             started: now.unix_ms(),
+            hidden: self.hidden,
             cursor: ScanCursor::default(),
             origins: dbs.clone().map(Some).collect(),
             skipped: dbs.clone().map(|_| HashSet::default()).collect(),
@@ -125,6 +130,17 @@ impl Store {
             out: Encoder::default(),
         });
         Ok(dbs.map(|db| self.with_expiring_fields(db)).sum())
+    }
+
+    /// Makes the dump of `client` include the hidden slots. Call this directly after its start.
+    pub fn dump_hidden_slots(&mut self, client: ClientId) {
+        let dumps = self.dumps.iter_mut().filter(|dump| dump.client == client);
+        dumps.for_each(|dump| dump.hidden = StripeSet::EMPTY);
+    }
+
+    /// Whether a dump is running.
+    pub fn has_dumps(&self) -> bool {
+        !self.dumps.is_empty()
     }
 
     /// The next chunk of the dump of `client`. The last chunk ends the dump.

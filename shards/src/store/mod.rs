@@ -18,6 +18,7 @@ mod export;
 mod field_names;
 mod fields;
 mod hash;
+mod hidden;
 mod index;
 mod key;
 mod key_changes;
@@ -82,6 +83,7 @@ use crate::ids::{DbId, SlotId};
 use crate::journal::{Recorder, SlotRange};
 use crate::rng::Rng;
 use crate::stats::ShardStats;
+use crate::stripes::StripeSet;
 use crate::time::{Now, UnixMs};
 use crate::watch::WatchTable;
 use active_expiry::ActiveExpiry;
@@ -204,6 +206,8 @@ pub struct Store {
     parts: Vec<u8>,
     /// The slots that are at home here.
     own_slots: SlotRange,
+    /// See [`Store::hide`].
+    hidden: StripeSet,
 }
 
 impl fmt::Debug for Store {
@@ -234,6 +238,7 @@ impl Store {
             changes: None,
             parts: Vec::new(),
             own_slots: SlotId::FIRST..=SlotId::LAST,
+            hidden: StripeSet::EMPTY,
         }
     }
 
@@ -440,7 +445,7 @@ impl Store {
     /// Removes a key whose time has come, or parts of its value whose time has.
     fn expire_if_due(&mut self, db: DbId, key: Key<'_>, now: Now) {
         let expiring = &mut self.dbs[usize::from(db.0)];
-        if expiring.expires() != 0 || expiring.parts_expire {
+        if (expiring.expires() != 0 || expiring.parts_expire) && !self.hidden.contains(key.at.slot) {
             let due = expiring.remove_if_due(key, &self.hasher, now.unix_ms());
             if due != Due::Nothing {
                 self.note_expired(db, key.at, due);

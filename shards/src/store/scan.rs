@@ -43,6 +43,10 @@ impl Store {
             && id <= last
         {
             left = left.saturating_sub(1);
+            if self.hidden.contains(id) {
+                (slot, bound) = (slot + 1, TagBound::default());
+                continue;
+            }
             bound = self.db(db).walk(id, bound, |seen| {
                 left = left.saturating_sub(SLOTS_PER_UNIT);
                 visited += 1;
@@ -66,8 +70,8 @@ impl Store {
     pub fn random_key(&mut self, db: DbId, now: Now) -> Option<OwnedValue> {
         let mut expired = None;
         for tried in 0..RANDOM_TRIES {
-            let few = tried == 0 && self.db(db).len() <= FEW_KEYS;
-            let (slot, bound) = if few { self.line_of_few(db)? } else { self.random_line(db)? };
+            let few = tried == 0 && self.hidden.is_empty() && self.db(db).len() <= FEW_KEYS;
+            let (slot, bound) = if few { self.line_of_few(db)? } else { self.random_visible_line(db)? };
             match self.meet(db, slot, bound, now).0 {
                 Met::Key(key) => return Some(key),
                 Met::Expired(key) => expired = Some(key),
@@ -78,7 +82,7 @@ impl Store {
             return expired;
         }
         // Nothing but empty lines: the first key of a slot that has some.
-        let (slot, mut bound) = (self.random_line(db)?.0, TagBound::default());
+        let (slot, mut bound) = (self.random_visible_line(db)?.0, TagBound::default());
         while !bound.is_end() {
             let (met, next) = self.meet(db, slot, bound, now);
             match met {

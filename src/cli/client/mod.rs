@@ -358,6 +358,9 @@ fn report(written: &Written, dry_run: bool) -> Result<(), String> {
         let action = show::action(outcome.action);
         text += &format!("{} {action}{suffix}\n", outcome.key);
     }
+    for step in &written.rebalancing {
+        text += &format!("  {step}\n");
+    }
     let is_changed = written.documents.iter().any(|it| it.action != Action::Unchanged);
     if is_changed && !dry_run {
         text += &format!("revision {}\n", written.revision);

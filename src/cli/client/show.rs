@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use controlplane::api::{Action, History, Item, NodeStatus, Outcome, Status, Written};
-use controlplane::placement::{CacheRole, CacheStatus};
+use controlplane::placement::{CacheMove, CacheRole, CacheShare, CacheStatus};
 use controlplane::table::table;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -160,6 +160,9 @@ fn cache(nodes: &[NodeStatus]) -> String {
             CacheRole::Replica => ("replica", "0-16383"),
             CacheRole::Spare => ("spare", "-"),
         };
+        let share = cache.share.filter(|share| share.sets.max(share.primaries) > 1);
+        let share = share.and_then(|share| Some(format!("{} in set {}", share.slots, share.set?)));
+        let slots = share.as_deref().unwrap_or(slots);
         let offset = cache.offset.map_or_else(|| "-".into(), |offset| offset.to_string());
         row([
             &node.name,
@@ -171,7 +174,12 @@ fn cache(nodes: &[NodeStatus]) -> String {
             &cache_state(cache),
         ])
     }));
-    format!("\n{}", table(&rows))
+    let shares = nodes.iter().filter_map(|node| node.cache.as_ref()?.share);
+    let progress = shares.filter(|share| !share.is_balanced()).min_by_key(|share| share.unbalanced_slots).map(|share| {
+        let CacheShare { primaries, sets, unbalanced_slots: slots, .. } = share;
+        format!("\nrebalancing to {primaries} primaries: {slots} slots are still to move; there are {sets} replica sets\n")
+    });
+    format!("\n{}{}", table(&rows), progress.unwrap_or_default())
 }
 
 fn cache_state(cache: &CacheStatus) -> String {
@@ -182,11 +190,17 @@ fn cache_state(cache: &CacheStatus) -> String {
         (CacheRole::Primary, _) => "serving".into(),
         (CacheRole::Replica, _) if cache.in_sync => "in sync".into(),
         (CacheRole::Replica, _) => "catching up".into(),
+        (CacheRole::Spare, _) if cache.share.is_some_and(|it| it.sets > 1) => "redirecting".into(),
         (CacheRole::Spare, _) => "relaying".into(),
     };
+    let moving = cache.moving.iter().map(|CacheMove { to, slots, percent, waits_for }| match waits_for {
+        Some(cause) => format!("{slots} slots for node {to} wait for {cause}"),
+        None => format!("moving {slots} slots to node {to}, {percent} %"),
+    });
     let saved = cache.saved_keys.iter().map(|file| format!("its earlier keys are in {file}"));
     [state]
         .into_iter()
+        .chain(moving)
         .chain(cache.problems.iter().cloned())
         .chain(saved)
         .collect::<Vec<_>>()

@@ -9,7 +9,8 @@ const CLUSTER: FieldType = FieldType::Object(&[
         "primaries",
         "1",
         FieldType::Whole { least: 1, most: 256 },
-        "Nodes that share the keys among them. This version supports only 1.",
+        "Nodes that share the keys among them. More than 1 needs cluster clients. Slots move by \
+         themselves after a change.",
     ),
     with_default(
         "replicas",

@@ -56,11 +56,7 @@ fn read_cluster(cluster: &Node) -> Result<ClusterSpec, &'static str> {
             _ => Acknowledge::Replicas,
         },
     };
-    if spec.primaries > 1 {
-        Err(
-            "spec.cluster.primaries: this version cannot shard the cache over several primaries; use 1",
-        )
-    } else if spec.replicas == 0 && spec.acknowledge == Acknowledge::Replicas {
+    if spec.replicas == 0 && spec.acknowledge == Acknowledge::Replicas {
         Err(
             "spec.cluster: `replicas: 0` needs `acknowledge: primary`, since no replica could acknowledge",
         )

@@ -5,10 +5,12 @@
 use crate::ids::DbId;
 use crate::number;
 use crate::reply::{Protocol, Reply};
-use crate::session::{ReplyMode, ServerMode, Session};
+use crate::session::{ReplyMode, Session};
 
 use super::client::valid_name;
 use super::{pubsub, transaction};
+use crate::command::Shard;
+use crate::command::server::replication::followed_primary;
 use crate::command::{Args, CommandError, CommandSpec, Context, Flow};
 
 type Done = Result<(), CommandError>;
@@ -142,12 +144,14 @@ pub(crate) fn hello(c: &mut Context<'_>) -> Done {
     }
     c.session.protocol = protocol;
     c.reply.protocol = protocol;
-    describe(c.reply, c.session, protocol, &c.shard.settings.availability_zone);
+    describe(c.reply, c.session, protocol, c.shard);
     Ok(())
 }
 
-fn describe(reply: &mut Reply, session: &Session, protocol: Protocol, zone: &[u8]) {
-    let mode = if session.mode == ServerMode::Cluster { "cluster" } else { "standalone" };
+fn describe(reply: &mut Reply, session: &Session, protocol: Protocol, shard: &Shard) {
+    let zone = &shard.settings.availability_zone;
+    let mode = if shard.is_cluster_for(session) { "cluster" } else { "standalone" };
+    let role = if followed_primary(shard).is_some() { "replica" } else { "master" };
     reply.map(7 + usize::from(!zone.is_empty()));
     for (key, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
         reply.bulk(key.as_bytes());
@@ -157,7 +161,7 @@ fn describe(reply: &mut Reply, session: &Session, protocol: Protocol, zone: &[u8
     reply.integer(if protocol == Protocol::Resp3 { 3 } else { 2 });
     reply.bulk(b"id");
     reply.integer(session.id.0 as i64);
-    for (key, value) in [("mode", mode), ("role", "master")] {
+    for (key, value) in [("mode", mode), ("role", role)] {
         reply.bulk(key.as_bytes());
         reply.bulk(value.as_bytes());
     }

@@ -68,7 +68,7 @@ fn homes(shard: &Shard, topic: Topic, name: &[u8]) -> impl Iterator<Item = Shard
 }
 
 /// A client listens to something no more; other shards learn it by the effects.
-fn forget(shard: &mut Shard, topic: Topic, name: &[u8], connection: u64) {
+pub(crate) fn forget(shard: &mut Shard, topic: Topic, name: &[u8], connection: u64) {
     let subscriber = Subscriber { shard: shard.id, connection };
     shard.subscriptions.remove(topic, name, subscriber);
     let told: Vec<ShardId> = homes(shard, topic, name).collect();
@@ -149,6 +149,9 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     let topic = topic_of(c.spec);
     let (channel, payload) = (c.args.at(1), c.args.at(2));
     let heard = say(c.shard, topic, channel, payload);
+    if topic == Topic::Channel {
+        c.shard.publish_to_cluster(channel, payload);
+    }
     c.reply.count(heard);
     Ok(())
 }

@@ -1,72 +1,49 @@
 //! CLUSTER and what clients of clusters ask besides: which node serves which slots.
 //!
-//! Owns the view that a shard gives of its node as a cluster: one primary a shard, no
-//! replicas, no bus, and a map of slots that never changes while the node runs. The shapes
+//! `cluster_view` says which nodes there are. The shapes
 //! of replies are Valkey 9.1's (<https://valkey.io/commands/#cluster>).
 
 #![forbid(unsafe_code)]
 
 use std::fmt::Write;
 
-use crate::ids::{DbId, SLOTS, ShardId, SlotId};
+use crate::ids::{DbId, SLOTS, SlotId};
 use crate::number;
 use crate::session::ServerMode;
 use crate::slot::slot_of;
 
+use super::cluster_view::{self, Group, Instance};
 use super::introspect;
-use crate::command::redirect::{ClusterNode, reached_address, reached_port};
 use crate::command::{CommandError, Context, IncrementalOp};
 
 type Done = Result<(), CommandError>;
 
-/// The cluster as seen from the one shard that is asked.
-struct View {
-    ip: String,
-    me: ShardId,
-    nodes: Vec<Seen>,
-}
-
-/// One node and its slots.
-struct Seen {
-    node: ClusterNode,
-    shard: ShardId,
-    first: SlotId,
-    last: SlotId,
-}
-
-/// Refuses what only a node of a cluster answers.
+/// Refuses what only a node of a cluster answers. Cluster clients keep working after a sharded
+/// cache has returned to one primary.
 fn only_in_cluster(c: &Context<'_>) -> Done {
-    if c.session.mode == ServerMode::Cluster {
+    if c.session.mode == ServerMode::Cluster || c.shard.routing.is_some() {
         return Ok(());
     }
     Err(CommandError::Text("ERR This instance has cluster support disabled"))
 }
 
-fn view(c: &Context<'_>) -> Result<View, CommandError> {
+fn view(c: &Context<'_>) -> Result<Vec<Group>, CommandError> {
     only_in_cluster(c)?;
-    let partition = c.shard.partition;
-    let all = &c.node.info().cluster;
-    let nodes = all.iter().zip((0..partition.shards()).map(ShardId)).map(|(node, shard)| {
-        let (first, last) = partition.slots(shard).into_inner();
-        let port = reached_port(c.session, all, node);
-        Seen { node: ClusterNode { port, ..node.clone() }, shard, first, last }
-    });
-    Ok(View { ip: reached_address(c.session), me: c.shard.id, nodes: nodes.collect() })
+    Ok(match &c.shard.routing {
+        Some(routing) => cluster_view::of_sets(c, &routing.topology),
+        None => cluster_view::of_shards(c),
+    })
 }
 
-impl View {
-    fn me(&self) -> Result<&ClusterNode, CommandError> {
-        let mine = self.nodes.iter().find(|seen| seen.shard == self.me);
-        let lost = CommandError::Text("ERR internal error: this shard is no node");
-        mine.map(|seen| &seen.node).ok_or(lost)
-    }
+fn me(groups: &[Group]) -> Result<(&Group, &Instance), CommandError> {
+    let mut all = groups.iter().flat_map(|group| group.instances().map(move |it| (group, it)));
+    all.find(|(_, it)| it.is_me).ok_or(CommandError::Text("ERR internal error: this shard is no node"))
+}
 
-    fn known(&self, id: &[u8]) -> Done {
-        if self.nodes.iter().any(|seen| seen.node.id.as_bytes() == id) {
-            return Ok(());
-        }
-        Err(CommandError::Other(format!("ERR Unknown node {}", String::from_utf8_lossy(id))))
-    }
+/// The group of the node with this id.
+fn group_of<'a>(groups: &'a [Group], id: &[u8]) -> Result<&'a Group, CommandError> {
+    let group = groups.iter().find(|group| group.instances().any(|it| it.id.as_bytes() == id));
+    group.ok_or_else(|| CommandError::Other(format!("ERR Unknown node {}", String::from_utf8_lossy(id))))
 }
 
 pub(crate) fn help(c: &mut Context<'_>) -> Done {
@@ -75,84 +52,105 @@ pub(crate) fn help(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn slots(c: &mut Context<'_>) -> Done {
-    let View { ip, nodes, .. } = view(c)?;
-    c.reply.array(nodes.len());
-    for Seen { node, first, last, .. } in &nodes {
-        c.reply.array(3);
-        c.reply.integer(first.get().into());
-        c.reply.integer(last.get().into());
-        c.reply.array(4);
-        c.reply.bulk(ip.as_bytes());
-        c.reply.integer(node.port.into());
-        c.reply.bulk(node.id.as_bytes());
-        c.reply.map(0); // no further ways to reach it
+    let groups = view(c)?;
+    let mut ranges: Vec<_> = groups.iter().flat_map(|group| group.slots.iter().map(move |range| (range, group))).collect();
+    ranges.sort_by_key(|(range, _)| range.start());
+    c.reply.array(ranges.len());
+    for (range, group) in ranges {
+        let replicas = || group.replicas.iter().filter(|replica| replica.is_connected);
+        c.reply.array(3 + replicas().count());
+        c.reply.integer((*range.start()).into());
+        c.reply.integer((*range.end()).into());
+        for instance in std::iter::once(&group.primary).chain(replicas()) {
+            c.reply.array(4);
+            c.reply.bulk(instance.host.as_bytes());
+            c.reply.integer(instance.port.into());
+            c.reply.bulk(instance.id.as_bytes());
+            c.reply.map(0); // no further ways to reach it
+        }
     }
     Ok(())
 }
 
 pub(crate) fn shards(c: &mut Context<'_>) -> Done {
-    let View { ip, nodes, .. } = view(c)?;
-    c.reply.array(nodes.len());
-    for Seen { node, first, last, .. } in &nodes {
+    let groups = view(c)?;
+    let text = |c: &mut Context<'_>, name: &str, value: &str| {
+        c.reply.bulk(name.as_bytes());
+        c.reply.bulk(value.as_bytes());
+    };
+    c.reply.array(groups.len());
+    for group in &groups {
         c.reply.map(3);
         c.reply.bulk(b"slots");
-        c.reply.array(2);
-        c.reply.integer(first.get().into());
-        c.reply.integer(last.get().into());
+        c.reply.array(2 * group.slots.len());
+        for range in &group.slots {
+            c.reply.integer((*range.start()).into());
+            c.reply.integer((*range.end()).into());
+        }
         c.reply.bulk(b"nodes");
-        c.reply.array(1);
-        c.reply.map(7);
-        let text = |c: &mut Context<'_>, name: &str, value: &str| {
-            c.reply.bulk(name.as_bytes());
-            c.reply.bulk(value.as_bytes());
-        };
-        text(c, "id", &node.id);
-        c.reply.bulk(b"port");
-        c.reply.integer(node.port.into());
-        text(c, "ip", &ip);
-        text(c, "endpoint", &ip);
-        text(c, "role", "master");
-        c.reply.bulk(b"replication-offset");
-        c.reply.integer(0);
-        text(c, "health", "online");
-        text(c, "id", &node.shard_id);
+        c.reply.array(1 + group.replicas.len());
+        for (n, instance) in group.instances().enumerate() {
+            c.reply.map(7);
+            text(c, "id", &instance.id);
+            c.reply.bulk(b"port");
+            c.reply.integer(instance.port.into());
+            text(c, "ip", &instance.host);
+            text(c, "endpoint", &instance.host);
+            text(c, "role", if n == 0 { "master" } else { "replica" });
+            c.reply.bulk(b"replication-offset");
+            c.reply.integer(0);
+            text(c, "health", if instance.is_connected { "online" } else { "fail" });
+        }
+        text(c, "id", &group.id);
     }
     Ok(())
 }
 
 /// `id ip:port@bus-port flags primary ping-sent pong-received epoch link slots`; there is no
 /// bus, so that its port and all that it would tell are 0.
-pub(crate) fn nodes(c: &mut Context<'_>) -> Done {
-    let View { ip, me, nodes } = view(c)?;
-    let mut text = String::new();
-    for Seen { node, shard, first, last } in &nodes {
-        let myself = if *shard == me { "myself," } else { "" };
-        let (id, port) = (&node.id, node.port);
+fn node_line(group: &Group, Instance { id, host, port, is_me, is_connected }: &Instance) -> String {
+    let is_primary = *id == group.primary.id;
+    let myself = if *is_me { "myself," } else { "" };
+    let (role, primary) = if is_primary { ("master", "-") } else { ("slave", &*group.primary.id) };
+    let (fail, link) = if *is_connected { ("", "connected") } else { (",fail", "disconnected") };
+    let mut line = format!("{id} {host}:{port}@0 {myself}{role}{fail} {primary} 0 0 {} {link}", group.epoch);
+    for (first, last) in group.slots.iter().filter(|_| is_primary).map(|range| (range.start(), range.end())) {
         // Writing to a string cannot fail.
-        let _ = write!(text, "{id} {ip}:{port}@0 {myself}master - 0 0 0 connected {}", first.get());
-        let _ = if first == last { writeln!(text) } else { writeln!(text, "-{}", last.get()) };
+        let _ = if first == last { write!(line, " {first}") } else { write!(line, " {first}-{last}") };
     }
-    c.reply.verbatim(text.as_bytes());
+    line
+}
+
+pub(crate) fn nodes(c: &mut Context<'_>) -> Done {
+    let groups = view(c)?;
+    let lines = groups.iter().flat_map(|group| group.instances().map(|it| node_line(group, it) + "\n"));
+    c.reply.verbatim(lines.collect::<String>().as_bytes());
     Ok(())
 }
 
 pub(crate) fn info(c: &mut Context<'_>) -> Done {
-    let nodes = view(c)?.nodes.len();
-    let slots = usize::from(SLOTS);
+    let groups = view(c)?;
+    let count = |is_connected: bool| -> u64 {
+        let groups = groups.iter().filter(|group| group.primary.is_connected == is_connected);
+        groups.flat_map(|group| &group.slots).map(|range| range.len() as u64).sum()
+    };
+    let instances = || groups.iter().flat_map(Group::instances);
+    let version = c.shard.routing.as_ref().and_then(|it| it.topology.map.slots.as_ref()).map_or(0, |it| it.version);
+    // Clients refuse to connect in any other state, although the other slots are served.
     let mut text = String::from("cluster_state:ok\r\n");
     for (name, value) in [
-        ("cluster_slots_assigned", slots),
-        ("cluster_slots_ok", slots),
+        ("cluster_slots_assigned", SLOTS.into()),
+        ("cluster_slots_ok", count(true)),
         ("cluster_slots_pfail", 0),
-        ("cluster_slots_fail", 0),
+        ("cluster_slots_fail", u64::from(SLOTS) - count(true)),
         ("cluster_nodes_pfail", 0),
-        ("cluster_nodes_fail", 0),
+        ("cluster_nodes_fail", instances().filter(|it| !it.is_connected).count() as u64),
         ("cluster_voting_nodes_pfail", 0),
         ("cluster_voting_nodes_fail", 0),
-        ("cluster_known_nodes", nodes),
-        ("cluster_size", nodes),
-        ("cluster_current_epoch", 0),
-        ("cluster_my_epoch", 0),
+        ("cluster_known_nodes", instances().count() as u64),
+        ("cluster_size", groups.iter().filter(|group| !group.slots.is_empty()).count() as u64),
+        ("cluster_current_epoch", version),
+        ("cluster_my_epoch", me(&groups).map_or(0, |(group, _)| group.epoch)),
         ("cluster_stats_messages_sent", 0),
         ("cluster_stats_messages_received", 0),
         ("cluster_stats_bytes_sent", 0),
@@ -170,12 +168,12 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn myid(c: &mut Context<'_>) -> Done {
-    c.reply.bulk(view(c)?.me()?.id.as_bytes());
+    c.reply.bulk(me(&view(c)?)?.1.id.as_bytes());
     Ok(())
 }
 
 pub(crate) fn myshardid(c: &mut Context<'_>) -> Done {
-    c.reply.bulk(view(c)?.me()?.shard_id.as_bytes());
+    c.reply.bulk(me(&view(c)?)?.0.id.as_bytes());
     Ok(())
 }
 
@@ -196,7 +194,7 @@ fn slot_at(c: &Context<'_>, n: usize, none: &'static str) -> Result<SlotId, Comm
 pub(crate) fn countkeysinslot(c: &mut Context<'_>) -> Done {
     only_in_cluster(c)?;
     let slot = slot_at(c, 2, "ERR Invalid slot")?;
-    c.reply.count(c.shard.store.keys_in_slot(DbId(0), slot));
+    c.reply.count(c.shard.store.visible_keys_in_slot(DbId(0), slot));
     Ok(())
 }
 
@@ -216,7 +214,7 @@ pub(crate) fn getkeysinslot(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Links to other nodes: they are in the same process.
+/// There is no cluster bus.
 pub(crate) fn links(c: &mut Context<'_>) -> Done {
     only_in_cluster(c)?;
     c.reply.array(0);
@@ -224,18 +222,23 @@ pub(crate) fn links(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn count_failure_reports(c: &mut Context<'_>) -> Done {
-    view(c)?.known(c.args.at(2))?;
+    group_of(&view(c)?, c.args.at(2))?;
     c.reply.integer(0);
     Ok(())
 }
 
 pub(crate) fn replicas(c: &mut Context<'_>) -> Done {
-    view(c)?.known(c.args.at(2))?;
-    c.reply.array(0);
+    let groups = view(c)?;
+    let group = group_of(&groups, c.args.at(2))?;
+    if group.primary.id.as_bytes() != c.args.at(2) {
+        return Err(CommandError::Text("ERR The specified node is not a master"));
+    }
+    c.reply.array(group.replicas.len());
+    group.replicas.iter().for_each(|replica| c.reply.bulk(node_line(group, replica).as_bytes()));
     Ok(())
 }
 
-/// Slots do not move between nodes here, so that there is nothing to be let in to.
+/// Slots move atomically, so no client is ever sent an ASK.
 pub(crate) fn asking(c: &mut Context<'_>) -> Done {
     only_in_cluster(c)?;
     c.reply.ok();

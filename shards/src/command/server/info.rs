@@ -67,13 +67,13 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
 }
 
 fn in_cluster(c: &Context<'_>) -> bool {
-    c.session.mode == ServerMode::Cluster
+    c.shard.is_cluster_for(c.session)
 }
 
 /// Where clients like this one connect.
 fn port(c: &Context<'_>) -> u16 {
     let (info, me) = (c.node.info(), usize::from(c.shard.id.0));
-    let node = info.cluster.get(me).filter(|_| in_cluster(c));
+    let node = info.cluster.get(me).filter(|_| c.session.mode == ServerMode::Cluster);
     node.map_or(info.port, |node| node.port)
 }
 

@@ -1,6 +1,7 @@
 //! Commands that inspect or administer the node.
 
 pub(super) mod cluster;
+mod cluster_view;
 pub(super) mod config;
 pub(super) mod export;
 pub(super) mod info;

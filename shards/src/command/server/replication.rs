@@ -1,6 +1,6 @@
 //! ROLE, WAIT, SENTINEL and the replication section of INFO.
 //!
-//! Clients always reach the primary, directly or through a relay, so these describe the primary.
+//! With one primary, clients always reach it, directly or through a relay, so these describe it.
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +10,7 @@ use crate::command::{CommandError, Context, Flow, IncrementalOp, Shard};
 use crate::journal::Position;
 use crate::number;
 use crate::replica_map::Acknowledge;
-use crate::replication::{Endpoint, ReplicaInfo, Topology};
+use crate::replication::{Endpoint, KnownNode, ReplicaInfo, Topology};
 use crate::reply::Reply;
 use crate::time::{Nanos, Now};
 
@@ -27,7 +27,21 @@ fn connected(topology: &Topology) -> impl Iterator<Item = &ReplicaInfo> {
     topology.replicas.iter().filter(|replica| replica.state.is_connected)
 }
 
+/// The primary that this node follows, if it is a replica or spare of a sharded cache.
+pub(crate) fn followed_primary(shard: &Shard) -> Option<&KnownNode> {
+    shard.routing.as_ref().filter(|routing| !routing.is_primary)?.topology.followed_primary()
+}
+
 pub(crate) fn role(c: &mut Context<'_>) -> Done {
+    if let Some(KnownNode { endpoint, is_connected }) = followed_primary(c.shard) {
+        c.reply.array(5);
+        c.reply.bulk(b"slave");
+        c.reply.bulk(endpoint.host.as_bytes());
+        c.reply.integer(endpoint.port.into());
+        c.reply.bulk(if *is_connected { b"connected" } else { b"connect" });
+        c.reply.integer(0);
+        return Ok(());
+    }
     let topology = topology(c.shard);
     c.reply.array(3);
     c.reply.bulk(b"master");
@@ -47,7 +61,14 @@ pub(super) fn info(c: &Context<'_>, out: &mut String) {
     let topology = topology(c.shard);
     let mut line =
         |name: &str, value: &dyn std::fmt::Display| _ = write!(out, "{name}:{value}\r\n");
-    line("role", &"master");
+    if let Some(KnownNode { endpoint, is_connected }) = followed_primary(c.shard) {
+        line("role", &"slave");
+        line("master_host", &endpoint.host);
+        line("master_port", &endpoint.port);
+        line("master_link_status", &if *is_connected { "up" } else { "down" });
+    } else {
+        line("role", &"master");
+    }
     line("connected_slaves", &topology.into_iter().flat_map(connected).count());
     for (n, ReplicaInfo { endpoint, state }) in topology.into_iter().flat_map(connected).enumerate()
     {
@@ -131,6 +152,9 @@ pub(crate) fn wait(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn sentinel(c: &mut Context<'_>) -> Done {
+    if c.shard.is_sharded() {
+        return Err(CommandError::Text("ERR The cache has several primaries; use a cluster client instead of SENTINEL"));
+    }
     let Some(topology) = topology(c.shard) else {
         return Err(CommandError::Text(
             "ERR SENTINEL needs a replicated cache: set spec.cluster in the Keyspace",

@@ -10,11 +10,11 @@ use crate::command::spec::{CommandSpec, Flags, Group, Keys};
 pub(super) const ALL: &[CommandSpec] = &[
     command("asking", 1, "", cluster::asking)
         .is(Group::Cluster, &[Flags::FAST], Keys::NONE)
-        .doc("3.0.0", "O(1)", "Accepted without an effect, because slots do not move."),
+        .doc("3.0.0", "O(1)", "Accepted without an effect, because slots move atomically."),
     command("cluster", -2, "", introspect::help)
         .is(Group::Cluster, &[Flags::CONTAINER, Flags::INCREMENTAL], Keys::NONE)
         .doc("3.0.0", "Depends on the subcommand", "Returns information about the cluster that \
-            the shards of the node form."),
+            the shards of the node, or the nodes of a sharded cache, form."),
     command("cluster|count-failure-reports", 3, "<node-id>", cluster::count_failure_reports)
         .is(Group::Cluster, &[Flags::ADMIN, Flags::STALE], Keys::NONE)
         .tips(&["nondeterministic_output"])
@@ -40,7 +40,7 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("cluster|links", 2, "", cluster::links)
         .is(Group::Cluster, &[Flags::STALE], Keys::NONE)
         .tips(&["nondeterministic_output"])
-        .doc("7.0.0", "O(1)", "Returns an empty list, because all nodes are in one process."),
+        .doc("7.0.0", "O(1)", "Returns an empty list, because there is no cluster bus."),
     command("cluster|myid", 2, "", cluster::myid)
         .is(Group::Cluster, &[Flags::LOADING, Flags::STALE], Keys::NONE)
         .doc("3.0.0", "O(1)", "Returns the identity of the node."),
@@ -56,7 +56,7 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("cluster|replicas", 3, "<node-id>", cluster::replicas)
         .is(Group::Cluster, &[Flags::ADMIN, Flags::STALE], Keys::NONE)
         .tips(&["nondeterministic_output"])
-        .doc("5.0.0", "O(1)", "Returns an empty list, because there are no replicas."),
+        .doc("5.0.0", "O(1)", "Lists the replicas of a primary."),
     command("cluster|shards", 2, "", cluster::shards)
         .is(Group::Cluster, &[Flags::LOADING, Flags::STALE], Keys::NONE)
         .tips(&["nondeterministic_output"])
@@ -64,15 +64,15 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("cluster|slaves", 3, "<node-id>", cluster::replicas)
         .is(Group::Cluster, &[Flags::ADMIN, Flags::STALE], Keys::NONE)
         .tips(&["nondeterministic_output"])
-        .doc("3.0.0", "O(1)", "Returns an empty list. Old name of CLUSTER REPLICAS."),
+        .doc("3.0.0", "O(1)", "Old name of CLUSTER REPLICAS."),
     command("cluster|slots", 2, "", cluster::slots)
         .is(Group::Cluster, &[Flags::LOADING, Flags::STALE], Keys::NONE)
         .tips(&["nondeterministic_output"])
         .doc("3.0.0", "O(N) in the number of nodes", "Returns ranges of slots and their nodes."),
     command("readonly", 1, "", cluster::readonly)
         .is(Group::Cluster, &[Flags::LOADING, Flags::STALE, Flags::FAST], Keys::NONE)
-        .doc("3.0.0", "O(1)", "Accepted without an effect, because there are no replicas."),
+        .doc("3.0.0", "O(1)", "Accepted without an effect, because replicas serve no reads."),
     command("readwrite", 1, "", cluster::readwrite)
         .is(Group::Cluster, &[Flags::LOADING, Flags::STALE, Flags::FAST], Keys::NONE)
-        .doc("3.0.0", "O(1)", "Accepted without an effect, because there are no replicas."),
+        .doc("3.0.0", "O(1)", "Accepted without an effect, because replicas serve no reads."),
 ];

@@ -220,7 +220,7 @@ pub(crate) fn randomkey(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn dbsize(c: &mut Context<'_>) -> Done {
-    c.reply.count(c.shard.store.len(c.session.db));
+    c.reply.count(c.shard.store.visible_len(c.session.db));
     Ok(())
 }
 
@@ -256,7 +256,7 @@ pub(crate) fn flushall(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn swapdb(c: &mut Context<'_>) -> Done {
-    if c.session.mode == ServerMode::Cluster {
+    if c.shard.is_cluster_for(c.session) {
         return Err(CommandError::Text("ERR SWAPDB is not allowed in cluster mode"));
     }
     let first = c.db_index(1, "ERR invalid first DB index");

@@ -5,7 +5,6 @@
 use crate::command::{CommandError, Context, Flags};
 use crate::notify::EventClass;
 use crate::number;
-use crate::session::ServerMode;
 use crate::slot::slot_of;
 use crate::store::{Change, End, Hash, Kind, List, MAX_VALUE_BYTES, Set, SortedSet};
 
@@ -29,7 +28,7 @@ struct Options<'a> {
 
 /// Rejects a pattern whose keys could belong to another shard or cluster node.
 fn check_pattern(c: &Context<'_>, option: &str, pattern: &[u8]) -> Result<(), CommandError> {
-    let is_cluster = c.session.mode == ServerMode::Cluster;
+    let is_cluster = c.shard.is_cluster_for(c.session);
     let Some(star) = pattern.iter().position(|byte| *byte == b'*') else { return Ok(()) };
     let prefix = &pattern[..star];
     let tag = prefix.iter().position(|byte| *byte == b'{').map(|open| &prefix[open + 1..]);

@@ -1,0 +1,142 @@
+//! A shard's part in a sharded cache: it follows the plan for the slots, imports keys and discards them.
+
+#![forbid(unsafe_code)]
+
+use std::sync::atomic::Ordering;
+
+use shards::command::{Availability, ImportError, READ_ONLY, Shard};
+use shards::ids::SlotId;
+use shards::replication::SlotRouting;
+use shards::stripes::StripeSet;
+use shards::time::Now;
+
+use super::EventLoop;
+use super::member::ShardMember;
+use crate::driver::{Driver, Wait};
+use crate::replication::port::{Mode, Route, SlotDirective};
+
+/// Keys that are removed in one turn, or empty slots that are looked at: about 50 us.
+const DISCARD_BUDGET: usize = 256;
+/// How soon a shard looks again while it waits for a lock, an export or the disk.
+const RETRY_NS: u64 = 1_000_000;
+
+#[derive(Default)]
+pub(super) struct ShardSlots {
+    directive: Option<SlotDirective>,
+    /// The generation of the last directive that the shard has reached.
+    settled: u64,
+    /// Discarded slots that may still have keys, from `cursor` on.
+    dirty: StripeSet,
+    cursor: u16,
+    /// Whether the last step of discarding had to wait.
+    is_paused: bool,
+}
+
+impl ShardSlots {
+    /// Takes a directive. Commands that have been admitted keep their slots until it is settled.
+    pub(super) fn direct(&mut self, directive: Option<SlotDirective>, route: Route, shard: &mut Shard) {
+        let discarded = |it: &Option<SlotDirective>| it.as_ref().map_or(StripeSet::EMPTY, |it| it.plan.discarded);
+        let (old, new) = (discarded(&self.directive), discarded(&directive));
+        self.dirty = (self.dirty | (new - old)) & new;
+        if !(new - old).is_empty() {
+            self.cursor = 0;
+        }
+        let before = shard.routing.take().map(|routing| (routing.executed, routing.published));
+        let (executed, published) = before.unwrap_or((StripeSet::ALL, Vec::new()));
+        shard.routing = directive.as_ref().map(|SlotDirective { admitted, held, topology, .. }| {
+            let (topology, is_primary) = (topology.clone(), route == Route::Local);
+            Box::new(SlotRouting { topology, admitted: *admitted, held: *held, executed, is_primary, published })
+        });
+        if directive.is_none() {
+            shard.store.hide(StripeSet::EMPTY);
+        }
+        self.directive = directive;
+    }
+
+    /// Whether the node redirects clients that are connected while it is no primary.
+    pub(super) fn is_routing(&self) -> bool {
+        self.directive.is_some()
+    }
+
+    /// Whether the journal must not wait for its next regular sync.
+    pub(super) fn needs_sync(&self) -> bool {
+        self.directive.as_ref().is_some_and(|directive| directive.plan.needs_sync)
+    }
+
+    fn is_settled(&self) -> bool {
+        self.directive.as_ref().is_none_or(|directive| directive.generation == self.settled)
+    }
+
+    /// Removes some keys of discarded slots. An export may still need them.
+    fn discard(&mut self, shard: &mut Shard, is_behind: bool) {
+        self.is_paused = is_behind || shard.store.has_dumps();
+        let own = shard.partition.slots(shard.id);
+        let first = SlotId::new(self.cursor).map_or(*own.end(), |slot| slot.max(*own.start()));
+        let mut budget = DISCARD_BUDGET;
+        for slot in self.dirty.slots(&(first..=*own.end())) {
+            self.cursor = slot.get();
+            let keys = shard.store.slot_len(slot);
+            if budget == 0 || keys > 0 && (self.is_paused || !shard.store.drop_slot(slot, budget)) {
+                return;
+            }
+            budget = budget.saturating_sub(keys.max(1));
+        }
+        self.dirty = StripeSet::EMPTY;
+    }
+
+    pub(super) fn wait(&self, wait: Wait) -> Wait {
+        match self.dirty.is_empty() {
+            _ if !self.is_settled() || self.needs_sync() => wait.at_most(RETRY_NS),
+            true => wait,
+            false if self.is_paused => wait.at_most(RETRY_NS),
+            false => Wait::Poll,
+        }
+    }
+}
+
+impl ShardMember {
+    /// Stores records of slots that move to this node.
+    pub(super) fn import(&self, records: &[u8], shard: &mut Shard, now: Now) {
+        let flags = self.port.flags();
+        match (self.mode == Mode::Primary).then(|| shard.import(records, now)) {
+            Some(Ok(())) => return,
+            Some(Err(ImportError::Full)) => flags.import_is_full.store(true, Ordering::Release),
+            Some(Err(ImportError::Load(_))) | None => flags.import_has_failed.store(true, Ordering::Release),
+        }
+        self.port.shared.notify_thread();
+    }
+}
+
+impl<D: Driver> EventLoop<D> {
+    /// Works towards the plan for the slots, and tells the replication thread how far the shard is.
+    pub(super) fn follow_slots(&mut self) {
+        let Some(member) = &self.commit.member else { return };
+        let flags = member.port.flags();
+        flags.used_bytes.store(self.shard.memory_used() as u64, Ordering::Relaxed);
+        flags.has_dumps.store(self.shard.store.has_dumps(), Ordering::Relaxed);
+        let Some(directive) = &member.slots.directive else { return };
+        let (generation, plan, was_settled) = (directive.generation, directive.plan, member.slots.is_settled());
+        if member.route != Route::Local {
+            self.shard.availability = Availability::NoWrites(READ_ONLY);
+        }
+        if was_settled && member.slots.dirty.is_empty() {
+            return;
+        }
+        let (mut cx, protocols, _) = self.split();
+        if !was_settled && !protocols.follow_slot_plan(&mut cx, generation, plan) {
+            return;
+        }
+        let is_behind = cx.is_journal_behind();
+        cx.commit.member.iter_mut().for_each(|member| member.slots.discard(cx.shard, is_behind));
+        // The thread takes the node's last batch as the end of all that came before.
+        cx.end_batch();
+        let Some(member) = &mut self.commit.member else { return };
+        let (flags, is_clean) = (member.port.flags(), member.slots.dirty.is_empty());
+        flags.is_clean.store(is_clean, Ordering::Release);
+        flags.slots_settled.store(generation, Ordering::Release);
+        member.slots.settled = generation;
+        if is_clean || !was_settled {
+            member.port.shared.notify_thread();
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Which replica set owns which slots, and the moves that balance them.
+
+#![forbid(unsafe_code)]
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::SlotId;
+use crate::replica_map::Epoch;
+use crate::stripes::{STRIPES, StripeSet, stripe_of};
+
+/// Stripes that go from one replica set to another. Both are indexes into the map's sets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transfer {
+    /// The set that owns the stripes.
+    pub from: usize,
+    /// The set that gets them.
+    pub to: usize,
+    /// The stripes.
+    pub stripes: StripeSet,
+}
+
+/// One attempt at a transfer. A new primary on either side cancels it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// Counts the attempts of the map.
+    pub id: u64,
+    /// What moves.
+    pub transfer: Transfer,
+    /// The epochs of the source and the target.
+    pub epochs: [Epoch; 2],
+}
+
+/// The owners of the slots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SlotMap {
+    /// The index of the owning set for each stripe.
+    owners: Vec<u8>,
+    /// Counts the changes of the owners.
+    pub version: u64,
+    /// The id of the latest move.
+    pub last_move: u64,
+    /// The move that is under way. There is one at a time.
+    pub moving: Option<Move>,
+    /// The id of the latest replica set.
+    pub last_set: u32,
+}
+
+impl Default for SlotMap {
+    /// The first set owns everything.
+    fn default() -> Self {
+        Self { owners: vec![0; STRIPES], version: 0, last_move: 0, moving: None, last_set: 0 }
+    }
+}
+
+impl SlotMap {
+    /// The index of the set that owns a slot.
+    pub fn owner(&self, slot: SlotId) -> usize {
+        self.owners[usize::from(stripe_of(slot))].into()
+    }
+
+    /// The stripes of the set with this index.
+    pub fn owned_by(&self, set: usize) -> StripeSet {
+        (0..=u8::MAX).filter(|stripe| usize::from(self.owners[usize::from(*stripe)]) == set).collect()
+    }
+
+    /// Gives stripes to their new owner.
+    pub fn reassign(&mut self, transfer: Transfer) {
+        for stripe in transfer.stripes.stripes() {
+            self.owners[usize::from(stripe)] = transfer.to as u8;
+        }
+        self.version += 1;
+    }
+
+    /// The fewest transfers after which the first `primaries` sets own equal shares, within one stripe.
+    pub fn plan(&self, primaries: usize) -> Vec<Transfer> {
+        let sets = self.owners.iter().map(|owner| usize::from(*owner) + 1).fold(primaries, usize::max);
+        let mut owned: Vec<StripeSet> = (0..sets).map(|set| self.owned_by(set)).collect();
+        // The sets that have most keep the remainder.
+        let mut by_size: Vec<usize> = (0..primaries).collect();
+        by_size.sort_by_key(|set| std::cmp::Reverse(owned[*set].len()));
+        let mut quota = vec![0; sets];
+        for (rank, set) in by_size.into_iter().enumerate() {
+            quota[set] = STRIPES / primaries + usize::from(rank < STRIPES % primaries);
+        }
+        let mut plan = Vec::new();
+        for from in 0..sets {
+            for to in (0..primaries).rev() {
+                let surplus = owned[from].len().saturating_sub(quota[from]);
+                let count = surplus.min(quota[to].saturating_sub(owned[to].len()));
+                if count > 0 {
+                    let stripes: StripeSet = owned[from].stripes().rev().take(count).collect();
+                    (owned[from], owned[to]) = (owned[from] - stripes, owned[to] | stripes);
+                    plan.push(Transfer { from, to, stripes });
+                }
+            }
+        }
+        plan
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Planning again after each stripe, as nodes do, moves no more than the first plan.
+    #[test]
+    fn rebalancing_moves_the_fewest_stripes() {
+        let mut map = SlotMap::default();
+        for (primaries, fewest) in [(2, 128), (3, 85), (2, 85), (5, 153), (4, 51), (1, 192), (40, 249)] {
+            let planned: usize = map.plan(primaries).iter().map(|it| it.stripes.len()).sum();
+            let mut moved = 0;
+            while let Some(&transfer) = map.plan(primaries).last() {
+                assert_eq!(transfer.stripes - map.owned_by(transfer.from), StripeSet::EMPTY);
+                map.reassign(Transfer { stripes: transfer.stripes.stripes().take(1).collect(), ..transfer });
+                moved += 1;
+            }
+            assert_eq!((planned, moved), (fewest, fewest), "to {primaries} primaries");
+            let sizes: Vec<usize> = (0..primaries).map(|set| map.owned_by(set).len()).collect();
+            assert_eq!(sizes.iter().sum::<usize>(), STRIPES);
+            assert!(sizes.iter().all(|size| size - STRIPES / primaries <= 1), "{sizes:?}");
+        }
+    }
+}

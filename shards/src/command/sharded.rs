@@ -1,0 +1,222 @@
+//! The rules for commands in a sharded cache: which run on this node, wait, or are redirected.
+
+#![forbid(unsafe_code)]
+
+use std::ops::ControlFlow;
+
+use super::connection::pubsub::say;
+use super::policy::{RequestPolicy, ResponsePolicy};
+use super::redirect::{Redirect, slots_of};
+use super::{Args, CommandSpec, Flags, Shard, reach_of, resolve};
+use crate::ids::SlotId;
+use crate::journal::{Bytes, LoadError, Loader, Position, put_string, take_string};
+use crate::pubsub::Topic;
+use crate::replication::SlotRouting;
+use crate::reply::Reply;
+use crate::script::Reach;
+use crate::session::{ServerMode, Session};
+use crate::slot::slot_of;
+use crate::stripes::StripeSet;
+use crate::time::Now;
+
+/// Messages of PUBLISH that may wait for the replication thread. Further ones stay on this node.
+const MAX_PUBLISHED_BYTES: usize = 8 << 20;
+
+/// The error for a write on a node that is not a primary.
+pub const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
+
+/// What becomes of a new command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// It runs on this node.
+    Serve,
+    /// It waits, because slots that it concerns are about to change their owner.
+    Hold,
+    /// [`super::dispatch`] rejects it on the client's shard.
+    Redirect,
+}
+
+/// Why keys that move to this node were not stored.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    /// They would cause eviction, or take the room of clients' writes.
+    #[error("they do not fit into maxmemory")]
+    Full,
+    /// They cannot be applied, for example after a flush.
+    #[error(transparent)]
+    Load(#[from] LoadError),
+}
+
+/// Decides about a client's command, before it goes to the home of its keys.
+#[inline]
+pub fn admission(shard: &Shard, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> Admission {
+    let Some(routing) = &shard.routing else { return Admission::Serve };
+    if is_plainly_served(routing, session, spec, args) {
+        Admission::Serve
+    } else if !routing.held.is_empty() && must_wait(shard, routing, session, spec, args) {
+        Admission::Hold
+    } else if redirect_for(routing, session, resolve(spec, args), args).is_some() {
+        Admission::Redirect
+    } else {
+        Admission::Serve
+    }
+}
+
+/// A session that stands for a client of another shard has been admitted there.
+#[inline]
+fn served<'a>(routing: &'a SlotRouting, session: &Session) -> &'a StripeSet {
+    if session.is_remote { &routing.executed } else { &routing.admitted }
+}
+
+/// The common case: one key, whose slot is known and served.
+#[inline]
+pub(super) fn is_plainly_served(routing: &SlotRouting, session: &Session, spec: &CommandSpec, args: &Args<'_>) -> bool {
+    spec.keys.is_single()
+        && args.known_slot(spec.keys.first as usize).is_some_and(|slot| served(routing, session).contains(slot))
+}
+
+/// Visits a command, or for EXEC the queued ones.
+fn each_command<B>(
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+    mut visit: impl FnMut(&'static CommandSpec, &Args<'_>) -> ControlFlow<B>,
+) -> ControlFlow<B> {
+    match &session.transaction {
+        _ if !spec.takes(args.len()) => ControlFlow::Continue(()),
+        Some(transaction) if spec.request_policy == RequestPolicy::Exec => {
+            let mut queue = transaction.queue.iter().filter(|_| !transaction.refused);
+            queue.try_for_each(|(spec, args)| visit(spec, &args.as_args()))
+        }
+        _ => visit(spec, args),
+    }
+}
+
+fn is_export(spec: &CommandSpec) -> bool {
+    matches!(spec.name, "sync" | "cl.export")
+}
+
+/// Commands that see or change all keys wait, too: the held keys are visible on no node.
+fn must_wait(shard: &Shard, routing: &SlotRouting, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> bool {
+    let waits = each_command(session, resolve(spec, args), args, |spec, args| {
+        let concerns_all = match spec.request_policy {
+            RequestPolicy::AllShards(response) => response.needs_locks() || response == ResponsePolicy::Arrays,
+            RequestPolicy::Cursor => true,
+            RequestPolicy::Script => reach_of(&shard.scripts, spec, args) == Reach::Anything,
+            _ => is_export(spec),
+        };
+        let waits = concerns_all || slots_of(spec, args).any(|slot| routing.held.contains(slot));
+        if waits { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    waits.is_break()
+}
+
+/// Why this node does not serve a command, if it does not.
+pub(super) fn redirect_for(routing: &SlotRouting, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> Option<Redirect> {
+    let needs_one_slot = routing.topology.map.is_sharded() && !session.is_remote;
+    let (mut first, mut missing) = (None, None);
+    let rejected = each_command(session, spec, args, |spec, args| {
+        // A subscription can always be ended, also after its slot has moved.
+        for slot in slots_of(spec, args).filter(|_| spec.name != "sunsubscribe") {
+            if *first.get_or_insert(slot) != slot && needs_one_slot {
+                return ControlFlow::Break(Redirect::CrossSlot);
+            }
+            missing = missing.or((!served(routing, session).contains(slot)).then_some(slot));
+        }
+        let needs_primary = is_export(spec) || first.is_none() && spec.flags.has(Flags::WRITE);
+        match needs_primary && !routing.is_primary && !session.is_remote {
+            true => ControlFlow::Break(Redirect::NotPrimary),
+            false => ControlFlow::Continue(()),
+        }
+    });
+    rejected.break_value().or(missing.map(Redirect::OtherNode))
+}
+
+impl Shard {
+    /// Whether the cache has several primaries, so that every port is one of a Redis Cluster.
+    pub fn is_sharded(&self) -> bool {
+        self.routing.as_ref().is_some_and(|routing| routing.topology.map.is_sharded())
+    }
+
+    /// Whether a client sees a node of a Redis Cluster.
+    pub(crate) fn is_cluster_for(&self, session: &Session) -> bool {
+        session.mode == ServerMode::Cluster || self.is_sharded()
+    }
+
+    /// Whether a script that runs here may use a slot that it has not declared.
+    pub(super) fn script_may_use(&self, session: &Session, slot: SlotId) -> bool {
+        self.routing.as_ref().is_none_or(|routing| {
+            routing.executed.contains(slot) && (routing.is_primary || session.is_remote)
+        })
+    }
+
+    /// The reply to a blocked command, if one of its keys is no longer served here.
+    pub fn redirect_blocked(&self, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> Option<Reply> {
+        let routing = self.routing.as_ref()?;
+        let slot = slots_of(spec, args).find(|slot| !routing.executed.contains(*slot))?;
+        let mut reply = Reply::default();
+        reply.error(routing.topology.redirection(slot, session).as_bytes());
+        self.stats.redirected.add(1);
+        Some(reply)
+    }
+
+    /// Ends a client's sharded subscriptions to slots that have moved away, and tells it as Redis does.
+    pub fn end_moved_subscriptions(&mut self, session: &mut Session, reply: &mut Reply) -> bool {
+        let Some((routing, topics)) = self.routing.as_ref().zip(session.topics.as_mut()) else { return false };
+        let (kept, names) = (routing.admitted | routing.held, &mut topics.0[Topic::Sharded as usize]);
+        let moved: Vec<Box<[u8]>> = names.iter().filter(|name| !kept.contains(slot_of(name))).cloned().collect();
+        for name in &moved {
+            names.remove(name);
+            super::connection::pubsub::forget(self, Topic::Sharded, name, session.connection);
+            reply.push(3);
+            reply.bulk(b"sunsubscribe");
+            reply.bulk(name);
+            reply.count(names.len());
+        }
+        session.topics.take_if(|topics| topics.0.iter().all(|names| names.is_empty()));
+        !moved.is_empty()
+    }
+
+    /// Queues a message of PUBLISH for the other nodes.
+    pub(super) fn publish_to_cluster(&mut self, channel: &[u8], payload: &[u8]) {
+        let has_room = |it: &&mut Box<SlotRouting>| it.topology.map.is_sharded() && it.published.len() < MAX_PUBLISHED_BYTES;
+        if let Some(routing) = self.routing.as_mut().filter(has_room) {
+            put_string(&mut routing.published, channel);
+            put_string(&mut routing.published, payload);
+        }
+    }
+
+    /// Delivers those of another node's messages whose channels have their home on this shard.
+    pub fn deliver_published(&mut self, messages: &[u8]) {
+        let mut rest = Bytes(messages);
+        while let Some((channel, payload)) = take_string(&mut rest).zip(take_string(&mut rest)) {
+            if self.partition.home(slot_of(channel)) == self.id {
+                say(self, Topic::Channel, channel, payload);
+            }
+        }
+    }
+
+    /// Stores records of slots that move to this node. The recorder journals their effects.
+    ///
+    /// # Errors
+    /// When the move must be cancelled.
+    pub fn import(&mut self, records: &[u8], now: Now) -> Result<(), ImportError> {
+        let limit = self.settings.maxmemory;
+        if limit > 0 && self.node_memory_estimate() + 2 * records.len() as u64 > limit {
+            return Err(ImportError::Full);
+        }
+        let loader = Loader::new(self.partition.slots(self.id));
+        let loaded = self.without_key_events(|store| loader.batch(store, Position(1), records, now));
+        self.publish_memory_usage();
+        Ok(loaded?)
+    }
+
+    /// Makes changes that another node's clients have caused. That node has published their events.
+    pub fn without_key_events<T>(&mut self, change: impl FnOnce(&mut crate::store::Store) -> T) -> T {
+        self.tell_changes();
+        self.store.note_changes(false);
+        let result = change(&mut self.store);
+        self.store.note_changes(self.settings.notify.any());
+        result
+    }
+}

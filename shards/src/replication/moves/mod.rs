@@ -1,0 +1,269 @@
+//! A primary's part in moving slots between replica sets.
+//!
+//! ```text
+//! source:  BeginMove -> copies keys and changes -> holds -> seals, sends the rest -> FinishMove
+//! target:  empties the slots -> imports -> stores the copy -> holds, stores the rest -> serves
+//! ```
+//!
+//! Only the source proposes `FinishMove`, and only while it is sealed. It stays sealed until the map
+//! shows the outcome. docs/internals/sharding.md has the reasons.
+
+mod source;
+mod target;
+
+use super::context::{Action, Context, PROPOSAL_RETRY};
+use super::log::{Block, Offset};
+use super::message::{MoveAck, MoveData, ResyncChunk};
+use super::primary::Primary;
+use super::{Mutant, millis};
+use crate::journal::Record;
+use crate::link::MemberId;
+use crate::replica_map::MapChange;
+use crate::slot_map::{Move, Transfer};
+use crate::stripes::StripeSet;
+use crate::time::Nanos;
+use source::Source;
+use target::Target;
+
+/// Stripes in one move. A failure repeats one move, and both sides hold its keys for a while.
+const MAX_STRIPES: usize = 32;
+/// The pause after a cancelled move.
+const RETRY_DELAY: Nanos = millis(500);
+
+/// What a primary's shards do with the slots.
+///
+/// A plan is *reached* when every shard follows it, all commands that were admitted before have
+/// ended, and the replicator has all batches up to then.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SlotPlan {
+    /// Slots whose keys commands, expiry and eviction may use. All other keys are hidden.
+    pub executed: StripeSet,
+    /// Slots whose new commands wait.
+    pub held: StripeSet,
+    /// Slots whose keys are removed.
+    pub discarded: StripeSet,
+    /// Whether the plan is reached only once those batches are on disk.
+    pub needs_sync: bool,
+    /// The move that the plan belongs to, so that the plans of two attempts differ.
+    pub move_id: u64,
+}
+
+/// Why a move cannot begin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MoveObstacle {
+    /// The target has `free` bytes of memory, and the keys need about `needed`.
+    #[expect(missing_docs, reason = "the variant's text explains the fields")]
+    Memory { needed: u64, free: u64 },
+    /// An export is reading the keys of the source or the target.
+    Export,
+    /// The target does not respond, or either side has too few replicas in sync.
+    NotReady,
+}
+
+/// The move that a primary is sending, or wants to send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MoveProgress {
+    /// The primary that gets the slots.
+    pub to: MemberId,
+    /// The number of slots.
+    pub slots: usize,
+    /// The percentage of the keys that have been sent, or why the move has not begun.
+    pub state: Result<u8, MoveObstacle>,
+}
+
+/// A transfer whose keys turned out to need more memory than the target had.
+#[derive(Clone, Copy, Debug)]
+struct Overflow {
+    transfer: Transfer,
+    needed: u64,
+    /// The source's memory at that time. `needed` shrinks with it.
+    used: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Mover {
+    source: Option<Source>,
+    target: Option<Target>,
+    next_proposal: Nanos,
+    /// When the map is next searched for a move to begin.
+    next_search: Nanos,
+    blocked: Option<MoveProgress>,
+    overflow: Option<Overflow>,
+}
+
+impl Mover {
+    pub(super) fn plan(&self, cx: &Context) -> SlotPlan {
+        let owned = cx.view.map.owned_by(cx.view.index);
+        let mut plan = SlotPlan { executed: owned, discarded: StripeSet::ALL - owned, ..SlotPlan::default() };
+        plan.discarded = Mutant::KeepsCancelledImport.replace(plan.discarded, StripeSet::EMPTY);
+        let moving = cx.view.map.moving();
+        self.source.iter().filter(|it| Some(it.moving) == moving).for_each(|it| it.adjust(&mut plan));
+        self.target.iter().filter(|it| Some(it.moving) == moving).for_each(|it| it.adjust(&mut plan));
+        plan
+    }
+
+    pub(super) fn tick(&mut self, cx: &mut Context, primary: &Primary) {
+        if cx.view.map.slots.is_none() {
+            return;
+        }
+        self.follow_map(cx, primary);
+        let is_reached = primary.is_active(cx) && cx.local.slots == Some(self.plan(cx));
+        let change = match (&mut self.source, &mut self.target) {
+            (Some(source), _) => source.tick(cx, primary, is_reached),
+            (_, Some(target)) => target.tick(cx, primary, is_reached),
+            _ if is_reached && cx.now >= self.next_search => self.next_change(cx, primary),
+            _ => None,
+        };
+        if let Some(change) = change.filter(|_| cx.now >= self.next_proposal) {
+            self.next_proposal = cx.now.after(PROPOSAL_RETRY);
+            cx.actions.push(Action::Propose(change));
+        }
+    }
+
+    /// Ends this node's part in a move that is over, and takes its part in a new one.
+    fn follow_map(&mut self, cx: &mut Context, primary: &Primary) {
+        let moving = cx.view.map.moving();
+        if let Some(mut source) = self.source.take_if(|source| Some(source.moving) != moving) {
+            source.stop_walk(cx, primary);
+            let transfer = source.moving.transfer;
+            let is_done = (cx.view.map.owned_by(transfer.from) & transfer.stripes).is_empty();
+            cx.counters.moves += u64::from(is_done);
+            cx.counters.cancelled_moves += u64::from(!is_done);
+            self.next_search = if is_done { cx.now } else { cx.now.after(RETRY_DELAY) };
+            self.next_proposal = cx.now;
+            let used = cx.local.capacity.used.max(1);
+            self.overflow = source.needed_bytes.map(|needed| Overflow { transfer, needed, used });
+        }
+        self.target.take_if(|target| Some(target.moving) != moving);
+        let Some(moving) = moving.filter(|_| self.source.is_none() && self.target.is_none()) else {
+            return;
+        };
+        if moving.epochs[0] == primary.epoch {
+            self.source = Some(Source::new(cx, moving));
+            (self.next_proposal, self.blocked) = (cx.now, None);
+        } else if moving.epochs[1] == primary.epoch {
+            self.target = Some(Target::new(cx, moving));
+        }
+    }
+
+    /// The next step of this set towards `spec.primaries`.
+    fn next_change(&mut self, cx: &Context, primary: &Primary) -> Option<MapChange> {
+        let (map, from) = (&cx.view.map, cx.view.index);
+        let slots = map.slots.as_ref().filter(|slots| slots.moving.is_none())?;
+        (self.next_search, self.blocked) = (cx.now.after(millis(20)), None);
+        if from >= map.spec.primaries && map.owned_by(from).is_empty() {
+            // The replicas, too, should have dropped their keys before they become spares.
+            let is_empty = cx.local.is_clean && primary.is_replicated(cx, cx.log.end());
+            let is_last = from + 1 == map.sets.len();
+            return (is_empty && is_last).then_some(MapChange::RemoveSet(primary.epoch));
+        }
+        for transfer in map.plan().into_iter().filter(|transfer| transfer.from == from) {
+            let Some(target) = map.sets.get(transfer.to) else { continue };
+            let stripes = transfer.stripes.stripes().rev().take(MAX_STRIPES).collect();
+            let transfer = Transfer { stripes, ..transfer };
+            if let Some(obstacle) = self.obstacle(cx, primary, transfer) {
+                let (to, slots) = (target.primary, stripes.slot_count());
+                self.blocked.get_or_insert(MoveProgress { to, slots, state: Err(obstacle) });
+                continue;
+            }
+            let (id, epochs) = (slots.last_move + 1, [primary.epoch, target.epoch]);
+            return Some(MapChange::BeginMove(Move { id, transfer, epochs }));
+        }
+        None
+    }
+
+    fn obstacle(&self, cx: &Context, primary: &Primary, transfer: Transfer) -> Option<MoveObstacle> {
+        let (map, own) = (&cx.view.map, cx.local.capacity);
+        let set = &map.sets[transfer.to];
+        let is_ready = set.in_sync.len() >= map.spec.min_in_sync()
+            && !primary.is_resyncing()
+            && primary.gate(cx).lease_until > cx.now;
+        let status = cx.peers.status(set.primary, cx.now).filter(|status| {
+            is_ready && status.health.can_replicate() && set.is_in_sync(set.primary, status.incarnation)
+        });
+        let Some(target) = status.map(|status| status.capacity) else {
+            return Some(MoveObstacle::NotReady);
+        };
+        let scale = |bytes: u64, by: u64, of: u64| (u128::from(bytes) * u128::from(by) / u128::from(of)) as u64;
+        let owned = map.owned_by(transfer.from).len() as u64;
+        let needed = match self.overflow.filter(|overflow| overflow.transfer == transfer) {
+            Some(overflow) => scale(overflow.needed, own.used, overflow.used),
+            // Keys that have moved away still count until they are removed.
+            None if !cx.local.is_clean => 0,
+            None => scale(own.used, transfer.stripes.len() as u64, owned),
+        };
+        if own.is_exporting || target.is_exporting {
+            Some(MoveObstacle::Export)
+        } else if needed > target.free() {
+            Some(MoveObstacle::Memory { needed, free: target.free() })
+        } else if !cx.local.is_clean && own.used > target.free() {
+            Some(MoveObstacle::NotReady)
+        } else {
+            None
+        }
+    }
+
+    /// Looks at batches that this node's shards have written.
+    pub(super) fn observe(&mut self, block: &Block) {
+        self.source.iter_mut().for_each(|source| source.observe(block));
+        self.target.iter_mut().for_each(|target| target.observe(block));
+    }
+
+    /// Takes a chunk of the move's walk, and returns any other.
+    pub(super) fn add_chunk(&mut self, chunk: ResyncChunk) -> Option<ResyncChunk> {
+        let Some(source) = self.source.as_mut().filter(|it| it.walk_id() == chunk.resync) else {
+            return Some(chunk);
+        };
+        source.add_chunk(chunk);
+        None
+    }
+
+    pub(super) fn wants_chunks(&self) -> bool {
+        self.source.as_ref().is_some_and(Source::wants_chunks)
+    }
+
+    /// Whether the target is so far behind that clients which write must wait.
+    pub(super) fn is_behind(&self) -> bool {
+        self.source.as_ref().is_some_and(Source::is_behind)
+    }
+
+    pub(super) fn receive_data(&mut self, cx: &mut Context, data: MoveData) {
+        let moving = cx.view.map.moving().filter(|moving| moving.id == data.id);
+        if let Some(target) = self.target.as_mut().filter(|it| Some(it.moving) == moving) {
+            target.receive(cx, data);
+        }
+    }
+
+    pub(super) fn receive_ack(&mut self, cx: &Context, ack: MoveAck) {
+        if let Some(source) = self.source.as_mut().filter(|it| it.moving.id == ack.id) {
+            source.receive(cx, ack);
+        }
+    }
+
+    pub(super) fn link_reset(&mut self, peer: MemberId) {
+        self.source.iter_mut().filter(|it| it.peer == peer).for_each(Source::abort);
+    }
+
+    pub(super) fn import_failed(&mut self, is_full: bool) {
+        self.target.iter_mut().for_each(|target| target.import_failed(is_full));
+    }
+
+    pub(super) fn progress(&self) -> Option<MoveProgress> {
+        self.source.as_ref().map(Source::progress).or(self.blocked)
+    }
+}
+
+/// Whether a record is part of a FLUSHDB or SWAPDB. Discarded slots are emptied one by one.
+fn changes_database(record: &Record<'_>) -> bool {
+    let changes = match record {
+        Record::Emptied { slots, .. } => slots.start() != slots.end(),
+        record => matches!(record, Record::Swapped { .. }),
+    };
+    Mutant::IgnoresFlushDuringMove.replace(changes, false)
+}
+
+/// Whether the replicas have all batches up to the moment at which the current plan was reached.
+/// `barrier` remembers that moment.
+fn is_replicated(cx: &Context, primary: &Primary, is_reached: bool, barrier: &mut Option<Offset>) -> bool {
+    is_reached && primary.is_replicated(cx, *barrier.get_or_insert(cx.log.end()))
+}

@@ -1,0 +1,285 @@
+//! The primary that gives slots away.
+
+use std::collections::VecDeque;
+
+use super::{MoveProgress, SlotPlan, changes_database};
+use crate::ids::SLOTS;
+use crate::journal::Record;
+use crate::link::MemberId;
+use crate::replica_map::MapChange;
+use crate::replication::context::{Action, Context};
+use crate::replication::feed::WINDOW_BYTES;
+use crate::replication::log::Block;
+use crate::replication::message::{Body, MoveAck, MoveData, MoveStage, ResyncChunk};
+use crate::replication::primary::Primary;
+use crate::replication::resync::IncomingResync;
+use crate::replication::{Mutant, millis};
+use crate::slot_map::Move;
+use crate::store::ScanCursor;
+use crate::time::Nanos;
+
+/// Bytes in one message, unless a single record is longer. A shard applies a message in one step.
+const PIECE_BYTES: usize = WINDOW_BYTES as usize / 128;
+/// Bytes that may be on their way to the target.
+const MOVE_WINDOW_BYTES: u64 = WINDOW_BYTES / 4;
+/// Queued changes from which writers are slowed down, so that the target catches up.
+const MAX_QUEUED_BYTES: u64 = WINDOW_BYTES;
+/// Time without progress after which a move is cancelled.
+const PROGRESS_TIMEOUT: Nanos = millis(30_000);
+/// Time after which writers are slowed down, if the target has all keys but not the latest changes.
+const CATCH_UP_TIME: Nanos = millis(1_000);
+/// How long clients wait at most, unless the outcome is up to Raft.
+const HOLD_TIMEOUT: Nanos = millis(2_000);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// Waits until the target has emptied the slots.
+    Starting,
+    Copying,
+    /// The walk is done, and the target stores the copy.
+    CatchingUp,
+    /// New commands wait, while earlier ones end.
+    Holding,
+    /// The shards stop using the keys.
+    Sealing,
+    /// The whole stream is queued.
+    Sealed,
+    /// `FinishMove` has been proposed. Only the map can end this phase.
+    Finishing { wants_cancel: bool },
+    /// `FinishMove` will never be proposed, so the slots are served again.
+    Aborted,
+}
+
+#[derive(Debug)]
+pub(super) struct Source {
+    pub(super) moving: Move,
+    /// The target's primary.
+    pub(super) peer: MemberId,
+    /// How much memory the keys need, if the target has run out of it.
+    pub(super) needed_bytes: Option<u64>,
+    phase: Phase,
+    /// When the phase began. For all phases that hold commands, when the first of them began.
+    since: Nanos,
+    is_walking: bool,
+    /// Knows which keys the walk has passed.
+    walked: IncomingResync,
+    stream: Stream,
+    ack: Option<MoveAck>,
+    progress_at: Nanos,
+    /// The target's free memory at the start.
+    free_bytes: u64,
+    is_throttling: bool,
+}
+
+/// The records for the target.
+#[derive(Debug, Default)]
+struct Stream {
+    queue: VecDeque<Vec<u8>>,
+    queued_bytes: u64,
+    sent_bytes: u64,
+    sent_stage: Option<MoveStage>,
+}
+
+impl Stream {
+    fn push(&mut self, record: &[u8]) {
+        self.queued_bytes += record.len() as u64;
+        match self.queue.back_mut() {
+            Some(piece) if piece.len() + record.len() <= PIECE_BYTES => piece.extend_from_slice(record),
+            _ => self.queue.push_back(record.to_vec()),
+        }
+    }
+}
+
+impl Source {
+    pub(super) fn new(cx: &Context, moving: Move) -> Self {
+        let peer = cx.view.map.sets[moving.transfer.to].primary;
+        Self {
+            moving,
+            peer,
+            needed_bytes: None,
+            phase: Phase::Starting,
+            since: cx.now,
+            is_walking: false,
+            walked: IncomingResync::new(cx.seed),
+            stream: Stream::default(),
+            ack: None,
+            progress_at: cx.now,
+            free_bytes: cx.peers.status(peer, cx.now).map_or(0, |status| status.capacity.free()),
+            is_throttling: false,
+        }
+    }
+
+    pub(super) fn adjust(&self, plan: &mut SlotPlan) {
+        let stripes = self.moving.transfer.stripes;
+        if self.holds() {
+            (plan.held, plan.move_id) = (stripes, self.moving.id);
+        }
+        if self.holds() && self.phase != Phase::Holding {
+            plan.executed = plan.executed - stripes;
+        }
+    }
+
+    /// Differs from the ids of full resyncs.
+    pub(super) fn walk_id(&self) -> u64 {
+        !self.moving.id
+    }
+
+    fn holds(&self) -> bool {
+        match self.phase {
+            Phase::Holding | Phase::Sealing | Phase::Sealed => true,
+            Phase::Finishing { .. } => Mutant::ServesAfterProposingMove.replace(true, false),
+            _ => false,
+        }
+    }
+
+    pub(super) fn abort(&mut self) {
+        self.phase = match self.phase {
+            Phase::Finishing { .. } => Phase::Finishing { wants_cancel: true },
+            _ => Phase::Aborted,
+        };
+        self.stream = Stream::default();
+    }
+
+    /// A full resync that has begun meanwhile has replaced the walk already.
+    pub(super) fn stop_walk(&mut self, cx: &mut Context, primary: &Primary) {
+        if std::mem::take(&mut self.is_walking) && !primary.is_resyncing() {
+            cx.actions.push(Action::Walk(None));
+        }
+    }
+
+    /// Queues the changes of keys that the walk has passed. Later chunks contain the others.
+    pub(super) fn observe(&mut self, block: &Block) {
+        if !matches!(self.phase, Phase::Starting | Phase::Aborted) {
+            block.batches().for_each(|records| self.queue(records));
+        }
+    }
+
+    pub(super) fn add_chunk(&mut self, chunk: ResyncChunk) {
+        if self.phase == Phase::Copying {
+            let records = self.walked.chunk(chunk);
+            self.queue(&records);
+        }
+    }
+
+    /// Records without a key, such as those of users and functions, stay with their replica set.
+    fn queue(&mut self, mut rest: &[u8]) {
+        while !rest.is_empty() && self.phase != Phase::Aborted {
+            let before = rest;
+            let Ok(Some(record)) = Record::next(&mut rest) else { return self.abort() };
+            let moves = record.key().is_some_and(|(_, slot, key)| {
+                self.moving.transfer.stripes.contains(slot) && self.walked.is_loaded(key)
+            });
+            if changes_database(&record) {
+                self.abort();
+            } else if moves {
+                self.stream.push(&before[..before.len() - rest.len()]);
+            }
+        }
+    }
+
+    pub(super) fn wants_chunks(&self) -> bool {
+        self.phase == Phase::Copying && self.stream.queued_bytes < MOVE_WINDOW_BYTES / 2
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        let limit = if self.is_throttling { 0 } else { MAX_QUEUED_BYTES };
+        self.stream.queued_bytes > limit
+    }
+
+    pub(super) fn receive(&mut self, cx: &Context, ack: MoveAck) {
+        if self.ack.replace(ack) != Some(ack) {
+            self.progress_at = cx.now;
+        }
+        if ack.is_full && self.needed_bytes.is_none() {
+            let estimate = self.free_bytes.saturating_mul(100) / u64::from(self.percent().max(1));
+            let sent = self.stream.sent_bytes + self.stream.queued_bytes;
+            self.needed_bytes = Some(estimate.saturating_add(estimate / 8).max(sent));
+            self.abort();
+        }
+    }
+
+    fn percent(&self) -> u8 {
+        let slots = self.moving.transfer.stripes.slot_count() as u64;
+        (self.walked.loaded_width() * 100 / (ScanCursor::END.0 / u64::from(SLOTS) * slots)) as u8
+    }
+
+    pub(super) fn progress(&self) -> MoveProgress {
+        let slots = self.moving.transfer.stripes.slot_count();
+        MoveProgress { to: self.peer, slots, state: Ok(self.percent()) }
+    }
+
+    /// Returns the change that is to be proposed until the move has left the map.
+    pub(super) fn tick(&mut self, cx: &mut Context, primary: &Primary, is_reached: bool) -> Option<MapChange> {
+        let is_late = cx.now.since(self.progress_at) > PROGRESS_TIMEOUT
+            || self.holds() && cx.now.since(self.since) > HOLD_TIMEOUT;
+        let has_lost_walk = matches!(self.phase, Phase::Starting | Phase::Copying) && primary.is_resyncing();
+        if is_late || has_lost_walk || !primary.is_active(cx) {
+            self.abort();
+        }
+        self.advance(cx, is_reached);
+        if self.phase != Phase::Copying {
+            self.stop_walk(cx, primary);
+        }
+        self.send(cx);
+        match self.phase {
+            Phase::Aborted | Phase::Finishing { wants_cancel: true } => Some(MapChange::CancelMove(self.moving.id)),
+            Phase::Finishing { .. } => Some(MapChange::FinishMove(self.moving.id)),
+            _ => None,
+        }
+    }
+
+    fn advance(&mut self, cx: &mut Context, is_reached: bool) {
+        let Some(ack) = self.ack else { return };
+        let outstanding = self.stream.queued_bytes + self.stream.sent_bytes.saturating_sub(ack.received);
+        let is_stored = self.phase == Phase::CatchingUp && ack.stage == MoveStage::Copied;
+        self.is_throttling = is_stored && cx.now.since(self.since) > CATCH_UP_TIME;
+        self.phase = match self.phase {
+            Phase::Starting => {
+                self.is_walking = true;
+                cx.actions.push(Action::Walk(Some((self.walk_id(), self.moving.transfer.stripes))));
+                Phase::Copying
+            }
+            Phase::Copying if self.percent() == 100 => {
+                self.since = cx.now;
+                Phase::CatchingUp
+            }
+            Phase::CatchingUp if cx.local.capacity.is_exporting => {
+                self.progress_at = cx.now;
+                Phase::CatchingUp
+            }
+            Phase::CatchingUp if is_stored && (outstanding < MOVE_WINDOW_BYTES / 4 || self.is_throttling && self.stream.queue.is_empty()) => {
+                self.since = cx.now;
+                Mutant::FinishesBeforeSeal.replace(Phase::Holding, Phase::Sealed)
+            }
+            Phase::Holding if is_reached => Phase::Sealing,
+            Phase::Sealing if is_reached => Phase::Sealed,
+            Phase::Sealed if ack.stage == MoveStage::Sealed => Phase::Finishing { wants_cancel: false },
+            phase => phase,
+        };
+    }
+
+    fn send(&mut self, cx: &mut Context) {
+        let stage = match self.phase {
+            Phase::Starting | Phase::Finishing { .. } | Phase::Aborted => return,
+            Phase::Copying => MoveStage::Copying,
+            Phase::CatchingUp | Phase::Holding | Phase::Sealing => MoveStage::Copied,
+            Phase::Sealed => MoveStage::Sealed,
+        };
+        let (stream, received) = (&mut self.stream, self.ack.map_or(0, |ack| ack.received));
+        let mut send = |stream: &mut Stream, stage, records: Vec<u8>| {
+            let offset = stream.sent_bytes;
+            (stream.sent_bytes, stream.sent_stage) = (offset + records.len() as u64, Some(stage));
+            cx.send(self.peer, Body::MoveData(MoveData { id: self.moving.id, offset, stage, records }));
+        };
+        while stream.sent_bytes.saturating_sub(received) < MOVE_WINDOW_BYTES
+            && let Some(records) = stream.queue.pop_front()
+        {
+            stream.queued_bytes -= records.len() as u64;
+            // Under constant writes the queue may never be empty, and `Copied` promises no order.
+            send(stream, stage.min(MoveStage::Copied), records);
+        }
+        if stream.queue.is_empty() && stream.sent_stage != Some(stage) {
+            send(stream, stage, Vec::new());
+        }
+    }
+}

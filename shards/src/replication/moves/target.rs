@@ -1,0 +1,120 @@
+//! The primary that gets slots.
+
+use super::{SlotPlan, changes_database, is_replicated};
+use crate::journal::Record;
+use crate::link::MemberId;
+use crate::replica_map::MapChange;
+use crate::replication::context::{Action, Context};
+use crate::replication::log::{Block, Offset};
+use crate::replication::message::{Body, MoveAck, MoveData, MoveStage};
+use crate::replication::primary::Primary;
+use crate::replication::{Mutant, millis};
+use crate::slot_map::Move;
+use crate::time::Nanos;
+
+/// How often an acknowledgement is repeated. The source may learn of the move later than the target.
+const ACK_INTERVAL: Nanos = millis(10);
+
+#[derive(Debug)]
+pub(super) struct Target {
+    pub(super) moving: Move,
+    /// The source's primary.
+    peer: MemberId,
+    /// The source's stage; `None` until the slots are empty.
+    stage: Option<MoveStage>,
+    received: u64,
+    /// The last batch of the current stage.
+    barrier: Option<Offset>,
+    ack: MoveAck,
+    /// The last acknowledgement that was sent, and when.
+    sent: Option<(MoveAck, Nanos)>,
+    is_aborted: bool,
+}
+
+impl Target {
+    pub(super) fn new(cx: &Context, moving: Move) -> Self {
+        Self {
+            moving,
+            peer: cx.view.map.sets[moving.transfer.from].primary,
+            stage: None,
+            received: 0,
+            barrier: None,
+            ack: MoveAck { id: moving.id, received: 0, stage: MoveStage::Copying, is_full: false },
+            sent: None,
+            is_aborted: false,
+        }
+    }
+
+    /// The keys stay until the map shows the outcome, even after an abort.
+    pub(super) fn adjust(&self, plan: &mut SlotPlan) {
+        plan.move_id = self.moving.id;
+        let Some(stage) = self.stage else { return };
+        plan.discarded = plan.discarded - self.moving.transfer.stripes;
+        plan.needs_sync = stage == MoveStage::Copied && self.ack.stage < stage;
+        if stage == MoveStage::Sealed {
+            plan.held = self.moving.transfer.stripes;
+        }
+    }
+
+    /// A failure before the slots were empty belongs to an earlier attempt.
+    pub(super) fn import_failed(&mut self, is_full: bool) {
+        if self.stage.is_some() {
+            self.ack.is_full |= is_full;
+            self.is_aborted |= !is_full;
+        }
+    }
+
+    /// A flush has removed the imported keys, too.
+    pub(super) fn observe(&mut self, block: &Block) {
+        for mut rest in block.batches().filter(|_| self.stage.is_some()) {
+            while let Ok(Some(record)) = Record::next(&mut rest) {
+                self.is_aborted |= changes_database(&record);
+            }
+        }
+    }
+
+    pub(super) fn receive(&mut self, cx: &mut Context, data: MoveData) {
+        let is_open = self.stage.is_some_and(|stage| stage < MoveStage::Sealed);
+        self.is_aborted |= !is_open || data.offset != self.received;
+        if self.is_aborted || self.ack.is_full {
+            return;
+        }
+        self.received += data.records.len() as u64;
+        if self.stage.replace(data.stage) != Some(data.stage) {
+            self.barrier = None;
+        }
+        if !data.records.is_empty() {
+            cx.actions.push(Action::Import(data.records));
+        }
+    }
+
+    /// Returns the change that is to be proposed until the move has left the map.
+    pub(super) fn tick(&mut self, cx: &mut Context, primary: &Primary, is_reached: bool) -> Option<MapChange> {
+        if self.is_aborted || !cx.health().can_replicate() {
+            self.is_aborted = true;
+            return Some(MapChange::CancelMove(self.moving.id));
+        }
+        let Some(stage) = self.stage else {
+            self.stage = (is_reached && cx.local.is_clean).then_some(MoveStage::Copying);
+            return None;
+        };
+        if self.ack.stage < MoveStage::Sealed {
+            self.ack.is_full |= self.received > 0 && cx.local.capacity.free() == 0;
+        }
+        if self.ack.stage < stage && !self.ack.is_full {
+            let is_safe = is_replicated(cx, primary, is_reached, &mut self.barrier);
+            if Mutant::ConfirmsMoveUnreplicated.replace(is_safe, true) {
+                self.ack.stage = stage;
+            }
+        }
+        if !cx.local.is_congested && !primary.gate(cx).is_behind {
+            self.ack.received = self.received;
+        }
+        let is_due = |(ack, at): (MoveAck, Nanos)| ack != self.ack || cx.now.since(at) >= ACK_INTERVAL;
+        if self.sent.is_none_or(is_due) {
+            self.sent = Some((self.ack, cx.now));
+            cx.send(self.peer, Body::MoveAck(self.ack));
+        }
+        None
+    }
+}

@@ -1,0 +1,129 @@
+//! What a shard knows about a sharded cache: which slots it serves, and where the others are.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::topology::Endpoint;
+use crate::ids::{ShardId, SlotId};
+use crate::link::MemberId;
+use crate::partition::Partition;
+use crate::replica_map::ReplicaMap;
+use crate::session::{ServerMode, Session};
+use crate::stripes::StripeSet;
+
+/// A node whose address has been learned.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KnownNode {
+    /// Where clients reach it.
+    pub endpoint: Endpoint,
+    /// Whether this node has a link to it.
+    pub is_connected: bool,
+}
+
+/// The replica map with the addresses of its nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterTopology {
+    /// The sets and the owners of the slots.
+    pub map: Arc<ReplicaMap>,
+    /// This node.
+    pub me: MemberId,
+    /// The nodes, including this one.
+    pub nodes: BTreeMap<MemberId, KnownNode>,
+}
+
+/// The kind of port that a client has connected to. It is told the same kind of the other nodes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PortKind {
+    is_per_shard: bool,
+    is_tls: bool,
+}
+
+impl Endpoint {
+    /// The ports that a client sees as nodes: the Redis port, or one for each shard.
+    pub(crate) fn ports(&self, kind: PortKind) -> &[u16] {
+        let per_shard = if kind.is_tls { &self.shard_tls_ports } else { &self.shard_ports };
+        if (kind.is_per_shard || self.port == 0) && !per_shard.is_empty() {
+            return per_shard;
+        }
+        std::slice::from_ref(self.tls_port.as_ref().filter(|_| kind.is_tls).unwrap_or(&self.port))
+    }
+
+    fn moved(&self, slot: SlotId, kind: PortKind) -> String {
+        let ports = self.ports(kind);
+        format!("MOVED {} {}:{}", slot.get(), self.host, ports[port_index(ports.len(), slot)])
+    }
+}
+
+/// Which of a node's ports serves a slot.
+pub(crate) fn port_index(ports: usize, slot: SlotId) -> usize {
+    let home = Partition::new(ports as u16).map_or(ShardId(0), |partition| partition.home(slot));
+    home.0.into()
+}
+
+impl ClusterTopology {
+    pub(crate) fn port_kind(&self, session: &Session) -> PortKind {
+        let own = self.nodes.get(&self.me).map(|node| &node.endpoint);
+        let Some((own, port)) = own.zip(session.local.map(|address| address.port())) else {
+            return PortKind::default();
+        };
+        let is_tls = own.tls_port == Some(port) || own.shard_tls_ports.contains(&port);
+        PortKind { is_per_shard: session.mode == ServerMode::Cluster, is_tls }
+    }
+
+    /// The primary of this node's replica set, unless that is this node.
+    pub(crate) fn followed_primary(&self) -> Option<&KnownNode> {
+        let primary = self.map.sets[self.map.set_of(self.me).unwrap_or(0)].primary;
+        self.nodes.get(&primary).filter(|_| primary != self.me)
+    }
+
+    /// The error that sends a client to another shard of this node.
+    pub(crate) fn moved_here(&self, slot: SlotId, session: &Session) -> Option<String> {
+        let own = &self.nodes.get(&self.me)?.endpoint;
+        (!own.shard_ports.is_empty()).then(|| own.moved(slot, self.port_kind(session)))
+    }
+
+    /// The error for a slot that this node does not serve.
+    ///
+    /// A slot that is sealed for a move is redirected to the target, which holds the command until the
+    /// outcome is known.
+    pub(crate) fn redirection(&self, slot: SlotId, session: &Session) -> String {
+        let owner = self.map.slots.as_ref().map_or(0, |slots| slots.owner(slot));
+        let moving = self.map.moving().map(|it| it.transfer).filter(|it| it.stripes.contains(slot));
+        let primaries = [Some(owner), moving.map(|transfer| transfer.to)].into_iter().flatten();
+        let mut others = primaries.map(|set| self.map.sets[set].primary).filter(|node| *node != self.me);
+        match others.next().and_then(|node| self.nodes.get(&node)) {
+            Some(node) => node.endpoint.moved(slot, self.port_kind(session)),
+            None => "CLUSTERDOWN The slot has no primary; `corelane status` shows why".into(),
+        }
+    }
+
+    /// Rewrites an encoded MOVED for the client's kind of port. The shard that made it knew no client.
+    pub fn readdress(&self, reply: &[u8], session: &Session) -> Option<Vec<u8>> {
+        let text = std::str::from_utf8(reply.strip_prefix(b"-MOVED ")?).ok()?;
+        let (slot, address) = text.strip_suffix("\r\n")?.split_once(' ')?;
+        let (slot, (host, port)) = (SlotId::new(slot.parse().ok()?)?, address.rsplit_once(':')?);
+        let mut endpoints = self.nodes.values().map(|node| &node.endpoint);
+        let endpoint = endpoints.find(|it| it.host == host && Ok(it.port) == port.parse())?;
+        Some(format!("-{}\r\n", endpoint.moved(slot, self.port_kind(session))).into_bytes())
+    }
+}
+
+/// One shard's part in a cache that is sharded, or has been.
+///
+/// A command is *admitted* by the shard of its client, and *executed* by the home of its keys. A slot
+/// is admitted only while all shards of the node execute it.
+#[derive(Debug)]
+pub struct SlotRouting {
+    /// Where the slots are.
+    pub topology: Arc<ClusterTopology>,
+    /// Slots whose new commands run.
+    pub admitted: StripeSet,
+    /// Slots whose new commands wait.
+    pub held: StripeSet,
+    /// Slots whose admitted commands run on this shard.
+    pub executed: StripeSet,
+    /// Whether this node serves clients as a primary.
+    pub is_primary: bool,
+    /// Encoded messages of PUBLISH that the other nodes are to get.
+    pub published: Vec<u8>,
+}
