@@ -1,9 +1,12 @@
-//! The replicated cache on three nodes of this machine: failover, handover, CPU, latency and resync.
+//! The replicated cache on three nodes of this machine: failover, handover, CPU, latency, resync and sharding.
 //!
 //! `cargo bench --bench replication` runs all parts, and `... -- failover cpu` runs these.
 //! `CORELANE_BINARY` names another build to measure. Nothing is judged.
 
 #![forbid(unsafe_code)]
+
+#[path = "replication/sharding.rs"]
+mod sharding;
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
@@ -18,12 +21,14 @@ use support::{Client, Node, Options, eventually, quantile, resp, tools};
 
 const SOON: Duration = Duration::from_secs(60);
 
-const PARTS: [(&str, fn()); 5] = [
+const PARTS: [(&str, fn()); 7] = [
     ("failover", || interruptions("failover", Signal::KILL, 20)),
     ("handover", || interruptions("handover", Signal::TERM, 10)),
     ("cpu", cpu),
     ("latency", latency),
     ("resync", resync),
+    ("rebalance", sharding::rebalance),
+    ("cluster-cpu", sharding::cluster_cpu),
 ];
 
 fn main() {

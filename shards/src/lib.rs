@@ -33,4 +33,6 @@ pub mod stats;
 pub mod store;
 pub mod watch;
 
-pub use base::{ids, link, partition, replica_map, rng, slot, slot_map, stripes, swar, time, timer_wheel};
+pub use base::{
+    ids, link, partition, replica_map, rng, slot, slot_map, stripes, swar, time, timer_wheel,
+};

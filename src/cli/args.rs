@@ -388,8 +388,8 @@ pub(crate) struct ServeOptions {
     /// File with the output of `corelane cluster token`. Unlike --join, it hides the token from other users.
     #[arg(long, help_heading = CONTROL, value_name = "FILE", conflicts_with = "join", value_parser = join_file)]
     pub(crate) join_file: Option<Join>,
-    /// Address of this node's Redis port that Sentinel clients are told. Default: the address of --resp,
-    /// with the host of the peer address if it listens on all addresses.
+    /// Address of this node's Redis port that Sentinel and cluster clients are told. Default: the address of
+    /// --resp, with the host of the peer address if it listens on all addresses.
     #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::replication::parse_endpoint)]
     pub(crate) resp_announce: Option<shards::replication::Endpoint>,
     /// Kernel interface for network I/O.

@@ -61,7 +61,11 @@ impl DataPlane for ClusterBridge {
             has_keys |= shard.0.shard_stats.keys.get() > 0;
             has_other_databases |= shard.0.has_other_databases.load(Ordering::Relaxed);
         }
-        Some(CacheReport { has_keys, has_other_databases, incarnation: self.replication.first_incarnation() })
+        Some(CacheReport {
+            has_keys,
+            has_other_databases,
+            incarnation: self.replication.first_incarnation(),
+        })
     }
 }
 

@@ -28,7 +28,11 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<Endpoint, &'static str> {
     let endpoint = text.rsplit_once(':').and_then(|(host, port)| {
         let host = host.trim_matches(['[', ']']);
         let is_host = !host.is_empty() && host.bytes().all(is_allowed);
-        is_host.then_some(Endpoint { host: host.into(), port: port.parse().ok()?, ..Endpoint::default() })
+        is_host.then_some(Endpoint {
+            host: host.into(),
+            port: port.parse().ok()?,
+            ..Endpoint::default()
+        })
     });
     endpoint.ok_or("expected HOST:PORT, such as cache-1.example.com:6379")
 }
@@ -210,10 +214,14 @@ pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) 
             None if it.progress.role == Role::Spare => 0,
             None => base::ids::SLOTS.into(),
         }),
-        ("unbalanced_slots", "Slots of the whole cache that are still to move to another primary.", |it| {
-            it.share.map_or(0, |share| share.unbalanced_slots as u64)
+        (
+            "unbalanced_slots",
+            "Slots of the whole cache that are still to move to another primary.",
+            |it| it.share.map_or(0, |share| share.unbalanced_slots as u64),
+        ),
+        ("moves_total", "Moves of slots that this node has finished as their source.", |it| {
+            it.progress.counters.moves
         }),
-        ("moves_total", "Moves of slots that this node has finished as their source.", |it| it.progress.counters.moves),
         ("cancelled_moves_total", "Moves of slots from this node that were cancelled.", |it| {
             it.progress.counters.cancelled_moves
         }),

@@ -9,6 +9,7 @@
 
 pub mod certificates;
 pub mod client;
+pub mod cluster_client;
 pub mod collections;
 pub mod commands;
 pub mod control_api;

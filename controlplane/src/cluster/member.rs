@@ -323,9 +323,17 @@ impl Member {
 
     /// Carries out a change of members, here or by the leader.
     pub(super) async fn manage_soon(&self, change: Management) -> Result<(), ClusterError> {
-        if let Management::Remove(node) = change {
-            self.drain(node).await.map_err(ClusterError::Failed)?;
+        let Management::Remove(node) = change else { return self.manage_by_leader(change).await };
+        let is_drained = self.drain(node).await.map_err(ClusterError::Failed)?;
+        let removed = self.manage_by_leader(change).await;
+        if is_drained && removed.is_err() {
+            // The node stays, so it may take a role again. The first error is the one to report.
+            let _ = self.mark_draining(node, false).await;
         }
+        removed
+    }
+
+    async fn manage_by_leader(&self, change: Management) -> Result<(), ClusterError> {
         let end = Instant::now() + PATIENCE;
         while Instant::now() < end {
             let status = self.group.status();

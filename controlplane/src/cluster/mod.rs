@@ -53,13 +53,13 @@ pub(crate) use leave::{forget_cluster, keep_jobs, newest_in_log};
 use machine::{Answer, Command, ConfigMachine};
 pub(crate) use member::ClusterError;
 pub use member::Management;
-pub(crate) use replication::ReplicationPlan;
 use member::{Member, lock};
 pub(crate) use member_reports::{OwnState, Report};
 pub use node_status::NodeStatus;
 pub use peer_port::PeerPort;
 pub(crate) use peer_port::advertised;
 pub use renewing_programs::ASK_INTERVAL;
+pub(crate) use replication::ReplicationPlan;
 pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 
 /// The number of who has founded the cluster.

@@ -57,21 +57,37 @@ impl Member {
         self.replicated.borrow().replica_map.clone()
     }
 
-    /// Has other nodes take the role of a running node, before it is removed.
-    pub(super) async fn drain(&self, node: NodeId) -> Result<(), String> {
-        let (Some(map), group) = (self.replica_map(), self.group.status()) else { return Ok(()) };
+    pub(super) async fn mark_draining(
+        &self,
+        node: NodeId,
+        is_draining: bool,
+    ) -> Result<(), String> {
+        let Some(map) = self.replica_map() else { return Ok(()) };
+        let proposal = Proposal { map_id: map.id, change: MapChange::Drain(node, is_draining) };
+        self.decide(&Command::Place(proposal)).await.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Has other nodes take the role of a running node, before it is removed. `false` if there is nothing to do.
+    pub(super) async fn drain(&self, node: NodeId) -> Result<bool, String> {
+        let (Some(map), group) = (self.replica_map(), self.group.status()) else {
+            return Ok(false);
+        };
         let Some(address) = group.members.get(&node).filter(|_| group.leader != Some(node)) else {
-            return Ok(()); // the removal itself is refused
+            return Ok(false); // the removal itself is refused
         };
         let is_running = async || {
-            node == self.id() || self.ask::<Option<CacheStatus>>((node, address), CACHE_STATUS, &(), 2 * SHORT).await.is_ok()
+            node == self.id()
+                || self
+                    .ask::<Option<CacheStatus>>((node, address), CACHE_STATUS, &(), 2 * SHORT)
+                    .await
+                    .is_ok()
         };
         if map.set_of(node).is_none() || !is_running().await {
-            return Ok(());
+            return Ok(false);
         }
-        placement::check_removal(&map, node, &group.members.keys().copied().collect()).map_err(|error| error.to_string())?;
-        let proposal = Proposal { map_id: map.id, change: MapChange::Drain(node, true) };
-        self.decide(&Command::Place(proposal)).await.map_err(|error| error.to_string())?;
+        placement::check_removal(&map, node, &group.members.keys().copied().collect())
+            .map_err(|error| error.to_string())?;
+        self.mark_draining(node, true).await?;
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         while self.replica_map().is_some_and(|map| map.set_of(node).is_some()) {
             if Instant::now() > deadline {
@@ -82,7 +98,7 @@ impl Member {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Whether the replicated cache would lose its keys with this node.
@@ -147,7 +163,9 @@ impl Cluster {
         if before.as_ref().is_some_and(|map| map.spec.primaries == spec.primaries) {
             return Ok(ReplicationPlan::default());
         }
-        let reports = self.runtime.block_on(async { member.ask_all(CACHE_REPORT, member.cache_report().await).await });
+        let reports = self
+            .runtime
+            .block_on(async { member.ask_all(CACHE_REPORT, member.cache_report().await).await });
         let (mut map, first_set) = match before {
             Some(map) => (map, None),
             None => {
@@ -156,14 +174,21 @@ impl Cluster {
             }
         };
         let primary = map.sets[0].primary;
-        if spec.primaries > 1 && !map.is_sharded() && reports.get(&primary).copied().flatten().is_some_and(|it| it.has_other_databases) {
+        if spec.primaries > 1
+            && !map.is_sharded()
+            && reports.get(&primary).copied().flatten().is_some_and(|it| it.has_other_databases)
+        {
             return Err(TopologyError::OtherDatabases(primary));
         }
         map.set_spec(spec);
         let statuses = self.runtime.block_on(member.ask_all(CACHE_STATUS, member.cache_status()));
         placement::check_rebalancing(&map, &statuses)?;
         let has_keys = reports.values().flatten().any(|report| report.has_keys);
-        Ok(ReplicationPlan { first_set, steps: placement::describe_plan(&map), moves_keys: has_keys && !map.is_balanced() })
+        Ok(ReplicationPlan {
+            first_set,
+            steps: placement::describe_plan(&map),
+            moves_keys: has_keys && !map.is_balanced(),
+        })
     }
 
     /// Whether several primaries hold the keys, or are about to.
@@ -178,7 +203,9 @@ impl Cluster {
         let member = &self.member;
         let is_ready = |status: &Option<CacheStatus>| {
             status.as_ref().is_some_and(|it| {
-                let share = it.share.filter(|share| share.primaries == spec.primaries && share.takes_clients);
+                let share = it
+                    .share
+                    .filter(|share| share.primaries == spec.primaries && share.takes_clients);
                 if moves_keys {
                     return share.is_some();
                 }

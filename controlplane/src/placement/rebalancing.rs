@@ -8,7 +8,10 @@ use raft::NodeId;
 use super::{CacheStatus, TopologyError};
 
 /// Rejects a map whose moves would not fit into a primary's memory, by the primaries' average per slot.
-pub(crate) fn check_rebalancing(map: &ReplicaMap, nodes: &BTreeMap<NodeId, Option<CacheStatus>>) -> Result<(), TopologyError> {
+pub(crate) fn check_rebalancing(
+    map: &ReplicaMap,
+    nodes: &BTreeMap<NodeId, Option<CacheStatus>>,
+) -> Result<(), TopologyError> {
     let status = |set: usize| nodes.get(&map.sets.get(set)?.primary)?.as_ref();
     let mut incoming = BTreeMap::<usize, u64>::new();
     for transfer in map.plan() {
@@ -17,8 +20,11 @@ pub(crate) fn check_rebalancing(map: &ReplicaMap, nodes: &BTreeMap<NodeId, Optio
         *incoming.entry(transfer.to).or_default() += per_stripe * transfer.stripes.len() as u64;
     }
     for (set, bytes) in incoming {
-        let Some(&CacheStatus { used_bytes, limit_bytes: limit, .. }) = status(set) else { continue };
-        let (primaries, node, needed) = (map.spec.primaries, map.sets[set].primary, used_bytes + bytes);
+        let Some(&CacheStatus { used_bytes, limit_bytes: limit, .. }) = status(set) else {
+            continue;
+        };
+        let (primaries, node, needed) =
+            (map.spec.primaries, map.sets[set].primary, used_bytes + bytes);
         if limit > 0 && needed > limit {
             return Err(TopologyError::Memory { primaries, node, needed, limit });
         }
@@ -35,9 +41,15 @@ pub(crate) fn describe_plan(map: &ReplicaMap) -> Vec<String> {
     let (sets, primaries) = (map.sets.len(), map.spec.primaries);
     let added = (sets..primaries).map(|set| format!("add {} from spare nodes", name(set)));
     let moves = map.plan().into_iter().map(|transfer| {
-        format!("move {} slots from {} to {}", transfer.stripes.slot_count(), name(transfer.from), name(transfer.to))
+        format!(
+            "move {} slots from {} to {}",
+            transfer.stripes.slot_count(),
+            name(transfer.from),
+            name(transfer.to)
+        )
     });
-    let removed = (primaries..sets).map(|set| format!("remove {}; its nodes become spares", name(set)));
+    let removed =
+        (primaries..sets).map(|set| format!("remove {}; its nodes become spares", name(set)));
     added.chain(moves).chain(removed).collect()
 }
 
@@ -50,12 +62,18 @@ pub(crate) fn describe_plan(map: &ReplicaMap) -> Vec<String> {
 pub(crate) struct Irreplaceable(NodeId, &'static str);
 
 /// Whether the replica set of a running node can go on without it.
-pub(crate) fn check_removal(map: &ReplicaMap, node: NodeId, nodes: &BTreeSet<NodeId>) -> Result<(), Irreplaceable> {
+pub(crate) fn check_removal(
+    map: &ReplicaMap,
+    node: NodeId,
+    nodes: &BTreeSet<NodeId>,
+) -> Result<(), Irreplaceable> {
     let Some(set) = map.set_of(node).map(|index| &map.sets[index]) else { return Ok(()) };
     let others = nodes.iter().filter(|other| **other != node && !map.draining.contains(other));
     match others.filter(|other| set.has(**other) || map.set_of(**other).is_none()).count() {
         0 => Err(Irreplaceable(node, "the only current copy of its keys")),
-        1 if map.spec.min_in_sync() > 1 => Err(Irreplaceable(node, "one of the two copies that `acknowledge: replicas` needs")),
+        1 if map.spec.min_in_sync() > 1 => {
+            Err(Irreplaceable(node, "one of the two copies that `acknowledge: replicas` needs"))
+        }
         _ => Ok(()),
     }
 }

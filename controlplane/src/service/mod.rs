@@ -253,7 +253,9 @@ impl ControlPlane {
                     continue;
                 };
                 let mut written = self.written(revision, planned);
-                written.warnings.extend(spec.and_then(|spec| self.await_replication(spec, replication.moves_keys)));
+                written.warnings.extend(
+                    spec.and_then(|spec| self.await_replication(spec, replication.moves_keys)),
+                );
                 return Ok(written);
             }
             self.compiler.forget_checked();

@@ -30,8 +30,12 @@ impl ControlPlane {
         changes: &[DocumentChange],
     ) -> Result<ReplicationPlan, WriteError> {
         let planned = match spec {
-            Some(spec) => self.cluster()?.ok_or(TopologyError::Alone).and_then(|it| it.plan_replication(spec)),
-            None if placement::removes_spec(changes) && self.cluster.get().is_some_and(|it| it.is_sharded()) => {
+            Some(spec) => {
+                self.cluster()?.ok_or(TopologyError::Alone).and_then(|it| it.plan_replication(spec))
+            }
+            None if placement::removes_spec(changes)
+                && self.cluster.get().is_some_and(|it| it.is_sharded()) =>
+            {
                 Err(TopologyError::Sharded)
             }
             None => Ok(ReplicationPlan::default()),

@@ -61,7 +61,13 @@ impl Hello {
         let mut ports = || (0..bytes.u16()?).map(|_| bytes.u16()).collect::<Option<Vec<u16>>>();
         let (shard_ports, shard_tls_ports) = (ports()?, ports()?);
         let mut text = || bytes.u32().and_then(|len| Some(bytes.take(len as usize)?.to_vec()));
-        let endpoint = Endpoint { host: String::from_utf8(text()?).ok()?, port, tls_port, shard_ports, shard_tls_ports };
+        let endpoint = Endpoint {
+            host: String::from_utf8(text()?).ok()?,
+            port,
+            tls_port,
+            shard_ports,
+            shard_tls_ports,
+        };
         Some(Self { map_id, endpoint, first_password: text()?, password: text()? })
     }
 }

@@ -23,7 +23,12 @@ pub(super) fn topology(session: &Session, links: &Links, own: &Endpoint) -> Opti
     })
 }
 
-pub(super) fn status(session: &Session, node: &mut Resources, memory_limit: u64, now: Nanos) -> ReplicationStatus {
+pub(super) fn status(
+    session: &Session,
+    node: &mut Resources,
+    memory_limit: u64,
+    now: Nanos,
+) -> ReplicationStatus {
     let progress = session.replicator.progress();
     let mut problems: Vec<String> = node.disk.fault().into_iter().map(str::to_owned).collect();
     problems.extend(session.fault.iter().map(|fault| fault.reason.clone()));
@@ -39,7 +44,9 @@ pub(super) fn status(session: &Session, node: &mut Resources, memory_limit: u64,
     problems.extend(
         rejected.map(|peer| format!("its Redis password differs from that of node {peer}")),
     );
-    if let Some(MoveProgress { to, slots, state: Err(MoveObstacle::Memory { needed, free }) }) = progress.moving {
+    if let Some(MoveProgress { to, slots, state: Err(MoveObstacle::Memory { needed, free }) }) =
+        progress.moving
+    {
         let (needed, free) = (needed.div_ceil(1 << 20), free >> 20);
         problems.push(format!(
             "the move of {slots} slots to node {to} is refused: they need about {needed} MiB of memory, and \
@@ -96,12 +103,19 @@ pub(super) fn log_changes(before: Option<&ReplicationStatus>, now: &ReplicationS
         && new.role == Role::Primary
         && old.slots != share.slots
     {
-        tracing::info!(epoch, slots = share.slots, left = share.unbalanced_slots, "slots have moved");
+        tracing::info!(
+            epoch,
+            slots = share.slots,
+            left = share.unbalanced_slots,
+            "slots have moved"
+        );
     }
     // The details after a colon may change from moment to moment.
     let subject = |problem: &str| problem.split(':').next().map(str::to_owned);
     let is_new = |problem: &&String| {
-        before.is_none_or(|status| !status.problems.iter().any(|old| subject(old) == subject(problem)))
+        before.is_none_or(|status| {
+            !status.problems.iter().any(|old| subject(old) == subject(problem))
+        })
     };
     for problem in now.problems.iter().filter(is_new) {
         tracing::warn!("this node has a replication problem: {problem}");

@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 use shards::persistence::Durability;
 use shards::replica_map::Incarnation;
 use shards::replication::{
-    ClusterView, FailureDomain, Health, LocalState, NodeIdentity, Replicator, Role, StoreMode, millis,
+    ClusterView, FailureDomain, Health, LocalState, NodeIdentity, Replicator, Role, StoreMode,
+    millis,
 };
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
@@ -89,7 +90,13 @@ impl Service {
             Stores::new(ports.shared, ports.rings, wakers, ports.starts_as_replica, lease_clock());
 
         Ok(Self {
-            node: Resources { stores, disk, links, slots: SlotControl::default(), data_dir: setup.data_dir },
+            node: Resources {
+                stores,
+                disk,
+                links,
+                slots: SlotControl::default(),
+                data_dir: setup.data_dir,
+            },
             session: None,
             mailbox,
             shards,
@@ -174,7 +181,8 @@ impl Service {
         let Some(map) = update.map.clone() else { return };
         self.update_host();
         self.node.slots.update_topology(&map, (update.me, &self.hello.endpoint), &self.node.links);
-        let view = ClusterView::new(map.clone(), update.me, update.nodes.clone(), update.has_leader);
+        let view =
+            ClusterView::new(map.clone(), update.me, update.nodes.clone(), update.has_leader);
         if let Some(session) = &mut self.session {
             session.replicator.set_view(view, lease_clock());
             return session.set_cluster(update);
@@ -264,8 +272,12 @@ impl Service {
         let always = self.settings.get().durability == Durability::Always;
         let written = self.node.disk.written();
         let local = session.local_state(&mut self.node, always, now.mono);
-        let local =
-            LocalState { health: self.health(session, now.mono), domain: self.domain, capacity: self.node.stores.capacity(self.memory_limit()), ..local };
+        let local = LocalState {
+            health: self.health(session, now.mono),
+            domain: self.domain,
+            capacity: self.node.stores.capacity(self.memory_limit()),
+            ..local
+        };
         session.replicator.tick(local, now);
         session.act(&mut self.node, is_stalled, now);
         self.node.links.flush();
@@ -309,14 +321,16 @@ impl Service {
         let is_sharded = session.cluster.map.as_ref().is_some_and(|map| map.is_sharded());
         let route = match session.replicator.serving_primary() {
             _ if is_sharded && session.replicator.role() != Role::Primary => {
-                let knows_all = self.node.slots.knows_all_primaries() || now.since(self.session_start) > DISCOVERY_TIME;
+                let knows_all = self.node.slots.knows_all_primaries()
+                    || now.since(self.session_start) > DISCOVERY_TIME;
                 if mode == Mode::Replica && knows_all { Route::Redirect } else { Route::Wait }
             }
             Some((node, epoch)) if node != session.cluster.me => Route::Remote(node, epoch),
             Some(_) if mode == Mode::Primary => Route::Local,
             _ => Route::Wait,
         };
-        let slots = self.node.slots.directive(session.replicator.wanted_slots(), route, &self.node.stores);
+        let slots =
+            self.node.slots.directive(session.replicator.wanted_slots(), route, &self.node.stores);
         if self.node.stores.needs_directive(mode, route, &slots, now) {
             let topology = report::topology(session, &self.node.links, &self.hello.endpoint);
             let topology = topology.filter(|_| mode == Mode::Primary).map(Arc::new);
@@ -337,11 +351,15 @@ impl Service {
         self.update_host();
         let (directory, memory_limit) = (self.directory.get(), self.memory_limit());
         self.node.links.maintain(directory, now);
-        if let Some(ClusterUpdate { map: Some(map), me, .. }) = self.session.as_ref().map(|it| &it.cluster) {
+        if let Some(ClusterUpdate { map: Some(map), me, .. }) =
+            self.session.as_ref().map(|it| &it.cluster)
+        {
             self.node.slots.update_topology(map, (*me, &self.hello.endpoint), &self.node.links);
         }
-        let status =
-            self.session.as_ref().map(|session| report::status(session, &mut self.node, memory_limit, now));
+        let status = self
+            .session
+            .as_ref()
+            .map(|session| report::status(session, &mut self.node, memory_limit, now));
         let before = std::mem::replace(&mut lock(&self.mailbox).status, status.clone());
         let Some(status) = status else { return };
         report::log_changes(before.as_ref(), &status);

@@ -63,7 +63,12 @@ fn backup_paths(data_dir: &Path, map_id: u64) -> impl Iterator<Item = PathBuf> {
 }
 
 fn unbalanced_slots(cluster: &ClusterUpdate) -> usize {
-    cluster.map.iter().flat_map(|map| map.plan()).map(|transfer| transfer.stripes.slot_count()).sum()
+    cluster
+        .map
+        .iter()
+        .flat_map(|map| map.plan())
+        .map(|transfer| transfer.stripes.slot_count())
+        .sum()
 }
 
 /// Why a node cannot replicate for a while.

@@ -28,7 +28,12 @@ pub(super) struct SlotControl {
 
 impl SlotControl {
     /// The plan that has been reached, and whether its discarded slots are empty.
-    pub(super) fn reached(&mut self, stores: &Stores, disk: &Disk, always: bool) -> Option<(SlotPlan, bool)> {
+    pub(super) fn reached(
+        &mut self,
+        stores: &Stores,
+        disk: &Disk,
+        always: bool,
+    ) -> Option<(SlotPlan, bool)> {
         let (plan, is_serving) = self.directed?;
         let is_clean = stores.slots_settled(self.generation)?;
         self.open = if is_serving { plan.executed } else { StripeSet::EMPTY };
@@ -39,7 +44,12 @@ impl SlotControl {
     }
 
     /// What the shards must be told. `None` ends the control, because the cache is not sharded.
-    pub(super) fn directive(&mut self, plan: Option<SlotPlan>, route: Route, stores: &Stores) -> Option<SlotDirective> {
+    pub(super) fn directive(
+        &mut self,
+        plan: Option<SlotPlan>,
+        route: Route,
+        stores: &Stores,
+    ) -> Option<SlotDirective> {
         let Some((plan, topology)) = plan.zip(self.topology.clone()) else {
             self.directed = None;
             return None;
@@ -47,18 +57,31 @@ impl SlotControl {
         let is_serving = route == Route::Local;
         if self.directed.is_none() {
             // Clients of a cache that becomes sharded are not interrupted.
-            self.open = if stores.route() == Route::Local { StripeSet::ALL } else { StripeSet::EMPTY };
+            self.open =
+                if stores.route() == Route::Local { StripeSet::ALL } else { StripeSet::EMPTY };
         }
         if self.directed.replace((plan, is_serving)) != Some((plan, is_serving)) {
             (self.generation, self.barrier) = (self.generation + 1, None);
         }
         self.open = if is_serving { self.open & plan.executed } else { StripeSet::EMPTY };
-        let held = if is_serving { plan.held | (plan.executed - self.open) } else { StripeSet::EMPTY };
-        Some(SlotDirective { generation: self.generation, plan, admitted: self.open - held, held, topology })
+        let held =
+            if is_serving { plan.held | (plan.executed - self.open) } else { StripeSet::EMPTY };
+        Some(SlotDirective {
+            generation: self.generation,
+            plan,
+            admitted: self.open - held,
+            held,
+            topology,
+        })
     }
 
     /// Follows the map and the links. The address of a node outlasts its link.
-    pub(super) fn update_topology(&mut self, map: &Arc<ReplicaMap>, me: (MemberId, &Endpoint), links: &Links) {
+    pub(super) fn update_topology(
+        &mut self,
+        map: &Arc<ReplicaMap>,
+        me: (MemberId, &Endpoint),
+        links: &Links,
+    ) {
         if map.slots.is_none() {
             self.topology = None;
             return;
@@ -69,7 +92,10 @@ impl SlotControl {
             .map(|(node, known)| (*node, KnownNode { is_connected: false, ..known.clone() }))
             .collect();
         let connected = links.peers().map(|(node, hello)| (node, &hello.endpoint)).chain([me]);
-        nodes.extend(connected.map(|(node, at)| (node, KnownNode { endpoint: at.clone(), is_connected: true })));
+        nodes.extend(
+            connected
+                .map(|(node, at)| (node, KnownNode { endpoint: at.clone(), is_connected: true })),
+        );
         let topology = ClusterTopology { map: map.clone(), me: me.0, nodes };
         if self.topology.as_deref() != Some(&topology) {
             self.topology = Some(Arc::new(topology));
@@ -78,7 +104,9 @@ impl SlotControl {
 
     /// Whether clients can be told the address of every primary.
     pub(super) fn knows_all_primaries(&self) -> bool {
-        let knows_all = |it: &Arc<ClusterTopology>| it.map.sets.iter().all(|set| it.nodes.contains_key(&set.primary));
+        let knows_all = |it: &Arc<ClusterTopology>| {
+            it.map.sets.iter().all(|set| it.nodes.contains_key(&set.primary))
+        };
         self.topology.as_ref().is_some_and(knows_all)
     }
 }

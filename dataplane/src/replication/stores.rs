@@ -11,7 +11,9 @@ use shards::store::{DumpChunk, DumpError};
 use shards::stripes::StripeSet;
 use shards::time::Nanos;
 
-use super::port::{Command, Directive, Mode, Route, ShardFlags, ShardRings, Shared, SlotDirective, StreamBuffer};
+use super::port::{
+    Command, Directive, Mode, Route, ShardFlags, ShardRings, Shared, SlotDirective, StreamBuffer,
+};
 use crate::driver::Waker;
 
 /// How often the directive is repeated.
@@ -147,7 +149,8 @@ impl Stores {
         let partition = Partition::new(channels.len() as u16).unwrap_or(Partition::SINGLE);
         let (mode, route) =
             if is_held { (Mode::Replica, Route::Wait) } else { (Mode::Standalone, Route::Local) };
-        let directive = Directive { generation: 0, mode, route, end: Position(0), topology: None, slots: None };
+        let directive =
+            Directive { generation: 0, mode, route, end: Position(0), topology: None, slots: None };
         let (directed_at, mode_generation, next_batch) = (Nanos(0), 1, None);
         Self { shared, channels, partition, directive, directed_at, mode_generation, next_batch }
     }
@@ -186,7 +189,9 @@ impl Stores {
     /// Whether an import has failed since the last call, and whether that was for lack of memory.
     pub(super) fn take_import_failure(&self) -> Option<bool> {
         let any = |flag: fn(&ShardFlags) -> &AtomicBool| {
-            let is_set = |flags: &&ShardFlags| flag(flags).load(Ordering::Acquire) && flag(flags).swap(false, Ordering::AcqRel);
+            let is_set = |flags: &&ShardFlags| {
+                flag(flags).load(Ordering::Acquire) && flag(flags).swap(false, Ordering::AcqRel)
+            };
             self.running().filter(is_set).count() > 0
         };
         let (is_full, has_failed) = (any(|it| &it.import_is_full), any(|it| &it.import_has_failed));
@@ -196,7 +201,8 @@ impl Stores {
     /// `None` unless all shards follow this [`SlotDirective`]; then whether its discarded slots are empty.
     pub(super) fn slots_settled(&self, generation: u64) -> Option<bool> {
         let mut shards = self.shared.shards.iter();
-        let is_settled = shards.clone().all(|flags| flags.slots_settled.load(Ordering::Acquire) == generation);
+        let is_settled =
+            shards.clone().all(|flags| flags.slots_settled.load(Ordering::Acquire) == generation);
         is_settled.then(|| shards.all(|flags| flags.is_clean.load(Ordering::Acquire)))
     }
 
@@ -228,8 +234,15 @@ impl Stores {
     }
 
     /// Whether [`Stores::direct`] would send a directive.
-    pub(super) fn needs_directive(&self, mode: Mode, route: Route, slots: &Option<SlotDirective>, now: Nanos) -> bool {
-        let has_changed = (mode, route, slots) != (self.directive.mode, self.directive.route, &self.directive.slots);
+    pub(super) fn needs_directive(
+        &self,
+        mode: Mode,
+        route: Route,
+        slots: &Option<SlotDirective>,
+        now: Nanos,
+    ) -> bool {
+        let has_changed = (mode, route, slots)
+            != (self.directive.mode, self.directive.route, &self.directive.slots);
         let is_idle = mode == Mode::Standalone && self.directive.generation > 0;
         has_changed
             || !is_idle && !self.is_congested() && now.since(self.directed_at) >= DIRECTIVE_INTERVAL
@@ -301,14 +314,17 @@ impl Stores {
             parts[usize::from(home.0)].extend_from_slice(&before[..before.len() - rest.len()]);
             before = rest;
         }
-        for (channel, part) in self.channels.iter_mut().zip(parts).filter(|(_, part)| !part.is_empty()) {
+        for (channel, part) in
+            self.channels.iter_mut().zip(parts).filter(|(_, part)| !part.is_empty())
+        {
             channel.send(Command::Import(part));
         }
         Ok(())
     }
 
     pub(super) fn publish(&mut self, messages: &Arc<Vec<u8>>) {
-        let with_room = self.channels.iter_mut().filter(|it| it.overflow.len() < MAX_WAITING_PUBLISHES);
+        let with_room =
+            self.channels.iter_mut().filter(|it| it.overflow.len() < MAX_WAITING_PUBLISHES);
         with_room.for_each(|channel| channel.send(Command::Publish(messages.clone())));
     }
 

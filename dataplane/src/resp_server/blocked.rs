@@ -399,11 +399,17 @@ impl RespServer {
 
     /// Redirects the clients that wait for keys in slots which this shard no longer executes.
     pub(super) fn redirect_blocked<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let mut waiting: Vec<(u64, RemoteConn)> = self.blocked.numbers.iter().map(|(client, n)| (*n, *client)).collect();
+        let mut waiting: Vec<(u64, RemoteConn)> =
+            self.blocked.numbers.iter().map(|(client, n)| (*n, *client)).collect();
         waiting.sort_unstable_by_key(|(number, _)| *number);
         for (number, client) in waiting {
-            if let Some((_, Waiter::Command { reply_to, command, .. })) = self.blocked.queue.get(number)
-                && let Some(reply) = cx.shard.redirect_blocked(&self.blocked.session, command.spec, &command.args.as_args())
+            if let Some((_, Waiter::Command { reply_to, command, .. })) =
+                self.blocked.queue.get(number)
+                && let Some(reply) = cx.shard.redirect_blocked(
+                    &self.blocked.session,
+                    command.spec,
+                    &command.args.as_args(),
+                )
             {
                 let to = *reply_to;
                 self.dequeue(cx, client);

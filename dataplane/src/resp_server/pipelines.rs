@@ -10,8 +10,8 @@
 use std::sync::Arc;
 
 use shards::command::{
-    Admission, admission, CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, command_target,
-    home_of_one_key, resolve,
+    Admission, CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, admission,
+    command_target, home_of_one_key, resolve,
 };
 use shards::fault;
 use shards::ids::ShardId;

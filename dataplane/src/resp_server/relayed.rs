@@ -29,6 +29,14 @@ impl RespServer {
         self.clients += 1;
     }
 
+    /// A node that was removed from the cluster loses its access to the keys.
+    pub(crate) fn close_relayed_by_former_members<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let is_former =
+            |conn: &&Conn| conn.session.is_relayed && cx.authenticate_link(conn.key).is_none();
+        let keys: Vec<ConnKey> = self.conns.iter().filter(is_former).map(|conn| conn.key).collect();
+        keys.into_iter().for_each(|key| self.close(cx, key, Reason::Failover));
+    }
+
     /// This node no longer serves keys. Clients get no error, since their last command may have taken effect.
     pub(crate) fn close_all<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let keys: Vec<ConnKey> = self.conns.iter().map(|conn| conn.key).collect();

@@ -165,8 +165,10 @@ impl RespServer {
             conn.reply.bytes = self.pool.take();
         }
         let topology = self.slots.topology.as_ref().filter(|_| part.bytes.first() == Some(&b'-'));
-        let readdressed = topology.and_then(|topology| topology.readdress(part.bytes, &conn.session));
-        let part = readdressed.as_ref().map_or(part, |bytes| EncodedReply { bytes, blobs: Vec::new() });
+        let readdressed =
+            topology.and_then(|topology| topology.readdress(part.bytes, &conn.session));
+        let part =
+            readdressed.as_ref().map_or(part, |bytes| EncodedReply { bytes, blobs: Vec::new() });
         let is_none = part.bytes.is_empty() && !reply_to.silent;
         let part = if reply_to.silent { EncodedReply::default() } else { part };
         conn.order.complete(reply_to.seq, part, &mut conn.reply);

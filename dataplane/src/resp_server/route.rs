@@ -6,9 +6,9 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{
-    self, Admission, Args, BUSY, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group, OperationTimer,
-    RequestPolicy, Shard, command_target, dispatch, each_slot, home_of_one_key, learn_script,
-    needs_whole_shard, script_context,
+    self, Admission, Args, BUSY, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group,
+    OperationTimer, RequestPolicy, Shard, command_target, dispatch, each_slot, home_of_one_key,
+    learn_script, needs_whole_shard, script_context,
 };
 use shards::fault;
 use shards::ids::{DbId, ShardId};
@@ -255,8 +255,10 @@ fn own_traffic<D: Driver>(
 impl<D: Driver> RequestContext<'_, D> {
     fn carry_out(&mut self, request: &Request<'_>) -> Routed {
         let Some(spec) = request.spec else { return self.here(request) };
-        if self.shard.routing.is_some() {
-            learn_script(self.shard, spec, &request.args); // its text says which keys it may use
+        if let Some(routing) = &self.shard.routing {
+            if !routing.held.is_empty() {
+                learn_script(self.shard, spec, &request.args); // its text says which keys it may use
+            }
             match command::admission(self.shard, &self.conn.session, spec, &request.args) {
                 Admission::Serve => {}
                 Admission::Redirect if self.conn.in_flight.is_empty() => return self.here(request),

@@ -40,7 +40,8 @@ impl RespServer {
     pub(crate) fn routing_changed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let routing = cx.shard.routing.as_ref();
         self.slots.topology = routing.map(|routing| routing.topology.clone());
-        let (admitted, held) = routing.map_or((StripeSet::ALL, StripeSet::EMPTY), |it| (it.admitted, it.held));
+        let (admitted, held) =
+            routing.map_or((StripeSet::ALL, StripeSet::EMPTY), |it| (it.admitted, it.held));
         if !held.is_empty() {
             // Held commands wait as on a node of several shards.
             self.cross.get_or_insert_with(|| CrossShard::new(cx.shard.id, cx.now));
@@ -59,7 +60,12 @@ impl RespServer {
     }
 
     /// Takes the next step towards a plan; `true` when this shard has reached it.
-    pub(crate) fn follow_slot_plan<D: Driver>(&mut self, cx: &mut Context<'_, D>, generation: u64, plan: SlotPlan) -> bool {
+    pub(crate) fn follow_slot_plan<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        generation: u64,
+        plan: SlotPlan,
+    ) -> bool {
         if std::mem::replace(&mut self.slots.generation, generation) != generation {
             self.begin_slot_plan(cx, plan);
         }
@@ -69,7 +75,8 @@ impl RespServer {
         let executed = cx.shard.routing.as_ref().map_or(StripeSet::ALL, |routing| routing.executed);
         let locked = plan.held | (executed - plan.executed);
         if let Some(cross) = self.cross.as_mut().filter(|_| !locked.is_empty()) {
-            if cross.operations.keys().next().is_some_and(|op| *op < self.slots.first_new_operation) {
+            if cross.operations.keys().next().is_some_and(|op| *op < self.slots.first_new_operation)
+            {
                 return false;
             }
             let slots = locked.slots(&cx.shard.partition.slots(cx.shard.id)).collect();
@@ -92,14 +99,22 @@ impl RespServer {
         change.first_new_operation = self.cross.as_ref().map_or(0, |cross| cross.next_operation);
         (change.plan, change.is_reached) = (plan, false);
         // These blocked before the cache was sharded, and would run again without being admitted.
-        let across = self.cross.iter().filter(|_| cx.shard.is_sharded()).flat_map(|cross| cross.waits.keys());
+        let across = self
+            .cross
+            .iter()
+            .filter(|_| cx.shard.is_sharded())
+            .flat_map(|cross| cross.waits.keys());
         for key in across.copied().collect::<Vec<ConnKey>>() {
             self.close(cx, key, Reason::Failover);
         }
     }
 
     /// Handles a granted lock, if it is that of a plan. The caller releases it.
-    pub(super) fn slot_lock_granted<D: Driver>(&mut self, cx: &mut Context<'_, D>, op: OpId) -> bool {
+    pub(super) fn slot_lock_granted<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        op: OpId,
+    ) -> bool {
         if self.slots.lock.take_if(|lock| *lock == op).is_some() {
             self.reach_slot_plan(cx);
             return true;
@@ -109,7 +124,9 @@ impl RespServer {
 
     fn reach_slot_plan<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.slots.is_reached = true;
-        let (executed, Some(routing)) = (self.slots.plan.executed, &mut cx.shard.routing) else { return };
+        let (executed, Some(routing)) = (self.slots.plan.executed, &mut cx.shard.routing) else {
+            return;
+        };
         let lost = std::mem::replace(&mut routing.executed, executed) - executed;
         cx.shard.store.hide(StripeSet::ALL - executed);
         if !lost.is_empty() {

@@ -181,7 +181,8 @@ impl RespServer {
     fn end_locking<D: Driver>(&mut self, cx: &Context<'_, D>) {
         let Some(cross) = &mut self.cross else { return };
         let holds_slots = cx.shard.routing.as_ref().is_some_and(|routing| !routing.held.is_empty());
-        let in_use = holds_slots || self.pause.is_some() || !self.scripts.is_empty() || !cross.is_unused();
+        let in_use =
+            holds_slots || self.pause.is_some() || !self.scripts.is_empty() || !cross.is_unused();
         if in_use || cx.now.mono < cross.look_again {
             return;
         }

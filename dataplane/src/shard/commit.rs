@@ -314,7 +314,8 @@ impl<D: Driver> EventLoop<D> {
         if let Some(recorder) = &mut self.shard.store.recorder {
             port.take_back(recorder);
         }
-        let needs_sync = self.commit.member.as_ref().is_some_and(|member| member.slots.needs_sync());
+        let needs_sync =
+            self.commit.member.as_ref().is_some_and(|member| member.slots.needs_sync());
         port.set_always(needs_sync || self.shard.settings.durability == Durability::Always);
         self.commit.refused_since = match port.state() {
             JournalState::Open => None,

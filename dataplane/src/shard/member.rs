@@ -89,7 +89,8 @@ impl ShardMember {
     ) -> bool {
         let Directive { generation, mode, route, end, topology, slots } = directive;
         // No reply is in doubt if the node has served no slots, or has moved them all away.
-        let has_no_slots = shard.routing.as_ref().is_some_and(|it| (it.executed | it.held).is_empty());
+        let has_no_slots =
+            shard.routing.as_ref().is_some_and(|it| (it.executed | it.held).is_empty());
         let was_serving = self.route == Route::Local && !has_no_slots;
         self.slots.direct(slots, route, shard);
         let keeps_clients = shard.is_sharded() && !was_serving;
@@ -168,7 +169,9 @@ impl ShardMember {
 
     /// Adds the shard's messages of PUBLISH to the next buffer, unless that has some already.
     pub(super) fn take_published(&mut self, shard: &mut Shard) {
-        if let Some(routing) = shard.routing.as_mut().filter(|routing| !routing.published.is_empty()) {
+        if let Some(routing) =
+            shard.routing.as_mut().filter(|routing| !routing.published.is_empty())
+        {
             let empty = &mut self.port.empty_buffers;
             let buffer = self.buffer.get_or_insert_with(|| empty.pop().unwrap_or_default());
             if buffer.published.is_empty() {
@@ -220,9 +223,16 @@ impl ShardMember {
         let new = |(id, stripes): (u64, StripeSet)| {
             let mut rest = stripes.ranges(&shard.partition.slots(shard.id));
             rest.reverse();
-            Some(OutgoingWalk { id, walk: Walk::new(rest.pop()?), rest, is_held: false, is_following: false })
+            Some(OutgoingWalk {
+                id,
+                walk: Walk::new(rest.pop()?),
+                rest,
+                is_held: false,
+                is_following: false,
+            })
         };
-        if std::mem::replace(&mut self.walk, walk.and_then(new)).is_some_and(|old| old.is_following) {
+        if std::mem::replace(&mut self.walk, walk.and_then(new)).is_some_and(|old| old.is_following)
+        {
             shard.store.recorder.iter_mut().for_each(|recorder| recorder.unfollow());
         }
     }
@@ -273,7 +283,9 @@ impl ShardMember {
         }
         let range = (!chunk.goes_on).then_some((chunk.head.from, chunk.head.to));
         let chunk = ResyncChunk { resync: walk.id, shard: shard.id.0, range, records };
-        if walk.walk.is_done() && let Some(slots) = walk.rest.pop() {
+        if walk.walk.is_done()
+            && let Some(slots) = walk.rest.pop()
+        {
             walk.walk = Walk::new(slots);
         }
         self.walk.take_if(|walk| walk.walk.is_done());

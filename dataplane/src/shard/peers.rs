@@ -35,7 +35,10 @@ impl<D: Driver> EventLoop<D> {
     #[inline]
     pub(super) fn take_links(&mut self) {
         let Some(peers) = &mut self.peers else { return };
-        peers.directory.refresh();
+        if peers.directory.refresh() {
+            let (mut cx, protocols, _) = self.split();
+            protocols.members_changed(&mut cx);
+        }
         for _ in 0..LINKS_PER_TURN {
             let Some(link) = self.peers.as_mut().and_then(|peers| peers.incoming.pop()) else {
                 return;

@@ -293,6 +293,11 @@ impl Protocols {
         }
     }
 
+    /// The cluster's members may have changed.
+    pub(super) fn members_changed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.resp.close_relayed_by_former_members(cx);
+    }
+
     fn relay(&mut self, now: Now) -> &mut Relay {
         self.relay.get_or_insert_with(|| Box::new(Relay::new(now)))
     }
@@ -311,7 +316,12 @@ impl Protocols {
     }
 
     /// Takes the next step towards a plan for the slots; `true` when the shard has reached it.
-    pub(super) fn follow_slot_plan<D: Driver>(&mut self, cx: &mut Context<'_, D>, generation: u64, plan: SlotPlan) -> bool {
+    pub(super) fn follow_slot_plan<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        generation: u64,
+        plan: SlotPlan,
+    ) -> bool {
         self.resp.follow_slot_plan(cx, generation, plan)
     }
 

@@ -42,16 +42,21 @@ impl<D: Driver> EventLoop<D> {
             let (route, mut keeps_clients) = (member.route, None);
             match member.port.commands.pop().map(|command| *command) {
                 Some(Command::Direct(directive)) => {
-                    keeps_clients = Some(member.direct(directive, &mut self.shard, has_journal, self.now));
+                    keeps_clients =
+                        Some(member.direct(directive, &mut self.shard, has_journal, self.now));
                 }
                 Some(Command::Apply(batches)) => member.apply(&batches, &mut self.shard, self.now),
-                Some(Command::Import(records)) => member.import(&records, &mut self.shard, self.now),
+                Some(Command::Import(records)) => {
+                    member.import(&records, &mut self.shard, self.now)
+                }
                 Some(Command::Publish(messages)) => self.shard.deliver_published(&messages),
                 Some(Command::Walk(walk)) => member.set_walk(walk, &mut self.shard),
                 Some(Command::Dump(is_on)) => member.set_dump(is_on, &mut self.shard, self.now),
                 None => break,
             }
-            let (Some(keeps_clients), is_rerouted) = (keeps_clients, member.route != route) else { continue };
+            let (Some(keeps_clients), is_rerouted) = (keeps_clients, member.route != route) else {
+                continue;
+            };
             let (mut cx, protocols, _) = self.split();
             if is_rerouted {
                 protocols.reroute(&mut cx, keeps_clients);

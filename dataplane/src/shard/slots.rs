@@ -34,8 +34,15 @@ pub(super) struct ShardSlots {
 
 impl ShardSlots {
     /// Takes a directive. Commands that have been admitted keep their slots until it is settled.
-    pub(super) fn direct(&mut self, directive: Option<SlotDirective>, route: Route, shard: &mut Shard) {
-        let discarded = |it: &Option<SlotDirective>| it.as_ref().map_or(StripeSet::EMPTY, |it| it.plan.discarded);
+    pub(super) fn direct(
+        &mut self,
+        directive: Option<SlotDirective>,
+        route: Route,
+        shard: &mut Shard,
+    ) {
+        let discarded = |it: &Option<SlotDirective>| {
+            it.as_ref().map_or(StripeSet::EMPTY, |it| it.plan.discarded)
+        };
         let (old, new) = (discarded(&self.directive), discarded(&directive));
         self.dirty = (self.dirty | (new - old)) & new;
         if !(new - old).is_empty() {
@@ -43,10 +50,18 @@ impl ShardSlots {
         }
         let before = shard.routing.take().map(|routing| (routing.executed, routing.published));
         let (executed, published) = before.unwrap_or((StripeSet::ALL, Vec::new()));
-        shard.routing = directive.as_ref().map(|SlotDirective { admitted, held, topology, .. }| {
-            let (topology, is_primary) = (topology.clone(), route == Route::Local);
-            Box::new(SlotRouting { topology, admitted: *admitted, held: *held, executed, is_primary, published })
-        });
+        shard.routing =
+            directive.as_ref().map(|SlotDirective { admitted, held, topology, .. }| {
+                let (topology, is_primary) = (topology.clone(), route == Route::Local);
+                Box::new(SlotRouting {
+                    topology,
+                    admitted: *admitted,
+                    held: *held,
+                    executed,
+                    is_primary,
+                    published,
+                })
+            });
         if directive.is_none() {
             shard.store.hide(StripeSet::EMPTY);
         }
@@ -101,7 +116,9 @@ impl ShardMember {
         match (self.mode == Mode::Primary).then(|| shard.import(records, now)) {
             Some(Ok(())) => return,
             Some(Err(ImportError::Full)) => flags.import_is_full.store(true, Ordering::Release),
-            Some(Err(ImportError::Load(_))) | None => flags.import_has_failed.store(true, Ordering::Release),
+            Some(Err(ImportError::Load(_))) | None => {
+                flags.import_has_failed.store(true, Ordering::Release)
+            }
         }
         self.port.shared.notify_thread();
     }
@@ -115,7 +132,8 @@ impl<D: Driver> EventLoop<D> {
         flags.used_bytes.store(self.shard.memory_used() as u64, Ordering::Relaxed);
         flags.has_dumps.store(self.shard.store.has_dumps(), Ordering::Relaxed);
         let Some(directive) = &member.slots.directive else { return };
-        let (generation, plan, was_settled) = (directive.generation, directive.plan, member.slots.is_settled());
+        let (generation, plan, was_settled) =
+            (directive.generation, directive.plan, member.slots.is_settled());
         if member.route != Route::Local {
             self.shard.availability = Availability::NoWrites(READ_ONLY);
         }

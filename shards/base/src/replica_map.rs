@@ -221,7 +221,8 @@ impl ReplicaMap {
         match change {
             MapChange::Set(next) => self.replace_set(next)?,
             MapChange::AddSet(node, incarnation) => {
-                (self.sets.len() < self.spec.primaries && self.set_of(node).is_none()).then_some(())?;
+                (self.sets.len() < self.spec.primaries && self.set_of(node).is_none())
+                    .then_some(())?;
                 let slots = self.slots.as_mut()?;
                 slots.last_set += 1;
                 let epoch = Epoch::from(slots.last_set) << EPOCH_BITS | 1;
@@ -238,7 +239,9 @@ impl ReplicaMap {
                 let done = slots.moving.take_if(|moving| moving.id == id)?;
                 slots.reassign(done.transfer);
             }
-            MapChange::CancelMove(id) => _ = self.slots.as_mut()?.moving.take_if(|it| it.id == id)?,
+            MapChange::CancelMove(id) => {
+                _ = self.slots.as_mut()?.moving.take_if(|it| it.id == id)?
+            }
             MapChange::Drain(node, true) => _ = self.draining.insert(node),
             MapChange::Drain(node, false) => _ = self.draining.remove(&node),
         }

@@ -61,7 +61,9 @@ impl SlotMap {
 
     /// The stripes of the set with this index.
     pub fn owned_by(&self, set: usize) -> StripeSet {
-        (0..=u8::MAX).filter(|stripe| usize::from(self.owners[usize::from(*stripe)]) == set).collect()
+        (0..=u8::MAX)
+            .filter(|stripe| usize::from(self.owners[usize::from(*stripe)]) == set)
+            .collect()
     }
 
     /// Gives stripes to their new owner.
@@ -74,7 +76,8 @@ impl SlotMap {
 
     /// The fewest transfers after which the first `primaries` sets own equal shares, within one stripe.
     pub fn plan(&self, primaries: usize) -> Vec<Transfer> {
-        let sets = self.owners.iter().map(|owner| usize::from(*owner) + 1).fold(primaries, usize::max);
+        let sets =
+            self.owners.iter().map(|owner| usize::from(*owner) + 1).fold(primaries, usize::max);
         let mut owned: Vec<StripeSet> = (0..sets).map(|set| self.owned_by(set)).collect();
         // The sets that have most keep the remainder.
         let mut by_size: Vec<usize> = (0..primaries).collect();
@@ -107,12 +110,17 @@ mod tests {
     #[test]
     fn rebalancing_moves_the_fewest_stripes() {
         let mut map = SlotMap::default();
-        for (primaries, fewest) in [(2, 128), (3, 85), (2, 85), (5, 153), (4, 51), (1, 192), (40, 249)] {
+        for (primaries, fewest) in
+            [(2, 128), (3, 85), (2, 85), (5, 153), (4, 51), (1, 192), (40, 249)]
+        {
             let planned: usize = map.plan(primaries).iter().map(|it| it.stripes.len()).sum();
             let mut moved = 0;
             while let Some(&transfer) = map.plan(primaries).last() {
                 assert_eq!(transfer.stripes - map.owned_by(transfer.from), StripeSet::EMPTY);
-                map.reassign(Transfer { stripes: transfer.stripes.stripes().take(1).collect(), ..transfer });
+                map.reassign(Transfer {
+                    stripes: transfer.stripes.stripes().take(1).collect(),
+                    ..transfer
+                });
                 moved += 1;
             }
             assert_eq!((planned, moved), (fewest, fewest), "to {primaries} primaries");

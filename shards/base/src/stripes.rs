@@ -87,7 +87,9 @@ impl StripeSet {
 impl FromIterator<u8> for StripeSet {
     fn from_iter<I: IntoIterator<Item = u8>>(stripes: I) -> Self {
         let mut words = [0; 4];
-        stripes.into_iter().for_each(|stripe| words[usize::from(stripe / 64)] |= 1 << (stripe % 64));
+        stripes
+            .into_iter()
+            .for_each(|stripe| words[usize::from(stripe / 64)] |= 1 << (stripe % 64));
         Self(words)
     }
 }

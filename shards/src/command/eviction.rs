@@ -81,7 +81,10 @@ impl Shard {
     #[inline]
     pub fn evict_excess(&mut self, attempts: usize, now: Now) -> bool {
         // While keys are loaded a later record may need those before it.
-        if self.settings.maxmemory == 0 || self.availability == Availability::Loading || self.store.is_all_hidden() {
+        if self.settings.maxmemory == 0
+            || self.availability == Availability::Loading
+            || self.store.is_all_hidden()
+        {
             return false;
         }
         let mut evicted = false;

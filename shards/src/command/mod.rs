@@ -296,7 +296,10 @@ pub fn dispatch(
         && !spec.flags.has(Flags::CONTAINER)
         && spec.takes(args.len())
         && (session.mode == ServerMode::Standalone || redirect::serves(shard, spec, args))
-        && shard.routing.as_ref().is_none_or(|it| sharded::is_plainly_served(it, session, spec, args))
+        && shard
+            .routing
+            .as_ref()
+            .is_none_or(|it| sharded::is_plainly_served(it, session, spec, args))
     {
         return execute(shard, session, node, spec, args, now, reply, false);
     }

@@ -89,7 +89,9 @@ pub(super) fn redirect_for(
     spec: &'static CommandSpec,
     args: &Args<'_>,
 ) -> Option<Redirect> {
-    if let Some(redirect) = shard.routing.as_ref().and_then(|it| sharded::redirect_for(it, session, spec, args)) {
+    if let Some(redirect) =
+        shard.routing.as_ref().and_then(|it| sharded::redirect_for(it, session, spec, args))
+    {
         return Some(redirect);
     }
     if session.mode == ServerMode::Standalone {
@@ -120,7 +122,9 @@ pub(super) fn reply_redirect(
     let topology = shard.routing.as_ref().map(|routing| &routing.topology);
     let text = match redirect {
         Redirect::NotPrimary if spec.flags.has(Flags::WRITE) => sharded::READ_ONLY.into(),
-        Redirect::NotPrimary => "ERR This node is not a primary; CLUSTER NODES lists the primaries".into(),
+        Redirect::NotPrimary => {
+            "ERR This node is not a primary; CLUSTER NODES lists the primaries".into()
+        }
         Redirect::OtherNode(slot) => {
             shard.stats.redirected.add(1);
             topology.map(|topology| topology.redirection(slot, session)).unwrap_or_default()
@@ -135,7 +139,9 @@ pub(super) fn reply_redirect(
             let home = nodes.get(usize::from(home.0));
             let port = home.map_or(0, |node| reached_port(session, nodes, node));
             let announced = topology.and_then(|topology| topology.moved_here(slot, session));
-            announced.unwrap_or_else(|| format!("MOVED {} {}:{port}", slot.get(), reached_address(session)))
+            announced.unwrap_or_else(|| {
+                format!("MOVED {} {}:{port}", slot.get(), reached_address(session))
+            })
         }
     };
     if spec.request_policy == RequestPolicy::Exec {

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use super::connection::pubsub::say;
 use super::policy::{RequestPolicy, ResponsePolicy};
 use super::redirect::{Redirect, slots_of};
-use super::{Args, CommandSpec, Flags, Shard, reach_of, resolve};
+use super::{Args, CommandSpec, Flags, Group, Shard, reach_of, resolve};
 use crate::ids::SlotId;
 use crate::journal::{Bytes, LoadError, Loader, Position, put_string, take_string};
 use crate::pubsub::Topic;
@@ -49,7 +49,12 @@ pub enum ImportError {
 
 /// Decides about a client's command, before it goes to the home of its keys.
 #[inline]
-pub fn admission(shard: &Shard, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> Admission {
+pub fn admission(
+    shard: &Shard,
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+) -> Admission {
     let Some(routing) = &shard.routing else { return Admission::Serve };
     if is_plainly_served(routing, session, spec, args) {
         Admission::Serve
@@ -70,9 +75,16 @@ fn served<'a>(routing: &'a SlotRouting, session: &Session) -> &'a StripeSet {
 
 /// The common case: one key, whose slot is known and served.
 #[inline]
-pub(super) fn is_plainly_served(routing: &SlotRouting, session: &Session, spec: &CommandSpec, args: &Args<'_>) -> bool {
+pub(super) fn is_plainly_served(
+    routing: &SlotRouting,
+    session: &Session,
+    spec: &CommandSpec,
+    args: &Args<'_>,
+) -> bool {
     spec.keys.is_single()
-        && args.known_slot(spec.keys.first as usize).is_some_and(|slot| served(routing, session).contains(slot))
+        && args
+            .known_slot(spec.keys.first as usize)
+            .is_some_and(|slot| served(routing, session).contains(slot))
 }
 
 /// Visits a command, or for EXEC the queued ones.
@@ -97,10 +109,18 @@ fn is_export(spec: &CommandSpec) -> bool {
 }
 
 /// Commands that see or change all keys wait, too: the held keys are visible on no node.
-fn must_wait(shard: &Shard, routing: &SlotRouting, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> bool {
+fn must_wait(
+    shard: &Shard,
+    routing: &SlotRouting,
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+) -> bool {
     let waits = each_command(session, resolve(spec, args), args, |spec, args| {
         let concerns_all = match spec.request_policy {
-            RequestPolicy::AllShards(response) => response.needs_locks() || response == ResponsePolicy::Arrays,
+            RequestPolicy::AllShards(response) => {
+                response.needs_locks() || response == ResponsePolicy::Arrays
+            }
             RequestPolicy::Cursor => true,
             RequestPolicy::Script => reach_of(&shard.scripts, spec, args) == Reach::Anything,
             _ => is_export(spec),
@@ -112,7 +132,15 @@ fn must_wait(shard: &Shard, routing: &SlotRouting, session: &Session, spec: &'st
 }
 
 /// Why this node does not serve a command, if it does not.
-pub(super) fn redirect_for(routing: &SlotRouting, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> Option<Redirect> {
+pub(super) fn redirect_for(
+    routing: &SlotRouting,
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+) -> Option<Redirect> {
+    if session.is_remote && spec.group == Group::Limits {
+        return None; // the proxy's rate limits work on every node, with buckets of any slot
+    }
     let needs_one_slot = routing.topology.map.is_sharded() && !session.is_remote;
     let (mut first, mut missing) = (None, None);
     let rejected = each_command(session, spec, args, |spec, args| {
@@ -151,7 +179,12 @@ impl Shard {
     }
 
     /// The reply to a blocked command, if one of its keys is no longer served here.
-    pub fn redirect_blocked(&self, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> Option<Reply> {
+    pub fn redirect_blocked(
+        &self,
+        session: &Session,
+        spec: &'static CommandSpec,
+        args: &Args<'_>,
+    ) -> Option<Reply> {
         let routing = self.routing.as_ref()?;
         let slot = slots_of(spec, args).find(|slot| !routing.executed.contains(*slot))?;
         let mut reply = Reply::default();
@@ -162,9 +195,13 @@ impl Shard {
 
     /// Ends a client's sharded subscriptions to slots that have moved away, and tells it as Redis does.
     pub fn end_moved_subscriptions(&mut self, session: &mut Session, reply: &mut Reply) -> bool {
-        let Some((routing, topics)) = self.routing.as_ref().zip(session.topics.as_mut()) else { return false };
-        let (kept, names) = (routing.admitted | routing.held, &mut topics.0[Topic::Sharded as usize]);
-        let moved: Vec<Box<[u8]>> = names.iter().filter(|name| !kept.contains(slot_of(name))).cloned().collect();
+        let Some((routing, topics)) = self.routing.as_ref().zip(session.topics.as_mut()) else {
+            return false;
+        };
+        let (kept, names) =
+            (routing.admitted | routing.held, &mut topics.0[Topic::Sharded as usize]);
+        let moved: Vec<Box<[u8]>> =
+            names.iter().filter(|name| !kept.contains(slot_of(name))).cloned().collect();
         for name in &moved {
             names.remove(name);
             super::connection::pubsub::forget(self, Topic::Sharded, name, session.connection);
@@ -179,7 +216,9 @@ impl Shard {
 
     /// Queues a message of PUBLISH for the other nodes.
     pub(super) fn publish_to_cluster(&mut self, channel: &[u8], payload: &[u8]) {
-        let has_room = |it: &&mut Box<SlotRouting>| it.topology.map.is_sharded() && it.published.len() < MAX_PUBLISHED_BYTES;
+        let has_room = |it: &&mut Box<SlotRouting>| {
+            it.topology.map.is_sharded() && it.published.len() < MAX_PUBLISHED_BYTES
+        };
         if let Some(routing) = self.routing.as_mut().filter(has_room) {
             put_string(&mut routing.published, channel);
             put_string(&mut routing.published, payload);
@@ -206,17 +245,55 @@ impl Shard {
             return Err(ImportError::Full);
         }
         let loader = Loader::new(self.partition.slots(self.id));
-        let loaded = self.without_key_events(|store| loader.batch(store, Position(1), records, now));
+        let loaded =
+            self.without_key_events(|store| loader.batch(store, Position(1), records, now));
         self.publish_memory_usage();
         Ok(loaded?)
     }
 
     /// Makes changes that another node's clients have caused. That node has published their events.
-    pub fn without_key_events<T>(&mut self, change: impl FnOnce(&mut crate::store::Store) -> T) -> T {
+    pub fn without_key_events<T>(
+        &mut self,
+        change: impl FnOnce(&mut crate::store::Store) -> T,
+    ) -> T {
         self.tell_changes();
         self.store.note_changes(false);
         let result = change(&mut self.store);
         self.store.note_changes(self.settings.notify.any());
         result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::command::{OwnedArgs, lookup};
+    use crate::replica_map::{ClusterSpec, ReplicaMap, ReplicaSet};
+    use crate::replication::ClusterTopology;
+
+    #[test]
+    fn a_replica_redirects_the_buckets_of_clients_but_not_those_of_its_proxy() {
+        let spec = ClusterSpec { primaries: 2, ..ClusterSpec::default() };
+        let map = Arc::new(ReplicaMap::new(1, spec, ReplicaSet::new(1, 1)));
+        let topology = Arc::new(ClusterTopology { map, me: 2, nodes: Default::default() });
+        let [admitted, held, executed] = [StripeSet::EMPTY; 3];
+        let routing = SlotRouting {
+            topology,
+            admitted,
+            held,
+            executed,
+            is_primary: false,
+            published: Vec::new(),
+        };
+        let (spec, args) = (
+            lookup(b"cl.throttle").unwrap(),
+            OwnedArgs::of(&[b"cl.throttle", b"bucket", b"1", b"1", b"1"]),
+        );
+        let verdict = |session| redirect_for(&routing, &session, spec, &args.as_args());
+        assert_eq!(verdict(Session::remote(Now::default())), None);
+        let client = Session::new(crate::ids::ClientId(1), true, Now::default());
+        assert_eq!(verdict(client), Some(Redirect::OtherNode(slot_of(b"bucket"))));
     }
 }

@@ -122,7 +122,9 @@ impl ScriptOp {
         }
         let partition = self.splitter.partition;
         let (served, only_shard) = (self.served, self.splitter.only_shard);
-        let is_local = |slot| served.contains(slot) && only_shard.is_none_or(|only| partition.home(slot) == only);
+        let is_local = |slot| {
+            served.contains(slot) && only_shard.is_none_or(|only| partition.home(slot) == only)
+        };
         if !spec.keys.of(&args).all(|n| is_local(slot_of(args.at(n)))) {
             let why = "ERR Script attempted to access a non local key in a cluster node";
             self.run.as_mut()?.answer().error(CommandError::Text(why).text().as_bytes());

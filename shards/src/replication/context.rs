@@ -10,7 +10,9 @@ use super::peers::Peers;
 use super::replicator::Counters;
 use super::{Mutant, millis};
 use crate::link::MemberId;
-use crate::replica_map::{ClusterSpec, Epoch, Incarnation, MapChange, ReplicaMap, ReplicaSet, set_id};
+use crate::replica_map::{
+    ClusterSpec, Epoch, Incarnation, MapChange, ReplicaMap, ReplicaSet, set_id,
+};
 use crate::stripes::StripeSet;
 use crate::time::Nanos;
 
@@ -47,7 +49,12 @@ pub struct ClusterView {
 
 impl ClusterView {
     /// The view of node `me`. `nodes` are all nodes of the cluster.
-    pub fn new(map: Arc<ReplicaMap>, me: MemberId, nodes: BTreeSet<MemberId>, has_leader: bool) -> Self {
+    pub fn new(
+        map: Arc<ReplicaMap>,
+        me: MemberId,
+        nodes: BTreeSet<MemberId>,
+        has_leader: bool,
+    ) -> Self {
         let index = map.set_of(me).unwrap_or(0);
         Self { spec: map.spec, set: map.sets[index].clone(), index, map, nodes, has_leader }
     }
@@ -181,7 +188,8 @@ impl Context {
     pub(super) fn propose(&mut self, next: ReplicaSet) {
         let version = self.view.set.version;
         (self.proposed_version, self.proposed_at) = (version, self.now);
-        self.actions.push(Action::Propose(MapChange::Set(ReplicaSet { version: version + 1, ..next })));
+        self.actions
+            .push(Action::Propose(MapChange::Set(ReplicaSet { version: version + 1, ..next })));
     }
 
     /// The set of the next epoch. The old primary leaves the in-sync set unless too few would remain.

@@ -40,7 +40,8 @@ impl Membership {
             cx.now.since(*self.last_fit.get(node).unwrap_or(&self.since)) >= REPLACE_AFTER
         };
         let replicas = set.members.intersection(nodes).copied().filter(|node| *node != cx.me);
-        let (draining, replicas): (Vec<_>, Vec<_>) = replicas.partition(|node| cx.view.is_draining(*node));
+        let (draining, replicas): (Vec<_>, Vec<_>) =
+            replicas.partition(|node| cx.view.is_draining(*node));
         let replicas = replicas.into_iter();
         // A primary that drains needs a successor in addition to the replicas.
         let wanted = cx.view.spec.replicas + usize::from(cx.view.is_draining(cx.me));
@@ -66,7 +67,8 @@ impl Membership {
         chosen.truncate(wanted);
         // A replica that drains stays until those that replace it are in sync.
         let is_replaced = may_choose && chosen.iter().all(|node| set.in_sync.contains_key(node));
-        let kept = draining.into_iter().filter(|node| !is_replaced && set.in_sync.contains_key(node));
+        let kept =
+            draining.into_iter().filter(|node| !is_replaced && set.in_sync.contains_key(node));
         chosen.into_iter().chain(absent).take(wanted).chain(kept).chain([cx.me]).collect()
     }
 }

@@ -57,7 +57,11 @@ pub struct Capacity {
 impl Capacity {
     /// Bytes that a move may use. A reserve is left for the writes of clients.
     pub fn free(&self) -> u64 {
-        if self.limit == 0 { u64::MAX } else { (self.limit - self.limit / 32).saturating_sub(self.used) }
+        if self.limit == 0 {
+            u64::MAX
+        } else {
+            (self.limit - self.limit / 32).saturating_sub(self.used)
+        }
     }
 }
 

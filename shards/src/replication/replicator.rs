@@ -130,7 +130,15 @@ impl Replicator {
             actions: Vec::new(),
         };
         let state = State::Follower(Follower::new(now));
-        let mut replicator = Self { cx, state, mover: Mover::default(), spare: Spare::new(now), led_epoch: 0, next_status: now, last_tick: now };
+        let mut replicator = Self {
+            cx,
+            state,
+            mover: Mover::default(),
+            spare: Spare::new(now),
+            led_epoch: 0,
+            next_status: now,
+            last_tick: now,
+        };
         replicator.update_role();
         replicator
     }
@@ -192,7 +200,9 @@ impl Replicator {
             self.observe_epoch(epoch);
         }
         let body = match body {
-            Body::Status(status) => return self.cx.peers.receive(from, status, now.mono, now.unix_ms()),
+            Body::Status(status) => {
+                return self.cx.peers.receive(from, status, now.mono, now.unix_ms());
+            }
             Body::Publish(messages) => return self.cx.actions.push(Action::Publish(messages)),
             Body::MoveData(data) => return self.mover.receive_data(&mut self.cx, data),
             Body::MoveAck(ack) => return self.mover.receive_ack(&self.cx, ack),
@@ -243,12 +253,15 @@ impl Replicator {
 
     /// Whether the shards should continue their walk.
     pub fn wants_chunks(&self) -> bool {
-        self.mover.wants_chunks() || matches!(&self.state, State::Primary(primary) if primary.feeds.values().any(Feed::wants_chunks))
+        self.mover.wants_chunks()
+            || matches!(&self.state, State::Primary(primary) if primary.feeds.values().any(Feed::wants_chunks))
     }
 
     /// Adds a chunk of a walk, after all batches that it contains and before all others on its keys.
     pub fn add_chunk(&mut self, chunk: ResyncChunk) {
-        if let (State::Primary(primary), Some(chunk)) = (&mut self.state, self.mover.add_chunk(chunk)) {
+        if let (State::Primary(primary), Some(chunk)) =
+            (&mut self.state, self.mover.add_chunk(chunk))
+        {
             primary.add_chunk(&self.cx, chunk);
         }
     }
@@ -345,6 +358,12 @@ impl Replicator {
                     && (!cx.is_in_sync() || set.in_sync.len() <= cx.view.spec.min_in_sync())
             }
         }
+    }
+
+    /// The phase of the move that this node is the source of.
+    #[cfg(test)]
+    pub(super) fn move_step(&self) -> Option<String> {
+        self.mover.step()
     }
 
     /// The current incarnation of this node's copy.

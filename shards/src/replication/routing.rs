@@ -90,7 +90,8 @@ impl ClusterTopology {
         let owner = self.map.slots.as_ref().map_or(0, |slots| slots.owner(slot));
         let moving = self.map.moving().map(|it| it.transfer).filter(|it| it.stripes.contains(slot));
         let primaries = [Some(owner), moving.map(|transfer| transfer.to)].into_iter().flatten();
-        let mut others = primaries.map(|set| self.map.sets[set].primary).filter(|node| *node != self.me);
+        let mut others =
+            primaries.map(|set| self.map.sets[set].primary).filter(|node| *node != self.me);
         match others.next().and_then(|node| self.nodes.get(&node)) {
             Some(node) => node.endpoint.moved(slot, self.port_kind(session)),
             None => "CLUSTERDOWN The slot has no primary; `corelane status` shows why".into(),

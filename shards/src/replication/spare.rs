@@ -44,9 +44,12 @@ impl Spare {
 fn is_first_spare(cx: &Context) -> bool {
     let view = &cx.view;
     let is_healthy = |node: MemberId| match cx.peers.status(node, cx.now) {
-        _ if node == cx.me => cx.health() == Health::Good && cx.local.mode == Some(StoreMode::Replica),
+        _ if node == cx.me => {
+            cx.health() == Health::Good && cx.local.mode == Some(StoreMode::Replica)
+        }
         status => status.is_some_and(|status| status.health == Health::Good),
     };
     let is_spare = |node: &MemberId| view.map.set_of(*node).is_none() && !view.is_draining(*node);
-    is_spare(&cx.me) && view.nodes.iter().copied().filter(is_spare).find(|node| is_healthy(*node)) == Some(cx.me)
+    is_spare(&cx.me)
+        && view.nodes.iter().copied().filter(is_spare).find(|node| is_healthy(*node)) == Some(cx.me)
 }

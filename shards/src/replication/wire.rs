@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::log::{Block, LogPosition};
 use super::message::{
-    Ack, Body, Capacity, FailureDomain, Health, Heartbeat, Message, MoveAck, MoveData, MoveStage, ResyncChunk, ResyncProgress, ResyncStart,
-    Status,
+    Ack, Body, Capacity, FailureDomain, Health, Heartbeat, Message, MoveAck, MoveData, MoveStage,
+    ResyncChunk, ResyncProgress, ResyncStart, Status,
 };
 use crate::journal::{BatchHead, Bytes};
 use crate::store::ScanCursor;
@@ -127,7 +127,8 @@ impl Reader<'_> {
     }
 
     fn stage(&mut self) -> Result<MoveStage, WireError> {
-        let (all, number) = ([MoveStage::Copying, MoveStage::Copied, MoveStage::Sealed], self.word()?);
+        let (all, number) =
+            ([MoveStage::Copying, MoveStage::Copied, MoveStage::Sealed], self.word()?);
         all.into_iter().find(|stage| *stage as u64 == number).ok_or(WireError)
     }
 
@@ -141,7 +142,11 @@ impl Reader<'_> {
                 domain: FailureDomain { zone: self.word()?, host: self.word()? },
                 wall_clock: UnixMs(self.word()?),
                 set: self.word()?.try_into().map_err(|_| WireError)?,
-                capacity: Capacity { used: self.word()?, limit: self.word()?, is_exporting: self.word()? != 0 },
+                capacity: Capacity {
+                    used: self.word()?,
+                    limit: self.word()?,
+                    is_exporting: self.word()? != 0,
+                },
             }),
             HEARTBEAT => Body::Heartbeat(Heartbeat {
                 sent_at: Nanos(self.word()?),

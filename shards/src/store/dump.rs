@@ -77,7 +77,10 @@ impl Dump {
     fn save_key(&mut self, store: &Store, db: DbId, key: Key<'_>) {
         let Some(origin) = self.origins[usize::from(db.0)] else { return };
         let origin = usize::from(origin.0);
-        if self.hidden.contains(key.at.slot) || ScanCursor(key.at.short()) < self.cursor || self.skipped[origin].contains(key.bytes) {
+        if self.hidden.contains(key.at.slot)
+            || ScanCursor(key.at.short()) < self.cursor
+            || self.skipped[origin].contains(key.bytes)
+        {
             return;
         }
         if let Some(entry) = store.stored_entry(db, key) {

@@ -175,7 +175,9 @@ impl Store {
     /// Drops candidates from the top of the pool until one is unchanged and not pinned.
     fn drop_outdated_candidates(&mut self) {
         while let Some(best) = self.eviction_pool.kept.last()
-            && (!self.still_the_same(*best) || self.pins.contains(best.at.slot) || self.hidden.contains(best.at.slot))
+            && (!self.still_the_same(*best)
+                || self.pins.contains(best.at.slot)
+                || self.hidden.contains(best.at.slot))
         {
             self.eviction_pool.kept.pop();
         }
@@ -276,7 +278,8 @@ impl Store {
     ) -> TagBound {
         let noise = self.random();
         let (db, candidates) = (&self.dbs[usize::from(number.0)], &mut self.eviction_pool);
-        let (counter, is_pinned) = (&self.memory.uses, self.pins.contains(slot) || self.hidden.contains(slot));
+        let (counter, is_pinned) =
+            (&self.memory.uses, self.pins.contains(slot) || self.hidden.contains(slot));
         db.walk(slot, bound, |found| {
             let expiry = found.entry.expiry();
             if !takes(expiry.is_some()) || is_pinned {

@@ -445,7 +445,8 @@ impl Store {
     /// Removes a key whose time has come, or parts of its value whose time has.
     fn expire_if_due(&mut self, db: DbId, key: Key<'_>, now: Now) {
         let expiring = &mut self.dbs[usize::from(db.0)];
-        if (expiring.expires() != 0 || expiring.parts_expire) && !self.hidden.contains(key.at.slot) {
+        if (expiring.expires() != 0 || expiring.parts_expire) && !self.hidden.contains(key.at.slot)
+        {
             let due = expiring.remove_if_due(key, &self.hasher, now.unix_ms());
             if due != Due::Nothing {
                 self.note_expired(db, key.at, due);

@@ -71,7 +71,8 @@ impl Store {
         let mut expired = None;
         for tried in 0..RANDOM_TRIES {
             let few = tried == 0 && self.hidden.is_empty() && self.db(db).len() <= FEW_KEYS;
-            let (slot, bound) = if few { self.line_of_few(db)? } else { self.random_visible_line(db)? };
+            let (slot, bound) =
+                if few { self.line_of_few(db)? } else { self.random_visible_line(db)? };
             match self.meet(db, slot, bound, now).0 {
                 Met::Key(key) => return Some(key),
                 Met::Expired(key) => expired = Some(key),

@@ -193,10 +193,11 @@ fn cache_state(cache: &CacheStatus) -> String {
         (CacheRole::Spare, _) if cache.share.is_some_and(|it| it.sets > 1) => "redirecting".into(),
         (CacheRole::Spare, _) => "relaying".into(),
     };
-    let moving = cache.moving.iter().map(|CacheMove { to, slots, percent, waits_for }| match waits_for {
-        Some(cause) => format!("{slots} slots for node {to} wait for {cause}"),
-        None => format!("moving {slots} slots to node {to}, {percent} %"),
-    });
+    let moving =
+        cache.moving.iter().map(|CacheMove { to, slots, percent, waits_for }| match waits_for {
+            Some(cause) => format!("{slots} slots for node {to} wait for {cause}"),
+            None => format!("moving {slots} slots to node {to}, {percent} %"),
+        });
     let saved = cache.saved_keys.iter().map(|file| format!("its earlier keys are in {file}"));
     [state]
         .into_iter()

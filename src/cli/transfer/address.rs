@@ -85,6 +85,22 @@ impl Address {
         Self { info: self.info.clone().set_addr(addr), ..self.clone() }
     }
 
+    /// The host and port, unless the URL names TLS or a Unix socket.
+    pub(super) fn tcp(&self) -> Option<(&str, u16)> {
+        match self.info.addr() {
+            ConnectionAddr::Tcp(host, port) => Some((host, *port)),
+            _ => None,
+        }
+    }
+
+    /// The arguments of AUTH; empty without a password.
+    pub(super) fn credentials(&self) -> Vec<&str> {
+        let settings = self.info.redis_settings();
+        settings.password().map_or_else(Vec::new, |password| {
+            settings.username().into_iter().chain([password]).collect()
+        })
+    }
+
     /// HOST:PORT, for messages.
     pub(super) fn name(&self) -> String {
         self.info.addr().to_string()

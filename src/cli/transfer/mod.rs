@@ -8,7 +8,10 @@
 //! ```
 
 mod address;
+mod destination;
+mod follow;
 mod keys;
+mod psync;
 mod server;
 mod source;
 mod target;
@@ -25,7 +28,7 @@ use shards::rdb::{Entry, Value, Writer};
 use crate::cli::config::keys as counted;
 use crate::stdout::Stdout;
 use address::{Address, TlsFiles};
-use server::Server;
+use destination::Destination;
 use source::Scan;
 use target::{OnExisting, SEVERAL_DATABASES, Target};
 
@@ -65,6 +68,9 @@ pub(crate) struct ImportOptions {
     /// Keep the value of keys that exist.
     #[arg(long)]
     skip: bool,
+    /// Connect to the server as its replica, and repeat its writes until Ctrl-C. Prints the lag.
+    #[arg(long, conflicts_with = "skip")]
+    follow: bool,
     #[command(flatten)]
     access: Access,
 }
@@ -128,10 +134,12 @@ pub(crate) fn import(options: &ImportOptions) -> Result<(), String> {
         _ => OnExisting::Stop,
     };
     let node = options.access.node(&options.to)?;
-    let mut target = Target::new(Server::connect(&node)?, node.db, on_existing)?;
+    let mut target = Target::new(Destination::connect(&node)?, node.db, on_existing)?;
     let mut left_out = LeftOut::default();
     let copied = if options.from.contains("://") {
         import_server(options, &mut target, &mut left_out)
+    } else if options.follow {
+        return Err("--follow needs a running server, as in redis://HOST:PORT".into());
     } else {
         source::read_file(Path::new(&options.from), &mut left_out, &mut |entries| {
             target.write(entries)
@@ -163,7 +171,15 @@ fn import_server(
     left_out: &mut LeftOut,
 ) -> Result<(), String> {
     let address = Address::parse(&options.from, None, &options.access.tls);
-    let scan = Scan::begin(&address.map_err(|error| error.to_string())?)?;
+    let address = address.map_err(|error| error.to_string())?;
+    if options.follow {
+        return follow::follow(&address, target, left_out);
+    }
+    // A scan would miss keys that move meanwhile.
+    if server::Server::connect(&address)?.is_sharded()? {
+        return source::read_node(&address, left_out, &mut |entries| target.write(entries));
+    }
+    let scan = Scan::begin(&address)?;
     if target.has_one_database() && scan.has_several_databases() {
         return Err(SEVERAL_DATABASES.into());
     }

@@ -24,15 +24,34 @@ impl Server {
     /// Connects to the server, or to all primaries of its cluster if it is part of one.
     pub(super) fn connect_all(address: &Address) -> Result<Vec<Self>, String> {
         let mut server = Self::connect(address)?;
-        if server.info("cluster")?.number("cluster_enabled") == 0 {
+        if !server.is_in_cluster()? {
             return Ok(vec![server]);
         }
+        let primaries: BTreeSet<_> =
+            server.slot_ranges()?.into_iter().map(|range| range.primary).collect();
+        primaries.iter().map(|(host, port)| Self::connect(&address.of_peer(host, *port))).collect()
+    }
+
+    pub(super) fn is_in_cluster(&mut self) -> Result<bool, String> {
+        Ok(self.info("cluster")?.number("cluster_enabled") != 0)
+    }
+
+    /// Whether the server is a node of a Corelane cache with several primaries.
+    pub(super) fn is_sharded(&mut self) -> Result<bool, String> {
+        Ok(self.info("cluster")?.number("corelane_sharded") != 0)
+    }
+
+    /// The reply to CLUSTER SLOTS. It is not empty.
+    pub(super) fn slot_ranges(&mut self) -> Result<Vec<SlotRange>, String> {
         let mut slots = redis::cmd("CLUSTER");
         slots.arg("SLOTS");
-        let primaries = primaries(server.ask_one(slots)?).filter(|primaries| !primaries.is_empty());
-        let primaries =
-            primaries.ok_or_else(|| format!("{}: CLUSTER SLOTS names no primary", server.name))?;
-        primaries.iter().map(|(host, port)| Self::connect(&address.of_peer(host, *port))).collect()
+        let ranges = slot_ranges(self.ask_one(slots)?).filter(|ranges| !ranges.is_empty());
+        ranges.ok_or_else(|| format!("{}: CLUSTER SLOTS names no primary", self.name))
+    }
+
+    /// A number that rises whenever slots of a sharded cache change their owner.
+    pub(super) fn slots_version(&mut self) -> Result<u64, String> {
+        Ok(self.info("cluster")?.number("corelane_slots_version"))
     }
 
     /// One section of INFO.
@@ -97,21 +116,32 @@ pub(super) struct Info(pub(super) String);
 impl Info {
     /// The value of a numeric field; 0 if it is missing.
     pub(super) fn number(&self, field: &str) -> u64 {
-        let value = self.0.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-        value.and_then(|value| value.parse().ok()).unwrap_or(0)
+        self.field(field).and_then(|value| value.parse().ok()).unwrap_or(0)
+    }
+
+    pub(super) fn field(&self, field: &str) -> Option<&str> {
+        self.0.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))
     }
 }
 
-/// Hosts and ports of the primaries in a reply to CLUSTER SLOTS.
-fn primaries(reply: Value) -> Option<BTreeSet<(String, u16)>> {
-    let primary = |range: &Value| {
-        let [host, Value::Int(port), ..] = range.as_sequence()?.get(2)?.as_sequence()? else {
+/// Slots of a cluster, with the host and port of their primary.
+pub(super) struct SlotRange {
+    pub(super) first: usize,
+    pub(super) last: usize,
+    pub(super) primary: (String, u16),
+}
+
+fn slot_ranges(reply: Value) -> Option<Vec<SlotRange>> {
+    let parse = |range: &Value| {
+        let [Value::Int(first), Value::Int(last), primary, ..] = range.as_sequence()? else {
             return None;
         };
+        let [host, Value::Int(port), ..] = primary.as_sequence()? else { return None };
         let host = String::from_utf8(string(host.clone()).unwrap_or_default()).ok()?;
-        Some((host, u16::try_from(*port).ok()?))
+        let [first, last] = [first, last].map(|slot| u16::try_from(*slot).ok().map(usize::from));
+        Some(SlotRange { first: first?, last: last?, primary: (host, u16::try_from(*port).ok()?) })
     };
-    reply.as_sequence()?.iter().map(primary).collect()
+    reply.as_sequence()?.iter().map(parse).collect()
 }
 
 fn refusal(reply: &Value) -> Option<String> {

@@ -1,9 +1,11 @@
 //! Where keys come from: an RDB file, a point-in-time export of a node, or a scan of any server.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Cursor, Read};
 use std::os::fd::AsFd;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use shards::rdb::{Entry, Reader, Value};
@@ -19,6 +21,10 @@ const BATCH_KEYS: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
 /// Length of the mark that `redis-cli --rdb -` leaves behind a file.
 const EOF_MARK_BYTES: usize = 40;
+
+/// How long an export of a sharded cache tries to begin while slots move.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Receives the keys of a source, batch by batch.
 pub(super) type Sink<'a> = &'a mut dyn FnMut(&[Entry]) -> Result<(), String>;
@@ -50,7 +56,7 @@ impl Scan {
     }
 }
 
-/// Reads the keys of a node at one point in time. Other servers and older nodes are scanned.
+/// Reads the keys of a node, or of each primary of its cache, at one point in time. Other servers and older nodes are scanned.
 pub(super) fn read_node(
     address: &Address,
     left_out: &mut LeftOut,
@@ -65,14 +71,65 @@ pub(super) fn read_node(
         return Scan::begin(address)?.read(left_out, sink);
     }
     server.select(address.db.unwrap_or(0))?; // reports a database that does not exist
-    let chunks = ExportChunks { server, chunk: Cursor::default() };
+    let exports = match server.is_sharded()? {
+        true => begin_on_all_primaries(address, &mut server)?,
+        false => vec![ExportChunks { server, chunk: Cursor::default() }],
+    };
     let mut filter = |entries: &[Entry]| {
         let mut runs = entries.chunk_by(|a, b| a.db == b.db);
         runs.try_for_each(|run| {
             if address.db.is_none_or(|db| db == run[0].db) { sink(run) } else { Ok(()) }
         })
     };
-    read_rdb(chunks, ("export", 0), left_out, &mut filter).map(drop)
+    exports
+        .into_iter()
+        .try_for_each(|chunks| read_rdb(chunks, ("export", 0), left_out, &mut filter).map(drop))
+}
+
+/// Begins exports that together have each slot once. Running exports suspend further moves.
+fn begin_on_all_primaries(
+    address: &Address,
+    seed: &mut Server,
+) -> Result<Vec<ExportChunks>, String> {
+    let deadline = Instant::now() + BEGIN_TIMEOUT;
+    loop {
+        match try_begin_on_all_primaries(address, seed) {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
+            begun => return begun,
+        }
+    }
+}
+
+fn try_begin_on_all_primaries(
+    address: &Address,
+    seed: &mut Server,
+) -> Result<Vec<ExportChunks>, String> {
+    let (version, ranges) = (seed.slots_version()?, seed.slot_ranges()?);
+    if ranges.iter().map(|range| (range.first..=range.last).count()).sum::<usize>()
+        != usize::from(base::ids::SLOTS)
+    {
+        return Err("some slots have no primary; `corelane status` shows why".into());
+    }
+    let (mut exports, mut processes, mut versions) =
+        (Vec::new(), BTreeSet::new(), vec![seed.slots_version()?]);
+    for (host, port) in ranges.into_iter().map(|range| range.primary).collect::<BTreeSet<_>>() {
+        let mut server = Server::connect(&address.of_peer(&host, port))?;
+        // Cluster ports list each shard, and each of them exports the whole node.
+        if processes.insert(server.info("server")?.field("run_id").map(str::to_owned)) {
+            versions.push(server.slots_version()?);
+            let chunk =
+                Cursor::new(string(server.ask_one(redis::cmd("CL.EXPORT"))?).unwrap_or_default());
+            versions.push(server.slots_version()?);
+            exports.push(ExportChunks { server, chunk });
+        }
+    }
+    match versions.iter().all(|it| *it == version) {
+        true => Ok(exports),
+        false => {
+            Err("the nodes do not agree on the owners of the slots; `corelane status` shows why"
+                .into())
+        }
+    }
 }
 
 /// The bytes that CL.EXPORT returns.
@@ -134,7 +191,7 @@ fn incremental_file(path: &Path) -> Option<String> {
 }
 
 /// Reads RDB data with this name and length (0 if unknown), and returns the input behind it.
-fn read_rdb<R: Read>(
+pub(super) fn read_rdb<R: Read>(
     input: R,
     (name, len): (&str, u64),
     left_out: &mut LeftOut,

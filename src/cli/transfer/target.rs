@@ -1,12 +1,16 @@
-//! The node that gets the keys.
+//! The node or cluster that gets the keys.
 //!
 //! Owns how a key is written: a collection and its expiry in one transaction, so that nobody finds a
 //! part of it and none stays for ever that should not.
 
+use std::collections::BTreeMap;
+
+use base::slot::slot_of;
 use redis::{Pipeline, Value};
 use shards::rdb::{Entry, Value as Held, stream_payload};
 use shards::time::UnixMs;
 
+use super::destination::{Destination, Unit};
 use super::server::Server;
 use crate::cli::config::keys as counted;
 use crate::node::storage::now;
@@ -31,13 +35,14 @@ pub(super) enum OnExisting {
 
 /// See the module's text.
 pub(super) struct Target {
-    server: Server,
+    destination: Destination,
     on_existing: OnExisting,
     /// The database that gets all keys, if the URL names one.
     db: Option<u32>,
     /// The source database of the first key.
     source_db: Option<u32>,
-    evicted_before: u64,
+    /// The evicted keys of each server at the start, by its run id.
+    evicted_before: BTreeMap<String, u64>,
     /// Keys written.
     pub(super) written: u64,
     /// Keys that existed and were left.
@@ -48,14 +53,15 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) fn new(
-        mut server: Server,
+        mut destination: Destination,
         db: Option<u32>,
         on_existing: OnExisting,
     ) -> Result<Self, String> {
-        server.select(db.unwrap_or(0))?;
-        let evicted_before = server.info("stats")?.number("evicted_keys");
+        destination.select(db.unwrap_or(0))?;
+        let evicted_before =
+            destination.servers().into_iter().map(evicted_keys).collect::<Result<_, _>>()?;
         Ok(Self {
-            server,
+            destination,
             on_existing,
             db,
             source_db: None,
@@ -71,14 +77,25 @@ impl Target {
         self.db.is_some()
     }
 
-    /// Fails if the node has evicted keys since the import began, or is about to.
+    pub(super) fn destination(&mut self) -> &mut Destination {
+        &mut self.destination
+    }
+
+    /// Fails if a node has evicted keys since the import began, or is about to.
     pub(super) fn check_evictions(&mut self) -> Result<(), String> {
-        let memory = self.server.info("memory")?;
+        let mut servers = self.destination.servers().into_iter();
+        servers.try_for_each(|server| Self::check_server(server, &self.evicted_before))
+    }
+
+    fn check_server(
+        server: &mut Server,
+        evicted_before: &BTreeMap<String, u64>,
+    ) -> Result<(), String> {
+        let (memory, (id, evicted)) = (server.info("memory")?, evicted_keys(server)?);
         let evicts = !memory.0.contains("maxmemory_policy:noeviction");
         let is_over_limit = (1..memory.number("used_memory")).contains(&memory.number("maxmemory"));
         let advice = "so imported keys may be missing: raise maxmemory and import again";
-        match self.server.info("stats")?.number("evicted_keys").saturating_sub(self.evicted_before)
-        {
+        match evicted.saturating_sub(evicted_before.get(&id).copied().unwrap_or(0)) {
             0 if evicts && is_over_limit => {
                 Err(format!("the node is above maxmemory and evicts keys, {advice}"))
             }
@@ -98,7 +115,7 @@ impl Target {
                 return Err(SEVERAL_DATABASES.into());
             }
             let db = self.db.unwrap_or(source_db);
-            self.server.select(db)?;
+            self.destination.select(db)?;
             self.write_to_selected(db, entries)?;
         }
         Ok(())
@@ -106,7 +123,7 @@ impl Target {
 
     fn write_to_selected(&mut self, db: u32, entries: &[Entry]) -> Result<(), String> {
         let existing = self.existing(entries)?;
-        let (mut commands, mut count, now) = (Pipeline::new(), 0, now());
+        let (mut units, now) = (Vec::new(), now());
         let mut in_the_way = None;
         for (entry, exists) in entries.iter().zip(existing) {
             match self.on_existing {
@@ -117,15 +134,16 @@ impl Target {
                 OnExisting::Skip if exists => self.skipped += 1,
                 _ if entry.expires.is_some_and(|at| at <= now) => self.expired += 1,
                 _ => {
+                    let mut commands = Pipeline::new();
                     put(&mut commands, entry, self.on_existing == OnExisting::Replace);
-                    count += 1;
+                    units.push(Unit {
+                        slot: Some(slot_of(&entry.key)),
+                        commands: commands.cmd_iter().cloned().collect(),
+                    });
                 }
             }
         }
-        for reply in self.server.ask(&mut commands)? {
-            self.server.check(reply)?;
-        }
-        self.written += count;
+        self.written += self.destination.run(&units)?.len() as u64;
         let Some(key) = in_the_way else { return Ok(()) };
         Err(format!(
             "{} exists in database {}: use --replace to overwrite existing keys, or --skip to \
@@ -140,13 +158,19 @@ impl Target {
         if self.on_existing == OnExisting::Replace {
             return Ok(vec![false; entries.len()]);
         }
-        let mut commands = Pipeline::with_capacity(entries.len());
-        for entry in entries {
-            commands.cmd("EXISTS").arg(&entry.key[..]);
-        }
-        let replies = self.server.ask(&mut commands)?.into_iter();
-        replies.map(|reply| Ok(self.server.check(reply)? != Value::Int(0))).collect()
+        let exists = |Entry { key, .. }: &Entry| Unit {
+            slot: Some(slot_of(key)),
+            commands: vec![redis::cmd("EXISTS").arg(&key[..]).clone()],
+        };
+        let replies = self.destination.run(&entries.iter().map(exists).collect::<Vec<_>>())?;
+        Ok(replies.into_iter().map(|reply| reply != Value::Int(0)).collect())
     }
+}
+
+/// A server's run id, and how many keys it has evicted.
+fn evicted_keys(server: &mut Server) -> Result<(String, u64), String> {
+    let id = server.info("server")?.field("run_id").unwrap_or_default().to_owned();
+    Ok((id, server.info("stats")?.number("evicted_keys")))
 }
 
 /// Appends what writes a key.

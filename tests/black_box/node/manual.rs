@@ -102,6 +102,7 @@ fn commands_do_what_their_pages_say() {
         ("docs/proxy.md", &["hello from the backend"]),
         ("docs/rate-limits.md", &["RateLimit: \"per-client\";r=4", "0\n5\n4\n-1\n"]),
         ("docs/replication.md", &["hello\n", "primary  0-16383"]),
+        ("docs/sharding.md", &["move 2688 slots", "hello\n"]),
         ("docs/scripts.md", &["5\n"]),
         ("docs/tcp-proxy.md", &["hello from the backend"]),
         ("docs/tls.md", &["hello from the backend\nOK"]),

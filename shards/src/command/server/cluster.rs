@@ -37,13 +37,16 @@ fn view(c: &Context<'_>) -> Result<Vec<Group>, CommandError> {
 
 fn me(groups: &[Group]) -> Result<(&Group, &Instance), CommandError> {
     let mut all = groups.iter().flat_map(|group| group.instances().map(move |it| (group, it)));
-    all.find(|(_, it)| it.is_me).ok_or(CommandError::Text("ERR internal error: this shard is no node"))
+    all.find(|(_, it)| it.is_me)
+        .ok_or(CommandError::Text("ERR internal error: this shard is no node"))
 }
 
 /// The group of the node with this id.
 fn group_of<'a>(groups: &'a [Group], id: &[u8]) -> Result<&'a Group, CommandError> {
     let group = groups.iter().find(|group| group.instances().any(|it| it.id.as_bytes() == id));
-    group.ok_or_else(|| CommandError::Other(format!("ERR Unknown node {}", String::from_utf8_lossy(id))))
+    group.ok_or_else(|| {
+        CommandError::Other(format!("ERR Unknown node {}", String::from_utf8_lossy(id)))
+    })
 }
 
 pub(crate) fn help(c: &mut Context<'_>) -> Done {
@@ -53,7 +56,10 @@ pub(crate) fn help(c: &mut Context<'_>) -> Done {
 
 pub(crate) fn slots(c: &mut Context<'_>) -> Done {
     let groups = view(c)?;
-    let mut ranges: Vec<_> = groups.iter().flat_map(|group| group.slots.iter().map(move |range| (range, group))).collect();
+    let mut ranges: Vec<_> = groups
+        .iter()
+        .flat_map(|group| group.slots.iter().map(move |range| (range, group)))
+        .collect();
     ranges.sort_by_key(|(range, _)| range.start());
     c.reply.array(ranges.len());
     for (range, group) in ranges {
@@ -113,17 +119,22 @@ fn node_line(group: &Group, Instance { id, host, port, is_me, is_connected }: &I
     let myself = if *is_me { "myself," } else { "" };
     let (role, primary) = if is_primary { ("master", "-") } else { ("slave", &*group.primary.id) };
     let (fail, link) = if *is_connected { ("", "connected") } else { (",fail", "disconnected") };
-    let mut line = format!("{id} {host}:{port}@0 {myself}{role}{fail} {primary} 0 0 {} {link}", group.epoch);
-    for (first, last) in group.slots.iter().filter(|_| is_primary).map(|range| (range.start(), range.end())) {
+    let mut line =
+        format!("{id} {host}:{port}@0 {myself}{role}{fail} {primary} 0 0 {} {link}", group.epoch);
+    for (first, last) in
+        group.slots.iter().filter(|_| is_primary).map(|range| (range.start(), range.end()))
+    {
         // Writing to a string cannot fail.
-        let _ = if first == last { write!(line, " {first}") } else { write!(line, " {first}-{last}") };
+        let _ =
+            if first == last { write!(line, " {first}") } else { write!(line, " {first}-{last}") };
     }
     line
 }
 
 pub(crate) fn nodes(c: &mut Context<'_>) -> Done {
     let groups = view(c)?;
-    let lines = groups.iter().flat_map(|group| group.instances().map(|it| node_line(group, it) + "\n"));
+    let lines =
+        groups.iter().flat_map(|group| group.instances().map(|it| node_line(group, it) + "\n"));
     c.reply.verbatim(lines.collect::<String>().as_bytes());
     Ok(())
 }
@@ -135,7 +146,12 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
         groups.flat_map(|group| &group.slots).map(|range| range.len() as u64).sum()
     };
     let instances = || groups.iter().flat_map(Group::instances);
-    let version = c.shard.routing.as_ref().and_then(|it| it.topology.map.slots.as_ref()).map_or(0, |it| it.version);
+    let version = c
+        .shard
+        .routing
+        .as_ref()
+        .and_then(|it| it.topology.map.slots.as_ref())
+        .map_or(0, |it| it.version);
     // Clients refuse to connect in any other state, although the other slots are served.
     let mut text = String::from("cluster_state:ok\r\n");
     for (name, value) in [

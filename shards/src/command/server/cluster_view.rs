@@ -42,7 +42,13 @@ pub(super) fn of_shards(c: &Context<'_>) -> Vec<Group> {
     let groups = all.iter().zip((0..partition.shards()).map(ShardId)).map(|(node, shard)| {
         let (first, last) = partition.slots(shard).into_inner();
         let (host, port) = (reached_address(c.session), reached_port(c.session, all, node));
-        let primary = Instance { id: node.id.clone(), host, port, is_me: shard == c.shard.id, is_connected: true };
+        let primary = Instance {
+            id: node.id.clone(),
+            host,
+            port,
+            is_me: shard == c.shard.id,
+            is_connected: true,
+        };
         let slots = vec![first.get()..=last.get()];
         Group { id: node.shard_id.clone(), epoch: 0, primary, replicas: Vec::new(), slots }
     });
@@ -54,7 +60,8 @@ pub(super) fn of_shards(c: &Context<'_>) -> Vec<Group> {
 /// A node that would be missing, such as a spare, lists itself as a primary without slots.
 pub(super) fn of_sets(c: &Context<'_>, topology: &ClusterTopology) -> Vec<Group> {
     let (map, kind) = (&topology.map, topology.port_kind(c.session));
-    let ports = |node: MemberId| topology.nodes.get(&node).map_or(&[][..], |it| it.endpoint.ports(kind));
+    let ports =
+        |node: MemberId| topology.nodes.get(&node).map_or(&[][..], |it| it.endpoint.ports(kind));
     let own_index = if ports(topology.me).len() > 1 { usize::from(c.shard.id.0) } else { 0 };
     let instance = |node: MemberId, index: usize| {
         let (known, port) = (topology.nodes.get(&node)?, *ports(node).get(index)?);
@@ -67,8 +74,12 @@ pub(super) fn of_sets(c: &Context<'_>, topology: &ClusterTopology) -> Vec<Group>
             is_connected: known.is_connected,
         })
     };
-    let group = |set: u32, index: usize, epoch, primary, replicas| {
-        Group { id: format!("{set:08x}{index:08x}{:024x}", !map.id), epoch, primary, replicas, slots: Vec::new() }
+    let group = |set: u32, index: usize, epoch, primary, replicas| Group {
+        id: format!("{set:08x}{index:08x}{:024x}", !map.id),
+        epoch,
+        primary,
+        replicas,
+        slots: Vec::new(),
     };
     let (mut groups, mut places) = (Vec::new(), Vec::new());
     for set in &map.sets {
@@ -76,7 +87,13 @@ pub(super) fn of_sets(c: &Context<'_>, topology: &ClusterTopology) -> Vec<Group>
         groups.extend((0..ports(set.primary).len()).filter_map(|index| {
             let replicas = set.members.iter().filter(|node| **node != set.primary);
             let replicas = replicas.filter_map(|node| instance(*node, index)).collect();
-            Some(group(set.id(), index, epoch_number(set.epoch), instance(set.primary, index)?, replicas))
+            Some(group(
+                set.id(),
+                index,
+                epoch_number(set.epoch),
+                instance(set.primary, index)?,
+                replicas,
+            ))
         }));
     }
     for slot in (0..SLOTS).filter_map(SlotId::new) {
@@ -91,7 +108,10 @@ pub(super) fn of_sets(c: &Context<'_>, topology: &ClusterTopology) -> Vec<Group>
         }
     }
     if !groups.iter().flat_map(Group::instances).any(|it| it.is_me) {
-        groups.extend(instance(topology.me, own_index).map(|me| group(u32::MAX, own_index, 0, me, Vec::new())));
+        groups.extend(
+            instance(topology.me, own_index)
+                .map(|me| group(u32::MAX, own_index, 0, me, Vec::new())),
+        );
     }
     groups
 }

@@ -36,7 +36,7 @@ const SECTIONS: &[(&str, bool, Section)] = &[
     ("Replication", true, super::replication::info),
     ("CPU", true, cpu),
     ("Errorstats", true, error_stats),
-    ("Cluster", true, |c, out| line(out, "cluster_enabled", u8::from(in_cluster(c)))),
+    ("Cluster", true, cluster),
     ("Commandstats", false, command_stats),
     ("Latencystats", false, latency_stats),
     ("Keyspace", true, keyspace),
@@ -68,6 +68,14 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
 
 fn in_cluster(c: &Context<'_>) -> bool {
     c.shard.is_cluster_for(c.session)
+}
+
+fn cluster(c: &Context<'_>, out: &mut String) {
+    line(out, "cluster_enabled", u8::from(in_cluster(c)));
+    if let Some(map) = c.shard.routing.as_ref().map(|routing| &routing.topology.map) {
+        line(out, "corelane_sharded", u8::from(map.is_sharded()));
+        line(out, "corelane_slots_version", map.slots.as_ref().map_or(0, |slots| slots.version));
+    }
 }
 
 /// Where clients like this one connect.

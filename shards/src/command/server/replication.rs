@@ -153,7 +153,9 @@ pub(crate) fn wait(c: &mut Context<'_>) -> Done {
 
 pub(crate) fn sentinel(c: &mut Context<'_>) -> Done {
     if c.shard.is_sharded() {
-        return Err(CommandError::Text("ERR The cache has several primaries; use a cluster client instead of SENTINEL"));
+        return Err(CommandError::Text(
+            "ERR The cache has several primaries; use a cluster client instead of SENTINEL",
+        ));
     }
     let Some(topology) = topology(c.shard) else {
         return Err(CommandError::Text(

@@ -94,11 +94,18 @@ pub(super) struct Mover {
 impl Mover {
     pub(super) fn plan(&self, cx: &Context) -> SlotPlan {
         let owned = cx.view.map.owned_by(cx.view.index);
-        let mut plan = SlotPlan { executed: owned, discarded: StripeSet::ALL - owned, ..SlotPlan::default() };
+        let mut plan =
+            SlotPlan { executed: owned, discarded: StripeSet::ALL - owned, ..SlotPlan::default() };
         plan.discarded = Mutant::KeepsCancelledImport.replace(plan.discarded, StripeSet::EMPTY);
         let moving = cx.view.map.moving();
-        self.source.iter().filter(|it| Some(it.moving) == moving).for_each(|it| it.adjust(&mut plan));
-        self.target.iter().filter(|it| Some(it.moving) == moving).for_each(|it| it.adjust(&mut plan));
+        self.source
+            .iter()
+            .filter(|it| Some(it.moving) == moving)
+            .for_each(|it| it.adjust(&mut plan));
+        self.target
+            .iter()
+            .filter(|it| Some(it.moving) == moving)
+            .for_each(|it| it.adjust(&mut plan));
         plan
     }
 
@@ -172,19 +179,28 @@ impl Mover {
         None
     }
 
-    fn obstacle(&self, cx: &Context, primary: &Primary, transfer: Transfer) -> Option<MoveObstacle> {
+    fn obstacle(
+        &self,
+        cx: &Context,
+        primary: &Primary,
+        transfer: Transfer,
+    ) -> Option<MoveObstacle> {
         let (map, own) = (&cx.view.map, cx.local.capacity);
         let set = &map.sets[transfer.to];
         let is_ready = set.in_sync.len() >= map.spec.min_in_sync()
             && !primary.is_resyncing()
             && primary.gate(cx).lease_until > cx.now;
         let status = cx.peers.status(set.primary, cx.now).filter(|status| {
-            is_ready && status.health.can_replicate() && set.is_in_sync(set.primary, status.incarnation)
+            is_ready
+                && status.health.can_replicate()
+                && set.is_in_sync(set.primary, status.incarnation)
         });
         let Some(target) = status.map(|status| status.capacity) else {
             return Some(MoveObstacle::NotReady);
         };
-        let scale = |bytes: u64, by: u64, of: u64| (u128::from(bytes) * u128::from(by) / u128::from(of)) as u64;
+        let scale = |bytes: u64, by: u64, of: u64| {
+            (u128::from(bytes) * u128::from(by) / u128::from(of)) as u64
+        };
         let owned = map.owned_by(transfer.from).len() as u64;
         let needed = match self.overflow.filter(|overflow| overflow.transfer == transfer) {
             Some(overflow) => scale(overflow.needed, own.used, overflow.used),
@@ -248,6 +264,11 @@ impl Mover {
         self.target.iter_mut().for_each(|target| target.import_failed(is_full));
     }
 
+    #[cfg(test)]
+    pub(super) fn step(&self) -> Option<String> {
+        self.source.as_ref().map(Source::step)
+    }
+
     pub(super) fn progress(&self) -> Option<MoveProgress> {
         self.source.as_ref().map(Source::progress).or(self.blocked)
     }
@@ -264,6 +285,11 @@ fn changes_database(record: &Record<'_>) -> bool {
 
 /// Whether the replicas have all batches up to the moment at which the current plan was reached.
 /// `barrier` remembers that moment.
-fn is_replicated(cx: &Context, primary: &Primary, is_reached: bool, barrier: &mut Option<Offset>) -> bool {
+fn is_replicated(
+    cx: &Context,
+    primary: &Primary,
+    is_reached: bool,
+    barrier: &mut Option<Offset>,
+) -> bool {
     is_reached && primary.is_replicated(cx, *barrier.get_or_insert(cx.log.end()))
 }

@@ -45,7 +45,9 @@ enum Phase {
     /// The whole stream is queued.
     Sealed,
     /// `FinishMove` has been proposed. Only the map can end this phase.
-    Finishing { wants_cancel: bool },
+    Finishing {
+        wants_cancel: bool,
+    },
     /// `FinishMove` will never be proposed, so the slots are served again.
     Aborted,
 }
@@ -84,7 +86,9 @@ impl Stream {
     fn push(&mut self, record: &[u8]) {
         self.queued_bytes += record.len() as u64;
         match self.queue.back_mut() {
-            Some(piece) if piece.len() + record.len() <= PIECE_BYTES => piece.extend_from_slice(record),
+            Some(piece) if piece.len() + record.len() <= PIECE_BYTES => {
+                piece.extend_from_slice(record)
+            }
             _ => self.queue.push_back(record.to_vec()),
         }
     }
@@ -198,6 +202,11 @@ impl Source {
         }
     }
 
+    #[cfg(test)]
+    pub(super) fn step(&self) -> String {
+        format!("{:?}", self.phase)
+    }
+
     fn percent(&self) -> u8 {
         let slots = self.moving.transfer.stripes.slot_count() as u64;
         (self.walked.loaded_width() * 100 / (ScanCursor::END.0 / u64::from(SLOTS) * slots)) as u8
@@ -209,10 +218,16 @@ impl Source {
     }
 
     /// Returns the change that is to be proposed until the move has left the map.
-    pub(super) fn tick(&mut self, cx: &mut Context, primary: &Primary, is_reached: bool) -> Option<MapChange> {
+    pub(super) fn tick(
+        &mut self,
+        cx: &mut Context,
+        primary: &Primary,
+        is_reached: bool,
+    ) -> Option<MapChange> {
         let is_late = cx.now.since(self.progress_at) > PROGRESS_TIMEOUT
             || self.holds() && cx.now.since(self.since) > HOLD_TIMEOUT;
-        let has_lost_walk = matches!(self.phase, Phase::Starting | Phase::Copying) && primary.is_resyncing();
+        let has_lost_walk =
+            matches!(self.phase, Phase::Starting | Phase::Copying) && primary.is_resyncing();
         if is_late || has_lost_walk || !primary.is_active(cx) {
             self.abort();
         }
@@ -222,7 +237,9 @@ impl Source {
         }
         self.send(cx);
         match self.phase {
-            Phase::Aborted | Phase::Finishing { wants_cancel: true } => Some(MapChange::CancelMove(self.moving.id)),
+            Phase::Aborted | Phase::Finishing { wants_cancel: true } => {
+                Some(MapChange::CancelMove(self.moving.id))
+            }
             Phase::Finishing { .. } => Some(MapChange::FinishMove(self.moving.id)),
             _ => None,
         }
@@ -230,7 +247,8 @@ impl Source {
 
     fn advance(&mut self, cx: &mut Context, is_reached: bool) {
         let Some(ack) = self.ack else { return };
-        let outstanding = self.stream.queued_bytes + self.stream.sent_bytes.saturating_sub(ack.received);
+        let outstanding =
+            self.stream.queued_bytes + self.stream.sent_bytes.saturating_sub(ack.received);
         let is_stored = self.phase == Phase::CatchingUp && ack.stage == MoveStage::Copied;
         self.is_throttling = is_stored && cx.now.since(self.since) > CATCH_UP_TIME;
         self.phase = match self.phase {
@@ -247,13 +265,19 @@ impl Source {
                 self.progress_at = cx.now;
                 Phase::CatchingUp
             }
-            Phase::CatchingUp if is_stored && (outstanding < MOVE_WINDOW_BYTES / 4 || self.is_throttling && self.stream.queue.is_empty()) => {
+            Phase::CatchingUp
+                if is_stored
+                    && (outstanding < MOVE_WINDOW_BYTES / 4
+                        || self.is_throttling && self.stream.queue.is_empty()) =>
+            {
                 self.since = cx.now;
                 Mutant::FinishesBeforeSeal.replace(Phase::Holding, Phase::Sealed)
             }
             Phase::Holding if is_reached => Phase::Sealing,
             Phase::Sealing if is_reached => Phase::Sealed,
-            Phase::Sealed if ack.stage == MoveStage::Sealed => Phase::Finishing { wants_cancel: false },
+            Phase::Sealed if ack.stage == MoveStage::Sealed => {
+                Phase::Finishing { wants_cancel: false }
+            }
             phase => phase,
         };
     }
@@ -269,7 +293,10 @@ impl Source {
         let mut send = |stream: &mut Stream, stage, records: Vec<u8>| {
             let offset = stream.sent_bytes;
             (stream.sent_bytes, stream.sent_stage) = (offset + records.len() as u64, Some(stage));
-            cx.send(self.peer, Body::MoveData(MoveData { id: self.moving.id, offset, stage, records }));
+            cx.send(
+                self.peer,
+                Body::MoveData(MoveData { id: self.moving.id, offset, stage, records }),
+            );
         };
         while stream.sent_bytes.saturating_sub(received) < MOVE_WINDOW_BYTES
             && let Some(records) = stream.queue.pop_front()

@@ -89,7 +89,12 @@ impl Target {
     }
 
     /// Returns the change that is to be proposed until the move has left the map.
-    pub(super) fn tick(&mut self, cx: &mut Context, primary: &Primary, is_reached: bool) -> Option<MapChange> {
+    pub(super) fn tick(
+        &mut self,
+        cx: &mut Context,
+        primary: &Primary,
+        is_reached: bool,
+    ) -> Option<MapChange> {
         if self.is_aborted || !cx.health().can_replicate() {
             self.is_aborted = true;
             return Some(MapChange::CancelMove(self.moving.id));
@@ -110,7 +115,8 @@ impl Target {
         if !cx.local.is_congested && !primary.gate(cx).is_behind {
             self.ack.received = self.received;
         }
-        let is_due = |(ack, at): (MoveAck, Nanos)| ack != self.ack || cx.now.since(at) >= ACK_INTERVAL;
+        let is_due =
+            |(ack, at): (MoveAck, Nanos)| ack != self.ack || cx.now.since(at) >= ACK_INTERVAL;
         if self.sent.is_none_or(is_due) {
             self.sent = Some((self.ack, cx.now));
             cx.send(self.peer, Body::MoveAck(self.ack));

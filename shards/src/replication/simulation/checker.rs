@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::journal::LoadError;
 use crate::link::MemberId;
-use crate::replica_map::Epoch;
+use crate::replica_map::{Epoch, set_id};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Violation {
@@ -18,6 +18,8 @@ pub(super) enum Violation {
     Unloadable(MemberId, LoadError),
     #[error("node {0} is in sync, but has other keys than its primary")]
     UnequalStores(MemberId),
+    #[error("node {0} has list {1}, whose slot it does not own")]
+    Duplicated(MemberId, u8),
     #[error("the set did not recover after the faults had ended")]
     NoRecovery,
 }
@@ -38,12 +40,14 @@ pub(super) struct Checker {
     pub(super) is_lossless: bool,
     pub(super) replies: u64,
     acknowledged: BTreeMap<u8, Vec<u8>>,
-    epoch: Epoch,
+    /// The newest epoch that has replied, for each replica set.
+    epochs: BTreeMap<u32, Epoch>,
 }
 
 impl Checker {
-    pub(super) fn known(&self, key: u8) -> (usize, Epoch) {
-        (self.acknowledged.get(&key).map_or(0, Vec::len), self.epoch)
+    pub(super) fn known(&self, key: u8, epoch: Epoch) -> (usize, Epoch) {
+        let newest = self.epochs.get(&set_id(epoch)).copied().unwrap_or(0);
+        (self.acknowledged.get(&key).map_or(0, Vec::len), newest)
     }
 
     /// Lists only grow, so the history is linearizable if all replies are prefixes of one list
@@ -53,7 +57,8 @@ impl Checker {
         if reply.epoch < reply.known.1 {
             return Err(Violation::TwoPrimaries(reply.epoch, reply.known.1));
         }
-        self.epoch = self.epoch.max(reply.epoch);
+        let newest = self.epochs.entry(set_id(reply.epoch)).or_default();
+        *newest = reply.epoch.max(*newest);
         if !self.is_lossless {
             return Ok(());
         }

@@ -5,6 +5,7 @@
 
 mod checker;
 mod node;
+mod sharding;
 mod world;
 
 use std::cell::Cell;

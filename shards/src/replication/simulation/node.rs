@@ -11,11 +11,12 @@ use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation};
 use crate::replication::{
     Action, Anchor, Checkpoint, ClusterView, Health, LocalState, NodeIdentity, Offset, Replicator,
-    ResyncChunk, StoreMode,
+    ResyncChunk, SlotPlan, StoreMode,
 };
 use crate::slot::slot_of;
 use crate::snapshot::{Chunk, Walk};
 use crate::store::{Store, StoreConfig};
+use crate::stripes::StripeSet;
 use crate::time::Now;
 
 pub(super) const KEYS: u8 = 12;
@@ -43,7 +44,10 @@ pub(super) struct Process {
     pub(super) health: Health,
     store: Store,
     mode: Option<StoreMode>,
-    walk: Option<(u64, Walk)>,
+    /// The walks through the remaining ranges of slots, the last one first.
+    walk: Option<(u64, Vec<Walk>)>,
+    /// The plan that the shards follow, with the journal's length when they had reached it.
+    slots: Option<(SlotPlan, usize)>,
     /// The epoch whose clients are connected here.
     clients_of: Option<Epoch>,
     /// Replies with the journal's end when they were made.
@@ -74,6 +78,7 @@ impl Process {
             store: Store::new(StoreConfig { databases: 1, seed, stats: Default::default() }),
             mode: None,
             walk: None,
+            slots: None,
             clients_of: None,
             held: VecDeque::new(),
         };
@@ -101,6 +106,69 @@ impl Process {
         }
     }
 
+    fn can_write(&self, disk: &Disk) -> bool {
+        self.mode == Some(StoreMode::Primary) && disk.checkpoint.copy.is_some()
+    }
+
+    pub(super) fn executes(&self, key: u8) -> bool {
+        let plan = self.slots.map(|(plan, _)| plan).or(self.replicator.wanted_slots());
+        plan.is_none_or(|plan| plan.executed.contains(slot_of(&[key])))
+    }
+
+    /// Whether the shards follow the plan that the replicator wants.
+    pub(super) fn has_settled_slots(&self) -> bool {
+        self.slots.map(|(plan, _)| plan) == self.replicator.wanted_slots()
+    }
+
+    /// Applies, journals and replicates one batch of the primary.
+    fn write(&mut self, disk: &mut Disk, records: Vec<u8>) -> Result<(), Violation> {
+        self.load(&records)?;
+        let head = BatchHead(records.len() as u64).encode();
+        self.replicator.append([&head[..], &records].concat(), 1);
+        disk.journal.push(records);
+        Ok(())
+    }
+
+    /// A transaction that flushes the database and writes the visible lists again, so that they still only grow.
+    pub(super) fn flush_and_rewrite(&mut self, disk: &mut Disk) -> Result<(), Violation> {
+        if !self.can_write(disk) || self.slots.is_none_or(|(plan, _)| !plan.held.is_empty()) {
+            return Ok(());
+        }
+        let mut records = Vec::new();
+        Record::Emptied { db: DB, slots: ALL_SLOTS }.encode(&mut records);
+        for key in 0..KEYS {
+            let (items, slot, part) = (self.list(key), slot_of(&[key]), Part::PushedRight);
+            if self.executes(key) && !items.is_empty() {
+                Record::Part { db: DB, slot, key: &[key], part, items: &items }
+                    .encode(&mut records);
+            }
+        }
+        self.write(disk, records)
+    }
+
+    /// Lets the shards follow the replicator's plan, and removes the keys that it discards.
+    fn follow_slots(&mut self, disk: &mut Disk) -> Result<(), Violation> {
+        let Some(plan) = self.replicator.wanted_slots().filter(|_| !self.has_settled_slots())
+        else {
+            return Ok(());
+        };
+        if self.replicator.wanted_mode() == StoreMode::Primary && !self.can_write(disk) {
+            return Ok(());
+        }
+        for slot in (0..KEYS).map(|key| slot_of(&[key])) {
+            if plan.discarded.contains(slot) && self.store.slot_len(slot) > 0 {
+                let mut records = Vec::new();
+                Record::Emptied { db: DB, slots: slot..=slot }.encode(&mut records);
+                self.write(disk, records)?;
+            }
+        }
+        if plan.needs_sync {
+            disk.synced = disk.journal.len();
+        }
+        self.slots = Some((plan, disk.journal.len()));
+        Ok(())
+    }
+
     /// Runs a client's command, which appends `element` or only reads.
     pub(super) fn execute(
         &mut self,
@@ -109,10 +177,11 @@ impl Process {
         key: u8,
         element: Option<u32>,
     ) -> Result<(), Violation> {
-        let Some(epoch) = self.clients_of.filter(|_| self.mode == Some(StoreMode::Primary)) else {
+        let Some(epoch) = self.clients_of.filter(|_| self.can_write(disk)) else {
             return Ok(());
         };
-        if disk.checkpoint.copy.is_none() || self.replicator.gate().is_behind {
+        // Held slots are still executed, as for a command that was admitted earlier.
+        if !self.executes(key) || self.replicator.gate().is_behind {
             return Ok(());
         }
         if let Some(element) = element {
@@ -120,12 +189,9 @@ impl Process {
             put_string(&mut items, format!("e{element}").as_bytes());
             let (slot, part) = (slot_of(&name), Part::PushedRight);
             Record::Part { db: DB, slot, key: &name, part, items: &items }.encode(&mut records);
-            self.load(&records)?;
-            let head = BatchHead(records.len() as u64).encode();
-            self.replicator.append([&head[..], &records].concat(), 1);
-            disk.journal.push(records);
+            self.write(disk, records)?;
         }
-        let reply = Reply { key, list: self.list(key), epoch, known: checker.known(key) };
+        let reply = Reply { key, list: self.list(key), epoch, known: checker.known(key, epoch) };
         self.held.push_back((disk.end(), reply));
         Ok(())
     }
@@ -163,6 +229,12 @@ impl Process {
         self.step_walk();
         let wanted = self.replicator.wanted_mode();
         self.mode = Some(wanted).filter(|_| shards_settle || self.mode == Some(wanted));
+        if shards_settle {
+            self.follow_slots(disk)?;
+        }
+        let reached = self
+            .slots
+            .filter(|(_, end)| self.has_settled_slots() && (!always || disk.synced >= *end));
         let offset = |end: usize| -> Option<Offset> {
             disk.checkpoint.anchor()?.offset_at(Position(end as u64))
         };
@@ -171,6 +243,8 @@ impl Process {
             confirmed: offset(if always { disk.synced } else { disk.journal.len() }),
             durable: offset(disk.synced),
             health: self.health,
+            slots: reached.map(|(plan, _)| plan),
+            is_clean: true,
             ..LocalState::default()
         };
         self.replicator.tick(local, now);
@@ -205,7 +279,15 @@ impl Process {
                 Action::SaveHistory(history) => {
                     disk.checkpoint.copy = disk.checkpoint.anchor().zip(Some(history));
                 }
-                Action::Walk(id) => self.walk = id.map(|id| (id, Walk::new(ALL_SLOTS))),
+                Action::Walk(walk) => {
+                    let walks = |stripes: StripeSet| {
+                        stripes.ranges(&ALL_SLOTS).into_iter().rev().map(Walk::new).collect()
+                    };
+                    self.walk = walk.map(|(id, stripes)| (id, walks(stripes)));
+                }
+                Action::Import(records) if self.can_write(disk) => self.write(disk, records)?,
+                Action::Import(_) => self.replicator.import_failed(false),
+                Action::Publish(_) => {}
                 Action::Send(..) | Action::Propose(_) => outgoing.push(action),
             }
         }
@@ -213,11 +295,12 @@ impl Process {
     }
 
     fn step_walk(&mut self) {
-        for _ in 0..4 {
-            let Some((resync, walk)) = &mut self.walk else { return };
-            if walk.is_done() || !self.replicator.wants_chunks() {
+        for _ in 0..if self.slots.is_some() { 16 } else { 4 } {
+            let Some((resync, walks)) = &mut self.walk else { return };
+            walks.pop_if(|walk| walk.is_done());
+            let Some(walk) = walks.last_mut().filter(|_| self.replicator.wants_chunks()) else {
                 return;
-            }
+            };
             // The lists are small, so the walk needs no recorder that follows them.
             let (mut chunk, mut recorder) = (Chunk::default(), Recorder::new(ShardId(0)));
             walk.step(&self.store, &mut recorder, Position(0), &mut chunk).unwrap();

@@ -46,7 +46,7 @@ fn isolated(test: impl FnOnce() + Send) {
 }
 
 /// Sends one command on a new connection; `None` if its outcome is unknown.
-fn try_call(address: SocketAddr, words: &str) -> Option<Value> {
+pub(super) fn try_call(address: SocketAddr, words: &str) -> Option<Value> {
     let mut client = Client::try_connect(address).ok()?;
     client.send(&resp::request(&words.split(' ').collect::<Vec<_>>()));
     client.try_reply().ok()?.filter(|reply| !reply.is_error())

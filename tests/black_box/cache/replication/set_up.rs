@@ -30,7 +30,7 @@ fn an_impossible_topology_is_refused_with_the_reason() {
 
         let cluster = Cluster::start(|_, options| options);
         let node = cluster.node(0);
-        assert_refused(node, "primaries: 2", "cannot shard the cache");
+        assert_refused(node, "primaries: 2", "needs 6 nodes");
         assert_refused(node, "replicas: 0", "needs `acknowledge: primary`");
         assert_refused(node, "replicas: 3", "needs 4 nodes");
         for n in [0, 2] {

@@ -1,19 +1,24 @@
 //! The simulated cluster: clocks, network, Raft and faults.
 
+mod moves;
+
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use super::checker::{Checker, Violation};
 use super::node::{Disk, KEYS, Process};
 use crate::link::MemberId;
-use crate::replica_map::{Acknowledge, ClusterSpec, ReplicaSet};
+use crate::replica_map::{Acknowledge, ClusterSpec, MapChange, Proposal, ReplicaMap, ReplicaSet};
 use crate::replication::{Action, ClusterView, Counters, Health, Message, Role};
 use crate::rng::Rng;
 use crate::time::{Nanos, Now};
+pub(super) use moves::MoveFault;
+use moves::Sharding;
 
 /// Times are milliseconds on the world's true clock.
 const STEP: usize = 20;
 const FAULTS_END: usize = 20_000;
-const RECOVERY_END: usize = 90_000;
+const RECOVERY_END: usize = 100_000;
 
 /// Each `*_until` is the end of a fault.
 #[derive(Default)]
@@ -23,7 +28,7 @@ struct Machine {
     /// Speed of the monotonic clock, in percent.
     clock_rate: usize,
     wall_offset_ms: usize,
-    /// Index of the replica set's version that the node knows.
+    /// Index of the map that the node knows.
     knows: usize,
     down_until: usize,
     paused_until: usize,
@@ -42,13 +47,16 @@ struct Channel {
 pub(super) struct World {
     rng: Rng,
     time: usize,
-    spec: ClusterSpec,
+    faults_end: usize,
+    sharding: Option<Sharding>,
+    /// The index of the set that random faults aim at.
+    focus: usize,
     always: bool,
     machines: Vec<Machine>,
     channels: BTreeMap<(usize, usize), Channel>,
-    versions: Vec<ReplicaSet>,
+    maps: Vec<Arc<ReplicaMap>>,
     /// Proposals with the time at which they reach Raft.
-    proposals: Vec<(usize, ReplicaSet)>,
+    proposals: Vec<(usize, MapChange)>,
     next_element: u32,
     trace: Vec<String>,
     pub(super) checker: Checker,
@@ -72,11 +80,13 @@ impl World {
         Self {
             rng,
             time: 0,
-            spec,
+            faults_end: FAULTS_END,
+            sharding: None,
+            focus: 0,
             always,
             machines,
             channels: BTreeMap::new(),
-            versions: vec![ReplicaSet::new(0, 0)],
+            maps: vec![Arc::new(ReplicaMap::new(0, spec, ReplicaSet::new(0, 0)))],
             proposals: Vec::new(),
             next_element: 0,
             trace: vec![format!("{spec:?}, always: {always}, {count} nodes")],
@@ -95,16 +105,24 @@ impl World {
         self.trace.push(format!("{:>6} {text}", self.time));
     }
 
-    fn set(&self) -> &ReplicaSet {
-        self.versions.last().unwrap()
+    fn map(&self) -> &ReplicaMap {
+        self.maps.last().unwrap()
     }
 
     pub(super) fn run(&mut self) -> Result<(), Violation> {
         while self.time < RECOVERY_END {
-            let is_faulty = self.time < FAULTS_END;
+            let is_faulty = self.time < self.faults_end;
             // Until the first replica is in sync there is one copy, as before the opt-in.
-            let is_formed = self.versions.iter().any(|set| set.in_sync.len() > 1);
-            if is_faulty && is_formed && self.rng.chance(3) {
+            let is_formed =
+                self.maps.iter().any(|map| map.sets[0].in_sync.len() > map.spec.replicas.min(1));
+            let percent = self
+                .sharding
+                .as_ref()
+                .map_or(3, |sharding| usize::from(sharding.has_random_faults));
+            if is_formed {
+                self.steer()?;
+            }
+            if is_faulty && is_formed && self.rng.chance(percent) {
                 self.inject_fault();
             }
             self.commit_proposals();
@@ -126,9 +144,9 @@ impl World {
     }
 
     fn view(&self, node: usize) -> ClusterView {
-        let set = self.versions[self.machines[node].knows].clone();
+        let map = self.maps[self.machines[node].knows].clone();
         let nodes = (0..self.machines.len() as MemberId).collect();
-        ClusterView { spec: self.spec, set, nodes, has_leader: true }
+        ClusterView::new(map, node as MemberId, nodes, true)
     }
 
     fn step(&mut self, node: usize, has_clients: bool) -> Result<(), Violation> {
@@ -138,7 +156,7 @@ impl World {
             return Ok(());
         }
         if time >= machine.raft_cut_until && self.rng.chance(60) {
-            machine.knows = self.versions.len() - 1;
+            machine.knows = self.maps.len() - 1;
         }
         let view = self.view(node);
         let mut process = match self.machines[node].process.take() {
@@ -150,12 +168,13 @@ impl World {
             }
         };
         // Clients come first: after a pause the node does not know yet that it has been replaced.
-        let disk = &mut self.machines[node].disk;
         if has_clients && self.rng.chance(70) {
             self.next_element += 1;
             let element = self.rng.chance(60).then_some(self.next_element);
-            process.execute(disk, &self.checker, self.rng.below(KEYS.into()) as u8, element)?;
+            let key = self.pick_key();
+            process.execute(&mut self.machines[node].disk, &self.checker, key, element)?;
         }
+        let disk = &mut self.machines[node].disk;
         process.release(disk, &mut self.checker, self.always, now)?;
         if self.rng.chance(if self.always { 70 } else { 4 }) {
             disk.synced = disk.journal.len();
@@ -199,7 +218,8 @@ impl World {
             }
             Action::Propose(next) => {
                 let sent = self.time.max(self.machines[from].raft_cut_until);
-                let is_late = self.time < FAULTS_END && self.rng.chance(30);
+                let is_late = self.time < self.faults_end
+                    && self.rng.chance(if self.sharding.is_some() { 4 } else { 30 });
                 let delay = self.rng.below(if is_late { 3_000 } else { 60 });
                 // A late proposal holds up the node's next ones, like a stalled connection.
                 if is_late {
@@ -214,16 +234,23 @@ impl World {
     fn commit_proposals(&mut self) {
         let time = self.time;
         let due: Vec<_> = self.proposals.extract_if(.., |(at, _)| *at <= time).collect();
-        for (_, next) in due {
-            if next.version == self.set().version + 1 {
-                self.note(&format!("{next:?}"));
+        for (_, change) in due {
+            let mut next = self.map().clone();
+            if next.commit(Proposal { map_id: 0, change: change.clone() }) {
+                self.note(&format!("{change:?}"));
+                let mut pairs = self.map().sets.iter().zip(&next.sets);
+                let replaced = pairs
+                    .find(|(old, new)| old.epoch != new.epoch)
+                    .map(|(old, _)| old.primary as usize);
                 // The worst moment for a partition: the old primary does not learn that it is replaced.
-                if next.epoch != self.set().epoch && time < FAULTS_END && self.rng.chance(40) {
-                    let (old, until) = (self.set().primary as usize, time + 1_000);
+                if let Some(old) =
+                    replaced.filter(|_| time < self.faults_end && self.rng.chance(40))
+                {
+                    let until = time + 1_000;
                     (0..self.machines.len()).for_each(|peer| self.block(peer, old, until));
                     self.machines[old].raft_cut_until = until;
                 }
-                self.versions.push(next);
+                self.maps.push(Arc::new(next));
             }
         }
     }
@@ -247,7 +274,7 @@ impl World {
 
     fn inject_fault(&mut self) {
         let count = self.machines.len();
-        let primary = self.set().primary as usize;
+        let primary = self.map().sets[self.focus].primary as usize;
         let node = if self.rng.chance(40) { primary } else { self.rng.below(count) };
         let other = (node + self.rng.between(1, count - 1)) % count;
         let until = self.time + self.rng.between(100, 3_000);
@@ -257,11 +284,7 @@ impl World {
             0 => self.machines[node].paused_until = until,
             1 => self.block(node, other, until),
             2 => (0..count).for_each(|peer| self.block(node, peer, until)),
-            3 => {
-                (0..count).for_each(|peer| self.block(peer, node, until));
-                (0..count).for_each(|peer| self.block(node, peer, until));
-                self.machines[node].raft_cut_until = until;
-            }
+            3 => self.isolate(node, until),
             4 => self.machines[node].raft_cut_until = until,
             5 => self.channels.entry((primary, other)).or_default().blocked_until[1] = until,
             6 => self.reset_link(node, other),
@@ -277,10 +300,21 @@ impl World {
                 self.machines[primary].raft_cut_until = self.time + 2_500;
             }
             8 if self.always => (0..count).for_each(|node| self.crash(node)),
-            _ if self.always || !self.checker.is_lossless || self.survives_crash() => {
-                self.crash(node)
-            }
-            _ => {}
+            _ => self.crash_if_survivable(node),
+        }
+    }
+
+    fn isolate(&mut self, node: usize, until: usize) {
+        for peer in 0..self.machines.len() {
+            self.block(peer, node, until);
+            self.block(node, peer, until);
+        }
+        self.machines[node].raft_cut_until = until;
+    }
+
+    fn crash_if_survivable(&mut self, node: usize) {
+        if self.always || !self.checker.is_lossless || self.survives_crash() {
+            self.crash(node);
         }
     }
 
@@ -291,9 +325,15 @@ impl World {
             let process = self.machines[*node as usize].process.as_ref();
             process.is_some_and(|process| process.replicator.incarnation() == *incarnation)
         };
-        let pending = self.proposals.iter().map(|(_, next)| next);
-        let possible = pending.filter(|next| next.version > self.set().version);
-        possible.chain([self.set()]).all(|set| set.in_sync.iter().all(is_alive))
+        let sets = &self.map().sets;
+        let possible = self.proposals.iter().filter_map(|(_, change)| match change {
+            MapChange::Set(next) => sets
+                .iter()
+                .any(|set| set.id() == next.id() && next.version > set.version)
+                .then_some(next),
+            _ => None,
+        });
+        possible.chain(sets).all(|set| set.in_sync.iter().all(is_alive))
     }
 
     fn crash(&mut self, node: usize) {
@@ -311,13 +351,21 @@ impl World {
         let Some(process) = &self.machines[node].process else { return };
         let counters = process.replicator.progress().counters;
         self.totals.promotions += counters.promotions;
+        self.totals.moves += counters.moves;
+        self.totals.cancelled_moves += counters.cancelled_moves;
         self.totals.full_resyncs += counters.full_resyncs;
         self.totals.partial_resyncs += counters.partial_resyncs;
     }
 
-    /// Whether the set is whole, serves, and has no primary with a wrong clock.
     fn has_recovered(&self) -> bool {
-        let set = self.set();
+        let map = self.map();
+        map.is_balanced()
+            && map.draining.is_empty()
+            && map.sets.iter().all(|set| self.is_healthy(set))
+    }
+
+    /// Whether a set is whole, serves, and has no primary with a wrong clock.
+    fn is_healthy(&self, set: &ReplicaSet) -> bool {
         let process = |node: MemberId| self.machines[node as usize].process.as_ref();
         let Some(primary) = process(set.primary).map(|process| &process.replicator) else {
             return false;
@@ -326,7 +374,10 @@ impl World {
             let progress = process(*node).map(|process| process.replicator.progress());
             progress.is_some_and(|it| it.is_in_sync && it.offset == primary.progress().offset)
         };
-        set.in_sync.len() == self.spec.replicas + 1
+        let knows_map = self.machines[set.primary as usize].knows + 1 == self.maps.len();
+        set.in_sync.len() == self.map().spec.replicas + 1
+            && (self.sharding.is_none()
+                || knows_map && process(set.primary).is_some_and(Process::has_settled_slots))
             && set.in_sync.keys().all(is_level)
             && primary.progress().role == Role::Primary
             && primary.serving_primary() == Some((set.primary, set.epoch))
@@ -337,7 +388,10 @@ impl World {
     /// Reads every list once more, and compares the stores of all members.
     fn finish(&mut self) -> Result<(), Violation> {
         (0..self.machines.len()).for_each(|node| self.add_counters(node));
-        let set = self.set().clone();
+        self.map().sets.clone().iter().try_for_each(|set| self.check_set(set))
+    }
+
+    fn check_set(&mut self, set: &ReplicaSet) -> Result<(), Violation> {
         let now = self.now(set.primary as usize);
         let Machine { process: Some(primary), disk, .. } = &mut self.machines[set.primary as usize]
         else {
@@ -345,6 +399,11 @@ impl World {
         };
         (0..KEYS).try_for_each(|key| primary.execute(disk, &self.checker, key, None))?;
         primary.release(disk, &mut self.checker, false, now)?;
+        if let Some(key) =
+            (0..KEYS).find(|key| !primary.executes(*key) && !primary.list(*key).is_empty())
+        {
+            return Err(Violation::Duplicated(set.primary, key));
+        }
         let lists =
             |process: &mut Process| (0..KEYS).map(|key| process.list(key)).collect::<Vec<_>>();
         let expected = Some(lists(primary));

@@ -1,0 +1,165 @@
+//! The replication link of Redis and Valkey, as a replica sees it: an RDB file, and then commands.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use super::address::Address;
+
+/// Length of the mark that ends a diskless transfer.
+const EOF_MARK_BYTES: usize = 40;
+/// Longer than any line of the protocol.
+const MAX_LINE_BYTES: u64 = 4_096;
+/// A source sends something at least every ten seconds.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PsyncError {
+    #[error("--follow works only over plain TCP; use a tunnel such as stunnel for TLS")]
+    NotTcp,
+    #[error(
+        "the source rejects {0}: {1}. Hosted services often forbid replication; import without --follow"
+    )]
+    Rejected(&'static str, String),
+    #[error(
+        "the source has closed the link; see its log, and its client-output-buffer-limit for replicas"
+    )]
+    Closed,
+    #[error("the source does not speak the replication protocol of Redis")]
+    Protocol,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// A command with its arguments.
+pub(super) type Words = Vec<Vec<u8>>;
+
+pub(super) struct Link {
+    input: BufReader<TcpStream>,
+    /// The source's replication offset behind the last command that was read.
+    pub(super) offset: u64,
+    has_eof_mark: bool,
+}
+
+impl Link {
+    /// Asks for a full synchronisation. Returns the link and the length of the RDB file, 0 if it is unknown.
+    pub(super) fn open(address: &Address) -> Result<(Self, u64), PsyncError> {
+        let stream = TcpStream::connect(address.tcp().ok_or(PsyncError::NotTcp)?)?;
+        stream.set_read_timeout(Some(SILENCE_TIMEOUT))?;
+        let mut link = Self {
+            input: BufReader::with_capacity(1 << 20, stream),
+            offset: 0,
+            has_eof_mark: false,
+        };
+        let credentials = address.credentials();
+        if !credentials.is_empty() {
+            link.request("AUTH", &credentials)?;
+        }
+        // Older servers reject these. Valkey sends expiry times of hash fields only to version 9.
+        for option in [["capa", "eof"], ["version", "9.0.0"]] {
+            link.send("REPLCONF", &option)?;
+            link.line()?;
+        }
+        let reply = link.request("PSYNC", &["?", "-1"])?;
+        let offset = reply.strip_prefix("+FULLRESYNC ").and_then(|rest| rest.split(' ').nth(1));
+        link.offset = offset.and_then(|offset| offset.parse().ok()).ok_or(PsyncError::Protocol)?;
+        let head = link.reply("PSYNC")?;
+        link.has_eof_mark = head.starts_with("$EOF:");
+        let len = head.strip_prefix('$').ok_or(PsyncError::Protocol)?.parse().unwrap_or(0);
+        Ok((link, len))
+    }
+
+    /// The RDB file. The caller must read all of it, and then call [`Link::end_file`].
+    pub(super) fn file(&mut self) -> impl Read {
+        &mut self.input
+    }
+
+    /// The source sends commands only after the first acknowledgement.
+    pub(super) fn end_file(&mut self) -> Result<(), PsyncError> {
+        if self.has_eof_mark {
+            self.input.read_exact(&mut [0; EOF_MARK_BYTES])?;
+        }
+        self.acknowledge()
+    }
+
+    /// Tells the source that all commands so far have been applied.
+    pub(super) fn acknowledge(&mut self) -> Result<(), PsyncError> {
+        self.send("REPLCONF", &["ACK", &self.offset.to_string()])
+    }
+
+    fn send(&mut self, name: &str, args: &[&str]) -> Result<(), PsyncError> {
+        Ok(self.input.get_mut().write_all(&redis::cmd(name).arg(args).get_packed_command())?)
+    }
+
+    fn request(&mut self, name: &'static str, args: &[&str]) -> Result<String, PsyncError> {
+        self.send(name, args)?;
+        self.reply(name)
+    }
+
+    /// The next line that is not empty. The source sends empty ones while it writes its file.
+    fn reply(&mut self, name: &'static str) -> Result<String, PsyncError> {
+        loop {
+            match self.line()?.0 {
+                line if line.is_empty() => {}
+                line if line.starts_with('-') => {
+                    return Err(PsyncError::Rejected(name, line[1..].into()));
+                }
+                line => return Ok(line),
+            }
+        }
+    }
+
+    /// A line without its end, and its length with it.
+    fn line(&mut self) -> Result<(String, u64), PsyncError> {
+        let mut line = Vec::new();
+        match self.input.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? as u64 {
+            MAX_LINE_BYTES => Err(PsyncError::Protocol),
+            _ if !line.ends_with(b"\n") => Err(PsyncError::Closed),
+            len => Ok((String::from_utf8_lossy(line.trim_ascii_end()).into_owned(), len)),
+        }
+    }
+
+    fn number(&mut self, prefix: char) -> Result<u64, PsyncError> {
+        let (line, len) = self.line()?;
+        self.offset += len;
+        line.strip_prefix(prefix).and_then(|number| number.parse().ok()).ok_or(PsyncError::Protocol)
+    }
+
+    /// Whether a command has begun to arrive, or does so within this time.
+    pub(super) fn has_command(&mut self, timeout: Duration) -> Result<bool, PsyncError> {
+        if !self.input.buffer().is_empty() || timeout.is_zero() {
+            return Ok(!self.input.buffer().is_empty());
+        }
+        self.input.get_ref().set_read_timeout(Some(timeout))?;
+        let filled = self.input.fill_buf().map(<[u8]>::len);
+        self.input.get_ref().set_read_timeout(Some(SILENCE_TIMEOUT))?;
+        match filled {
+            Ok(0) => Err(PsyncError::Closed),
+            Ok(_) => Ok(true),
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                ) =>
+            {
+                Ok(false)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Reads one command. It has at least its name.
+    pub(super) fn command(&mut self) -> Result<Words, PsyncError> {
+        let mut words = Vec::new();
+        for _ in 0..self.number('*')? {
+            let (len, mut word) = (self.number('$')?.saturating_add(2), Vec::new());
+            if self.input.by_ref().take(len).read_to_end(&mut word)? as u64 != len {
+                return Err(PsyncError::Closed);
+            }
+            self.offset += len;
+            word.truncate(word.len() - 2);
+            words.push(word);
+        }
+        Some(words).filter(|words| !words.is_empty()).ok_or(PsyncError::Protocol)
+    }
+}

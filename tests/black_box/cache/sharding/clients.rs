@@ -1,0 +1,114 @@
+//! Unchanged cluster clients through a rebalancing and a failover.
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use support::{root, tools};
+
+use super::{Cluster, SOON, isolated};
+
+/// A script that uses all its libraries once for each line of input, and answers `ok`.
+struct Application {
+    child: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl Application {
+    fn start(mut command: Command, script: &str, cluster: &Cluster) -> Self {
+        command.arg(root().join("tests/clients").join(script));
+        command.args(cluster.seeds().iter().map(|seed| seed.port().to_string()));
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("the script starts");
+        Self { output: BufReader::new(child.stdout.take().expect("a pipe")), child }
+    }
+
+    #[track_caller]
+    fn check(&mut self) {
+        writeln!(self.child.stdin.as_mut().expect("a pipe")).expect("the script runs");
+        let mut line = String::new();
+        self.output.read_line(&mut line).expect("an answer");
+        assert_eq!(line, "ok\n");
+    }
+}
+
+impl Drop for Application {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[test]
+fn libraries_follow_moves_and_a_failover() {
+    isolated(|| {
+        let spec = |primaries: usize| format!("cluster: {{primaries: {primaries}, replicas: 1}}");
+        let mut cluster = Cluster::start(6, 6381);
+        cluster.apply(&spec(3));
+        cluster.wait_until_balanced(3, 1);
+        let mut node = Command::new("node");
+        node.env("NODE_PATH", tools::node_modules());
+        let mut applications = [
+            Application::start(Command::new(tools::python()), "sharded.py", &cluster),
+            Application::start(node, "sharded.js", &cluster),
+        ];
+        applications.iter_mut().for_each(Application::check);
+        cluster.apply(&spec(2));
+        applications.iter_mut().for_each(Application::check);
+        cluster.wait_until_balanced(2, 1);
+        let primary = cluster.index_of(cluster.primaries().next().expect("a primary").resp);
+        cluster.kill(primary);
+        // With one replica, the set serves again when a spare has replaced the node.
+        support::eventually("the node is removed", SOON, || {
+            support::commands::run_with(
+                cluster.any().admin,
+                &["cluster", "remove", &(primary + 1).to_string()],
+                "",
+            )
+            .good
+        });
+        applications.iter_mut().for_each(Application::check);
+    });
+}
+
+#[test]
+fn command_line_tools_use_both_kinds_of_ports() {
+    isolated(|| {
+        let cluster = Cluster::start(4, 6381);
+        cluster.apply(&super::unreplicated(3));
+        cluster.wait_until_balanced(3, 0);
+        for address in [cluster.node(3).resp, cluster.node(0).cluster[0]] {
+            let port = address.port().to_string();
+            let cli = |args: &[&str]| {
+                tools::must(Command::new("redis-cli").args(["-c", "-p", &port]).args(args), SOON)
+            };
+            for n in 0..10 {
+                assert_eq!(cli(&["SET", &format!("key:{n}"), &port]), "OK\n");
+                assert_eq!(cli(&["GET", &format!("key:{n}")]), format!("{port}\n"));
+            }
+            let check = cli(&["--cluster", "check", &address.to_string()]);
+            assert!(
+                check.contains("All 16384 slots covered") && check.contains("All nodes agree"),
+                "{check}"
+            );
+            let mut benchmark = Command::new("redis-benchmark");
+            benchmark.args([
+                "--cluster",
+                "-p",
+                &port,
+                "-t",
+                "set,get",
+                "-q",
+                "-n",
+                "2000",
+                "-r",
+                "1000",
+            ]);
+            let text = tools::must(&mut benchmark, SOON);
+            assert_eq!(text.matches("requests per second").count(), 2, "{text}");
+            assert!(!text.to_lowercase().contains("error"), "{text}");
+        }
+    });
+}

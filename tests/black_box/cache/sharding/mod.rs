@@ -1,0 +1,167 @@
+//! The sharded cache on real nodes.
+//!
+//! A busy machine can cause a failover at any time, so these tests assume no node's role.
+
+mod clients;
+mod data;
+mod ledger;
+mod operations;
+mod rebalancing;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use support::cluster_client::{ClusterClient, slot_owners};
+use support::commands::{Said, run_with};
+use support::http_node::{Folder, counter};
+use support::machines::Machines;
+use support::{Node, Options, eventually};
+
+use crate::control::control_plane::{settled, token};
+
+const SOON: Duration = Duration::from_secs(60);
+
+/// Runs a test in its own network, because nodes keep dialling the ports of those that are down.
+fn isolated(test: impl FnOnce() + Send) {
+    Machines::new(1).on(0, test);
+}
+
+fn gauge(node: &Node, name: &str) -> u64 {
+    counter(node, &format!("corelane_replication_{name}"), &[])
+}
+
+fn has_role(node: &Node, role: &str) -> bool {
+    counter(node, "corelane_replication_role", &[role]) == 1
+}
+
+/// A Keyspace with these fields in its spec.
+fn keyspace(spec: &str) -> String {
+    format!(
+        "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {{name: default}}\nspec: {{{spec}}}\n"
+    )
+}
+
+/// `spec.cluster` without replicas, which never fails over.
+fn unreplicated(primaries: usize) -> String {
+    format!("cluster: {{primaries: {primaries}, replicas: 0, acknowledge: primary}}")
+}
+
+/// Joined nodes with one or two shards. Node `n` has the number `n + 1`.
+struct Cluster {
+    nodes: Vec<Option<Node>>,
+    options: Vec<Options>,
+    folder: Folder,
+}
+
+impl Cluster {
+    /// The nodes' Redis ports begin with `first_port`.
+    fn start(count: usize, first_port: usize) -> Self {
+        let mut cluster = Self { nodes: Vec::new(), options: Vec::new(), folder: Folder::new() };
+        for n in 0..count {
+            let directory = cluster.folder.path(&n.to_string()).display().to_string();
+            let mut options = Options::default().arg("--data-dir").arg(directory);
+            options = options.arg("--shards").arg((2 - n % 2).to_string());
+            options = options.arg("--peer").arg(format!("127.0.0.1:{}", first_port + 1_500 + n));
+            options = options.arg("--resp").arg(format!("127.0.0.1:{}", first_port + n));
+            if n > 0 {
+                options = options.arg("--join").arg(token(cluster.node(0)));
+            }
+            cluster.nodes.push(Some(Node::start_with(options.clone())));
+            cluster.options.push(options);
+            if n == 2 {
+                settled(cluster.node(0), 3);
+            }
+        }
+        settled(cluster.node(0), count);
+        cluster
+    }
+
+    fn node(&self, n: usize) -> &Node {
+        self.nodes[n].as_ref().expect("the node runs")
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().flatten()
+    }
+
+    fn any(&self) -> &Node {
+        self.running().next().expect("a node runs")
+    }
+
+    fn seeds(&self) -> Vec<SocketAddr> {
+        self.running().map(|node| node.resp).collect()
+    }
+
+    fn client(&self) -> ClusterClient {
+        ClusterClient::new(self.seeds())
+    }
+
+    /// Runs `apply` until its outcome is the expected one. A busy node can miss a deadline.
+    #[track_caller]
+    fn apply_until(&self, flags: &[&str], spec: &str, is_expected: impl Fn(&Said) -> bool) {
+        eventually(&format!("`{spec}` has its outcome"), SOON, || {
+            let said = run_with(
+                self.any().admin,
+                &[&["apply", "-f", "-"], flags].concat(),
+                &keyspace(spec),
+            );
+            println!("{said:?}");
+            is_expected(&said)
+        });
+    }
+
+    #[track_caller]
+    fn apply(&self, spec: &str) {
+        self.apply_until(&[], spec, |said| said.good);
+    }
+
+    /// Waits until all nodes agree on balanced slots, and all sets have their replicas in sync.
+    #[track_caller]
+    fn wait_until_balanced(&self, primaries: usize, replicas: u64) {
+        eventually(&format!("{primaries} primaries share the slots"), SOON, || {
+            let is_settled = |node: &Node| {
+                ["unbalanced_slots", "has_primary", "in_sync_copies"].map(|name| gauge(node, name))
+                    == [0, 1, 1 + replicas]
+            };
+            let shares: Vec<u64> = self.primaries().map(|node| gauge(node, "slots")).collect();
+            let slots = |node: &Node| {
+                super::replication::try_call(node.resp, "CLUSTER SLOTS").map(|it| slot_owners(&it))
+            };
+            self.running().all(is_settled)
+                && shares.len() == primaries
+                && shares.iter().sum::<u64>() == 16_384
+                && shares.iter().all(|share| share.abs_diff(16_384 / primaries as u64) <= 64)
+                && slots(self.any()).is_some_and(|first| {
+                    self.running().all(|node| slots(node).as_ref() == Some(&first))
+                })
+        });
+    }
+
+    fn primaries(&self) -> impl Iterator<Item = &Node> {
+        self.running().filter(|node| has_role(node, "primary"))
+    }
+
+    fn index_of(&self, address: SocketAddr) -> usize {
+        let is_it = |node: &Option<Node>| node.as_ref().is_some_and(|node| node.resp == address);
+        self.nodes.iter().position(is_it).expect("a running node")
+    }
+
+    fn kill(&mut self, n: usize) {
+        let mut node = self.nodes[n].take().expect("the node runs");
+        node.signal(Signal::KILL);
+        node.wait(SOON);
+    }
+
+    fn restart(&mut self, n: usize) {
+        self.nodes[n] = Some(Node::try_start(self.options[n].clone()).expect("the node starts"));
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for node in self.running().filter(|_| std::thread::panicking()) {
+            println!("node at {}:\n{}", node.resp, node.output());
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! What operators do with a sharded cache: limit its memory, remove nodes, back it up and restore it.
+
+use support::cluster_client::ClusterClient;
+use support::commands::{must, run_with};
+use support::peer::{Kind, Peer};
+use support::{Client, eventually};
+
+use super::super::follow::Follower;
+use super::super::transfer;
+use super::ledger::Load;
+use super::{Cluster, SOON, data, gauge, has_role, isolated, unreplicated};
+
+#[test]
+fn a_move_that_does_not_fit_is_refused() {
+    isolated(|| {
+        let cluster = Cluster::start(3, 6381);
+        let (value, mut client) = ("v".repeat(10_000), cluster.node(0).client());
+        (0..2_000).for_each(|n| _ = client.command(&["SET", &format!("key:{n}"), &value]));
+        for n in 1..3 {
+            cluster.node(n).client().call("CONFIG SET maxmemory 6mb maxmemory-policy allkeys-lru");
+        }
+        cluster.apply(&unreplicated(2));
+        eventually("status names the reason", SOON, || {
+            must(cluster.any().admin, &["status"]).contains("is refused: they need about")
+        });
+        let count =
+            || cluster.primaries().map(|node| node.client().call("DBSIZE").int()).sum::<i64>();
+        assert_eq!(count(), 2_000, "nothing was evicted");
+
+        cluster.running().for_each(|node| _ = node.client().call("CONFIG SET maxmemory 18mb"));
+        cluster.wait_until_balanced(2, 0);
+        assert_eq!(count(), 2_000);
+        cluster.apply_until(&[], &unreplicated(1), |said| {
+            !said.good && said.err.contains("would need about")
+        });
+    });
+}
+
+#[test]
+fn a_removed_node_passes_its_slots_on() {
+    isolated(|| {
+        let mut cluster = Cluster::start(4, 6381);
+        cluster.apply(&unreplicated(3));
+        cluster.wait_until_balanced(3, 0);
+        let mut client = cluster.client();
+        data::fill(&mut client);
+        let (samples, load) = (data::content(&mut client), Load::start(&cluster.seeds()));
+        // The leader cannot be removed.
+        let remove = |cluster: &Cluster, is_expected: &dyn Fn(&support::commands::Said) -> bool| {
+            let mut removed = None;
+            eventually("`cluster remove` has its outcome", SOON, || {
+                let candidates = (0..4).rev().filter(|n| {
+                    cluster.nodes[*n]
+                        .as_ref()
+                        .is_some_and(|node| !has_role(node, "spare") || removed == Some(*n))
+                });
+                for n in candidates.collect::<Vec<_>>() {
+                    let said = run_with(
+                        cluster.any().admin,
+                        &["cluster", "remove", &(n + 1).to_string()],
+                        "",
+                    );
+                    if !said.err.contains("is the leader") {
+                        removed = Some(n);
+                        return is_expected(&said);
+                    }
+                }
+                false
+            });
+            removed.expect("a node")
+        };
+        let removed = remove(&cluster, &|said| said.good);
+        cluster.kill(removed);
+        cluster.wait_until_balanced(3, 0);
+        load.wait_for_writes();
+        load.check(&mut client);
+        data::assert_content(&mut client, &samples);
+        remove(&cluster, &|said| said.err.contains("no spare can replace it"));
+    });
+}
+
+#[test]
+fn an_export_during_rebalancing_restores_into_another_cluster() {
+    isolated(|| {
+        let lost = Cluster::start(3, 6381);
+        lost.apply(&unreplicated(2));
+        lost.wait_until_balanced(2, 0);
+        data::fill(&mut lost.client());
+        let samples = data::content(&mut lost.client());
+        let new = Cluster::start(3, 6391);
+        let file = new.folder.path("backup.rdb").display().to_string();
+        lost.apply(&unreplicated(3));
+        // A cluster port lists each shard as a node, and still each key must come once.
+        for from in [lost.node(2).resp, lost.node(0).cluster[1]] {
+            let said = transfer::must(&["export", &file, "--from", &from.to_string()]);
+            assert!(said.starts_with(&format!("{} keys exported", samples.len())), "{said}");
+        }
+        drop(lost);
+
+        new.apply(&unreplicated(2));
+        new.wait_until_balanced(2, 0);
+        new.apply(&unreplicated(3));
+        transfer::must(&["import", &file, "--to", &new.node(1).resp.to_string()]);
+        new.wait_until_balanced(3, 0);
+        data::assert_content(&mut new.client(), &samples);
+        let count = new.running().map(|node| Client::connect(node.resp).call("DBSIZE").int());
+        assert_eq!(count.sum::<i64>(), samples.len() as i64);
+        assert!(new.running().all(|node| gauge(node, "problems") == 0));
+    });
+}
+
+#[test]
+fn a_live_valkey_migrates_into_a_cluster_that_is_rebalancing() {
+    isolated(|| {
+        let cluster = Cluster::start(3, 6381);
+        cluster.apply(&unreplicated(2));
+        cluster.wait_until_balanced(2, 0);
+        let source = Peer::start_with(Kind::Valkey, &["--repl-diskless-sync-delay", "0"]);
+        let follower = Follower::start(source.addr, cluster.any().resp);
+        let (mut writer, load) =
+            (ClusterClient::new(vec![source.addr]), Load::start(&[source.addr]));
+        cluster.apply(&unreplicated(3));
+        data::fill(&mut writer);
+        writer.call("MSET a 1 b 2 c 3");
+        writer.call("DEL a b");
+        cluster.wait_until_balanced(3, 0);
+        load.stop();
+        follower.finish();
+        let mut client = cluster.client();
+        load.check(&mut client);
+        data::assert_content(&mut client, &data::content(&mut writer));
+        assert_eq!(
+            ["a", "b", "c"].map(|key| client.call(&format!("EXISTS {key}")).int()),
+            [0, 0, 1]
+        );
+    });
+}
