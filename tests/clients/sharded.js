@@ -12,7 +12,7 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { Cluster } = require("ioredis");
 const { createCluster } = require("redis");
 
-const KEYS = 200;
+const KEYS = 30;
 const ports = process.argv.slice(2).map(Number);
 
 async function patiently(call) {

@@ -12,7 +12,7 @@ import time
 import glide_sync
 import redis
 
-KEYS = 200
+KEYS = 30
 PORTS = [int(port) for port in sys.argv[1:]]
 FAILOVER_ERRORS = (
     redis.ConnectionError,

@@ -21,6 +21,9 @@ use crate::replication::{ReplicationPort, lease_clock};
 /// How soon a shard looks again when a ring is full, or a slot or its own work is not free yet.
 const RETRY_NS: u64 = Nanos::MILLISECOND.0;
 
+/// Smaller chunks use no credit, so that a walk through nearly empty slots waits for no other thread.
+const FREE_CHUNK_BYTES: usize = 512;
+
 /// Stands for the backup among the clients of dumps. Real clients are numbered from 1.
 const BACKUP: ClientId = ClientId(0);
 
@@ -294,7 +297,9 @@ impl ShardMember {
     }
 
     fn send_chunk(&mut self, buffer: StreamBuffer) {
-        self.port.flags().chunk_credit.fetch_sub(1, Ordering::AcqRel);
+        if buffer.chunk.as_ref().is_none_or(|(_, chunk)| chunk.records.len() >= FREE_CHUNK_BYTES) {
+            self.port.flags().chunk_credit.fetch_sub(1, Ordering::AcqRel);
+        }
         self.buffer = Some(Box::new(buffer));
         self.flush();
     }

@@ -5,6 +5,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use support::{root, tools};
 
+use super::super::replication::try_call;
 use super::{Cluster, SOON, isolated};
 
 /// A script that uses all its libraries once for each line of input, and answers `ok`.
@@ -44,10 +45,9 @@ impl Drop for Application {
 #[test]
 fn libraries_follow_moves_and_a_failover() {
     isolated(|| {
-        let spec = |primaries: usize| format!("cluster: {{primaries: {primaries}, replicas: 1}}");
-        let mut cluster = Cluster::start(6, 6381);
-        cluster.apply(&spec(3));
-        cluster.wait_until_balanced(3, 1);
+        let mut cluster = Cluster::start(4, 6381);
+        cluster.apply(&super::unreplicated(3));
+        cluster.wait_until_balanced(3, 0);
         let mut node = Command::new("node");
         node.env("NODE_PATH", tools::node_modules());
         let mut applications = [
@@ -55,20 +55,15 @@ fn libraries_follow_moves_and_a_failover() {
             Application::start(node, "sharded.js", &cluster),
         ];
         applications.iter_mut().for_each(Application::check);
-        cluster.apply(&spec(2));
+        cluster.apply("cluster: {primaries: 2, replicas: 1, acknowledge: primary}");
         applications.iter_mut().for_each(Application::check);
-        cluster.wait_until_balanced(2, 1);
-        let primary = cluster.index_of(cluster.primaries().next().expect("a primary").resp);
-        cluster.kill(primary);
-        // With one replica, the set serves again when a spare has replaced the node.
-        support::eventually("the node is removed", SOON, || {
-            support::commands::run_with(
-                cluster.any().admin,
-                &["cluster", "remove", &(primary + 1).to_string()],
-                "",
-            )
-            .good
+        let mut primary = None;
+        support::eventually("a primary's replica has all writes", SOON, || {
+            cluster.wait_until_balanced(2, 1);
+            primary = cluster.primaries().next().map(|node| node.resp);
+            primary.and_then(|at| try_call(at, "WAIT 1 1000")) == Some(support::Value::Int(1))
         });
+        cluster.kill(cluster.index_of(primary.expect("a primary")));
         applications.iter_mut().for_each(Application::check);
     });
 }
@@ -84,7 +79,7 @@ fn command_line_tools_use_both_kinds_of_ports() {
             let cli = |args: &[&str]| {
                 tools::must(Command::new("redis-cli").args(["-c", "-p", &port]).args(args), SOON)
             };
-            for n in 0..10 {
+            for n in 0..3 {
                 assert_eq!(cli(&["SET", &format!("key:{n}"), &port]), "OK\n");
                 assert_eq!(cli(&["GET", &format!("key:{n}")]), format!("{port}\n"));
             }

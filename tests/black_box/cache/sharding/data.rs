@@ -1,11 +1,12 @@
 //! Keys of every type, with expiry times and consumer groups, and their exact content.
 
+use base::slot::slot_of;
 use support::Value;
 use support::cluster_client::ClusterClient;
 use support::resp::render;
 
-/// Copies of the samples, each with its own hash tag.
-const COPIES: usize = 12;
+/// The stripes with a copy of the samples. Of each of two primaries, one goes to a third primary and one stays.
+const STRIPES: [u16; 4] = [10, 120, 140, 250];
 /// Far away: 2100.
 const LATER: &str = "4102444800000";
 
@@ -48,7 +49,8 @@ const KEYS: [&str; 13] = [
 ];
 
 fn tags() -> impl Iterator<Item = String> {
-    (0..COPIES).map(|n| format!("{{sample{n}}}"))
+    let tags = (0..).map(|n| format!("{{sample{n}}}"));
+    STRIPES.into_iter().filter_map(move |stripe| tags.clone().find(|tag| slot_of(tag.as_bytes()).get() % 256 == stripe))
 }
 
 /// Writes the samples. A command that a failover interrupts may take effect twice, which does no harm.

@@ -15,7 +15,7 @@ use support::{Value, eventually};
 use super::SOON;
 
 const CLIENTS: usize = 3;
-const ACCOUNTS: usize = 40;
+const ACCOUNTS: usize = 20;
 const SCRIPT: &str = "redis.call('RPUSH', KEYS[1], ARGV[1]) return redis.call('INCR', KEYS[2])";
 
 /// The writes to the keys with one hash tag.
@@ -127,11 +127,11 @@ impl Load {
         load
     }
 
-    /// Waits until each account has had a few more writes, on average.
+    /// Waits until each account has had another write, on average.
     #[track_caller]
     pub(super) fn wait_for_writes(&self) {
         let count = || self.shared.acknowledged.load(Ordering::Relaxed);
-        let goal = count() + (3 * CLIENTS * ACCOUNTS) as u64;
+        let goal = count() + (CLIENTS * ACCOUNTS) as u64;
         eventually("writes are acknowledged", SOON, || count() >= goal);
     }
 

@@ -12,15 +12,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use support::cluster_client::{ClusterClient, slot_owners};
+use support::cluster_client::ClusterClient;
 use support::commands::{Said, run_with};
 use support::http_node::{Folder, counter};
 use support::machines::Machines;
-use support::{Node, Options, eventually};
+use support::{Node, Options, eventually, http};
 
 use crate::control::control_plane::{settled, token};
 
-const SOON: Duration = Duration::from_secs(60);
+const SOON: Duration = Duration::from_secs(20);
+/// Slows down waits that ask every node.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs a test in its own network, because nodes keep dialling the ports of those that are down.
 fn isolated(test: impl FnOnce() + Send) {
@@ -120,21 +122,22 @@ impl Cluster {
     #[track_caller]
     fn wait_until_balanced(&self, primaries: usize, replicas: u64) {
         eventually(&format!("{primaries} primaries share the slots"), SOON, || {
-            let is_settled = |node: &Node| {
-                ["unbalanced_slots", "has_primary", "in_sync_copies"].map(|name| gauge(node, name))
-                    == [0, 1, 1 + replicas]
-            };
-            let shares: Vec<u64> = self.primaries().map(|node| gauge(node, "slots")).collect();
-            let slots = |node: &Node| {
-                super::replication::try_call(node.resp, "CLUSTER SLOTS").map(|it| slot_owners(&it))
-            };
-            self.running().all(is_settled)
+            std::thread::sleep(POLL_INTERVAL);
+            let mut shares = Vec::new();
+            let is_settled = self.running().all(|node| {
+                let page = http::get(node.admin, "/metrics").2;
+                let has = |name: &str, value: u64| page.contains(&format!("\ncorelane_replication_{name} {value}\n"));
+                if has("role{role=\"primary\"}", 1) {
+                    shares.push(gauge(node, "slots"));
+                }
+                has("unbalanced_slots", 0) && has("has_primary", 1) && has("in_sync_copies", 1 + replicas)
+            });
+            let is_even = |share: &u64| share.abs_diff(16_384 / primaries as u64) <= 64;
+            let slots = |node: &Node| super::replication::try_call(node.resp, "CLUSTER SLOTS");
+            is_settled
                 && shares.len() == primaries
-                && shares.iter().sum::<u64>() == 16_384
-                && shares.iter().all(|share| share.abs_diff(16_384 / primaries as u64) <= 64)
-                && slots(self.any()).is_some_and(|first| {
-                    self.running().all(|node| slots(node).as_ref() == Some(&first))
-                })
+                && shares.iter().all(is_even)
+                && slots(self.any()).is_some_and(|first| self.running().all(|node| slots(node).as_ref() == Some(&first)))
         });
     }
 

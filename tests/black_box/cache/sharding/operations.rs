@@ -3,7 +3,7 @@
 use support::cluster_client::ClusterClient;
 use support::commands::{must, run_with};
 use support::peer::{Kind, Peer};
-use support::{Client, eventually};
+use support::{Client, eventually, resp};
 
 use super::super::follow::Follower;
 use super::super::transfer;
@@ -15,7 +15,8 @@ fn a_move_that_does_not_fit_is_refused() {
     isolated(|| {
         let cluster = Cluster::start(3, 6381);
         let (value, mut client) = ("v".repeat(10_000), cluster.node(0).client());
-        (0..2_000).for_each(|n| _ = client.command(&["SET", &format!("key:{n}"), &value]));
+        (0..2_000).for_each(|n| client.send(&resp::request(&["SET", &format!("key:{n}"), &value])));
+        client.replies(2_000);
         for n in 1..3 {
             cluster.node(n).client().call("CONFIG SET maxmemory 6mb maxmemory-policy allkeys-lru");
         }

@@ -83,7 +83,8 @@ fn clients_are_redirected_and_see_each_key_once() {
         first.call("FLUSHDB");
         first.call("SELECT 0");
         let keys: BTreeSet<String> = (0..500).map(|n| format!("key:{n}")).collect();
-        keys.iter().for_each(|key| _ = first.command(&["SET", key, "1"]));
+        first.send(&keys.iter().flat_map(|key| resp::request(&["SET", key, "1"])).collect::<Vec<_>>());
+        first.replies(keys.len());
         cluster.apply(&unreplicated(2));
         cluster.wait_until_balanced(2, 0);
         assert!(first.call("MGET a b").text().starts_with("CROSSSLOT"));
