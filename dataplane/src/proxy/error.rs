@@ -67,9 +67,12 @@ causes! {
     Loop 508 "loop": "The request has passed this proxy too often. The proxies forward it in a loop.";
     MaxForwards 501 "max_forwards": "Max-Forwards is 0, and the proxy does not answer OPTIONS and TRACE itself.";
     BodyTooLarge 413 "body_too_large": "The request body exceeds the maximum size.";
+    BackendHeaderLimit 431 "backend_header_limit": "The request headers exceed the size that the HTTP/2 backend accepts.";
     Denied 403 "denied": "An AccessPolicy does not allow this request.";
     Limited 429 "limited": "The request exceeds a rate limit. Retry-After has the number of seconds to wait.";
     NoBucket 503 "no_bucket": "The rate limiter has no free bucket.";
+    RlsMethod 404 "rls_method": "This port serves only gRPC calls of envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit.";
+    RlsMessage 400 "rls_message": "The call does not have one uncompressed RateLimitRequest with at most 64 descriptors.";
     NoBackend 500 "no_backend": "The route names no existing Service, or all its backends have the weight 0.";
     NoEndpoint 503 "no_endpoint": "The Service has no ready endpoint.";
     Unresolved 503 "unresolved": "The host name of the backend has no address yet. The log has the reason.";

@@ -26,6 +26,7 @@ enum Health {
 #[derive(Debug)]
 struct Peer {
     health: Health,
+    /// When the last pong or response arrived.
     heard: Nanos,
     round_trip: Option<Nanos>,
     has_pinged: bool,
@@ -35,6 +36,7 @@ struct Peer {
 pub(super) struct Peers {
     pub(super) me: MemberId,
     others: BTreeMap<MemberId, Peer>,
+    /// When [`Self::silent`] last ran, to detect pauses of this node.
     checked: Nanos,
 }
 
@@ -73,6 +75,13 @@ impl Peers {
 
     pub(super) fn reachable(&self) -> impl Iterator<Item = MemberId> {
         self.all().filter(|member| self.is_reachable(*member))
+    }
+
+    /// The members that get no requests, since they are down or have only just returned.
+    pub(super) fn absent(&self) -> impl Iterator<Item = MemberId> {
+        let is_absent =
+            |peer: &Peer| matches!(peer.health, Health::Down | Health::Returning { .. });
+        self.others.iter().filter(move |(_, peer)| is_absent(peer)).map(|(member, _)| *member)
     }
 
     pub(super) fn is_reachable(&self, member: MemberId) -> bool {
