@@ -27,6 +27,7 @@ mod lifecycle;
 mod lock_queue;
 mod multi_shard;
 mod node_view;
+mod notices;
 mod output;
 mod parse;
 mod pause;
@@ -48,7 +49,7 @@ use std::sync::Arc;
 
 use shards::blocking::AwaitedKeys;
 use shards::command::{CommandSpec, NodeInfo, lookup};
-use shards::effects::{Slow, Unsubscribed};
+use shards::effects::{Notice, Slow, Unsubscribed};
 use shards::ids::{ClientId, ShardId};
 
 use shards::lock_table::{LockRequest, OpId};
@@ -145,6 +146,8 @@ pub(crate) struct RespServer {
     pause: Option<Pause>,
     /// The change of slots that is under way in a sharded cache.
     slots: slots::SlotChange,
+    /// The version of the node's observers that this shard has read.
+    observers_version: u64,
     /// What a node of several shards needs besides, and one where a script holds locks.
     cross: Option<CrossShard>,
     descriptors: u64,
@@ -195,6 +198,8 @@ pub enum Message {
     Busy(OpId, LockRequest),
     /// Something has taken long: for the shard of its client, or for the first one's logs.
     Slow(Slow),
+    /// Something for monitors or tracking clients.
+    Notice(Notice),
 }
 
 impl RespServer {
@@ -230,6 +235,7 @@ impl RespServer {
             scripts: VecDeque::new(),
             pause: None,
             slots: slots::SlotChange::default(),
+            observers_version: 0,
             cross: setup.shard.map(|me| CrossShard::new(me, now)),
             descriptors: setup.descriptors,
             rng: setup.seed | 1,

@@ -52,7 +52,11 @@ impl RespServer {
             }
         }
         let lost = std::mem::replace(&mut self.slots.kept, admitted | held) - (admitted | held);
-        for conn in self.conns.iter_mut().take(if lost.is_empty() { 0 } else { usize::MAX }) {
+        if lost.is_empty() {
+            return;
+        }
+        cx.shard.invalidate_client_caches();
+        for conn in self.conns.iter_mut() {
             if cx.shard.end_moved_subscriptions(&mut conn.session, &mut conn.reply) {
                 conn.send.enlist(conn.key, &mut self.dirty);
             }

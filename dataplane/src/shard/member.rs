@@ -228,7 +228,7 @@ impl ShardMember {
             rest.reverse();
             Some(OutgoingWalk {
                 id,
-                walk: Walk::new(rest.pop()?),
+                walk: Walk::new(rest.pop()?).with_catalog(),
                 rest,
                 is_held: false,
                 is_following: false,
@@ -246,6 +246,9 @@ impl ShardMember {
         if is_on {
             let _ = shard.store.begin_dump(BACKUP, now); // otherwise the first read reports an error
             shard.store.dump_hidden_slots(BACKUP);
+            if shard.id.0 == 0 {
+                shard.store.add_libraries_to_dump(BACKUP);
+            }
         }
     }
 

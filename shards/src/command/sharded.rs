@@ -151,7 +151,9 @@ pub(super) fn redirect_for(
             }
             missing = missing.or((!served(routing, session).contains(slot)).then_some(slot));
         }
-        let needs_primary = is_export(spec) || first.is_none() && spec.flags.has(Flags::WRITE);
+        let changes_users = matches!(spec.name, "acl|setuser" | "acl|deluser" | "acl|load");
+        let needs_primary =
+            changes_users || is_export(spec) || first.is_none() && spec.flags.has(Flags::WRITE);
         match needs_primary && !routing.is_primary && !session.is_remote {
             true => ControlFlow::Break(Redirect::NotPrimary),
             false => ControlFlow::Continue(()),
@@ -214,6 +216,11 @@ impl Shard {
         !moved.is_empty()
     }
 
+    /// Slots have moved away, so this node can no longer tell tracking clients of changes in them.
+    pub fn invalidate_client_caches(&mut self) {
+        self.tracking.flushed(&mut self.effects.notices);
+    }
+
     /// Queues a message of PUBLISH for the other nodes.
     pub(super) fn publish_to_cluster(&mut self, channel: &[u8], payload: &[u8]) {
         let has_room = |it: &&mut Box<SlotRouting>| {
@@ -259,7 +266,7 @@ impl Shard {
         self.tell_changes();
         self.store.note_changes(false);
         let result = change(&mut self.store);
-        self.store.note_changes(self.settings.notify.any());
+        self.update_hooks();
         result
     }
 }

@@ -44,6 +44,7 @@ pub(super) fn follow(
     let (mut link, len) = Link::open(address).map_err(failed)?;
     read_rdb(link.file(), (&address.name(), len), left_out, &mut |entries| target.write(entries))?;
     left_out.result()?;
+    target.load_libraries(&std::mem::take(&mut left_out.libraries))?;
     link.end_file().map_err(failed)?;
     let is_stopping = stop_flag().map_err(|error| format!("cannot handle signals: {error}"))?;
     println!(

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use base::slot::slot_of;
 use redis::{Pipeline, Value};
-use shards::rdb::{Entry, Value as Held, stream_payload};
+use shards::rdb::{Entry, Value as Held, sketch_payload, stream_payload};
 use shards::time::UnixMs;
 
 use super::destination::{Destination, Unit};
@@ -105,6 +105,29 @@ impl Target {
                 counted(evicted)
             )),
         }
+    }
+
+    /// Loads libraries of functions, and returns how many are new or replaced.
+    pub(super) fn load_libraries(&mut self, codes: &[Vec<u8>]) -> Result<usize, String> {
+        let mut loaded = 0;
+        for code in codes {
+            let mut load = redis::cmd("FUNCTION");
+            load.arg("LOAD")
+                .arg((self.on_existing == OnExisting::Replace).then_some("REPLACE"))
+                .arg(&code[..]);
+            let mut is_loaded = false;
+            for server in self.destination.servers() {
+                match server.ask_one(load.clone()) {
+                    Ok(_) => is_loaded = true,
+                    Err(why)
+                        if self.on_existing == OnExisting::Skip
+                            && why.contains("' already exists") => {}
+                    Err(why) => return Err(why),
+                }
+            }
+            loaded += usize::from(is_loaded);
+        }
+        Ok(loaded)
     }
 
     /// Writes some keys.
@@ -210,6 +233,9 @@ fn put(commands: &mut Pipeline, entry: &Entry, replace: bool) {
         }
         Held::Stream(stream) => {
             commands.cmd("RESTORE").arg(key).arg(0).arg(&stream_payload(stream)[..]);
+        }
+        Held::Sketch(kind, buffer) => {
+            commands.cmd("RESTORE").arg(key).arg(0).arg(&sketch_payload(*kind, buffer)[..]);
         }
         Held::String(_) | Held::Foreign(_) => {}
     }

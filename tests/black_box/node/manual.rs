@@ -104,8 +104,10 @@ fn commands_do_what_their_pages_say() {
         ("docs/replication.md", &["hello\n", "primary  0-16383"]),
         ("docs/sharding.md", &["move 2688 slots", "hello\n"]),
         ("docs/scripts.md", &["5\n"]),
+        ("docs/sketches.md", &["OK\n1\n0\nOK\n3\n3\n"]),
         ("docs/tcp-proxy.md", &["hello from the backend"]),
         ("docs/tls.md", &["hello from the backend\nOK"]),
+        ("docs/users.md", &["OK\nOK\nUser shop has no permissions"]),
     ] {
         let text = page(name);
         let mut script = String::new();

@@ -50,7 +50,9 @@ const KEYS: [&str; 13] = [
 
 fn tags() -> impl Iterator<Item = String> {
     let tags = (0..).map(|n| format!("{{sample{n}}}"));
-    STRIPES.into_iter().filter_map(move |stripe| tags.clone().find(|tag| slot_of(tag.as_bytes()).get() % 256 == stripe))
+    STRIPES.into_iter().filter_map(move |stripe| {
+        tags.clone().find(|tag| slot_of(tag.as_bytes()).get() % 256 == stripe)
+    })
 }
 
 /// Writes the samples. A command that a failover interrupts may take effect twice, which does no harm.

@@ -126,18 +126,24 @@ impl Cluster {
             let mut shares = Vec::new();
             let is_settled = self.running().all(|node| {
                 let page = http::get(node.admin, "/metrics").2;
-                let has = |name: &str, value: u64| page.contains(&format!("\ncorelane_replication_{name} {value}\n"));
+                let has = |name: &str, value: u64| {
+                    page.contains(&format!("\ncorelane_replication_{name} {value}\n"))
+                };
                 if has("role{role=\"primary\"}", 1) {
                     shares.push(gauge(node, "slots"));
                 }
-                has("unbalanced_slots", 0) && has("has_primary", 1) && has("in_sync_copies", 1 + replicas)
+                has("unbalanced_slots", 0)
+                    && has("has_primary", 1)
+                    && has("in_sync_copies", 1 + replicas)
             });
             let is_even = |share: &u64| share.abs_diff(16_384 / primaries as u64) <= 64;
             let slots = |node: &Node| super::replication::try_call(node.resp, "CLUSTER SLOTS");
             is_settled
                 && shares.len() == primaries
                 && shares.iter().all(is_even)
-                && slots(self.any()).is_some_and(|first| self.running().all(|node| slots(node).as_ref() == Some(&first)))
+                && slots(self.any()).is_some_and(|first| {
+                    self.running().all(|node| slots(node).as_ref() == Some(&first))
+                })
         });
     }
 

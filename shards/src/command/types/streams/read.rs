@@ -67,6 +67,7 @@ impl<'a> Request<'a> {
                 let error = "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.";
                 require(is_group, error)?;
                 let (group, consumer) = (args.at(n + 1), args.at(n + 2));
+                super::check_name(consumer)?;
                 request.caller = Some(Caller { group, consumer, now: now.unix_ms().0 });
                 n += 3;
             } else if is(word, "noack") {
