@@ -1,7 +1,7 @@
 //! What operators do with a sharded cache: limit its memory, remove nodes, back it up and restore it.
 
 use support::cluster_client::ClusterClient;
-use support::commands::{must, run_with};
+use support::commands::run_with;
 use support::peer::{Kind, Peer};
 use support::{Client, eventually, resp};
 
@@ -22,7 +22,9 @@ fn a_move_that_does_not_fit_is_refused() {
         }
         cluster.apply(&unreplicated(2));
         eventually("status names the reason", SOON, || {
-            must(cluster.any().admin, &["status"]).contains("is refused: they need about")
+            run_with(cluster.any().admin, &["status"], "")
+                .out
+                .contains("is refused: they need about")
         });
         let count =
             || cluster.primaries().map(|node| node.client().call("DBSIZE").int()).sum::<i64>();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use base::slot::slot_of;
 use support::cluster_client::slot_owners;
-use support::commands::must;
+use support::commands::run_with;
 use support::{Client, eventually, resp};
 
 use super::ledger::Load;
@@ -41,7 +41,7 @@ fn six_nodes_go_from_two_primaries_to_three_and_back_and_lose_a_primary() {
         });
         drop(export);
         eventually("the victim moves its slots", SOON, || {
-            let status = must(cluster.node(victim).admin, &["status"]);
+            let status = run_with(cluster.node(victim).admin, &["status"], "").out;
             status.contains("moving") || !status.contains("wait for an export")
         });
         cluster.kill(victim);
