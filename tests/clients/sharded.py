@@ -35,6 +35,7 @@ def patiently(call, *args):
 
 
 def main():
+    glide_sync.Logger.set_logger_config(glide_sync.LogLevel.OFF)  # it logs each MOVED to standard output
     nodes = [redis.cluster.ClusterNode("127.0.0.1", port) for port in PORTS]
     addresses = [glide_sync.NodeAddress("127.0.0.1", port) for port in PORTS]
     configuration = glide_sync.GlideClusterClientConfiguration(addresses, request_timeout=5000)

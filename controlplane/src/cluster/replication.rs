@@ -146,6 +146,7 @@ impl Cluster {
     pub(crate) fn plan_replication(
         &self,
         spec: ClusterSpec,
+        new_maxmemory: Option<u64>,
     ) -> Result<ReplicationPlan, TopologyError> {
         let (member, deadline) = (&self.member, Instant::now() + VOTERS_TIMEOUT);
         loop {
@@ -182,7 +183,7 @@ impl Cluster {
         }
         map.set_spec(spec);
         let statuses = self.runtime.block_on(member.ask_all(CACHE_STATUS, member.cache_status()));
-        placement::check_rebalancing(&map, &statuses)?;
+        placement::check_rebalancing(&map, &statuses, new_maxmemory)?;
         let has_keys = reports.values().flatten().any(|report| report.has_keys);
         Ok(ReplicationPlan {
             first_set,

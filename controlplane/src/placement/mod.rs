@@ -38,6 +38,16 @@ pub(crate) fn changed_spec(state: &ConfigState, changes: &[DocumentChange]) -> O
     parse_spec(keyspace.text.as_ref()?).filter(|spec| Some(*spec) != spec_of(state))
 }
 
+/// `spec.maxmemory` after these changes, if they change it. The nodes do not have that limit yet.
+pub(crate) fn changed_maxmemory(state: &ConfigState, changes: &[DocumentChange]) -> Option<u64> {
+    let parse = |text: &str| {
+        let limit = &serde_json::from_str::<Value>(text).ok()?["spec"]["maxmemory"];
+        limit.as_u64().or_else(|| crate::resources::formats::bytes(limit.as_str()?))
+    };
+    let new = parse(changes.iter().find(|change| change.key.kind == KIND)?.text.as_ref()?)?;
+    (Some(new) != state.documents().get(&key()).and_then(|old| parse(&old.text))).then_some(new)
+}
+
 /// Whether these changes leave the configuration without `spec.cluster`.
 pub(crate) fn removes_spec(changes: &[DocumentChange]) -> bool {
     let mut keyspaces = changes.iter().filter(|change| change.key.kind == KIND);

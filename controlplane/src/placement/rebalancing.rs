@@ -11,6 +11,7 @@ use super::{CacheStatus, TopologyError};
 pub(crate) fn check_rebalancing(
     map: &ReplicaMap,
     nodes: &BTreeMap<NodeId, Option<CacheStatus>>,
+    new_limit: Option<u64>,
 ) -> Result<(), TopologyError> {
     let status = |set: usize| nodes.get(&map.sets.get(set)?.primary)?.as_ref();
     let mut incoming = BTreeMap::<usize, u64>::new();
@@ -20,11 +21,12 @@ pub(crate) fn check_rebalancing(
         *incoming.entry(transfer.to).or_default() += per_stripe * transfer.stripes.len() as u64;
     }
     for (set, bytes) in incoming {
-        let Some(&CacheStatus { used_bytes, limit_bytes: limit, .. }) = status(set) else {
+        let Some(&CacheStatus { used_bytes, limit_bytes, .. }) = status(set) else {
             continue;
         };
         let (primaries, node, needed) =
             (map.spec.primaries, map.sets[set].primary, used_bytes + bytes);
+        let limit = new_limit.unwrap_or(limit_bytes);
         if limit > 0 && needed > limit {
             return Err(TopologyError::Memory { primaries, node, needed, limit });
         }

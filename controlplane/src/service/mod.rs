@@ -229,7 +229,7 @@ impl ControlPlane {
             let Plan { changes, unchanged, warnings } = plan(&state).map_err(WriteError::Plan)?;
             self.require_features(&changes, dry_run)?;
             let spec = placement::changed_spec(&state, &changes);
-            let replication = self.plan_replication(spec, &changes)?;
+            let replication = self.plan_replication(spec, &state, &changes)?;
             let outcome = |change| views::outcome(&state, change, dry_run);
             let mut documents: Vec<Outcome> = changes.iter().map(outcome).collect();
             let as_before =

@@ -5,7 +5,7 @@ use base::replica_map::{Acknowledge, ClusterSpec};
 use super::{ControlPlane, WriteError};
 use crate::api::Fault;
 use crate::cluster::ReplicationPlan;
-use crate::configuration::DocumentChange;
+use crate::configuration::{ConfigState, DocumentChange};
 use crate::placement::{self, TopologyError};
 
 pub(super) fn warning(text: &str) -> Fault {
@@ -27,11 +27,12 @@ impl ControlPlane {
     pub(super) fn plan_replication(
         &self,
         spec: Option<ClusterSpec>,
+        state: &ConfigState,
         changes: &[DocumentChange],
     ) -> Result<ReplicationPlan, WriteError> {
         let planned = match spec {
             Some(spec) => {
-                self.cluster()?.ok_or(TopologyError::Alone).and_then(|it| it.plan_replication(spec))
+                self.cluster()?.ok_or(TopologyError::Alone).and_then(|it| it.plan_replication(spec, placement::changed_maxmemory(state, changes)))
             }
             None if placement::removes_spec(changes)
                 && self.cluster.get().is_some_and(|it| it.is_sharded()) =>

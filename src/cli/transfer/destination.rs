@@ -46,10 +46,16 @@ impl Destination {
             primaries: BTreeMap::new(),
             needs_order: false,
         };
-        if this.seed.is_in_cluster()? {
-            this.read_slots()?;
-        }
+        this.detect_cluster()?;
         Ok(this)
+    }
+
+    /// Reads the slots if the server is part of a cluster, which it may also become later.
+    pub(super) fn detect_cluster(&mut self) -> Result<(), String> {
+        if !self.is_cluster() && self.seed.is_in_cluster()? {
+            self.read_slots()?;
+        }
+        Ok(())
     }
 
     pub(super) fn is_cluster(&self) -> bool {
@@ -103,8 +109,8 @@ impl Destination {
             }
             let mut last = Vec::new();
             for server in self.servers() {
-                let all = exchange(server, run.iter())?.into_iter();
-                last = all.map(|replies| last_reply(server, replies)).collect::<Result<_, _>>()?;
+                let all = run.iter().zip(exchange(server, run.iter())?);
+                last = all.map(|(unit, replies)| last_reply(server, unit, replies)).collect::<Result<_, _>>()?;
             }
             replies.extend(last);
         }
@@ -129,10 +135,10 @@ impl Destination {
                     if replies.iter().any(is_redirection) && Instant::now() < deadline {
                         rejected.insert(units[n].slot);
                     } else if self.needs_order && rejected.contains(&units[n].slot) {
-                        last_reply(server, replies)?;
+                        last_reply(server, &units[n], replies)?;
                         return Err("a cancelled move of slots has reordered two writes; import again with --replace".into());
                     } else {
-                        done[n] = Some(last_reply(server, replies)?);
+                        done[n] = Some(last_reply(server, &units[n], replies)?);
                     }
                 }
             }
@@ -158,8 +164,17 @@ fn exchange<'a>(
     Ok(units.map(|unit| replies.by_ref().take(unit.commands.len()).collect()).collect())
 }
 
-fn last_reply(server: &Server, replies: Vec<Value>) -> Result<Value, String> {
-    replies.into_iter().try_fold(Value::Nil, |_, reply| server.check(reply))
+/// The last reply of a unit, or its first error with the command's name and first argument.
+fn last_reply(server: &Server, unit: &Unit, replies: Vec<Value>) -> Result<Value, String> {
+    replies.into_iter().zip(&unit.commands).try_fold(Value::Nil, |_, (reply, command)| {
+        server.check(reply).map_err(|error| {
+            let words = command.args_iter().take(2).filter_map(|arg| match arg {
+                redis::Arg::Simple(word) => Some(String::from_utf8_lossy(word)),
+                _ => None,
+            });
+            format!("{error} (at {:.100})", words.collect::<Vec<_>>().join(" "))
+        })
+    })
 }
 
 /// Whether a command has not run, and may run elsewhere or later.

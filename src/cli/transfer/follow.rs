@@ -74,6 +74,7 @@ pub(super) fn follow(
         if begins_to_stop || Instant::now() >= next_report {
             next_report = Instant::now() + REPORT_INTERVAL;
             link.acknowledge().map_err(failed)?;
+            replay.destination.detect_cluster()?;
             let offset = source.info("replication")?.number("master_repl_offset");
             end = end.or(begins_to_stop.then_some(offset));
             let lag = offset.saturating_sub(link.offset);
@@ -165,11 +166,11 @@ impl Replay<'_> {
             return last_select.map_or(Ok(()), |words| self.select(&words));
         }
         for (words, slots) in commands.into_iter().zip(slot_lists) {
-            let step = if is(&words, "MSET") { 2 } else { 1 };
+            let step = if is(&words, "MSET") || is(&words, "MSETNX") { 2 } else { 1 };
             if is(&words, "SELECT") {
                 self.select(&words)?;
             } else if slots.len() > 1
-                && ["MSET", "DEL", "UNLINK"].iter().any(|name| is(&words, name))
+                && ["MSET", "MSETNX", "DEL", "UNLINK"].iter().any(|name| is(&words, name))
             {
                 for (args, slot) in words[1..].chunks(step).zip(slots) {
                     self.push(Some(slot), vec![[&words[..1], args].concat()]);

@@ -36,6 +36,7 @@ fn a_move_that_does_not_fit_is_refused() {
         cluster.apply_until(&[], &unreplicated(1), |said| {
             !said.good && said.err.contains("would need about")
         });
+        cluster.apply_until(&["--dry-run"], &format!("maxmemory: 64mb, {}", unreplicated(1)), |said| said.good);
     });
 }
 
