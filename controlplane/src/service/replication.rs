@@ -31,9 +31,9 @@ impl ControlPlane {
         changes: &[DocumentChange],
     ) -> Result<ReplicationPlan, WriteError> {
         let planned = match spec {
-            Some(spec) => {
-                self.cluster()?.ok_or(TopologyError::Alone).and_then(|it| it.plan_replication(spec, placement::changed_maxmemory(state, changes)))
-            }
+            Some(spec) => self.cluster()?.ok_or(TopologyError::Alone).and_then(|it| {
+                it.plan_replication(spec, placement::changed_maxmemory(state, changes))
+            }),
             None if placement::removes_spec(changes)
                 && self.cluster.get().is_some_and(|it| it.is_sharded()) =>
             {

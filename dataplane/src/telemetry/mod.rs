@@ -13,6 +13,8 @@ pub use stages::{Latency, STAGES, StageTimes, Stages};
 
 use shards::stats::Counter;
 
+use crate::driver::PathCounts;
+
 /// One count, as the metrics page shows it.
 pub struct Metric<S> {
     /// In snake case, without prefix and `_total`.
@@ -64,6 +66,13 @@ counts! {
     counter batches: "Batches of commands executed.";
     counter received_bytes: "Bytes received.";
     counter sent_bytes: "Bytes sent.";
+    counter received_buffered ["socket_received_bytes", "path" = "buffer"]: "Bytes received on all connections of the shard: into a buffer, directly into a value, or by splice.";
+    counter received_direct ["socket_received_bytes", "path" = "direct"]: "Bytes received on all connections of the shard: into a buffer, directly into a value, or by splice.";
+    counter received_spliced ["socket_received_bytes", "path" = "splice"]: "Bytes received on all connections of the shard: into a buffer, directly into a value, or by splice.";
+    counter sent_copied ["socket_sent_bytes", "path" = "copy"]: "Bytes sent on all connections of the shard: with a copy, by splice, with SEND_ZC, or with SEND_ZC that the kernel turned into a copy.";
+    counter sent_spliced ["socket_sent_bytes", "path" = "splice"]: "Bytes sent on all connections of the shard: with a copy, by splice, with SEND_ZC, or with SEND_ZC that the kernel turned into a copy.";
+    counter sent_zero_copy ["socket_sent_bytes", "path" = "zero_copy"]: "Bytes sent on all connections of the shard: with a copy, by splice, with SEND_ZC, or with SEND_ZC that the kernel turned into a copy.";
+    counter sent_zero_copy_fallback ["socket_sent_bytes", "path" = "zero_copy_fallback"]: "Bytes sent on all connections of the shard: with a copy, by splice, with SEND_ZC, or with SEND_ZC that the kernel turned into a copy.";
     counter receives: "Receive completions.";
     counter sends: "Payloads sent.";
     counter pauses: "Times that the node stopped receiving from a client because it had too much unprocessed data.";
@@ -92,6 +101,7 @@ counts! {
     counter refused_descriptors ["refused_connections", "reason" = "descriptors"]: "Connections refused, by reason.";
     counter refused_accepts ["refused_connections", "reason" = "failed"]: "Connections refused, by reason.";
     counter refused_draining ["refused_connections", "reason" = "draining"]: "Connections refused, by reason.";
+    counter refused_dispatch ["refused_connections", "reason" = "server_name"]: "Connections refused, by reason.";
     counter refused_header ["refused_connections", "reason" = "proxy_header"]: "Connections refused, by reason.";
     counter closed_protocol ["closed_connections", "reason" = "protocol"]: "Connections closed, by reason.";
     counter closed_query ["closed_connections", "reason" = "query_limit"]: "Connections closed, by reason.";
@@ -105,6 +115,19 @@ counts! {
     counter closed_quit ["closed_connections", "reason" = "quit"]: "Connections closed, by reason.";
     counter closed_failover ["closed_connections", "reason" = "failover"]: "Connections closed, by reason.";
     counter closed_memory ["closed_connections", "reason" = "memory"]: "Connections closed, by reason.";
+}
+
+impl LoopStats {
+    /// Publishes the driver's counts.
+    pub(crate) fn set_path_counts(&self, counts: PathCounts) {
+        self.received_buffered.set(counts.received_buffered);
+        self.received_direct.set(counts.received_direct);
+        self.received_spliced.set(counts.received_spliced);
+        self.sent_copied.set(counts.sent_copied);
+        self.sent_spliced.set(counts.sent_spliced);
+        self.sent_zero_copy.set(counts.sent_zero_copy);
+        self.sent_zero_copy_fallback.set(counts.sent_zero_copy_fallback);
+    }
 }
 
 counts! {
@@ -139,6 +162,7 @@ counts! {
     counter ejections ["tcp_ejections"]: "Times that an endpoint was paused after failures.";
     counter closed_done ["tcp_closed_connections", "cause" = "done"]: "Ended connections of TCP clients, by cause.";
     counter closed_no_route ["tcp_closed_connections", "cause" = "no_route"]: "Ended connections of TCP clients, by cause.";
+    counter closed_denied ["tcp_closed_connections", "cause" = "denied"]: "Ended connections of TCP clients, by cause.";
     counter closed_no_endpoint ["tcp_closed_connections", "cause" = "no_endpoint"]: "Ended connections of TCP clients, by cause.";
     counter closed_overloaded ["tcp_closed_connections", "cause" = "overloaded"]: "Ended connections of TCP clients, by cause.";
     counter closed_circuit_open ["tcp_closed_connections", "cause" = "circuit_open"]: "Ended connections of TCP clients, by cause.";
@@ -191,6 +215,8 @@ counts! {
     counter http2_requests ["http2_requests"]: "Requests of HTTP/2 clients.";
     counter http2_errors ["http2_closed_connections", "cause" = "protocol_error"]: "HTTP/2 connections that the node closed with an error, by cause.";
     counter http2_limits ["http2_closed_connections", "cause" = "limit"]: "HTTP/2 connections that the node closed with an error, by cause.";
+    counter mirrors_sent ["http_mirrored_requests", "outcome" = "sent"]: "Copies of requests for a RequestMirror filter, by outcome.";
+    counter mirrors_dropped ["http_mirrored_requests", "outcome" = "dropped"]: "Copies of requests for a RequestMirror filter, by outcome.";
     counter rls_ok ["rls_descriptors", "result" = "ok"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_over_limit ["rls_descriptors", "result" = "over_limit"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_unknown ["rls_descriptors", "result" = "unknown"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";

@@ -110,7 +110,9 @@ impl Destination {
             let mut last = Vec::new();
             for server in self.servers() {
                 let all = run.iter().zip(exchange(server, run.iter())?);
-                last = all.map(|(unit, replies)| last_reply(server, unit, replies)).collect::<Result<_, _>>()?;
+                last = all
+                    .map(|(unit, replies)| last_reply(server, unit, replies))
+                    .collect::<Result<_, _>>()?;
             }
             replies.extend(last);
         }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use shards::time::Nanos;
 
-use crate::conn::{Deadline, Keyed};
+use crate::conn::{Deadline, Keyed, ReceivePath};
 use crate::driver::ConnKey;
 use crate::proxy::backend::target::Target;
 use crate::proxy::output::Output;
@@ -22,6 +22,7 @@ pub(super) struct End {
     pub(super) out: Output,
     /// Bytes that have come of it.
     pub(super) received: u64,
+    pub(super) path: ReceivePath,
     /// Whether receiving is stopped, since the other side takes too little.
     pub(super) paused: bool,
     /// Whether it will send no more.
@@ -52,6 +53,8 @@ pub(super) struct Relay {
     /// The side whose reset is passed on once the other side's send queue has drained.
     pub(super) pending_reset: Option<Side>,
     pub(super) tries: u8,
+    /// Whether the target is the client's original destination, which has no substitute.
+    pub(super) is_pinned: bool,
     pub(super) started: Nanos,
     pub(super) alarm: Deadline,
     /// The line of the access log so far, if there is one.
@@ -96,6 +99,7 @@ pub(super) enum CloseReason {
     /// The client's TLS handshake has come to nothing.
     ClientTls,
     NoRoute,
+    Denied,
     NoEndpoint,
     Overloaded,
     CircuitOpen,
@@ -114,6 +118,7 @@ impl CloseReason {
             Self::Done => "-",
             Self::ClientTls => "client_tls",
             Self::NoRoute => "no_route",
+            Self::Denied => "denied",
             Self::NoEndpoint => "no_endpoint",
             Self::Overloaded => "overloaded",
             Self::CircuitOpen => "circuit_open",
@@ -151,6 +156,7 @@ impl End {
             key,
             out: Output::default(),
             received: 0,
+            path: ReceivePath::default(),
             paused: false,
             ended: false,
             finishing: false,
@@ -181,6 +187,7 @@ impl Relay {
             accepted: None,
             pending_reset: None,
             tries: 0,
+            is_pinned: false,
             started: now,
             alarm: Deadline::default(),
             record: Vec::new(),
