@@ -23,7 +23,7 @@ FAILOVER_ERRORS = (
 )
 
 
-def patiently(call, *args):
+def with_retries(call, *args):
     deadline = time.monotonic() + 60
     while True:
         try:
@@ -40,16 +40,16 @@ def main():
     addresses = [glide_sync.NodeAddress("127.0.0.1", port) for port in PORTS]
     configuration = glide_sync.GlideClusterClientConfiguration(addresses, request_timeout=5000)
     clients = {
-        "redis-py": patiently(lambda: redis.RedisCluster(startup_nodes=nodes)),
-        "glide": patiently(glide_sync.GlideClusterClient.create, configuration),
+        "redis-py": with_retries(lambda: redis.RedisCluster(startup_nodes=nodes)),
+        "glide": with_retries(glide_sync.GlideClusterClient.create, configuration),
     }
     for number, _ in enumerate(sys.stdin):
         for name, client in clients.items():
             for key in (f"{name}:{n}" for n in range(KEYS)):
-                before = patiently(client.get, key)
+                before = with_retries(client.get, key)
                 assert before == (str(number - 1).encode() if number else None), (key, before)
-                patiently(client.set, key, str(number))
-        values = patiently(clients["glide"].mget, [f"redis-py:{n}" for n in range(KEYS)])
+                with_retries(client.set, key, str(number))
+        values = with_retries(clients["glide"].mget, [f"redis-py:{n}" for n in range(KEYS)])
         assert values == [str(number).encode()] * KEYS, values
         print("ok", flush=True)
 

@@ -174,6 +174,15 @@ impl Cluster {
                 (ReplicaMap::new(0, ClusterSpec { primaries: 1, ..spec }, set.clone()), Some(set))
             }
         };
+        let statuses = self.runtime.block_on(member.ask_all(CACHE_STATUS, member.cache_status()));
+        // Without a primary's answers, its databases and its memory would go unchecked.
+        let is_silent = |node: &NodeId| {
+            reports.get(node).is_none_or(Option::is_none)
+                || first_set.is_none() && statuses.get(node).is_none_or(Option::is_none)
+        };
+        if let Some(node) = map.sets.iter().map(|set| set.primary).find(is_silent) {
+            return Err(TopologyError::PrimaryUnreachable(node));
+        }
         let primary = map.sets[0].primary;
         if spec.primaries > 1
             && !map.is_sharded()
@@ -182,7 +191,6 @@ impl Cluster {
             return Err(TopologyError::OtherDatabases(primary));
         }
         map.set_spec(spec);
-        let statuses = self.runtime.block_on(member.ask_all(CACHE_STATUS, member.cache_status()));
         placement::check_rebalancing(&map, &statuses, new_maxmemory)?;
         let has_keys = reports.values().flatten().any(|report| report.has_keys);
         Ok(ReplicationPlan {

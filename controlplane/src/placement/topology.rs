@@ -36,6 +36,8 @@ pub(crate) enum TopologyError {
          clients cannot select. Move or remove them"
     )]
     OtherDatabases(NodeId),
+    #[error("cannot change `primaries` while node {0}, a primary, does not respond; try again")]
+    PrimaryUnreachable(NodeId),
     #[error(
         "cannot have {primaries} primaries: node {node} would need about {} MiB of memory, and its \
          limit is {} MiB. Raise maxmemory or remove keys first", needed.div_ceil(1 << 20), limit >> 20

@@ -17,7 +17,7 @@ use super::in_flight::CrossShard;
 use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 
-/// The way to the latest plan for the slots.
+/// This shard's progress towards the latest [`SlotPlan`].
 #[derive(Default)]
 pub(super) struct SlotChange {
     /// A copy of the shard's, for replies that come from other shards.

@@ -107,6 +107,9 @@ impl Destination {
                 replies.extend(self.run_in_cluster(run)?);
                 continue;
             }
+            if self.is_cluster() {
+                self.read_slots()?; // no redirection would reveal a new primary
+            }
             let mut last = Vec::new();
             for server in self.servers() {
                 let all = run.iter().zip(exchange(server, run.iter())?);

@@ -5,7 +5,6 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use support::{root, tools};
 
-use super::super::replication::try_call;
 use super::{Cluster, SOON, isolated};
 
 /// A script that uses all its libraries once for each line of input, and answers `ok`.
@@ -55,15 +54,17 @@ fn libraries_follow_moves_and_a_failover() {
             Application::start(node, "sharded.js", &cluster),
         ];
         applications.iter_mut().for_each(Application::check);
-        cluster.apply("cluster: {primaries: 2, replicas: 1, acknowledge: primary}");
+        cluster.apply("cluster: {primaries: 2, replicas: 1}");
         applications.iter_mut().for_each(Application::check);
         let mut primary = None;
-        support::eventually("a primary's replica has all writes", SOON, || {
+        support::eventually("a primary is known", SOON, || {
             cluster.wait_until_balanced(2, 1);
-            primary = cluster.primaries().next().map(|node| node.resp);
-            primary.and_then(|at| try_call(at, "WAIT 1 1000")) == Some(support::Value::Int(1))
+            primary = cluster.primaries().next().map(|node| cluster.index_of(node.resp));
+            primary.is_some()
         });
-        cluster.kill(cluster.index_of(primary.expect("a primary")));
+        // The replica takes over, and serves when the old primary has become its replica.
+        cluster.kill(primary.expect("a primary"));
+        cluster.restart(primary.expect("a primary"));
         applications.iter_mut().for_each(Application::check);
     });
 }

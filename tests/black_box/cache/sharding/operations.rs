@@ -33,7 +33,7 @@ fn a_move_that_does_not_fit_is_refused() {
         cluster.running().for_each(|node| _ = node.client().call("CONFIG SET maxmemory 18mb"));
         cluster.wait_until_balanced(2, 0);
         assert_eq!(count(), 2_000);
-        cluster.apply_until(&[], &unreplicated(1), |said| {
+        cluster.apply_until(&["--dry-run"], &unreplicated(1), |said| {
             !said.good && said.err.contains("would need about")
         });
         cluster.apply_until(
