@@ -37,4 +37,6 @@ pub mod store;
 pub mod tracking;
 pub mod watch;
 
-pub use base::{ids, link, partition, replica_map, rng, slot, swar, time, timer_wheel};
+pub use base::{
+    ids, link, partition, replica_map, rng, slot, slot_map, stripes, swar, time, timer_wheel,
+};

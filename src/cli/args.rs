@@ -422,8 +422,8 @@ pub(crate) struct ServeOptions {
     /// Address on which the sidecars of other clusters reach exported Services, such as 0.0.0.0:15443.
     #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", value_parser = address_as_in("0.0.0.0:15443"))]
     pub(crate) mesh_gateway: Option<SocketAddr>,
-    /// Address of this node's Redis port that Sentinel clients are told. Default: the address of --resp,
-    /// with the host of the peer address if it listens on all addresses.
+    /// Address of this node's Redis port that Sentinel and cluster clients are told. Default: the address of
+    /// --resp, with the host of the peer address if it listens on all addresses.
     #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::replication::parse_endpoint)]
     pub(crate) resp_announce: Option<shards::replication::Endpoint>,
     /// Kernel interface for network I/O.

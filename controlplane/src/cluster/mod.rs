@@ -62,6 +62,7 @@ pub use node_status::NodeStatus;
 pub use peer_port::PeerPort;
 pub(crate) use peer_port::advertised;
 pub use renewing_programs::ASK_INTERVAL;
+pub(crate) use replication::ReplicationPlan;
 pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 
 /// The number of who has founded the cluster.

@@ -17,7 +17,7 @@ mod check;
 mod diagnostic;
 mod documents;
 mod explain;
-mod formats;
+pub(crate) mod formats;
 mod json;
 mod json_schema;
 mod kinds;

@@ -40,6 +40,7 @@ mod remote;
 mod reservations;
 mod route;
 mod scripts;
+mod slots;
 mod throttle;
 mod timers;
 mod work;
@@ -144,6 +145,8 @@ pub(crate) struct RespServer {
     scripts: VecDeque<RunningScript>,
     /// The pause that clients are known to be in (CLIENT PAUSE).
     pause: Option<Pause>,
+    /// The change of slots that is under way in a sharded cache.
+    slots: slots::SlotChange,
     /// The version of the node's observers that this shard has read.
     observers_version: u64,
     /// What a node of several shards needs besides, and one where a script holds locks.
@@ -232,6 +235,7 @@ impl RespServer {
             blocked: BlockedClients::new(now),
             scripts: VecDeque::new(),
             pause: None,
+            slots: slots::SlotChange::default(),
             observers_version: 0,
             cross: setup.shard.map(|me| CrossShard::new(me, now)),
             descriptors: setup.descriptors,

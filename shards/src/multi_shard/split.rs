@@ -109,7 +109,7 @@ impl<'a> Splitter<'a> {
         Some(match context.scripts.begin(script, args, limits, context.started) {
             Ok(mut run) => {
                 run.caller = context.caller.cloned();
-                let script = ScriptOp::new(run, self.of_script(self.db));
+                let script = ScriptOp::new(run, self.of_script(self.db), context.served);
                 OpCommand::Staged(spec, Box::new(StagedCommand::Script(script)))
             }
             Err(error) => OpCommand::Done(spec, refused_script(&error)),

@@ -2,6 +2,7 @@
 
 pub(super) mod acl;
 pub(super) mod cluster;
+mod cluster_view;
 pub(super) mod config;
 pub(super) mod export;
 pub(super) mod info;
