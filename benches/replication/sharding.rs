@@ -63,8 +63,11 @@ fn under_load(name: &str, node: SocketAddr, work: impl FnOnce()) {
         {
             std::thread::sleep((start + INTERVAL * n).saturating_duration_since(Instant::now()));
             let (key, began) = (format!("key:{:012}", n as usize * 7_919 % KEYS), Instant::now());
-            let words: &[&str] =
-                if n / CLIENTS % 2 == 0 { &["GET", &key] } else { &["SET", &key, &value] };
+            let words: &[&str] = if (n / CLIENTS).is_multiple_of(2) {
+                &["GET", &key]
+            } else {
+                &["SET", &key, &value]
+            };
             errors += u32::from(!client.send(&key, &[words]).is_ok_and(|reply| !reply.is_error()));
             (slowest, requests) = (slowest.max(began.elapsed()), requests + 1);
         }
