@@ -156,7 +156,9 @@ impl World {
     /// The key of a client's next command. In a sharded cache, keys that move are preferred.
     pub(super) fn pick_key(&mut self) -> u8 {
         let first = self.rng.below(KEYS.into()) as u8;
-        let Some(moving) = self.map().moving().filter(|_| first % 4 > 0) else { return first };
+        let Some(moving) = self.map().moving().filter(|_| !first.is_multiple_of(4)) else {
+            return first;
+        };
         let mut keys = (first..KEYS).chain(0..first);
         keys.find(|key| moving.transfer.stripes.contains(slot_of(&[*key]))).unwrap_or(first)
     }
