@@ -178,6 +178,24 @@ impl Tracking {
         self.invalidate_readers(key, writer, notices);
     }
 
+    /// Like [`Self::key_changed`] for a key of another shard. The writer may have read the key again
+    /// before this notice arrived, so it stays a reader if NOLOOP suppresses its invalidation.
+    pub fn remote_key_changed(
+        &mut self,
+        key: &[u8],
+        writer: Option<u64>,
+        notices: &mut Vec<Notice>,
+    ) {
+        let kept = writer.filter(|writer| {
+            self.get(*writer).is_some_and(|tracker| tracker.noloop)
+                && self.readers.get(key).is_some_and(|readers| readers.contains(writer))
+        });
+        self.key_changed(key, writer, notices);
+        if let Some(reader) = kept {
+            self.remember(reader, key);
+        }
+    }
+
     fn invalidate_readers(&mut self, key: &[u8], writer: Option<u64>, notices: &mut Vec<Notice>) {
         let Some(readers) = self.readers.remove(key) else { return };
         self.key_bytes -= key.len();
@@ -235,6 +253,17 @@ mod tests {
             tracking.shrink(10, &mut notices);
         }
         assert_eq!((tracking.counts(), notices.len()), ([1, 10, 10, 0], 90));
+    }
+
+    #[test]
+    fn a_noloop_reader_outlasts_the_late_notice_of_its_own_write() {
+        let (mut tracking, mut notices) = (Tracking::default(), Vec::new());
+        tracking.enable(1, Tracker { noloop: true, ..Tracker::default() });
+        tracking.remember(1, b"k");
+        tracking.remote_key_changed(b"k", Some(1), &mut notices);
+        assert!(notices.is_empty());
+        tracking.remote_key_changed(b"k", None, &mut notices);
+        assert_eq!(notices.len(), 1);
     }
 
     #[test]

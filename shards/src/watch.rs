@@ -27,7 +27,9 @@ pub struct WatchTable {
     broken: BTreeSet<ClientId>,
     /// Keys that somebody waits for, by database, slot and tag.
     awaited: BTreeSet<AwaitedKey>,
-    /// Those of them that have changed since.
+    /// The number of XREADGROUP clients on each awaited key. Deleting the key unblocks them.
+    group_readers: BTreeMap<AwaitedKey, usize>,
+    /// Awaited keys that have changed since.
     ready: ReadyKeys,
 }
 
@@ -125,6 +127,26 @@ impl WatchTable {
     /// How many keys somebody waits for.
     pub fn awaited(&self) -> usize {
         self.awaited.len()
+    }
+
+    /// Counts a client that blocks on a key with XREADGROUP.
+    pub fn add_group_reader(&mut self, key: AwaitedKey) {
+        *self.group_readers.entry(key).or_default() += 1;
+    }
+
+    /// Undoes [`Self::add_group_reader`].
+    pub fn remove_group_reader(&mut self, key: AwaitedKey) {
+        if let Entry::Occupied(mut readers) = self.group_readers.entry(key) {
+            *readers.get_mut() -= 1;
+            if *readers.get() == 0 {
+                readers.remove();
+            }
+        }
+    }
+
+    /// The number of keys on which XREADGROUP clients are blocked.
+    pub fn awaited_by_groups(&self) -> usize {
+        self.group_readers.len()
     }
 
     /// Nobody waits for a key any more.

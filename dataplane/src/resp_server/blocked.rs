@@ -73,6 +73,10 @@ enum Waiter {
 }
 
 impl Waiter {
+    fn is_group_reader(&self) -> bool {
+        matches!(self, Self::Command { command, .. } if command.spec.name == "xreadgroup")
+    }
+
     fn kind(&self) -> Kind {
         match self {
             Self::Command { command, .. } => awaited_kind(command.spec),
@@ -185,9 +189,13 @@ impl RespServer {
         waiter: Waiter,
     ) {
         cx.node[usize::from(cx.shard.id.0)].waiters.add(waiter.kind(), 1);
+        let is_group_reader = waiter.is_group_reader();
         let number = self.blocked.queue.push(db, &keys, (client, waiter));
         for key in self.blocked.queue.keys_of(number) {
             cx.shard.store.watches.expect(*key);
+            if is_group_reader {
+                cx.shard.store.watches.add_group_reader(*key);
+            }
         }
         let before = self.blocked.numbers.insert(client, number);
         debug_assert!(before.is_none(), "a client waits for one command at a time");
@@ -206,6 +214,9 @@ impl RespServer {
         cx.node[usize::from(cx.shard.id.0)].waiters.add(waiter.kind(), -1);
         let watches = &mut cx.shard.store.watches;
         unwanted.iter().for_each(|key| watches.expect_no_more(*key));
+        if waiter.is_group_reader() {
+            keys.iter().for_each(|key| watches.remove_group_reader(*key));
+        }
         match waiter {
             Waiter::Command { timer: Some(timer), .. } => {
                 self.wheel.cancel(timer);

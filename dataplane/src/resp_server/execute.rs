@@ -278,6 +278,8 @@ impl RespServer {
             Flow::Close => {
                 let quits = spec.is_some_and(|spec| spec.name == "quit");
                 conn.closing = Some(if quits { Reason::Quit } else { Reason::Killed });
+                // The socket may linger, but other clients must see this one as gone.
+                shards::command::leave(cx.shard, &mut conn.session);
             }
             Flow::Pending(op) => {
                 conn.gate = Gate::Long(Box::new(op));

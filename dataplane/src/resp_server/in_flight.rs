@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
+use shards::command::{BUSY, FUNCTION_BUSY};
 use shards::command::{CommandSpec, OperationTimer, OwnedArgs};
 use shards::fault;
 use shards::ids::{ClientId, DbId, ShardId, SlotId};
@@ -65,7 +66,7 @@ pub(super) struct CrossShard {
     /// Operations that began here and may run scripts, and when; none of them is known as busy.
     pub(super) scripts: Vec<(u64, Nanos)>,
     /// Locks of scripts that have taken too long for anybody to wait for them.
-    pub(super) busy: Vec<(OpId, LockRequest)>,
+    pub(super) busy: Vec<BusyScript>,
     /// By which number a snapshot has asked for the slot that it waits for.
     pub(super) snapshot: Option<OpId>,
     /// Connections that may go on with what waits behind their replies.
@@ -189,8 +190,20 @@ impl CrossShard {
 }
 
 /// Whether one of these locks has a slot.
-pub(super) fn is_busy_with(busy: &[(OpId, LockRequest)], slot: SlotId) -> bool {
-    busy.iter().any(|(_, held)| held.contains(slot))
+pub(super) fn is_busy_with(busy: &[BusyScript], slot: SlotId) -> bool {
+    busy.iter().any(|script| script.slots.contains(slot))
+}
+
+/// The BUSY error, which names the command that kills the busy script.
+pub(super) fn busy_error(busy: &[BusyScript]) -> &'static str {
+    if busy.iter().any(|script| script.is_function) { FUNCTION_BUSY } else { BUSY }
+}
+
+/// A script that has held its locks for longer than `busy-reply-threshold`.
+pub(super) struct BusyScript {
+    pub(super) op: OpId,
+    pub(super) slots: LockRequest,
+    pub(super) is_function: bool,
 }
 
 /// An operation that began here.

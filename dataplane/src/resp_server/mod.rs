@@ -192,7 +192,7 @@ pub enum Message {
     /// A script has come to a shard for the first time.
     Learn(Arc<Script>),
     /// A script has held these slots for so long that nobody waits for them any more.
-    Busy(OpId, LockRequest),
+    Busy { op: OpId, slots: LockRequest, is_function: bool },
     /// Something has taken long: for the shard of its client, or for the first one's logs.
     Slow(Slow),
     /// Something for monitors or tracking clients.

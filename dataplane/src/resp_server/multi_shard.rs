@@ -128,7 +128,7 @@ impl RespServer {
             if let (Some(op), Some(cross)) = (ended, &mut self.cross) {
                 // The first in line is popped first.
                 ready.extend(cross.home.release(op).into_iter().rev());
-                cross.busy.retain(|(busy, _)| *busy != op);
+                cross.busy.retain(|script| script.op != op);
             }
             ended = match ready.pop() {
                 Some(Granted::Task(task)) => self.step_task(cx, RunningTask::from(task)),

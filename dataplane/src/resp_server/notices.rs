@@ -65,7 +65,8 @@ impl RespServer {
             }
             Notice::KeyChanged(key, writer) => {
                 let own = writer.filter(|writer| writer.shard == shard.id);
-                shard.tracking.key_changed(&key, own.map(|writer| writer.connection), &mut caused);
+                let own = own.map(|writer| writer.connection);
+                shard.tracking.remote_key_changed(&key, own, &mut caused);
             }
             Notice::Flushed => shard.tracking.flushed(&mut caused),
             Notice::RedirectTargetGone(target) => shard.tracking.break_redirects(target),

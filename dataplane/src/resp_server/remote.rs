@@ -6,7 +6,7 @@
 
 #![forbid(unsafe_code)]
 
-use shards::command::{Args, BUSY, ConnStats, Flow, dispatch, each_slot};
+use shards::command::{Args, ConnStats, Flow, dispatch, each_slot};
 use shards::effects::Unsubscribed;
 use shards::fault;
 use shards::ids::{ClientId, ShardId, SlotId};
@@ -17,7 +17,7 @@ use shards::store::{Blob, EntryHint};
 
 use super::batch::{Batch, BatchEntry, Source};
 use super::conn::{Gate, Place};
-use super::in_flight::{CrossShard, RemoteBatch, is_busy_with};
+use super::in_flight::{BusyScript, CrossShard, RemoteBatch, busy_error, is_busy_with};
 use super::lock_queue::{RemoteConn, WaitingCommand};
 use super::pubsub::number_of;
 use super::{Message, RespServer};
@@ -110,7 +110,7 @@ impl RespServer {
             each_slot(remote_session, head.spec, &args, &mut |slot| slots.push(slot));
             waits |= slots.iter().any(|slot| home.is_locked(*slot));
             if waits && slots.iter().any(|slot| is_busy_with(busy, *slot)) {
-                reply.error(BUSY.as_bytes());
+                reply.error(busy_error(busy).as_bytes());
                 return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
             }
             if waits {
@@ -215,7 +215,9 @@ impl RespServer {
             Message::Notice(notice) => self.handle_notice(cx, notice),
             Message::Learn(script) => cx.shard.scripts.add(script, false),
             Message::Slow(slow) => cx.shard.log_slow(slow),
-            Message::Busy(op, slots) => cross.busy.push((op, slots)),
+            Message::Busy { op, slots, is_function } => {
+                cross.busy.push(BusyScript { op, slots, is_function });
+            }
             Message::Unsubscribe(Unsubscribed { topic, name, subscriber }) => {
                 cx.shard.subscriptions.remove(topic, &name, subscriber);
             }

@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{
-    self, Args, BUSY, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group, OperationTimer,
+    self, Args, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group, OperationTimer,
     RequestPolicy, Shard, command_target, dispatch, each_slot, home_of_one_key, learn_script,
     needs_whole_shard, script_context,
 };
@@ -22,7 +22,7 @@ use super::RespServer;
 use super::batch::{Batch, BatchEntry};
 use super::blocked_across::WaitAcross;
 use super::conn::{Conn, Gate, Place};
-use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, reply_to};
+use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, busy_error, reply_to};
 use super::lock_queue::{RemoteConn, WaitingCommand};
 use super::node_view::{NodeView, traffic};
 use super::pause::waits_for_pause;
@@ -246,6 +246,12 @@ impl RespServer {
     }
 }
 
+fn uses_keys(spec: &CommandSpec) -> bool {
+    spec.flags.has(Flags::READONLY)
+        || spec.flags.has(Flags::WRITE)
+        || spec.request_policy == RequestPolicy::Script
+}
+
 fn own_traffic<D: Driver>(
     spec: Option<&'static CommandSpec>,
     conn: &Conn,
@@ -272,6 +278,9 @@ impl<D: Driver> RequestContext<'_, D> {
         match target {
             // What is no key's is done after all that went before.
             CommandTarget::Local if !self.conn.in_flight.is_empty() => Routed::Queued,
+            CommandTarget::Local if self.is_behind_busy_function() && spec.name == "ping" => {
+                self.refuse_busy()
+            }
             CommandTarget::Local => self.here(request),
             CommandTarget::Shard(home) if !self.conn.in_flight.may_send(home, is_write(spec)) => {
                 Routed::Queued
@@ -280,8 +289,20 @@ impl<D: Driver> RequestContext<'_, D> {
             CommandTarget::Shard(_) if self.cross.home.is_idle() => self.here(request),
             CommandTarget::Shard(_) => self.here_unless_held(spec, request),
             CommandTarget::MultiShard if !self.conn.in_flight.is_empty() => Routed::Queued,
+            CommandTarget::MultiShard if self.is_behind_busy_function() && uses_keys(spec) => {
+                self.refuse_busy()
+            }
             CommandTarget::MultiShard => self.begin(spec, &request.args),
         }
+    }
+
+    /// Whether a busy function has locked all keys and the client can be told so at once.
+    fn is_behind_busy_function(&self) -> bool {
+        let session = &self.conn.session;
+        self.cross.busy.iter().any(|script| script.is_function)
+            && session.authenticated
+            && session.transaction.is_none()
+            && session.replies == ReplyMode::On
     }
 
     fn here(&mut self, request: &Request<'_>) -> Routed {
@@ -331,8 +352,9 @@ impl<D: Driver> RequestContext<'_, D> {
 
     /// A script holds what the client wants, and has for too long.
     fn refuse_busy(&mut self) -> Routed {
-        self.conn.order.buffer(&mut self.conn.reply).error(BUSY.as_bytes());
-        self.shard.stats.count_error(BUSY);
+        let error = busy_error(&self.cross.busy);
+        self.conn.order.buffer(&mut self.conn.reply).error(error.as_bytes());
+        self.shard.stats.count_error(error);
         Routed::Done(Flow::Done)
     }
 

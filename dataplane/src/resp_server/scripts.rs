@@ -13,7 +13,7 @@
 #![forbid(unsafe_code)]
 
 use shards::blocking::BlockedCommand;
-use shards::command::{BUSY, ConnStats, each_slot, needs_whole_shard, resume_script};
+use shards::command::{ConnStats, each_slot, is_function_call, needs_whole_shard, resume_script};
 use shards::ids::ClientId;
 
 use shards::lock_table::{LockRequest, OpId, SlotSet};
@@ -23,7 +23,7 @@ use shards::script::ScriptRun;
 use shards::slow_log::{ShownArgs, SlowCommand};
 use shards::time::Now;
 
-use super::in_flight::{CrossShard, is_busy_with};
+use super::in_flight::{BusyScript, CrossShard, busy_error, is_busy_with};
 use super::lock_queue::RemoteConn;
 use super::pubsub::number_of;
 use super::{Message, RespServer};
@@ -116,8 +116,10 @@ impl RespServer {
         let threshold = cx.shard.settings.busy_reply_threshold.saturating_mul(1_000_000);
         let late = threshold > 0 && cx.now.mono.since(script.since.mono).0 > threshold;
         if late && !std::mem::replace(&mut script.busy, true) {
-            let slots = script.slots.clone().map(|slots| (script.op, slots));
-            self.cross.iter_mut().for_each(|cross| cross.busy.extend(slots.clone()));
+            let (op, is_function) = (script.op, is_function_call(script.command.spec));
+            if let (Some(cross), Some(slots)) = (&mut self.cross, script.slots.clone()) {
+                cross.busy.push(BusyScript { op, slots, is_function });
+            }
         }
     }
 
@@ -129,7 +131,7 @@ impl RespServer {
                 lock_queue.withdraw(home, |slot| is_busy_with(busy, slot))
         {
             let mut reply = Reply::new(waiting.protocol);
-            reply.error(BUSY.as_bytes());
+            reply.error(busy_error(busy).as_bytes());
             self.answer_blocked(cx, client, waiting.reply_to, reply);
             self.run_line(cx, client, None, &[]);
             self.run_granted(cx, granted.into_iter().rev().collect(), None);
@@ -153,17 +155,19 @@ impl RespServer {
             let held = begun.operation.held_by_script();
             let is_late = threshold > 0 && cx.now.mono.since(*since).0 > threshold;
             if is_late && !held.is_empty() {
-                late.push((begun.operation.id(), held.to_vec()));
+                let is_function = begun.operation.commands().any(is_function_call);
+                late.push((begun.operation.id(), held.to_vec(), is_function));
                 return false;
             }
             true
         });
-        for (op, locks) in late {
+        for (op, locks, is_function) in late {
             for (shard, slots) in locks {
                 if shard == cx.shard.id {
-                    busy.push((op, slots));
+                    busy.push(BusyScript { op, slots, is_function });
                 } else if let Some(mesh) = &mut cx.mesh {
-                    mesh.post(shard, message::Message::Resp(Message::Busy(op, slots)));
+                    let busy = Message::Busy { op, slots, is_function };
+                    mesh.post(shard, message::Message::Resp(busy));
                 }
             }
         }
@@ -171,7 +175,7 @@ impl RespServer {
 
     fn end_script<D: Driver>(&mut self, cx: &mut Context<'_, D>, script: RunningScript) {
         let RunningScript { client, reply_to, command, run, op, .. } = script;
-        self.cross.iter_mut().for_each(|cross| cross.busy.retain(|(busy, _)| *busy != op));
+        self.cross.iter_mut().for_each(|cross| cross.busy.retain(|script| script.op != op));
         let mut reply = Reply::new(command.protocol);
         run.finish(&mut reply);
         self.blocked.session.stands_for = Some((client.shard, number_of(client.conn)));

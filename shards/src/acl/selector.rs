@@ -15,6 +15,27 @@ const CATEGORIES: [&str; 21] = [
     "connection", "transaction", "scripting",
 ];
 
+/// Commands of Valkey that Corelane lacks. Rules may name them, so that existing users carry over.
+#[rustfmt::skip]
+const UNSUPPORTED_COMMANDS: &[&str] = &[
+    "debug", "failover", "migrate", "pfdebug", "pfselftest", "psync", "restore-asking", "waitaof",
+    "module|load", "module|loadex", "module|unload", "cluster|addslots", "cluster|addslotsrange",
+    "cluster|bumpepoch", "cluster|cancelslotmigrations", "cluster|delslots",
+    "cluster|delslotsrange", "cluster|failover", "cluster|flushslot", "cluster|flushslots",
+    "cluster|forget", "cluster|getslotmigrations", "cluster|meet", "cluster|migrateslots",
+    "cluster|replicate", "cluster|reset", "cluster|saveconfig", "cluster|set-config-epoch",
+    "cluster|setslot", "cluster|slot-stats", "cluster|syncslots",
+];
+
+/// Whether a rule names an unsupported command, or allows one with a first argument.
+fn is_unsupported(name: &[u8], is_allowed: bool) -> bool {
+    UNSUPPORTED_COMMANDS.iter().any(|command| match name.strip_prefix(command.as_bytes()) {
+        Some([]) => true,
+        Some([b'|', _, ..]) => is_allowed && !command.contains('|'),
+        _ => false,
+    })
+}
+
 /// One bit for each category, by the number of the command.
 static CATEGORY_BITS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     let bit = |name: &&str| category_bit(&name.as_bytes()[1..]).unwrap_or(0);
@@ -126,6 +147,8 @@ impl Selector {
             COMMANDS.iter().filter(|spec| is_member(spec)).collect()
         } else if let Some(spec) = find_command(name) {
             vec![spec]
+        } else if is_unsupported(name, is_allowed) {
+            Vec::new()
         } else if is_allowed {
             return self.allow_first_arg(name);
         } else {

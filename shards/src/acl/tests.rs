@@ -42,3 +42,35 @@ fn a_new_requirepass_overrides_stored_passwords() {
     assert!(stored.clone().with_requirepass(&with("old")).is_open());
     assert!(!stored.with_requirepass(&Settings { is_reachable: true, ..with("old") }).is_open());
 }
+
+#[test]
+fn a_rotated_password_survives_a_restart() {
+    let with = |password: &str| Settings { requirepass: password.into(), ..Settings::default() };
+    let mut stored = User::initial_default();
+    stored.apply(b">own", false).unwrap();
+    stored.replace_requirepass(&with(""));
+    let restart = |rotated: &str, file: &str| {
+        let body = stored.with_rotated_password(&with(rotated)).unwrap().encode();
+        let user = User::decode(DEFAULT_USER, &body).unwrap().with_requirepass(&with(file));
+        ["own", "new", "file"].map(|password| user.accepts(password.as_bytes()))
+    };
+    assert_eq!(restart("new", ""), [false, true, false]);
+    assert_eq!(restart("new", "file"), [false, false, true]);
+    assert_eq!(restart("", ""), [true; 3]);
+}
+
+#[test]
+fn rules_for_unsupported_commands_are_kept() {
+    let mut user = User::new(b"u", false);
+    for rule in ["+@all", "-DEBUG", "+debug|sleep", "-migrate", "+failover", "-cluster|meet"] {
+        user.apply(rule.as_bytes(), false).unwrap();
+    }
+    for rule in ["-nonsense", "-debug|sleep", "+debug|", "+cluster|nonsense"] {
+        assert!(user.apply(rule.as_bytes(), false).is_err(), "{rule}");
+    }
+    let loaded = User::decode(b"u", &user.encode()).unwrap();
+    assert!(
+        loaded.describe().ends_with(b"+@all -debug +debug|sleep -migrate +failover -cluster|meet")
+    );
+    assert!(loaded.selectors[0].commands.iter().all(|is_allowed| *is_allowed));
+}

@@ -107,10 +107,16 @@ impl User {
         self.replaced_requirepass = Some(hash(&settings.requirepass));
     }
 
-    /// The default user with `requirepass` as its password again; `None` if it has no other.
-    pub(crate) fn without_own_passwords(&self) -> Option<Self> {
+    /// The default user with `requirepass` in place of its stored passwords; `None` if it has none.
+    /// The new password is stored too, because a restart forgets the setting and would open the node.
+    pub(crate) fn with_rotated_password(&self, settings: &Settings) -> Option<Self> {
         self.replaced_requirepass?;
-        Some(Self { replaced_requirepass: None, ..self.clone() })
+        let mut user =
+            Self { replaced_requirepass: None, ..self.clone() }.with_requirepass(settings);
+        if !settings.requirepass.is_empty() {
+            user.replace_requirepass(settings);
+        }
+        Some(user)
     }
 
     /// Applies one rule of ACL SETUSER. A selector in parentheses is one rule.

@@ -76,7 +76,8 @@ impl Shard {
 
     /// CONFIG SET requirepass replaces the passwords that ACL SETUSER gave the default user.
     pub(super) fn reset_default_passwords(&mut self) {
-        if let Some(user) = self.users.stored_default().and_then(User::without_own_passwords) {
+        let stored = self.users.stored_default();
+        if let Some(user) = stored.and_then(|user| user.with_rotated_password(&self.settings)) {
             self.define(Section::User, DEFAULT_USER, &user.encode());
         }
     }

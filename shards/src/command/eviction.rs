@@ -47,7 +47,7 @@ impl Shard {
 
     /// Bytes that count for `maxmemory`: not those of deleted values that the journal still writes, as
     /// nobody could make room by deleting more.
-    fn memory_for_limit(&self) -> u64 {
+    pub(super) fn memory_for_limit(&self) -> u64 {
         let recorder = self.store.recorder.as_ref();
         let abandoned = recorder.map_or(0, |recorder| recorder.abandoned_bytes());
         self.memory_used().saturating_sub(abandoned) as u64

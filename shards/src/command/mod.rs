@@ -62,7 +62,9 @@ pub use policy::{
     needs_whole_shard, resolve,
 };
 pub use redirect::ClusterNode;
-pub use scripting::{BUSY, learn_script, resume_script, script_context};
+pub use scripting::{
+    BUSY, FUNCTION_BUSY, is_function_call, learn_script, resume_script, script_context,
+};
 pub(crate) use scripting::{reach_of, refused_script, script_of, unknown_script};
 pub use server::export::ExportFraming;
 pub(crate) use server::info::joined as joined_info;

@@ -36,12 +36,16 @@ const UNINTERRUPTED: Nanos = Nanos(5 * Nanos::SECOND.0);
 /// What clients are told who want something that a script has held for too long.
 pub const BUSY: &str =
     "BUSY Valkey is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
+/// The [`BUSY`] error while a function runs.
+pub const FUNCTION_BUSY: &str =
+    "BUSY Valkey is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.";
 
 fn is_by_name(spec: &CommandSpec) -> bool {
     spec.name.starts_with("evalsha") || is_function_call(spec)
 }
 
-fn is_function_call(spec: &CommandSpec) -> bool {
+/// Whether the command is FCALL or its read-only variant.
+pub fn is_function_call(spec: &CommandSpec) -> bool {
     spec.name.starts_with("fcall")
 }
 
@@ -348,7 +352,7 @@ pub(super) fn kill(c: &mut Context<'_>) -> Done {
             return Err(CommandError::Text(BUSY));
         }
         None if c.shard.scripts.is_running() => {
-            return Err(CommandError::Other(BUSY.replace("SCRIPT KILL", "FUNCTION KILL")));
+            return Err(CommandError::Text(FUNCTION_BUSY));
         }
         None => {
             return Err(CommandError::Text("NOTBUSY No scripts in execution right now."));

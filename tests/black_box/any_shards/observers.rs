@@ -2,9 +2,10 @@
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 use support::http_node::Folder;
-use support::{Client, Node, Options, Value, resp};
+use support::{Client, Node, Options, Value, eventually, resp};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
@@ -74,6 +75,51 @@ fn invalidations_are_redirected_to_a_subscriber() {
         reader.call(&format!("SET {key} 1"));
         expect_invalidation(&mut subscriber, key);
     }
+}
+
+#[test]
+fn quit_breaks_a_redirect_while_the_socket_stays_open() {
+    let node = Node::start("epoll");
+    let (mut target, mut writer) = (node.client(), node.client());
+    let id = target.call("CLIENT ID").int();
+    let mut reader = tracking(&node, &format!("REDIRECT {id}"));
+    reader.call("GET a");
+    assert_eq!(target.call("QUIT"), Value::ok());
+    // The reader's shard may hear of the QUIT later than the target gets its reply.
+    eventually("a broken redirect", Duration::from_secs(10), || {
+        resp::render(&reader.call("CLIENT TRACKINGINFO")).contains("broken_redirect")
+    });
+    writer.call("SET a 1");
+    assert!(resp::render(&reader.reply()).contains("tracking-redir-broken"));
+}
+
+#[test]
+fn group_readers_count_as_blocked_on_nokey() {
+    let node = Node::start("epoll");
+    let (mut reader, mut popper, mut client) = (node.client(), node.client(), node.client());
+    client.call("XGROUP CREATE s g $ MKSTREAM");
+    reader.send(&resp::request(&[
+        "XREADGROUP",
+        "GROUP",
+        "g",
+        "c",
+        "BLOCK",
+        "0",
+        "STREAMS",
+        "s",
+        ">",
+    ]));
+    popper.send(&resp::request(&["BLPOP", "list", "0"]));
+    let expect = |client: &mut Client, all: u8, on_nokey: u8| {
+        let lines = format!("total_blocking_keys:{all}\r\ntotal_blocking_keys_on_nokey:{on_nokey}");
+        eventually(&lines, Duration::from_secs(10), || {
+            client.call("INFO clients").text().contains(&lines)
+        });
+    };
+    expect(&mut client, 2, 1);
+    client.call("DEL s");
+    expect(&mut client, 1, 0);
+    assert!(client.call("INFO memory").text().contains("mem_not_counted_for_evict:"));
 }
 
 #[test]

@@ -102,6 +102,23 @@ fn a_busy_script_is_told_of(driver: &str) {
     assert_eq!(client.call("INCR held").int(), 2);
 }
 
+fn a_busy_function_refuses_ping_and_names_function_kill(driver: &str) {
+    let node = Node::start(driver);
+    let (mut busy, mut client) = (node.client(), node.client());
+    assert_eq!(client.call("CONFIG SET busy-reply-threshold 10"), Value::ok());
+    let code = "#!lua name=lib\nserver.register_function('spin', function() while true do end end)";
+    assert_eq!(client.command(&["FUNCTION", "LOAD", code]).text(), "lib");
+    busy.send(&resp::request(&["FCALL", "spin", "0"]));
+    eventually("BUSY for PING", SOON, || client.call("PING").text().starts_with("BUSY"));
+    for line in ["PING", "GET a", "GET b", "GET c", "MGET a b c", "SCRIPT KILL"] {
+        let error = error_of(&client.call(line));
+        assert!(error.starts_with("BUSY") && error.contains("FUNCTION KILL"), "{line}: {error}");
+    }
+    assert_eq!(client.call("FUNCTION KILL"), Value::ok());
+    assert!(error_of(&busy.reply()).contains("FUNCTION KILL"));
+    eventually("PONG", SOON, || client.call("PING").text() == "PONG");
+}
+
 /// A client that waits gets what a script pushes, and one that watches hears of it.
 fn a_script_wakes_those_who_wait(driver: &str) {
     let node = Node::start(driver);
@@ -134,6 +151,7 @@ on_each_driver!(
     others_go_on_beside_a_long_script,
     a_long_script_is_atomic,
     a_busy_script_is_told_of,
+    a_busy_function_refuses_ping_and_names_function_kill,
     a_script_wakes_those_who_wait,
     a_client_that_has_gone_stops_no_script,
 );

@@ -17,6 +17,8 @@ pub(crate) const NO_REDIRECT_TARGET: CommandError =
     CommandError::Text("ERR The client ID you want redirect to does not exist");
 /// Prefixes of one client. Each changed key is compared with all of them.
 const MAX_PREFIXES: usize = 1_024;
+/// Total length of one client's prefixes, which do not count for `maxmemory`.
+const MAX_PREFIX_BYTES: usize = 64 << 10;
 
 #[derive(Default)]
 struct Options<'a> {
@@ -92,6 +94,10 @@ fn check_prefixes(new: &[&[u8]], existing: &BTreeSet<Box<[u8]>>) -> Done {
         return Err(CommandError::Other(format!(
             "ERR A client has at most {MAX_PREFIXES} prefixes"
         )));
+    }
+    let all = new.iter().copied().chain(existing.iter().map(|prefix| &**prefix));
+    if all.map(<[u8]>::len).sum::<usize>() > MAX_PREFIX_BYTES {
+        return Err(CommandError::Text("ERR The prefixes of a client are limited to 64 KiB"));
     }
     for (n, prefix) in new.iter().enumerate() {
         let existing = existing.iter().map(|other| ("an existing", &**other));

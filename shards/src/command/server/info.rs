@@ -131,6 +131,7 @@ fn clients(c: &Context<'_>, out: &mut String) {
     line(out, "total_watched_keys", watched);
     line(out, "tracking_clients", c.shard.tracking.clients());
     line(out, "total_blocking_keys", c.shard.store.watches.awaited());
+    line(out, "total_blocking_keys_on_nokey", c.shard.store.watches.awaited_by_groups());
     let pause = c.shard.pause.at(c.now);
     let left = pause.map_or(0, |pause| pause.until.since(c.now.mono).0.div_ceil(1_000_000));
     line(out, "paused_reason", if pause.is_some() { "client_pause" } else { "none" });
@@ -200,6 +201,8 @@ fn memory(c: &Context<'_>, out: &mut String) {
     line(out, "mem_fragmentation_ratio", ratio(resident, used));
     let mut clients = 0;
     c.each_client(&mut |_, stats| clients += stats.unread + stats.unsent);
+    let not_counted = c.shard.memory_used() as u64 - c.shard.memory_for_limit();
+    line(out, "mem_not_counted_for_evict", not_counted);
     line(out, "mem_clients_normal", clients);
     line(out, "mem_allocator", "corelane-slab");
     let (waiting, all) = c.shard.store.freed_later();

@@ -124,3 +124,11 @@ fn starting_counts_anew_takes_nothing_from_the_counters() {
     let get = lookup(b"get").unwrap();
     assert_eq!((stats.calls.of(get).get(), stats.failed_calls.of(get).get()), (6, 1));
 }
+
+#[test]
+fn tracking_prefixes_are_limited_in_bytes() {
+    let mut client = Client::new(Settings::default());
+    let line = |letter: &str| format!("CLIENT TRACKING ON BCAST PREFIX {}", letter.repeat(40_000));
+    assert_eq!(client.say(&line("a")), "+OK");
+    assert_eq!(client.say(&line("b")), "-ERR The prefixes of a client are limited to 64 KiB");
+}

@@ -234,3 +234,15 @@ fn what_is_often_used_stays_under_lfu() {
     let left = (0..100).filter(|n| client.say(&format!("EXISTS hot:{n}")) == ":1").count();
     assert_eq!(left, 100);
 }
+
+#[test]
+fn an_offset_beyond_maxmemory_is_refused() {
+    let mut client = limited(16, EvictionPolicy::NoEviction);
+    for line in ["SETBIT k 800000000 1", "BITFIELD k SET u8 800000000 1", "SETRANGE k 100000000 x"]
+    {
+        assert!(client.say(line).starts_with("-OOM"), "{line}");
+    }
+    assert_eq!(client.say("EXISTS k"), ":0");
+    assert_eq!(client.say("BITFIELD k GET u8 800000000"), "*1 :0");
+    assert_eq!(client.say("SETBIT k 16000000 1"), ":0");
+}

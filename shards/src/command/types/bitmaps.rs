@@ -29,6 +29,22 @@ impl Context<'_> {
         Ok(found.map(Value::bytes))
     }
 
+    /// Refuses to pad a string to `len` bytes if it would exceed `maxmemory` all by itself.
+    /// Small steps are left to the usual check, which scripts and transactions may bypass.
+    pub(super) fn check_growth(&mut self, key: Key<'_>, len: usize) -> Done {
+        const UNCHECKED_GROWTH_BYTES: usize = 1 << 20;
+        let limit = self.shard.settings.maxmemory;
+        if limit == 0 || len as u64 <= limit {
+            return Ok(());
+        }
+        let found = self.shard.store.get(self.session.db, key, self.now, false)?;
+        if len > found.map_or(0, |value| value.bytes().len()) + UNCHECKED_GROWTH_BYTES {
+            self.shard.stats.refused_out_of_memory.add(1);
+            return Err(CommandError::OutOfMemory);
+        }
+        Ok(())
+    }
+
     /// Checks that a bit offset lies within the longest allowed string.
     pub(super) fn bit_offset(&self, offset: Option<i64>) -> Result<usize, CommandError> {
         let offset = offset.and_then(|offset| usize::try_from(offset).ok());
@@ -51,6 +67,7 @@ pub(crate) fn getbit(c: &mut Context<'_>) -> Done {
 pub(crate) fn setbit(c: &mut Context<'_>) -> Done {
     let (key, offset) = (c.key(1), c.bit_offset(number::integer(c.args.at(2)))?);
     require(matches!(c.args.at(3), b"0" | b"1"), "ERR bit is not an integer or out of range")?;
+    c.check_growth(key, offset / 8 + 1)?;
     let stored = c.string_bytes(key)?.and_then(|bytes| bytes.get(offset / 8).copied());
     let (old, mask) = (stored.unwrap_or(0), 0x80 >> (offset % 8));
     let new = if c.args.at(3) == b"1" { old | mask } else { old & !mask };

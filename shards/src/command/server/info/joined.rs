@@ -38,6 +38,8 @@ fn join_of(name: &str) -> Join {
         | "watching_clients"
         | "total_watched_keys"
         | "total_blocking_keys"
+        | "total_blocking_keys_on_nokey"
+        | "mem_not_counted_for_evict"
         | "used_memory"
         | "used_memory_dataset"
         | "used_memory_overhead"
