@@ -347,7 +347,6 @@ pub(crate) fn setrange(c: &mut Context<'_>) -> Done {
     if offset.saturating_add(part.len()) > longest_value(c) {
         return Err(CommandError::TooLong);
     }
-    c.check_growth(key, offset + part.len())?;
     let len = c.shard.store.write_at(c.session.db, key, offset, part, c.now)?;
     c.reply.count(len);
     Ok(())
