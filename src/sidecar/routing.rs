@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use controlplane::mesh::{AppProtocol, Plan, PortKey, SidecarSpec, Snapshot};
+use controlplane::mesh::{Plan, PortKey, SidecarSpec, Snapshot};
 use controlplane::names::Names;
 use dataplane::proxy::{ActiveInputs, Direction, DispatchTable, ListenerRole, MeshInputs};
 use dataplane::tls::TlsConfigs;
@@ -78,15 +78,11 @@ impl Routing {
             let Some(number) = table.number(ListenerKey::Planned(key.clone())) else { continue };
             let role = match key {
                 PortKey::Inbound(service_port) => {
-                    let mut ports = self.spec.ports.iter();
-                    let Some(local) = ports.find(|it| it.service_port == *service_port) else {
-                        continue;
-                    };
                     let domain = &snapshot.view.common.trust_domain;
                     inbound
                         .by_server_name
                         .insert(self.spec.name.server_name(*service_port, domain), number);
-                    let config = tls.server(local.protocol != AppProtocol::Tcp, is_exported);
+                    let config = tls.server(plan.is_http(*port), is_exported);
                     certificates.listeners.resize(usize::from(number), None);
                     certificates.listeners.push(Some(config.map_err(|error| error.to_string())?));
                     ListenerRole::Sidecar(Direction::Inbound)

@@ -87,7 +87,8 @@ impl Upstream {
         Self::on(listener, site)
     }
 
-    fn on(listener: TcpListener, answerer: Answerer) -> Self {
+    /// One that accepts from an existing listener.
+    pub fn on(listener: TcpListener, answerer: Answerer) -> Self {
         // Room for bursts of connections: a dropped SYN comes again a second later.
         rustix::net::listen(&listener, 4_096).expect("a longer queue");
         let addr = listener.local_addr().expect("its address");

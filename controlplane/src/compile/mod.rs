@@ -13,6 +13,7 @@ pub(crate) mod jobs;
 mod limits;
 mod listeners;
 mod mesh;
+mod mesh_warnings;
 mod overlaps;
 mod resolved;
 mod routes;

@@ -2,6 +2,7 @@
 
 use routing::config::CompiledConfig;
 
+use super::mesh_warnings::{Ineffective, ineffective};
 use super::overlaps::{Overlap, overlaps};
 use crate::resources::model::{Id, Model};
 use crate::resources::{Diagnostic, Known};
@@ -9,6 +10,7 @@ use crate::resources::{Diagnostic, Known};
 #[derive(Clone, Debug)]
 pub(crate) enum Conflict {
     Overlap(Overlap),
+    Ineffective(Ineffective),
     /// An AccessPolicy for a whole namespace does not apply to a TCPRoute of that namespace.
     UnprotectedTcpRoute {
         policy: Id,
@@ -27,7 +29,8 @@ pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict>
             route: it.id.clone(),
         })
     });
-    overlaps(config).into_iter().map(Conflict::Overlap).chain(unprotected).collect()
+    let mesh = ineffective(model).into_iter().map(Conflict::Ineffective);
+    overlaps(config).into_iter().map(Conflict::Overlap).chain(unprotected).chain(mesh).collect()
 }
 
 impl Conflict {
@@ -35,6 +38,7 @@ impl Conflict {
     pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         match self {
             Self::Overlap(overlap) => overlap.warning(known),
+            Self::Ineffective(ineffective) => ineffective.warning(known),
             Self::UnprotectedTcpRoute { policy, route } => {
                 let location =
                     known.place("AccessPolicy", policy).or(known.place("TCPRoute", route))?;

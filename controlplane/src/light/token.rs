@@ -80,6 +80,11 @@ pub enum TokenError {
     /// `cluster revoke` has ended the token.
     #[error("the token of {0} was revoked; `corelane cluster token` makes a new one")]
     Revoked(MemberName),
+    /// `cluster revoke` has ended the token in a RemoteCluster.
+    #[error(
+        "the token of {0} was revoked; run `corelane cluster export` in that cluster, and apply its output here"
+    )]
+    ExportRevoked(MemberName),
 }
 
 /// A token whose claims are not verified yet.

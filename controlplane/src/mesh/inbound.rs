@@ -7,6 +7,7 @@ use routing::config::access::Access;
 use routing::config::input::{Backend, HealthCheck, Rule};
 
 use super::plan::{id_of, policy_of};
+use super::protocol::{declared_protocols, protocol_of};
 use super::{AppProtocol, LocalPort, Plan, PortKey, SidecarSpec, View};
 use crate::resources::model::{LOCAL_WORKLOAD, Model, ServiceRef};
 
@@ -35,10 +36,19 @@ impl Plan {
                 self.input.limits.push(limit.clone());
             }
         }
-        let has_http = spec.ports.iter().any(|port| port.protocol != AppProtocol::Tcp);
-        for &LocalPort { service_port, port, protocol } in &spec.ports {
+        let documented = |number| service?.ports.iter().find(|it| it.port == number);
+        let instances = view.services.get(&spec.name).map_or(&[][..], |it| &it.instances);
+        let agreed = |local: &LocalPort| {
+            // The view lacks this instance until it has registered.
+            let declared =
+                declared_protocols(instances, local.service_port).chain([local.protocol]);
+            LocalPort { protocol: protocol_of(documented(local.service_port), declared), ..*local }
+        };
+        let ports: Vec<_> = spec.ports.iter().map(agreed).collect();
+        let has_http = ports.iter().any(|port| port.protocol != AppProtocol::Tcp);
+        for LocalPort { service_port, port, protocol } in ports {
             let is_tcp = protocol == AppProtocol::Tcp;
-            let named = service.and_then(|it| it.ports.iter().find(|it| it.port == service_port));
+            let named = documented(service_port);
             let applies = |targets: &[ServiceRef]| {
                 let name = named.map_or("", |port| &port.name);
                 targets.iter().any(|it| it.id() == own && it.selects(service_port, name))

@@ -15,6 +15,7 @@ mod documents;
 mod inbound;
 mod limit_link;
 mod plan;
+mod protocol;
 mod spec;
 mod view;
 

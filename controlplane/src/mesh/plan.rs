@@ -10,6 +10,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use routing::config::filters::Fault;
 use routing::config::input::{Backend, ConfigInput, Listener, Protocol, Route, Rule};
 
+use super::protocol::{declared_protocols, protocol_of};
 use super::{AppProtocol, SidecarSpec, View, ViewDocument};
 use crate::compile::{backend, lay_out_rule};
 use crate::light::MemberName;
@@ -77,6 +78,11 @@ pub(super) fn policy_of<'m>(model: &'m Model, service: &Id) -> Option<&'m Traffi
 }
 
 impl Plan {
+    /// Whether the listener with this port in `input` speaks HTTP or gRPC.
+    pub fn is_http(&self, port: u16) -> bool {
+        self.input.listeners.iter().any(|it| it.port == port && it.protocol == Protocol::Http)
+    }
+
     /// The plan of a sidecar.
     ///
     /// # Errors
@@ -188,15 +194,7 @@ impl Plan {
         let policy = policy_of(model, &id);
         let add = |number: u16| {
             let port = documented.iter().find(|port| port.port == number);
-            let protocol = match port.and_then(|port| Some((port.is_http?, port.is_http2))) {
-                Some((_, true)) => AppProtocol::Grpc,
-                Some((true, false)) => AppProtocol::Http,
-                Some((false, false)) => AppProtocol::Tcp,
-                None => instances
-                    .iter()
-                    .find_map(|it| it.ports.get(&number).copied())
-                    .unwrap_or_default(),
-            };
+            let protocol = protocol_of(port, declared_protocols(instances, number));
             let mut input = Backend {
                 is_http2: protocol == AppProtocol::Grpc,
                 balance: service.map(|service| service.balance).unwrap_or_default(),

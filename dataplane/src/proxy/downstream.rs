@@ -153,7 +153,8 @@ impl HttpProxy {
             outcome,
             exchange.response.grpc_status,
         ) {
-            (Ok(status), _) => error_response::write_empty(out, status, context),
+            (Ok(_), Some(status)) => error_response::write_grpc_abort(out, status, context),
+            (Ok(status), None) => error_response::write_empty(out, status, context),
             (Err(error), Some(status)) => error_response::write_grpc(out, status, error, context),
             (Err(error), None) => error_response::write(out, text, error, context),
         };

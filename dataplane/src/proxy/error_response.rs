@@ -85,6 +85,19 @@ pub(super) fn write_grpc(
     0
 }
 
+/// Writes an injected abort as gRPC's "Trailers-Only" response. Returns the length of its body, 0.
+pub(super) fn write_grpc_abort(
+    out: &mut Vec<u8>,
+    status: GrpcStatus,
+    context: &ResponseContext<'_>,
+) -> u64 {
+    start(out, 200, b"Content-Type: application/grpc\r\n", context);
+    put(out, b"grpc-status: ");
+    decimal(out, status.code().into());
+    put(out, b"\r\ngrpc-message: injected fault\r\n\r\n");
+    0
+}
+
 /// What all answers have.
 fn start(out: &mut Vec<u8>, status: u16, kind: &[u8], asked: &ResponseContext<'_>) {
     put(out, b"HTTP/1.1 ");

@@ -215,7 +215,7 @@ impl Protocols {
         }
         self.limits.iter_mut().for_each(LimitPort::config_changed);
         if let Some(tcp) = &mut self.tcp {
-            tcp.tell().refresh_config();
+            tcp.wake().refresh_config(cx);
         }
         let served = http.wake().served();
         let sockets = served.listeners().map(|(listener, socket)| (listener, socket.cloned()));

@@ -8,6 +8,7 @@ use support::held_port::HeldPort;
 use support::http_client::HttpClient;
 use support::http_load::Load;
 use support::http_node::Folder;
+use support::http_server::{Upstream, site};
 use support::sidecar::{LIMIT, Sidecar, instances, service_token};
 use support::{eventually, http};
 
@@ -20,12 +21,18 @@ const PAUSE: Duration = Duration::from_millis(2);
 fn a_rolling_restart_loses_no_request() {
     let folder = Folder::new();
     let node = cluster(&folder, "home", &[]);
-    let mut running = vec![instance(&node, "api", ""), instance(&node, "api", "")];
+    // A sidecar still dials the port of its stopped program, which no other test may get.
+    let ports = [(); 4].map(|()| HeldPort::new());
+    let mut instances_to_start = ports.iter().map(|port| {
+        let program = Upstream::on(port.listen(), site);
+        (program, Sidecar::start(&node, "api", &format!("--port 80:{}/http", port.addr.port())))
+    });
+    let mut running: Vec<_> = instances_to_start.by_ref().take(2).collect();
     let web = Sidecar::start(&node, "web", "--upstream 0=api");
-    await_status(web.upstream("api"), "/head", 200);
+    await_status(web.upstream("api"), "/bytes/1", 200);
     let load = Load::start(web.upstream("api"), 4, &["/bytes/100", "/slow/20/10"], PAUSE);
     for stops_program_first in [false, true] {
-        running.push(instance(&node, "api", ""));
+        running.extend(instances_to_start.next());
         eventually("the new instance gets requests", LIMIT, || running[2].0.requests() > 0);
         let (program, mut sidecar) = running.remove(0);
         let _kept = (!stops_program_first).then_some(program);

@@ -1,6 +1,8 @@
 //! Routes and policies that are attached to a Service, and traces across two sidecars.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -9,9 +11,9 @@ use support::commands::apply;
 use support::http_client::HttpClient;
 use support::http_node::Folder;
 use support::sidecar::{LIMIT, Sidecar};
-use support::{eventually, tcp_server};
+use support::{eventually, http, tcp_server, tools};
 
-use super::{await_status, cluster, instance, try_get};
+use super::{await_status, cluster, instance, program, try_get};
 
 fn route(rules: &str) -> String {
     format!(
@@ -27,16 +29,28 @@ fn policy(kind: &str, spec: &str) -> String {
     )
 }
 
-/// A server that keeps all that it receives, and answers each request that ends with `end`.
-fn recorder(end: &'static str) -> (tcp_server::Server, Arc<Mutex<Vec<String>>>) {
+/// Whether a request has all of its body, however it was split into reads.
+fn is_complete(request: &[u8]) -> bool {
+    let Some(end) = request.windows(4).position(|it| it == b"\r\n\r\n") else { return false };
+    let (head, body) = request.split_at(end + 4);
+    let head = String::from_utf8_lossy(head);
+    match http::header(&head, "content-length") {
+        Some(length) => body.len() >= length.parse().expect("a length"),
+        None => http::header(&head, "transfer-encoding").is_none() || body.ends_with(b"0\r\n\r\n"),
+    }
+}
+
+/// A server that keeps and answers all requests.
+fn recorder() -> (tcp_server::Server, Arc<Mutex<Vec<String>>>) {
     let requests = Arc::<Mutex<Vec<String>>>::default();
     let kept = requests.clone();
     let server = tcp_server::Server::start(move |mut stream| {
-        let (mut request, mut buffer) = (String::new(), [0; 4096]);
+        let (mut request, mut buffer) = (Vec::new(), [0; 4096]);
         while let Ok(len @ 1..) = stream.read(&mut buffer) {
-            request += &String::from_utf8_lossy(&buffer[..len]);
-            if request.trim_end().ends_with(end) {
-                kept.lock().expect("requests").push(std::mem::take(&mut request));
+            request.extend_from_slice(&buffer[..len]);
+            if is_complete(&request) {
+                kept.lock().expect("requests").push(String::from_utf8_lossy(&request).into());
+                request.clear();
                 let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}");
             }
         }
@@ -80,6 +94,11 @@ fn the_caller_applies_routes_and_traffic_policies() {
     assert_eq!(HttpClient::connect(upstream).get("/status/200").status, 418);
     assert!(began.elapsed() >= Duration::from_millis(200));
     assert!(web.metric("corelane_sidecar_requests_total", &["default/api", "4xx"]) >= 1.0);
+    let mut call = Command::new("nghttp");
+    call.args(["-v", "-H", "content-type: application/grpc"]);
+    let call = tools::run(call.arg(format!("http://{upstream}/status/200")), LIMIT);
+    let frames = String::from_utf8_lossy(&call.stdout);
+    assert!(frames.contains(":status: 200") && frames.contains("grpc-status: 2"), "{frames}");
 
     let breaker = "circuitBreaker: {errorPercent: 10, minRequests: 2, openFor: 1h}";
     apply(node.admin, &policy("TrafficPolicy", breaker));
@@ -90,7 +109,7 @@ fn the_caller_applies_routes_and_traffic_policies() {
 fn a_mirror_gets_a_copy_with_the_body() {
     let folder = Folder::new();
     let node = cluster(&folder, "home", &[]);
-    let (shadow, copies) = recorder("0");
+    let (shadow, copies) = recorder();
     let _shadow = Sidecar::start(&node, "shadow", &format!("--port 80:{}/http", shadow.at.port()));
     let _api = instance(&node, "api", "");
     let mirror = "{type: RequestMirror, requestMirror: {backendRef: {name: shadow, port: 80}}}";
@@ -149,6 +168,34 @@ fn the_callee_enforces_access_policies_and_rate_limits() {
 }
 
 #[test]
+fn the_callee_follows_a_later_app_protocol() {
+    let folder = Folder::new();
+    let node = cluster(&folder, "home", &[]);
+    let server = program();
+    let _api = Sidecar::start(&node, "api", &format!("--port 80:{}", server.addr.port()));
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    let upstream = web.upstream("api");
+    assert!(!await_status(upstream, "/head", 200).text().contains("spiffe"));
+    let mut relayed = TcpStream::connect(upstream).expect("connect");
+    relayed.set_read_timeout(Some(4 * LIMIT)).expect("a timeout");
+    relayed.write_all(b"GET /head HTTP/1.1\r\nHost: api\r\n\r\n").expect("send");
+    relayed.read_exact(&mut [0]).expect("a response");
+
+    apply(
+        node.admin,
+        "apiVersion: v1\nkind: Service\nmetadata: {name: api}\n\
+         spec: {ports: [{port: 80, appProtocol: http}]}\n",
+    );
+    eventually("the program gets the caller's identity", LIMIT, || {
+        try_get(upstream, "/head").is_some_and(|it| it.text().contains("URI=spiffe://home.test/"))
+    });
+    let end = relayed.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+    assert!(matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)), "still relayed: {end:?}");
+    apply(node.admin, &policy("RateLimitPolicy", "limits: [{name: all, rate: 1, period: 10h}]"));
+    await_status(upstream, "/head", 429);
+}
+
+#[test]
 fn a_cluster_limit_counts_for_all_instances() {
     let folder = Folder::new();
     let node = cluster(&folder, "home", &[]);
@@ -167,14 +214,14 @@ fn a_cluster_limit_counts_for_all_instances() {
 
 #[test]
 fn one_trace_spans_both_sidecars() {
-    let (collector, exports) = recorder("}");
+    let (collector, exports) = recorder();
     let otlp = format!("--otlp http://{}", collector.at);
     let folder = Folder::new();
     let node = cluster(&folder, "home", &[]);
     let _api = instance(&node, "api", &otlp);
     let web = Sidecar::start(&node, "web", &format!("--upstream 0=api {otlp}"));
     let head = await_status(web.upstream("api"), "/head", 200).text();
-    let parent = support::http::header(&head, "traceparent").expect("a traceparent").to_owned();
+    let parent = http::header(&head, "traceparent").expect("a traceparent").to_owned();
     let span_of = |service: &str| {
         exports.lock().expect("exports").iter().find_map(|export| {
             let body: Value = serde_json::from_str(export.split_once("\r\n\r\n")?.1).ok()?;

@@ -19,6 +19,8 @@ use crate::mesh::{RemoteSpec, RemoteView};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Size of another cluster's view in JSON. Each change of it enters this cluster's Raft log.
+const MAX_VIEW_BYTES: usize = 1 << 20;
 
 /// The connection to one other cluster.
 struct Remote {
@@ -39,13 +41,8 @@ impl Remote {
 
     /// The cluster's new state, or `None` to keep the last one.
     async fn poll(&mut self, name: &str, last: Option<&RemoteView>) -> Option<RemoteView> {
-        let response = self.client.call_json(calls::EXPORTS, &(), CALL_TIMEOUT).await;
-        let response = response.and_then(|view: RemoteView| {
-            if view.trust_domain == self.spec.trust_domain {
-                return Ok(view);
-            }
-            Err(LightError::Failed(format!("its trust domain is {:?}", view.trust_domain)))
-        });
+        let response = self.client.call(calls::EXPORTS, b"null", CALL_TIMEOUT).await;
+        let response = response.and_then(|body| decode_view(&body, &self.spec.trust_domain));
         if let Err(error) = &response
             && self.error.as_ref().map(std::mem::discriminant)
                 != Some(std::mem::discriminant(error))
@@ -60,6 +57,18 @@ impl Remote {
             response => response.ok(),
         }
     }
+}
+
+fn decode_view(body: &[u8], trust_domain: &str) -> Result<RemoteView, LightError> {
+    if body.len() > MAX_VIEW_BYTES {
+        let text = format!("they have {} bytes, and the limit is {MAX_VIEW_BYTES}", body.len());
+        return Err(LightError::Failed(text));
+    }
+    let view: RemoteView = serde_json::from_slice(body)?;
+    if view.trust_domain != trust_domain {
+        return Err(LightError::Failed(format!("its trust domain is {:?}", view.trust_domain)));
+    }
+    Ok(view)
 }
 
 impl LightServer {
@@ -149,5 +158,20 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_oversized_view_is_rejected() {
+        let decode = |bytes: usize| {
+            let view = RemoteView { authorities: "a".repeat(bytes), ..RemoteView::default() };
+            decode_view(&serde_json::to_vec(&view).unwrap(), "")
+        };
+        assert!(decode(MAX_VIEW_BYTES / 2).is_ok());
+        assert!(decode(MAX_VIEW_BYTES).unwrap_err().to_string().contains("the limit is"));
     }
 }

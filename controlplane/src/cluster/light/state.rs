@@ -8,7 +8,7 @@ use raft::peer::Authority;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::machine::Answer;
-use crate::light::{Claims, MemberName, TokenError};
+use crate::light::{Claims, MemberName, Role, TokenError};
 use crate::mesh::{Instance, RemoteView};
 
 /// Virtual IPs are 240.240.0.1 to 240.240.255.254.
@@ -86,9 +86,10 @@ impl MeshState {
 
     pub(super) fn check_revocation(&self, claims: &Claims) -> Result<(), TokenError> {
         match self.generations.get(&claims.name) {
-            Some(oldest) if claims.generation < *oldest => {
-                Err(TokenError::Revoked(claims.name.clone()))
-            }
+            Some(oldest) if claims.generation < *oldest => Err(match claims.role {
+                Role::Cluster => TokenError::ExportRevoked(claims.name.clone()),
+                _ => TokenError::Revoked(claims.name.clone()),
+            }),
             _ => Ok(()),
         }
     }
@@ -171,7 +172,6 @@ impl MeshState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::light::Role;
 
     fn name(text: &str) -> MemberName {
         text.parse().unwrap()
@@ -195,6 +195,9 @@ mod tests {
             expires: None,
         };
         assert_eq!(state.check_revocation(&claims(0)), Err(TokenError::Revoked(name("api"))));
+        let error =
+            state.check_revocation(&Claims { role: Role::Cluster, ..claims(0) }).unwrap_err();
+        assert!(error.to_string().contains("`corelane cluster export`"));
         assert_eq!(state.check_revocation(&claims(1)), Ok(()));
     }
 

@@ -31,8 +31,25 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> AccessPo
         is_dry_run: matches!(part("dryRun").map(|node| &node.value), Some(Value::Bool(true))),
     };
     let targets = part("targetRefs").map(|node| targets(node.items(), reader));
+    if targets.as_ref().is_some_and(|routes| !routes.is_empty()) {
+        reject_denied_workloads(part("rules").map_or(&[][..], Node::items), reader);
+    }
     let services = mesh::service_refs(&id, document, "targetRefs", reader);
     AccessPolicy { id, targets, services, access }
+}
+
+/// A Gateway does not know the calling service, so such a rule would deny nothing on its routes.
+fn reject_denied_workloads(rules: &[Node], reader: &mut Reader<'_>) {
+    for (n, rule) in rules.iter().enumerate() {
+        if rule.get("action").and_then(Node::text) == Some("Deny")
+            && let Some(workloads) = rule.get("workloads")
+        {
+            let text = format!(
+                "spec.rules[{n}].workloads: only sidecars can deny workloads; target a Service instead of a route, or use identities"
+            );
+            reader.error(workloads.at, text);
+        }
+    }
 }
 
 fn rule(policy: &Id, node: &Node) -> AccessRule {

@@ -7,7 +7,8 @@ use routing::route;
 use shards::time::Nanos;
 
 use crate::proxy::HttpProxy;
-use crate::proxy::exchange::{FOREVER, Wait};
+use crate::proxy::exchange::{ExchangeId, FOREVER, Wait};
+use crate::proxy::grpc::GrpcStatus;
 use crate::proxy::phases::{Next, Routed};
 
 /// What fault injection has decided.
@@ -49,8 +50,20 @@ impl HttpProxy {
             return Injected::Fault(Next::Wait(Wait::Delay(until, backend)));
         }
         match fault.abort.filter(|(_, share)| share.includes(self.random.next())) {
-            Some((status, _)) => Injected::Fault(Next::Respond(status)),
+            Some((status, _)) => Injected::Fault(self.inject_abort(routed.incoming.id, status)),
             None => Injected::Nothing(Some(backend)),
+        }
+    }
+
+    /// A gRPC call gets status 200, and the `grpc-status` that stands for the HTTP status.
+    #[cold]
+    fn inject_abort(&mut self, id: ExchangeId, status: u16) -> Next {
+        match self.exchanges.get(id).filter(|exchange| exchange.request.head.is_grpc) {
+            Some(exchange) => {
+                exchange.response.grpc_status = Some(GrpcStatus::of_http_status(status));
+                Next::Respond(200)
+            }
+            None => Next::Respond(status),
         }
     }
 }

@@ -49,7 +49,7 @@ impl TcpProxy {
         let opened = peer.and_then(|peer| Some((peer, cx.accept(socket, listener).ok()?)));
         let Some((client, key)) = opened else { return self.count_out() };
         self.stats.connections.set(self.stats.connections.get() + 1);
-        let mut relay = Box::new(Relay::new(key, self.now.mono));
+        let mut relay = Box::new(Relay::new(key, number, self.now.mono));
         let wall_us = self.now.wall_us;
         let accepted = AcceptedClient { listener: number, client, server: local, wall_us };
         if listener.tls.is_none() {

@@ -7,11 +7,35 @@ use routing::config::access::Caller;
 
 use super::TcpProxy;
 use super::relay::{AcceptedClient, CloseReason, Relay};
-use crate::proxy::ListenerRole;
+use crate::driver::Driver;
 use crate::proxy::backend::target::Target;
 use crate::proxy::observe::access_log;
+use crate::proxy::{Direction, ListenerRole};
+use crate::shard::{Context, Service};
 
 impl TcpProxy {
+    /// Resets the connections of a sidecar's inbound ports that have changed from TCP to HTTP. A caller
+    /// that has seen the change first may have pooled one, whose requests would bypass all policies.
+    pub(super) fn reset_relays_of_http_ports<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let served = self.served.get();
+        let inbound = served.listeners().filter_map(|(listener, _)| match listener.service {
+            Service::Http(n) if served.direction(n) == Some(Direction::Inbound) => Some(n),
+            _ => None,
+        });
+        let http_ports: Vec<_> = inbound.collect();
+        if http_ports.is_empty() {
+            return;
+        }
+        let outdated = self.relays.iter().filter(|relay| http_ports.contains(&relay.listener));
+        let keys: Vec<_> = outdated.map(|relay| relay.client.key).collect();
+        self.now = cx.now;
+        for key in keys {
+            if let Some(relay) = self.relays.take(key) {
+                self.reset(cx, relay, CloseReason::NoRoute);
+            }
+        }
+    }
+
     /// Logs the client's identity, and applies the rule's policies. A connection has no method and
     /// no path, so rules that name one do not match.
     pub(super) fn check_access(

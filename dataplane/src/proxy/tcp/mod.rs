@@ -110,9 +110,10 @@ impl TcpProxy {
     }
 
     /// There may be another configuration.
-    pub(crate) fn refresh_config(&mut self) {
+    pub(crate) fn refresh_config<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.served.refresh() {
             self.turns.clear();
+            self.reset_relays_of_http_ports(cx);
             // Endpoints that nobody is connected to any more need not keep their numbers.
             let served = self.served.get();
             for slot in self.pool.others(|slot| served.has(slot)) {

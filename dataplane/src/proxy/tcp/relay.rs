@@ -40,6 +40,8 @@ pub(super) struct End {
 pub(super) struct Relay {
     pub(super) client: End,
     pub(super) server: End,
+    /// The number of the listener that has accepted the client.
+    pub(super) listener: u16,
     /// Whether there is a connection to an endpoint, and whether that has accepted it.
     pub(super) has_server: bool,
     pub(super) is_connected: bool,
@@ -175,10 +177,11 @@ impl End {
 
 impl Relay {
     /// A client without an endpoint.
-    pub(super) fn new(client: ConnKey, now: Nanos) -> Self {
+    pub(super) fn new(client: ConnKey, listener: u16, now: Nanos) -> Self {
         Self {
             client: End::new(client),
             server: End::new(client), // until there is one
+            listener,
             has_server: false,
             is_connected: false,
             target: None,
