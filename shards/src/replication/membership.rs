@@ -43,8 +43,12 @@ impl Membership {
         let (draining, replicas): (Vec<_>, Vec<_>) =
             replicas.partition(|node| cx.view.is_draining(*node));
         let replicas = replicas.into_iter();
+        // A set that is being removed does not grow: the remaining sets need the spares.
+        let is_surplus = cx.view.index >= cx.view.spec.primaries;
+        let max_replicas = if is_surplus { set.members.len() - 1 } else { usize::MAX };
         // A primary that drains needs a successor in addition to the replicas.
-        let wanted = cx.view.spec.replicas + usize::from(cx.view.is_draining(cx.me));
+        let wanted =
+            cx.view.spec.replicas.min(max_replicas) + usize::from(cx.view.is_draining(cx.me));
         let (absent, mut chosen): (Vec<_>, Vec<_>) = replicas.partition(is_absent);
         chosen.sort_by_key(|node| !set.in_sync.contains_key(node));
 

@@ -187,7 +187,9 @@ impl Mover {
     ) -> Option<MoveObstacle> {
         let (map, own) = (&cx.view.map, cx.local.capacity);
         let set = &map.sets[transfer.to];
-        let is_ready = set.in_sync.len() >= map.spec.min_in_sync()
+        // The keys must not lose copies. Demanding more could wait for ever: the target's replica
+        // may have to be this node, which becomes a spare only after the move.
+        let is_ready = set.in_sync.len() >= map.spec.min_in_sync().min(cx.view.set.in_sync.len())
             && !primary.is_resyncing()
             && primary.gate(cx).lease_until > cx.now;
         let status = cx.peers.status(set.primary, cx.now).filter(|status| {
