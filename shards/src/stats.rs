@@ -126,10 +126,10 @@ shard_stats! {
     counter refused_pattern_size: "Commands refused because their pattern is too long.";
     counter refused_transaction_size: "Commands not queued because their transaction is too large.";
     counter refused_password: "Wrong passwords.";
-    counter acl_denied_commands: "Requests denied because the user may not run the command.";
-    counter acl_denied_keys: "Requests denied because the user may not access a key.";
-    counter acl_denied_channels: "Requests denied because the user may not access a channel.";
-    counter acl_denied_databases: "Requests denied because the user may not access a database.";
+    counter acl_command_denials: "Requests denied because the user may not run the command.";
+    counter acl_key_denials: "Requests denied because the user may not access a key.";
+    counter acl_channel_denials: "Requests denied because the user may not access a channel.";
+    counter acl_database_denials: "Requests denied because the user may not access a database.";
     gauge tracking_clients: "Clients with CLIENT TRACKING on.";
     gauge monitors: "Clients that have sent MONITOR.";
     counter redirected: "Commands on cluster ports for keys of another shard (MOVED).";

@@ -85,10 +85,10 @@ impl Shard {
     fn log_denial(&mut self, mut entry: LogEntry, client_info: Vec<u8>, now: Now) {
         let counter = match entry.reason {
             Reason::Auth => &self.stats.refused_password,
-            Reason::Command => &self.stats.acl_denied_commands,
-            Reason::Key => &self.stats.acl_denied_keys,
-            Reason::Channel => &self.stats.acl_denied_channels,
-            Reason::Database => &self.stats.acl_denied_databases,
+            Reason::Command => &self.stats.acl_command_denials,
+            Reason::Key => &self.stats.acl_key_denials,
+            Reason::Channel => &self.stats.acl_channel_denials,
+            Reason::Database => &self.stats.acl_database_denials,
             Reason::SortPattern => return,
         };
         counter.add(1);

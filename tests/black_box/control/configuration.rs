@@ -185,7 +185,7 @@ fn the_examples_of_the_documentation_are_one_configuration() {
     let text = text.replace(&shortened("PRIVATE KEY", "MIGH"), &pem(&own.key));
     fs::write(&file, text).expect("write");
     let said = good(&["validate", "-f", &file.display().to_string()]);
-    let expected = format!("valid: 1 file, {} documents: 3 rules, 1 backend with 2", blocks.len());
+    let expected = format!("valid: 1 file, {} documents: 4 rules, 1 backend with 2", blocks.len());
     assert!(said.starts_with(&expected), "{said}");
     fs::remove_dir_all(folder).expect("remove");
 }

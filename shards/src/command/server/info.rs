@@ -287,10 +287,10 @@ fn stats(c: &Context<'_>, out: &mut String) {
     line(out, "latest_fork_usec", 0);
     line(out, "total_forks", 0);
     line(out, "acl_access_denied_auth", since(|stats| &stats.refused_password));
-    line(out, "acl_access_denied_cmd", since(|stats| &stats.acl_denied_commands));
-    line(out, "acl_access_denied_key", since(|stats| &stats.acl_denied_keys));
-    line(out, "acl_access_denied_channel", since(|stats| &stats.acl_denied_channels));
-    line(out, "acl_access_denied_db", since(|stats| &stats.acl_denied_databases));
+    line(out, "acl_access_denied_cmd", since(|stats| &stats.acl_command_denials));
+    line(out, "acl_access_denied_key", since(|stats| &stats.acl_key_denials));
+    line(out, "acl_access_denied_channel", since(|stats| &stats.acl_channel_denials));
+    line(out, "acl_access_denied_db", since(|stats| &stats.acl_database_denials));
     let [_, keys, items, prefixes] = c.shard.tracking.counts();
     line(out, "tracking_total_keys", keys);
     line(out, "tracking_total_items", items);
