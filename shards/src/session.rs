@@ -62,6 +62,19 @@ impl Transaction {
     }
 }
 
+/// Texts that describe a client in CLIENT LIST. Each is empty until it is set.
+#[derive(Debug, Default)]
+pub struct Labels {
+    /// `CLIENT SETNAME`.
+    pub name: Vec<u8>,
+    /// `CLIENT SETINFO LIB-NAME`.
+    pub library_name: Vec<u8>,
+    /// `CLIENT SETINFO LIB-VER`.
+    pub library_version: Vec<u8>,
+    /// The path of the Unix socket that the client has connected to.
+    pub unix_socket: Option<Box<str>>,
+}
+
 /// See the module's text.
 #[derive(Debug)]
 pub struct Session {
@@ -73,20 +86,14 @@ pub struct Session {
     pub db: DbId,
     /// The protocol its replies use.
     pub protocol: Protocol,
-    /// `CLIENT SETNAME`; empty for none.
-    pub name: Box<[u8]>,
-    /// `CLIENT SETINFO LIB-NAME`.
-    pub library_name: Box<[u8]>,
-    /// `CLIENT SETINFO LIB-VER`.
-    pub library_version: Box<[u8]>,
+    /// Boxed, since most connections have none and idle ones should be small.
+    labels: Option<Box<Labels>>,
     /// Whether it may run commands.
     pub authenticated: bool,
     /// The name of its ACL user; `None` is the default user.
     pub user: Option<Arc<[u8]>>,
     /// Whether it has sent MONITOR.
     pub is_monitor: bool,
-    /// The path of the Unix socket that it has connected to.
-    pub unix_socket: Option<Arc<str>>,
     /// Open transaction.
     pub transaction: Option<Box<Transaction>>,
     /// Watched keys with their databases.
@@ -139,6 +146,22 @@ impl Topics {
 }
 
 impl Session {
+    /// The client's labels.
+    pub fn labels(&self) -> &Labels {
+        static NONE: Labels = Labels {
+            name: Vec::new(),
+            library_name: Vec::new(),
+            library_version: Vec::new(),
+            unix_socket: None,
+        };
+        self.labels.as_deref().unwrap_or(&NONE)
+    }
+
+    /// The client's labels, which this allocates.
+    pub fn labels_mut(&mut self) -> &mut Labels {
+        self.labels.get_or_insert_default()
+    }
+
     /// A client that has just connected.
     pub fn new(id: ClientId, authenticated: bool, now: Now) -> Self {
         Self {
@@ -146,13 +169,10 @@ impl Session {
             mode: ServerMode::Standalone,
             db: DbId(0),
             protocol: Protocol::Resp2,
-            name: Box::default(),
-            library_name: Box::default(),
-            library_version: Box::default(),
+            labels: None,
             authenticated,
             user: None,
             is_monitor: false,
-            unix_socket: None,
             transaction: None,
             watched: Vec::new(),
             replies: ReplyMode::On,

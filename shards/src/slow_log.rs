@@ -64,9 +64,18 @@ pub struct SlowCommand {
 impl SlowCommand {
     /// A command of this client, or of the one that the session stands for.
     pub fn new(session: &Session, args: ShownArgs, took: Nanos, at: u64) -> Self {
-        let Session { peer, ref name, stands_for, .. } = *session;
+        let Session { peer, stands_for, .. } = *session;
         let (log, bytes) = (CommandLog::Slow, 0);
-        Self { log, bytes, at, took, args, peer, name: name.clone(), client_at: stands_for }
+        Self {
+            log,
+            bytes,
+            at,
+            took,
+            args,
+            peer,
+            name: session.labels().name.as_slice().into(),
+            client_at: stands_for,
+        }
     }
 
     /// The same in the log of long requests, or of long replies.

@@ -35,7 +35,7 @@ fn idle_connections_are_cheap(driver: &str) {
     let files = open_files(&node);
     let mut first = HttpClient::connect(node.http[0]);
     assert_eq!(first.get("/bytes/1000").status, 200);
-    let before = node.resident_bytes();
+    let before = node.anonymous_bytes();
     let mut clients: Vec<HttpClient> = Vec::with_capacity(count);
     while clients.len() < count {
         let from = clients.len();
@@ -52,7 +52,7 @@ fn idle_connections_are_cheap(driver: &str) {
     }
     let open = counter(&node, "corelane_http_connections", &["side=\"client\""]);
     assert_eq!(open, count as u64 + 1);
-    let each = node.resident_bytes().saturating_sub(before) / count as u64;
+    let each = node.anonymous_bytes().saturating_sub(before) / count as u64;
     tell(&format!("{driver}: {each} bytes for each of {count} idle HTTP connections"));
     assert!(each <= BYTES_EACH, "{each} bytes an idle connection");
     assert_eq!(first.get("/bytes/7").status, 200);

@@ -29,7 +29,7 @@ fn idle_connections_are_cheap(driver: &str) {
     let node = Node::start(driver);
     let mut first = node.client();
     first.call("PING");
-    let before = node.resident_bytes();
+    let before = node.anonymous_bytes();
     let mut clients = Vec::with_capacity(count);
     while clients.len() < count {
         for _ in 0..500.min(count - clients.len()) {
@@ -46,7 +46,7 @@ fn idle_connections_are_cheap(driver: &str) {
         }
     }
     clients.iter_mut().for_each(Client::forget_buffer);
-    let each = node.resident_bytes().saturating_sub(before) / count as u64;
+    let each = node.anonymous_bytes().saturating_sub(before) / count as u64;
     tell(&format!("{driver}: {each} bytes for each of {count} idle connections"));
     assert!(each <= BYTES_EACH, "{each} bytes an idle connection");
     assert_eq!(first.call("SET k v").text(), "OK");

@@ -23,36 +23,42 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Received bytes that the parser has not seen. They are kept in chunks, so that executing the first
 /// requests does not move all others.
 #[derive(Default)]
-pub(super) struct Backlog {
-    chunks: VecDeque<Vec<u8>>,
+pub(super) struct Backlog(Option<Box<Chunks>>);
+
+/// The content of a backlog. It is boxed, since idle connections have none.
+#[derive(Default)]
+struct Chunks {
+    queue: VecDeque<Vec<u8>>,
     len: usize,
 }
 
 impl Backlog {
     pub(super) fn is_empty(&self) -> bool {
-        self.len == 0
+        self.len() == 0
     }
 
     pub(super) fn len(&self) -> usize {
-        self.len
+        self.0.as_ref().map_or(0, |chunks| chunks.len)
     }
 
     /// Appends `bytes`. Returns whether they have begun a new chunk.
     pub(super) fn push(&mut self, bytes: &[u8]) -> bool {
-        self.len += bytes.len();
-        if let Some(last) = self.chunks.back_mut().filter(|last| last.len() < CHUNK_BYTES) {
+        let chunks = self.0.get_or_insert_default();
+        chunks.len += bytes.len();
+        if let Some(last) = chunks.queue.back_mut().filter(|last| last.len() < CHUNK_BYTES) {
             last.extend_from_slice(bytes);
             return false;
         }
-        self.chunks.push_back(bytes.to_vec());
+        chunks.queue.push_back(bytes.to_vec());
         true
     }
 
     pub(super) fn pop(&mut self) -> Option<Vec<u8>> {
-        let chunk = self.chunks.pop_front()?;
-        self.len -= chunk.len();
-        if self.chunks.is_empty() {
-            self.chunks = VecDeque::new();
+        let chunks = self.0.as_mut()?;
+        let chunk = chunks.queue.pop_front()?;
+        chunks.len -= chunk.len();
+        if chunks.queue.is_empty() {
+            self.0 = None;
         }
         Some(chunk)
     }

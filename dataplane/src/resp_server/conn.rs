@@ -87,7 +87,7 @@ pub(super) struct Conn {
     /// Replies owed by other shards, and those behind them.
     pub(super) order: ReplyQueue,
     /// Invalidations that wait for the reply of a running operation.
-    pub(super) held_pushes: Vec<u8>,
+    pub(super) held_pushes: Option<Box<Reply>>,
     pub(super) in_flight: InFlight,
     /// Requests that wait for them.
     pub(super) queued: VecDeque<QueuedRequest>,
@@ -136,7 +136,7 @@ impl Conn {
             reply: Reply::default(),
             gate: Gate::Open,
             order: ReplyQueue::default(),
-            held_pushes: Vec::new(),
+            held_pushes: None,
             in_flight: InFlight::default(),
             queued: VecDeque::new(),
             consumed: 0,
@@ -161,7 +161,10 @@ impl Conn {
     /// Bytes of its replies that it has not taken. Long values count whole: the reply may be
     /// all that still holds them.
     pub(super) fn pending_output(&self) -> usize {
-        self.send.in_flight() + self.reply.len() + self.order.len() + self.held_pushes.len()
+        self.send.in_flight()
+            + self.reply.len()
+            + self.order.len()
+            + self.held_pushes.as_ref().map_or(0, |held| held.len())
     }
 
     /// Its peer has ended while a command waited for a key, as Valkey ends it then: what came behind

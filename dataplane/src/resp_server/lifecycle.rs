@@ -61,8 +61,9 @@ impl RespServer {
         let mut session = Session::new(client, open, cx.now);
         (session.mode, session.peer, session.local) = (mode, peer, local);
         let socket = &cx.shard.settings.unixsocket;
-        session.unix_socket =
-            (local.is_none() && !socket.is_empty()).then(|| socket.as_str().into());
+        if local.is_none() && !socket.is_empty() {
+            session.labels_mut().unix_socket = Some(socket.as_str().into());
+        }
         session.connection = number_of(key);
         self.conns.put(Box::new(Conn::new(key, session)));
         self.clients += 1;

@@ -310,7 +310,7 @@ impl RespServer {
                     command.client_at = None;
                     if let Some(conn) = self.conns.get(key_of(connection)) {
                         (command.peer, command.name) =
-                            (conn.session.peer, conn.session.name.clone());
+                            (conn.session.peer, conn.session.labels().name.as_slice().into());
                     }
                 } else {
                     to = shard;

@@ -150,7 +150,7 @@ impl RespServer {
         if !is_blocked || may_cache(conn) {
             if matches!(conn.gate, Gate::MultiShard | Gate::Long(_) | Gate::Blocked(Place::Across))
             {
-                conn.held_pushes.extend_from_slice(&message.bytes);
+                conn.held_pushes.get_or_insert_default().bytes.extend_from_slice(&message.bytes);
             } else {
                 conn.order.buffer(&mut conn.reply).append_copy(message);
             }

@@ -224,9 +224,8 @@ impl RespServer {
 
     /// Something that held a connection up is over.
     pub(super) fn reopen(&mut self, conn: &mut Conn) {
-        if !conn.held_pushes.is_empty() {
-            let held = std::mem::take(&mut conn.held_pushes);
-            conn.order.buffer(&mut conn.reply).bytes.extend_from_slice(&held);
+        if let Some(held) = conn.held_pushes.take() {
+            conn.order.buffer(&mut conn.reply).bytes.extend_from_slice(&held.bytes);
         }
         if conn.queued.is_empty() {
             conn.gate = Gate::Open;

@@ -156,7 +156,7 @@ pub(super) fn show(
     if shard.observers.has_monitors()
         && let Some(command) = quote_command(spec, args)
     {
-        let source = match &session.unix_socket {
+        let source = match &session.labels().unix_socket {
             Some(path) => format!("unix:{path}"),
             None => shown_address(None, session.peer),
         };

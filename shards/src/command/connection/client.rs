@@ -31,10 +31,10 @@ pub(crate) fn id(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn getname(c: &mut Context<'_>) -> Done {
-    if c.session.name.is_empty() {
+    if c.session.labels().name.is_empty() {
         c.reply.null()
     } else {
-        c.reply.bulk(&c.session.name)
+        c.reply.bulk(&c.session.labels().name)
     }
     Ok(())
 }
@@ -44,7 +44,7 @@ pub(crate) fn setname(c: &mut Context<'_>) -> Done {
         c.args.at(2),
         "ERR Client names cannot contain spaces, newlines or special characters.",
     )?;
-    c.session.name = name.into();
+    c.session.labels_mut().name = name.into();
     c.reply.ok();
     Ok(())
 }
@@ -52,8 +52,8 @@ pub(crate) fn setname(c: &mut Context<'_>) -> Done {
 pub(crate) fn setinfo(c: &mut Context<'_>) -> Done {
     let (attribute, value) = (c.args.at(2), c.args.at(3));
     let target = match attribute.to_ascii_lowercase().as_slice() {
-        b"lib-name" => &mut c.session.library_name,
-        b"lib-ver" => &mut c.session.library_version,
+        b"lib-name" => &mut c.session.labels_mut().library_name,
+        b"lib-ver" => &mut c.session.labels_mut().library_version,
         _ => {
             let shown = String::from_utf8_lossy(attribute);
             return Err(CommandError::Other(format!("ERR Unrecognized option '{shown}'")));
@@ -99,10 +99,10 @@ pub(crate) fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: 
          cmd={command} user={} redir={} resp={resp} lib-name={} lib-ver={} tot-net-in={} \
          tot-net-out={} tot-cmds={}",
         session.id.0,
-        shown_address(session.unix_socket.as_deref(), session.peer),
-        shown_address(session.unix_socket.as_deref(), session.local),
+        shown_address(session.labels().unix_socket.as_deref(), session.peer),
+        shown_address(session.labels().unix_socket.as_deref(), session.local),
         stats.descriptor,
-        text(&session.name),
+        text(&session.labels().name),
         capabilities(session),
         session.db.0,
         listens(Topic::Channel),
@@ -115,8 +115,8 @@ pub(crate) fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: 
         size_of::<Session>() + stats.unread + stats.unsent + multi_bytes,
         text(session.username()),
         redirect_of(tracker),
-        text(&session.library_name),
-        text(&session.library_version),
+        text(&session.labels().library_name),
+        text(&session.labels().library_version),
         stats.received,
         stats.sent,
         session.commands - u64::from(stats.blocked),

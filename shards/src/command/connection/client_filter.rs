@@ -69,7 +69,7 @@ enum Condition<'a> {
 impl Condition<'_> {
     fn holds(&self, shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> bool {
         let shown = |wanted: &[u8], address| {
-            *wanted == *shown_address(session.unix_socket.as_deref(), address).as_bytes()
+            *wanted == *shown_address(session.labels().unix_socket.as_deref(), address).as_bytes()
         };
         let has = |wanted: &[u8], value: &[u8]| !value.is_empty() && wanted == value;
         match *self {
@@ -80,9 +80,9 @@ impl Condition<'_> {
                 session.peer.is_some_and(|peer| *ip == *peer.ip().to_string().as_bytes())
             }
             Self::User(name) => session.username() == name,
-            Self::Name(name) => has(name, &session.name),
-            Self::LibraryName(name) => has(name, &session.library_name),
-            Self::LibraryVersion(version) => has(version, &session.library_version),
+            Self::Name(name) => has(name, &session.labels().name),
+            Self::LibraryName(name) => has(name, &session.labels().library_name),
+            Self::LibraryVersion(version) => has(version, &session.labels().library_version),
             Self::Flags(wanted) => {
                 let flags = flags(session, stats, shard.tracking.get(session.connection));
                 wanted.iter().all(|flag| flags.as_bytes().contains(flag))
@@ -273,7 +273,7 @@ pub(crate) fn flags(session: &Session, stats: ConnStats, tracker: Option<&Tracke
         (tracker.is_some(), 't'),
         (tracker.is_some_and(|tracker| tracker.is_redirect_broken), 'R'),
         (tracker.is_some_and(|tracker| tracker.mode == TrackingMode::Broadcast), 'B'),
-        (session.unix_socket.is_some(), 'U'),
+        (session.labels().unix_socket.is_some(), 'U'),
         (session.no_evict, 'e'),
         (session.no_touch, 'T'),
     ];

@@ -121,7 +121,7 @@ pub(crate) fn hello(c: &mut Context<'_>) -> Done {
         ));
     }
     if let Some(name) = name {
-        c.session.name = name.into();
+        c.session.labels_mut().name = name.into();
     }
     c.session.protocol = protocol;
     c.reply.protocol = protocol;
@@ -168,7 +168,7 @@ pub(crate) fn reset(c: &mut Context<'_>) -> Done {
     session.db = DbId(0);
     session.protocol = Protocol::Resp2;
     c.reply.protocol = Protocol::Resp2;
-    session.name = Box::default();
+    session.labels_mut().name = Vec::new();
     session.replies = ReplyMode::On;
     session.no_evict = false;
     session.no_touch = false;
