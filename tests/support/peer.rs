@@ -1,10 +1,12 @@
 //! Real servers to record from and compare with.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
+
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
 use super::{Client, eventually, tools};
 
@@ -47,7 +49,7 @@ impl Peer {
             Kind::Redis => PathBuf::from("redis-server"),
             Kind::Valkey => tools::valkey_server(),
         };
-        let mut child = Command::new(&program)
+        let child = Command::new(&program)
             .args(["--port", &addr.port().to_string(), "--bind", "127.0.0.1"])
             .args(["--save", "", "--appendonly", "no", "--dir", "/tmp"])
             .args(flags)
@@ -55,18 +57,20 @@ impl Peer {
             .stdout(Stdio::null())
             .spawn()
             .unwrap_or_else(|error| panic!("{}: {error}; run ./test", program.display()));
+        // Owned by a `Peer` from here on, so that a panic below kills the server.
+        let mut peer = Self { child, addr, version: String::new() };
         let mut client = None;
         let mut gone = false;
         eventually("the real server listens", Duration::from_secs(10), || {
-            gone = child.try_wait().expect("wait").is_some();
+            gone = peer.child.try_wait().expect("wait").is_some();
             client = Client::try_connect(addr).ok();
             gone || client.is_some()
         });
         if gone {
             return None;
         }
-        let version = version_of(&mut client.expect("connected"));
-        Some(Self { child, addr, version })
+        peer.version = version_of(&mut client.expect("connected"));
+        Some(peer)
     }
 }
 
@@ -96,5 +100,16 @@ pub fn free_address() -> SocketAddr {
     let first = 12_000 + (std::process::id() % 600) as u16 * 30;
     let ports = std::iter::repeat_with(|| first + NEXT.fetch_add(1, Ordering::Relaxed));
     let mut addresses = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    addresses.find(|address| TcpListener::bind(address).is_ok()).expect("there are more")
+    addresses.find(can_bind).expect("there are more")
+}
+
+/// Probes an address without listening on it. While another test thread starts a program, the child
+/// holds a copy of every descriptor, so a listening probe could outlive this call and accept, then
+/// reset, a connection meant for the real server.
+fn can_bind(address: &SocketAddr) -> bool {
+    let socket =
+        net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)
+            .expect("a socket");
+    net::sockopt::set_socket_reuseaddr(&socket, true).expect("SO_REUSEADDR");
+    net::bind(&socket, address).is_ok()
 }
