@@ -40,6 +40,7 @@ const CONTROL_PLANE_ORDER: &[&str] = &[
     "names",
     "schedule",
     "resources",
+    "job_context",
     "roster",
     "example",
     "proxy_flag",

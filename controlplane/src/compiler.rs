@@ -11,6 +11,7 @@ use crate::load::{Loaded, Rejected, Sources, finish, read_sources};
 use crate::resources::{
     Diagnostic, DocumentSet, Documents, FileParts, JobDocuments, StoredDocuments,
 };
+use crate::roster::Jobs;
 
 /// See the module's text.
 #[derive(Debug, Default)]
@@ -82,8 +83,8 @@ impl Compiler {
         {
             // These share their memory with the state.
             kept.jobs = documents.jobs().clone();
-            let (config, jobs) =
-                (loaded.config.with_generation(generation), kept.jobs.clone().into());
+            let jobs = Jobs::from(kept.jobs.clone()).with_context(loaded.jobs.context().clone());
+            let config = loaded.config.with_generation(generation);
             return Ok(Loaded { config, jobs, ..loaded });
         }
         compile(documents, generation, kept)
@@ -130,7 +131,8 @@ fn compile(
     };
     *jobs = documents.jobs().clone();
     loaded.warnings.clear();
-    (loaded.summary.jobs, loaded.jobs) = (jobs.len(), jobs.clone().into());
+    loaded.summary.jobs = jobs.len();
+    loaded.jobs = Jobs::from(jobs.clone()).with_context(loaded.jobs.context().clone());
     Ok(loaded)
 }
 

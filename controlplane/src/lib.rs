@@ -15,6 +15,7 @@ mod encoding;
 mod example;
 mod http_client;
 mod instance_guard;
+mod job_context;
 pub mod jobs;
 pub mod light;
 mod load;

@@ -23,6 +23,7 @@ use crate::compile::{
 };
 use crate::encoding::decode;
 use crate::example::Example;
+use crate::job_context::JobContext;
 use crate::proxy_flag::{ProxyFlag, manifests};
 use crate::resources::listed::ListedDocument;
 use crate::resources::model::{EndpointSlice, Id, Keyspace, Secret};
@@ -258,7 +259,7 @@ pub(crate) fn finish(
                 example,
                 proxy_settings,
                 keyspace,
-                jobs: jobs.into(),
+                jobs: Jobs::from(jobs).with_context(JobContext::of(model).into()),
                 summary,
                 locations,
                 warnings,

@@ -13,6 +13,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use crate::job_context::JobContext;
 use crate::resources::{JobDifference, JobDocuments, duration, read_spec};
 use crate::schedule::{Action, Expression, Job, JobName, JobSpec, Schedule, jitter, zone};
 
@@ -26,7 +27,7 @@ pub(crate) fn kind(spec: &JobSpec) -> usize {
 
 /// See the module's text. Copies share the jobs.
 #[derive(Clone, Debug)]
-pub struct Jobs(Source);
+pub struct Jobs(Source, Arc<JobContext>);
 
 #[derive(Clone, Debug)]
 enum Source {
@@ -44,13 +45,13 @@ impl Default for Jobs {
 impl From<Vec<Arc<JobSpec>>> for Jobs {
     fn from(jobs: Vec<Arc<JobSpec>>) -> Self {
         let names = jobs.iter().enumerate().map(|(at, job)| (job.name.clone(), at)).collect();
-        Self(Source::Read(jobs.into(), Arc::new(names)))
+        Self(Source::Read(jobs.into(), Arc::new(names)), Arc::default())
     }
 }
 
 impl From<JobDocuments> for Jobs {
     fn from(documents: JobDocuments) -> Self {
-        Self(Source::Stored(documents))
+        Self(Source::Stored(documents), Arc::default())
     }
 }
 
@@ -108,6 +109,16 @@ impl Outline<'_> {
 }
 
 impl Jobs {
+    /// The same jobs with the documents that they refer to.
+    pub(crate) fn with_context(self, context: Arc<JobContext>) -> Self {
+        Self(self.0, context)
+    }
+
+    /// The Secrets, pools and defaults of the same configuration.
+    pub(crate) fn context(&self) -> &Arc<JobContext> {
+        &self.1
+    }
+
     /// How many there are.
     #[must_use]
     pub fn len(&self) -> usize {

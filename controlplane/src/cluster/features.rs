@@ -12,11 +12,13 @@ use futures_util::future::join_all;
 use raft::NodeId;
 use serde_json::Value;
 
+use super::job_features::needs_level_1;
 use super::machine::Command;
 use super::member::{FEATURE_LEVEL, Member, PING, SHORT, lock};
 use super::member_reports::named;
 use super::{Cluster, ClusterError};
 use crate::configuration::{ConfigState, DocumentChange};
+use crate::resources::JOB;
 
 /// The level of this release. Each release with new features raises it by one. Releases from before
 /// feature levels have 0.
@@ -33,6 +35,9 @@ pub(crate) struct Feature {
     /// The level of the first release with this feature.
     pub(crate) level: u32,
 }
+
+/// The fields of ScheduledJob that [`needs_level_1`] finds, and the requests and records that go with them.
+pub(crate) const JOB_OPTIONS: Feature = Feature { name: "this option of jobs", level: 1 };
 
 /// A feature that documents of one kind can use.
 struct DocumentFeature {
@@ -57,6 +62,8 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         kind: "RateLimitPolicy",
         is_used: has_limit_options,
     },
+    DocumentFeature { feature: JOB_OPTIONS, kind: "JobPool", is_used: |_| true },
+    DocumentFeature { feature: JOB_OPTIONS, kind: "JobDefaults", is_used: |_| true },
     mesh_feature("HTTPRoute", |route| {
         has_service(&route["spec"]["parentRefs"]) || has_mirror(route)
     }),
@@ -132,13 +139,17 @@ pub(crate) fn used_by(changes: &[DocumentChange]) -> Option<Feature> {
         documents.any(|document| (entry.is_used)(&document))
     };
     let used = DOCUMENT_FEATURES.iter().filter(is_used).map(|entry| entry.feature);
-    used.max_by_key(|feature| feature.level)
+    let jobs = changes.iter().filter(|change| change.key.kind == JOB);
+    let has_options = jobs.filter_map(|change| change.text.as_deref()).any(needs_level_1);
+    used.chain(has_options.then_some(JOB_OPTIONS)).max_by_key(|feature| feature.level)
 }
 
 /// The documents of a whole configuration that could use a feature, for [`used_by`].
 pub(crate) fn documents_of(state: &ConfigState) -> Vec<DocumentChange> {
     let is_listed = |kind: &str| DOCUMENT_FEATURES.iter().any(|entry| entry.kind == kind);
-    let documents = state.documents().iter().filter(|(key, _)| is_listed(&key.kind));
+    let documents = state.documents().iter().filter(|(key, stored)| {
+        is_listed(&key.kind) || key.kind == JOB && needs_level_1(&stored.text)
+    });
     documents.map(|(key, stored)| DocumentChange::to((*key).clone(), stored.text)).collect()
 }
 

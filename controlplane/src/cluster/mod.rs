@@ -13,6 +13,7 @@ mod data_plane;
 mod detector;
 pub(crate) mod features;
 mod files;
+mod job_features;
 mod join;
 mod leave;
 mod light;

@@ -255,6 +255,30 @@ pub(crate) static DURATION: Format = Format {
     accepts: |text| duration(text).is_some(),
 };
 
+/// A duration that may also be a number of days.
+pub(crate) static RETENTION: Format = Format {
+    expect: "a duration as in 90m, 12h or 30d",
+    accepts: |text| retention(text).is_some(),
+};
+
+/// Reads a text of the format [`RETENTION`].
+pub(crate) fn retention(text: &str) -> Option<Nanos> {
+    let Some(days) = text.strip_suffix('d') else { return duration(text) };
+    let days = days.parse::<u16>().ok().filter(|_| !days.starts_with('+'))?;
+    Some(Nanos(u64::from(days) * 86_400_000_000_000))
+}
+
+/// A container image. A leading dash would be an option of the container engine.
+pub(crate) static IMAGE: Format = Format {
+    expect: "a container image, as in alpine:3.20",
+    accepts: |text| {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
+        text.len() <= 1_024
+            && text.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && text.chars().all(is_allowed)
+    },
+};
+
 /// The name of a limit: as it stands in RESP keys and in headers.
 pub(crate) static LIMIT: Format = Format {
     expect: "at most 63 letters, digits, dashes, dots and underscores, as in per-client",

@@ -69,7 +69,7 @@ pub(crate) fn mask_document(document: &mut Json) {
         }
     }
     // Here names are keys.
-    for fields in ["/spec/command/env", "/spec/http/headers"] {
+    for fields in ["/spec/command/env", "/spec/http/headers", "/spec/parameters"] {
         if let Some(Json::Object(entries)) = document.pointer_mut(fields) {
             for (name, value) in entries {
                 if is_job_secret(name) {
@@ -82,6 +82,11 @@ pub(crate) fn mask_document(document: &mut Json) {
     }
     if let Some(Json::String(url)) = document.pointer_mut("/spec/http/url") {
         *url = mask_url(url);
+    }
+    if let Some(Json::Array(webhooks)) = document.pointer_mut("/spec/notify") {
+        for url in webhooks.iter_mut().filter_map(|webhook| webhook.get_mut("url")) {
+            *url = url.as_str().map_or(Json::Null, |text| mask_url(text).into());
+        }
     }
     if let Some(annotations) = document.pointer_mut("/metadata/annotations")
         && let Some(copy) = annotations.get_mut(KUBECTL_COPY)

@@ -2,6 +2,7 @@
 //!
 //! Plain values and computation. `resources` reads documents into these types, and `jobs` runs them.
 
+pub(crate) mod alerts;
 pub(crate) mod cron;
 pub(crate) mod cron_fields;
 pub(crate) mod cron_parser;
@@ -9,24 +10,29 @@ pub(crate) mod dag;
 pub(crate) mod expression;
 pub(crate) mod launch;
 pub(crate) mod recurrence;
+pub(crate) mod secret_ref;
 pub(crate) mod spec;
 pub(crate) mod spread;
 pub(crate) mod text;
 pub(crate) mod trigger_rule;
+pub(crate) mod variables;
 pub(crate) mod warnings;
 pub(crate) mod zone;
 
+pub use alerts::{Alerts, JobEvent, Webhook, WebhookUrl};
 pub use cron::Cron;
 pub use dag::{Dag, DagError, DagRun, Node, NodeId, Step};
 pub use expression::{Expression, Job, instant};
 pub use launch::{ConcurrencyPolicy, Decision, Dropped, LaunchPolicy, Launches, MissedRuns};
 pub use recurrence::{Interval, Schedule};
+pub use secret_ref::{EnvSource, SecretKeyRef, SecretValue};
 pub use spec::{
-    Action, CommandSpec, Delivery, HistoryLimits, HttpSpec, JobName, JobSpec, Limits, Placement,
-    Retries, Strategy, Target, Url,
+    Action, ActiveLimits, CommandSpec, Delivery, HistoryLimits, HttpSpec, JobName, JobSpec, Limits,
+    Placement, Retries, Strategy, Target, Url,
 };
 pub use spread::jitter;
 pub use text::ExpressionError;
 pub use trigger_rule::{Outcome, TriggerRule, Upstream, Verdict};
+pub use variables::{InvalidVariable, Variables, check_variable};
 pub use warnings::clock_warnings;
 pub use zone::{zone, zone_names};

@@ -9,9 +9,12 @@ use hyper::http::uri::Scheme;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
+use super::alerts::Alerts;
 use super::launch::LaunchPolicy;
+use super::secret_ref::{EnvSource, SecretValue};
 use super::spread::spread;
 use super::trigger_rule::TriggerRule;
+use super::variables::Variables;
 
 /// A job as people call it: `backup`, or `ops/backup` in another namespace than `default`.
 pub type JobName = Arc<str>;
@@ -21,7 +24,7 @@ pub type JobName = Arc<str>;
 pub struct JobSpec {
     /// Who it is.
     pub name: JobName,
-    /// When it is due; none where it follows other jobs.
+    /// When it is due; none where it follows other jobs, or runs only on request.
     pub schedule: Option<String>,
     /// Whose clock counts.
     pub zone: TimeZone,
@@ -47,6 +50,23 @@ pub struct JobSpec {
     pub items: Vec<String>,
     /// Where and when its tries get a place.
     pub placement: Placement,
+    /// The parameters of a run, with their defaults.
+    pub parameters: Variables,
+    /// Limits on runs at the same time.
+    pub active: ActiveLimits,
+    /// Notification settings.
+    pub alerts: Alerts,
+    /// How long ended runs stay in the history beyond its limits.
+    pub keep_runs_for: Option<Duration>,
+}
+
+/// Limits on the runs of a job at the same time.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ActiveLimits {
+    /// `maxActiveRuns`. On the first job of a graph it also limits the runs of the graph.
+    pub max_runs: Option<usize>,
+    /// The JobPool of which each run takes a slot, named like a job: `db` or `ops/db`.
+    pub pool: Option<Arc<str>>,
 }
 
 /// Where and when tries get a place.
@@ -58,6 +78,8 @@ pub struct Placement {
     pub strategy: Strategy,
     /// Who has more comes first where there is no place for all.
     pub priority: i32,
+    /// Whether each instant has one run on every matching worker.
+    pub every_node: bool,
 }
 
 /// How one of several workers is chosen.
@@ -81,10 +103,10 @@ pub enum Action {
 }
 
 /// A program.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CommandSpec {
-    /// Itself and its arguments; at least one.
+    /// The program and its arguments. Empty only with an image, whose entrypoint runs then.
     pub argv: Vec<String>,
     /// Added to its environment.
     pub env: Vec<(String, String)>,
@@ -94,6 +116,15 @@ pub struct CommandSpec {
     pub user: Option<String>,
     /// What it may use, with all that it starts.
     pub limits: Limits,
+    /// Environment variables from Secrets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub env_from: Vec<EnvSource>,
+    /// The container image in which the program runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
+    /// With an image: arguments after `argv`, or for the image's entrypoint.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub args: Vec<String>,
 }
 
 /// What a program may use.
@@ -120,6 +151,9 @@ pub struct HttpSpec {
     pub headers: Vec<(String, String)>,
     /// The content.
     pub body: String,
+    /// Headers from Secrets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub headers_from: Vec<SecretValue>,
 }
 
 /// An `http://` or `https://` URL that can be called.
@@ -188,11 +222,20 @@ impl JobSpec {
             all.iter().map(|(name, value)| 2 * TEXT + name.len() + value.len()).sum()
         };
         let action = match &self.action {
-            Action::Command(command) => texts(&command.argv) + pairs(&command.env),
+            Action::Command(command) => {
+                texts(&command.argv) + texts(&command.args) + pairs(&command.env)
+            }
             Action::Http(http) => http.body.len() + http.url.path.len() + pairs(&http.headers),
         };
         let names: usize = self.depends_on.iter().map(|name| TEXT + name.len()).sum();
-        size_of::<Self>() + action + names + texts(&self.items) + pairs(&self.placement.labels)
+        let parameters = self.parameters.iter();
+        let parameters: usize = parameters.map(|(name, it)| 2 * TEXT + name.len() + it.len()).sum();
+        size_of::<Self>()
+            + action
+            + names
+            + parameters
+            + texts(&self.items)
+            + pairs(&self.placement.labels)
     }
 }
 

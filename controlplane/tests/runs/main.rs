@@ -41,13 +41,7 @@ fn job(name: &str, schedule: &str) -> JobSpec {
         zone: TimeZone::UTC,
         policy: LaunchPolicy::default(),
         suspended: false,
-        action: Action::Command(CommandSpec {
-            argv,
-            env: Vec::new(),
-            directory: None,
-            user: None,
-            limits,
-        }),
+        action: Action::Command(CommandSpec { argv, limits, ..CommandSpec::default() }),
         delivery: Delivery::default(),
         timeout: None,
         retries: Retries::default(),
@@ -56,6 +50,10 @@ fn job(name: &str, schedule: &str) -> JobSpec {
         history: HistoryLimits { succeeded: 100_000, failed: 100_000 },
         items: Vec::new(),
         placement: Placement::default(),
+        parameters: Default::default(),
+        active: Default::default(),
+        alerts: Default::default(),
+        keep_runs_for: None,
     }
 }
 

@@ -6,6 +6,7 @@ mod filters;
 mod gateway;
 mod grpc_route;
 mod http_route;
+mod job_settings;
 mod keyspace;
 mod multi_cluster;
 mod proxy_settings;
@@ -22,7 +23,7 @@ use super::schema::{Field, FieldType, Kind, optional, required, with_default};
 use crate::suggest::nearest;
 
 /// All kinds, in the order in which they are explained.
-pub static KINDS: [&Kind; 19] = [
+pub static KINDS: [&Kind; 21] = [
     &gateway::KIND,
     &http_route::KIND,
     &grpc_route::KIND,
@@ -42,6 +43,8 @@ pub static KINDS: [&Kind; 19] = [
     &proxy_settings::KIND,
     &keyspace::KIND,
     &scheduled_job::KIND,
+    &job_settings::POOL,
+    &job_settings::DEFAULTS,
 ];
 
 /// The API group of Gateway API.

@@ -1,22 +1,61 @@
 //! ScheduledJob: what runs at which times.
 
-use crate::resources::formats::{ANY, ARGUMENT, BODY, DIRECTORY, DURATION, ITEM, NAME, USER};
+use super::job_settings::{KEEP_RUNS_FOR, SECRET_KEY, WEBHOOKS};
+use crate::resources::formats::{
+    ANY, ARGUMENT, BODY, DIRECTORY, DURATION, HEADER, IMAGE, ITEM, NAME, USER,
+};
 use crate::resources::schema::{
     Field, FieldType, Kind, one_of, optional, required, unsupported, with_default,
 };
 
+static ENV_SOURCE: &[Field] = &[
+    optional(
+        "secretRef",
+        FieldType::Object(&[required(
+            "name",
+            FieldType::Text(&NAME),
+            "Name of a Secret in the same namespace.",
+        )]),
+        "Each key of this Secret becomes a variable.",
+    ),
+    optional("prefix", FieldType::Text(&ANY), "With secretRef: text in front of each key."),
+    optional("secretKeyRef", SECRET_KEY, "This key becomes the variable `name`."),
+    optional("name", FieldType::Text(&ANY), "With secretKeyRef: name of the variable."),
+];
+
+static SECRET_HEADER: &[Field] = &[
+    required("name", FieldType::Text(&HEADER), "Name of the header."),
+    required("secretKeyRef", SECRET_KEY, "Key that has the value."),
+];
+
 static COMMAND: &[Field] = &[
-    required(
+    optional(
         "argv",
         FieldType::List { of: &FieldType::Text(&ARGUMENT), least: 1 },
         "The program and its arguments. They are not passed to a shell; use [sh, -c, 'a | b'] \
-         for one.",
+         for one. Required without image.",
+    ),
+    optional(
+        "image",
+        FieldType::Text(&IMAGE),
+        "Runs the command in a container of this image, with the worker's Podman or Docker. \
+         argv replaces the entrypoint of the image.",
+    ),
+    optional(
+        "args",
+        FieldType::List { of: &FieldType::Text(&ARGUMENT), least: 0 },
+        "With image: arguments after argv, or for the entrypoint of the image.",
     ),
     optional(
         "env",
         FieldType::Texts,
         "Additional environment variables. The command also gets PATH, HOME, USER, LOGNAME, \
          SHELL and the CORELANE_ variables. It does not get the environment of the node.",
+    ),
+    optional(
+        "envFrom",
+        FieldType::List { of: &FieldType::Object(ENV_SOURCE), least: 0 },
+        "Environment variables from Secrets.",
     ),
     optional(
         "directory",
@@ -72,6 +111,11 @@ static HTTP: &[Field] = &[
         "Call the server of a name directly, without the routes of the node, also without TLS.",
     ),
     optional("headers", FieldType::Texts, "Additional headers."),
+    optional(
+        "headersFrom",
+        FieldType::List { of: &FieldType::Object(SECRET_HEADER), least: 0 },
+        "Headers with values from Secrets.",
+    ),
     optional("body", FieldType::Text(&BODY), "Request body."),
 ];
 
@@ -97,7 +141,8 @@ static SPEC: &[Field] = &[
     optional(
         "schedule",
         FieldType::Text(&ANY),
-        "Schedule, such as '*/5 * * * *', '@daily' or '@every 90s'. Required without dependsOn.",
+        "Schedule, such as '*/5 * * * *', '@daily' or '@every 90s'. A job without it and without \
+         dependsOn runs only on request.",
     ),
     with_default(
         "timeZone",
@@ -111,6 +156,35 @@ static SPEC: &[Field] = &[
         FieldType::Object(HTTP),
         "Sends an HTTP request. A status from 200 to 299 \
         is a success.",
+    ),
+    optional(
+        "parameters",
+        FieldType::Texts,
+        "Parameters with their defaults. A command gets them as environment variables, and a \
+         request as Corelane-Param- headers. `job run --param` and earlier steps override them.",
+    ),
+    optional(
+        "notify",
+        WEBHOOKS,
+        "Webhooks for failed, overdue and recovered runs. By default those of the first job of \
+         the graph, or of the namespace's JobDefaults. An empty list turns them off.",
+    ),
+    optional(
+        "overdueAfter",
+        FieldType::Text(&DURATION),
+        "A run is overdue if it has not ended this long after it was due, with all dependent \
+         jobs. By default it is overdue if it has not started after one minute.",
+    ),
+    optional(
+        "maxActiveRuns",
+        FieldType::Whole { least: 1, most: 1_000_000 },
+        "Maximum number of runs at the same time; each item counts. On the first job of a graph \
+         it also limits the runs of the whole graph.",
+    ),
+    optional(
+        "pool",
+        FieldType::Text(&NAME),
+        "JobPool of the same namespace. Each running attempt takes one of its slots.",
     ),
     with_default(
         "delivery",
@@ -165,6 +239,12 @@ static SPEC: &[Field] = &[
         "Labels of the nodes that may run the job (--worker-label).",
     ),
     with_default(
+        "everyNode",
+        "false",
+        FieldType::Bool,
+        "Starts one run on every node that matches nodeSelector.",
+    ),
+    with_default(
         "placement",
         "spread",
         one_of(&["spread", "fit"]),
@@ -181,7 +261,7 @@ static SPEC: &[Field] = &[
         "dependsOn",
         FieldType::List { of: &FieldType::Text(&NAME), least: 0 },
         "Jobs of the same namespace that must end before this one starts. All of them must lead \
-         back to one job with a schedule.",
+         back to one first job.",
     ),
     with_default(
         "triggerRule",
@@ -215,7 +295,8 @@ static SPEC: &[Field] = &[
         "Number of other runs that are kept \
         with their output.",
     ),
-    unsupported("jobTemplate", "use command or http; Corelane does not run containers"),
+    KEEP_RUNS_FOR,
+    unsupported("jobTemplate", "use command or http; `corelane job import` converts CronJobs"),
 ];
 
 pub(super) static KIND: Kind = Kind {

@@ -7,7 +7,7 @@ pub(super) static KIND: Kind = Kind {
     api: "v1",
     older: &[],
     description: "A certificate with its private key for listeners of Gateways, as `kubectl \
-        create secret tls` makes it. Other types of Secrets are accepted without an effect. \
+        create secret tls` makes it. Jobs can use the values of any Secret. \
         Corelane never shows the contents.",
     fields: &[
         with_default(

@@ -11,6 +11,8 @@ mod filters;
 mod gateway;
 mod grpc_route;
 mod http_route;
+mod job_secrets;
+mod job_settings;
 mod keyspace;
 mod limit_options;
 mod mesh;
@@ -32,6 +34,7 @@ pub use backend_tls_policy::{BackendTlsPolicy, ConfigMap};
 pub use endpoint_slice::{EndpointSlice, SlicePort};
 pub use gateway::{CertificateRef, Gateway, GatewayListener};
 pub use http_route::{BackendRef, HttpRoute, ParentRef, RouteKind, RouteRule};
+pub use job_settings::{JobDefaults, JobPool};
 pub use keyspace::Keyspace;
 pub(crate) use mesh::LOCAL_WORKLOAD;
 pub use mesh::{RemoteCluster, ServiceRef};
@@ -104,6 +107,10 @@ pub struct Model {
     pub keyspace: Option<Keyspace>,
     /// What runs at which times.
     pub jobs: Vec<Arc<ScheduledJob>>,
+    /// Limits that jobs share.
+    pub job_pools: Vec<Arc<JobPool>>,
+    /// Defaults for the jobs of namespaces.
+    pub job_defaults: Vec<Arc<JobDefaults>>,
 }
 
 /// One of them. Copies share it.
@@ -126,6 +133,8 @@ pub(super) enum Document {
     ProxySettings(ProxySettings),
     Keyspace(Keyspace),
     Job(Arc<ScheduledJob>),
+    JobPool(Arc<JobPool>),
+    JobDefaults(Arc<JobDefaults>),
 }
 
 impl Document {
@@ -173,7 +182,7 @@ lists! {
     Gateway gateways, Route routes, TcpRoute tcp_routes, Service services, Slice slices,
     BackendTlsPolicy backend_tls_policies, ConfigMap config_maps, Secret secrets, Grant grants,
     Policy policies, Access access, Traffic traffic, Export exports,
-    Remote remote_clusters, Job jobs;
+    Remote remote_clusters, Job jobs, JobPool job_pools, JobDefaults job_defaults;
     ProxySettings proxy_settings, Keyspace keyspace
 }
 
@@ -225,6 +234,10 @@ pub(super) fn read(
         "ScheduledJob" => {
             Document::Job(scheduled_job::read(id, location, document, reader)?.into())
         }
+        "JobPool" => Document::JobPool(job_settings::read_pool(id, document)?.into()),
+        "JobDefaults" => Document::JobDefaults(
+            job_settings::read_defaults(id, &location, document, reader)?.into(),
+        ),
         other => unreachable!("{other} has a schema and no reader"),
     })
 }

@@ -7,15 +7,15 @@ use hyper::header::{HeaderName, HeaderValue};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
-use super::{Id, Reader, SourceLocation, Spanned};
+use super::{Id, Reader, SourceLocation, Spanned, job_secrets, job_settings};
 use crate::resources::formats::{bytes, duration, processors};
 use crate::resources::job_name;
 use crate::resources::tree::{Node, Value};
 use crate::schedule;
 use crate::schedule::{
-    Action, CommandSpec, ConcurrencyPolicy, Delivery, Expression, HistoryLimits, HttpSpec, Job,
-    JobName, JobSpec, LaunchPolicy, Limits, MissedRuns, Placement, Retries, Strategy, TriggerRule,
-    Url,
+    Action, ActiveLimits, Alerts, CommandSpec, ConcurrencyPolicy, Delivery, Expression,
+    HistoryLimits, HttpSpec, Job, JobName, JobSpec, LaunchPolicy, Limits, MissedRuns, Placement,
+    Retries, Strategy, TriggerRule, Url, Variables, check_variable,
 };
 
 /// What runs at which times.
@@ -31,8 +31,11 @@ pub struct ScheduledJob {
     pub spec: Option<Arc<JobSpec>>,
 }
 
+const MAX_PARAMETERS: usize = 64;
+
 /// What the requests of a job say themselves.
-const RESERVED: [&str; 4] = ["host", "content-length", "transfer-encoding", "connection"];
+pub(super) const RESERVED: [&str; 4] =
+    ["host", "content-length", "transfer-encoding", "connection"];
 
 pub(super) fn read(
     id: Id,
@@ -69,25 +72,6 @@ fn spec(
         _ => Delivery::AtLeastOnce,
     };
     let retries = retries(node, delivery, reader);
-    let jitter = length(node, "jitter").unwrap_or_default();
-    let jitter = SignedDuration::try_from(jitter).unwrap_or(SignedDuration::MAX);
-    let deadline = node.get("startingDeadlineSeconds").and_then(Node::whole);
-    let policy = LaunchPolicy {
-        concurrency: match word("concurrencyPolicy") {
-            Some("Forbid") => ConcurrencyPolicy::Forbid,
-            Some("Replace") => ConcurrencyPolicy::Replace,
-            _ => ConcurrencyPolicy::Allow,
-        },
-        missed: match word("missedRuns") {
-            Some("skip") => MissedRuns::Skip,
-            Some("all") => MissedRuns::All,
-            _ => MissedRuns::Latest,
-        },
-        // Nobody starts at the very instant, so that 0 would be never.
-        deadline: deadline
-            .map(|seconds| SignedDuration::from_secs(seconds.clamp(1, 1 << 40) as i64)),
-        delay: schedule::jitter(&name, jitter),
-    };
     let limit = |field: &str, default: usize| {
         let given = node.get(field).and_then(Node::whole).and_then(|n| usize::try_from(n).ok());
         given.unwrap_or(default)
@@ -99,8 +83,8 @@ fn spec(
     Some(JobSpec {
         schedule,
         zone: zone.unwrap_or(TimeZone::UTC),
-        policy,
-        suspended: matches!(node.get("suspend").map(|it| &it.value), Some(Value::Bool(true))),
+        policy: launch_policy(&name, node),
+        suspended: is_true(node, "suspend"),
         action: action?,
         delivery,
         timeout: length(node, "timeout"),
@@ -121,9 +105,72 @@ fn spec(
                 _ => Strategy::Spread,
             },
             priority: limit("priority", 0) as i32,
+            every_node: every_node(node, reader),
         },
+        parameters: parameters(node, reader),
+        active: ActiveLimits {
+            max_runs: node.get("maxActiveRuns").map(|_| limit("maxActiveRuns", 1)),
+            pool: word("pool").map(|pool| job_name(&id.namespace, pool).into()),
+        },
+        alerts: Alerts {
+            notify: job_settings::webhooks(node, reader),
+            overdue_after: length(node, "overdueAfter"),
+        },
+        keep_runs_for: job_settings::keep_runs_for(node),
         name,
     })
+}
+
+fn launch_policy(name: &str, node: &Node) -> LaunchPolicy {
+    let word = |field: &str| node.get(field).and_then(Node::text);
+    let jitter = length(node, "jitter").unwrap_or_default();
+    let jitter = SignedDuration::try_from(jitter).unwrap_or(SignedDuration::MAX);
+    let deadline = node.get("startingDeadlineSeconds").and_then(Node::whole);
+    LaunchPolicy {
+        concurrency: match word("concurrencyPolicy") {
+            Some("Forbid") => ConcurrencyPolicy::Forbid,
+            Some("Replace") => ConcurrencyPolicy::Replace,
+            _ => ConcurrencyPolicy::Allow,
+        },
+        missed: match word("missedRuns") {
+            Some("skip") => MissedRuns::Skip,
+            Some("all") => MissedRuns::All,
+            _ => MissedRuns::Latest,
+        },
+        // Nobody starts at the very instant, so that 0 would be never.
+        deadline: deadline
+            .map(|seconds| SignedDuration::from_secs(seconds.clamp(1, 1 << 40) as i64)),
+        delay: schedule::jitter(name, jitter),
+    }
+}
+
+fn is_true(node: &Node, field: &str) -> bool {
+    matches!(node.get(field).map(|it| &it.value), Some(Value::Bool(true)))
+}
+
+fn every_node(node: &Node, reader: &mut Reader<'_>) -> bool {
+    let is_set = is_true(node, "everyNode");
+    if let Some(items) = node.get("withItems").filter(|_| is_set) {
+        reader.error(items.at, "spec.withItems: expected withItems or everyNode, not both");
+    }
+    is_set
+}
+
+fn parameters(node: &Node, reader: &mut Reader<'_>) -> Variables {
+    let Some(map) = node.get("parameters") else { return Variables::new() };
+    if map.entries().len() > MAX_PARAMETERS {
+        reader.error(map.at, format!("spec.parameters: expected at most {MAX_PARAMETERS}"));
+    }
+    let env = node.get("command").and_then(|command| command.get("env"));
+    for entry in map.entries() {
+        let name = &entry.key;
+        if let Err(error) = check_variable(name, entry.value.text().unwrap_or_default()) {
+            reader.error(entry.at, format!("spec.parameters: {error}"));
+        } else if env.is_some_and(|env| env.get(name).is_some()) {
+            reader.error(entry.at, format!("spec.parameters: {name} is in command.env, too"));
+        }
+    }
+    texts(node, "parameters").into_iter().collect()
 }
 
 fn item(node: &Node) -> Option<String> {
@@ -148,16 +195,7 @@ fn schedule(
     reader: &mut Reader<'_>,
 ) -> Option<String> {
     let follows = node.get("dependsOn").is_some_and(|on| !on.items().is_empty());
-    let Some(schedule) = node.get("schedule") else {
-        if !follows
-            && !super::is_misspelt(node, "schedule")
-            && !super::is_misspelt(node, "dependsOn")
-        {
-            let text = "spec.schedule is required, or dependsOn for a job that follows others";
-            reader.error(node.at, text);
-        }
-        return None;
-    };
+    let schedule = node.get("schedule")?;
     if follows {
         let text = "spec.schedule: a job with dependsOn has none: it is due when those have ended";
         reader.error(schedule.at, text);
@@ -225,15 +263,23 @@ fn command_of(node: &Node, reader: &mut Reader<'_>) -> Option<CommandSpec> {
             reader.error(entry.at, text);
         }
     }
-    let argv: Vec<_> = node.get("argv")?.items().iter().filter_map(Node::text).collect();
+    if node.get("image").is_none() && !super::is_misspelt(node, "image") {
+        if let Some(args) = node.get("args") {
+            reader.error(args.at, "spec.command.args needs image; did you mean argv?");
+        } else if node.get("argv").is_none() && !super::is_misspelt(node, "argv") {
+            reader.error(node.at, "spec.command.argv is required, or image");
+        }
+    }
+    let list = |field: &str| node.get(field).map_or(&[][..], Node::items);
+    let argv: Vec<_> = list("argv").iter().filter_map(Node::text).collect();
     let text = |field: &str| node.get(field).and_then(Node::text).map(str::to_owned);
-    if let Some(first) = node.get("argv")?.items().first()
+    if let Some(first) = list("argv").first()
         && first.text() == Some("")
     {
         reader.error(first.at, "spec.command.argv[0]: expected a program");
     }
     if let Some((n, word)) = for_a_shell(&argv) {
-        let at = node.get("argv")?.items().get(n).map_or(node.at, |word| word.at);
+        let at = list("argv").get(n).map_or(node.at, |word| word.at);
         let what =
             if n == 0 { "is the name of the program" } else { "is an argument of the program" };
         let text = format!(
@@ -248,6 +294,9 @@ fn command_of(node: &Node, reader: &mut Reader<'_>) -> Option<CommandSpec> {
         directory: text("directory"),
         user: text("user"),
         limits: node.get("limits").map_or_else(Limits::default, limits_of),
+        env_from: job_secrets::env_from(node, reader),
+        image: text("image"),
+        args: list("args").iter().filter_map(item).collect(),
     })
 }
 
@@ -286,7 +335,7 @@ fn http_of(node: &Node, reader: &mut Reader<'_>) -> Option<HttpSpec> {
         }
     }
     let url = node.get("url")?;
-    let direct = matches!(node.get("direct").map(|it| &it.value), Some(Value::Bool(true)));
+    let direct = is_true(node, "direct");
     let read = Url::parse(url.text()?, direct);
     let read = read.map_err(|why| reader.error(url.at, format!("spec.http.url: {why}"))).ok();
     let text = |field: &str| node.get(field).and_then(Node::text);
@@ -295,5 +344,6 @@ fn http_of(node: &Node, reader: &mut Reader<'_>) -> Option<HttpSpec> {
         url: read?,
         headers: texts(node, "headers"),
         body: text("body").unwrap_or_default().into(),
+        headers_from: job_secrets::headers_from(node, reader),
     })
 }

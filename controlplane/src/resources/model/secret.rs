@@ -1,5 +1,7 @@
 //! Secret.
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
@@ -9,7 +11,7 @@ use crate::resources::tree::Node;
 /// The type of Secrets that have a certificate.
 const TLS: &str = "kubernetes.io/tls";
 
-/// A certificate and its key, as they were written.
+/// Values for jobs, or a certificate and its key.
 #[derive(Clone)]
 pub struct Secret {
     /// Who it is.
@@ -18,6 +20,8 @@ pub struct Secret {
     pub location: SourceLocation,
     /// `tls.crt` and `tls.key`; none for a Secret of another type.
     pub pair: Option<(Vec<u8>, Vec<u8>)>,
+    /// All values by key. Entries of `data` that are not base64 are left out.
+    pub values: BTreeMap<String, Vec<u8>>,
 }
 
 impl std::fmt::Debug for Secret {
@@ -33,7 +37,7 @@ pub(super) fn read(
     reader: &mut Reader<'_>,
 ) -> Option<Secret> {
     if document.get("type").and_then(Node::text) != Some(TLS) {
-        return Some(Secret { id, location, pair: None });
+        return Some(Secret { id, location, pair: None, values: values(document) });
     }
     let mut part = |name: &str| {
         let text = |field: &str| document.get(field)?.get(name);
@@ -53,5 +57,17 @@ pub(super) fn read(
         bytes.ok()
     };
     let (certificate, key) = (part("tls.crt"), part("tls.key"));
-    Some(Secret { id, location, pair: Some((certificate?, key?)) })
+    Some(Secret { id, location, pair: Some((certificate?, key?)), values: values(document) })
+}
+
+fn values(document: &Node) -> BTreeMap<String, Vec<u8>> {
+    let texts = |field: &str| {
+        let entries = document.get(field).map_or(&[][..], Node::entries).iter();
+        entries.filter_map(|entry| Some((entry.key.clone(), entry.value.text()?)))
+    };
+    let decoded = texts("data").filter_map(|(key, text)| {
+        let letters: String = text.split_ascii_whitespace().collect();
+        Some((key, STANDARD.decode(letters).ok()?))
+    });
+    decoded.chain(texts("stringData").map(|(key, text)| (key, text.into()))).collect()
 }

@@ -1,0 +1,80 @@
+//! JobPool and JobDefaults, and the fields that they share with ScheduledJob.
+
+use crate::resources::formats::{ANY, NAME, RETENTION};
+use crate::resources::schema::{Field, FieldType, Kind, one_of, optional, required};
+
+pub(super) const SECRET_KEY: FieldType = FieldType::Object(&[
+    required("name", FieldType::Text(&NAME), "Name of a Secret in the same namespace."),
+    required("key", FieldType::Text(&ANY), "Key in the Secret."),
+]);
+
+static WEBHOOK: &[Field] = &[
+    optional(
+        "events",
+        FieldType::List { of: &one_of(&["Failed", "Overdue", "Recovered"]), least: 1 },
+        "Events that are posted; by default all three.",
+    ),
+    optional("url", FieldType::Text(&ANY), "URL that receives the events as JSON."),
+    optional(
+        "urlFrom",
+        FieldType::Object(&[required("secretKeyRef", SECRET_KEY, "Key that has the URL.")]),
+        "Takes the URL from a Secret.",
+    ),
+];
+
+pub(super) const WEBHOOKS: FieldType =
+    FieldType::List { of: &FieldType::Object(WEBHOOK), least: 0 };
+
+pub(super) const KEEP_RUNS_FOR: Field = optional(
+    "keepRunsFor",
+    FieldType::Text(&RETENTION),
+    "Time for which ended runs and their output are kept even beyond the history limits, up to \
+     10,000 runs of a job.",
+);
+
+pub(super) static POOL: Kind = Kind {
+    name: "JobPool",
+    api: "corelane.dev/v1",
+    older: &[],
+    description: "Limits how many runs of several jobs run at the same time. Jobs of the same \
+        namespace name it in `pool`.",
+    fields: &[required(
+        "spec",
+        FieldType::Object(&[required(
+            "slots",
+            FieldType::Whole { least: 0, most: 1_000_000 },
+            "Maximum number of runs at the same time. With 0, none starts.",
+        )]),
+        "The specification.",
+    )],
+    example: "\
+apiVersion: corelane.dev/v1
+kind: JobPool
+metadata: {name: database}
+spec: {slots: 4}
+",
+};
+
+pub(super) static DEFAULTS: Kind = Kind {
+    name: "JobDefaults",
+    api: "corelane.dev/v1",
+    older: &[],
+    description: "Settings for the jobs of a namespace that lack their own. Each namespace can \
+        have one, named default.",
+    fields: &[required(
+        "spec",
+        FieldType::Object(&[
+            optional("notify", WEBHOOKS, "Webhooks for failed, overdue and recovered jobs."),
+            KEEP_RUNS_FOR,
+        ]),
+        "The specification.",
+    )],
+    example: "\
+apiVersion: corelane.dev/v1
+kind: JobDefaults
+metadata: {name: default}
+spec:
+  notify: [{url: 'https://chat.example.com/hooks/jobs'}]
+  keepRunsFor: 7d
+",
+};

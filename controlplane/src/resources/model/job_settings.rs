@@ -1,0 +1,93 @@
+//! JobPool and JobDefaults, and the webhooks that JobDefaults shares with ScheduledJob.
+
+use std::time::Duration;
+
+use super::job_secrets::secret_key;
+use super::{Diagnostic, Id, Reader, SourceLocation, is_misspelt};
+use crate::resources::formats::retention;
+use crate::resources::tree::Node;
+use crate::schedule::{JobEvent, Url, Webhook, WebhookUrl};
+
+const MAX_WEBHOOKS: usize = 16;
+
+/// A limit on the runs of several jobs at the same time.
+#[derive(Clone, Debug)]
+pub struct JobPool {
+    /// Namespace and name.
+    pub id: Id,
+    /// Maximum number of running attempts.
+    pub slots: usize,
+}
+
+/// Settings for the jobs of a namespace that lack their own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobDefaults {
+    /// The namespace.
+    pub namespace: String,
+    /// The default of `notify`.
+    pub notify: Vec<Webhook>,
+    /// The default of `keepRunsFor`.
+    pub keep_runs_for: Option<Duration>,
+}
+
+pub(super) fn read_pool(id: Id, document: &Node) -> Option<JobPool> {
+    let slots = document.get("spec")?.get("slots")?.whole()?;
+    Some(JobPool { id, slots: usize::try_from(slots).ok()? })
+}
+
+pub(super) fn read_defaults(
+    id: Id,
+    location: &SourceLocation,
+    document: &Node,
+    reader: &mut Reader<'_>,
+) -> Option<JobDefaults> {
+    if id.name != "default" {
+        let text = format!("metadata.name: expected default for JobDefaults, not '{}'", id.name);
+        reader.errors.push(Diagnostic::new(location, text));
+        return None;
+    }
+    let spec = document.get("spec")?;
+    Some(JobDefaults {
+        namespace: id.namespace,
+        notify: webhooks(spec, reader).unwrap_or_default(),
+        keep_runs_for: keep_runs_for(spec),
+    })
+}
+
+pub(super) fn keep_runs_for(spec: &Node) -> Option<Duration> {
+    retention(spec.get("keepRunsFor")?.text()?).map(|length| Duration::from_nanos(length.0))
+}
+
+/// Reads `spec.notify`, if it is there.
+pub(super) fn webhooks(spec: &Node, reader: &mut Reader<'_>) -> Option<Vec<Webhook>> {
+    let list = spec.get("notify")?;
+    if list.items().len() > MAX_WEBHOOKS {
+        reader.error(list.at, format!("spec.notify: expected at most {MAX_WEBHOOKS} webhooks"));
+    }
+    let entries = list.items().iter().enumerate();
+    Some(entries.filter_map(|(index, entry)| webhook(index, entry, reader)).collect())
+}
+
+fn webhook(index: usize, entry: &Node, reader: &mut Reader<'_>) -> Option<Webhook> {
+    let url = match (entry.get("url"), entry.get("urlFrom")) {
+        (Some(url), None) => {
+            if let Err(why) = Url::parse(url.text()?, true) {
+                reader.error(url.at, format!("spec.notify[{index}].url: {why}"));
+            }
+            WebhookUrl::Plain(url.text()?.to_owned())
+        }
+        (None, Some(source)) => WebhookUrl::Secret(secret_key(source)?),
+        _ if is_misspelt(entry, "url") && entry.get("urlFrom").is_none() => return None,
+        _ => {
+            reader.error(entry.at, format!("spec.notify[{index}]: expected either url or urlFrom"));
+            return None;
+        }
+    };
+    let is_listed = |event: &JobEvent| {
+        let name = format!("{event:?}");
+        entry
+            .get("events")
+            .is_none_or(|list| list.items().iter().any(|it| it.text() == Some(&name)))
+    };
+    Some(Webhook { events: JobEvent::ALL.into_iter().filter(is_listed).collect(), url })
+}
