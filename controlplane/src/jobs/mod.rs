@@ -15,14 +15,17 @@ mod import;
 mod job_record;
 mod job_state;
 mod local_copy;
+mod notifications;
 mod outbox;
 mod protocol;
 mod queries;
 mod replication;
 mod results;
+mod run_result;
 mod scheduler;
 mod service;
 mod state;
+mod submissions;
 mod worker;
 
 pub use crate::roster::Jobs;
@@ -30,12 +33,16 @@ pub use api::{JobAnswer, JobList, JobRefusal, JobRequest, OutputPart, RunList, W
 pub use finished_spans::FinishedSpans;
 pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
 pub use job_state::Figures;
+pub use notifications::{Alert, Incident, Notification, NotificationChange, Notifications};
 pub(crate) use protocol::Refused;
 pub(crate) use queries::JobQueries;
 pub use replication::leave::FOLDER;
 pub(crate) use replication::leave::take_jobs_along;
 pub use replication::log::{Log, LogError};
 pub use replication::log_file::{LogFile, LogFileError};
+pub use run_result::RunResult;
+pub use scheduler::PoolStatus;
+pub(crate) use scheduler::RunFilter;
 pub use scheduler::{
     Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler,
     WorkerStatus,
@@ -46,6 +53,7 @@ pub use state::{
     Cause, Change, Destination, DroppedRun, Ending, FencingToken, JobRecord, JobRuns, Part, Phase,
     Run, RunId, State, Tries, WorkerId,
 };
+pub use submissions::Submission;
 pub(crate) use worker::refused_user;
 pub use worker::{
     LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, memory_limit, reap,

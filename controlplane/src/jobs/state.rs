@@ -11,6 +11,7 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -18,8 +19,11 @@ use serde::{Deserialize, Serialize};
 
 use super::finished_spans::{FinishedSpans, Span};
 pub use super::job_record::{DroppedRun, JobRecord, JobRuns};
+use super::notifications::{NotificationChange, Notifications};
+use super::run_result::{OutputBudget, RunResult};
+use super::submissions::{Submission, Submissions};
 use crate::packed_map::PackedMap;
-use crate::schedule::{JobName, Outcome};
+use crate::schedule::{JobName, Outcome, Variables};
 
 /// A run by its number, which people use, too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -150,6 +154,12 @@ pub struct Run {
     /// not have.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "optional_instant")]
     pub after: Option<Timestamp>,
+    /// The parameters that the request has set.
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    pub parameters: Variables,
+    /// The values and the end of the output, once the run has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub result: Option<Box<RunResult>>,
 }
 
 /// The times of a run.
@@ -247,7 +257,16 @@ pub enum Change {
         at: Timestamp,
         /// What there is to say.
         detail: String,
+        /// See [`Run::result`]. Earlier releases ignore it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        result: Option<Box<RunResult>>,
     },
+    /// Sets [`Run::parameters`]. Needs feature level 1.
+    Parameters(RunId, Variables),
+    /// Changes the notifications. Needs feature level 1.
+    Notification(NotificationChange),
+    /// Remembers an idempotency key. Needs feature level 1.
+    Submission(Submission),
     /// Whether others that depend on it have something to do.
     Open(RunId, bool),
     /// Nobody wants to know of it any more.
@@ -274,6 +293,7 @@ impl Change {
             | Self::End { run, .. }
             | Self::Cancel(run, _)
             | Self::Open(run, _)
+            | Self::Parameters(run, _)
             | Self::Forget(run)
             | Self::Run(run, _) => Some(*run),
             _ => None,
@@ -306,6 +326,9 @@ pub struct State {
     last_token: FencingToken,
     documents: u64,
     drained: BTreeSet<WorkerId>,
+    outputs: OutputBudget,
+    notifications: Notifications,
+    submissions: Submissions,
 }
 
 impl Default for State {
@@ -318,6 +341,9 @@ impl Default for State {
             last_token: FencingToken(0),
             documents: 0,
             drained: BTreeSet::new(),
+            outputs: OutputBudget::default(),
+            notifications: Notifications::default(),
+            submissions: Submissions::default(),
         }
     }
 }
@@ -353,6 +379,8 @@ impl Run {
             session: 0,
             part: None,
             after: None,
+            parameters: Variables::new(),
+            result: None,
         }
     }
 
@@ -425,6 +453,25 @@ impl State {
         self.runs.iter().map(|(id, run)| (*id, &**run))
     }
 
+    /// The runs with numbers in a range, the oldest first.
+    pub(super) fn runs_in(
+        &self,
+        range: impl RangeBounds<RunId>,
+    ) -> impl DoubleEndedIterator<Item = (RunId, &Run)> {
+        self.runs.range(range).map(|(id, run)| (*id, &**run))
+    }
+
+    /// The undelivered notifications, and the alerts of jobs.
+    #[must_use]
+    pub fn notifications(&self) -> &Notifications {
+        &self.notifications
+    }
+
+    /// The request that carried an idempotency key.
+    pub(super) fn submission(&self, key: &str) -> Option<&Submission> {
+        self.submissions.get(key)
+    }
+
     /// A number that no run has had.
     #[must_use]
     pub fn next_run(&self) -> RunId {
@@ -474,7 +521,9 @@ impl State {
         let jobs =
             jobs.filter_map(|(name, job)| Some(Change::Job(name.into(), JobRecord::unpack(job)?)));
         let runs = self.runs.iter().map(|(id, run)| Change::Run(*id, Run::clone(run)));
-        counters.chain(jobs).chain(runs)
+        let notifications = self.notifications.snapshot().map(Change::Notification);
+        let submissions = self.submissions.iter().cloned().map(Change::Submission);
+        counters.chain(jobs).chain(runs).chain(notifications).chain(submissions)
     }
 
     /// Takes a step.
@@ -497,15 +546,20 @@ impl State {
                 self.with_run(run, |run| {
                     (run.failures, run.detail, run.cancelled) = (failures, detail, false);
                 });
+                self.set_result(run, None);
                 self.enter(run, Phase::Waiting(at));
             }
             Change::Cancel(run, detail) => {
                 self.with_run(run, |run| (run.cancelled, run.detail) = (true, detail));
             }
-            Change::End { run, ending, at, detail } => {
+            Change::End { run, ending, at, detail, result } => {
                 self.with_run(run, |run| run.detail = detail);
+                self.set_result(run, result);
                 self.enter(run, Phase::Ended(ending, at));
             }
+            Change::Parameters(run, values) => self.with_run(run, |run| run.parameters = values),
+            Change::Notification(change) => self.notifications.apply(change),
+            Change::Submission(submission) => self.submissions.insert(submission),
             Change::Open(run, open) => self.with_run(run, |run| run.open = open),
             Change::Forget(run) => self.forget(run),
             Change::Documents(revision) => self.documents = revision,
@@ -513,7 +567,26 @@ impl State {
             Change::Drain(worker, false) => _ = self.drained.remove(&worker),
             Change::Counters(run, token) => (self.last_run, self.last_token) = (run, token),
             Change::Job(name, record) => self.jobs.insert(&name, &record.pack()),
-            Change::Run(id, run) => self.add(id, run),
+            Change::Run(id, mut run) => {
+                let result = run.result.take();
+                self.add(id, run);
+                self.set_result(id, result);
+            }
+        }
+    }
+
+    /// Stores the result of a run, and drops the oldest output if there is too much.
+    fn set_result(&mut self, id: RunId, result: Option<Box<RunResult>>) {
+        if !self.runs.contains_key(&id) {
+            return;
+        }
+        self.outputs.set(id, result.as_ref().map_or(0, |result| result.output.len()));
+        self.with_run(id, |run| run.result = result);
+        while let Some(oldest) = self.outputs.evict() {
+            self.with_run(oldest, |run| {
+                let values = run.result.take().map(|result| result.values).filter(|it| !it.is_empty());
+                run.result = values.map(|values| RunResult { values, output: String::new() }.into());
+            });
         }
     }
 
@@ -531,11 +604,14 @@ impl State {
         let runs = self.job_runs.remove(job);
         for run in runs.iter().flat_map(|runs| runs.all()) {
             self.runs.remove(&run);
+            self.outputs.set(run, 0);
         }
+        self.notifications.clear(job);
     }
 
     fn forget(&mut self, id: RunId) {
         let Some(run) = self.runs.remove(&id) else { return };
+        self.outputs.set(id, 0);
         if let Some(after) = run.after
             && run.ending() != Some(Ending::Succeeded)
         {

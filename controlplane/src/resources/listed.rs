@@ -13,6 +13,7 @@ use super::secrets::{is_job_secret, is_secret, mask_url};
 use super::stored::node;
 use super::tree::{Node, Value};
 use crate::resources::Key;
+use crate::schedule::Variables;
 
 /// What stands in the place of a secret.
 pub(crate) const MASK: &str = "***";
@@ -57,6 +58,14 @@ impl ListedDocument {
 /// The value of a header or a parameter, or what is shown instead.
 pub(crate) fn masked<'a>(name: &str, value: &'a str) -> &'a str {
     if is_secret(name) { MASK } else { value }
+}
+
+/// Parameters or values of a job as readers see them.
+pub(crate) fn masked_variables(variables: &Variables) -> Variables {
+    let shown = |(name, value): (&String, &String)| {
+        (name.clone(), if is_job_secret(name) { MASK.into() } else { mask_url(value) })
+    };
+    variables.iter().map(shown).collect()
 }
 
 /// Puts [`MASK`] in the place of each secret.

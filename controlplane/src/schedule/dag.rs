@@ -30,6 +30,8 @@ pub struct Dag {
     rules: Vec<TriggerRule>,
     /// How many jobs each waits for.
     upstream: Vec<u32>,
+    /// The jobs that each waits for.
+    dependencies: Vec<Vec<NodeId>>,
     /// Which jobs wait for each.
     downstream: Vec<Vec<NodeId>>,
 }
@@ -84,6 +86,7 @@ impl Dag {
         let mut dag = Self {
             rules: nodes.iter().map(|node| node.rule).collect(),
             upstream: Vec::with_capacity(nodes.len()),
+            dependencies: Vec::with_capacity(nodes.len()),
             downstream: vec![Vec::new(); nodes.len()],
         };
         for (id, node) in (0..).map(NodeId).zip(nodes) {
@@ -98,9 +101,10 @@ impl Dag {
             depends_on.sort_unstable();
             depends_on.dedup();
             dag.upstream.push(depends_on.len() as u32);
-            for up in depends_on {
+            for up in &depends_on {
                 dag.downstream[up.0 as usize].push(id);
             }
+            dag.dependencies.push(depends_on);
         }
         match dag.cycle() {
             None => Ok(dag),
@@ -109,6 +113,26 @@ impl Dag {
                 Err(DagError::Cycle(path.iter().map(name).collect()))
             }
         }
+    }
+
+    /// The jobs that depend on a job directly.
+    #[must_use]
+    pub fn dependents(&self, job: NodeId) -> &[NodeId] {
+        &self.downstream[job.0 as usize]
+    }
+
+    /// What the trigger rule of a waiting job says, given the progress of each of its dependencies.
+    pub fn verdict(&self, job: NodeId, step: impl Fn(NodeId) -> Step) -> Verdict {
+        let at = job.0 as usize;
+        let mut upstream = Upstream::waiting(self.upstream[at]);
+        for dependency in &self.dependencies[at] {
+            match step(*dependency) {
+                Step::Waiting | Step::Running => {}
+                Step::Ended(outcome) => upstream.end(outcome),
+                Step::Several(runs) => upstream.split(runs),
+            }
+        }
+        self.rules[at].decide(upstream)
     }
 
     /// Whether each job waits for one of these, or for one that does.

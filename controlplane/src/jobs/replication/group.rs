@@ -344,7 +344,7 @@ mod tests {
                 after: None,
             },
         ];
-        let end = vec![Change::End { run, ending: RunEnding::Failed, at, detail: "no".into() }];
+        let end = vec![Change::End { run, ending: RunEnding::Failed, at, detail: "no".into(), result: None }];
         let mut scheduler = State::default();
         for changes in [begin, end] {
             changes.iter().for_each(|change| scheduler.apply(change.clone()));

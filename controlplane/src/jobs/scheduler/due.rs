@@ -143,6 +143,7 @@ impl Scheduler {
             match launches.decide(schedule, &spec.zone, &spec.policy, now) {
                 Decision::WaitUntil(at) => return self.timetables[own].insert(at, &name),
                 Decision::WaitForEnd => {
+                    self.watch_due_job(&name, now);
                     self.held.insert(name);
                     return;
                 }

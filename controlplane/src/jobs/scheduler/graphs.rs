@@ -1,20 +1,33 @@
 //! Jobs that follow others: which run once a run has ended.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
 
 use super::Scheduler;
 use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
-use crate::schedule::{Dag, DagRun, JobName, JobSpec, Node, NodeId, Outcome, Step, Upstream};
+use crate::schedule::{Dag, DagRun, JobName, JobSpec, Node, NodeId, Outcome, Step, Upstream, Verdict};
+
+/// Above this number of steps, a graph's history is trimmed once per run. Trimming reads all steps.
+const LARGE_GRAPH: usize = 100;
 
 /// A job with a schedule, and all that follow it.
 #[derive(Debug)]
 pub(super) struct Graph {
     /// By their places in the graph; the one with the schedule is the first.
     pub(super) jobs: Vec<JobName>,
+    nodes: HashMap<JobName, NodeId>,
     dag: Dag,
+}
+
+/// The scheduler's notes about open graph runs, each identified by its first run.
+#[derive(Debug, Default)]
+pub(super) struct GraphProgress {
+    /// The steps that have ended, and whose dependents have not been considered yet.
+    pub(super) ended: BTreeMap<RunId, BTreeSet<JobName>>,
+    /// The graph runs in which all trigger rules were evaluated. From then on only direct dependents need it.
+    pub(super) followed: HashSet<RunId>,
 }
 
 /// See [`Scheduler::again`].
@@ -34,7 +47,7 @@ pub(super) fn link(specs: &[Arc<JobSpec>]) -> HashMap<JobName, Arc<Graph>> {
         |spec: &&Arc<JobSpec>| spec.depends_on.is_empty() && followers.contains_key(&spec.name);
     let graph = |first: &Arc<JobSpec>| {
         let (mut members, mut at) = (vec![first], 0);
-        let mut seen = std::collections::HashSet::from([&first.name]);
+        let mut seen = HashSet::from([&first.name]);
         while at < members.len() {
             let next = followers.get(&members[at].name).into_iter().flatten();
             let next: Vec<_> = next.copied().filter(|spec| seen.insert(&spec.name)).collect();
@@ -49,13 +62,58 @@ pub(super) fn link(specs: &[Arc<JobSpec>]) -> HashMap<JobName, Arc<Graph>> {
             .collect();
         // The documents were checked for cycles and names.
         let dag = Dag::new(&nodes).ok()?;
-        let jobs = members.iter().map(|spec| spec.name.clone()).collect();
-        Some((first.name.clone(), Arc::new(Graph { jobs, dag })))
+        let jobs: Vec<_> = members.iter().map(|spec| spec.name.clone()).collect();
+        let nodes = jobs.iter().cloned().zip((0..).map(NodeId)).collect();
+        Some((first.name.clone(), Arc::new(Graph { jobs, nodes, dag })))
     };
     specs.iter().filter(is_first).filter_map(graph).collect()
 }
 
 impl Scheduler {
+    /// Continues all graph runs in which a step has ended. Returns the jobs whose history is trimmed only at
+    /// the end of their graph's run.
+    pub(super) fn follow_graphs(&mut self, now: Timestamp) -> BTreeSet<JobName> {
+        let mut trimmed_later = BTreeSet::new();
+        while let Some((first, ended)) = self.graph_progress.ended.pop_first() {
+            let graph = self.state.run(first).and_then(|run| self.graphs.get(&run.job)).cloned();
+            if graph.as_ref().is_none_or(|graph| !self.start_dependents(graph, first, &ended, now)) {
+                self.follow(first, now);
+            }
+            if graph.is_some_and(|graph| graph.jobs.len() > LARGE_GRAPH) {
+                trimmed_later.extend(ended);
+            }
+        }
+        trimmed_later
+    }
+
+    /// The usual case of [`Self::follow`], which reads only the direct dependents of the ended steps.
+    /// Returns `false` without a change if a step is left out or the graph's run is complete.
+    fn start_dependents(&mut self, graph: &Graph, first: RunId, ended: &BTreeSet<JobName>, now: Timestamp) -> bool {
+        let run = self.state.run(first).filter(|_| self.graph_progress.followed.contains(&first));
+        let Some(scheduled) = run.map(|run| run.scheduled) else { return false };
+        let step = |node: NodeId| self.step(&self.runs_in_graph(&graph.jobs[node.0 as usize], first));
+        let ended = ended.iter().filter_map(|job| graph.nodes.get(job));
+        let dependents: BTreeSet<_> = ended.flat_map(|node| graph.dag.dependents(*node)).copied().collect();
+        let mut starts = Vec::new();
+        for node in dependents.into_iter().filter(|node| step(*node) == Step::Waiting) {
+            match graph.dag.verdict(node, step) {
+                Verdict::Wait => {}
+                Verdict::Run => starts.push(node),
+                Verdict::End(_) => return false,
+            }
+        }
+        // The last steps end last, so this search usually stops at once.
+        let is_complete = (0..graph.jobs.len() as u32).rev().all(|node| match step(NodeId(node)) {
+            Step::Waiting | Step::Running => false,
+            Step::Ended(_) => true,
+            Step::Several(runs) => runs.unfinished == 0,
+        });
+        for node in starts {
+            self.create(&graph.jobs[node.0 as usize], scheduled, None, Cause::After(first), now);
+        }
+        !is_complete
+    }
+
     /// A run has ended: those that follow it in its graph start, or never will.
     pub(super) fn follow(&mut self, id: RunId, now: Timestamp) {
         let Some(first) = self.state.run(id).map(|run| run.graph(id)) else { return };
@@ -64,6 +122,7 @@ impl Scheduler {
         let Some(graph) = self.graphs.get(&run.job).cloned() else {
             return self.record(Change::Open(first, false));
         };
+        self.graph_progress.followed.insert(first);
         let runs: Vec<Vec<RunId>> =
             graph.jobs.iter().map(|job| self.runs_in_graph(job, first)).collect();
         let (progress, starts) =
@@ -89,6 +148,10 @@ impl Scheduler {
         }
         if progress.is_done() {
             self.record(Change::Open(first, false));
+            let ending = |id: &RunId| self.state.run(*id).and_then(Run::ending);
+            if runs.iter().flatten().filter_map(ending).all(|it| it.outcome() != Outcome::Failed) {
+                self.alert_graph_success(first, now);
+            }
             self.trim(&graph.jobs);
         }
     }
@@ -105,7 +168,7 @@ impl Scheduler {
         let Some(known) = self.known(job) else { return String::new() };
         let ending = |id: &RunId| self.state.run(*id).and_then(Run::ending);
         let endings = |on: &JobName| {
-            let at = graph.jobs.iter().position(|job| job == on)?;
+            let at = graph.nodes.get(on)?.0 as usize;
             // One that is left out at the same time may have no run yet.
             let own = progress.outcome(NodeId(at as u32)).filter(|_| runs[at].is_empty());
             let own = own.map(|outcome| match outcome {
@@ -167,7 +230,8 @@ impl Scheduler {
 
     /// The runs of a job in the graph of this first run: several where it has items.
     pub(super) fn runs_in_graph(&self, job: &JobName, first: RunId) -> Vec<RunId> {
-        let runs = self.state.runs_of(job).all();
+        let runs = self.state.runs_of(job);
+        let runs = runs.active.range(first..).chain(runs.ended.range(first..)).copied();
         runs.filter(|id| self.state.run(*id).is_some_and(|run| run.graph(*id) == first)).collect()
     }
 }

@@ -5,8 +5,11 @@
 
 use std::collections::HashMap;
 
+use jiff::Timestamp;
+
 use super::Scheduler;
 use super::graphs::Graph;
+use super::retention::{MAX_RETAINED_RUNS, expiry};
 use crate::jobs::finished_spans::Span;
 use crate::jobs::state::{Change, Ending, Run, RunId};
 use crate::schedule::{JobName, Outcome};
@@ -19,8 +22,9 @@ impl Scheduler {
     pub(super) fn trim<'a>(&mut self, jobs: impl IntoIterator<Item = &'a JobName>) {
         let mut failures: HashMap<JobName, FailedGraphRuns> = HashMap::new();
         for job in jobs {
-            let expired =
-                self.history(job).into_iter().filter(|(_, is_within_limit)| !is_within_limit);
+            let (history, next_expiry) = self.history(job);
+            next_expiry.into_iter().for_each(|at| self.expiries.insert(at, job));
+            let expired = history.into_iter().filter(|(_, is_within_limit)| !is_within_limit);
             for (id, _) in expired {
                 let Some(first) = self
                     .state
@@ -48,14 +52,16 @@ impl Scheduler {
         }
     }
 
-    /// The ended runs of a job, newest first, and whether each is within the job's limits.
-    fn history(&self, job: &JobName) -> Vec<(RunId, bool)> {
-        let Some(known) = self.known(job) else { return Vec::new() };
+    /// The ended runs of a job, newest first, and whether each is within the job's limits or its retention.
+    /// Also returns when the first run expires that only the retention keeps.
+    fn history(&self, job: &JobName) -> (Vec<(RunId, bool)>, Option<Timestamp>) {
+        let Some(known) = self.known(job) else { return (Vec::new(), None) };
+        let (retention, mut next_expiry) = (self.retention(&known.spec), None);
         let limits = known.spec.history;
         let (mut succeeded, mut skipped, mut others) = ((0, None), (0, None), (0, None));
         let ended = self.state.runs_of(job).ended.iter().rev();
         let runs = ended.filter_map(|id| Some((*id, self.state.run(*id)?)));
-        runs.map(|(id, run)| {
+        let history = runs.enumerate().map(|(newer, (id, run))| {
             let ((count, latest), limit) = match run.ending() {
                 Some(Ending::Succeeded) => (&mut succeeded, limits.succeeded),
                 // Skipped runs have no output, and must not displace runs that have.
@@ -64,9 +70,12 @@ impl Scheduler {
             };
             // The runs for the items of one instant count as one.
             *count += usize::from(latest.replace(run.batch(id)) != Some(run.batch(id)));
-            (id, *count <= limit)
-        })
-        .collect()
+            let retention = retention.filter(|_| *count > limit && newer < MAX_RETAINED_RUNS);
+            let kept_until = retention.and_then(|it| expiry(run, it)).filter(|at| *at > self.clock);
+            next_expiry = next_expiry.into_iter().chain(kept_until).min();
+            (id, *count <= limit || kept_until.is_some())
+        });
+        (history.collect(), next_expiry)
     }
 
     /// Whether the run's graph is unfinished, or a client waits for the run's result.
@@ -77,7 +86,7 @@ impl Scheduler {
 
     fn failed_runs(&self, graph: &Graph) -> FailedGraphRuns {
         let mut failed = FailedGraphRuns::new();
-        for (id, is_within_limit) in graph.jobs.iter().flat_map(|job| self.history(job)) {
+        for (id, is_within_limit) in graph.jobs.iter().flat_map(|job| self.history(job).0) {
             if let Some(run) = self
                 .state
                 .run(id)

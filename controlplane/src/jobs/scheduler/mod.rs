@@ -8,18 +8,25 @@
 //! time, documents, reports, requests --> Scheduler --take--> changes --committed--> effects
 //! ```
 
+mod alerts;
+mod cancellation;
+mod concurrency;
 mod due;
 mod graphs;
 mod history;
 mod known;
 pub(super) mod listing;
 mod missed;
+mod overdue;
+mod parameters;
 mod places;
 mod queue;
 mod reasons;
 mod requests;
 mod restore;
+mod retention;
 mod returning;
+mod run_pages;
 pub(super) mod standby;
 pub(super) mod timetable;
 mod watched;
@@ -31,18 +38,24 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
+pub use self::concurrency::PoolStatus;
+use self::concurrency::Slots;
 pub(in crate::jobs) use self::due::next_look;
-use self::graphs::Graph;
+use self::graphs::{Graph, GraphProgress};
 use self::known::SharedKnownJobs;
+use self::overdue::Deadlines;
 pub use self::places::Presence;
 use self::queue::{Queue, Turn};
 pub(super) use self::reasons::NO_WORKER;
 pub use self::reasons::{JobStatus, RunStatus, WorkerStatus};
 use self::restore::PendingPauses;
 pub(super) use self::restore::{Restore, token_floor};
+use self::retention::Expiries;
+pub(crate) use self::run_pages::RunFilter;
 use self::watched::Watched;
 pub use self::workers::Offer;
 use self::workers::{Need, Workers, kind};
+use super::run_result::RunResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::timetable::Timetable;
 use super::state::{
@@ -175,10 +188,17 @@ pub struct Scheduler {
     unconfirmed: HashMap<WorkerId, Vec<RunId>>,
     /// Runs that are running, by their jobs and the first run of their batch.
     running: HashMap<JobName, BTreeMap<RunId, usize>>,
-    /// Jobs and graphs of which a run has ended, and what follows from that is still to be done. Once for
+    /// Jobs of which a run has ended, and what follows from that is still to be done. Once for
     /// all runs that have ended together: a job may have thousands.
     ended_jobs: BTreeSet<JobName>,
-    ended_graphs: BTreeSet<RunId>,
+    graph_progress: GraphProgress,
+    slots: Slots,
+    deadlines: Deadlines,
+    expiries: Expiries,
+    /// The result of the attempt whose report is being processed.
+    reported: Option<(FencingToken, RunResult)>,
+    /// The highest ID of a finished notification.
+    last_notification: u64,
     watched: Watched,
     pending_pauses: PendingPauses,
     /// The latest time that was passed in.
@@ -219,6 +239,7 @@ impl Scheduler {
         (scheduler.jobs, scheduler.timetables) = (jobs, timetables);
         scheduler.graphs = graphs::link(&scheduler.jobs.in_graphs());
         scheduler.look_again();
+        scheduler.expiries.restart_sweep();
         scheduler
     }
 
@@ -250,7 +271,12 @@ impl Scheduler {
             unconfirmed,
             running,
             ended_jobs: BTreeSet::new(),
-            ended_graphs: BTreeSet::new(),
+            graph_progress: GraphProgress::default(),
+            slots: Slots::default(),
+            deadlines: Deadlines::default(),
+            expiries: Expiries::default(),
+            reported: None,
+            last_notification: 0,
             watched: Watched::default(),
             pending_pauses: PendingPauses::default(),
             clock: now,
@@ -265,13 +291,20 @@ impl Scheduler {
     pub fn set_jobs(&mut self, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) {
         let jobs = jobs.into();
         let before = std::mem::replace(&mut self.jobs, jobs.clone());
-        let (mut has_changed, mut looks) = (false, [Vec::new(), Vec::new()]);
+        let mut has_changed = !jobs.context().has_settings_of(before.context());
+        if has_changed || before.is_empty() {
+            self.expiries.restart_sweep();
+        }
+        let mut looks = [Vec::new(), Vec::new()];
         jobs.compare(&before, |name, difference| {
             has_changed = true;
             match difference {
                 JobDifference::Changed => {
                     let next = self.set_job(name, now).into_iter();
                     next.for_each(|(kind, at)| looks[kind].push((at, name)));
+                    if !before.is_empty() {
+                        self.review_history(name);
+                    }
                 }
                 JobDifference::Removed => self.remove(name.into()),
             }
@@ -286,6 +319,7 @@ impl Scheduler {
         // Most changes of a configuration are about something else.
         if has_changed {
             self.graphs = graphs::link(&self.jobs.in_graphs());
+            self.graph_progress.followed.clear();
             self.look_again();
         }
     }
@@ -307,7 +341,13 @@ impl Scheduler {
             self.carry_out(job, decision, now);
         }
         self.settle(now);
+        self.unpark();
         self.launch_ready(now);
+        while self.unpark() {
+            self.launch_ready(now);
+        }
+        self.check_deadlines(now);
+        self.expire_history(now);
         all
     }
 
@@ -369,12 +409,23 @@ impl Scheduler {
     fn record(&mut self, change: Change) {
         let run = change.run();
         let before = run.and_then(|run| self.running_batch(run));
-        if let Change::Remove(job) = &change {
-            self.running.remove(job);
+        match &change {
+            Change::Remove(job) => _ = self.running.remove(job),
+            Change::Open(first, _) | Change::Forget(first) => {
+                self.graph_progress.followed.remove(first);
+                if !matches!(change, Change::Open(_, true)) {
+                    self.release_graph(*first);
+                }
+            }
+            Change::Drop(job, dropped) => self.alert_dropped(job, *dropped),
+            _ => {}
         }
         self.state.apply(change.clone());
         let after = run.and_then(|run| self.running_batch(run));
         if before != after {
+            if let Some((run, (job, _))) = run.zip(after.as_ref().or(before.as_ref())) {
+                self.count_attempt(run, job, after.is_some());
+            }
             before.into_iter().for_each(|(job, batch)| self.count_running(job, batch, false));
             after.into_iter().for_each(|(job, batch)| self.count_running(job, batch, true));
         }
@@ -454,6 +505,7 @@ impl Scheduler {
             let open = open && run == first;
             self.record(Change::Create { run, job, scheduled, cause, open, part, after });
             self.enqueue(run);
+            self.watch_deadline(run);
         }
         for old in older {
             self.stop(old, format!("replaced by run {}", first.0), now);
@@ -533,18 +585,18 @@ impl Scheduler {
         self.finish(id, ending, detail, now);
         let first = self.state.run(id).map(|run| run.graph(id));
         let is_open = |first: &RunId| self.state.run(*first).is_some_and(|first| first.open);
-        self.ended_graphs.extend(first.filter(is_open));
+        if let Some(first) = first.filter(is_open) {
+            self.graph_progress.ended.entry(first).or_default().insert(job.clone());
+        }
         self.has_changed(&job);
         self.ended_jobs.insert(job);
     }
 
     /// Does what follows from the ends of runs.
     fn settle(&mut self, now: Timestamp) {
-        while let Some(first) = self.ended_graphs.pop_first() {
-            self.follow(first, now);
-        }
+        let trimmed_later = self.follow_graphs(now);
         let jobs = std::mem::take(&mut self.ended_jobs);
-        self.trim(&jobs);
+        self.trim(jobs.difference(&trimmed_later));
         jobs.iter().for_each(|job| self.give_turn(job));
     }
 
@@ -571,12 +623,17 @@ impl Scheduler {
             ending,
             detail: detail.clone(),
         }));
-        self.record(Change::End { run, ending, at, detail });
+        let reported = self.take_result(run);
+        let result = self.stored_result(run, &reported);
+        self.record(Change::End { run, ending, at, detail, result });
+        self.alert_ending(run, &reported.output, at);
     }
 
     /// Looks at all runs that wait, as if they had just been created.
     fn look_again(&mut self) {
         (self.later, self.queue, self.turns) = Default::default();
+        self.recount_slots();
+        self.reset_deadlines();
         let waiting = self.state.runs().filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
         let waiting: Vec<RunId> = waiting.map(|(id, _)| id).collect();
         waiting.into_iter().for_each(|run| self.enqueue(run));

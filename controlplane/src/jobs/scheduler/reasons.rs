@@ -10,7 +10,8 @@ use super::Scheduler;
 use super::missed::is_new;
 use super::workers::{Need, Offer, kind};
 use crate::jobs::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
-use crate::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns};
+use crate::resources::listed::masked_variables;
+use crate::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Variables};
 
 /// A clock that goes back further is told of.
 const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
@@ -19,21 +20,22 @@ const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
 pub(in crate::jobs) const NO_WORKER: &str =
     "no node runs commands: start one with --worker (`corelane serve --worker`)";
 
-/// A job as people and programs see it.
+/// The status of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[derive(schemars::JsonSchema)]
 pub struct JobStatus {
-    /// Its name.
+    /// The name, such as `backup`, or `ops/backup` in the namespace ops.
     pub name: String,
-    /// When it is due; none where it follows others.
+    /// The schedule; null for a dependent job, and for one that runs only on request.
     pub schedule: Option<String>,
-    /// Whose clock counts.
+    /// The time zone of the schedule.
     pub time_zone: String,
-    /// Jobs that it follows.
+    /// The jobs in `dependsOn`.
     pub depends_on: Vec<String>,
-    /// `Scheduled`, `Paused`, `Suspended` or `Finished`.
+    /// `Scheduled`, `OnRequest`, `Paused`, `Suspended` or `Finished`.
     pub state: String,
-    /// When it is due next.
+    /// The time of the next run.
     pub next: Option<String>,
     /// Runs that have not ended.
     pub active: usize,
@@ -44,30 +46,35 @@ pub struct JobStatus {
     pub last_items: BTreeMap<String, usize>,
     /// Why a run has not started, if there is something to say.
     pub reason: Option<String>,
+    /// The parameters with their defaults. Values whose names look like secrets are masked.
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    pub parameters: Variables,
 }
 
-/// A run as people and programs see it.
+/// The status of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[derive(schemars::JsonSchema)]
 pub struct RunStatus {
-    /// Its number.
+    /// The number of the run.
     pub run: u64,
-    /// Whose.
+    /// The name of the job.
     pub job: String,
-    /// The instant that names it.
+    /// The scheduled time, or the time of the request.
     pub scheduled: String,
     /// `schedule`, `request`, `backfill` or `after N`, the first run of its graph.
     pub cause: String,
-    /// `Waiting`, `Running`, or how it ended.
+    /// `Waiting`, `Running`, `Ending`, `Succeeded`, `Failed`, `TimedOut`, `Cancelled`, `Unknown`, `Skipped` or
+    /// `UpstreamFailed`.
     pub state: String,
-    /// How often it was begun.
+    /// The number of attempts.
     pub tries: u32,
-    /// When it was begun first.
+    /// The start of the first attempt.
     pub started: Option<String>,
     /// When its latest try began, if that was not the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_started: Option<String>,
-    /// When it ended.
+    /// The end of the run.
     pub ended: Option<String>,
     /// How long after its instant, and the jitter of its job, it began, in milliseconds.
     pub late_ms: Option<i64>,
@@ -78,9 +85,15 @@ pub struct RunStatus {
     /// The node that has, or had, its latest try; none where a node is alone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<u64>,
-    /// What it is about, where its job has several runs at an instant.
+    /// The item, for a job with `withItems`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub item: Option<String>,
+    /// The parameters that the request has set. Values whose names look like secrets are masked.
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    pub parameters: Variables,
+    /// The values that the run passes to its dependents, masked in the same way.
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    pub values: Variables,
 }
 
 /// A worker as people and programs see it.
@@ -174,6 +187,7 @@ impl Scheduler {
         let state = match () {
             () if job.paused => "Paused",
             () if spec.suspended => "Suspended",
+            () if !is_due && spec.depends_on.is_empty() => "OnRequest",
             () if is_due && next.is_none() => "Finished",
             () => "Scheduled",
         };
@@ -196,11 +210,12 @@ impl Scheduler {
             last: last.map(|(id, run)| self.run_status(id, run)),
             last_items,
             reason: self.reason(spec, &job),
+            parameters: masked_variables(&spec.parameters),
         })
     }
 
     /// Why runs of a job do not start, or the latest one never did.
-    fn reason(&self, spec: &JobSpec, job: &JobRecord) -> Option<String> {
+    pub(super) fn reason(&self, spec: &JobSpec, job: &JobRecord) -> Option<String> {
         let (name, runs) = (&spec.name, self.state.runs_of(&spec.name));
         if !self.workers.can(kind(spec)) {
             return Some(NO_WORKER.into());
@@ -260,7 +275,7 @@ impl Scheduler {
         })
     }
 
-    fn why_waiting(&self, id: RunId, run: &Run) -> String {
+    pub(super) fn why_waiting(&self, id: RunId, run: &Run) -> String {
         let Some((known, job)) = self.known(&run.job).zip(self.state.job(&run.job)) else {
             return String::new();
         };
@@ -290,12 +305,12 @@ impl Scheduler {
             }
             _ => {
                 let why = self.workers.why_full(&Need::of(spec), spec.placement.priority);
-                why.unwrap_or_else(|| "it starts now".into())
+                self.why_without_slot(id, run).or(why).unwrap_or_else(|| "it starts now".into())
             }
         }
     }
 
-    fn run_status(&self, id: RunId, run: &Run) -> RunStatus {
+    pub(super) fn run_status(&self, id: RunId, run: &Run) -> RunStatus {
         let (ended, detail) = match run.phase {
             Phase::Waiting(_) => (None, self.why_waiting(id, run)),
             Phase::Running if run.cancelled => (None, run.detail.clone()),
@@ -333,12 +348,14 @@ impl Scheduler {
             detail,
             node: Some(run.worker().0).filter(|node| *node > 0),
             item: run.part.as_ref().map(|part| part.item.clone()),
+            parameters: masked_variables(&run.parameters),
+            values: run.result.as_ref().map(|it| masked_variables(&it.values)).unwrap_or_default(),
         }
     }
 }
 
 /// See [`RunStatus::state`].
-fn state_name(run: &Run) -> String {
+pub(super) fn state_name(run: &Run) -> String {
     match run.phase {
         Phase::Waiting(_) => "Waiting".into(),
         Phase::Running if run.cancelled => "Ending".into(),

@@ -9,6 +9,7 @@ use super::graphs::Again;
 use super::workers::kind;
 use super::{RunStatus, Scheduler};
 use crate::jobs::state::{Cause, Change, Ending, RunId};
+use crate::jobs::submissions::Submission;
 use crate::schedule::{ConcurrencyPolicy, JobName, JobSpec, Outcome, instant};
 use crate::suggest::hint;
 
@@ -84,7 +85,10 @@ impl Scheduler {
         let known = self.known(&name).ok_or_else(|| format!("there is no job {name}"))?;
         let (spec, schedule) = (&known.spec, known.schedule);
         let schedule = schedule.ok_or_else(|| {
-            format!("{name} has no schedule: it follows others, and runs with the first of them")
+            match spec.depends_on.is_empty() {
+                true => format!("{name} has no schedule; `corelane job run {name}` starts it"),
+                false => format!("{name} has no schedule: it follows others, and runs with the first of them"),
+            }
         })?;
         // The range may be from before there was the job.
         let schedule = schedule.since_before(from);
@@ -146,6 +150,11 @@ impl Scheduler {
         Ok(())
     }
 
+    /// Remembers the response to a request with an idempotency key.
+    pub(in crate::jobs) fn remember(&mut self, submission: Submission) {
+        self.record(Change::Submission(submission));
+    }
+
     /// Ends a run.
     ///
     /// # Errors
@@ -196,7 +205,7 @@ impl Scheduler {
     }
 
     /// The name of a job that there is.
-    fn name(&self, job: &str) -> Result<JobName, String> {
+    pub(super) fn name(&self, job: &str) -> Result<JobName, String> {
         let job = job.strip_prefix("default/").unwrap_or(job);
         if self.jobs.contains(job) {
             return Ok(job.into());
@@ -207,7 +216,12 @@ impl Scheduler {
 
     fn ensure_place(&self, job: &JobName) -> Result<(), String> {
         let has_none = |spec: &JobSpec| !self.workers.can(kind(spec));
-        match self.known(job) {
+        let is_missing = |pool: &&JobName| !self.jobs.context().pools.contains_key(*pool);
+        let known = self.known(job);
+        if let Some(pool) = known.as_ref().and_then(|it| it.spec.active.pool.as_ref()).filter(is_missing) {
+            return Err(format!("{job} needs the JobPool {pool}, which does not exist"));
+        }
+        match known {
             Some(known) if has_none(&known.spec) => {
                 Err(format!("{job} is a command, and {}", super::reasons::NO_WORKER))
             }

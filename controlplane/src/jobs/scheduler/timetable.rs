@@ -16,7 +16,22 @@ const DIGITS: usize = 7;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timetable(PackedMap);
 
+/// A position in a [`Timetable`].
+#[derive(Debug, Default)]
+pub(crate) struct Cursor(String);
+
 impl Timetable {
+    /// Up to `limit` jobs after the cursor that are due by `now`. They stay in the timetable.
+    pub(crate) fn peek(&self, cursor: &mut Cursor, now: Timestamp, limit: usize) -> Vec<JobName> {
+        let end = entry(ms(now) + 1, "");
+        let entries = self.0.iter_after(&cursor.0).map(|(entry, _)| entry);
+        let due: Vec<&str> = entries.take_while(|entry| *entry < &*end).take(limit).collect();
+        if let Some(last) = due.last() {
+            *cursor = Cursor((*last).to_owned());
+        }
+        due.into_iter().filter_map(|entry| entry.get(DIGITS..)).map(Into::into).collect()
+    }
+
     /// Looks at a job at this instant, or as soon as possible after it.
     pub(crate) fn insert(&mut self, at: Timestamp, job: &str) {
         self.0.insert(&entry(ms_after(at), job), &[]);

@@ -1,0 +1,110 @@
+//! Notifications about failed, overdue and recovered jobs.
+//!
+//! The scheduler commits a notification together with its cause. It stays in the replicated state until
+//! `delivery` has posted it, so a new leader continues with it. A receiver may get it twice.
+
+mod delivery;
+mod payload;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+pub(super) use self::delivery::Notifier;
+use super::state::{Ending, RunId, instant};
+use crate::schedule::{JobEvent, JobName, WebhookUrl};
+
+/// Something that happened to a job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Incident {
+    /// The kind of incident.
+    pub event: JobEvent,
+    /// The job.
+    pub job: JobName,
+    /// The run; none if it is overdue before it was created.
+    pub run: Option<RunId>,
+    /// The item of the run.
+    pub item: Option<String>,
+    /// The scheduled time of the run.
+    #[serde(with = "instant")]
+    pub scheduled: Timestamp,
+    /// How the run ended, if it has.
+    pub ending: Option<Ending>,
+    /// The cause in words.
+    pub cause: String,
+    /// The end of the run's output.
+    pub output: String,
+}
+
+/// An incident that one webhook has yet to receive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notification {
+    /// Unique and ascending: the time of creation in microseconds since 1970, or a little later.
+    pub id: u64,
+    /// The receiver.
+    pub url: WebhookUrl,
+    /// The content.
+    pub incident: Incident,
+}
+
+/// The events of a job that no success has followed yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Alert {
+    /// Whether a run has failed.
+    pub failed: bool,
+    /// Whether a run was overdue.
+    pub overdue: bool,
+}
+
+/// A stored change of the notifications.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum NotificationChange {
+    /// A notification waits for its delivery.
+    Add(Box<Notification>),
+    /// The notification with this ID was delivered or abandoned.
+    Done(u64),
+    /// The alert of a job has changed.
+    Alert(JobName, Alert),
+}
+
+/// The part of the replicated state about notifications.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Notifications {
+    pending: BTreeMap<u64, Arc<Notification>>,
+    alerts: BTreeMap<JobName, Alert>,
+}
+
+impl Notifications {
+    /// The undelivered notifications by ID.
+    #[must_use]
+    pub fn pending(&self) -> &BTreeMap<u64, Arc<Notification>> {
+        &self.pending
+    }
+
+    pub(super) fn alert(&self, job: &str) -> Alert {
+        self.alerts.get(job).copied().unwrap_or_default()
+    }
+
+    pub(super) fn apply(&mut self, change: NotificationChange) {
+        match change {
+            NotificationChange::Add(new) => _ = self.pending.insert(new.id, new.into()),
+            NotificationChange::Done(id) => _ = self.pending.remove(&id),
+            NotificationChange::Alert(job, alert) if alert == Alert::default() => self.clear(&job),
+            NotificationChange::Alert(job, alert) => _ = self.alerts.insert(job, alert),
+        }
+    }
+
+    /// Drops the alert of a job.
+    pub(super) fn clear(&mut self, job: &str) {
+        self.alerts.remove(job);
+    }
+
+    pub(super) fn snapshot(&self) -> impl Iterator<Item = NotificationChange> {
+        let pending = self.pending.values().map(|it| Box::new(Notification::clone(it)));
+        let alerts = self.alerts.iter().map(|(job, it)| NotificationChange::Alert(job.clone(), *it));
+        pending.map(NotificationChange::Add).chain(alerts)
+    }
+}

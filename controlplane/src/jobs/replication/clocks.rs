@@ -1,0 +1,178 @@
+//! Compares this node's clock with those of the other voters, so that a wrong clock starts no job.
+//!
+//! A reading of another clock is extrapolated with the monotonic clock. It therefore stays valid when the
+//! own clock is set, and when its voter fails.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use jiff::{SignedDuration, Timestamp};
+use raft::NodeId;
+use raft::peer::Peer;
+
+use super::member::Member;
+use crate::jobs::job_state::lock;
+use crate::peer_services::JOB_CALLS;
+
+/// The call that returns a node's time in milliseconds since 1970. Earlier releases refuse it.
+pub(super) const CLOCK: u8 = 20;
+
+/// The difference up to which two clocks agree.
+const MAX_SKEW: SignedDuration = SignedDuration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often each voter reads the other clocks.
+const READ_INTERVAL: Duration = Duration::from_secs(30);
+/// How long the scheduler relies on a comparison while its clock runs evenly.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_JUMP: SignedDuration = SignedDuration::from_secs(1);
+
+/// The time of a clock at a monotonic instant.
+#[derive(Clone, Copy, Debug)]
+struct Reading(Timestamp, Instant);
+
+impl Reading {
+    /// How far `now` is ahead of the clock that was read.
+    fn offset(self, now: Timestamp) -> SignedDuration {
+        now.duration_since(self.0.saturating_add(self.1.elapsed()).unwrap_or(self.0))
+    }
+}
+
+/// The latest readings of the other voters' clocks.
+#[derive(Debug, Default)]
+pub(crate) struct VoterClocks {
+    readings: Mutex<BTreeMap<NodeId, Reading>>,
+    /// The own clock at the last comparison that found no skew.
+    checked: Mutex<Option<Reading>>,
+}
+
+/// This node's clock differs from those of a majority of the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the clock of this node is {} s {} those of most voters; correct it",
+    offset.as_secs().abs(),
+    if offset.is_positive() { "ahead of" } else { "behind" }
+)]
+pub(crate) struct ClockSkew {
+    offset: SignedDuration,
+    /// The voter with the median clock.
+    pub(super) successor: NodeId,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Comparison {
+    Agreed,
+    Skewed(ClockSkew),
+    /// There is no majority for or against this node's clock.
+    Undecided,
+}
+
+/// Judges the own clock by its offsets from other voters.
+fn compare(mut offsets: Vec<(SignedDuration, NodeId)>, voters: usize) -> Comparison {
+    let majority = voters / 2 + 1;
+    if 1 + offsets.iter().filter(|(offset, _)| offset.abs() <= MAX_SKEW).count() >= majority {
+        return Comparison::Agreed;
+    }
+    offsets.sort_unstable();
+    // The median of all clocks is the last one of a majority, counted from the far end.
+    let behind = offsets.get(majority - 1).filter(|(offset, _)| *offset < -MAX_SKEW);
+    let ahead = offsets.iter().rev().nth(majority - 1).filter(|(offset, _)| *offset > MAX_SKEW);
+    ahead.or(behind).map_or(Comparison::Undecided, |&(offset, successor)| {
+        Comparison::Skewed(ClockSkew { offset, successor })
+    })
+}
+
+impl Member {
+    /// Keeps the readings fresh, so that they exist when this node becomes the leader.
+    pub(super) async fn watch_clocks(&self) {
+        let mut last = None;
+        loop {
+            let voters = self.group.status().voters;
+            let is_fresh = last.as_ref().is_some_and(|(known, at): &(_, Instant)| {
+                *known == voters && at.elapsed() < READ_INTERVAL
+            });
+            if !is_fresh && voters.contains(&self.node) {
+                self.read_clocks(|| false).await;
+                last = Some((voters, Instant::now()));
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Reads the clocks of the other voters, until all have responded or `is_enough` says so.
+    async fn read_clocks(&self, is_enough: impl Fn() -> bool) {
+        let status = self.group.status();
+        let mut calls = FuturesUnordered::new();
+        for (&node, address) in &status.members {
+            if node != self.node && status.voters.contains(&node) {
+                let mut peer = Peer::new(self.endpoint.clone(), node, address);
+                calls.push(async move {
+                    let call = peer.call(JOB_CALLS, CLOCK, b"null", CALL_TIMEOUT);
+                    let body = tokio::time::timeout(CALL_TIMEOUT, call).await.ok()?.ok()?;
+                    let time = Timestamp::from_millisecond(serde_json::from_slice(&body).ok()?);
+                    Some((node, Reading(time.ok()?, Instant::now())))
+                });
+            }
+        }
+        while let Some(reading) = calls.next().await {
+            lock(&self.clocks.readings).extend(reading);
+            if is_enough() {
+                break;
+            }
+        }
+    }
+
+    fn compare_clocks(&self, own: Reading) -> Comparison {
+        let now = own.0.saturating_add(own.1.elapsed()).unwrap_or(own.0);
+        let (voters, readings) = (self.group.status().voters, lock(&self.clocks.readings));
+        let of_voters = readings.iter().filter(|(node, _)| voters.contains(node));
+        compare(of_voters.map(|(node, reading)| (reading.offset(now), *node)).collect(), voters.len())
+    }
+
+    /// Checks a time that was just read from the own clock. Blocks for up to a second if it is in doubt.
+    pub(super) fn check_clock(&self, now: Timestamp) -> Result<(), ClockSkew> {
+        let is_recent = |it: Reading| it.1.elapsed() < CHECK_INTERVAL && it.offset(now).abs() < MAX_JUMP;
+        if lock(&self.clocks.checked).is_some_and(is_recent) {
+            return Ok(());
+        }
+        let own = Reading(now, Instant::now());
+        let is_agreed = || self.compare_clocks(own) == Comparison::Agreed;
+        if !is_agreed() {
+            // All clocks may have been set together.
+            self.runtime.block_on(self.read_clocks(is_agreed));
+        }
+        if let Comparison::Skewed(skew) = self.compare_clocks(own) {
+            return Err(skew);
+        }
+        *lock(&self.clocks.checked) = Some(own);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_majority_decides() {
+        let skewed = |seconds, successor| {
+            Comparison::Skewed(ClockSkew { offset: SignedDuration::from_secs(seconds), successor })
+        };
+        for (offsets, voters, expected) in [
+            (&[][..], 1, Comparison::Agreed),
+            (&[3_600, 5], 3, Comparison::Agreed),
+            (&[3_600, 3_601], 3, skewed(3_600, 0)),
+            (&[-60, -6], 3, skewed(-6, 1)),
+            (&[-60, 60], 3, Comparison::Undecided),
+            (&[60], 3, Comparison::Undecided),
+            (&[60], 2, Comparison::Undecided),
+            (&[0, 60, 61, 900], 5, skewed(60, 1)),
+            (&[0, 0, 60, 60], 5, Comparison::Agreed),
+        ] {
+            let read = offsets.iter().map(|it| SignedDuration::from_secs(*it)).zip(0..).collect();
+            assert_eq!(compare(read, voters), expected, "{offsets:?} of {voters}");
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! The result of a run beside its ending, and the budget for output in the replicated state.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::state::RunId;
+use crate::schedule::Variables;
+
+/// Bytes of output that the state keeps for all runs together.
+const MAX_OUTPUT_BYTES: usize = 64 << 20;
+/// The memory of an entry in addition to its text.
+const ENTRY_BYTES: usize = 128;
+
+/// What the last attempt of a run has produced.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunResult {
+    /// Values for the jobs that depend on the run.
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    pub values: Variables,
+    /// The end of the output, with Secrets masked.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub output: String,
+}
+
+/// The size of the stored output of each run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct OutputBudget {
+    sizes: BTreeMap<RunId, usize>,
+    total: usize,
+}
+
+impl OutputBudget {
+    /// Sets the length of a run's output; 0 if it has none.
+    pub(super) fn set(&mut self, run: RunId, length: usize) {
+        self.total -= self.sizes.remove(&run).unwrap_or(0);
+        if length > 0 {
+            self.sizes.insert(run, length + ENTRY_BYTES);
+            self.total += length + ENTRY_BYTES;
+        }
+    }
+
+    /// The oldest run with output, if the budget is exceeded. The caller drops that output.
+    pub(super) fn evict(&mut self) -> Option<RunId> {
+        let (&oldest, _) = self.sizes.first_key_value().filter(|_| self.total > MAX_OUTPUT_BYTES)?;
+        self.set(oldest, 0);
+        Some(oldest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_output_goes_first() {
+        let mut budget = OutputBudget::default();
+        for run in [2, 1, 2] {
+            budget.set(RunId(run), MAX_OUTPUT_BYTES / 3);
+        }
+        assert_eq!(budget.evict(), None);
+        budget.set(RunId(3), MAX_OUTPUT_BYTES / 3);
+        assert_eq!([budget.evict(), budget.evict()], [Some(RunId(1)), None]);
+    }
+}

@@ -1,0 +1,120 @@
+//! Decides which webhooks hear that a job has failed, is overdue or has recovered.
+
+use jiff::Timestamp;
+
+use super::Scheduler;
+use crate::jobs::notifications::{Alert, Incident, Notification, NotificationChange};
+use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
+use crate::schedule::{JobEvent, JobName, Webhook};
+
+/// Notifications that wait for their delivery. Further ones are dropped.
+const MAX_PENDING: usize = 10_000;
+
+impl Scheduler {
+    /// Removes a notification that was delivered or abandoned.
+    pub fn finish_notification(&mut self, id: u64) {
+        self.last_notification = self.last_notification.max(id);
+        self.record(Change::Notification(NotificationChange::Done(id)));
+    }
+
+    /// The webhooks of a job: its own, else those of the first job of the run's graph, else the namespace's.
+    pub(super) fn webhooks(&self, job: &str, run: Option<RunId>) -> Vec<Webhook> {
+        let own = |job: &str| self.known(job)?.spec.alerts.notify.clone();
+        let of_graph = || match self.state.run(run?)?.cause {
+            Cause::After(first) => own(&self.state.run(first)?.job),
+            _ => None,
+        };
+        let of_namespace = || Some(self.jobs.context().defaults(job)?.notify.clone());
+        own(job).or_else(of_graph).or_else(of_namespace).unwrap_or_default()
+    }
+
+    /// Reports a run that has just ended, if it has failed or its job has recovered.
+    pub(super) fn alert_ending(&mut self, id: RunId, output: &str, now: Timestamp) {
+        let Some(run) = self.state.run(id) else { return };
+        let alert = self.state.notifications().alert(&run.job);
+        // An overdue graph recovers with its last step.
+        let overdue = alert.overdue && self.state.run(run.batch(id)).is_some_and(|it| it.open);
+        let (event, next) = match run.ending() {
+            Some(ending) if ending.is_failure() => (JobEvent::Failed, Alert { failed: true, ..alert }),
+            Some(Ending::Succeeded) if (alert.failed || alert.overdue && !overdue)
+                && self.has_batch_succeeded(id, run) =>
+            {
+                (JobEvent::Recovered, Alert { failed: false, overdue })
+            }
+            _ => return,
+        };
+        let incident = Incident { output: output.into(), ..incident(event, id, run) };
+        self.raise(incident, next, now);
+    }
+
+    /// Ends the alert of an overdue graph whose run has just ended without a failure.
+    pub(super) fn alert_graph_success(&mut self, first: RunId, now: Timestamp) {
+        let Some(run) = self.state.run(first) else { return };
+        if self.state.notifications().alert(&run.job).overdue {
+            let cause = "all steps have ended".into();
+            let incident = Incident { cause, ..incident(JobEvent::Recovered, first, run) };
+            self.raise(incident, Alert::default(), now);
+        }
+    }
+
+    /// Reports an overdue run, unless the job has been overdue since its last success.
+    pub(super) fn alert_overdue(
+        &mut self,
+        job: JobName,
+        run: Option<RunId>,
+        scheduled: Timestamp,
+        cause: String,
+    ) {
+        let alert = self.state.notifications().alert(&job);
+        if !alert.overdue {
+            let item = run.and_then(|id| Some(self.state.run(id)?.part.as_ref()?.item.clone()));
+            let (event, ending, output) = (JobEvent::Overdue, None, String::new());
+            let incident = Incident { event, job, run, item, scheduled, ending, cause, output };
+            self.raise(incident, Alert { overdue: true, ..alert }, self.clock);
+        }
+    }
+
+    /// Whether the runs for all items of an instant have succeeded.
+    fn has_batch_succeeded(&self, id: RunId, run: &Run) -> bool {
+        let batch = run.batch(id);
+        run.part.is_none()
+            || self.state.runs_of(&run.job).all().all(|other| {
+                let other = self.state.run(other).filter(|it| it.batch(other) == batch);
+                other.is_none_or(|it| it.ending() == Some(Ending::Succeeded))
+            })
+    }
+
+    /// Sets the alert of the incident's job, and adds a notification for each subscriber.
+    fn raise(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
+        let job = &incident.job;
+        let webhooks = self.webhooks(job, incident.run);
+        let alert = if webhooks.is_empty() { Alert::default() } else { alert };
+        if alert != self.state.notifications().alert(job) {
+            self.record(Change::Notification(NotificationChange::Alert(job.clone(), alert)));
+        }
+        for Webhook { url, .. } in webhooks.into_iter().filter(|it| it.events.contains(&incident.event)) {
+            let pending = self.state.notifications().pending();
+            if pending.len() >= MAX_PENDING {
+                tracing::error!("a notification for job {job} is dropped: {MAX_PENDING} others wait");
+                return;
+            }
+            let newest = pending.keys().next_back().copied().unwrap_or(0).max(self.last_notification);
+            let id = (newest + 1).max(now.as_microsecond().unsigned_abs());
+            let notification = Notification { id, url, incident: incident.clone() };
+            self.record(Change::Notification(NotificationChange::Add(notification.into())));
+        }
+    }
+}
+
+fn incident(event: JobEvent, id: RunId, run: &Run) -> Incident {
+    Incident {
+        event,
+        job: run.job.clone(),
+        run: Some(id),
+        item: run.part.as_ref().map(|part| part.item.clone()),
+        scheduled: run.scheduled,
+        ending: run.ending(),
+        cause: run.detail.clone(),
+        output: String::new(),
+    }
+}

@@ -1,0 +1,185 @@
+//! `maxActiveRuns` and pools.
+//!
+//! A run takes its slots when it starts, not while it waits for a worker. A run that finds a limit reached is
+//! parked at that limit, and is queued again when a slot is free. The counts are derived from the state.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::Scheduler;
+use crate::jobs::state::{Cause, Phase, Run, RunId};
+use crate::schedule::JobName;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Limit {
+    /// `maxActiveRuns` for the running attempts of a job.
+    Job(JobName),
+    /// `maxActiveRuns` for the unfinished runs of the graph that begins with this job.
+    Graph(JobName),
+    Pool(Arc<str>),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Slots {
+    /// The runs that hold a slot of each limit. A run of a graph is listed by its first run.
+    holders: HashMap<Limit, BTreeSet<RunId>>,
+    /// The runs that wait for each limit, the highest priority first.
+    parked: BTreeMap<Limit, BTreeSet<(Reverse<i32>, RunId)>>,
+    /// The limits that may have a free slot for a parked run.
+    released: BTreeSet<Limit>,
+}
+
+impl Slots {
+    fn set(&mut self, limit: Limit, run: RunId, is_held: bool) {
+        if is_held {
+            self.holders.entry(limit).or_default().insert(run);
+        } else if let Some(holders) = self.holders.get_mut(&limit) {
+            holders.remove(&run);
+            if holders.is_empty() {
+                self.holders.remove(&limit);
+            }
+            self.released.insert(limit);
+        }
+    }
+
+    fn used(&self, limit: &Limit) -> usize {
+        self.holders.get(limit).map_or(0, BTreeSet::len)
+    }
+}
+
+/// The use of a JobPool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct PoolStatus {
+    /// The name, such as `db`, or `ops/db` in the namespace ops.
+    pub name: String,
+    /// The maximum number of running attempts.
+    pub slots: usize,
+    /// The attempts that are running.
+    pub running: usize,
+    /// The runs that wait for a slot.
+    pub waiting: usize,
+}
+
+impl Scheduler {
+    /// All pools by name.
+    #[must_use]
+    pub fn pool_list(&self) -> Vec<PoolStatus> {
+        let status = |(name, slots): (&Arc<str>, &usize)| {
+            let limit = Limit::Pool(name.clone());
+            let parked = self.slots.parked.get(&limit).into_iter().flatten();
+            let waiting = parked.filter(|(_, id)| self.waits(*id)).count();
+            PoolStatus { name: name.to_string(), slots: *slots, running: self.slots.used(&limit), waiting }
+        };
+        self.jobs.context().pools.iter().map(status).collect()
+    }
+
+    /// The limits of which each running attempt of a job holds a slot.
+    fn attempt_limits(&self, job: &JobName) -> impl Iterator<Item = Limit> + use<> {
+        let limits = self.known(job).map(|known| known.spec.active.clone()).unwrap_or_default();
+        let own = limits.max_runs.map(|_| Limit::Job(job.clone()));
+        own.into_iter().chain(limits.pool.map(Limit::Pool))
+    }
+
+    /// The limit of the unfinished graph run that begins with `first`.
+    fn graph_limit(&self, first: RunId) -> Option<Limit> {
+        let job = &self.state.run(first).filter(|run| run.open)?.job;
+        self.known(job)?.spec.active.max_runs.map(|_| Limit::Graph(job.clone()))
+    }
+
+    fn free_slots(&self, limit: &Limit) -> usize {
+        let capacity = match limit {
+            Limit::Pool(pool) => self.jobs.context().pools.get(pool).copied().unwrap_or(0),
+            Limit::Job(job) | Limit::Graph(job) => {
+                self.known(job).and_then(|known| known.spec.active.max_runs).unwrap_or(usize::MAX)
+            }
+        };
+        capacity.saturating_sub(self.slots.used(limit))
+    }
+
+    /// Takes or releases the slots of a run whose attempt has started or ended.
+    pub(super) fn count_attempt(&mut self, id: RunId, job: &JobName, is_running: bool) {
+        self.attempt_limits(job).for_each(|limit| self.slots.set(limit, id, is_running));
+        if is_running {
+            self.count_graph(id);
+        }
+    }
+
+    fn count_graph(&mut self, step: RunId) {
+        let Some(first) = self.state.run(step).map(|run| run.graph(step)) else { return };
+        self.graph_limit(first).into_iter().for_each(|limit| self.slots.set(limit, first, true));
+    }
+
+    /// Releases the slot of a graph run. Call it while the run is still open.
+    pub(super) fn release_graph(&mut self, first: RunId) {
+        self.graph_limit(first).into_iter().for_each(|limit| self.slots.set(limit, first, false));
+    }
+
+    /// Derives all slots from the state. The caller queues the waiting runs again.
+    pub(super) fn recount_slots(&mut self) {
+        self.slots = Slots::default();
+        let has_begun = |run: &Run| run.phase == Phase::Running || run.open && run.tries.is_some();
+        let runs = self.state.runs().filter(|(_, run)| has_begun(run));
+        let runs: Vec<_> = runs.map(|(id, run)| (id, run.job.clone(), run.phase)).collect();
+        for (id, job, phase) in runs {
+            match phase {
+                Phase::Running => self.count_attempt(id, &job, true),
+                _ => self.count_graph(id),
+            }
+        }
+    }
+
+    /// The first limit that has no slot for a run.
+    fn reached_limit(&self, id: RunId, run: &Run) -> Option<Limit> {
+        // Later steps and repeated runs never wait for their graph's limit, which could deadlock with `Forbid`.
+        let is_new = run.tries.is_none() && !matches!(run.cause, Cause::After(_));
+        let first = run.batch(id);
+        let graph = is_new.then(|| self.graph_limit(first)).flatten().filter(|limit| {
+            self.slots.holders.get(limit).is_none_or(|holders| !holders.contains(&first))
+        });
+        graph.into_iter().chain(self.attempt_limits(&run.job)).find(|it| self.free_slots(it) == 0)
+    }
+
+    /// Parks a run that is about to start if it lacks a slot, and returns whether it did.
+    pub(super) fn park_without_slot(&mut self, id: RunId) -> bool {
+        let Some(run) = self.state.run(id) else { return false };
+        let Some(limit) = self.reached_limit(id, run) else { return false };
+        let priority = self.known(&run.job).map_or(0, |known| known.spec.placement.priority);
+        self.slots.parked.entry(limit).or_default().insert((Reverse(priority), id));
+        true
+    }
+
+    /// Queues one parked run for each free slot, and returns whether there was any. A queued run may not
+    /// use its slot, so the caller repeats this after it has started what it can.
+    pub(super) fn unpark(&mut self) -> bool {
+        let mut runs = Vec::new();
+        for limit in std::mem::take(&mut self.slots.released) {
+            let Some(mut parked) = self.slots.parked.remove(&limit) else { continue };
+            let (before, free) = (runs.len(), self.free_slots(&limit));
+            let waiting = std::iter::from_fn(|| parked.pop_first()).map(|(_, id)| id);
+            runs.extend(waiting.filter(|id| self.waits(*id)).take(free));
+            if !parked.is_empty() {
+                self.slots.released.extend((runs.len() > before).then(|| limit.clone()));
+                self.slots.parked.insert(limit, parked);
+            }
+        }
+        runs.iter().for_each(|id| self.enqueue(*id));
+        !runs.is_empty()
+    }
+
+    /// Names the limit that keeps a run from starting.
+    pub(super) fn why_without_slot(&self, id: RunId, run: &Run) -> Option<String> {
+        let limit = self.reached_limit(id, run)?;
+        let used = self.slots.used(&limit);
+        Some(match limit {
+            Limit::Job(_) => format!("the job has reached maxActiveRuns, with {used} running"),
+            Limit::Graph(_) => format!("the graph has reached maxActiveRuns, with {used} unfinished"),
+            Limit::Pool(pool) => match self.jobs.context().pools.get(&pool) {
+                Some(slots) => format!("pool {pool} is full: {used} of {slots} slots are in use"),
+                None => format!("there is no JobPool {pool}"),
+            },
+        })
+    }
+}

@@ -1,0 +1,157 @@
+//! Finds runs that have not started or ended in time, for jobs with a webhook for `Overdue`.
+//!
+//! The deadlines are not stored. A new scheduler derives them from the active runs.
+
+use std::collections::BTreeSet;
+
+use jiff::{SignedDuration, Timestamp};
+
+use super::Scheduler;
+use super::timetable::Cursor;
+use crate::jobs::state::{Cause, DroppedRun, Phase, RunId};
+use crate::schedule::{Dropped, JobEvent, JobName, JobSpec};
+
+/// Without `overdueAfter`, a run is overdue if it has not started after this time.
+const MAX_START_DELAY: SignedDuration = SignedDuration::from_mins(1);
+/// The time that workers get to report to a new scheduler before their absence makes a job overdue.
+const WORKER_GRACE: SignedDuration = SignedDuration::from_secs(5);
+/// Due jobs without a worker that are read in one call.
+const MAX_SCANNED: usize = 1_000;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    Run(RunId),
+    /// A job that is due, but whose run cannot be created yet.
+    Job(JobName),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Deadlines {
+    timers: BTreeSet<(Timestamp, Subject)>,
+    /// The number of timers after the last removal of those whose runs have ended.
+    live: usize,
+    /// How far each timetable was scanned while no worker could run its jobs.
+    scanned: [Cursor; 2],
+}
+
+fn deadline(spec: &JobSpec, scheduled: Timestamp) -> Timestamp {
+    let limit = spec.alerts.overdue_after.and_then(|limit| SignedDuration::try_from(limit).ok());
+    let allowed = spec.policy.delay.saturating_add(limit.unwrap_or(MAX_START_DELAY));
+    scheduled.saturating_add(allowed).unwrap_or(Timestamp::MAX)
+}
+
+impl Scheduler {
+    fn wants_overdue(&self, job: &str, run: Option<RunId>) -> bool {
+        self.webhooks(job, run).iter().any(|webhook| webhook.events.contains(&JobEvent::Overdue))
+    }
+
+    /// Sets the deadline of a run.
+    pub(super) fn watch_deadline(&mut self, id: RunId) {
+        if let Some(at) = self.run_deadline(id) {
+            self.deadlines.timers.insert((at, Subject::Run(id)));
+        }
+    }
+
+    /// The deadline of a run that can still miss it.
+    fn run_deadline(&self, id: RunId) -> Option<Timestamp> {
+        let run = self.state.run(id)?;
+        let spec = &self.known(&run.job)?.spec;
+        let can_miss = match spec.alerts.overdue_after {
+            Some(_) => run.ending().is_none() || run.open,
+            None => run.ending().is_none() && run.tries.is_none() && !matches!(run.cause, Cause::After(_)),
+        };
+        let is_backfill = self.state.run(run.graph(id)).is_some_and(|it| it.cause == Cause::Backfill);
+        (can_miss && !is_backfill && self.wants_overdue(&run.job, Some(id)))
+            .then(|| deadline(spec, run.scheduled))
+    }
+
+    /// Sets the deadline of a job that is due, but whose run cannot be created yet.
+    pub(super) fn watch_due_job(&mut self, job: &JobName, earliest: Timestamp) {
+        if let Some((_, at)) = self.job_deadline(job) {
+            self.deadlines.timers.insert((at.max(earliest), Subject::Job(job.clone())));
+        }
+    }
+
+    /// The scheduled time and the deadline of a job's next run.
+    fn job_deadline(&self, name: &str) -> Option<(Timestamp, Timestamp)> {
+        let (known, job) = self.known(name).zip(self.state.job(name))?;
+        if job.paused || known.spec.suspended || !self.wants_overdue(name, None) {
+            return None;
+        }
+        let scheduled = known.schedule?.next(&known.spec.zone, job.decided)?;
+        Some((scheduled, deadline(&known.spec, scheduled)))
+    }
+
+    /// Reports runs that were left out because it was too late for them.
+    pub(super) fn alert_dropped(&mut self, job: &JobName, dropped: DroppedRun) {
+        if dropped.why == Dropped::TooLate && self.wants_overdue(job, None) {
+            let cause = "a run was left out: it was too late for it (missedRuns, startingDeadlineSeconds)";
+            self.alert_overdue(job.clone(), None, dropped.at, cause.into());
+        }
+    }
+
+    /// Derives the deadlines anew, after a takeover or a change of the documents.
+    pub(super) fn reset_deadlines(&mut self) {
+        self.deadlines = Deadlines::default();
+        let active = self.state.runs().filter(|(_, run)| run.ending().is_none() || run.open);
+        let active: Vec<RunId> = active.map(|(id, _)| id).collect();
+        active.into_iter().for_each(|id| self.watch_deadline(id));
+        let held: Vec<JobName> = self.held.iter().cloned().collect();
+        held.iter().for_each(|job| self.watch_due_job(job, self.clock));
+    }
+
+    /// Reports the runs and jobs whose deadline has passed.
+    pub(super) fn check_deadlines(&mut self, now: Timestamp) {
+        self.watch_jobs_without_worker(now);
+        while self.deadlines.timers.first().is_some_and(|(at, _)| *at <= now) {
+            match self.deadlines.timers.pop_first() {
+                Some((_, Subject::Run(id))) => self.check_run(id, now),
+                Some((_, Subject::Job(job))) => self.check_job(job, now),
+                None => {}
+            }
+        }
+        let Deadlines { timers, live, .. } = &mut self.deadlines;
+        if timers.len() > 2 * *live + MAX_SCANNED {
+            timers.retain(|(_, subject)| match subject {
+                Subject::Run(id) => self.state.run(*id).is_some_and(|run| run.ending().is_none() || run.open),
+                Subject::Job(_) => true,
+            });
+            *live = timers.len();
+        }
+    }
+
+    /// The scheduler leaves jobs in their timetable while no worker can run them.
+    fn watch_jobs_without_worker(&mut self, now: Timestamp) {
+        let earliest = now.saturating_add(WORKER_GRACE).unwrap_or(now);
+        for kind in 0..self.timetables.len() {
+            let cursor = &mut self.deadlines.scanned[kind];
+            if self.workers.can(kind) {
+                *cursor = Cursor::default();
+            } else {
+                let due = self.timetables[kind].peek(cursor, now, MAX_SCANNED);
+                due.iter().for_each(|job| self.watch_due_job(job, earliest));
+            }
+        }
+    }
+
+    fn check_run(&mut self, id: RunId, now: Timestamp) {
+        let is_overdue = self.run_deadline(id).is_some_and(|at| at <= now);
+        let Some(run) = self.state.run(id).filter(|_| is_overdue) else { return };
+        let cause = match run.phase {
+            Phase::Waiting(_) => format!("the run waits: {}", self.why_waiting(id, run)),
+            Phase::Running => "the run has not ended in time (overdueAfter)".into(),
+            Phase::Ended(..) => "dependent jobs have not ended in time (overdueAfter)".into(),
+        };
+        self.alert_overdue(run.job.clone(), Some(id), run.scheduled, cause);
+    }
+
+    fn check_job(&mut self, name: JobName, now: Timestamp) {
+        let Some((scheduled, at)) = self.job_deadline(&name) else { return };
+        if at <= now {
+            let job = self.known(&name).zip(self.state.job(&name));
+            let cause = job.and_then(|(known, job)| self.reason(&known.spec, &job));
+            let cause = cause.unwrap_or_else(|| "the run has not started".into());
+            self.alert_overdue(name, None, scheduled, cause);
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The parameters of a run, and the values that steps pass to their dependents.
+//!
+//! Values become environment variables or headers. They never become part of a command line or URL.
+
+use std::sync::Arc;
+
+use jiff::Timestamp;
+
+use super::Scheduler;
+use crate::jobs::state::{Cause, Change, Run, RunId};
+use crate::schedule::{Action, InvalidVariable, JobName, JobSpec, Variables, check_variable};
+use crate::suggest::hint;
+
+/// Why the parameters of a request are refused.
+#[derive(Debug, thiserror::Error)]
+enum ParameterError {
+    #[error("{job} has no parameter '{}'{hint}", name.escape_debug())]
+    Unknown { job: JobName, name: String, hint: String },
+    #[error("parameter {0}")]
+    Invalid(#[from] InvalidVariable),
+}
+
+impl Scheduler {
+    /// Starts a run now, with values for parameters of the job or of later steps. Returns the first run.
+    ///
+    /// # Errors
+    /// Why no run starts.
+    pub fn run_with(&mut self, job: &str, parameters: &Variables, now: Timestamp) -> Result<RunId, String> {
+        self.check_parameters(&self.name(job)?, parameters).map_err(|error| error.to_string())?;
+        let first = self.run(job, now)?;
+        for run in self.runs_since(first).into_iter().filter(|_| !parameters.is_empty()) {
+            self.record(Change::Parameters(run, parameters.clone()));
+        }
+        Ok(first)
+    }
+
+    fn check_parameters(&self, job: &JobName, parameters: &Variables) -> Result<(), ParameterError> {
+        let steps = self.graphs.get(job).map_or(std::slice::from_ref(job), |graph| &graph.jobs);
+        let specs = || steps.iter().filter_map(|step| self.known(step));
+        for (name, value) in parameters {
+            if !specs().any(|known| known.spec.parameters.contains_key(name)) {
+                let declared: Variables = specs().flat_map(|it| it.spec.parameters.clone()).collect();
+                let names: Vec<&str> = declared.keys().map(String::as_str).collect();
+                let hint = match hint(name, names.iter().copied()) {
+                    _ if names.is_empty() => "; its document has no `parameters`".into(),
+                    hint if hint.is_empty() => format!("; it has {}", names.join(", ")),
+                    hint => hint,
+                };
+                return Err(ParameterError::Unknown { job: job.clone(), name: name.clone(), hint });
+            }
+            check_variable(name, value)?;
+        }
+        Ok(())
+    }
+
+    /// The parameters of a run. Later sources override earlier ones: the job's defaults, the defaults of
+    /// the graph's first job, the request, and the values of the jobs in `dependsOn`.
+    fn parameters_of(&self, run: &Run, spec: &JobSpec) -> Variables {
+        let mut parameters = spec.parameters.clone();
+        let mut requested = &run.parameters;
+        let mut passed = Vec::new();
+        if let Cause::After(id) = run.cause
+            && let Some(first) = self.state.run(id)
+        {
+            parameters.extend(self.known(&first.job).iter().flat_map(|it| it.spec.parameters.clone()));
+            requested = &first.parameters;
+            let dependencies = spec.depends_on.iter().filter(|_| !parameters.is_empty());
+            let runs = dependencies.flat_map(|job| self.runs_in_graph(job, id));
+            let results = runs.filter_map(|id| self.state.run(id)?.result.as_deref());
+            passed.extend(results.flat_map(|result| &result.values));
+        }
+        // Only declared names count, so that a step cannot set LD_PRELOAD for the next one.
+        for (name, value) in requested.iter().chain(passed) {
+            if let Some(declared) = parameters.get_mut(name) {
+                declared.clone_from(value);
+            }
+        }
+        parameters
+    }
+
+    /// The job as a run executes it: with its parameters as environment variables or headers.
+    pub(super) fn with_parameters(&self, id: RunId, spec: Arc<JobSpec>) -> Arc<JobSpec> {
+        let mut parameters = self.state.run(id).map(|run| self.parameters_of(run, &spec)).unwrap_or_default();
+        if parameters.is_empty() {
+            return spec;
+        }
+        let mut spec = JobSpec::clone(&spec);
+        match &mut spec.action {
+            Action::Command(command) => {
+                parameters.retain(|name, _| command.env.iter().all(|(own, _)| own != name));
+                command.env.extend(parameters);
+            }
+            // Proxies drop headers with underscores.
+            Action::Http(http) => http.headers.extend(parameters.into_iter().map(|(name, value)| {
+                (format!("corelane-param-{}", name.replace('_', "-")), value)
+            })),
+        }
+        Arc::new(spec)
+    }
+}

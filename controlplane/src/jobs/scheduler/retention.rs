@@ -1,0 +1,110 @@
+//! `keepRunsFor`, and the results that the state keeps of ended runs.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+
+use super::Scheduler;
+use crate::jobs::run_result::RunResult;
+use crate::jobs::state::{Ending, FencingToken, Phase, Run, RunId};
+use crate::schedule::{JobName, JobSpec};
+
+/// The runs of one job that `keepRunsFor` keeps.
+pub(super) const MAX_RETAINED_RUNS: usize = 10_000;
+/// Runs that one step of the sweep visits, and the pause between two steps.
+const SWEEP_RUNS: usize = 500;
+const SWEEP_PAUSE: SignedDuration = SignedDuration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(super) struct Expiries {
+    /// When the history of a job is to be trimmed again.
+    timers: BTreeSet<(Timestamp, JobName)>,
+    /// The run at which the search for missing timers continues. Reading all jobs at once would delay a takeover.
+    sweep: Option<RunId>,
+    last_step: Timestamp,
+}
+
+impl Expiries {
+    pub(super) fn insert(&mut self, at: Timestamp, job: &JobName) {
+        self.timers.insert((at, job.clone()));
+    }
+
+    pub(super) fn restart_sweep(&mut self) {
+        self.sweep = Some(RunId(0));
+    }
+}
+
+/// When an ended run leaves a history that keeps runs for `retention`.
+pub(super) fn expiry(run: &Run, retention: Duration) -> Option<Timestamp> {
+    let Phase::Ended(_, at) = run.phase else { return None };
+    at.saturating_add(retention).ok()
+}
+
+impl Scheduler {
+    /// Like [`Self::report`], with the values and the output of the attempt.
+    pub fn report_with(
+        &mut self,
+        token: FencingToken,
+        (ending, detail): (Ending, String),
+        result: RunResult,
+        now: Timestamp,
+    ) {
+        self.reported = Some((token, result));
+        self.report(token, ending, detail, now);
+        self.reported = None;
+    }
+
+    /// The result that is being reported for a run's latest attempt.
+    pub(super) fn take_result(&mut self, id: RunId) -> RunResult {
+        let token = self.state.run(id).and_then(|run| run.token);
+        let reported = self.reported.take_if(|(reported, _)| Some(*reported) == token);
+        reported.map(|(_, result)| result).unwrap_or_default()
+    }
+
+    /// The part of a result that is stored. A node without a cluster has the output in a file.
+    pub(super) fn stored_result(&self, id: RunId, result: &RunResult) -> Option<Box<RunResult>> {
+        let run = self.state.run(id)?;
+        let output = if run.worker().0 == 0 { "" } else { &result.output };
+        (!output.is_empty() || !result.values.is_empty())
+            .then(|| Box::new(RunResult { values: result.values.clone(), output: output.into() }))
+    }
+
+    /// The `keepRunsFor` of a job or of its namespace.
+    pub(super) fn retention(&self, spec: &JobSpec) -> Option<Duration> {
+        spec.keep_runs_for.or_else(|| self.jobs.context().defaults(&spec.name)?.keep_runs_for)
+    }
+
+    /// Drops the runs whose time has passed.
+    pub(super) fn expire_history(&mut self, now: Timestamp) {
+        self.sweep_history(now);
+        let mut jobs = BTreeSet::new();
+        while self.expiries.timers.first().is_some_and(|(at, _)| *at <= now) {
+            jobs.extend(self.expiries.timers.pop_first().map(|(_, job)| job));
+        }
+        self.trim(&jobs);
+    }
+
+    /// Trims the history of a job at the next opportunity, if it has a retention.
+    pub(super) fn review_history(&mut self, job: &str) {
+        if !self.state.runs_of(job).ended.is_empty()
+            && let Some(spec) = self.jobs.get(job).filter(|spec| self.retention(spec).is_some())
+        {
+            self.expiries.insert(self.clock, &spec.name);
+        }
+    }
+
+    fn sweep_history(&mut self, now: Timestamp) {
+        let is_paused = now.duration_since(self.expiries.last_step).abs() < SWEEP_PAUSE;
+        let Some(from) = self.expiries.sweep.filter(|_| !is_paused) else { return };
+        let mut runs = self.state.runs_in(from..);
+        // The oldest ended run stands for its job.
+        let oldest = runs.by_ref().take(SWEEP_RUNS);
+        let oldest = oldest.filter(|(id, run)| self.state.runs_of(&run.job).ended.first() == Some(id));
+        let jobs: Vec<JobName> = oldest.map(|(_, run)| run.job.clone()).collect();
+        self.expiries.sweep = runs.next().map(|(id, _)| id);
+        self.expiries.last_step = now;
+        drop(runs);
+        jobs.iter().for_each(|job| self.review_history(job));
+    }
+}

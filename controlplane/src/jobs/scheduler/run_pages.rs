@@ -1,0 +1,57 @@
+//! Pages of the list of runs. One page takes bounded time, whatever the number of runs.
+
+use serde::{Deserialize, Serialize};
+
+use super::Scheduler;
+use super::reasons::state_name;
+use crate::jobs::api::RunList;
+use crate::jobs::state::{Run, RunId};
+
+/// Runs that are compared with the filter for one page.
+const MAX_SCANNED: usize = 100_000;
+
+/// The runs that a page lists.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RunFilter {
+    pub(crate) job: Option<String>,
+    /// The number of the only run.
+    pub(crate) run: Option<u64>,
+    /// The number of a run whose graph run is listed with all steps.
+    pub(crate) graph: Option<u64>,
+    pub(crate) state: Option<String>,
+    /// Only runs with a lower number.
+    pub(crate) before: Option<u64>,
+    pub(crate) limit: usize,
+}
+
+impl Scheduler {
+    /// The newest runs that match. `next` is set if older ones may match, too.
+    pub(in crate::jobs) fn run_page(&self, filter: &RunFilter) -> Result<RunList, String> {
+        let job = filter.job.as_deref().map(|job| self.name(job)).transpose()?;
+        let graph = filter.graph.map(RunId).map(|id| self.state.run(id).map_or(id, |run| run.graph(id)));
+        let start = filter.run.map(RunId).or(graph).unwrap_or(RunId(0));
+        let end = [filter.before, filter.run.map(|run| run.saturating_add(1))];
+        let range = start..RunId(end.into_iter().flatten().min().unwrap_or(u64::MAX)).max(start);
+        let candidates: Box<dyn Iterator<Item = (RunId, &Run)>> = match &job {
+            None => Box::new(self.state.runs_in(range).rev()),
+            Some(job) => {
+                let mut ids: Vec<_> = self.state.runs_of(job).all().filter(|id| range.contains(id)).collect();
+                ids.sort_unstable();
+                Box::new(ids.into_iter().rev().filter_map(|id| Some((id, self.state.run(id)?))))
+            }
+        };
+        let mut page = RunList::default();
+        for (scanned, (id, run)) in candidates.enumerate() {
+            if page.runs.len() >= filter.limit || scanned >= MAX_SCANNED {
+                page.next = Some(id.0 + 1);
+                break;
+            }
+            if graph.is_none_or(|first| run.graph(id) == first)
+                && filter.state.as_ref().is_none_or(|state| state.eq_ignore_ascii_case(&state_name(run)))
+            {
+                page.runs.push(self.run_status(id, run));
+            }
+        }
+        Ok(page)
+    }
+}

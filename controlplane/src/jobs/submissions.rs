@@ -1,0 +1,82 @@
+//! Requests that carried an `Idempotency-Key`, so that a repeated request has no second effect.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::state::{RunId, instant};
+
+/// How long a key is remembered.
+const RETENTION: SignedDuration = SignedDuration::from_hours(24);
+/// The run numbers that are remembered for all keys together. A request without runs counts as one.
+const MAX_RUNS: usize = 100_000;
+
+/// A successful request and its response.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Submission {
+    pub(super) key: Arc<str>,
+    /// CRC-32C of the request as JSON, to recognise a key that is reused for another request.
+    pub(super) checksum: u32,
+    pub(super) runs: Vec<RunId>,
+    #[serde(with = "instant")]
+    pub(super) at: Timestamp,
+}
+
+impl Submission {
+    fn weight(&self) -> usize {
+        self.runs.len().max(1)
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Submissions {
+    by_key: HashMap<Arc<str>, Arc<Submission>>,
+    oldest_first: VecDeque<Arc<Submission>>,
+    weight: usize,
+}
+
+impl Submissions {
+    pub(super) fn get(&self, key: &str) -> Option<&Submission> {
+        self.by_key.get(key).map(|submission| &**submission)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Submission> {
+        self.oldest_first.iter().map(|submission| &**submission)
+    }
+
+    /// Adds a submission, and drops those that are too old or too many.
+    pub(super) fn insert(&mut self, new: Submission) {
+        self.weight += new.weight();
+        while let Some(oldest) = self.oldest_first.front()
+            && (self.weight > MAX_RUNS || new.at.duration_since(oldest.at) > RETENTION)
+        {
+            self.weight -= oldest.weight();
+            self.by_key.remove(&oldest.key);
+            self.oldest_first.pop_front();
+        }
+        let new = Arc::new(new);
+        self.by_key.insert(new.key.clone(), new.clone());
+        self.oldest_first.push_back(new);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_expire_by_age_and_by_number() {
+        let mut all = Submissions::default();
+        let mut keys_after = |key: &str, hour: i64, runs: usize| {
+            let at = Timestamp::UNIX_EPOCH + SignedDuration::from_hours(hour);
+            all.insert(Submission { key: key.into(), checksum: 0, runs: vec![RunId(1); runs], at });
+            ["a", "b", "c", "d"].into_iter().filter(|key| all.get(key).is_some()).collect::<String>()
+        };
+        assert_eq!(keys_after("a", 0, 1), "a");
+        assert_eq!(keys_after("b", 24, 1), "ab");
+        assert_eq!(keys_after("c", 25, 0), "bc");
+        assert_eq!(keys_after("d", 25, MAX_RUNS - 1), "cd");
+    }
+}
