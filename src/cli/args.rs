@@ -181,6 +181,9 @@ pub(crate) enum JobCommand {
         /// Repeat a failed run. For jobs with dependents, repeat all failed steps and the steps after them.
         #[arg(long, value_name = "RUN", conflicts_with = "job")]
         again: Option<String>,
+        /// Set a parameter of the job, or of a job that depends on it. Can be repeated.
+        #[arg(long, value_name = "NAME=VALUE", value_parser = crate::cli::jobs::commands::parameter, conflicts_with = "again")]
+        param: Vec<(String, String)>,
         /// Print the output of the run until it ends. The exit status is 0 if the run succeeds, 1 if it fails,
         /// and 125 if its result is not known, for example because the node cannot be reached.
         #[arg(long)]
@@ -218,6 +221,8 @@ pub(crate) enum JobCommand {
     },
     /// List the nodes that run jobs, with their free capacity.
     Workers(Show),
+    /// List the pools, with their running and waiting runs.
+    Pools(Show),
     /// Start nothing more on a node, and move its atLeastOnce runs to others.
     Drain {
         /// Number of the node in `corelane job workers`, or `this`.
@@ -239,6 +244,9 @@ pub(crate) enum JobCommand {
         /// Number of the run, or name of a job that has one active run.
         #[arg(value_name = "RUN|JOB")]
         run: String,
+        /// End all active runs of the job, and the later steps of their graphs.
+        #[arg(long)]
+        all: bool,
         #[command(flatten)]
         server: Server,
     },
@@ -260,11 +268,14 @@ pub(crate) enum JobCommand {
         job: String,
         /// Start of the period, such as 2027-01-01 or 2027-01-01T12:00:00Z. A time without an offset is in the
         /// job's time zone.
-        #[arg(long, value_name = "INSTANT")]
-        from: String,
+        #[arg(long, value_name = "INSTANT", required_unless_present = "cancel")]
+        from: Option<String>,
         /// End of the period, included: a day without a time is included as a whole.
-        #[arg(long, value_name = "INSTANT")]
-        to: String,
+        #[arg(long, value_name = "INSTANT", required_unless_present = "cancel")]
+        to: Option<String>,
+        /// End the waiting and running runs of the job's backfills instead.
+        #[arg(long, conflicts_with_all = ["from", "to"])]
+        cancel: bool,
         #[command(flatten)]
         server: Server,
     },

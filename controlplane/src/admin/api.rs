@@ -14,7 +14,6 @@ use crate::admin::Role;
 use crate::api::{
     ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, MembersRequest, RollbackRequest,
 };
-use crate::jobs::{JobAnswer, JobList, JobRequest, OutputPart, RunList};
 use crate::resources::{MAX_FILE, kind_called, unknown_kind};
 use crate::service::ControlPlane;
 
@@ -113,29 +112,11 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
     let summary =
         "Changes since a revision, each once and in order; waits for one for half a minute.";
     routes.describe::<(), Changes>(CHANGES, "get", summary, &after, Role::Read);
-    describe_jobs(&mut routes);
+    super::jobs::describe(&mut routes);
     super::limits::describe(&mut routes);
     let routes = routes.finish("/api/v1/openapi.json").route(CHANGES, get(changes));
     // A file in JSON is longer than by itself, and there may be several.
     routes.layer(DefaultBodyLimit::max(2 * MAX_FILE as usize)).with_state(control)
-}
-
-/// Their handlers are in `jobs`.
-fn describe_jobs(routes: &mut Routes) {
-    let job = [("job", "Of this job alone.", false)];
-    let output = [
-        ("run", "Its number.", true),
-        ("attempt", "Which try of it; without, the latest.", false),
-        ("from", "The first byte.", false),
-    ];
-    let path = "/api/v1/jobs";
-    routes.describe::<(), JobList>(path, "get", "Jobs.", &job, Role::Read);
-    let summary = "Start and end runs, pause and resume jobs.";
-    routes.describe::<JobRequest, JobAnswer>(path, "post", summary, &[], Role::Write);
-    let path = "/api/v1/jobs/runs";
-    routes.describe::<(), RunList>(path, "get", "Runs, the newest first.", &job, Role::Read);
-    let (path, summary) = ("/api/v1/jobs/output", "What a run has written.");
-    routes.describe::<(), OutputPart>(path, "get", summary, &output, Role::Read);
 }
 
 fn documents(control: &Arc<ControlPlane>, query: &QueryPairs) -> Result<DocumentList, Refused> {

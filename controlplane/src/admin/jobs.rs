@@ -10,17 +10,40 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use serde::{Deserialize, Serialize};
 
+use super::routes::Routes;
 use super::{Role, Visitor};
 use crate::api::AdminToken;
 use crate::jobs::{
     JobAnswer, JobList, JobQueries, JobRefusal, JobRequest, JobService, Refused, RunId, RunList,
-    WorkerList,
+    WorkerList, OutputPart, PoolList, RunFilter,
 };
 use crate::service::ControlPlane;
+
+const JOBS: &str = "/api/v1/jobs";
+const RUNS: &str = "/api/v1/jobs/runs";
+const WORKERS: &str = "/api/v1/jobs/workers";
+const POOLS: &str = "/api/v1/jobs/pools";
+const OUTPUT: &str = "/api/v1/jobs/output";
+
+const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
+const MAX_KEY_BYTES: usize = 255;
+const MAX_PAGE_SIZE: usize = 1_000;
 
 #[derive(Deserialize)]
 struct JobQuery {
     job: Option<String>,
+    after: Option<String>,
+    limit: Option<usize>,
+}
+
+#[derive(Deserialize)]
+struct RunQuery {
+    job: Option<String>,
+    run: Option<u64>,
+    graph: Option<u64>,
+    state: Option<String>,
+    before: Option<u64>,
+    limit: Option<usize>,
 }
 
 #[derive(Deserialize)]
@@ -39,33 +62,90 @@ struct Api {
 /// The routes; without a token nobody writes.
 pub fn router(jobs: &JobService, token: Option<AdminToken>) -> Router {
     Router::new()
-        .route("/api/v1/jobs", get(list).post(write))
-        .route("/api/v1/jobs/runs", get(runs))
-        .route("/api/v1/jobs/workers", get(workers))
-        .route("/api/v1/jobs/output", get(output))
+        .route(JOBS, get(list).post(write))
+        .route(RUNS, get(runs))
+        .route(WORKERS, get(workers))
+        .route(POOLS, get(pools))
+        .route(OUTPUT, get(output))
         .with_state(Arc::new(Api { jobs: JobQueries::new(jobs), token }))
+}
+
+/// Adds the routes to the OpenAPI document.
+pub(super) fn describe(routes: &mut Routes) {
+    let limit = ("limit", "The size of the page, at most 1000.", false);
+    let jobs = [("job", "Only this job.", false), ("after", "Only jobs after this name.", false), limit];
+    let runs = [
+        ("job", "Only runs of this job.", false),
+        ("run", "Only the run with this number.", false),
+        ("graph", "Only the steps of the graph run to which this run belongs.", false),
+        ("state", "Only runs in this state, such as Failed.", false),
+        ("before", "Only runs with a lower number.", false),
+        limit,
+    ];
+    let output = [
+        ("run", "The number of the run.", true),
+        ("attempt", "The number of the attempt; by default the latest.", false),
+        ("from", "The first byte.", false),
+    ];
+    routes.describe::<(), JobList>(JOBS, "get", "Jobs by name.", &jobs, Role::Read);
+    let summary = "Start and end runs, pause and resume jobs.";
+    routes.describe::<JobRequest, JobAnswer>(JOBS, "post", summary, &[], Role::Write);
+    let description = "A repeated request with this key gets the first response, and has no second effect.";
+    routes.describe_header(JOBS, "post", (IDEMPOTENCY_KEY, description, false));
+    routes.describe::<(), RunList>(RUNS, "get", "Runs, the newest first.", &runs, Role::Read);
+    routes.describe::<(), OutputPart>(OUTPUT, "get", "The output of a run.", &output, Role::Read);
+    routes.describe::<(), WorkerList>(WORKERS, "get", "Workers and their capacity.", &[], Role::Read);
+    routes.describe::<(), PoolList>(POOLS, "get", "Pools and their use.", &[], Role::Read);
+}
+
+/// The size of a page, or the error for a `limit` outside `min..=MAX_PAGE_SIZE`.
+fn page_size(limit: Option<usize>, min: usize) -> Result<usize, Refused> {
+    Some(limit.unwrap_or(MAX_PAGE_SIZE)).filter(|it| (min..=MAX_PAGE_SIZE).contains(it)).ok_or_else(|| {
+        bad_request(format!("limit: expected a number from {min} to {MAX_PAGE_SIZE}"))
+    })
+}
+
+fn bad_request(message: String) -> Refused {
+    Refused { status: StatusCode::BAD_REQUEST.as_u16(), message }
 }
 
 async fn list(State(api): State<Arc<Api>>, Query(query): Query<JobQuery>) -> Response {
     let token_file = api.token.as_ref().map(|token| token.file().display().to_string());
-    let list = JobList { token_file, stale: None, jobs: Vec::new() };
-    if let Some(job) = query.job {
-        return answered(api.jobs.one_job(&job).await.map(|jobs| JobList {
-            jobs,
-            stale: api.jobs.staleness(),
-            ..list
-        }));
-    }
-    match api.jobs.all_jobs(&list).await {
-        Ok(text) => ([(header::CONTENT_TYPE, "application/json")], text).into_response(),
-        Err(refused) => answered(Err::<(), _>(refused)),
-    }
+    let list = JobList { token_file, ..JobList::default() };
+    let page = match query {
+        JobQuery { job: Some(job), .. } => api.jobs.one_job(&job).await.map(|jobs| (None, jobs)),
+        JobQuery { after: None, limit: None, .. } => {
+            return match api.jobs.all_jobs(&list).await {
+                Ok(text) => ([(header::CONTENT_TYPE, "application/json")], text).into_response(),
+                Err(refused) => answered(Err::<(), _>(refused)),
+            };
+        }
+        JobQuery { after, limit, .. } => {
+            let page = async {
+                let limit = page_size(limit, 0)?;
+                let jobs = api.jobs.job_page(after, limit).await?;
+                Ok((jobs.last().filter(|_| jobs.len() == limit).map(|job| job.name.clone()), jobs))
+            };
+            page.await
+        }
+    };
+    answered(page.map(|(next, jobs)| JobList { jobs, next, stale: api.jobs.staleness(), ..list }))
 }
 
-async fn runs(State(api): State<Arc<Api>>, Query(query): Query<JobQuery>) -> Response {
-    answered(
-        api.jobs.runs(query.job).await.map(|runs| RunList { runs, stale: api.jobs.staleness() }),
-    )
+async fn runs(State(api): State<Arc<Api>>, Query(query): Query<RunQuery>) -> Response {
+    let RunQuery { job, run, graph, state, before, limit } = query;
+    if run.or(graph).or(before).is_none() && state.is_none() && limit.is_none() {
+        let runs = api.jobs.runs(job).await;
+        return answered(runs.map(|runs| RunList { runs, next: None, stale: api.jobs.staleness() }));
+    }
+    let page = async {
+        api.jobs.run_page(RunFilter { job, run, graph, state, before, limit: page_size(limit, 1)? }).await
+    };
+    answered(page.await)
+}
+
+async fn pools(State(api): State<Arc<Api>>) -> Response {
+    answered(api.jobs.pools().await.map(|pools| PoolList { pools }))
 }
 
 async fn workers(State(api): State<Arc<Api>>) -> Response {
@@ -97,11 +177,20 @@ async fn write(
         Ok(request) => request,
         Err(error) => return refusal(StatusCode::BAD_REQUEST, format!("the body: {error}")),
     };
+    let key = match idempotency_key(&headers) {
+        Ok(key) => key,
+        Err(refused) => return answered(Err::<(), _>(refused)),
+    };
     let what = request.to_string();
     let (jobs, asked) = (api.jobs.clone(), request.clone());
     // On a task of its own: the request is recorded even if its client disconnects meanwhile.
     let task = tokio::spawn(async move {
-        let runs = api.jobs.act(request).await?;
+        if key.is_some() || request.needs_level_1() {
+            let control = control.clone();
+            let gate = tokio::task::spawn_blocking(move || control.require_job_options()).await;
+            gate.map_err(|error| Refused::unavailable(error.to_string()))??;
+        }
+        let runs = api.jobs.act(request, key).await?;
         // It may wait for the disk, or for other nodes.
         let record = move || control.record_request(&visitor.writer, &what);
         let _ = tokio::task::spawn_blocking(record).await;
@@ -110,6 +199,14 @@ async fn write(
     let runs = task.await.unwrap_or_else(|error| Err(Refused::unavailable(error.to_string())));
     let runs = runs.map(|runs| runs.into_iter().map(|run| run.0).collect());
     answered(runs.map(|runs| JobAnswer { runs, note: jobs.note(&asked) }))
+}
+
+fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Refused> {
+    let Some(value) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
+    let key = value.to_str().ok().filter(|key| (1..=MAX_KEY_BYTES).contains(&key.len()));
+    key.map(|key| Some(key.to_owned())).ok_or_else(|| {
+        bad_request(format!("{IDEMPOTENCY_KEY}: expected 1 to {MAX_KEY_BYTES} ASCII characters"))
+    })
 }
 
 fn answered(answer: Result<impl Serialize, Refused>) -> Response {

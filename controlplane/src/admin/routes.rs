@@ -157,6 +157,13 @@ impl Routes {
         path[method] = operation;
     }
 
+    /// Adds a request header to a described route that has no query parameters.
+    pub(crate) fn describe_header(&mut self, path: &str, method: &str, header: Parameter) {
+        let mut header = described(header);
+        header["in"] = "header".into();
+        self.paths[path][method]["parameters"] = json!([header]);
+    }
+
     /// The router, which serves the document, too.
     pub(crate) fn finish(mut self, document_path: &str) -> Router<Arc<ControlPlane>> {
         let document = json!({

@@ -18,7 +18,7 @@ pub fn read<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, Strin
 /// # Errors
 /// As for [`read`].
 pub fn request(client: &Client, request: &JobRequest) -> Result<JobAnswer, String> {
-    let JobList { token_file, .. } = read(client, "/api/v1/jobs")?;
+    let JobList { token_file, .. } = read(client, "/api/v1/jobs?limit=0")?;
     if token_file.is_none() {
         return Err("this node has no data directory, and no jobs".into());
     }

@@ -5,8 +5,10 @@ use std::fmt;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::scheduler::{JobStatus, RunStatus, Scheduler, WorkerStatus};
+use super::scheduler::{JobStatus, PoolStatus, RunStatus, Scheduler, WorkerStatus};
 use super::state::{RunId, WorkerId};
+use super::{Refused, Submission};
+use crate::schedule::Variables;
 
 /// `GET /api/v1/jobs?job=NAME`
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -18,8 +20,10 @@ pub struct JobList {
     /// Why there may be newer data elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stale: Option<String>,
+    /// With `limit`: the value of `after` for the next page, if there may be one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
     /// All jobs by name, or the one that was asked for.
-    #[schemars(with = "Vec<serde_json::Value>")]
     pub jobs: Vec<JobStatus>,
 }
 
@@ -31,8 +35,10 @@ pub struct RunList {
     /// Why there may be newer data elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stale: Option<String>,
-    /// Those that have not ended, and those that are remembered.
-    #[schemars(with = "Vec<serde_json::Value>")]
+    /// The value of `before` for the next page, if there may be one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<u64>,
+    /// The active runs, and the ended ones in the history.
     pub runs: Vec<RunStatus>,
 }
 
@@ -44,14 +50,21 @@ pub struct WorkerList {
     pub workers: Vec<WorkerStatus>,
 }
 
+/// `GET /api/v1/jobs/pools`
+#[derive(Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct PoolList {
+    /// All pools by name.
+    pub pools: Vec<PoolStatus>,
+}
+
 /// `GET /api/v1/jobs/output?run=N&attempt=N&from=BYTE`
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
 pub struct OutputPart {
-    /// Which try has written it.
+    /// The number of the attempt.
     pub attempt: u32,
-    /// Some of it.
+    /// A part of the output.
     pub text: String,
     /// Where the next part begins.
     pub next: u64,
@@ -60,6 +73,9 @@ pub struct OutputPart {
     /// With the last part: bytes that are missing, since the output was longer than what a node stores.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_out: Option<u64>,
+    /// If the text is only the stored end of the output: why the whole output is not available.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_tail: Option<String>,
 }
 
 /// `POST /api/v1/jobs`
@@ -69,17 +85,29 @@ pub struct OutputPart {
 pub enum JobRequest {
     /// Starts a run now.
     Run(String),
+    /// Starts a run now, with parameters.
+    Start {
+        /// The name of the job.
+        job: String,
+        /// Values for parameters of the job, or of the jobs that depend on it.
+        #[serde(default)]
+        parameters: Variables,
+    },
+    /// Ends all active runs of a job, and the later steps of their graphs.
+    CancelAll(String),
+    /// The same, but only for the runs of backfills.
+    CancelBackfill(String),
     /// Starts a run that has failed once more, and in a graph all that have.
     Again(u64),
     /// Ends a run.
     Cancel(u64),
-    /// Has nothing of a job be due.
+    /// Stops the schedule of a job.
     Pause(String),
-    /// Has it go on.
+    /// Continues the schedule of a job.
     Resume(String),
-    /// Starts the runs of a range that there are none of.
+    /// Starts the missing runs of a past period.
     Backfill {
-        /// Whose.
+        /// The name of the job.
         job: String,
         /// The first instant; without an offset, the time of the job's zone.
         from: String,
@@ -92,12 +120,26 @@ pub enum JobRequest {
     Undrain(u64),
 }
 
+impl JobRequest {
+    /// Whether nodes of feature level 0 do not know the request or its records.
+    pub(crate) fn needs_level_1(&self) -> bool {
+        matches!(self, Self::Start { .. } | Self::CancelAll(_) | Self::CancelBackfill(_))
+    }
+}
+
 /// As on the command line.
 impl fmt::Display for JobRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("job ")?;
         match self {
             Self::Run(job) => write!(f, "run {job}"),
+            // Without the values, which may be secret.
+            Self::Start { job, parameters } => {
+                write!(f, "run {job}")?;
+                parameters.keys().try_for_each(|name| write!(f, " --param {name}"))
+            }
+            Self::CancelAll(job) => write!(f, "cancel --all {job}"),
+            Self::CancelBackfill(job) => write!(f, "backfill --cancel {job}"),
             Self::Again(run) => write!(f, "run --again {run}"),
             Self::Cancel(run) => write!(f, "cancel {run}"),
             Self::Pause(job) => write!(f, "pause {job}"),
@@ -114,7 +156,7 @@ impl fmt::Display for JobRequest {
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
 pub struct JobAnswer {
-    /// Runs that it was about.
+    /// The numbers of the affected runs.
     pub runs: Vec<u64>,
     /// Why it does not have the effect that was probably meant, and what to change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -128,17 +170,42 @@ pub struct JobRefusal {
     pub message: String,
 }
 
+/// Applies a request unless its idempotency key is known. In that case it returns the earlier response.
+pub(super) fn act_once(
+    scheduler: &mut Scheduler,
+    key: &str,
+    request: JobRequest,
+    now: Timestamp,
+) -> Result<Vec<RunId>, Refused> {
+    let checksum = crc32c::crc32c(&serde_json::to_vec(&request).unwrap_or_default());
+    match scheduler.state().submission(key) {
+        Some(earlier) if earlier.checksum == checksum => Ok(earlier.runs.clone()),
+        Some(_) => {
+            let message = format!("the Idempotency-Key '{key}' was used for another request");
+            Err(Refused { status: 422, message })
+        }
+        None => {
+            let runs = act(scheduler, request, now).map_err(Refused::conflict)?;
+            scheduler.remember(Submission { key: key.into(), checksum, runs: runs.clone(), at: now });
+            Ok(runs)
+        }
+    }
+}
+
 pub(super) fn act(
     scheduler: &mut Scheduler,
     request: JobRequest,
     now: Timestamp,
 ) -> Result<Vec<RunId>, String> {
     match request {
-        JobRequest::Run(job) => {
-            let first = scheduler.run(&job, now)?;
+        JobRequest::Run(job) => act(scheduler, JobRequest::Start { job, parameters: Variables::new() }, now),
+        JobRequest::Start { job, parameters } => {
+            let first = scheduler.run_with(&job, &parameters, now)?;
             scheduler.watch(first, now);
             Ok(scheduler.runs_since(first))
         }
+        JobRequest::CancelAll(job) => scheduler.cancel_all(&job, false, now),
+        JobRequest::CancelBackfill(job) => scheduler.cancel_all(&job, true, now),
         JobRequest::Again(run) => {
             let run = scheduler.run_again(RunId(run), now)?;
             scheduler.watch(run, now);
@@ -164,14 +231,23 @@ mod tests {
     use crate::load_text;
 
     #[test]
-    fn a_request_for_a_job_with_items_names_all_runs() {
+    fn a_request_names_all_runs_and_its_key_makes_it_idempotent() {
         let text = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: a}\n\
             spec: {schedule: '@yearly', http: {url: 'http://a/'}, withItems: [x, y, z]}\n";
         let (now, read) = (Timestamp::UNIX_EPOCH, load_text("a.yaml", text, 1).expect("a job"));
-        let mut scheduler = Scheduler::new(State::default(), read.jobs, 1, now);
+        let mut scheduler = Scheduler::new(State::default(), read.jobs.clone(), 1, now);
         let offer = Offer { requests: 9, ..Offer::default() };
         scheduler.join(WorkerId(0), &Presence { offer, ..Presence::default() }, now);
         let runs = act(&mut scheduler, JobRequest::Run("a".into()), now);
         assert_eq!(runs, Ok([1, 2, 3].map(RunId).into()));
+
+        let first = act_once(&mut scheduler, "key", JobRequest::Run("a".into()), now);
+        assert_eq!(first, Ok([4, 5, 6].map(RunId).into()));
+        let mut restored = State::default();
+        scheduler.state().snapshot().for_each(|change| restored.apply(change));
+        let mut next = Scheduler::new(restored, read.jobs, 1, now);
+        assert_eq!(act_once(&mut next, "key", JobRequest::Run("a".into()), now), first);
+        let other = act_once(&mut next, "key", JobRequest::Pause("a".into()), now);
+        assert_eq!((other.map_err(|it| it.status), next.state().next_run()), (Err(422), RunId(7)));
     }
 }

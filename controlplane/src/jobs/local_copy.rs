@@ -29,7 +29,7 @@ impl JobState {
     /// Answers from the local copy, if there is no quorum and the question only reads replicated state.
     pub(super) fn read_local_copy(&self, question: &Question) -> Option<Reply> {
         let is_read =
-            matches!(question, Question::JobsAfter(..) | Question::Runs(_) | Question::Tries(_));
+            matches!(question, Question::JobsAfter(..) | Question::Runs(_) | Question::RunPage(_) | Question::Tries(_));
         let stale = self.staleness().filter(|_| is_read)?;
         let (state, now) = (State::clone(&self.member.get()?.machine.state()), Timestamp::now());
         let mut scheduler = Scheduler::for_reading(state, self.documents().jobs, now);

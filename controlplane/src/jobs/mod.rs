@@ -29,7 +29,7 @@ mod submissions;
 mod worker;
 
 pub use crate::roster::Jobs;
-pub use api::{JobAnswer, JobList, JobRefusal, JobRequest, OutputPart, RunList, WorkerList};
+pub use api::{JobAnswer, JobList, JobRefusal, JobRequest, OutputPart, PoolList, RunList, WorkerList};
 pub use finished_spans::FinishedSpans;
 pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
 pub use job_state::Figures;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 
-use super::api::{JobList, JobRequest, OutputPart};
+use super::api::{JobList, JobRequest, OutputPart, RunList};
 use super::job_state::JobState;
 use super::protocol::{OutputWanted, Question, Refused, Tries};
-use super::scheduler::{JobStatus, RunStatus, WorkerStatus};
+use super::scheduler::{JobStatus, PoolStatus, RunFilter, RunStatus, WorkerStatus};
 use super::service::JobService;
 use super::state::RunId;
 use super::worker::{self, OUTPUT_PART};
@@ -38,13 +38,34 @@ impl JobQueries {
         self.ask(Question::Runs(job)).await
     }
 
+    pub(crate) async fn run_page(&self, filter: RunFilter) -> Result<RunList, Refused> {
+        let page: RunList = self.ask(Question::RunPage(filter)).await?;
+        Ok(RunList { stale: self.staleness(), ..page })
+    }
+
+    /// Up to `limit` jobs by name, after the job `after`.
+    pub(crate) async fn job_page(&self, after: Option<String>, limit: usize) -> Result<Vec<JobStatus>, Refused> {
+        self.0.begun().await?;
+        if limit == 0 || self.0.has_none() {
+            return Ok(Vec::new());
+        }
+        self.ask(Question::JobsAfter(after, limit)).await
+    }
+
+    pub(crate) async fn pools(&self) -> Result<Vec<PoolStatus>, Refused> {
+        self.ask(Question::Pools).await
+    }
+
     pub(crate) async fn workers(&self) -> Result<Vec<WorkerStatus>, Refused> {
         self.ask(Question::Workers).await
     }
 
     /// Applies a request, and returns the runs that it affects.
-    pub(crate) async fn act(&self, request: JobRequest) -> Result<Vec<RunId>, Refused> {
-        self.ask(Question::Act(request)).await
+    pub(crate) async fn act(&self, request: JobRequest, idempotency_key: Option<String>) -> Result<Vec<RunId>, Refused> {
+        match idempotency_key {
+            Some(key) => self.ask(Question::ActOnce(key, request)).await,
+            None => self.ask(Question::Act(request)).await,
+        }
     }
 
     /// A job, or a refusal that has the name which was probably meant.
@@ -112,7 +133,18 @@ impl JobQueries {
             Some(worker) => self.0.output(*worker, OutputWanted { run, attempt, from }).await,
             None => Ok(Vec::new()),
         };
-        let mut bytes = read(from).await?;
+        let stored = tries.output_tail.as_ref().filter(|_| attempt == tries.count && from == 0);
+        let only_tail = |text: &String, why: String| {
+            let (text, next) = (text.clone(), text.len() as u64);
+            OutputPart { attempt, text, next, is_whole: true, left_out: None, only_tail: Some(why) }
+        };
+        let mut bytes = match (read(from).await, stored) {
+            (Err(error), Some(tail)) => return Ok(only_tail(tail, error.message)),
+            (Ok(bytes), Some(tail)) if bytes.is_empty() => {
+                return Ok(only_tail(tail, "its worker no longer has the output".into()));
+            }
+            (bytes, _) => bytes?,
+        };
         let is_last = (bytes.len() as u64) < OUTPUT_PART;
         let is_whole = is_last && is_over;
         // A letter may have been cut in two.
@@ -127,7 +159,7 @@ impl JobQueries {
             Some(place) => worker::left_out(&read(place).await?),
             None => None,
         };
-        Ok(OutputPart { attempt, text: text.into_owned(), next, is_whole, left_out })
+        Ok(OutputPart { attempt, text: text.into_owned(), next, is_whole, left_out, only_tail: None })
     }
 
     /// Explains why a successful request will not have the intended effect.

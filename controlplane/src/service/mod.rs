@@ -11,6 +11,7 @@ mod backup;
 mod certificates;
 mod health;
 mod home;
+mod job_options;
 mod light_members;
 mod loaded;
 mod nodes;

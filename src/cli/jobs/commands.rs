@@ -3,7 +3,7 @@
 use clap::Args;
 use controlplane::api::{Client, jobs as client};
 use controlplane::jobs::{
-    JobAnswer, JobList, JobRequest, JobStatus, RunList, RunStatus, WorkerList,
+    JobAnswer, JobList, JobRequest, JobStatus, PoolList, RunList, RunStatus, WorkerList,
 };
 use controlplane::table::table;
 use jiff::{SignedDuration, Timestamp};
@@ -35,6 +35,7 @@ pub(crate) fn list(job: Option<&str>, show: Show) -> Result<(), String> {
         let schedule = match &job.schedule {
             Some(schedule) if job.time_zone == "UTC" => schedule.clone(),
             Some(schedule) => format!("{schedule} ({})", job.time_zone),
+            None if job.depends_on.is_empty() => "on request".into(),
             None => format!("after {}", job.depends_on.join(", ")),
         };
         let last = last.as_ref().map(|run| match job.last_items.len() {
@@ -119,6 +120,26 @@ pub(crate) fn workers(show: Show) -> Result<(), String> {
     say(&table(&rows))
 }
 
+/// `corelane job pools`
+pub(crate) fn pools(show: Show) -> Result<(), String> {
+    let PoolList { pools } = client::read(&show.server.client()?, "/api/v1/jobs/pools")?;
+    if show.output == Output::Json {
+        return say(&json(&pools)?);
+    }
+    let mut rows = vec![row(["NAME", "SLOTS", "RUNNING", "WAITING"])];
+    rows.extend(pools.into_iter().map(|pool| {
+        let counts = [pool.slots, pool.running, pool.waiting].map(|count| count.to_string());
+        [pool.name].into_iter().chain(counts).collect()
+    }));
+    say(&table(&rows))
+}
+
+/// Parses the value of `--param`.
+pub(crate) fn parameter(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, as in DAY=2027-01-31")?;
+    Ok((name.into(), value.into()))
+}
+
 /// `corelane job run`, `pause`, `resume`, `cancel` and `backfill`
 pub(crate) fn request(asked: &JobRequest, server: &Server) -> Result<(), String> {
     let JobAnswer { runs, note } = client::request(&server.client()?, asked)?;
@@ -133,6 +154,9 @@ pub(crate) fn request(asked: &JobRequest, server: &Server) -> Result<(), String>
         (JobRequest::Undrain(0), _) => "this node runs jobs again\n".into(),
         (JobRequest::Undrain(node), _) => format!("node {node} runs jobs again\n"),
         (JobRequest::Cancel(run), _) => format!("run {run} is ending\n"),
+        (JobRequest::CancelAll(job) | JobRequest::CancelBackfill(job), _) => {
+            format!("cancelled runs of {job}: {}\n", runs.len())
+        }
         (_, []) => "there is nothing to run\n".into(),
         (_, [run]) => format!("run {run}\n"),
         (_, [first, .., last]) => format!("{} runs, {first} to {last}\n", runs.len()),
@@ -165,7 +189,7 @@ pub(super) fn active_run(what: &str, server: &Server) -> Result<u64, String> {
         [] => Err(format!("no run of {what} is active")),
         [latest, ..] => Err(format!(
             "{what} has {} active runs, which `corelane job runs {what}` lists: name one, as in \
-             `corelane job cancel {latest}`",
+             `corelane job cancel {latest}`, or end all with `corelane job cancel --all {what}`",
             active.len()
         )),
     }

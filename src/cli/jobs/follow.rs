@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use controlplane::api::{Client, jobs as client};
-use controlplane::jobs::{JobAnswer, JobRequest, JobStatus, OutputPart, RunStatus};
+use controlplane::jobs::{JobAnswer, JobRequest, JobStatus, OutputPart, RunList, RunStatus};
 
 use super::Failure;
 use super::commands::{jobs_of, runs_of};
@@ -118,7 +118,7 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
             Err(why) if awaits_end && has_ended(run, attempt, client)? => {
                 tell(&format!("no more output: {why}"));
                 let (attempt, text) = (attempt.unwrap_or_default(), String::new());
-                Ok(OutputPart { attempt, text, next: from, is_whole: true, left_out: None })
+                Ok(OutputPart { attempt, text, next: from, is_whole: true, left_out: None, only_tail: None })
             }
             part => part,
         };
@@ -137,6 +137,9 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
             return Ok(()); // who has closed it wants no more
         }
         part.left_out.into_iter().for_each(|missing| tell_missing(run, missing));
+        if let Some(why) = &part.only_tail {
+            tell(&format!("this is only the stored end of the output of run {run}: {why}"));
+        }
         let is_idle = part.next == from;
         let is_last = part.is_whole || is_idle && !follow;
         if is_last || is_idle && idle % ASK_WHY == 1 {
@@ -219,6 +222,7 @@ fn why_no_run(job: &JobStatus) -> String {
         (None, None) if !depends_on.is_empty() => {
             format!("it starts after {}", depends_on.join(", "))
         }
+        (None, None) if job.schedule.is_none() => format!("`corelane job run {name}` starts it"),
         (None, None) => format!("its schedule is {state}"),
     };
     format!("waiting for a run of {name}: {why}")
@@ -263,5 +267,8 @@ fn has_ended(run: u64, attempt: Option<u32>, client: &Client) -> Result<bool, St
 }
 
 fn status_of(run: u64, client: &Client) -> Result<Option<RunStatus>, String> {
-    Ok(runs_of(None, client)?.into_iter().find(|status| status.run == run))
+    // A node of an earlier release ignores the filter, and a scheduler of one refuses it.
+    let filtered = client::read::<RunList>(client, &format!("/api/v1/jobs/runs?run={run}"));
+    let runs = filtered.map(|list| list.runs).or_else(|_| runs_of(None, client))?;
+    Ok(runs.into_iter().find(|status| status.run == run))
 }

@@ -9,6 +9,7 @@ mod streams;
 use std::process::ExitCode;
 
 use controlplane::jobs::JobRequest;
+use controlplane::schedule::Variables;
 
 use crate::cli::args::JobCommand;
 use crate::cli::client::Server;
@@ -60,7 +61,9 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         JobCommand::Next(options) => next::next(&options),
         JobCommand::Ls { job, show } => commands::list(job.as_deref(), show),
         JobCommand::Runs { job, show } => commands::runs(job.as_deref(), show),
-        JobCommand::Run { job, again, wait, server } => return start(job, again, wait, &server),
+        JobCommand::Run { job, again, param, wait, server } => {
+ return start(job, again, param.into_iter().collect(), wait, &server);
+ }
         JobCommand::Logs { what, follow, attempt, server } => {
             follow::logs(&what, attempt, follow, &server)
         }
@@ -72,12 +75,18 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         JobCommand::Undrain { node, server } => {
             commands::request(&JobRequest::Undrain(node), &server)
         }
-        JobCommand::Cancel { run, server } => {
+        JobCommand::Pools(show) => commands::pools(show),
+        JobCommand::Cancel { run, all: true, server } => commands::request(&JobRequest::CancelAll(run), &server),
+        JobCommand::Cancel { run, all: false, server } => {
             let run = commands::active_run(&run, &server)?;
             commands::request(&JobRequest::Cancel(run), &server)
         }
-        JobCommand::Backfill { job, from, to, server } => {
-            commands::request(&JobRequest::Backfill { job, from, to }, &server)
+        JobCommand::Backfill { job, from, to, cancel, server } => {
+            let request = match from.zip(to).filter(|_| !cancel) {
+                Some((from, to)) => JobRequest::Backfill { job, from, to },
+                None => JobRequest::CancelBackfill(job),
+            };
+            commands::request(&request, &server)
         }
     }
     .map_err(Failure::from)
@@ -87,12 +96,16 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
 fn start(
     job: Option<String>,
     again: Option<String>,
+    parameters: Variables,
     wait: bool,
     server: &Server,
 ) -> Result<(), Failure> {
+    let no_job = || "expected a job".to_owned();
     let request = match again {
         Some(run) => commands::failed_run(&run, server).map(JobRequest::Again),
-        None => job.map(JobRequest::Run).ok_or_else(|| "expected a job".into()),
+        // Earlier releases know only `Run`.
+        None if parameters.is_empty() => job.map(JobRequest::Run).ok_or_else(no_job),
+        None => job.map(|job| JobRequest::Start { job, parameters }).ok_or_else(no_job),
     };
     match wait {
         true => follow::run_to_end(&request.map_err(Failure::without_result)?, server),

@@ -27,6 +27,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const READ_INTERVAL: Duration = Duration::from_secs(30);
 /// How long the scheduler relies on a comparison while its clock runs evenly.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The time that the successor gets for its election.
+const TRANSFER_WAIT: Duration = Duration::from_millis(500);
+/// A step of the own clock that makes the scheduler compare it at once.
 const MAX_JUMP: SignedDuration = SignedDuration::from_secs(1);
 
 /// The time of a clock at a monotonic instant.
@@ -56,9 +59,8 @@ pub(crate) struct VoterClocks {
     if offset.is_positive() { "ahead of" } else { "behind" }
 )]
 pub(crate) struct ClockSkew {
+    /// The offset from the median of all voters' clocks.
     offset: SignedDuration,
-    /// The voter with the median clock.
-    pub(super) successor: NodeId,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -70,18 +72,16 @@ enum Comparison {
 }
 
 /// Judges the own clock by its offsets from other voters.
-fn compare(mut offsets: Vec<(SignedDuration, NodeId)>, voters: usize) -> Comparison {
+fn compare(mut offsets: Vec<SignedDuration>, voters: usize) -> Comparison {
     let majority = voters / 2 + 1;
-    if 1 + offsets.iter().filter(|(offset, _)| offset.abs() <= MAX_SKEW).count() >= majority {
+    if 1 + offsets.iter().filter(|offset| offset.abs() <= MAX_SKEW).count() >= majority {
         return Comparison::Agreed;
     }
     offsets.sort_unstable();
     // The median of all clocks is the last one of a majority, counted from the far end.
-    let behind = offsets.get(majority - 1).filter(|(offset, _)| *offset < -MAX_SKEW);
-    let ahead = offsets.iter().rev().nth(majority - 1).filter(|(offset, _)| *offset > MAX_SKEW);
-    ahead.or(behind).map_or(Comparison::Undecided, |&(offset, successor)| {
-        Comparison::Skewed(ClockSkew { offset, successor })
-    })
+    let behind = offsets.get(majority - 1).filter(|offset| **offset < -MAX_SKEW);
+    let ahead = offsets.iter().rev().nth(majority - 1).filter(|offset| **offset > MAX_SKEW);
+    ahead.or(behind).map_or(Comparison::Undecided, |&offset| Comparison::Skewed(ClockSkew { offset }))
 }
 
 impl Member {
@@ -128,11 +128,12 @@ impl Member {
         let now = own.0.saturating_add(own.1.elapsed()).unwrap_or(own.0);
         let (voters, readings) = (self.group.status().voters, lock(&self.clocks.readings));
         let of_voters = readings.iter().filter(|(node, _)| voters.contains(node));
-        compare(of_voters.map(|(node, reading)| (reading.offset(now), *node)).collect(), voters.len())
+        compare(of_voters.map(|(_, reading)| reading.offset(now)).collect(), voters.len())
     }
 
-    /// Checks a time that was just read from the own clock. Blocks for up to a second if it is in doubt.
-    pub(super) fn check_clock(&self, now: Timestamp) -> Result<(), ClockSkew> {
+    /// Checks a time that was just read from the own clock. If it is wrong, another voter becomes the leader.
+    /// Blocks only while the time is in doubt.
+    pub(crate) fn check_clock(&self, now: Timestamp) -> Result<(), ClockSkew> {
         let is_recent = |it: Reading| it.1.elapsed() < CHECK_INTERVAL && it.offset(now).abs() < MAX_JUMP;
         if lock(&self.clocks.checked).is_some_and(is_recent) {
             return Ok(());
@@ -144,10 +145,25 @@ impl Member {
             self.runtime.block_on(self.read_clocks(is_agreed));
         }
         if let Comparison::Skewed(skew) = self.compare_clocks(own) {
+            self.runtime.block_on(self.hand_over_from(skew));
             return Err(skew);
         }
         *lock(&self.clocks.checked) = Some(own);
         Ok(())
+    }
+
+    /// Transfers the lead to a voter with about the median clock: the one that has responded last.
+    async fn hand_over_from(&self, skew: ClockSkew) {
+        let (now, voters) = (Timestamp::now(), self.group.status().voters);
+        let readings = lock(&self.clocks.readings).clone().into_iter();
+        let suitable = readings.filter(|(node, reading)| {
+            voters.contains(node) && reading.offset(now).saturating_sub(skew.offset).abs() <= MAX_SKEW
+        });
+        if let Some((successor, _)) = suitable.max_by_key(|(_, reading)| reading.1) {
+            // After a failure this node still leads, and checks its clock again.
+            _ = tokio::time::timeout(CALL_TIMEOUT, self.group.transfer(successor)).await;
+        }
+        tokio::time::sleep(TRANSFER_WAIT).await;
     }
 }
 
@@ -157,21 +173,19 @@ mod tests {
 
     #[test]
     fn only_a_majority_decides() {
-        let skewed = |seconds, successor| {
-            Comparison::Skewed(ClockSkew { offset: SignedDuration::from_secs(seconds), successor })
-        };
+        let skewed = |seconds| Comparison::Skewed(ClockSkew { offset: SignedDuration::from_secs(seconds) });
         for (offsets, voters, expected) in [
             (&[][..], 1, Comparison::Agreed),
             (&[3_600, 5], 3, Comparison::Agreed),
-            (&[3_600, 3_601], 3, skewed(3_600, 0)),
-            (&[-60, -6], 3, skewed(-6, 1)),
+            (&[3_600, 3_601], 3, skewed(3_600)),
+            (&[-60, -6], 3, skewed(-6)),
             (&[-60, 60], 3, Comparison::Undecided),
             (&[60], 3, Comparison::Undecided),
             (&[60], 2, Comparison::Undecided),
-            (&[0, 60, 61, 900], 5, skewed(60, 1)),
+            (&[0, 60, 61, 900], 5, skewed(60)),
             (&[0, 0, 60, 60], 5, Comparison::Agreed),
         ] {
-            let read = offsets.iter().map(|it| SignedDuration::from_secs(*it)).zip(0..).collect();
+            let read = offsets.iter().map(|it| SignedDuration::from_secs(*it)).collect();
             assert_eq!(compare(read, voters), expected, "{offsets:?} of {voters}");
         }
     }

@@ -193,6 +193,7 @@ impl GroupLog {
     /// # Errors
     /// When another node leads.
     pub(crate) fn lead(member: &Member, ending: Arc<Ending>) -> Result<(Self, State), LogError> {
+        member.check_clock(jiff::Timestamp::now()).map_err(|skew| LogError::Lost(skew.to_string()))?;
         let Member { group, runtime, node, machine, .. } = member;
         let (group, machine) = (group.clone(), machine.clone());
         let (runtime, node, epoch) = (runtime.clone(), *node, 0);

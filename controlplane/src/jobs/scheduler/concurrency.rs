@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::Scheduler;
@@ -151,15 +152,26 @@ impl Scheduler {
         true
     }
 
-    /// Queues one parked run for each free slot, and returns whether there was any. A queued run may not
-    /// use its slot, so the caller repeats this after it has started what it can.
-    pub(super) fn unpark(&mut self) -> bool {
+    /// Starts the runs that have a worker and their slots.
+    pub(super) fn launch_within_limits(&mut self, now: Timestamp) {
+        self.unpark(1);
+        self.launch_ready(now);
+        // A queued run may find no worker or lack another slot. Then others get the chance.
+        let mut runs_per_slot = 1_usize;
+        while self.unpark(runs_per_slot) {
+            self.launch_ready(now);
+            runs_per_slot = runs_per_slot.saturating_mul(2);
+        }
+    }
+
+    /// Queues parked runs for the free slots, and returns whether there was any.
+    fn unpark(&mut self, runs_per_slot: usize) -> bool {
         let mut runs = Vec::new();
         for limit in std::mem::take(&mut self.slots.released) {
             let Some(mut parked) = self.slots.parked.remove(&limit) else { continue };
             let (before, free) = (runs.len(), self.free_slots(&limit));
             let waiting = std::iter::from_fn(|| parked.pop_first()).map(|(_, id)| id);
-            runs.extend(waiting.filter(|id| self.waits(*id)).take(free));
+            runs.extend(waiting.filter(|id| self.waits(*id)).take(free.saturating_mul(runs_per_slot)));
             if !parked.is_empty() {
                 self.slots.released.extend((runs.len() > before).then(|| limit.clone()));
                 self.slots.parked.insert(limit, parked);

@@ -341,11 +341,7 @@ impl Scheduler {
             self.carry_out(job, decision, now);
         }
         self.settle(now);
-        self.unpark();
-        self.launch_ready(now);
-        while self.unpark() {
-            self.launch_ready(now);
-        }
+        self.launch_within_limits(now);
         self.check_deadlines(now);
         self.expire_history(now);
         all

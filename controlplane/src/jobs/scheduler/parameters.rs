@@ -40,12 +40,7 @@ impl Scheduler {
         for (name, value) in parameters {
             if !specs().any(|known| known.spec.parameters.contains_key(name)) {
                 let declared: Variables = specs().flat_map(|it| it.spec.parameters.clone()).collect();
-                let names: Vec<&str> = declared.keys().map(String::as_str).collect();
-                let hint = match hint(name, names.iter().copied()) {
-                    _ if names.is_empty() => "; its document has no `parameters`".into(),
-                    hint if hint.is_empty() => format!("; it has {}", names.join(", ")),
-                    hint => hint,
-                };
+                let hint = hint(name, declared.keys().map(String::as_str));
                 return Err(ParameterError::Unknown { job: job.clone(), name: name.clone(), hint });
             }
             check_variable(name, value)?;
