@@ -8,6 +8,7 @@ mod node;
 mod reference;
 mod sidecar;
 mod stdout;
+mod worker;
 
 use std::process::ExitCode;
 
@@ -22,6 +23,7 @@ fn main() -> ExitCode {
         args::Command::Serve(options) if options.print => config::print(&options),
         args::Command::Serve(options) => return serve(options),
         args::Command::Sidecar(options) => return run_sidecar(&options),
+        args::Command::Worker(options) => return run_worker(&options),
         args::Command::Intercept(options) => sidecar::intercept::run(&options),
         args::Command::Validate { files, flagged } => config::validate([flagged, files].concat()),
         args::Command::Explain { what } => config::explain(what.as_deref()),
@@ -73,6 +75,18 @@ fn run_sidecar(options: &sidecar::options::SidecarOptions) -> ExitCode {
     dataplane::trim::limit_free_memory();
     let log = logging::start(&options.log);
     exit_code(sidecar::run(options, &log), |message| {
+        log.flush();
+        match options.log.format {
+            LogFormat::Text => eprintln!("corelane: {message}"),
+            LogFormat::Json => tracing::error!("{message}"),
+        }
+    })
+}
+
+fn run_worker(options: &worker::WorkerOptions) -> ExitCode {
+    let log = logging::start(&options.log);
+    let ended = worker::run(options).map_err(|error| error.to_string());
+    exit_code(ended, |message| {
         log.flush();
         match options.log.format {
             LogFormat::Text => eprintln!("corelane: {message}"),

@@ -81,6 +81,8 @@ pub(crate) enum Command {
     Serve(ServeOptions),
     /// Run the proxy that connects one program to the service mesh.
     Sidecar(crate::sidecar::options::SidecarOptions),
+    /// Run the commands of jobs for a cluster, without an open port or a copy of its state.
+    Worker(crate::worker::WorkerOptions),
     /// Redirect the connections of this network namespace to a sidecar with --transparent. Needs root.
     Intercept(crate::sidecar::intercept::InterceptOptions),
     /// Check a configuration and print all its errors. Needs no node.
@@ -633,18 +635,18 @@ fn worker(text: &str) -> Result<u64, String> {
     number.map_err(|_| "expected the number of a node, or this".into())
 }
 
-fn processors(text: &str) -> Result<u32, String> {
+pub(crate) fn processors(text: &str) -> Result<u32, String> {
     controlplane::processors(text)
         .ok_or_else(|| format!("expected processors, as in 2 or 500m, not '{text}'"))
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
+pub(crate) fn label(text: &str) -> Result<(String, String), String> {
     let parts = text.split_once('=').filter(|(name, _)| !name.is_empty());
     let parts = parts.ok_or_else(|| format!("expected a label, as in disk=ssd, not '{text}'"))?;
     Ok((parts.0.to_owned(), parts.1.to_owned()))
 }
 
-fn bytes(text: &str) -> Result<u64, String> {
+pub(crate) fn bytes(text: &str) -> Result<u64, String> {
     controlplane::bytes(text)
         .ok_or_else(|| format!("expected bytes, as in 100000, 512mb or 4Gi, not '{text}'"))
 }

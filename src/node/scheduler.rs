@@ -46,20 +46,31 @@ pub(crate) fn own_listeners(listeners: &Listeners) -> OwnListeners {
     OwnListeners { default: listeners.for_names(), all: listeners.bound().collect() }
 }
 
+/// The whole capacity of this machine.
+pub(crate) fn machine_offer() -> Offer {
+    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
+    Offer {
+        commands: COMMANDS,
+        requests: REQUESTS,
+        cpu: cores * 1_000,
+        memory: container_memory().unwrap_or_else(machine_memory),
+        ..Offer::default()
+    }
+}
+
 /// What this node offers to jobs: all that the machine has, unless flags say otherwise.
 fn offer(options: &ServeOptions) -> Offer {
-    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
-    let memory = container_memory().unwrap_or_else(machine_memory);
+    let machine = machine_offer();
     Offer {
         commands: match (options.worker, options.worker_dry_run) {
             (false, _) => 0,
             (true, false) => COMMANDS,
             (true, true) => COMMANDS_DRY,
         },
-        requests: REQUESTS,
-        cpu: options.worker_cpu.unwrap_or(cores * 1_000),
-        memory: options.worker_memory.unwrap_or(memory),
+        cpu: options.worker_cpu.unwrap_or(machine.cpu),
+        memory: options.worker_memory.unwrap_or(machine.memory),
         labels: options.worker_label.iter().cloned().collect(),
+        ..machine
     }
 }
 

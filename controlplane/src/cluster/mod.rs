@@ -42,7 +42,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration};
-use crate::jobs::{JobService, Membership};
+use crate::jobs::{JobService, Membership, WorkerGateway};
 use crate::peer_services::{CONFIG, JOBS, NODES};
 use crate::runtime::{random, start_runtime};
 pub(crate) use address::own_address;
@@ -199,7 +199,7 @@ impl Cluster {
         })?;
         services.insert(NODES, member.clone());
         services.insert(CONFIG, group);
-        light::start(&runtime, &member);
+        light::start(&runtime, &member, WorkerGateway::new(jobs));
         runtime.spawn(listen(listener, saved.listen, endpoint, services));
         tasks::start(&runtime, &member, seed);
         Ok(Self { runtime, member })

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::job_state::{JobState, lock};
-use super::protocol::{Question, Refused};
+use super::question::{Question, Refused};
 use super::scheduler::Restore;
 use super::service::JobService;
 use super::state::Change;

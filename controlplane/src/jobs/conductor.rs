@@ -2,7 +2,6 @@
 //!
 //! It runs on a node that is alone, and in a cluster on the one that leads the group of jobs.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -11,12 +10,13 @@ use jiff::{SignedDuration, Timestamp};
 use tokio::sync::oneshot;
 
 use super::job_state::{Figures, JobState, lock};
-use super::protocol::{Channel, Contact, NUMBER_IN_USE, Order, Question, Refused, Reply, Tries};
+use super::protocol::{Channel, Heartbeat, Order, ProtocolError};
+use super::question::{Question, Refused, Reply, Tries};
 use super::replication::log::{Log, LogError};
 use super::scheduler::listing::Listing;
-use super::scheduler::{Effect, EndedRun, Offer, Presence, Scheduler};
+use super::scheduler::{Effect, EndedRun, Scheduler};
+use super::sessions::Sessions;
 use super::state::{Ending, Phase, RunId, WorkerId};
-use crate::instance_guard::{InstanceGuard, Verdict};
 
 /// The longest sleep: a clock that is set is noticed within it, and a node that ends.
 const LONGEST_SLEEP: Duration = Duration::from_secs(1);
@@ -31,8 +31,8 @@ const SETTLED: Duration = Duration::from_secs(3);
 pub(super) enum Input {
     /// There are other documents.
     Jobs,
-    /// A worker has something to say. It is answered once that is committed.
-    Contact(WorkerId, Contact, oneshot::Sender<Result<Channel, String>>),
+    /// A worker's heartbeat. The response follows the commit of its results.
+    Heartbeat(WorkerId, Heartbeat, oneshot::Sender<Result<Channel, ProtocolError>>),
     /// Somebody wants to know something, or wants something done.
     Ask(Question, oneshot::Sender<Reply>),
     /// Come to an end.
@@ -51,24 +51,13 @@ pub(super) enum End {
 /// Says that what was asked for is committed, by being called.
 type Answer = Box<dyn FnOnce() + Send>;
 
-/// How long a worker has been silent while this thread was awake, and how long it may be.
-#[derive(Clone, Copy)]
-struct Silence {
-    elapsed: Duration,
-    timeout: Duration,
-}
-
 /// What the thread has.
 pub(super) struct Conductor<L> {
     pub(super) scheduler: Scheduler,
     log: L,
     shared: Arc<JobState>,
-    epoch: u64,
-    channels: u64,
-    silent: HashMap<WorkerId, Silence>,
-    instances: HashMap<WorkerId, InstanceGuard>,
+    sessions: Sessions,
     began: Instant,
-    looked: Instant,
     answers: Vec<Answer>,
     /// Questions that wait until workers were heard.
     early: Vec<(Question, oneshot::Sender<Reply>)>,
@@ -77,9 +66,7 @@ pub(super) struct Conductor<L> {
 
 impl<L: Log> Conductor<L> {
     pub(super) fn new(scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
-        let silence = Silence { elapsed: Duration::ZERO, timeout: shared.options.worker_timeout };
-        let silent = scheduler.expected().map(|worker| (worker, silence)).collect();
-        let (began, looked) = (Instant::now(), Instant::now());
+        let sessions = Sessions::new(&scheduler, shared.clone(), epoch);
         // The last successes outlive a restart and a change of the leader.
         for (_, run) in scheduler.state().runs() {
             if let Phase::Ended(Ending::Succeeded, at) = run.phase {
@@ -90,12 +77,8 @@ impl<L: Log> Conductor<L> {
             scheduler,
             log,
             shared,
-            epoch,
-            channels: 0,
-            silent,
-            instances: HashMap::new(),
-            began,
-            looked,
+            sessions,
+            began: Instant::now(),
             answers: Vec::new(),
             early: Vec::new(),
             listings: Vec::new(),
@@ -135,6 +118,7 @@ impl<L: Log> Conductor<L> {
                 Err(RecvTimeoutError::Disconnected) => return End::Closed,
             };
             let now = Timestamp::now();
+            self.sessions.tick();
             for input in first.into_iter().chain(queue.try_iter()).take(BATCH) {
                 if matches!(input, Input::Close) {
                     // What was reported last is not to be done again.
@@ -145,7 +129,7 @@ impl<L: Log> Conductor<L> {
                 }
                 self.take(input, now);
             }
-            self.look_for_silence(now);
+            self.sessions.expire(&mut self.scheduler, now);
             self.answer_early(now);
         }
     }
@@ -157,91 +141,12 @@ impl<L: Log> Conductor<L> {
                 lock(&self.shared.results).0.retain(|job, _| documents.jobs.contains(job));
                 self.scheduler.set_jobs(documents.jobs, documents.revision, now);
             }
-            Input::Contact(worker, contact, reply) => {
-                let heard = self.receive(worker, contact, now);
-                self.answers.push(Box::new(move || _ = reply.send(heard)));
+            Input::Heartbeat(worker, heartbeat, reply) => {
+                let channel = self.sessions.receive(&mut self.scheduler, worker, heartbeat, now);
+                self.answers.push(Box::new(move || _ = reply.send(channel)));
             }
             Input::Ask(question, reply) => self.early.push((question, reply)),
             Input::Close => {}
-        }
-    }
-
-    /// A worker has said something.
-    fn receive(
-        &mut self,
-        worker: WorkerId,
-        contact: Contact,
-        now: Timestamp,
-    ) -> Result<Channel, String> {
-        let Contact { session, channel, offer, is_ending, tries, kept, reports, timeout } = contact;
-        self.check_instance(worker, session, &offer, is_ending)?;
-        let known = self.shared.outboxes.channel(worker, session);
-        let open = match (known, channel) {
-            (Some(known), None) => known,
-            (Some(known), Some(channel)) if known == channel => known,
-            // It may be given an order that is not among those that it says it has.
-            (_, Some(_)) => return Err("this channel is closed".into()),
-            (None, None) => {
-                self.channels += 1;
-                let channel = Channel { epoch: self.epoch, number: self.channels };
-                self.shared.outboxes.open(worker, session, channel);
-                let ended = reports.iter().map(|report| report.token);
-                let tries = tries.into_iter().chain(ended).collect();
-                let offer = offer.clone();
-                let presence = Presence { session, offer, is_ending, tries, kept };
-                self.scheduler.join(worker, &presence, now);
-                channel
-            }
-        };
-        let timeout = timeout.unwrap_or(self.shared.options.worker_timeout);
-        self.silent.insert(worker, Silence { elapsed: Duration::ZERO, timeout });
-        self.scheduler.update_offer(worker, &offer, is_ending);
-        for report in reports {
-            self.scheduler.report(report.token, report.ending, report.detail, now);
-        }
-        Ok(open)
-    }
-
-    /// Rejects a second process with the number of a worker that may still be alive.
-    fn check_instance(
-        &mut self,
-        worker: WorkerId,
-        session: u64,
-        offer: &Offer,
-        is_ending: bool,
-    ) -> Result<(), String> {
-        let now = Instant::now();
-        let guard =
-            self.instances.entry(worker).or_insert_with(|| InstanceGuard::new(session, now));
-        match guard.check(session, now) {
-            Verdict::Accepted => {
-                if is_ending {
-                    self.instances.remove(&worker); // its successor need not wait
-                }
-                return Ok(());
-            }
-            // Nothing is sent to the old process until its next message shows that it lives.
-            Verdict::Undecided => self.scheduler.update_offer(worker, offer, true),
-            Verdict::Duplicate => {}
-        }
-        Err(NUMBER_IN_USE.into())
-    }
-
-    /// Gives up workers that were not heard for too long. What this thread has slept through, as on a
-    /// machine that stood still, tells nothing.
-    fn look_for_silence(&mut self, now: Timestamp) {
-        let passed = self.looked.elapsed().min(LONGEST_SLEEP + LONGEST_SLEEP / 10);
-        self.looked = Instant::now();
-        self.silent.values_mut().for_each(|silence| silence.elapsed += passed);
-        for (worker, silence) in
-            self.silent.extract_if(|_, silence| silence.elapsed > silence.timeout)
-        {
-            tracing::warn!(
-                "{worker} runs no jobs: it is silent for {} s",
-                silence.timeout.as_secs()
-            );
-            self.shared.outboxes.close(worker);
-            self.scheduler.give_up(worker, now);
         }
     }
 
@@ -318,7 +223,7 @@ impl<L: Log> Conductor<L> {
         self.shared.show(Figures { jobs, running, workers, counts: *self.scheduler.counts() });
         for effect in effects {
             let (worker, order) = match effect {
-                Effect::Launch(worker, launch) => (worker, Order::Begin(Box::new(launch.into()))),
+                Effect::Launch(worker, launch) => (worker, Order::Start(Box::new(launch.into()))),
                 Effect::Stop(worker, token) => (worker, Order::Stop(token)),
                 Effect::Discard(worker, run) => (worker, Order::Discard(run)),
             };

@@ -9,18 +9,17 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use raft::peer::{Peer, is_removed};
+use raft::peer::Peer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::conductor::Input;
-use super::outbox::{Outboxes, WAIT};
-use super::protocol::{
-    ASK, CONTACT, Channel, Contact, FETCH, Fetch, MAX_UNCONFIRMED, OUTPUT, Orders, OutputWanted,
-    Question, Refused, Reply,
-};
+use super::light::Relay;
+use super::outbox::Outboxes;
+use super::protocol::{ASK, OUTPUT, OutputRequest};
+use super::question::{Question, Refused, Reply};
 use super::replication::member::Member;
 use super::results::JobResults;
 use super::scheduler::Counts;
@@ -34,7 +33,7 @@ use crate::schedule::JobName;
 /// How long somebody who asks waits for a scheduler: an election takes about a second.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long another node may take to commit something.
-const LONG: Duration = Duration::from_secs(20);
+pub(super) const LONG: Duration = Duration::from_secs(20);
 /// What a node says to a question that its version does not have.
 pub(super) const UNKNOWN: &str = "the request does not decode";
 /// How long to rest before a scheduler is looked for again.
@@ -67,6 +66,7 @@ pub(super) struct JobState {
     /// To the thread that schedules, while there is one here.
     scheduler: Mutex<Option<Sender<Input>>>,
     pub(super) outboxes: Outboxes,
+    pub(super) relay: Relay,
     /// Whether the node has found its jobs: it answers questions before that.
     has_begun: AtomicBool,
     figures: Mutex<Figures>,
@@ -80,15 +80,6 @@ pub(super) struct JobState {
     pub(super) member: OnceLock<Arc<Member>>,
 }
 
-/// Why a worker's session with the scheduler has ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum TalkError {
-    /// This node was removed from the cluster.
-    Removed,
-    /// In words.
-    Failed(String),
-}
-
 /// Who schedules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Lead {
@@ -96,12 +87,6 @@ pub(super) enum Lead {
     Here,
     /// Another one, and its address.
     There(u64, String),
-}
-
-/// A way to who schedules.
-pub(super) enum Line {
-    Here(Arc<JobState>),
-    There(Box<Peer>),
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -116,6 +101,7 @@ impl JobState {
             documents: Mutex::default(),
             scheduler: Mutex::default(),
             outboxes: Outboxes::default(),
+            relay: Relay::default(),
             has_begun: AtomicBool::new(false),
             figures: Mutex::default(),
             own_listeners: Arc::default(),
@@ -215,6 +201,11 @@ impl JobState {
         self.member.get().map_or(1, |member| member.group.status().members.len().max(1))
     }
 
+    /// Whether this node schedules.
+    pub(super) fn is_scheduler(&self) -> bool {
+        lock(&self.scheduler).is_some()
+    }
+
     /// Who schedules, if anybody does.
     pub(super) fn lead(&self) -> Option<Lead> {
         if lock(&self.scheduler).is_some() {
@@ -223,31 +214,12 @@ impl JobState {
         self.member.get()?.leader()
     }
 
-    pub(super) fn line(self: &Arc<Self>, lead: &Lead) -> io::Result<Line> {
-        match (lead, self.member.get()) {
-            (Lead::Here, _) => Ok(Line::Here(self.clone())),
-            (Lead::There(node, address), Some(member)) => {
-                Ok(Line::There(Box::new(Peer::new(member.endpoint.clone(), *node, address))))
-            }
-            (Lead::There(..), None) => Err(io::ErrorKind::NotConnected.into()),
-        }
-    }
-
-    /// A worker speaks to the thread that schedules here.
-    pub(super) async fn contact(
-        &self,
-        worker: WorkerId,
-        contact: Contact,
-    ) -> Result<Channel, String> {
-        // A response renews leases, which a leader without a majority must not do.
-        if self.member.get().is_some_and(|member| member.group.leaderless_for() > MAX_UNCONFIRMED) {
-            return Err("this node has no majority".into());
-        }
-        let (reply, answer) = oneshot::channel();
-        if !self.tell(Input::Contact(worker, contact, reply)) {
-            return Err("this node schedules no jobs".into());
-        }
-        answer.await.map_err(|_| "this node schedules no jobs any more".to_owned())?
+    /// A connection to the scheduler, if that is another node.
+    pub(super) fn peer(&self, lead: &Lead) -> Option<Peer> {
+        let (Lead::There(node, address), Some(member)) = (lead, self.member.get()) else {
+            return None;
+        };
+        Some(Peer::new(member.endpoint.clone(), *node, address))
     }
 
     /// Asks the thread that schedules here. None when there is none; an error when it has ended
@@ -318,18 +290,19 @@ impl JobState {
     }
 
     async fn ask_there(self: &Arc<Self>, lead: &Lead, question: &Question) -> io::Result<Reply> {
-        match self.line(lead)? {
-            Line::Here(_) => Err(io::ErrorKind::NotConnected.into()),
-            Line::There(mut peer) => call(&mut peer, ASK, question, LONG).await,
-        }
+        let mut peer = self.peer(lead).ok_or(io::ErrorKind::NotConnected)?;
+        call(&mut peer, ASK, question, LONG).await
     }
 
     /// A part of what a try has written that has run on that worker.
     pub(super) async fn output(
         self: &Arc<Self>,
         worker: WorkerId,
-        wanted: OutputWanted,
+        wanted: OutputRequest,
     ) -> Result<Vec<u8>, Refused> {
+        if worker.is_light() {
+            return self.light_output(worker, wanted).await;
+        }
         let member = self.member.get().filter(|member| worker.0 != member.node && worker.0 != 0);
         let Some(member) = member else {
             let read = read_output(&self.output_folder(), wanted);
@@ -366,7 +339,7 @@ fn is_untouched(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::Other | io::ErrorKind::ConnectionRefused)
 }
 
-async fn call<A: DeserializeOwned>(
+pub(super) async fn call<A: DeserializeOwned>(
     peer: &mut Peer,
     call: u8,
     body: &impl Serialize,
@@ -375,42 +348,4 @@ async fn call<A: DeserializeOwned>(
     let body = serde_json::to_vec(body)?;
     let answer = peer.call(JOB_CALLS, call, &body, limit).await?;
     Ok(serde_json::from_slice(&answer)?)
-}
-
-impl From<String> for TalkError {
-    fn from(why: String) -> Self {
-        Self::Failed(why)
-    }
-}
-
-impl From<io::Error> for TalkError {
-    fn from(error: io::Error) -> Self {
-        if is_removed(&error) { Self::Removed } else { Self::Failed(error.to_string()) }
-    }
-}
-
-impl Line {
-    /// Speaks for the own worker.
-    pub(super) async fn contact(
-        &mut self,
-        worker: WorkerId,
-        contact: Contact,
-    ) -> Result<Channel, TalkError> {
-        match self {
-            Self::Here(shared) => Ok(shared.contact(worker, contact).await?),
-            Self::There(peer) => Ok(call(peer, CONTACT, &contact, LONG).await?),
-        }
-    }
-
-    /// Waits for orders.
-    pub(super) async fn fetch(
-        &mut self,
-        worker: WorkerId,
-        fetch: Fetch,
-    ) -> Result<Orders, TalkError> {
-        match self {
-            Self::Here(shared) => Ok(shared.outboxes.fetch(worker, fetch).await?),
-            Self::There(peer) => Ok(call(peer, FETCH, &fetch, WAIT + LONG).await?),
-        }
-    }
 }

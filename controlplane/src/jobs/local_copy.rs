@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::conductor::answer;
 use super::job_state::JobState;
-use super::protocol::{Question, Reply};
+use super::question::{Question, Reply};
 use super::scheduler::{NO_WORKER, Scheduler};
 use super::state::State;
 

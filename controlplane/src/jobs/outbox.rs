@@ -1,96 +1,131 @@
-//! Orders for workers, until they have them.
+//! The scheduler's queues of orders that workers have not acknowledged yet.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::protocol::{Channel, Fetch, Order, Orders};
+use super::job_state::lock;
+use super::protocol::{Channel, Order, OutputChunk, OutputRequest, Poll, ProtocolError};
 use super::state::WorkerId;
 
-/// How long a worker waits for an order before it asks again.
-pub(super) const WAIT: Duration = Duration::from_secs(5);
-/// Orders in one answer.
-const MOST: usize = 1_000;
+/// How long a node's poll waits for an order.
+pub(super) const POLL_WAIT: Duration = Duration::from_secs(5);
+/// How long a light worker's poll waits. Thousands of them are idle at a time.
+pub(super) const LIGHT_POLL_WAIT: Duration = Duration::from_secs(20);
+const MAX_ORDERS_PER_POLL: usize = 1_000;
+const MAX_PENDING_READS: usize = 64;
 
 struct Outbox {
     session: u64,
     channel: Channel,
-    /// Orders that the worker has.
-    taken: u64,
+    /// The number of orders that were acknowledged and removed.
+    acknowledged: u64,
     orders: VecDeque<Order>,
-    news: Arc<Notify>,
+    /// Dropping it wakes the waiting poll. A newer poll replaces an abandoned one.
+    waiter: Option<oneshot::Sender<()>>,
+    /// Clients that wait for output, by the ID of their [`Order::ReadOutput`].
+    reads: HashMap<u64, oneshot::Sender<OutputChunk>>,
 }
 
-/// See the module's text.
+/// One outbox for each connected worker.
 #[derive(Default)]
 pub(super) struct Outboxes(Mutex<HashMap<WorkerId, Outbox>>);
 
 impl Outboxes {
-    fn lock(&self) -> MutexGuard<'_, HashMap<WorkerId, Outbox>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// An empty one for a worker that was not known, or has begun anew.
+    /// Creates an empty outbox, in place of that of an earlier session.
     pub(super) fn open(&self, worker: WorkerId, session: u64, channel: Channel) {
-        let (orders, news) = (VecDeque::new(), Arc::default());
-        let outbox = Outbox { session, channel, taken: 0, orders, news };
-        if let Some(before) = self.lock().insert(worker, outbox) {
-            before.news.notify_one();
-        }
+        let (orders, reads) = Default::default();
+        let outbox = Outbox { session, channel, acknowledged: 0, orders, waiter: None, reads };
+        lock(&self.0).insert(worker, outbox);
     }
 
-    /// The channel of a worker that has not begun anew.
+    /// The open channel of this session of a worker.
     pub(super) fn channel(&self, worker: WorkerId, session: u64) -> Option<Channel> {
-        let outboxes = self.lock();
+        let outboxes = lock(&self.0);
         let outbox = outboxes.get(&worker).filter(|outbox| outbox.session == session);
         outbox.map(|outbox| outbox.channel)
     }
 
     pub(super) fn close(&self, worker: WorkerId) {
-        if let Some(before) = self.lock().remove(&worker) {
-            before.news.notify_one();
-        }
+        lock(&self.0).remove(&worker);
     }
 
     pub(super) fn close_all(&self) {
-        self.lock().drain().for_each(|(_, before)| before.news.notify_one());
+        lock(&self.0).clear();
     }
 
-    /// An order for a worker; none for one that is not there.
+    /// Queues an order. Drops it if the worker is not connected.
     pub(super) fn push(&self, worker: WorkerId, order: Order) {
-        if let Some(outbox) = self.lock().get_mut(&worker) {
+        if let Some(outbox) = lock(&self.0).get_mut(&worker) {
+            // Nearly every run ends with a discard. It can travel with the next order.
+            if !(worker.is_light() && matches!(order, Order::Discard(_))) {
+                outbox.waiter = None;
+            }
             outbox.orders.push_back(order);
-            outbox.news.notify_one();
         }
     }
 
-    /// Orders after those that a worker has, or none after a while.
-    ///
-    /// # Errors
-    /// When it has to begin with a contact.
-    pub(super) async fn fetch(&self, worker: WorkerId, fetch: Fetch) -> Result<Orders, String> {
-        let end = tokio::time::Instant::now() + WAIT;
-        loop {
-            let news = {
-                let mut outboxes = self.lock();
-                let outbox = outboxes.get_mut(&worker).filter(|it| it.channel == fetch.channel);
-                let outbox = outbox.ok_or("this channel is closed")?;
-                while outbox.taken < fetch.taken && outbox.orders.pop_front().is_some() {
-                    outbox.taken += 1;
-                }
-                if !outbox.orders.is_empty() {
-                    return Ok(Orders(outbox.orders.iter().take(MOST).cloned().collect()));
-                }
-                outbox.news.clone()
-            };
-            let left = end.saturating_duration_since(tokio::time::Instant::now());
-            if timeout(left, news.notified()).await.is_err() {
-                return Ok(Orders::default());
-            }
+    /// Orders a light worker to send output. The receiver fails if the channel closes first.
+    pub(super) fn request_output(
+        &self,
+        worker: WorkerId,
+        request: OutputRequest,
+    ) -> Result<oneshot::Receiver<OutputChunk>, ProtocolError> {
+        let mut outboxes = lock(&self.0);
+        let outbox = outboxes.get_mut(&worker).ok_or(ProtocolError::ChannelClosed)?;
+        outbox.reads.retain(|_, client| !client.is_closed());
+        if outbox.reads.len() >= MAX_PENDING_READS {
+            return Err(ProtocolError::Busy);
         }
+        let (id, (sender, receiver)) = (crate::runtime::random(), oneshot::channel());
+        outbox.reads.insert(id, sender);
+        outbox.orders.push_back(Order::ReadOutput(id, request));
+        outbox.waiter = None;
+        Ok(receiver)
+    }
+
+    /// Passes output to the client that waits for it.
+    pub(super) fn deliver_output(&self, worker: WorkerId, chunk: OutputChunk) {
+        let client = lock(&self.0).get_mut(&worker).and_then(|it| it.reads.remove(&chunk.id));
+        if let Some(client) = client {
+            let _ = client.send(chunk);
+        }
+    }
+
+    /// Returns the unacknowledged orders, and waits a while if there are none.
+    pub(super) async fn poll(
+        &self,
+        worker: WorkerId,
+        poll: Poll,
+    ) -> Result<Vec<Order>, ProtocolError> {
+        let (waiter, woken) = oneshot::channel();
+        let orders = self.pending(worker, poll, Some(waiter))?;
+        if !orders.is_empty() {
+            return Ok(orders);
+        }
+        let _ = timeout(if worker.is_light() { LIGHT_POLL_WAIT } else { POLL_WAIT }, woken).await;
+        self.pending(worker, poll, None)
+    }
+
+    fn pending(
+        &self,
+        worker: WorkerId,
+        poll: Poll,
+        waiter: Option<oneshot::Sender<()>>,
+    ) -> Result<Vec<Order>, ProtocolError> {
+        let mut outboxes = lock(&self.0);
+        let outbox = outboxes.get_mut(&worker).filter(|outbox| outbox.channel == poll.channel);
+        let outbox = outbox.ok_or(ProtocolError::ChannelClosed)?;
+        while outbox.acknowledged < poll.received && outbox.orders.pop_front().is_some() {
+            outbox.acknowledged += 1;
+        }
+        if outbox.orders.is_empty() && waiter.is_some() {
+            outbox.waiter = waiter;
+        }
+        Ok(outbox.orders.iter().take(MAX_ORDERS_PER_POLL).cloned().collect())
     }
 }
 
@@ -99,36 +134,36 @@ mod tests {
     use super::super::state::RunId;
     use super::*;
 
-    fn numbers(orders: Result<Orders, String>) -> Vec<u64> {
+    fn numbers(orders: Result<Vec<Order>, ProtocolError>) -> Vec<u64> {
         let number = |order| match order {
             Order::Discard(run) => run.0,
             other => panic!("{other:?}"),
         };
-        orders.expect("an open channel").0.into_iter().map(number).collect()
+        orders.expect("an open channel").into_iter().map(number).collect()
     }
 
     #[test]
-    fn orders_stay_until_the_worker_has_them() {
+    fn orders_stay_until_they_are_acknowledged() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let (outboxes, worker) = (Outboxes::default(), WorkerId(3));
             let channel = Channel { epoch: 2, number: 1 };
-            outboxes.push(worker, Order::Discard(RunId(9))); // it is not there yet
+            outboxes.push(worker, Order::Discard(RunId(9))); // not connected yet
             outboxes.open(worker, 7, channel);
             assert_eq!(outboxes.channel(worker, 7), Some(channel));
-            assert_eq!(outboxes.channel(worker, 8), None, "it has begun anew");
+            assert_eq!(outboxes.channel(worker, 8), None, "another session");
             let later = async {
                 (1..=3).for_each(|run| outboxes.push(worker, Order::Discard(RunId(run))));
             };
-            let fetch = |taken| outboxes.fetch(worker, Fetch { channel, taken });
-            let (orders, ()) = tokio::join!(fetch(0), later);
+            let poll = |received| outboxes.poll(worker, Poll { channel, received });
+            let (_abandoned, orders, ()) = tokio::join!(poll(0), poll(0), later);
             assert_eq!(numbers(orders), [1, 2, 3]);
-            // The answer was lost on its way, or a part of it was taken.
-            assert_eq!(numbers(fetch(0).await), [1, 2, 3]);
-            assert_eq!(numbers(fetch(2).await), [3]);
-            assert_eq!(numbers(fetch(1).await), [3], "what it has had is gone");
-            let (orders, ()) = tokio::join!(fetch(3), async { outboxes.close_all() });
-            assert!(orders.is_err(), "who waits is told");
+            // The response was lost, or the worker has received a part of it.
+            assert_eq!(numbers(poll(0).await), [1, 2, 3]);
+            assert_eq!(numbers(poll(2).await), [3]);
+            assert_eq!(numbers(poll(1).await), [3], "acknowledged orders are gone");
+            let (orders, ()) = tokio::join!(poll(3), async { outboxes.close_all() });
+            assert_eq!(orders.unwrap_err(), ProtocolError::ChannelClosed);
         });
     }
 }

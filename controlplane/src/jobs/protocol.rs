@@ -1,101 +1,181 @@
-//! What a worker and who schedules say to each other, and what nodes ask each other about jobs.
+//! The protocol between workers and the scheduler.
 //!
 //! ```text
-//! worker --Contact: what I offer, run, and what has ended--> scheduler --committed--> Channel
-//! worker --Fetch: I have taken all up to N-----------------> scheduler --> orders after N
+//! worker --Heartbeat: offer, results--> scheduler --after the commit--> Channel
+//! worker --Poll: N orders received----> scheduler --long poll---------> the orders after N
 //! ```
-//! Orders stay with the scheduler until the worker says that it has them, and ends stay with the worker
-//! until the scheduler has committed them: what is lost on the way is sent again, and done once.
+//! The scheduler keeps an order until a poll acknowledges it, and a worker keeps a result until its
+//! heartbeat succeeds. A lost message is therefore sent again, and takes effect once.
+//!
+//! Nodes of the last release speak this protocol too. Renamed fields keep their names on the wire,
+//! and new fields are optional.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::api::JobRequest;
-use super::scheduler::{Launch, Offer, Restore};
+use super::scheduler::{Launch, Offer};
 use super::state::{Ending, FencingToken, Part, RunId, WorkerId, instant};
 use crate::schedule::{Action, ConcurrencyPolicy, Delivery, JobName};
 
-/// Calls of one node to another. Numbers are part of the protocol.
-pub(super) const CONTACT: u8 = 1;
-pub(super) const FETCH: u8 = 2;
+// Calls between nodes.
+pub(super) const HEARTBEAT: u8 = 1;
+pub(super) const POLL: u8 = 2;
 pub(super) const ASK: u8 = 3;
 pub(super) const OUTPUT: u8 = 4;
 pub(super) const HAND_OVER: u8 = 5;
+pub(super) const RELAY_SUBMIT: u8 = 16;
+pub(super) const RELAY_COLLECT: u8 = 17;
+pub(super) const LIGHT_OUTPUT: u8 = 18;
 
 /// How long a scheduler responds to workers without confirmation by a majority.
 pub(super) const MAX_UNCONFIRMED: Duration = Duration::from_secs(2);
+/// Size of [`AttemptResult::output_tail`], before invalid UTF-8 is replaced.
+pub(super) const MAX_TAIL_BYTES: usize = 2 << 10;
+/// Size of all keys and values in [`AttemptResult::outputs`].
+pub(super) const MAX_OUTPUTS_BYTES: usize = 4 << 10;
+/// The numbers of light workers. They have twelve digits, which no node number reaches.
+pub(super) const LIGHT_WORKERS: Range<u64> = 100_000_000_000..1_000_000_000_000;
 
-/// The error for a worker whose node number another process uses.
-pub(super) const NUMBER_IN_USE: &str = "another process uses this node number";
+impl WorkerId {
+    /// Whether this is a `corelane worker`, and not a node.
+    #[must_use]
+    pub fn is_light(self) -> bool {
+        LIGHT_WORKERS.contains(&self.0)
+    }
+}
 
-/// Orders of one scheduler to one worker that has not begun anew since.
+/// Why a heartbeat or a poll has failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum ProtocolError {
+    #[error("no node schedules jobs")]
+    NoScheduler,
+    #[error("the scheduler has no majority")]
+    NoQuorum,
+    #[error("the scheduler has changed")]
+    SchedulerChanged,
+    /// The request may still take effect, and the session continues.
+    #[error("the scheduler is slow to respond")]
+    Busy,
+    #[error("the channel is closed")]
+    ChannelClosed,
+    #[error("the scheduler has epoch {0}")]
+    WrongEpoch(u64),
+    /// Nodes recognise this error by its text.
+    #[error("another process uses this node number")]
+    DuplicateWorker,
+    #[error("this node was removed from its cluster")]
+    Removed,
+    /// The token of a light worker is not accepted. Retries cannot help.
+    #[error("{0}")]
+    Rejected(String),
+    #[error("{0}")]
+    Transport(String),
+}
+
+/// Identifies the sequence of orders from one scheduler to one worker process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Channel {
-    /// How often the group had another scheduler before.
+    /// The scheduler's epoch.
     pub(super) epoch: u64,
-    /// Its number with this one.
+    /// Unique within the epoch.
     pub(super) number: u64,
 }
 
-/// What a worker says of itself.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// A worker's periodic message. It renews the worker's lease, and delivers results.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Contact {
-    /// A number that it has drawn at its start.
+pub(super) struct Heartbeat {
+    /// A random number of the worker's process.
     pub(super) session: u64,
-    /// Where it takes orders from. None at first: then no order is on its way to it.
+    /// `None` opens a channel. The worker has no poll in flight then.
     pub(super) channel: Option<Channel>,
+    /// The epoch that a light worker addresses. A relay could otherwise deliver an outdated list of
+    /// attempts to the next scheduler, which would start the missing ones again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) epoch: Option<u64>,
     pub(super) offer: Offer,
-    pub(super) is_ending: bool,
-    /// All that runs there, if it has no channel.
-    pub(super) tries: Vec<FencingToken>,
-    /// All runs whose output it keeps, in the same case.
-    pub(super) kept: Vec<RunId>,
-    /// Tries that have ended.
-    pub(super) reports: Vec<Report>,
-    /// Its `--worker-timeout`; none from older releases.
+    /// The worker is shutting down, and wants no further assignments.
+    #[serde(rename = "isEnding")]
+    pub(super) is_draining: bool,
+    /// This is the last heartbeat of a light worker, with its last results.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_leaving: bool,
+    /// When opening a channel: all attempts that run, or whose results are not acknowledged.
+    #[serde(rename = "tries")]
+    pub(super) attempts: Vec<FencingToken>,
+    /// When opening a channel: all runs whose output the worker stores.
+    #[serde(rename = "kept")]
+    pub(super) stored_runs: Vec<RunId>,
+    #[serde(rename = "reports")]
+    pub(super) results: Vec<AttemptResult>,
+    /// Responses to [`Order::ReadOutput`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) output: Vec<OutputChunk>,
+    /// Silence after which the scheduler gives up the worker; `None` from older releases.
     #[serde(default)]
     pub(super) timeout: Option<Duration>,
 }
 
-/// How a try ended.
+/// The result of an attempt. The values of Secrets are masked in all its texts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Report {
-    pub(super) token: FencingToken,
-    pub(super) ending: Ending,
-    pub(super) detail: String,
+pub struct AttemptResult {
+    /// Identifies the attempt.
+    pub token: FencingToken,
+    /// Success, or the kind of failure.
+    pub ending: Ending,
+    /// The cause of a failure, or the status of an HTTP response.
+    pub detail: String,
+    /// The values that the command wrote to the file in `CORELANE_OUTPUT`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub outputs: BTreeMap<String, String>,
+    /// The end of the attempt's output.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub output_tail: String,
 }
 
-/// Asks for orders.
+impl AttemptResult {
+    /// A result without output.
+    #[must_use]
+    pub fn new(token: FencingToken, ending: Ending, detail: impl Into<String>) -> Self {
+        let (outputs, output_tail) = Default::default();
+        Self { token, ending, detail: detail.into(), outputs, output_tail }
+    }
+}
+
+/// Acknowledges orders, and waits for further ones.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct Fetch {
+pub(super) struct Poll {
     pub(super) channel: Channel,
-    /// Orders that it has.
-    pub(super) taken: u64,
+    /// The number of orders received since the channel was opened.
+    #[serde(rename = "taken")]
+    pub(super) received: u64,
 }
 
-/// Orders after those that a worker has.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Orders(pub(super) Vec<Order>);
-
-/// What a worker is to do.
+/// An instruction for a worker.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Order {
-    Begin(Box<Task>),
+    #[serde(rename = "begin")]
+    Start(Box<Assignment>),
+    /// Terminates an attempt.
     Stop(FencingToken),
+    /// Deletes the output of a run.
     Discard(RunId),
+    /// Asks for an [`OutputChunk`] with this ID. Only for light workers, which nobody can dial.
+    ReadOutput(u64, OutputRequest),
 }
 
-/// A try, as its worker has to know it.
+/// All that a worker needs to run one attempt.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Task {
+pub(super) struct Assignment {
     pub(super) job: JobName,
     pub(super) run: RunId,
     pub(super) attempt: u32,
@@ -105,82 +185,104 @@ pub(super) struct Task {
     pub(super) part: Option<Part>,
     pub(super) action: Action,
     pub(super) timeout: Option<Duration>,
-    /// Whether the worker must kill it before the scheduler can give it up.
+    /// Whether the worker must kill the attempt before the scheduler can give it up.
     #[serde(default)]
     pub(super) needs_lease: bool,
+    /// Parameters and values of upstream steps. They override the job's variables.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) env: Vec<(String, String)>,
+    #[serde(default, skip_serializing_if = "SecretValues::is_empty")]
+    pub(super) secrets: SecretValues,
 }
 
-impl From<Launch> for Task {
+impl From<Launch> for Assignment {
     fn from(launch: Launch) -> Self {
-        let Launch { run, attempt, token, scheduled, part, spec } = launch;
-        let (job, action, timeout) = (spec.name.clone(), spec.action.clone(), spec.timeout);
+        let Launch { run, attempt, token, scheduled, part, spec, env } = launch;
         let needs_lease = spec.delivery == Delivery::AtMostOnce
             && spec.policy.concurrency != ConcurrencyPolicy::Allow;
-        Self { job, run, attempt, token, scheduled, part, action, timeout, needs_lease }
+        Self {
+            job: spec.name.clone(),
+            run,
+            attempt,
+            token,
+            scheduled,
+            part,
+            action: spec.action.clone(),
+            timeout: spec.timeout,
+            needs_lease,
+            env,
+            secrets: SecretValues::default(),
+        }
     }
 }
 
-/// What is asked of who schedules.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) enum Question {
-    /// All jobs. Versions before [`Question::JobsAfter`] know this one alone.
-    Jobs,
-    /// At most so many jobs by name, after this one.
-    JobsAfter(Option<String>, usize),
-    Runs(Option<String>),
-    Workers,
-    /// Who has the output of a run.
-    Tries(RunId),
-    Act(JobRequest),
-    Restore(Restore),
+/// The values that an attempt gets from Secrets. Workers keep them only in memory.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SecretValues {
+    pub(super) env: Vec<(String, String)>,
+    pub(super) headers: Vec<(String, String)>,
 }
 
-/// What there is to say of a run's output.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct Tries {
-    pub(super) count: u32,
-    pub(super) is_over: bool,
-    /// By the number of the try.
-    pub(super) workers: BTreeMap<u32, WorkerId>,
-}
-
-/// Why there is no answer.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Refused {
-    /// As HTTP has it.
-    pub(crate) status: u16,
-    pub(crate) message: String,
-}
-
-impl Refused {
-    pub(super) fn missing(message: String) -> Self {
-        Self { status: 404, message }
+impl SecretValues {
+    fn is_empty(&self) -> bool {
+        self.env.is_empty() && self.headers.is_empty()
     }
 
-    pub(super) fn conflict(message: String) -> Self {
-        Self { status: 409, message }
-    }
-
-    /// This version does not know the question.
-    pub(super) fn unknown(message: String) -> Self {
-        Self { status: 501, message }
-    }
-
-    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
-        Self { status: 503, message: message.into() }
+    pub(super) fn values(&self) -> impl Iterator<Item = &str> {
+        self.env.iter().chain(&self.headers).map(|(_, value)| value.as_str())
     }
 }
 
-/// An answer in JSON.
-pub(super) type Reply = Result<serde_json::Value, Refused>;
+impl fmt::Debug for SecretValues {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} secret values", self.values().count())
+    }
+}
 
-/// A part of what a try has written.
+/// Asks for the output of an attempt, from a byte offset on.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct OutputWanted {
+pub(super) struct OutputRequest {
     pub(super) run: RunId,
     pub(super) attempt: u32,
     pub(super) from: u64,
+}
+
+/// The response to an [`Order::ReadOutput`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct OutputChunk {
+    pub(super) id: u64,
+    /// The bytes in base64, or the error of reading them.
+    pub(super) data: Result<String, String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::de::DeserializeOwned;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn assert_round_trip<T: Serialize + DeserializeOwned>(message: Value) {
+        let decoded: T = serde_json::from_value(message.clone()).unwrap();
+        assert_eq!(serde_json::to_value(decoded).unwrap(), message);
+    }
+
+    #[test]
+    fn messages_of_the_last_release_are_unchanged() {
+        let channel = json!({"epoch": 1, "number": 2});
+        assert_round_trip::<Poll>(json!({"channel": channel, "taken": 3}));
+        assert_round_trip::<Heartbeat>(json!({
+            "session": 7, "channel": channel, "isEnding": false, "tries": [4], "kept": [5],
+            "offer": {"commands": 1, "requests": 2, "cpu": 3, "memory": 4, "labels": {}},
+            "reports": [{"token": 4, "ending": "Failed", "detail": "exit status 1"}],
+            "timeout": {"secs": 10, "nanos": 0},
+        }));
+        let limits = json!({"cpu": null, "memory": null, "processes": null});
+        let command =
+            json!({"argv": ["true"], "env": [], "directory": null, "user": null, "limits": limits});
+        assert_round_trip::<Vec<Order>>(json!([{"stop": 1}, {"discard": 2}, {"begin": {
+            "job": "a", "run": 1, "attempt": 1, "token": 1, "scheduled": "2027-01-01T00:00:00Z",
+            "part": null, "action": {"command": command}, "timeout": null, "needsLease": false,
+        }}]));
+    }
 }

@@ -6,7 +6,8 @@ use serde::de::DeserializeOwned;
 
 use super::api::{JobList, JobRequest, OutputPart};
 use super::job_state::JobState;
-use super::protocol::{OutputWanted, Question, Refused, Tries};
+use super::protocol::OutputRequest;
+use super::question::{Question, Refused, Tries};
 use super::scheduler::{JobStatus, RunStatus, WorkerStatus};
 use super::service::JobService;
 use super::state::RunId;
@@ -109,7 +110,7 @@ impl JobQueries {
         let attempt = attempt.unwrap_or(tries.count);
         let is_over = attempt < tries.count || tries.is_over;
         let read = async |from| match tries.workers.get(&attempt) {
-            Some(worker) => self.0.output(*worker, OutputWanted { run, attempt, from }).await,
+            Some(worker) => self.0.output(*worker, OutputRequest { run, attempt, from }).await,
             None => Ok(Vec::new()),
         };
         let mut bytes = read(from).await?;

@@ -27,7 +27,8 @@ use super::results::JobResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler};
 use super::state::State;
-use super::worker::{OwnListeners, Place, Trusted, Worker};
+use super::transport::NodeTransport;
+use super::worker::{Context, OwnListeners, Trusted, WorkerThread};
 use crate::peer_services::{JOB_CALLS, JOBS};
 use crate::roster::Jobs;
 use crate::runtime::start_runtime;
@@ -93,7 +94,7 @@ struct Threads {
     /// Whether [`JobService::begin`] was called.
     has_begun: bool,
     scheduler: Option<JoinHandle<()>>,
-    worker: Option<Worker>,
+    worker: Option<WorkerThread>,
 }
 
 /// The cluster as jobs need it.
@@ -242,16 +243,16 @@ impl JobService {
     fn start_worker(&self, threads: &mut Threads, identity: &str) -> Result<(), String> {
         if threads.worker.is_none() {
             let options = &self.shared.options;
-            let place = Place {
+            let context = Context {
                 directory: self.shared.output_folder(),
                 identity: identity.to_owned(),
                 own_listeners: self.shared.own_listeners.clone(),
                 reaper: Default::default(),
                 trusted: options.trusted.clone(),
-                starts_nothing: options.starts_nothing,
+                is_dry_run: options.starts_nothing,
                 output_limit: options.output_limit,
             };
-            let worker = Worker::start(place, self.shared.clone());
+            let worker = WorkerThread::start(context, NodeTransport::new(self.shared.clone()));
             threads.worker = Some(worker.map_err(|error| format!("jobs: {error}"))?);
         }
         Ok(())
@@ -283,6 +284,7 @@ impl JobService {
         if self.shared.member.set(member.clone()).is_err() {
             return Err("this node belongs to a cluster already".into());
         }
+        self.shared.relay.enable(&self.shared);
         member.runtime.spawn(member.clone().look_after(is_founder));
         self.start_worker(&mut threads, &identity)?;
         let (shared, ending) = (self.shared.clone(), self.ending.clone());

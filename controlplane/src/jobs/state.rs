@@ -40,6 +40,7 @@ impl std::fmt::Display for WorkerId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
             0 => f.write_str("this node"),
+            worker if self.is_light() => write!(f, "worker {worker}"),
             node => write!(f, "node {node}"),
         }
     }

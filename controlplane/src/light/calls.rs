@@ -18,7 +18,10 @@ pub const DEREGISTER: u8 = 3;
 pub const LIMITS: u8 = 4;
 /// Other clusters: returns the CAs, the mesh gateways and the exported services.
 pub const EXPORTS: u8 = 32;
-// The numbers from 64 to 127 are for workers.
+/// Workers: renews the lease, and delivers results.
+pub const WORKER_HEARTBEAT: u8 = 64;
+/// Workers: waits for orders.
+pub const WORKER_POLL: u8 = 65;
 
 /// The body is the response.
 pub(crate) const OK: u8 = 0;

@@ -5,6 +5,7 @@ use controlplane::api::{ExportRequest, Invitation, RevokeRequest, RoleTokenReque
 use controlplane::light::{MemberName, Role, WorkerScope};
 
 use super::{Server, show, told};
+use crate::cli::args::label;
 use crate::cli::config::say;
 
 const DAY: u64 = 86_400;
@@ -20,6 +21,12 @@ pub(super) struct TokenOptions {
     /// Create a token for workers. `cluster revoke` takes the name, which is `worker` by default.
     #[arg(long, value_name = "NAME", num_args = 0..=1, default_missing_value = "worker")]
     worker: Option<MemberName>,
+    /// Let the workers run only jobs of this namespace. Can be repeated. Default: all namespaces.
+    #[arg(long, value_name = "NAMESPACE", requires = "worker", conflicts_with = "service", value_delimiter = ',', value_parser = namespace)]
+    namespace: Vec<String>,
+    /// Give the workers this label, and forbid all others. Can be repeated. Default: they choose their own.
+    #[arg(long, value_name = "NAME=VALUE", requires = "worker", conflicts_with = "service", value_parser = label)]
+    label: Vec<(String, String)>,
     /// Time for which sidecars or workers can start with the token, such as 90s, 10m, 12h or 30d.
     /// Default: 365d.
     #[arg(long, value_name = "DURATION", requires = "role", value_parser = seconds)]
@@ -63,9 +70,13 @@ pub(super) fn export(ExportOptions { name, server }: &ExportOptions) -> Result<(
 }
 
 pub(super) fn token(options: &TokenOptions) -> Result<(), String> {
+    let scope = WorkerScope {
+        namespaces: options.namespace.clone(),
+        labels: options.label.iter().cloned().collect(),
+    };
     let (command, role) = match (&options.service, &options.worker) {
         (Some(name), _) => ("sidecar", Some((Role::Service, name))),
-        (_, Some(name)) => ("worker", Some((Role::Worker(WorkerScope::default()), name))),
+        (_, Some(name)) => ("worker", Some((Role::Worker(scope), name))),
         (None, None) => ("serve", None),
     };
     let client = options.server.client()?;
@@ -98,6 +109,11 @@ pub(super) fn revoke(RevokeOptions { name, server }: &RevokeOptions) -> Result<(
         "the tokens of {name} are revoked, and its members stop; their certificates stay valid for up to 72 \
          hours, or until `corelane cluster rotate` is done\n"
     ))
+}
+
+fn namespace(text: &str) -> Result<String, &'static str> {
+    let name = MemberName::new(text, "worker");
+    name.map(|_| text.into()).map_err(|_| "expected at most 63 lowercase letters, digits and dashes")
 }
 
 /// Parses a sum of whole numbers with units, such as `1h30m`.

@@ -15,6 +15,7 @@ use super::registrar::Registrar;
 use super::session;
 use crate::cluster::member::{Member, lock};
 use crate::cluster::workload;
+use crate::jobs::WorkerGateway;
 use crate::mesh::Common;
 use crate::runtime::start_runtime;
 
@@ -34,6 +35,7 @@ pub(super) struct LightServer {
     pub(super) member: Arc<Member>,
     pub(super) catalog: watch::Sender<Arc<Catalog>>,
     pub(super) registrar: Registrar,
+    pub(super) workers: WorkerGateway,
     connections: Arc<Semaphore>,
     acceptor: Mutex<Option<CachedAcceptor>>,
     /// Started on first use, so that a cluster without light members has no further thread.
@@ -48,12 +50,13 @@ struct CachedAcceptor {
 
 /// Takes the connections of light members from the peer port, and starts all tasks of the mesh once
 /// the cluster uses it.
-pub(in crate::cluster) fn start(runtime: &Handle, member: &Arc<Member>) {
+pub(in crate::cluster) fn start(runtime: &Handle, member: &Arc<Member>, workers: WorkerGateway) {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let server = Arc::new(LightServer {
         member: member.clone(),
         catalog: watch::Sender::default(),
         registrar: Registrar::default(),
+        workers,
         connections: Arc::new(Semaphore::new(MAX_CONNECTIONS.min(descriptors / 2) as usize)),
         acceptor: Mutex::default(),
         runtime: OnceLock::new(),

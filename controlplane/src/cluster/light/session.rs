@@ -13,8 +13,9 @@ use tokio::time::timeout;
 
 use super::catalog::Sent;
 use super::server::LightServer;
+use crate::jobs::WorkerToken;
 use crate::light::calls::{self, Hello};
-use crate::light::{Claims, Enrolment, LightError, Role, RoleToken, TokenError};
+use crate::light::{Claims, Enrolment, LightError, Role, RoleToken, TokenError, WorkerScope};
 
 /// Timeout of the handshake and the first call together.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,8 +45,30 @@ impl Session<'_> {
             (Role::Service, calls::LIMITS) => encode(&self.decide_limits(decode(body)?).await?),
             (Role::Service, calls::DEREGISTER) => encode(&self.deregister().await),
             (Role::Cluster, calls::EXPORTS) => encode(&self.exports()?),
+            (Role::Worker(scope), calls::WORKER_HEARTBEAT | calls::WORKER_POLL) => {
+                self.worker_call(scope, call, body).await
+            }
             (role, _) => Err(LightError::Failed(format!("a {role} may not make call {call}"))),
         }
+    }
+
+    async fn worker_call(
+        &self,
+        scope: &WorkerScope,
+        call: u8,
+        body: &[u8],
+    ) -> Result<Vec<u8>, LightError> {
+        let (member, workers) = (&self.server.member, &self.server.workers);
+        let anchor = member.replicated.borrow().mesh.anchor.as_ref().map(|it| it.secret().to_vec());
+        let anchor_key = &anchor.ok_or(TokenError::Invalid)?;
+        let token = WorkerToken { anchor_key, name: &self.claims.name, scope };
+        if call == calls::WORKER_HEARTBEAT {
+            return workers.heartbeat(token, body).await;
+        }
+        let orders = workers.poll(token, body).await;
+        // Orders carry Secrets, and the token may have been revoked during the poll.
+        member.replicated.borrow().mesh.check_revocation(&self.claims)?;
+        orders
     }
 }
 

@@ -16,7 +16,10 @@ use tokio::runtime::Handle;
 
 use super::group::JobsMachine;
 use crate::jobs::job_state::{JobState, Lead, UNKNOWN};
-use crate::jobs::protocol::{ASK, CONTACT, FETCH, HAND_OVER, OUTPUT};
+use crate::jobs::protocol::{
+    ASK, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_COLLECT,
+    RELAY_SUBMIT,
+};
 use crate::jobs::state::WorkerId;
 use crate::jobs::worker::read_output;
 use crate::peer_services::JOB_CALLS;
@@ -157,8 +160,11 @@ impl JobState {
     ) -> Result<Vec<u8>, String> {
         let worker = WorkerId(node);
         match call {
-            CONTACT => written(&self.contact(worker, read(body)?).await?),
-            FETCH => written(&self.outboxes.fetch(worker, read(body)?).await?),
+            HEARTBEAT => respond(self.heartbeat(worker, read(body)?).await),
+            POLL => respond(self.outboxes.poll(worker, read(body)?).await),
+            RELAY_SUBMIT => respond(self.submit_relayed(read(body)?)),
+            RELAY_COLLECT => respond(self.collect_relayed(read(body)?).await),
+            LIGHT_OUTPUT => written(&self.request_output(read(body)?).await),
             ASK => written(&self.answer_other(read(body)?).await?),
             OUTPUT => {
                 let read = read_output(&self.output_folder(), read(body)?);
@@ -183,6 +189,10 @@ impl Service for JobState {
 
 fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     serde_json::from_slice(body).map_err(|error| format!("{UNKNOWN}: {error}"))
+}
+
+fn respond(response: Result<impl Serialize, ProtocolError>) -> Result<Vec<u8>, String> {
+    written(&response.map_err(|error| error.to_string())?)
 }
 
 fn written(answer: &impl Serialize) -> Result<Vec<u8>, String> {

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 
 use super::Scheduler;
-use crate::jobs::protocol::{Refused, Reply};
+use crate::jobs::question::{Refused, Reply};
 
 /// Jobs that are read at a time.
 const PART: usize = 1_000;

@@ -85,6 +85,8 @@ pub struct Launch {
     pub part: Option<Part>,
     /// What to do.
     pub spec: Arc<JobSpec>,
+    /// Environment variables beside those of the job: parameters, and values of upstream steps.
+    pub env: Vec<(String, String)>,
 }
 
 /// A run that has ended. The history may have dropped it already.

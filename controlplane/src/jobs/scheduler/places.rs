@@ -10,6 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use super::queue::Head;
 use super::workers::{Need, Worker};
 use super::{Effect, LATE, Launch, Offer, Scheduler, Try};
+use crate::jobs::protocol::AttemptResult;
 use crate::jobs::state::{
     Cause, Change, Destination, Ending, FencingToken, Phase, Run, RunId, WorkerId,
 };
@@ -103,6 +104,23 @@ impl Scheduler {
     #[must_use]
     pub fn has_workers(&self) -> bool {
         self.workers.can(0) && self.workers.can(1)
+    }
+
+    /// Takes the result of an attempt from `worker`. Ignores those of attempts that it does not run.
+    pub fn report_result(&mut self, worker: WorkerId, result: AttemptResult, now: Timestamp) {
+        if self.tries.get(&result.token).is_none_or(|attempt| attempt.worker != worker) {
+            return;
+        }
+        self.report(result.token, result.ending, result.detail, now);
+    }
+
+    /// Removes a worker that has reported all its attempts and exits. The others never reached it.
+    pub fn leave(&mut self, worker: WorkerId, now: Timestamp) {
+        let attempts = self.tries.extract_if(|_, attempt| attempt.worker == worker);
+        let mut runs: Vec<RunId> = attempts.map(|(_, attempt)| attempt.run).collect();
+        runs.sort_unstable();
+        runs.into_iter().for_each(|run| self.never_began(run, now));
+        self.lose(worker, "its worker has left", now);
     }
 
     /// A try is over. [`Ending::Unknown`] is for one that nobody knows of any more.
@@ -230,7 +248,7 @@ impl Scheduler {
         self.tries.insert(token, Try { run: id, worker, need });
         // Others may be due since it began to wait.
         self.has_changed(&spec.name);
-        let launch = Launch { run: id, attempt, token, scheduled, part, spec };
+        let launch = Launch { run: id, attempt, token, scheduled, part, spec, env: Vec::new() };
         self.effects.push(Effect::Launch(worker, launch));
     }
 }

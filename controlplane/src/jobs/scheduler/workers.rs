@@ -25,6 +25,15 @@ pub struct Offer {
     pub memory: u64,
     /// What jobs may ask for, as in `disk: ssd`.
     pub labels: BTreeMap<String, String>,
+    /// The name of a light worker.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// The namespaces to which the worker's token limits it; empty for all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub namespaces: Vec<String>,
+    /// Whether the worker has a container engine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub containers: bool,
 }
 
 /// What a try takes. Tries that take the same wait in one queue.

@@ -20,8 +20,9 @@ use super::account::Account;
 use super::control_group::{self, ControlGroup};
 use super::launcher::LAUNCH;
 use super::output::Output;
-use super::{Place, process_tree};
-use crate::jobs::protocol::Task;
+use super::step_outputs::{self, OutputsFile};
+use super::{Context, process_tree};
+use crate::jobs::protocol::Assignment;
 use crate::jobs::state::Ending;
 use crate::schedule::{CommandSpec, Limits};
 
@@ -36,13 +37,14 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 
 /// Runs it to its end within its limits; how that was, and what there is to say.
 pub(super) async fn run(
-    task: &Task,
+    assignment: &Assignment,
     command: &CommandSpec,
-    place: &Place,
+    context: &Context,
     stopped: oneshot::Receiver<()>,
     output: &mut Output,
+    outputs_file: &OutputsFile,
 ) -> (Ending, String) {
-    let name = control_group::name_of(&place.tree(task.token));
+    let name = control_group::name_of(&context.tree(assignment.token));
     let limited = command.limits != Limits::default();
     let group = limited.then(|| ControlGroup::create(&name, &command.limits));
     if let Some(Err(why)) = &group {
@@ -50,13 +52,13 @@ pub(super) async fn run(
     }
     let group = group.and_then(Result::ok);
     let enter = group.as_ref().map_or(&[][..], |group| &group.folders);
-    let (mut child, pipe) = match start(task, command, place, enter) {
+    let (mut child, pipe) = match start(assignment, command, context, enter, outputs_file) {
         Ok(started) => started,
         Err(why) => return (Ending::Failed, why),
     };
-    let _registration = place.reaper.register(place.tree(task.token), Pid::from_child(&child));
+    let _registration = context.reaper.register(context.tree(assignment.token), Pid::from_child(&child));
     let mut kill = KillOnAbort(Some(Pid::from_child(&child)));
-    let (ending, mut detail) = attend(&mut child, pipe, task, place, stopped, output).await;
+    let (ending, mut detail) = attend(&mut child, pipe, assignment, context, stopped, output).await;
     kill.0 = None;
     if ending == Ending::Failed && group.is_some_and(|group| group.was_out_of_memory()) {
         detail += ", since it had no memory left (limits)";
@@ -81,19 +83,19 @@ impl Drop for KillOnAbort {
 async fn attend(
     child: &mut Child,
     mut pipe: Receiver,
-    task: &Task,
-    place: &Place,
+    assignment: &Assignment,
+    context: &Context,
     mut stopped: oneshot::Receiver<()>,
     output: &mut Output,
 ) -> (Ending, String) {
     let group = Pid::from_child(child);
-    let tree = place.tree(task.token);
+    let tree = context.tree(assignment.token);
     let end_tree = || {
         process_tree::kill_group(group);
         process_tree::kill_marked(|value| value == tree);
     };
     let told = watch(group);
-    let limit = task.timeout.unwrap_or(Duration::MAX);
+    let limit = assignment.timeout.unwrap_or(Duration::MAX);
     let mut deadline = std::pin::pin!(sleep(limit));
     let (mut buffer, mut is_open, mut early) = (vec![0; 16 << 10], true, None);
     let status = loop {
@@ -195,14 +197,18 @@ async fn ended(child: &mut Child, told: Option<&AsyncFd<OwnedFd>>) -> std::io::R
 }
 
 fn start(
-    task: &Task,
+    assignment: &Assignment,
     spec: &CommandSpec,
-    place: &Place,
+    context: &Context,
     enter: &[PathBuf],
+    outputs_file: &OutputsFile,
 ) -> Result<(Child, Receiver), String> {
     let account = Account::find(spec.user.as_deref())?;
     if let Some(why) = account.refusal() {
         return Err(why);
+    }
+    if !account.is_own() {
+        outputs_file.give_to(account.uid).map_err(|error| error.to_string())?;
     }
     let path = spec.env.iter().find(|(name, _)| name == "PATH").map(|(_, path)| path.clone());
     let path = path.or_else(|| std::env::var("PATH").ok()).unwrap_or_else(|| PATH.into());
@@ -227,14 +233,16 @@ fn start(
         .env_clear()
         .envs([("PATH", path.as_str()), ("HOME", &account.home), ("SHELL", &account.shell)])
         .envs([("USER", &account.name), ("LOGNAME", &account.name)])
-        .envs(spec.env.iter().map(|(name, value)| (name, value)))
-        .env("CORELANE_JOB", &*task.job)
-        .env("CORELANE_RUN", task.run.0.to_string())
-        .env("CORELANE_ATTEMPT", task.attempt.to_string())
-        .env("CORELANE_SCHEDULED", task.scheduled.to_string())
-        .env("CORELANE_FENCING_TOKEN", task.token.0.to_string())
-        .envs(task.part.iter().map(|part| ("CORELANE_ITEM", part.item.as_str())))
-        .env(process_tree::VARIABLE, place.tree(task.token))
+        .envs(assignment.secrets.env.iter().map(|(name, value)| (name, value)))
+        .envs(spec.env.iter().chain(&assignment.env).map(|(name, value)| (name, value)))
+        .env(step_outputs::VARIABLE, outputs_file.path())
+        .env("CORELANE_JOB", &*assignment.job)
+        .env("CORELANE_RUN", assignment.run.0.to_string())
+        .env("CORELANE_ATTEMPT", assignment.attempt.to_string())
+        .env("CORELANE_SCHEDULED", assignment.scheduled.to_string())
+        .env("CORELANE_FENCING_TOKEN", assignment.token.0.to_string())
+        .envs(assignment.part.iter().map(|part| ("CORELANE_ITEM", part.item.as_str())))
+        .env(process_tree::VARIABLE, context.tree(assignment.token))
         .current_dir(directory)
         .process_group(0)
         .stdin(Stdio::null())

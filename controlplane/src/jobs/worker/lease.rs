@@ -3,12 +3,12 @@
 //! The scheduler gives up a worker `--worker-timeout` after its last message. The lease counts from the sending of
 //! the last acknowledged message, and is shorter by the time that a deposed scheduler may still acknowledge.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::WorkerState;
-use crate::jobs::job_state::JobState;
+use super::{Transport, Worker};
 use crate::jobs::protocol::MAX_UNCONFIRMED;
 
 /// Time for killing the processes.
@@ -17,13 +17,15 @@ const KILL_MARGIN: Duration = Duration::from_secs(1);
 const RECHECK: Duration = Duration::from_millis(250);
 
 /// Runs for as long as the worker.
-pub(super) async fn enforce(state: &WorkerState, shared: &JobState) {
-    let lease = shared.options.worker_timeout.saturating_sub(MAX_UNCONFIRMED + KILL_MARGIN);
+pub(super) async fn enforce(worker: &Worker<impl Transport>) -> Infallible {
+    // A light worker learns its timeout from the nodes.
+    let lease = || worker.transport.timeout().saturating_sub(MAX_UNCONFIRMED + KILL_MARGIN);
     loop {
-        sleep_until((state.acknowledged.get() + lease).max(Instant::now() + RECHECK)).await;
+        sleep_until((worker.acknowledged.get() + lease()).max(Instant::now() + RECHECK)).await;
+        let lease = lease();
         // Without a cluster no other node could start the next run.
-        if shared.member.get().is_some() && state.acknowledged.get().elapsed() >= lease {
-            let killed = state.abort(
+        if worker.transport.is_clustered() && worker.acknowledged.get().elapsed() >= lease {
+            let killed = worker.abort(
                 |running| running.needs_lease,
                 "its node lost contact with the scheduler and ended it",
             );

@@ -6,8 +6,9 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use super::Place;
-use crate::jobs::protocol::OutputWanted;
+use super::mask::Masker;
+use super::output_path;
+use crate::jobs::protocol::{MAX_TAIL_BYTES, OutputRequest};
 
 /// Bytes of output in one answer.
 pub(in crate::jobs) const PART: u64 = 256 << 10;
@@ -28,6 +29,9 @@ pub(super) struct Output {
     limit: u64,
     end: VecDeque<u8>,
     left_out: usize,
+    masker: Masker,
+    /// The last bytes, for the attempt's result.
+    tail: VecDeque<u8>,
 }
 
 impl Output {
@@ -35,14 +39,32 @@ impl Output {
     ///
     /// # Errors
     /// When the system refuses.
-    pub(super) fn create(path: &Path, limit: u64) -> io::Result<Self> {
+    pub(super) fn create(path: &Path, limit: u64, masker: Masker) -> io::Result<Self> {
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        Ok(Self { file, written: 0, limit, end: VecDeque::new(), left_out: 0 })
+        let (end, tail) = Default::default();
+        Ok(Self { file, written: 0, limit, end, left_out: 0, masker, tail })
     }
 
-    /// Adds to it. A full disk is like a lower limit, and the try goes on.
+    /// Appends output, with the values of Secrets masked.
     pub(super) fn write(&mut self, bytes: &[u8]) {
+        let masked = self.masker.push(bytes);
+        self.append(&masked);
+    }
+
+    /// Completes the file, and returns the end of the output.
+    pub(super) fn finish(mut self) -> String {
+        let rest = self.masker.finish();
+        self.append(&rest);
+        let is_continuation = |byte: &u8| byte & 0xc0 == 0x80;
+        let tail: Vec<u8> = self.tail.drain(..).skip_while(is_continuation).collect();
+        String::from_utf8_lossy(&tail).into_owned()
+    }
+
+    /// A full disk is like a lower limit, and the attempt continues.
+    fn append(&mut self, bytes: &[u8]) {
+        self.tail.extend(&bytes[bytes.len().saturating_sub(MAX_TAIL_BYTES)..]);
+        self.tail.drain(..self.tail.len().saturating_sub(MAX_TAIL_BYTES));
         let room = usize::try_from(self.limit - self.written).unwrap_or(usize::MAX);
         let (now, mut later) = bytes.split_at(bytes.len().min(room));
         if self.store(now) {
@@ -101,8 +123,8 @@ pub(in crate::jobs) fn left_out(last: &[u8]) -> Option<u64> {
 ///
 /// # Errors
 /// When the system refuses.
-pub(in crate::jobs) fn read(folder: &Path, wanted: OutputWanted) -> io::Result<Vec<u8>> {
-    let path = Place::output(folder, wanted.run, wanted.attempt);
+pub(in crate::jobs) fn read(folder: &Path, wanted: OutputRequest) -> io::Result<Vec<u8>> {
+    let path = output_path(folder, wanted.run, wanted.attempt);
     let mut file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -124,7 +146,7 @@ mod tests {
     fn kept(writes: &[&[u8]]) -> (Vec<u8>, Option<u64>) {
         let name = format!("corelane-output-{}-{}", std::process::id(), writes.len());
         let path = std::env::temp_dir().join(name);
-        let mut output = Output::create(&path, LIMIT as u64).unwrap();
+        let mut output = Output::create(&path, LIMIT as u64, Masker::default()).unwrap();
         writes.iter().for_each(|bytes| output.write(bytes));
         drop(output);
         let kept = std::fs::read(&path).unwrap();
@@ -154,7 +176,8 @@ mod tests {
     /// What a disk does not take counts as left out.
     #[test]
     fn a_full_disk_is_a_limit() {
-        let mut output = Output::create(Path::new("/dev/full"), LIMIT as u64).unwrap();
+        let mut output =
+            Output::create(Path::new("/dev/full"), LIMIT as u64, Masker::default()).unwrap();
         output.write(b"first");
         output.write(&vec![b'x'; END]);
         assert_eq!((output.limit, output.written, output.left_out), (0, 0, 5));

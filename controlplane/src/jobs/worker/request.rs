@@ -10,10 +10,10 @@ use hyper::body::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::Place;
+use super::Context;
 use super::output::Output;
 use crate::http_client::{Connection, tls_builder};
-use crate::jobs::protocol::Task;
+use crate::jobs::protocol::Assignment;
 use crate::jobs::state::Ending;
 use crate::schedule::{HttpSpec, Target};
 
@@ -22,15 +22,15 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// Sends it and reads the answer; how that ended, and what there is to say.
 pub(super) async fn run(
-    task: &Task,
+    assignment: &Assignment,
     http: &HttpSpec,
-    place: &Place,
+    context: &Context,
     stopped: oneshot::Receiver<()>,
     output: &mut Output,
 ) -> (Ending, String) {
-    let limit = task.timeout.unwrap_or(LIMIT);
+    let limit = assignment.timeout.unwrap_or(LIMIT);
     tokio::select! {
-        answered = timeout(limit, exchange(task, http, place, output)) => match answered {
+        answered = timeout(limit, exchange(assignment, http, context, output)) => match answered {
             Ok(Ok(answer)) => answer,
             Ok(Err(why)) => (Ending::Failed, why),
             Err(_) => (Ending::TimedOut, format!("longer than {limit:?}")),
@@ -40,18 +40,18 @@ pub(super) async fn run(
 }
 
 async fn exchange(
-    task: &Task,
+    assignment: &Assignment,
     http: &HttpSpec,
-    place: &Place,
+    context: &Context,
     output: &mut Output,
 ) -> Result<(Ending, String), String> {
-    let connection = connect(&http.url.target, place).await?;
+    let connection = connect(&http.url.target, context).await?;
     let server = connection.peer().map_or_else(|error| error.to_string(), |at| at.to_string());
     let failed = |why: &dyn Display| format!("{server}: {why}");
     let roots =
-        http.url.is_secured.then(&*place.trusted).transpose().map_err(|why| failed(&why))?;
+        http.url.is_secured.then(&*context.trusted).transpose().map_err(|why| failed(&why))?;
     let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), http.url.host()));
-    let request = request(task, http).map_err(|error| failed(&error))?;
+    let request = request(assignment, http).map_err(|error| failed(&error))?;
     let response = connection.send(tls, request).await.map_err(|error| failed(&error))?;
     let status = response.status();
     output.write(format!("{:?} {status}\n", response.version()).as_bytes());
@@ -64,38 +64,38 @@ async fn exchange(
     Ok((ending, format!("answered {status}")))
 }
 
-async fn connect(target: &Target, place: &Place) -> Result<Connection, String> {
+async fn connect(target: &Target, context: &Context) -> Result<Connection, String> {
     let address = match target {
         Target::Name(name, port) => {
             let connected = Connection::open((name.as_str(), *port)).await;
             return connected.map_err(|error| format!("{name}: {error}"));
         }
         Target::Address(address) => *address,
-        Target::OwnPort(port) => own_port(*port, place)?,
+        Target::OwnPort(port) => own_port(*port, context)?,
     };
     Connection::open(address).await.map_err(|error| format!("{address}: {error}"))
 }
 
-fn request(task: &Task, http: &HttpSpec) -> Result<Request<Full<Bytes>>, hyper::http::Error> {
+fn request(assignment: &Assignment, http: &HttpSpec) -> Result<Request<Full<Bytes>>, hyper::http::Error> {
     let mut request = Request::builder()
         .method(http.method.as_str())
         .uri(&http.url.path)
         .header("host", &http.url.authority)
         .header("user-agent", concat!("corelane/", env!("CARGO_PKG_VERSION")))
-        .header("corelane-job", &*task.job)
-        .header("corelane-scheduled", task.scheduled.to_string())
-        .header("corelane-fencing-token", task.token.0);
-    if let Some(part) = &task.part {
+        .header("corelane-job", &*assignment.job)
+        .header("corelane-scheduled", assignment.scheduled.to_string())
+        .header("corelane-fencing-token", assignment.token.0);
+    if let Some(part) = &assignment.part {
         request = request.header("corelane-item", &part.item);
     }
-    for (name, value) in &http.headers {
+    for (name, value) in http.headers.iter().chain(&assignment.secrets.headers) {
         request = request.header(name, value);
     }
     request.body(Full::new(Bytes::from(http.body.clone())))
 }
 
-fn own_port(port: Option<u16>, place: &Place) -> Result<SocketAddr, String> {
-    crate::jobs::job_state::lock(&place.own_listeners)
+fn own_port(port: Option<u16>, context: &Context) -> Result<SocketAddr, String> {
+    crate::jobs::job_state::lock(&context.own_listeners)
         .address(port)
         .map_err(|error| error.to_string())
 }

@@ -1,136 +1,167 @@
-//! A worker's talk with whoever schedules.
+//! A worker's sessions with the scheduler.
 //!
-//! It begins with all that runs here, while no order is on its way. From then on it hears orders, and
-//! says what has ended until that is committed.
+//! A session begins with a heartbeat that lists all attempts, while no poll is in flight. Then
+//! polls and heartbeats run side by side until one fails.
 
-use std::sync::Arc;
+use std::convert::Infallible;
 use std::time::Duration;
 
-use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-use super::WorkerState;
-use crate::jobs::job_state::{JobState, Lead, Line, REST, TalkError};
-use crate::jobs::protocol::{Channel, Contact, Fetch, NUMBER_IN_USE, Orders};
+use super::Worker;
+use crate::jobs::protocol::{AttemptResult, Channel, Heartbeat, Order, Poll, ProtocolError};
+use crate::jobs::scheduler::Offer;
 
-/// How often a worker is heard when nothing happens.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// Ends of tries in one message.
-const MOST: usize = 5_000;
-/// How long the last message may take when the node ends.
-const LAST: Duration = Duration::from_secs(3);
+const MAX_RESULTS_PER_HEARTBEAT: usize = 5_000;
+/// Size of the texts of those results. JSON can make them six times as long.
+const MAX_RESULT_BYTES: usize = 1 << 20;
+const MAX_CHUNKS_PER_HEARTBEAT: usize = 8;
+/// How long a worker tries to deliver its last results when it exits.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Talks for as long as the node runs.
-pub(super) async fn talk(state: &WorkerState, shared: &Arc<JobState>, news: &Notify) {
-    loop {
-        if let Some(lead) = shared.lead()
-            && let Err(why) = session(state, shared, &lead, news).await
-        {
-            tracing::debug!("a new talk about jobs begins: {why:?}");
-            if why == TalkError::Removed {
-                state.abandon_all();
-                sleep(INTERVAL).await;
-            } else if why == TalkError::Failed(NUMBER_IN_USE.into()) {
-                sleep(INTERVAL / 2).await;
+/// A worker's way to the scheduler, and its settings that the scheduler must know.
+pub(in crate::jobs) trait Transport {
+    /// Time between heartbeats without results.
+    const HEARTBEAT_INTERVAL: Duration;
+    /// Whether the worker leaves the scheduler's list when it exits.
+    const IS_LIGHT: bool;
+
+    fn offer(&self) -> Offer;
+    /// Silence after which the scheduler gives up this worker.
+    fn timeout(&self) -> Duration;
+    fn is_draining(&self) -> bool;
+    /// Whether another worker could repeat this worker's attempts.
+    fn is_clustered(&self) -> bool;
+    /// Selects the scheduler for a new session.
+    async fn connect(&self) -> Result<(), ProtocolError>;
+    /// Returns when the selected scheduler is known to be replaced.
+    async fn scheduler_changed(&self);
+    async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Channel, ProtocolError>;
+    async fn poll(&self, poll: Poll) -> Result<Vec<Order>, ProtocolError>;
+    /// Waits before the next session.
+    async fn pause_after(&self, error: &ProtocolError);
+}
+
+impl<T: Transport> Worker<T> {
+    /// Runs one session after the other. Returns only if the worker's token is rejected.
+    pub(super) async fn run_sessions(&self) -> ProtocolError {
+        loop {
+            let Err(error) = self.session().await;
+            match error {
+                ProtocolError::Rejected(_) => return error,
+                ProtocolError::Removed => self.abandon_all(),
+                ProtocolError::NoScheduler => {}
+                _ => tracing::debug!("the session with the scheduler has ended: {error}"),
+            }
+            self.transport.pause_after(&error).await;
+        }
+    }
+
+    async fn session(&self) -> Result<Infallible, ProtocolError> {
+        self.transport.connect().await?;
+        let exchange = async {
+            let channel = self.send_heartbeat(None, false).await?;
+            tokio::select! {
+                error = self.receive_orders(channel) => error,
+                error = self.send_heartbeats(channel) => error,
+            }
+        };
+        tokio::select! {
+            error = exchange => error,
+            () = self.transport.scheduler_changed() => Err(ProtocolError::SchedulerChanged),
+        }
+    }
+
+    async fn receive_orders(&self, channel: Channel) -> Result<Infallible, ProtocolError> {
+        // A channel can outlive a session.
+        if self.position.get().channel != channel {
+            self.position.set(Poll { channel, received: 0 });
+        }
+        loop {
+            let poll = self.position.get();
+            let orders = self.transport.poll(poll).await?;
+            self.position.set(Poll { channel, received: poll.received + orders.len() as u64 });
+            orders.into_iter().for_each(|order| self.execute(order));
+        }
+    }
+
+    async fn send_heartbeats(&self, channel: Channel) -> Result<Infallible, ProtocolError> {
+        loop {
+            let deadline = self.acknowledged.get() + T::HEARTBEAT_INTERVAL;
+            let was_draining = self.transport.is_draining();
+            while self.results.borrow().is_empty()
+                && self.chunks.borrow().is_empty()
+                && self.transport.is_draining() == was_draining
+                && tokio::time::timeout_at(deadline, self.changed.notified()).await.is_ok()
+            {}
+            match self.send_heartbeat(Some(channel), false).await {
+                Ok(_) | Err(ProtocolError::Busy) => {}
+                Err(error) => return Err(error),
             }
         }
-        sleep(REST).await;
     }
-}
 
-/// Talks with one scheduler until it is none any more.
-async fn session(
-    state: &WorkerState,
-    shared: &Arc<JobState>,
-    lead: &Lead,
-    news: &Notify,
-) -> Result<(), TalkError> {
-    let (mut orders, mut reports) = (shared.line(lead)?, shared.line(lead)?);
-    let channel = say(state, shared, &mut reports, None).await?;
-    tokio::select! {
-        ended = receive_orders(state, shared, &mut orders, channel) => ended,
-        ended = keep_saying(state, shared, &mut reports, channel, news) => ended,
-        () = until_another_leads(shared, lead) => Ok(()),
-    }
-}
-
-async fn until_another_leads(shared: &JobState, lead: &Lead) {
-    // None is known for a moment in each election, and orders of the old one may still come.
-    while shared.lead().is_none_or(|now| now == *lead) {
-        sleep(2 * REST).await;
-    }
-}
-
-/// Takes orders. They count from the beginning of the channel, which may outlive a connection.
-async fn receive_orders(
-    state: &WorkerState,
-    shared: &JobState,
-    line: &mut Line,
-    channel: Channel,
-) -> Result<(), TalkError> {
-    let (before, count) = state.taken.get();
-    let mut taken = if before == channel { count } else { 0 };
-    loop {
-        let Orders(orders) = line.fetch(shared.worker(), Fetch { channel, taken }).await?;
-        taken += orders.len() as u64;
-        state.taken.set((channel, taken));
-        orders.into_iter().for_each(|order| state.take(order));
-    }
-}
-
-async fn keep_saying(
-    state: &WorkerState,
-    shared: &JobState,
-    line: &mut Line,
-    channel: Channel,
-    news: &Notify,
-) -> Result<(), TalkError> {
-    loop {
-        if state.ended.borrow().is_empty() {
-            let _ = timeout(INTERVAL, news.notified()).await;
+    /// Sends one heartbeat, and drops the results that it has delivered.
+    async fn send_heartbeat(
+        &self,
+        channel: Option<Channel>,
+        is_exiting: bool,
+    ) -> Result<Channel, ProtocolError> {
+        let results = next_batch(&self.results.borrow());
+        let count = results.len();
+        let chunks = self.chunks.borrow().len().min(MAX_CHUNKS_PER_HEARTBEAT);
+        let mut heartbeat = Heartbeat {
+            session: self.session,
+            channel,
+            offer: self.transport.offer(),
+            is_draining: is_exiting || self.transport.is_draining(),
+            is_leaving: is_exiting && T::IS_LIGHT && count == self.results.borrow().len(),
+            results,
+            output: self.chunks.borrow_mut().drain(..chunks).collect(),
+            timeout: Some(self.transport.timeout()),
+            ..Heartbeat::default()
+        };
+        if channel.is_none() {
+            heartbeat.attempts.extend(self.attempts.borrow().keys());
+            heartbeat.attempts.extend(self.results.borrow().iter().map(|result| result.token));
+            heartbeat.stored_runs.extend(self.stored.borrow().iter().map(|(run, _)| *run));
+            heartbeat.stored_runs.dedup();
         }
-        say(state, shared, line, Some(channel)).await?;
+        let sent = Instant::now();
+        let channel = self.transport.heartbeat(heartbeat).await?;
+        self.acknowledged.set(sent);
+        self.results.borrow_mut().drain(..count);
+        Ok(channel)
     }
-}
 
-/// Says what is offered and what has ended, and forgets the latter once that is committed.
-async fn say(
-    state: &WorkerState,
-    shared: &JobState,
-    line: &mut Line,
-    channel: Option<Channel>,
-) -> Result<Channel, TalkError> {
-    let reports: Vec<_> = state.ended.borrow().iter().take(MOST).cloned().collect();
-    let mut tries = Vec::new();
-    let mut kept = Vec::new();
-    if channel.is_none() {
-        tries.extend(state.tries.borrow().keys().copied());
-        tries.extend(state.ended.borrow().iter().map(|report| report.token));
-        kept.extend(state.outputs.borrow().iter().map(|(run, _)| *run));
-        kept.dedup(); // they are in order
-    }
-    let (session, offer) = (state.session, shared.options.offer.clone());
-    let (is_ending, count) = (shared.is_ending(), reports.len());
-    let (timeout, sent) = (Some(shared.options.worker_timeout), Instant::now());
-    let contact = Contact { session, channel, offer, is_ending, tries, kept, reports, timeout };
-    let channel = line.contact(shared.worker(), contact).await?;
-    state.acknowledged.set(sent);
-    state.ended.borrow_mut().drain(..count);
-    Ok(channel)
-}
-
-/// The node ends: what it has ended may go on elsewhere.
-pub(super) async fn say_last(state: &WorkerState, shared: &Arc<JobState>) {
-    let say = async {
-        while !state.ended.borrow().is_empty() {
-            if let Some(lead) = shared.lead()
-                && let Ok(mut line) = shared.line(&lead)
-                && say(state, shared, &mut line, None).await.is_ok()
-            {
-                continue;
+    /// Delivers the last results, so that interrupted runs continue elsewhere at once.
+    pub(super) async fn flush(&self) {
+        let flush = async {
+            let mut must_leave = T::IS_LIGHT;
+            while must_leave || !self.results.borrow().is_empty() {
+                let send = async {
+                    self.transport.connect().await?;
+                    self.send_heartbeat(None, true).await
+                };
+                match send.await {
+                    Ok(_) => must_leave = false,
+                    Err(ProtocolError::Rejected(_)) => return,
+                    Err(error) => self.transport.pause_after(&error).await,
+                }
             }
-            sleep(REST).await;
-        }
+        };
+        let _ = timeout(FLUSH_TIMEOUT, flush).await;
+    }
+}
+
+/// The oldest results that fit into one heartbeat.
+fn next_batch(results: &[AttemptResult]) -> Vec<AttemptResult> {
+    let mut bytes = 0;
+    let fits = |result: &&AttemptResult| {
+        let had_room = bytes < MAX_RESULT_BYTES;
+        let outputs: usize = result.outputs.iter().map(|(key, value)| key.len() + value.len()).sum();
+        bytes += result.detail.len() + result.output_tail.len() + outputs;
+        had_room
     };
-    let _ = timeout(LAST, say).await;
+    results.iter().take(MAX_RESULTS_PER_HEARTBEAT).take_while(fits).cloned().collect()
 }

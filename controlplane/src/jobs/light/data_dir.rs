@@ -1,0 +1,117 @@
+//! The directory of a light worker: its identity, and the output of its runs.
+
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::LightWorkerError;
+use crate::light::{Enrolment, RoleToken};
+
+const STATE_FILE: &str = "worker.json";
+const LOCK_FILE: &str = "lock";
+
+/// The content of [`STATE_FILE`].
+#[derive(Serialize, Deserialize)]
+struct SavedState {
+    /// See [`super::Envelope::key`].
+    key: u64,
+    /// Marks the worker's processes. Unlike the key it is visible to other users.
+    mark: u64,
+    /// The token in `--join`, and the enrolment that a node gave for it.
+    enrolment: Option<(RoleToken, Enrolment)>,
+}
+
+/// A locked directory. A temporary one is removed on drop.
+pub(super) struct DataDir {
+    path: PathBuf,
+    is_temporary: bool,
+    state: SavedState,
+    _lock: File,
+}
+
+impl DataDir {
+    /// Opens or creates `path`. Without one, creates a temporary directory.
+    pub(super) fn open(path: Option<&Path>) -> Result<Self, LightWorkerError> {
+        let is_temporary = path.is_none();
+        let temporary = || std::env::temp_dir().join(format!("corelane-worker-{:x}", random()));
+        let path = path.map_or_else(temporary, Path::to_owned);
+        let failed = |source| LightWorkerError::DataDir { path: path.clone(), source };
+        DirBuilder::new().recursive(!is_temporary).mode(0o700).create(&path).map_err(failed)?;
+        let lock = File::create(path.join(LOCK_FILE)).map_err(failed)?;
+        match lock.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Err(LightWorkerError::DataDirInUse(path)),
+            Err(TryLockError::Error(error)) => return Err(failed(error)),
+        }
+        let file = path.join(STATE_FILE);
+        let state = match fs::read(&file) {
+            Ok(bytes) => serde_json::from_slice(&bytes)
+                .map_err(|source| LightWorkerError::DamagedState { path: file, source })?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                SavedState { key: random(), mark: random(), enrolment: None }
+            }
+            Err(error) => return Err(failed(error)),
+        };
+        let directory = Self { path: path.clone(), is_temporary, state, _lock: lock };
+        fs::create_dir_all(directory.output()).and_then(|()| directory.save()).map_err(failed)?;
+        Ok(directory)
+    }
+
+    pub(super) fn output(&self) -> PathBuf {
+        self.path.join("output")
+    }
+
+    pub(super) fn key(&self) -> u64 {
+        self.state.key
+    }
+
+    pub(super) fn mark(&self) -> String {
+        format!("{:016x}", self.state.mark)
+    }
+
+    /// The enrolment of an earlier process that had the same token.
+    pub(super) fn enrolment(&self, token: &RoleToken) -> Option<Enrolment> {
+        let saved = self.state.enrolment.as_ref().filter(|(saved, _)| saved == token);
+        saved.map(|(_, enrolment)| enrolment.clone())
+    }
+
+    /// Stores an enrolment, so that a restart needs neither the first node nor an unexpired token.
+    pub(super) fn set_enrolment(&mut self, token: &RoleToken, enrolment: Enrolment) {
+        let enrolment = Some((token.clone(), enrolment));
+        if std::mem::replace(&mut self.state.enrolment, enrolment) != self.state.enrolment
+            && let Err(error) = self.save()
+        {
+            tracing::warn!("cannot write {}: {error}", self.path.join(STATE_FILE).display());
+        }
+    }
+
+    fn save(&self) -> io::Result<()> {
+        if self.is_temporary {
+            return Ok(());
+        }
+        let new = self.path.join("worker.json.new");
+        let mut file =
+            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+        file.write_all(&serde_json::to_vec(&self.state)?)?;
+        file.sync_all()?;
+        fs::rename(new, self.path.join(STATE_FILE))
+    }
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        if self.is_temporary {
+            let _ = fs::remove_dir_all(&self.path);
+        }
+    }
+}
+
+/// A number that cannot be guessed.
+fn random() -> u64 {
+    let mut bytes = [0; 8];
+    aws_lc_rs::rand::fill(&mut bytes)
+        .map_or_else(|_| crate::runtime::random(), |()| u64::from_le_bytes(bytes))
+}

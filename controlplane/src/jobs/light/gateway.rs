@@ -1,0 +1,169 @@
+//! A node's side of the calls of light workers: it identifies them and bounds what they send.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_lc_rs::hmac;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use super::Envelope;
+use super::relay::{Request, Response};
+use crate::jobs::job_state::JobState;
+use crate::jobs::outbox::LIGHT_POLL_WAIT;
+use crate::jobs::protocol::{Heartbeat, LIGHT_WORKERS, MAX_TAIL_BYTES, Poll, ProtocolError};
+use crate::jobs::service::JobService;
+use crate::jobs::state::WorkerId;
+use crate::jobs::worker::are_valid_outputs;
+use crate::light::{LightError, MemberName, WorkerScope};
+
+/// Time after which a heartbeat gets [`ProtocolError::Busy`]. It is shorter than the worker's
+/// timeout, so that a slow scheduler does not make thousands of workers reconnect.
+pub(super) const BUSY_AFTER: Duration = Duration::from_millis(3_500);
+const MAX_DETAIL_BYTES: usize = 1 << 10;
+const MAX_OFFER_BYTES: usize = 8 << 10;
+
+/// The verified token of a calling worker.
+pub(crate) struct WorkerToken<'a> {
+    /// The key of the cluster's token anchor.
+    pub(crate) anchor_key: &'a [u8],
+    pub(crate) name: &'a MemberName,
+    pub(crate) scope: &'a WorkerScope,
+}
+
+impl WorkerToken<'_> {
+    /// The number of the worker with this key. No worker can choose the number of another one.
+    fn worker(&self, key: u64) -> WorkerId {
+        let input = serde_json::to_vec(&("worker", self.name, self.scope, key)).unwrap_or_default();
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.anchor_key), &input);
+        let hash = u64::from_le_bytes(std::array::from_fn(|n| tag.as_ref()[n]));
+        WorkerId(LIGHT_WORKERS.start + hash % (LIGHT_WORKERS.end - LIGHT_WORKERS.start))
+    }
+}
+
+/// Passes the calls of light workers to the scheduler.
+pub(crate) struct WorkerGateway(Arc<JobState>);
+
+impl WorkerGateway {
+    pub(crate) fn new(jobs: &JobService) -> Self {
+        Self(jobs.shared.clone())
+    }
+
+    pub(crate) async fn heartbeat(
+        &self,
+        token: WorkerToken<'_>,
+        body: &[u8],
+    ) -> Result<Vec<u8>, LightError> {
+        let Envelope { key, message: mut heartbeat } = serde_json::from_slice(body)?;
+        restrict(&mut heartbeat, token.scope)?;
+        // The next scheduler knows only the nodes' timeout, so all must use it.
+        heartbeat.timeout = Some(self.0.options.worker_timeout);
+        let worker = token.worker(key);
+        let request = Request::Heartbeat(Box::new(heartbeat));
+        match timeout(BUSY_AFTER, self.0.forward(worker, request)).await {
+            Ok(Ok(Response::Channel(channel))) => {
+                encode(Ok(Welcome { worker, channel, timeout: self.0.options.worker_timeout }))
+            }
+            Ok(other) => encode::<Welcome>(Err(failure(other))),
+            Err(_) => encode::<Welcome>(Err(ProtocolError::Busy)),
+        }
+    }
+
+    pub(crate) async fn poll(
+        &self,
+        token: WorkerToken<'_>,
+        body: &[u8],
+    ) -> Result<Vec<u8>, LightError> {
+        let Envelope::<Poll> { key, message } = serde_json::from_slice(body)?;
+        let response = self.0.forward(token.worker(key), Request::Poll(message));
+        encode(match timeout(LIGHT_POLL_WAIT + BUSY_AFTER, response).await {
+            Ok(Ok(Response::Orders(orders))) => Ok(orders),
+            Ok(other) => Err(failure(other)),
+            Err(_) => Ok(Vec::new()),
+        })
+    }
+}
+
+/// The response to a light worker's heartbeat.
+#[derive(Serialize, serde::Deserialize)]
+pub(super) struct Welcome {
+    pub(super) worker: WorkerId,
+    pub(super) channel: crate::jobs::protocol::Channel,
+    /// The node's `--worker-timeout`.
+    pub(super) timeout: Duration,
+}
+
+fn failure(response: Result<Response, ProtocolError>) -> ProtocolError {
+    response.err().unwrap_or_else(|| ProtocolError::Transport("unexpected response".into()))
+}
+
+/// A node without a scheduler sends its workers to another node. Other errors keep the connection.
+fn encode<T: Serialize>(response: Result<T, ProtocolError>) -> Result<Vec<u8>, LightError> {
+    match response {
+        Err(error @ (ProtocolError::NoScheduler | ProtocolError::NoQuorum)) => {
+            Err(LightError::Unavailable(error.to_string()))
+        }
+        response => Ok(serde_json::to_vec(&response)?),
+    }
+}
+
+/// Applies the token's scope, and the size limits of what ends up in the scheduler's state.
+fn restrict(heartbeat: &mut Heartbeat, scope: &WorkerScope) -> Result<(), LightError> {
+    let offer = &mut heartbeat.offer;
+    let labels: usize = offer.labels.iter().map(|(name, value)| name.len() + value.len() + 1).sum();
+    if labels + offer.name.as_ref().map_or(0, String::len) > MAX_OFFER_BYTES {
+        let reason = format!("a worker's name and labels may have {MAX_OFFER_BYTES} bytes");
+        return Err(LightError::Rejected(reason));
+    }
+    offer.namespaces.clone_from(&scope.namespaces);
+    if !scope.labels.is_empty() {
+        offer.labels.clone_from(&scope.labels);
+    }
+    heartbeat.epoch.get_or_insert(0);
+    for result in &mut heartbeat.results {
+        truncate(&mut result.detail, MAX_DETAIL_BYTES);
+        // The replacement of an invalid byte has three bytes.
+        truncate(&mut result.output_tail, 3 * MAX_TAIL_BYTES);
+        if !are_valid_outputs(&result.outputs) {
+            result.outputs.clear();
+        }
+    }
+    Ok(())
+}
+
+fn truncate(text: &mut String, max_bytes: usize) {
+    let end = (0..=max_bytes.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
+    text.truncate(end.unwrap_or(0));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn scope() -> WorkerScope {
+        WorkerScope { namespaces: vec!["ops".into()], labels: [("a".into(), "b".into())].into() }
+    }
+
+    #[test]
+    fn the_token_decides_namespaces_and_labels() {
+        let mut heartbeat = Heartbeat::default();
+        heartbeat.offer.labels.insert("gpu".into(), "yes".into());
+        restrict(&mut heartbeat, &WorkerScope::default()).unwrap();
+        assert!(heartbeat.offer.labels.contains_key("gpu"));
+        restrict(&mut heartbeat, &scope()).unwrap();
+        let (namespaces, labels) = (heartbeat.offer.namespaces, heartbeat.offer.labels);
+        assert_eq!(WorkerScope { namespaces, labels }, scope());
+    }
+
+    #[test]
+    fn the_number_depends_on_key_and_token() {
+        let name = "worker".parse().unwrap();
+        let number = |scope: &WorkerScope, key| {
+            WorkerToken { anchor_key: b"anchor", name: &name, scope }.worker(key)
+        };
+        assert!(number(&scope(), 1).is_light());
+        assert_eq!(number(&scope(), 1), number(&scope(), 1));
+        assert_ne!(number(&scope(), 1), number(&scope(), 2));
+        assert_ne!(number(&scope(), 1), number(&WorkerScope::default(), 1));
+    }
+}

@@ -1,0 +1,241 @@
+//! Carries the requests of all light workers of a node to the scheduler over two connections.
+//!
+//! A *link* submits batches of requests on one connection, and collects the responses on the other,
+//! in any order. If either fails, all pending requests fail, and their workers start new sessions.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::io;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use raft::peer::Peer;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::jobs::job_state::{JobState, Lead, REST, call, lock};
+use crate::jobs::protocol::{
+    Channel, Heartbeat, Order, Poll, ProtocolError, RELAY_COLLECT, RELAY_SUBMIT,
+};
+use crate::jobs::state::WorkerId;
+
+/// How long requests wait for an election before their workers are sent to another node.
+const ELECTION_WAIT: Duration = Duration::from_secs(3);
+/// How long a collect call waits for the first response.
+const COLLECT_WAIT: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time without a collect call after which the scheduler's node forgets a link.
+const LINK_EXPIRY: Duration = Duration::from_secs(30);
+const MAX_BATCH: usize = 1_000;
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Request {
+    Heartbeat(Box<Heartbeat>),
+    Poll(Poll),
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(in crate::jobs) enum Response {
+    Channel(Channel),
+    Orders(Vec<Order>),
+}
+
+type Outcome = Result<Response, ProtocolError>;
+/// The ID of a request within its link, and its outcome.
+type Completion = (u64, Outcome);
+
+/// The body of [`RELAY_SUBMIT`].
+#[derive(Serialize, Deserialize)]
+pub(in crate::jobs) struct Submit {
+    link: u64,
+    requests: Vec<(u64, WorkerId, Request)>,
+}
+
+/// The body of [`RELAY_COLLECT`].
+#[derive(Serialize, Deserialize)]
+pub(in crate::jobs) struct Collect {
+    link: u64,
+    /// The number of earlier collect calls, which reveals a lost response. 0 opens the link.
+    sequence: u64,
+}
+
+struct Queued {
+    worker: WorkerId,
+    request: Request,
+    reply: oneshot::Sender<Outcome>,
+}
+
+/// The scheduler's end of a link.
+struct InboundLink {
+    completions: mpsc::UnboundedSender<Completion>,
+    /// `None` during a collect call.
+    receiver: Option<mpsc::UnboundedReceiver<Completion>>,
+    sequence: u64,
+    used: Instant,
+}
+
+/// Both ends of a node's links.
+#[derive(Default)]
+pub(in crate::jobs) struct Relay {
+    /// Leads to the task that runs the outbound link. The first request starts that task.
+    outbound: OnceLock<mpsc::UnboundedSender<Queued>>,
+    inbound: Mutex<HashMap<u64, InboundLink>>,
+    /// This node's own state, for the tasks that serve inbound requests.
+    state: OnceLock<std::sync::Weak<JobState>>,
+}
+
+impl Relay {
+    /// Lets other nodes relay requests to this one.
+    pub(in crate::jobs) fn enable(&self, state: &Arc<JobState>) {
+        self.state.get_or_init(|| Arc::downgrade(state));
+    }
+}
+
+impl JobState {
+    /// Passes a light worker's request to the scheduler, on whichever node that is.
+    pub(super) async fn forward(self: &Arc<Self>, worker: WorkerId, request: Request) -> Outcome {
+        if self.is_scheduler() {
+            return self.serve_request(worker, request).await;
+        }
+        let queue = self.relay.outbound.get_or_init(|| {
+            let (sender, receiver) = mpsc::unbounded_channel();
+            tokio::spawn(run_links(self.clone(), receiver));
+            sender
+        });
+        let (reply, outcome) = oneshot::channel();
+        let _ = queue.send(Queued { worker, request, reply });
+        outcome.await.unwrap_or(Err(ProtocolError::SchedulerChanged))
+    }
+
+    async fn serve_request(&self, worker: WorkerId, request: Request) -> Outcome {
+        match request {
+            Request::Heartbeat(it) => self.heartbeat(worker, *it).await.map(Response::Channel),
+            Request::Poll(poll) => self.outboxes.poll(worker, poll).await.map(Response::Orders),
+        }
+    }
+
+    /// Starts to serve a batch of requests from another node.
+    pub(in crate::jobs) fn submit_relayed(&self, submit: Submit) -> Result<(), ProtocolError> {
+        let state = self.relay.state.get().and_then(std::sync::Weak::upgrade);
+        let state = state.filter(|_| self.is_scheduler()).ok_or(ProtocolError::SchedulerChanged)?;
+        let link = lock(&self.relay.inbound).get(&submit.link).map(|it| it.completions.clone());
+        let completions = link.ok_or(ProtocolError::ChannelClosed)?;
+        for (id, worker, request) in submit.requests {
+            let (state, completions) = (state.clone(), completions.clone());
+            tokio::spawn(async move {
+                let _ = completions.send((id, state.serve_request(worker, request).await));
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the responses that are ready for another node, and waits briefly if there are none.
+    pub(in crate::jobs) async fn collect_relayed(
+        &self,
+        Collect { link, sequence }: Collect,
+    ) -> Result<Vec<Completion>, ProtocolError> {
+        let mut receiver = {
+            let mut links = lock(&self.relay.inbound);
+            links.retain(|_, link| link.used.elapsed() < LINK_EXPIRY);
+            if !self.is_scheduler() {
+                links.clear();
+                return Err(ProtocolError::SchedulerChanged);
+            }
+            if sequence == 0 {
+                let (completions, receiver) = mpsc::unbounded_channel();
+                let (receiver, used) = (Some(receiver), Instant::now());
+                links.insert(link, InboundLink { completions, receiver, sequence, used });
+                return Ok(Vec::new());
+            }
+            let link = links.get_mut(&link).filter(|link| link.sequence + 1 == sequence);
+            let link = link.ok_or(ProtocolError::ChannelClosed)?;
+            (link.sequence, link.used) = (sequence, Instant::now());
+            link.receiver.take().ok_or(ProtocolError::ChannelClosed)?
+        };
+        let mut batch = Vec::new();
+        let _ = timeout(COLLECT_WAIT, receiver.recv_many(&mut batch, MAX_BATCH)).await;
+        if let Some(link) = lock(&self.relay.inbound).get_mut(&link) {
+            link.receiver = Some(receiver);
+        }
+        Ok(batch)
+    }
+}
+
+/// Keeps a link to the current scheduler.
+async fn run_links(state: Arc<JobState>, mut queue: mpsc::UnboundedReceiver<Queued>) {
+    let mut last_contact = Instant::now();
+    loop {
+        let lead = state.lead();
+        if let Some(lead) = &lead
+            && let Some(peers) = state.peer(lead).zip(state.peer(lead))
+        {
+            tokio::select! {
+                Err(error) = run_link(peers, &mut queue, &mut last_contact) => {
+                    tracing::debug!(%error, "the relay for workers has lost the scheduler");
+                }
+                () = state.lead_changed(lead) => {}
+            }
+        }
+        let is_here = lead == Some(Lead::Here);
+        if is_here {
+            last_contact = Instant::now();
+        }
+        if is_here || last_contact.elapsed() > ELECTION_WAIT {
+            let error =
+                if is_here { ProtocolError::SchedulerChanged } else { ProtocolError::NoScheduler };
+            while let Ok(queued) = queue.try_recv() {
+                let _ = queued.reply.send(Err(error.clone()));
+            }
+        }
+        sleep(REST).await;
+    }
+}
+
+async fn run_link(
+    (mut submits, mut collects): (Peer, Peer),
+    queue: &mut mpsc::UnboundedReceiver<Queued>,
+    last_contact: &mut Instant,
+) -> io::Result<Infallible> {
+    let link = crate::runtime::random();
+    let pending: Mutex<HashMap<u64, oneshot::Sender<Outcome>>> = Mutex::default();
+    let mut collect = async |sequence| -> io::Result<()> {
+        let request = Collect { link, sequence };
+        let batch: Vec<Completion> =
+            call(&mut collects, RELAY_COLLECT, &request, CALL_TIMEOUT).await?;
+        *last_contact = Instant::now();
+        for (id, outcome) in batch {
+            if let Some(reply) = lock(&pending).remove(&id) {
+                let _ = reply.send(outcome);
+            }
+        }
+        Ok(())
+    };
+    collect(0).await?;
+    let collect_all = async {
+        let mut sequence = 0;
+        loop {
+            sequence += 1;
+            collect(sequence).await?;
+        }
+    };
+    let submit_all = async {
+        let (mut batch, mut id) = (Vec::new(), 0);
+        while queue.recv_many(&mut batch, MAX_BATCH).await > 0 {
+            let mut requests = Vec::with_capacity(batch.len());
+            for queued in batch.drain(..).filter(|queued| !queued.reply.is_closed()) {
+                id += 1;
+                lock(&pending).insert(id, queued.reply);
+                requests.push((id, queued.worker, queued.request));
+            }
+            call::<()>(&mut submits, RELAY_SUBMIT, &Submit { link, requests }, CALL_TIMEOUT).await?;
+        }
+        Err(io::ErrorKind::BrokenPipe.into())
+    };
+    tokio::select! {
+        error = collect_all => error,
+        error = submit_all => error,
+    }
+}

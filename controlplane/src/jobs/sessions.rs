@@ -1,0 +1,170 @@
+//! The scheduler's side of heartbeats: it opens channels, takes results, and expires silent workers.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+
+use super::job_state::JobState;
+use super::protocol::{Channel, Heartbeat, ProtocolError};
+use super::scheduler::{Presence, Scheduler};
+use super::state::WorkerId;
+use crate::instance_guard::{InstanceGuard, Verdict};
+
+const LOG_TARGET: &str = "controlplane::jobs::conductor";
+
+/// A longer gap between two ticks means that this thread was stalled, which says nothing about workers.
+const MAX_TICK: Duration = Duration::from_millis(1_100);
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Expired workers that are logged one by one at a time.
+const MAX_LOGGED: usize = 10;
+
+/// The sessions of all workers with one scheduler.
+pub(super) struct Sessions {
+    shared: Arc<JobState>,
+    epoch: u64,
+    last_channel: u64,
+    leases: HashMap<WorkerId, Lease>,
+    instances: HashMap<WorkerId, InstanceGuard>,
+    /// The time for which this scheduler has been responsive. Leases use this clock.
+    uptime: Duration,
+    last_tick: Instant,
+    next_expiry: Duration,
+}
+
+#[derive(Clone, Copy)]
+struct Lease {
+    renewed: Duration,
+    timeout: Duration,
+}
+
+impl Sessions {
+    /// Grants a full lease to each worker that has running attempts.
+    pub(super) fn new(scheduler: &Scheduler, shared: Arc<JobState>, epoch: u64) -> Self {
+        let lease = Lease { renewed: Duration::ZERO, timeout: shared.options.worker_timeout };
+        Self {
+            shared,
+            epoch,
+            last_channel: 0,
+            leases: scheduler.expected().map(|worker| (worker, lease)).collect(),
+            instances: HashMap::new(),
+            uptime: Duration::ZERO,
+            last_tick: Instant::now(),
+            next_expiry: Duration::ZERO,
+        }
+    }
+
+    /// Advances the clock of the leases. Call it before each batch of heartbeats.
+    pub(super) fn tick(&mut self) {
+        let now = Instant::now();
+        self.uptime += (now - std::mem::replace(&mut self.last_tick, now)).min(MAX_TICK);
+    }
+
+    /// Applies a heartbeat, and returns the worker's channel.
+    pub(super) fn receive(
+        &mut self,
+        scheduler: &mut Scheduler,
+        worker: WorkerId,
+        heartbeat: Heartbeat,
+        now: Timestamp,
+    ) -> Result<Channel, ProtocolError> {
+        if heartbeat.epoch.is_some_and(|epoch| epoch != self.epoch) {
+            return Err(ProtocolError::WrongEpoch(self.epoch));
+        }
+        self.check_instance(scheduler, worker, &heartbeat)?;
+        let known = self.shared.outboxes.channel(worker, heartbeat.session);
+        let channel = match (known, heartbeat.channel) {
+            (Some(known), None) => known,
+            (Some(known), Some(channel)) if known == channel => known,
+            // An order may be in flight, so only a new channel makes the list of attempts reliable.
+            (_, Some(_)) => return Err(ProtocolError::ChannelClosed),
+            (None, None) => self.open(scheduler, worker, &heartbeat, now),
+        };
+        let timeout = heartbeat.timeout.unwrap_or(self.shared.options.worker_timeout);
+        self.leases.insert(worker, Lease { renewed: self.uptime, timeout });
+        scheduler.update_offer(worker, &heartbeat.offer, heartbeat.is_draining);
+        for result in heartbeat.results {
+            scheduler.report_result(worker, result, now);
+        }
+        if heartbeat.is_leaving {
+            self.close(worker);
+            scheduler.leave(worker, now);
+        }
+        Ok(channel)
+    }
+
+    fn open(
+        &mut self,
+        scheduler: &mut Scheduler,
+        worker: WorkerId,
+        heartbeat: &Heartbeat,
+        now: Timestamp,
+    ) -> Channel {
+        self.last_channel += 1;
+        let channel = Channel { epoch: self.epoch, number: self.last_channel };
+        self.shared.outboxes.open(worker, heartbeat.session, channel);
+        let finished = heartbeat.results.iter().map(|result| result.token);
+        let presence = Presence {
+            session: heartbeat.session,
+            offer: heartbeat.offer.clone(),
+            is_ending: heartbeat.is_draining,
+            tries: heartbeat.attempts.iter().copied().chain(finished).collect(),
+            kept: heartbeat.stored_runs.clone(),
+        };
+        scheduler.join(worker, &presence, now);
+        channel
+    }
+
+    fn close(&mut self, worker: WorkerId) {
+        self.leases.remove(&worker);
+        self.instances.remove(&worker);
+        self.shared.outboxes.close(worker);
+    }
+
+    /// Rejects a second process with the number of a worker that may still be alive.
+    fn check_instance(
+        &mut self,
+        scheduler: &mut Scheduler,
+        worker: WorkerId,
+        heartbeat: &Heartbeat,
+    ) -> Result<(), ProtocolError> {
+        let (session, now) = (heartbeat.session, Instant::now());
+        let guard =
+            self.instances.entry(worker).or_insert_with(|| InstanceGuard::new(session, now));
+        match guard.check(session, now) {
+            Verdict::Accepted => {
+                if heartbeat.is_draining {
+                    self.instances.remove(&worker); // its successor need not wait
+                }
+                return Ok(());
+            }
+            // The old process gets no assignments until its next heartbeat shows that it is alive.
+            Verdict::Undecided => scheduler.update_offer(worker, &heartbeat.offer, true),
+            Verdict::Duplicate => {}
+        }
+        Err(ProtocolError::DuplicateWorker)
+    }
+
+    /// Gives up the workers whose leases have ended.
+    pub(super) fn expire(&mut self, scheduler: &mut Scheduler, now: Timestamp) {
+        if self.uptime < self.next_expiry {
+            return;
+        }
+        self.next_expiry = self.uptime + EXPIRY_INTERVAL;
+        let uptime = self.uptime;
+        let expired: Vec<_> =
+            self.leases.extract_if(|_, lease| uptime - lease.renewed > lease.timeout).collect();
+        for (worker, lease) in expired.iter().take(MAX_LOGGED) {
+            let seconds = lease.timeout.as_secs();
+            tracing::warn!(target: LOG_TARGET, "{worker} runs no jobs: it is silent for {seconds} s");
+        }
+        if expired.len() > MAX_LOGGED {
+            tracing::warn!(target: LOG_TARGET, "{} more workers are silent", expired.len() - MAX_LOGGED);
+        }
+        for (worker, _) in expired {
+            self.close(worker);
+            scheduler.give_up(worker, now);
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! How the worker of a node reaches the scheduler: directly, or through the leader's peer port.
+
+use std::cell::RefCell;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft::peer::{Peer, is_removed};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{Mutex, oneshot};
+use tokio::time::sleep;
+
+use super::conductor::Input;
+use super::job_state::{JobState, LONG, Lead, REST, call};
+use super::outbox::POLL_WAIT;
+use super::protocol::{
+    Channel, HEARTBEAT, Heartbeat, MAX_UNCONFIRMED, Order, POLL, Poll, ProtocolError,
+};
+use super::scheduler::Offer;
+use super::state::WorkerId;
+use super::worker::Transport;
+
+impl JobState {
+    /// Passes a heartbeat to the scheduler on this node, and waits for the commit.
+    pub(super) async fn heartbeat(
+        &self,
+        worker: WorkerId,
+        mut heartbeat: Heartbeat,
+    ) -> Result<Channel, ProtocolError> {
+        // A response renews leases, which a leader without a majority must not do.
+        if self.member.get().is_some_and(|member| member.group.leaderless_for() > MAX_UNCONFIRMED) {
+            return Err(ProtocolError::NoQuorum);
+        }
+        heartbeat.output.drain(..).for_each(|chunk| self.outboxes.deliver_output(worker, chunk));
+        let (reply, response) = oneshot::channel();
+        if !self.tell(Input::Heartbeat(worker, heartbeat, reply)) {
+            return Err(ProtocolError::SchedulerChanged);
+        }
+        response.await.map_err(|_| ProtocolError::SchedulerChanged)?
+    }
+
+    /// Returns once a node other than `lead` schedules. An election alone does not count, since the
+    /// old leader may win it.
+    pub(super) async fn lead_changed(&self, lead: &Lead) {
+        while self.lead().is_none_or(|current| current == *lead) {
+            sleep(2 * REST).await;
+        }
+    }
+}
+
+impl From<io::Error> for ProtocolError {
+    fn from(error: io::Error) -> Self {
+        match error.to_string() {
+            _ if is_removed(&error) => Self::Removed,
+            text if text == Self::DuplicateWorker.to_string() => Self::DuplicateWorker,
+            text => Self::Transport(text),
+        }
+    }
+}
+
+/// The transport of a node's own worker.
+pub(super) struct NodeTransport {
+    shared: Arc<JobState>,
+    /// The scheduler of the current session.
+    lead: RefCell<Lead>,
+    /// The connections are `None` while this node schedules.
+    heartbeats: Mutex<Option<Peer>>,
+    polls: Mutex<Option<Peer>>,
+}
+
+impl NodeTransport {
+    pub(super) fn new(shared: Arc<JobState>) -> Self {
+        let (heartbeats, polls) = Default::default();
+        Self { shared, lead: RefCell::new(Lead::Here), heartbeats, polls }
+    }
+}
+
+async fn call_leader<R: DeserializeOwned>(
+    peer: &mut Peer,
+    number: u8,
+    request: &impl Serialize,
+) -> Result<R, ProtocolError> {
+    let limit = if number == POLL { POLL_WAIT + LONG } else { LONG };
+    Ok(call(peer, number, request, limit).await?)
+}
+
+impl Transport for NodeTransport {
+    const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+    const IS_LIGHT: bool = false;
+
+    fn offer(&self) -> Offer {
+        self.shared.options.offer.clone()
+    }
+
+    fn timeout(&self) -> Duration {
+        self.shared.options.worker_timeout
+    }
+
+    fn is_draining(&self) -> bool {
+        self.shared.is_ending()
+    }
+
+    fn is_clustered(&self) -> bool {
+        self.shared.member.get().is_some()
+    }
+
+    async fn connect(&self) -> Result<(), ProtocolError> {
+        let lead = self.shared.lead().ok_or(ProtocolError::NoScheduler)?;
+        *self.heartbeats.lock().await = self.shared.peer(&lead);
+        *self.polls.lock().await = self.shared.peer(&lead);
+        self.lead.replace(lead);
+        Ok(())
+    }
+
+    async fn scheduler_changed(&self) {
+        let lead = self.lead.borrow().clone();
+        self.shared.lead_changed(&lead).await;
+    }
+
+    async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Channel, ProtocolError> {
+        match &mut *self.heartbeats.lock().await {
+            Some(peer) => call_leader(peer, HEARTBEAT, &heartbeat).await,
+            None => self.shared.heartbeat(self.shared.worker(), heartbeat).await,
+        }
+    }
+
+    async fn poll(&self, poll: Poll) -> Result<Vec<Order>, ProtocolError> {
+        match &mut *self.polls.lock().await {
+            Some(peer) => call_leader(peer, POLL, &poll).await,
+            None => self.shared.outboxes.poll(self.shared.worker(), poll).await,
+        }
+    }
+
+    async fn pause_after(&self, error: &ProtocolError) {
+        sleep(match error {
+            ProtocolError::Removed => Self::HEARTBEAT_INTERVAL,
+            ProtocolError::DuplicateWorker => Self::HEARTBEAT_INTERVAL / 2,
+            _ => REST,
+        })
+        .await;
+    }
+}

@@ -1,0 +1,139 @@
+//! The file in `CORELANE_OUTPUT`, through which a command passes values to dependent jobs.
+//!
+//! It lives in shared memory if possible, since a command may write the value of a Secret to it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
+
+use super::mask::Masker;
+use crate::jobs::protocol::MAX_OUTPUTS_BYTES;
+
+/// The environment variable with the path of the file.
+pub(super) const VARIABLE: &str = "CORELANE_OUTPUT";
+const SHARED_MEMORY: &str = "/dev/shm";
+const PREFIX: &str = "corelane-step-";
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OutputsError {
+    #[error("the file in {VARIABLE}: {0}")]
+    Io(#[from] io::Error),
+    #[error("the file in {VARIABLE} has more than {MAX_OUTPUTS_BYTES} bytes")]
+    TooLarge,
+    #[error("the file in {VARIABLE} is not text in UTF-8")]
+    NotText,
+    #[error(
+        "line {0} of the file in {VARIABLE}: expected KEY=VALUE, with letters, digits and _ in the key"
+    )]
+    InvalidLine(usize),
+}
+
+/// An empty file in a private directory. Dropping it removes both.
+pub(super) struct OutputsFile {
+    directory: PathBuf,
+}
+
+impl OutputsFile {
+    /// Creates the file for the attempt with this mark. Uses `fallback` without shared memory.
+    pub(super) fn create(fallback: &Path, mark: &str) -> Result<Self, OutputsError> {
+        let name = format!("{PREFIX}{mark}-{:x}", crate::runtime::random());
+        let create_in = |parent: &Path| {
+            let directory = std::path::absolute(parent.join(&name))?;
+            DirBuilder::new().mode(0o700).create(&directory)?;
+            let file = Self { directory };
+            // A container sees only the file, and may run as any user.
+            File::create_new(file.path())?.set_permissions(Permissions::from_mode(0o666))?;
+            io::Result::Ok(file)
+        };
+        Ok(create_in(Path::new(SHARED_MEMORY)).or_else(|_| create_in(fallback))?)
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.directory.join("output")
+    }
+
+    /// Lets a command that runs as another user write the file.
+    pub(super) fn give_to(&self, user: u32) -> Result<(), OutputsError> {
+        Ok(chown(&self.directory, Some(user), None)?)
+    }
+
+    /// Parses the file. A command may have replaced it, so links are not followed.
+    pub(super) fn read(&self, masker: &Masker) -> Result<BTreeMap<String, String>, OutputsError> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = match rustix::fs::open(self.path(), flags, Mode::empty()) {
+            Err(rustix::io::Errno::NOENT) => return Ok(BTreeMap::new()),
+            file => File::from(file.map_err(io::Error::from)?),
+        };
+        let mut bytes = Vec::new();
+        file.take(MAX_OUTPUTS_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+        parse(&bytes, masker)
+    }
+}
+
+impl Drop for OutputsFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.directory);
+    }
+}
+
+/// Removes the files of all attempts whose mark begins with `mark`.
+pub(super) fn remove_left_over(fallback: &Path, mark: &str) {
+    let prefix = format!("{PREFIX}{mark}");
+    for parent in [Path::new(SHARED_MEMORY), fallback] {
+        for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().starts_with(&prefix) {
+                let _ = fs::remove_dir_all(entry.path());
+            }
+        }
+    }
+}
+
+/// Whether values that a worker reports could have come from such a file.
+pub(in crate::jobs) fn are_valid(outputs: &BTreeMap<String, String>) -> bool {
+    outputs.iter().all(|(key, value)| is_key(key) && !value.contains('\0'))
+        && outputs.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
+            <= MAX_OUTPUTS_BYTES
+}
+
+fn is_key(key: &str) -> bool {
+    key.starts_with(|c: char| !c.is_ascii_digit())
+        && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+}
+
+fn parse(bytes: &[u8], masker: &Masker) -> Result<BTreeMap<String, String>, OutputsError> {
+    if bytes.len() > MAX_OUTPUTS_BYTES {
+        return Err(OutputsError::TooLarge);
+    }
+    let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    let text = masker.mask(text.ok_or(OutputsError::NotText)?.trim_start_matches('\u{feff}'));
+    let lines = text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
+    lines
+        .map(|(line, number)| match line.split_once('=') {
+            Some((key, value)) if is_key(key) => Ok((key.into(), value.into())),
+            _ => Err(OutputsError::InvalidLine(number)),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_become_masked_values() {
+        let parse = |text: &str| parse(text.as_bytes(), &Masker::new(["hunter2"].into_iter()));
+        let outputs = parse("\u{feff}ROWS=1\r\n\nurl=a?b=hunter2\nROWS=2\nEMPTY=").unwrap();
+        let expected = [("EMPTY", ""), ("ROWS", "2"), ("url", "a?b=***")];
+        assert_eq!(outputs, expected.map(|(key, value)| (key.into(), value.into())).into());
+        assert!(are_valid(&outputs));
+        for text in ["A=1\nB", "A=1\n=2", "A=1\n1A=2", "A=1\nA B=2"] {
+            assert!(matches!(parse(text), Err(OutputsError::InvalidLine(2))), "{text}");
+        }
+        assert!(matches!(parse("A=\0"), Err(OutputsError::NotText)));
+        assert!(matches!(parse(&"A=1\n".repeat(2_000)), Err(OutputsError::TooLarge)));
+    }
+}
