@@ -14,8 +14,8 @@ use super::routes::Routes;
 use super::{Role, Visitor};
 use crate::api::AdminToken;
 use crate::jobs::{
-    JobAnswer, JobList, JobQueries, JobRefusal, JobRequest, JobService, Refused, RunId, RunList,
-    WorkerList, OutputPart, PoolList, RunFilter,
+    JobAnswer, JobList, JobQueries, JobRefusal, JobRequest, JobService, OutputPart, PoolList,
+    Refused, RunFilter, RunId, RunList, WorkerList,
 };
 use crate::service::ControlPlane;
 
@@ -73,7 +73,8 @@ pub fn router(jobs: &JobService, token: Option<AdminToken>) -> Router {
 /// Adds the routes to the OpenAPI document.
 pub(super) fn describe(routes: &mut Routes) {
     let limit = ("limit", "The size of the page, at most 1000.", false);
-    let jobs = [("job", "Only this job.", false), ("after", "Only jobs after this name.", false), limit];
+    let jobs =
+        [("job", "Only this job.", false), ("after", "Only jobs after this name.", false), limit];
     let runs = [
         ("job", "Only runs of this job.", false),
         ("run", "Only the run with this number.", false),
@@ -90,19 +91,26 @@ pub(super) fn describe(routes: &mut Routes) {
     routes.describe::<(), JobList>(JOBS, "get", "Jobs by name.", &jobs, Role::Read);
     let summary = "Start and end runs, pause and resume jobs.";
     routes.describe::<JobRequest, JobAnswer>(JOBS, "post", summary, &[], Role::Write);
-    let description = "A repeated request with this key gets the first response, and has no second effect.";
+    let description =
+        "A repeated request with this key gets the first response, and has no second effect.";
     routes.describe_header(JOBS, "post", (IDEMPOTENCY_KEY, description, false));
     routes.describe::<(), RunList>(RUNS, "get", "Runs, the newest first.", &runs, Role::Read);
     routes.describe::<(), OutputPart>(OUTPUT, "get", "The output of a run.", &output, Role::Read);
-    routes.describe::<(), WorkerList>(WORKERS, "get", "Workers and their capacity.", &[], Role::Read);
+    routes.describe::<(), WorkerList>(
+        WORKERS,
+        "get",
+        "Workers and their capacity.",
+        &[],
+        Role::Read,
+    );
     routes.describe::<(), PoolList>(POOLS, "get", "Pools and their use.", &[], Role::Read);
 }
 
 /// The size of a page, or the error for a `limit` outside `min..=MAX_PAGE_SIZE`.
 fn page_size(limit: Option<usize>, min: usize) -> Result<usize, Refused> {
-    Some(limit.unwrap_or(MAX_PAGE_SIZE)).filter(|it| (min..=MAX_PAGE_SIZE).contains(it)).ok_or_else(|| {
-        bad_request(format!("limit: expected a number from {min} to {MAX_PAGE_SIZE}"))
-    })
+    Some(limit.unwrap_or(MAX_PAGE_SIZE)).filter(|it| (min..=MAX_PAGE_SIZE).contains(it)).ok_or_else(
+        || bad_request(format!("limit: expected a number from {min} to {MAX_PAGE_SIZE}")),
+    )
 }
 
 fn bad_request(message: String) -> Refused {
@@ -136,10 +144,16 @@ async fn runs(State(api): State<Arc<Api>>, Query(query): Query<RunQuery>) -> Res
     let RunQuery { job, run, graph, state, before, limit } = query;
     if run.or(graph).or(before).is_none() && state.is_none() && limit.is_none() {
         let runs = api.jobs.runs(job).await;
-        return answered(runs.map(|runs| RunList { runs, next: None, stale: api.jobs.staleness() }));
+        return answered(runs.map(|runs| RunList {
+            runs,
+            next: None,
+            stale: api.jobs.staleness(),
+        }));
     }
     let page = async {
-        api.jobs.run_page(RunFilter { job, run, graph, state, before, limit: page_size(limit, 1)? }).await
+        api.jobs
+            .run_page(RunFilter { job, run, graph, state, before, limit: page_size(limit, 1)? })
+            .await
     };
     answered(page.await)
 }

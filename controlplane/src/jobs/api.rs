@@ -186,7 +186,12 @@ pub(super) fn act_once(
         }
         None => {
             let runs = act(scheduler, request, now).map_err(Refused::conflict)?;
-            scheduler.remember(Submission { key: key.into(), checksum, runs: runs.clone(), at: now });
+            scheduler.remember(Submission {
+                key: key.into(),
+                checksum,
+                runs: runs.clone(),
+                at: now,
+            });
             Ok(runs)
         }
     }
@@ -198,7 +203,9 @@ pub(super) fn act(
     now: Timestamp,
 ) -> Result<Vec<RunId>, String> {
     match request {
-        JobRequest::Run(job) => act(scheduler, JobRequest::Start { job, parameters: Variables::new() }, now),
+        JobRequest::Run(job) => {
+            act(scheduler, JobRequest::Start { job, parameters: Variables::new() }, now)
+        }
         JobRequest::Start { job, parameters } => {
             let first = scheduler.run_with(&job, &parameters, now)?;
             scheduler.watch(first, now);

@@ -6,7 +6,8 @@ use serde::de::DeserializeOwned;
 
 use super::api::{JobList, JobRequest, OutputPart, RunList};
 use super::job_state::JobState;
-use super::protocol::{OutputWanted, Question, Refused, Tries};
+use super::protocol::OutputRequest;
+use super::question::{Question, Refused, Tries};
 use super::scheduler::{JobStatus, PoolStatus, RunFilter, RunStatus, WorkerStatus};
 use super::service::JobService;
 use super::state::RunId;
@@ -44,7 +45,11 @@ impl JobQueries {
     }
 
     /// Up to `limit` jobs by name, after the job `after`.
-    pub(crate) async fn job_page(&self, after: Option<String>, limit: usize) -> Result<Vec<JobStatus>, Refused> {
+    pub(crate) async fn job_page(
+        &self,
+        after: Option<String>,
+        limit: usize,
+    ) -> Result<Vec<JobStatus>, Refused> {
         self.0.begun().await?;
         if limit == 0 || self.0.has_none() {
             return Ok(Vec::new());
@@ -61,7 +66,11 @@ impl JobQueries {
     }
 
     /// Applies a request, and returns the runs that it affects.
-    pub(crate) async fn act(&self, request: JobRequest, idempotency_key: Option<String>) -> Result<Vec<RunId>, Refused> {
+    pub(crate) async fn act(
+        &self,
+        request: JobRequest,
+        idempotency_key: Option<String>,
+    ) -> Result<Vec<RunId>, Refused> {
         match idempotency_key {
             Some(key) => self.ask(Question::ActOnce(key, request)).await,
             None => self.ask(Question::Act(request)).await,
@@ -130,7 +139,7 @@ impl JobQueries {
         let attempt = attempt.unwrap_or(tries.count);
         let is_over = attempt < tries.count || tries.is_over;
         let read = async |from| match tries.workers.get(&attempt) {
-            Some(worker) => self.0.output(*worker, OutputWanted { run, attempt, from }).await,
+            Some(worker) => self.0.output(*worker, OutputRequest { run, attempt, from }).await,
             None => Ok(Vec::new()),
         };
         let stored = tries.output_tail.as_ref().filter(|_| attempt == tries.count && from == 0);
@@ -159,7 +168,14 @@ impl JobQueries {
             Some(place) => worker::left_out(&read(place).await?),
             None => None,
         };
-        Ok(OutputPart { attempt, text: text.into_owned(), next, is_whole, left_out, only_tail: None })
+        Ok(OutputPart {
+            attempt,
+            text: text.into_owned(),
+            next,
+            is_whole,
+            left_out,
+            only_tail: None,
+        })
     }
 
     /// Explains why a successful request will not have the intended effect.

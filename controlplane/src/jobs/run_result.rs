@@ -42,7 +42,8 @@ impl OutputBudget {
 
     /// The oldest run with output, if the budget is exceeded. The caller drops that output.
     pub(super) fn evict(&mut self) -> Option<RunId> {
-        let (&oldest, _) = self.sizes.first_key_value().filter(|_| self.total > MAX_OUTPUT_BYTES)?;
+        let (&oldest, _) =
+            self.sizes.first_key_value().filter(|_| self.total > MAX_OUTPUT_BYTES)?;
         self.set(oldest, 0);
         Some(oldest)
     }

@@ -44,6 +44,7 @@ impl std::fmt::Display for WorkerId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
             0 => f.write_str("this node"),
+            worker if self.is_light() => write!(f, "worker {worker}"),
             node => write!(f, "node {node}"),
         }
     }
@@ -584,8 +585,10 @@ impl State {
         self.with_run(id, |run| run.result = result);
         while let Some(oldest) = self.outputs.evict() {
             self.with_run(oldest, |run| {
-                let values = run.result.take().map(|result| result.values).filter(|it| !it.is_empty());
-                run.result = values.map(|values| RunResult { values, output: String::new() }.into());
+                let values =
+                    run.result.take().map(|result| result.values).filter(|it| !it.is_empty());
+                run.result =
+                    values.map(|values| RunResult { values, output: String::new() }.into());
             });
         }
     }

@@ -72,7 +72,10 @@ mod tests {
         let mut keys_after = |key: &str, hour: i64, runs: usize| {
             let at = Timestamp::UNIX_EPOCH + SignedDuration::from_hours(hour);
             all.insert(Submission { key: key.into(), checksum: 0, runs: vec![RunId(1); runs], at });
-            ["a", "b", "c", "d"].into_iter().filter(|key| all.get(key).is_some()).collect::<String>()
+            ["a", "b", "c", "d"]
+                .into_iter()
+                .filter(|key| all.get(key).is_some())
+                .collect::<String>()
         };
         assert_eq!(keys_after("a", 0, 1), "a");
         assert_eq!(keys_after("b", 24, 1), "ab");

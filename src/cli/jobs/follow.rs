@@ -118,7 +118,14 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
             Err(why) if awaits_end && has_ended(run, attempt, client)? => {
                 tell(&format!("no more output: {why}"));
                 let (attempt, text) = (attempt.unwrap_or_default(), String::new());
-                Ok(OutputPart { attempt, text, next: from, is_whole: true, left_out: None, only_tail: None })
+                Ok(OutputPart {
+                    attempt,
+                    text,
+                    next: from,
+                    is_whole: true,
+                    left_out: None,
+                    only_tail: None,
+                })
             }
             part => part,
         };

@@ -62,8 +62,8 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         JobCommand::Ls { job, show } => commands::list(job.as_deref(), show),
         JobCommand::Runs { job, show } => commands::runs(job.as_deref(), show),
         JobCommand::Run { job, again, param, wait, server } => {
- return start(job, again, param.into_iter().collect(), wait, &server);
- }
+            return start(job, again, param.into_iter().collect(), wait, &server);
+        }
         JobCommand::Logs { what, follow, attempt, server } => {
             follow::logs(&what, attempt, follow, &server)
         }
@@ -76,7 +76,9 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
             commands::request(&JobRequest::Undrain(node), &server)
         }
         JobCommand::Pools(show) => commands::pools(show),
-        JobCommand::Cancel { run, all: true, server } => commands::request(&JobRequest::CancelAll(run), &server),
+        JobCommand::Cancel { run, all: true, server } => {
+            commands::request(&JobRequest::CancelAll(run), &server)
+        }
         JobCommand::Cancel { run, all: false, server } => {
             let run = commands::active_run(&run, &server)?;
             commands::request(&JobRequest::Cancel(run), &server)

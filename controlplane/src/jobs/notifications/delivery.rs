@@ -3,7 +3,7 @@
 //! Each webhook has its own queue. It gets its notifications in order, and a slow one delays no other.
 
 use std::collections::HashMap;
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http_body_util::Full;
@@ -61,7 +61,6 @@ impl DeliveryError {
 /// The deliveries of one scheduler. Dropping it aborts them.
 pub(in crate::jobs) struct Notifier {
     sender: Arc<Sender>,
-    finished: mpsc::Receiver<u64>,
     /// Queues by namespace and URL. The limit on pending notifications bounds them.
     queues: HashMap<(String, WebhookUrl), UnboundedSender<Arc<Notification>>>,
     tasks: JoinSet<()>,
@@ -73,7 +72,6 @@ pub(in crate::jobs) struct Notifier {
 struct Sender {
     jobs: Arc<JobState>,
     connections: Semaphore,
-    finished: mpsc::Sender<u64>,
 }
 
 /// The runtime of all deliveries. Its thread starts with the first notification.
@@ -88,10 +86,8 @@ fn runtime() -> Option<&'static Handle> {
 
 impl Notifier {
     pub(in crate::jobs) fn new(jobs: Arc<JobState>) -> Self {
-        let (finished, receiver) = mpsc::channel();
         Self {
-            sender: Arc::new(Sender { jobs, connections: Semaphore::new(MAX_CONNECTIONS), finished }),
-            finished: receiver,
+            sender: Arc::new(Sender { jobs, connections: Semaphore::new(MAX_CONNECTIONS) }),
             queues: HashMap::new(),
             tasks: JoinSet::new(),
             last_queued: 0,
@@ -107,19 +103,15 @@ impl Notifier {
         for (id, notification) in committed.pending().range(self.last_queued + 1..) {
             let Some(runtime) = runtime() else { return };
             let namespace = split_name(&notification.incident.job).0.to_owned();
-            let queue = self.queues.entry((namespace, notification.url.clone())).or_insert_with(|| {
-                let (queue, receiver) = unbounded_channel();
-                self.tasks.spawn_on(self.sender.clone().serve(receiver), runtime);
-                queue
-            });
+            let queue =
+                self.queues.entry((namespace, notification.url.clone())).or_insert_with(|| {
+                    let (queue, receiver) = unbounded_channel();
+                    self.tasks.spawn_on(self.sender.clone().serve(receiver), runtime);
+                    queue
+                });
             _ = queue.send(notification.clone()); // the task lives as long as its queue
             self.last_queued = *id;
         }
-    }
-
-    /// The IDs of the notifications that were delivered or abandoned since the last call.
-    pub(in crate::jobs) fn finished(&self) -> impl Iterator<Item = u64> {
-        self.finished.try_iter()
     }
 }
 
@@ -127,8 +119,7 @@ impl Sender {
     async fn serve(self: Arc<Self>, mut queue: UnboundedReceiver<Arc<Notification>>) {
         while let Some(notification) = queue.recv().await {
             self.deliver(&notification).await;
-            _ = self.finished.send(notification.id);
-            self.jobs.tell(Input::Wake);
+            self.jobs.tell(Input::Notified(notification.id));
         }
     }
 
@@ -137,7 +128,8 @@ impl Sender {
         let (mut backoff, mut rejections) = (FIRST_BACKOFF, 0);
         while let Err(error) = self.attempt(notification).await {
             rejections += u32::from(error.is_rejection());
-            let age = Timestamp::now().as_microsecond().unsigned_abs().saturating_sub(notification.id);
+            let age =
+                Timestamp::now().as_microsecond().unsigned_abs().saturating_sub(notification.id);
             if rejections >= MAX_REJECTIONS || Duration::from_micros(age) > MAX_AGE {
                 tracing::error!("a webhook of job {job} never got the event {event:?}: {error}");
                 return;
@@ -171,7 +163,11 @@ impl Sender {
         Url::parse(&text, true).map_err(|_| DeliveryError::InvalidUrl)
     }
 
-    async fn post(&self, url: &Url, notification: &Notification) -> Result<StatusCode, DeliveryError> {
+    async fn post(
+        &self,
+        url: &Url,
+        notification: &Notification,
+    ) -> Result<StatusCode, DeliveryError> {
         let request = Request::post(&url.path)
             .header("host", &url.authority)
             .header("user-agent", concat!("corelane/", env!("CARGO_PKG_VERSION")))

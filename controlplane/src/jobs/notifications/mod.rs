@@ -104,7 +104,8 @@ impl Notifications {
 
     pub(super) fn snapshot(&self) -> impl Iterator<Item = NotificationChange> {
         let pending = self.pending.values().map(|it| Box::new(Notification::clone(it)));
-        let alerts = self.alerts.iter().map(|(job, it)| NotificationChange::Alert(job.clone(), *it));
+        let alerts =
+            self.alerts.iter().map(|(job, it)| NotificationChange::Alert(job.clone(), *it));
         pending.map(NotificationChange::Add).chain(alerts)
     }
 }

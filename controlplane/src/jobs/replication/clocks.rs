@@ -4,7 +4,7 @@
 //! own clock is set, and when its voter fails.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -81,12 +81,14 @@ fn compare(mut offsets: Vec<SignedDuration>, voters: usize) -> Comparison {
     // The median of all clocks is the last one of a majority, counted from the far end.
     let behind = offsets.get(majority - 1).filter(|offset| **offset < -MAX_SKEW);
     let ahead = offsets.iter().rev().nth(majority - 1).filter(|offset| **offset > MAX_SKEW);
-    ahead.or(behind).map_or(Comparison::Undecided, |&offset| Comparison::Skewed(ClockSkew { offset }))
+    ahead
+        .or(behind)
+        .map_or(Comparison::Undecided, |&offset| Comparison::Skewed(ClockSkew { offset }))
 }
 
 impl Member {
     /// Keeps the readings fresh, so that they exist when this node becomes the leader.
-    pub(super) async fn watch_clocks(&self) {
+    pub(super) async fn watch_clocks(self: Arc<Self>) {
         let mut last = None;
         loop {
             let voters = self.group.status().voters;
@@ -134,7 +136,8 @@ impl Member {
     /// Checks a time that was just read from the own clock. If it is wrong, another voter becomes the leader.
     /// Blocks only while the time is in doubt.
     pub(crate) fn check_clock(&self, now: Timestamp) -> Result<(), ClockSkew> {
-        let is_recent = |it: Reading| it.1.elapsed() < CHECK_INTERVAL && it.offset(now).abs() < MAX_JUMP;
+        let is_recent =
+            |it: Reading| it.1.elapsed() < CHECK_INTERVAL && it.offset(now).abs() < MAX_JUMP;
         if lock(&self.clocks.checked).is_some_and(is_recent) {
             return Ok(());
         }
@@ -157,7 +160,8 @@ impl Member {
         let (now, voters) = (Timestamp::now(), self.group.status().voters);
         let readings = lock(&self.clocks.readings).clone().into_iter();
         let suitable = readings.filter(|(node, reading)| {
-            voters.contains(node) && reading.offset(now).saturating_sub(skew.offset).abs() <= MAX_SKEW
+            voters.contains(node)
+                && reading.offset(now).saturating_sub(skew.offset).abs() <= MAX_SKEW
         });
         if let Some((successor, _)) = suitable.max_by_key(|(_, reading)| reading.1) {
             // After a failure this node still leads, and checks its clock again.
@@ -173,7 +177,8 @@ mod tests {
 
     #[test]
     fn only_a_majority_decides() {
-        let skewed = |seconds| Comparison::Skewed(ClockSkew { offset: SignedDuration::from_secs(seconds) });
+        let skewed =
+            |seconds| Comparison::Skewed(ClockSkew { offset: SignedDuration::from_secs(seconds) });
         for (offsets, voters, expected) in [
             (&[][..], 1, Comparison::Agreed),
             (&[3_600, 5], 3, Comparison::Agreed),

@@ -35,9 +35,12 @@ impl Scheduler {
         // An overdue graph recovers with its last step.
         let overdue = alert.overdue && self.state.run(run.batch(id)).is_some_and(|it| it.open);
         let (event, next) = match run.ending() {
-            Some(ending) if ending.is_failure() => (JobEvent::Failed, Alert { failed: true, ..alert }),
-            Some(Ending::Succeeded) if (alert.failed || alert.overdue && !overdue)
-                && self.has_batch_succeeded(id, run) =>
+            Some(ending) if ending.is_failure() => {
+                (JobEvent::Failed, Alert { failed: true, ..alert })
+            }
+            Some(Ending::Succeeded)
+                if (alert.failed || alert.overdue && !overdue)
+                    && self.has_batch_succeeded(id, run) =>
             {
                 (JobEvent::Recovered, Alert { failed: false, overdue })
             }
@@ -92,13 +95,18 @@ impl Scheduler {
         if alert != self.state.notifications().alert(job) {
             self.record(Change::Notification(NotificationChange::Alert(job.clone(), alert)));
         }
-        for Webhook { url, .. } in webhooks.into_iter().filter(|it| it.events.contains(&incident.event)) {
+        for Webhook { url, .. } in
+            webhooks.into_iter().filter(|it| it.events.contains(&incident.event))
+        {
             let pending = self.state.notifications().pending();
             if pending.len() >= MAX_PENDING {
-                tracing::error!("a notification for job {job} is dropped: {MAX_PENDING} others wait");
+                tracing::error!(
+                    "a notification for job {job} is dropped: {MAX_PENDING} others wait"
+                );
                 return;
             }
-            let newest = pending.keys().next_back().copied().unwrap_or(0).max(self.last_notification);
+            let newest =
+                pending.keys().next_back().copied().unwrap_or(0).max(self.last_notification);
             let id = (newest + 1).max(now.as_microsecond().unsigned_abs());
             let notification = Notification { id, url, incident: incident.clone() };
             self.record(Change::Notification(NotificationChange::Add(notification.into())));

@@ -13,7 +13,12 @@ impl Scheduler {
     ///
     /// # Errors
     /// When there is no such job.
-    pub fn cancel_all(&mut self, job: &str, only_backfills: bool, now: Timestamp) -> Result<Vec<RunId>, String> {
+    pub fn cancel_all(
+        &mut self,
+        job: &str,
+        only_backfills: bool,
+        now: Timestamp,
+    ) -> Result<Vec<RunId>, String> {
         let job = self.name(job)?;
         let graph = self.graphs.get(&job).cloned();
         let steps = graph.as_ref().map_or(std::slice::from_ref(&job), |graph| &graph.jobs);

@@ -72,7 +72,12 @@ impl Scheduler {
             let limit = Limit::Pool(name.clone());
             let parked = self.slots.parked.get(&limit).into_iter().flatten();
             let waiting = parked.filter(|(_, id)| self.waits(*id)).count();
-            PoolStatus { name: name.to_string(), slots: *slots, running: self.slots.used(&limit), waiting }
+            PoolStatus {
+                name: name.to_string(),
+                slots: *slots,
+                running: self.slots.used(&limit),
+                waiting,
+            }
         };
         self.jobs.context().pools.iter().map(status).collect()
     }
@@ -171,7 +176,9 @@ impl Scheduler {
             let Some(mut parked) = self.slots.parked.remove(&limit) else { continue };
             let (before, free) = (runs.len(), self.free_slots(&limit));
             let waiting = std::iter::from_fn(|| parked.pop_first()).map(|(_, id)| id);
-            runs.extend(waiting.filter(|id| self.waits(*id)).take(free.saturating_mul(runs_per_slot)));
+            runs.extend(
+                waiting.filter(|id| self.waits(*id)).take(free.saturating_mul(runs_per_slot)),
+            );
             if !parked.is_empty() {
                 self.slots.released.extend((runs.len() > before).then(|| limit.clone()));
                 self.slots.parked.insert(limit, parked);
@@ -187,7 +194,9 @@ impl Scheduler {
         let used = self.slots.used(&limit);
         Some(match limit {
             Limit::Job(_) => format!("the job has reached maxActiveRuns, with {used} running"),
-            Limit::Graph(_) => format!("the graph has reached maxActiveRuns, with {used} unfinished"),
+            Limit::Graph(_) => {
+                format!("the graph has reached maxActiveRuns, with {used} unfinished")
+            }
             Limit::Pool(pool) => match self.jobs.context().pools.get(&pool) {
                 Some(slots) => format!("pool {pool} is full: {used} of {slots} slots are in use"),
                 None => format!("there is no JobPool {pool}"),

@@ -7,7 +7,9 @@ use jiff::Timestamp;
 
 use super::Scheduler;
 use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
-use crate::schedule::{Dag, DagRun, JobName, JobSpec, Node, NodeId, Outcome, Step, Upstream, Verdict};
+use crate::schedule::{
+    Dag, DagRun, JobName, JobSpec, Node, NodeId, Outcome, Step, Upstream, Verdict,
+};
 
 /// Above this number of steps, a graph's history is trimmed once per run. Trimming reads all steps.
 const LARGE_GRAPH: usize = 100;
@@ -76,7 +78,8 @@ impl Scheduler {
         let mut trimmed_later = BTreeSet::new();
         while let Some((first, ended)) = self.graph_progress.ended.pop_first() {
             let graph = self.state.run(first).and_then(|run| self.graphs.get(&run.job)).cloned();
-            if graph.as_ref().is_none_or(|graph| !self.start_dependents(graph, first, &ended, now)) {
+            if graph.as_ref().is_none_or(|graph| !self.start_dependents(graph, first, &ended, now))
+            {
                 self.follow(first, now);
             }
             if graph.is_some_and(|graph| graph.jobs.len() > LARGE_GRAPH) {
@@ -88,12 +91,20 @@ impl Scheduler {
 
     /// The usual case of [`Self::follow`], which reads only the direct dependents of the ended steps.
     /// Returns `false` without a change if a step is left out or the graph's run is complete.
-    fn start_dependents(&mut self, graph: &Graph, first: RunId, ended: &BTreeSet<JobName>, now: Timestamp) -> bool {
+    fn start_dependents(
+        &mut self,
+        graph: &Graph,
+        first: RunId,
+        ended: &BTreeSet<JobName>,
+        now: Timestamp,
+    ) -> bool {
         let run = self.state.run(first).filter(|_| self.graph_progress.followed.contains(&first));
         let Some(scheduled) = run.map(|run| run.scheduled) else { return false };
-        let step = |node: NodeId| self.step(&self.runs_in_graph(&graph.jobs[node.0 as usize], first));
+        let step =
+            |node: NodeId| self.step(&self.runs_in_graph(&graph.jobs[node.0 as usize], first));
         let ended = ended.iter().filter_map(|job| graph.nodes.get(job));
-        let dependents: BTreeSet<_> = ended.flat_map(|node| graph.dag.dependents(*node)).copied().collect();
+        let dependents: BTreeSet<_> =
+            ended.flat_map(|node| graph.dag.dependents(*node)).copied().collect();
         let mut starts = Vec::new();
         for node in dependents.into_iter().filter(|node| step(*node) == Step::Waiting) {
             match graph.dag.verdict(node, step) {

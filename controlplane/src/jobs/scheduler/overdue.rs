@@ -58,9 +58,14 @@ impl Scheduler {
         let spec = &self.known(&run.job)?.spec;
         let can_miss = match spec.alerts.overdue_after {
             Some(_) => run.ending().is_none() || run.open,
-            None => run.ending().is_none() && run.tries.is_none() && !matches!(run.cause, Cause::After(_)),
+            None => {
+                run.ending().is_none()
+                    && run.tries.is_none()
+                    && !matches!(run.cause, Cause::After(_))
+            }
         };
-        let is_backfill = self.state.run(run.graph(id)).is_some_and(|it| it.cause == Cause::Backfill);
+        let is_backfill =
+            self.state.run(run.graph(id)).is_some_and(|it| it.cause == Cause::Backfill);
         (can_miss && !is_backfill && self.wants_overdue(&run.job, Some(id)))
             .then(|| deadline(spec, run.scheduled))
     }
@@ -85,7 +90,8 @@ impl Scheduler {
     /// Reports runs that were left out because it was too late for them.
     pub(super) fn alert_dropped(&mut self, job: &JobName, dropped: DroppedRun) {
         if dropped.why == Dropped::TooLate && self.wants_overdue(job, None) {
-            let cause = "a run was left out: it was too late for it (missedRuns, startingDeadlineSeconds)";
+            let cause =
+                "a run was left out: it was too late for it (missedRuns, startingDeadlineSeconds)";
             self.alert_overdue(job.clone(), None, dropped.at, cause.into());
         }
     }
@@ -113,7 +119,9 @@ impl Scheduler {
         let Deadlines { timers, live, .. } = &mut self.deadlines;
         if timers.len() > 2 * *live + MAX_SCANNED {
             timers.retain(|(_, subject)| match subject {
-                Subject::Run(id) => self.state.run(*id).is_some_and(|run| run.ending().is_none() || run.open),
+                Subject::Run(id) => {
+                    self.state.run(*id).is_some_and(|run| run.ending().is_none() || run.open)
+                }
                 Subject::Job(_) => true,
             });
             *live = timers.len();

@@ -25,7 +25,12 @@ impl Scheduler {
     ///
     /// # Errors
     /// Why no run starts.
-    pub fn run_with(&mut self, job: &str, parameters: &Variables, now: Timestamp) -> Result<RunId, String> {
+    pub fn run_with(
+        &mut self,
+        job: &str,
+        parameters: &Variables,
+        now: Timestamp,
+    ) -> Result<RunId, String> {
         self.check_parameters(&self.name(job)?, parameters).map_err(|error| error.to_string())?;
         let first = self.run(job, now)?;
         for run in self.runs_since(first).into_iter().filter(|_| !parameters.is_empty()) {
@@ -34,12 +39,17 @@ impl Scheduler {
         Ok(first)
     }
 
-    fn check_parameters(&self, job: &JobName, parameters: &Variables) -> Result<(), ParameterError> {
+    fn check_parameters(
+        &self,
+        job: &JobName,
+        parameters: &Variables,
+    ) -> Result<(), ParameterError> {
         let steps = self.graphs.get(job).map_or(std::slice::from_ref(job), |graph| &graph.jobs);
         let specs = || steps.iter().filter_map(|step| self.known(step));
         for (name, value) in parameters {
             if !specs().any(|known| known.spec.parameters.contains_key(name)) {
-                let declared: Variables = specs().flat_map(|it| it.spec.parameters.clone()).collect();
+                let declared: Variables =
+                    specs().flat_map(|it| it.spec.parameters.clone()).collect();
                 let hint = hint(name, declared.keys().map(String::as_str));
                 return Err(ParameterError::Unknown { job: job.clone(), name: name.clone(), hint });
             }
@@ -57,7 +67,8 @@ impl Scheduler {
         if let Cause::After(id) = run.cause
             && let Some(first) = self.state.run(id)
         {
-            parameters.extend(self.known(&first.job).iter().flat_map(|it| it.spec.parameters.clone()));
+            parameters
+                .extend(self.known(&first.job).iter().flat_map(|it| it.spec.parameters.clone()));
             requested = &first.parameters;
             let dependencies = spec.depends_on.iter().filter(|_| !parameters.is_empty());
             let runs = dependencies.flat_map(|job| self.runs_in_graph(job, id));
@@ -75,7 +86,8 @@ impl Scheduler {
 
     /// The job as a run executes it: with its parameters as environment variables or headers.
     pub(super) fn with_parameters(&self, id: RunId, spec: Arc<JobSpec>) -> Arc<JobSpec> {
-        let mut parameters = self.state.run(id).map(|run| self.parameters_of(run, &spec)).unwrap_or_default();
+        let mut parameters =
+            self.state.run(id).map(|run| self.parameters_of(run, &spec)).unwrap_or_default();
         if parameters.is_empty() {
             return spec;
         }
@@ -86,9 +98,11 @@ impl Scheduler {
                 command.env.extend(parameters);
             }
             // Proxies drop headers with underscores.
-            Action::Http(http) => http.headers.extend(parameters.into_iter().map(|(name, value)| {
-                (format!("corelane-param-{}", name.replace('_', "-")), value)
-            })),
+            Action::Http(http) => {
+                http.headers.extend(parameters.into_iter().map(|(name, value)| {
+                    (format!("corelane-param-{}", name.replace('_', "-")), value)
+                }))
+            }
         }
         Arc::new(spec)
     }

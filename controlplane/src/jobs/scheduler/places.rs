@@ -10,6 +10,8 @@ use jiff::{SignedDuration, Timestamp};
 use super::queue::Head;
 use super::workers::{Need, Worker};
 use super::{Effect, LATE, Launch, Offer, Scheduler, Try};
+use crate::jobs::protocol::AttemptResult;
+use crate::jobs::run_result::RunResult;
 use crate::jobs::state::{
     Cause, Change, Destination, Ending, FencingToken, Phase, Run, RunId, WorkerId,
 };
@@ -103,6 +105,26 @@ impl Scheduler {
     #[must_use]
     pub fn has_workers(&self) -> bool {
         self.workers.can(0) && self.workers.can(1)
+    }
+
+    /// Takes the result of an attempt from `worker`. Ignores those of attempts that it does not run.
+    pub fn report_result(&mut self, worker: WorkerId, result: AttemptResult, now: Timestamp) {
+        if self.tries.get(&result.token).is_none_or(|attempt| attempt.worker != worker) {
+            return;
+        }
+        let produced = RunResult { values: result.outputs, output: result.output_tail };
+        self.reported = Some((result.token, produced));
+        self.report(result.token, result.ending, result.detail, now);
+        self.reported = None;
+    }
+
+    /// Removes a worker that has reported all its attempts and exits. The others never reached it.
+    pub fn leave(&mut self, worker: WorkerId, now: Timestamp) {
+        let attempts = self.tries.extract_if(|_, attempt| attempt.worker == worker);
+        let mut runs: Vec<RunId> = attempts.map(|(_, attempt)| attempt.run).collect();
+        runs.sort_unstable();
+        runs.into_iter().for_each(|run| self.never_began(run, now));
+        self.lose(worker, "its worker has left", now);
     }
 
     /// A try is over. [`Ending::Unknown`] is for one that nobody knows of any more.
@@ -206,8 +228,8 @@ impl Scheduler {
     }
 
     fn launch(&mut self, id: RunId, worker: WorkerId, now: Timestamp) {
-        if !self.may_start(id) {
-            // It waits for another run of its job from here on.
+        if !self.may_start(id) || self.park_without_slot(id) {
+            // It waits for another run from here on.
             self.turns.remove(&id);
             return;
         }
@@ -230,7 +252,8 @@ impl Scheduler {
         self.tries.insert(token, Try { run: id, worker, need });
         // Others may be due since it began to wait.
         self.has_changed(&spec.name);
-        let launch = Launch { run: id, attempt, token, scheduled, part, spec };
+        let spec = self.with_parameters(id, spec);
+        let launch = Launch { run: id, attempt, token, scheduled, part, spec, env: Vec::new() };
         self.effects.push(Effect::Launch(worker, launch));
     }
 }

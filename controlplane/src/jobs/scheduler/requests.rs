@@ -84,11 +84,11 @@ impl Scheduler {
         self.ensure_place(&name)?;
         let known = self.known(&name).ok_or_else(|| format!("there is no job {name}"))?;
         let (spec, schedule) = (&known.spec, known.schedule);
-        let schedule = schedule.ok_or_else(|| {
-            match spec.depends_on.is_empty() {
-                true => format!("{name} has no schedule; `corelane job run {name}` starts it"),
-                false => format!("{name} has no schedule: it follows others, and runs with the first of them"),
-            }
+        let schedule = schedule.ok_or_else(|| match spec.depends_on.is_empty() {
+            true => format!("{name} has no schedule; `corelane job run {name}` starts it"),
+            false => format!(
+                "{name} has no schedule: it follows others, and runs with the first of them"
+            ),
         })?;
         // The range may be from before there was the job.
         let schedule = schedule.since_before(from);
@@ -218,7 +218,9 @@ impl Scheduler {
         let has_none = |spec: &JobSpec| !self.workers.can(kind(spec));
         let is_missing = |pool: &&JobName| !self.jobs.context().pools.contains_key(*pool);
         let known = self.known(job);
-        if let Some(pool) = known.as_ref().and_then(|it| it.spec.active.pool.as_ref()).filter(is_missing) {
+        if let Some(pool) =
+            known.as_ref().and_then(|it| it.spec.active.pool.as_ref()).filter(is_missing)
+        {
             return Err(format!("{job} needs the JobPool {pool}, which does not exist"));
         }
         match known {

@@ -7,7 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::Scheduler;
 use crate::jobs::run_result::RunResult;
-use crate::jobs::state::{Ending, FencingToken, Phase, Run, RunId};
+use crate::jobs::state::{Phase, Run, RunId};
 use crate::schedule::{JobName, JobSpec};
 
 /// The runs of one job that `keepRunsFor` keeps.
@@ -42,19 +42,6 @@ pub(super) fn expiry(run: &Run, retention: Duration) -> Option<Timestamp> {
 }
 
 impl Scheduler {
-    /// Like [`Self::report`], with the values and the output of the attempt.
-    pub fn report_with(
-        &mut self,
-        token: FencingToken,
-        (ending, detail): (Ending, String),
-        result: RunResult,
-        now: Timestamp,
-    ) {
-        self.reported = Some((token, result));
-        self.report(token, ending, detail, now);
-        self.reported = None;
-    }
-
     /// The result that is being reported for a run's latest attempt.
     pub(super) fn take_result(&mut self, id: RunId) -> RunResult {
         let token = self.state.run(id).and_then(|run| run.token);
@@ -100,7 +87,8 @@ impl Scheduler {
         let mut runs = self.state.runs_in(from..);
         // The oldest ended run stands for its job.
         let oldest = runs.by_ref().take(SWEEP_RUNS);
-        let oldest = oldest.filter(|(id, run)| self.state.runs_of(&run.job).ended.first() == Some(id));
+        let oldest =
+            oldest.filter(|(id, run)| self.state.runs_of(&run.job).ended.first() == Some(id));
         let jobs: Vec<JobName> = oldest.map(|(_, run)| run.job.clone()).collect();
         self.expiries.sweep = runs.next().map(|(id, _)| id);
         self.expiries.last_step = now;

@@ -28,14 +28,16 @@ impl Scheduler {
     /// The newest runs that match. `next` is set if older ones may match, too.
     pub(in crate::jobs) fn run_page(&self, filter: &RunFilter) -> Result<RunList, String> {
         let job = filter.job.as_deref().map(|job| self.name(job)).transpose()?;
-        let graph = filter.graph.map(RunId).map(|id| self.state.run(id).map_or(id, |run| run.graph(id)));
+        let graph =
+            filter.graph.map(RunId).map(|id| self.state.run(id).map_or(id, |run| run.graph(id)));
         let start = filter.run.map(RunId).or(graph).unwrap_or(RunId(0));
         let end = [filter.before, filter.run.map(|run| run.saturating_add(1))];
         let range = start..RunId(end.into_iter().flatten().min().unwrap_or(u64::MAX)).max(start);
         let candidates: Box<dyn Iterator<Item = (RunId, &Run)>> = match &job {
             None => Box::new(self.state.runs_in(range).rev()),
             Some(job) => {
-                let mut ids: Vec<_> = self.state.runs_of(job).all().filter(|id| range.contains(id)).collect();
+                let mut ids: Vec<_> =
+                    self.state.runs_of(job).all().filter(|id| range.contains(id)).collect();
                 ids.sort_unstable();
                 Box::new(ids.into_iter().rev().filter_map(|id| Some((id, self.state.run(id)?))))
             }
@@ -47,7 +49,10 @@ impl Scheduler {
                 break;
             }
             if graph.is_none_or(|first| run.graph(id) == first)
-                && filter.state.as_ref().is_none_or(|state| state.eq_ignore_ascii_case(&state_name(run)))
+                && filter
+                    .state
+                    .as_ref()
+                    .is_none_or(|state| state.eq_ignore_ascii_case(&state_name(run)))
             {
                 page.runs.push(self.run_status(id, run));
             }
