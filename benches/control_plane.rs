@@ -8,6 +8,8 @@
 
 #[path = "control_plane/etcd.rs"]
 mod etcd;
+#[path = "control_plane/graph.rs"]
+mod graph;
 #[path = "control_plane/lost_schedulers.rs"]
 mod lost_schedulers;
 
@@ -33,13 +35,14 @@ const SOON: Duration = Duration::from_secs(60);
 /// Starts this program as a member of a log.
 const LOG_MEMBER: &str = "--log-member";
 
-const PARTS: [(&str, fn()); 8] = [
+const PARTS: [(&str, fn()); 9] = [
     ("commits", commits),
     ("change", change),
     ("failover", failover),
     ("idle", idle),
     ("launches", launches),
     ("lost-schedulers", lost_schedulers::measure),
+    ("graph", graph::measure),
     ("backlog", backlog),
     ("registered", registered),
 ];

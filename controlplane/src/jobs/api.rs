@@ -45,6 +45,7 @@ pub struct RunList {
 /// `GET /api/v1/jobs/workers`
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[derive(schemars::JsonSchema)]
 pub struct WorkerList {
     /// By the numbers of their nodes.
     pub workers: Vec<WorkerStatus>,

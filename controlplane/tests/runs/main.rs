@@ -2,13 +2,18 @@
 
 #![forbid(unsafe_code)]
 
+mod alerts;
+mod concurrency;
 mod crashes;
 mod decisions;
 mod graphs;
+mod harness;
 mod launches;
 mod missed;
+mod parameters;
 mod places;
 mod recovery;
+mod retention;
 mod trigger_rules;
 
 use controlplane::jobs::Offer;

@@ -23,7 +23,7 @@ pub(super) fn start(folder: &Folder, name: &str, more: &[&str]) -> Node {
 }
 
 /// Three nodes that run commands and vote on jobs; the first one had these documents alone.
-fn cluster(folder: &Folder, first: Node) -> [Node; 3] {
+pub(super) fn cluster(folder: &Folder, first: Node) -> [Node; 3] {
     let line = must(first.admin, &["cluster", "token"]);
     let join = line.trim_end().strip_prefix("corelane serve --join ").expect("a line to paste");
     let flags = |name| ["--join", join, "--worker", "--worker-label", name];
@@ -60,7 +60,7 @@ pub(super) fn states(node: &Node, job: &str) -> Vec<String> {
 }
 
 /// The node of the latest run of a job.
-fn place(node: &Node, job: &str) -> u64 {
+pub(super) fn place(node: &Node, job: &str) -> u64 {
     known("the node of a run", || json(node, &["runs", job]).first()?["node"].as_u64())
 }
 
@@ -76,7 +76,7 @@ fn known<T>(what: &str, ask: impl Fn() -> Option<T>) -> T {
 }
 
 /// Which of them schedules: its metrics know of jobs.
-fn scheduler(nodes: &[Node]) -> usize {
+pub(super) fn scheduler(nodes: &[Node]) -> usize {
     known("a scheduler", || nodes.iter().position(|node| node.metric("corelane_jobs") > 0.0))
 }
 
@@ -107,7 +107,7 @@ impl Drop for Cleanup<'_> {
     }
 }
 
-fn kill(node: &mut Node) {
+pub(super) fn kill(node: &mut Node) {
     node.signal(Signal::KILL);
     node.wait(SOON);
 }

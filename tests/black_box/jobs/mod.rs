@@ -1,6 +1,8 @@
 //! The job scheduler.
 
 pub(crate) mod cluster;
+mod notifications;
+mod parameters;
 pub(crate) mod recovery;
 mod schedules;
 pub(crate) mod single_node;

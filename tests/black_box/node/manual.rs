@@ -188,6 +188,9 @@ fn documents_are_valid() {
         let documents = pages.iter().flat_map(|name| blocks(&page(name), "yaml")).map(whole);
         validate(&documents.collect::<Vec<_>>().join("---\n"));
     }
+    for name in ["docs/jobs.md", "docs/job-notifications.md"] {
+        validate(&blocks(&page(name), "yaml").join("---\n"));
+    }
     validate(&page("packaging/corelane.yaml"));
 }
 

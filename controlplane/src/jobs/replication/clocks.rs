@@ -89,15 +89,14 @@ fn compare(mut offsets: Vec<SignedDuration>, voters: usize) -> Comparison {
 impl Member {
     /// Keeps the readings fresh, so that they exist when this node becomes the leader.
     pub(super) async fn watch_clocks(self: Arc<Self>) {
-        let mut last = None;
         loop {
             let voters = self.group.status().voters;
-            let is_fresh = last.as_ref().is_some_and(|(known, at): &(_, Instant)| {
-                *known == voters && at.elapsed() < READ_INTERVAL
-            });
-            if !is_fresh && voters.contains(&self.node) {
+            let is_stale = |node: &NodeId| {
+                let reading = lock(&self.clocks.readings).get(node).copied();
+                *node != self.node && reading.is_none_or(|it| it.1.elapsed() > READ_INTERVAL)
+            };
+            if voters.contains(&self.node) && voters.iter().any(is_stale) {
                 self.read_clocks(|| false).await;
-                last = Some((voters, Instant::now()));
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }

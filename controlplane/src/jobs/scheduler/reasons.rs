@@ -99,6 +99,7 @@ pub struct RunStatus {
 /// A worker as people and programs see it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[derive(schemars::JsonSchema)]
 pub struct WorkerStatus {
     /// Its node; 0 for one that is alone.
     pub node: u64,

@@ -14,6 +14,7 @@ use crate::schedule::spec::{Action, JobSpec, Strategy};
 /// What a worker offers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[derive(schemars::JsonSchema)]
 pub struct Offer {
     /// Programs at a time; 0 where it runs none.
     pub commands: u32,

@@ -50,23 +50,18 @@ impl Cluster {
         scheduler.expect("one schedules")
     }
 
-    /// Sets the clock of the node that schedules back by an hour and forward by an hour.
+    /// Sets the clock of the node that schedules back by an hour, and that of its successor forward.
     pub(super) fn set_clock_of_scheduler(&self) {
-        let scheduler = self.scheduler();
-        let set = |step: &str| fs::write(self.clock(scheduler), step).expect("write");
-        set("-3600\n");
-        eventually("the schedule waits", SOON, || {
-            let api = self.api(scheduler);
-            let jobs = self.machines.on(scheduler, || api.get("/api/v1/jobs?job=tick"));
-            let reason = jobs.ok().map(|jobs| jobs["jobs"][0]["reason"].clone());
-            reason.is_some_and(|it| it.as_str().is_some_and(|it| it.contains("was set back")))
-        });
-        set("+3600\n");
-        let later = Timestamp::now() + HOUR;
-        eventually("all runs of the next hour start", SOON, || {
-            self.runs().keys().next_back().is_some_and(|latest| *latest + INTERVAL >= later)
-        });
-        set("+0\n");
+        for step in ["-3600\n", "+3600\n"] {
+            let skewed = self.scheduler();
+            fs::write(self.clock(skewed), step).expect("write");
+            eventually("another node schedules", SOON, || self.scheduler() != skewed);
+            let handed_over = Timestamp::now();
+            eventually("runs continue", SOON, || self.runs().keys().any(|due| *due > handed_over));
+            let runs = self.runs();
+            assert!(runs.keys().all(|due| *due < Timestamp::now() + HOUR / 60), "{runs:?}");
+            fs::write(self.clock(skewed), "+0\n").expect("write");
+        }
     }
 
     /// What was due until now has run.

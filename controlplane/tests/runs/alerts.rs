@@ -1,0 +1,107 @@
+//! Which notifications the scheduler creates.
+
+use controlplane::jobs::Ending::{Failed, Succeeded};
+use controlplane::schedule::WebhookUrl;
+
+use super::harness::{Harness, document, job};
+
+fn defaults() -> String {
+    document("JobDefaults", "default", "notify: [{url: 'http://all/'}]")
+}
+
+/// Delivers the pending notifications after a change of the leader.
+fn deliver(harness: &mut Harness) -> Vec<String> {
+    harness.fail_over();
+    let pending = harness.scheduler.state().notifications().pending().clone();
+    pending.keys().for_each(|id| harness.scheduler.finish_notification(*id));
+    let lines = pending.values().map(|it| {
+        let WebhookUrl::Plain(url) = &it.url else { panic!("a plain URL") };
+        let incident = &it.incident;
+        format!(
+            "{url} {:?} {}: {}|{}",
+            incident.event, incident.job, incident.cause, incident.output
+        )
+    });
+    lines.collect()
+}
+
+#[test]
+fn failures_and_recoveries_go_to_the_nearest_webhooks() {
+    let mut harness = Harness::new(&[
+        defaults(),
+        job("plain", "retries: {limit: 1, backoff: 0s}"),
+        job("quiet", "notify: []"),
+        job("first", "notify: [{events: [Failed], url: 'http://own/'}]"),
+        job("step", "dependsOn: [first]"),
+        job("items", "withItems: [x, y]"),
+    ]);
+    for job in ["plain", "quiet", "first", "items"] {
+        harness.run(job);
+    }
+    for (job, ending) in [("plain", Failed), ("quiet", Failed), ("first", Succeeded)] {
+        harness.end(job, ending);
+    }
+    assert!(deliver(&mut harness).is_empty(), "a retry is left");
+    for (job, ending) in
+        [("plain", Failed), ("step", Failed), ("items", Failed), ("items", Succeeded)]
+    {
+        harness.end(job, ending);
+    }
+    let expected = [
+        "http://all/ Failed plain: exit|output of plain",
+        "http://own/ Failed step: exit|output of step",
+        "http://all/ Failed items: exit|output of items",
+    ];
+    assert_eq!(deliver(&mut harness), expected);
+    for _ in 0..2 {
+        harness.run("plain");
+        harness.end("plain", Succeeded);
+    }
+    assert_eq!(deliver(&mut harness), ["http://all/ Recovered plain: exit|output of plain"]);
+}
+
+#[test]
+fn a_slow_graph_is_overdue_once_and_recovers_with_its_last_step() {
+    let mut harness = Harness::new(&[
+        defaults(),
+        job("first", "overdueAfter: 10m"),
+        job("step", "dependsOn: [first]"),
+    ]);
+    harness.run("first");
+    harness.after(599);
+    assert!(deliver(&mut harness).is_empty());
+    harness.after(1);
+    let expected = "http://all/ Overdue first: the run has not ended in time (overdueAfter)|";
+    assert_eq!(deliver(&mut harness), [expected]);
+    harness.end("first", Succeeded);
+    harness.after(600);
+    assert!(deliver(&mut harness).is_empty());
+    harness.end("step", Succeeded);
+    assert_eq!(deliver(&mut harness), ["http://all/ Recovered first: all steps have ended|"]);
+}
+
+#[test]
+fn a_run_that_cannot_start_is_overdue_after_a_minute() {
+    for (fields, commands, cause) in [
+        ("nodeSelector: {disk: none}", 1, "the run waits"),
+        ("concurrencyPolicy: Forbid", 1, "run 1 is active"),
+        ("priority: 0", 0, "no node runs commands"),
+    ] {
+        let mut harness =
+            Harness::new(&[defaults(), job("a", &format!("schedule: '@hourly', {fields}"))]);
+        harness.offer.commands = commands;
+        harness.fail_over();
+        if fields.contains("Forbid") {
+            harness.run("a");
+        }
+        harness.after(3_600);
+        harness.after(59);
+        assert!(harness.scheduler.state().notifications().pending().is_empty(), "{fields}");
+        harness.after(1);
+        let sent = deliver(&mut harness);
+        assert!(
+            sent.len() == 1 && sent[0].contains("Overdue a") && sent[0].contains(cause),
+            "{sent:?}"
+        );
+    }
+}

@@ -1,0 +1,96 @@
+//! `maxActiveRuns`, pools, and the cancellation of backfills.
+
+use controlplane::jobs::Ending::{Cancelled, Failed, Succeeded};
+
+use super::at;
+use super::harness::{Harness, document, job};
+
+fn pool(slots: usize) -> String {
+    document("JobPool", "db", &format!("slots: {slots}"))
+}
+
+fn backfill(harness: &mut Harness, job: &str) -> usize {
+    let range = (at("2026-12-01T00:00:00Z"), at("2026-12-05T00:00:00Z"));
+    harness.scheduler.backfill(job, range, harness.now).expect("a backfill").len()
+}
+
+#[test]
+fn jobs_share_a_pool_by_priority() {
+    let jobs = |slots| {
+        let unplaceable = job("lost", "pool: db, priority: 9, nodeSelector: {disk: none}");
+        [pool(slots), job("a", "pool: db"), job("b", "pool: db, priority: 1"), unplaceable]
+    };
+    let mut harness = Harness::new(&jobs(2));
+    for job in ["lost", "a", "a", "a", "b"] {
+        harness.run(job);
+    }
+    harness.fail_over();
+    assert_eq!(harness.after(1), "a a");
+    assert_eq!(
+        harness.scheduler.run_list(Some("b"))[0].detail,
+        "pool db is full: 2 of 2 slots are in use"
+    );
+    let status = &harness.scheduler.pool_list()[0];
+    assert_eq!((status.slots, status.running, status.waiting), (2, 2, 2));
+    assert_eq!(harness.end("a", Failed), "a b");
+    harness.apply(&jobs(3));
+    assert_eq!(harness.after(0), "a b a");
+    harness.apply(&jobs(3)[1..]);
+    let refused = harness.scheduler.run("a", harness.now);
+    assert_eq!(refused, Err("a needs the JobPool db, which does not exist".into()));
+}
+
+#[test]
+fn a_backfill_of_a_graph_obeys_its_limit_and_can_be_cancelled() {
+    let mut harness = Harness::new(&[
+        job("load", "schedule: '@daily', maxActiveRuns: 2"),
+        job("report", "dependsOn: [load]"),
+        job("clean", "dependsOn: [report], triggerRule: all_done"),
+    ]);
+    assert_eq!(backfill(&mut harness, "load"), 5);
+    assert_eq!(harness.after(0), "load load");
+    assert_eq!(harness.end("load", Succeeded), "load report");
+    harness.fail_over();
+    assert_eq!(harness.end("report", Succeeded), "load clean");
+    assert_eq!(harness.end("clean", Succeeded), "load load");
+    assert_eq!(harness.end("load", Succeeded), "load report");
+    harness.run("load");
+    let cancelled = harness.scheduler.cancel_all("load", true, harness.now).expect("the job");
+    assert_eq!(cancelled.len(), 4);
+    harness.end("report", Cancelled);
+    assert_eq!(harness.end("load", Cancelled), "load", "only the manual run is left");
+    assert_eq!(backfill(&mut harness, "load"), 2, "the days that never started");
+}
+
+/// Whatever ends in which order, no limit is exceeded, no slot stays unused, and all runs end.
+#[test]
+fn limits_hold_in_random_histories() {
+    for seed in 0..20 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut harness = Harness::new(&[
+            pool(3),
+            job("a", "pool: db, maxActiveRuns: 2, withItems: [x, y, z]"),
+            job("b", "pool: db, retries: {limit: 1, backoff: 0s}"),
+            job("c", "pool: db, concurrencyPolicy: Forbid"),
+        ]);
+        for step in 0.. {
+            match rng.u8(..10) {
+                0..3 if step < 150 => _ = harness.run(["a", "b", "c"][rng.usize(..3)]),
+                3 => harness.fail_over(),
+                _ if harness.running.is_empty() => {}
+                _ => {
+                    let job = harness.running[rng.usize(..harness.running.len())].spec.name.clone();
+                    harness.end(&job, [Succeeded, Failed][rng.usize(..2)]);
+                }
+            }
+            let running = harness.after(0);
+            let active = |job: &str| harness.scheduler.state().runs_of(job).active.len();
+            let runnable = active("a").min(2) + active("b") + active("c").min(1);
+            assert_eq!(harness.running.len(), runnable.min(3), "seed {seed}, step {step}");
+            assert!(running.matches('a').count() <= 2, "seed {seed}: {running}");
+            if step >= 150 && runnable == 0 {
+                break;
+            }
+        }
+    }
+}

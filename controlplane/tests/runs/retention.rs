@@ -1,0 +1,48 @@
+//! `keepRunsFor`, and the stored form of the records that came with it.
+
+use controlplane::jobs::Ending::Succeeded;
+use controlplane::jobs::{Change, RunId, State};
+
+use super::harness::{Harness, document, job};
+
+#[test]
+fn runs_stay_for_their_time_beyond_the_limits() {
+    let defaults = |time: &str| document("JobDefaults", "default", &format!("keepRunsFor: {time}"));
+    let jobs = job("a", "successfulJobsHistoryLimit: 1")
+        + &job("b", "successfulJobsHistoryLimit: 0, keepRunsFor: 30m");
+    let mut harness = Harness::new(&[defaults("1d"), jobs.clone()]);
+    for job in ["a", "a", "a", "b"] {
+        harness.after(600);
+        harness.run(job);
+        harness.end(job, Succeeded);
+    }
+    let kept_after = |harness: &mut Harness, seconds| {
+        harness.after(seconds);
+        harness.scheduler.state().runs().map(|(id, _)| id.0).collect::<Vec<_>>()
+    };
+    assert_eq!(kept_after(&mut harness, 1_799), [1, 2, 3, 4]);
+    harness.fail_over();
+    assert_eq!(kept_after(&mut harness, 1), [1, 2, 3]);
+    let result = harness.scheduler.state().run(RunId(1)).and_then(|run| run.result.clone());
+    assert_eq!(result.expect("a result").output, "output of a");
+    harness.apply(&[defaults("1h"), jobs]);
+    assert_eq!(kept_after(&mut harness, 1), [2, 3]);
+    assert_eq!(kept_after(&mut harness, 100_000), [3]);
+}
+
+/// The file must never change: later releases have to read what this one has stored.
+#[test]
+fn stored_records_keep_their_form() {
+    let mut state = State::default();
+    for line in include_str!("records.jsonl").lines() {
+        let change: Change = serde_json::from_str(line).expect(line);
+        assert_eq!(serde_json::to_string(&change).expect("JSON"), line);
+        state.apply(change);
+    }
+    let run = state.run(RunId(1)).expect("the run");
+    assert_eq!(
+        (&*run.parameters["DAY"], &*run.result.as_ref().expect("a result").values["ROWS"]),
+        ("x", "7")
+    );
+    assert_eq!(state.notifications().pending().keys().collect::<Vec<_>>(), [&6]);
+}

@@ -1,0 +1,93 @@
+//! Webhooks and stored output after the loss of a node.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use serde_json::Value;
+use support::commands::{apply_soon, run_with};
+use support::eventually;
+use support::http_node::Folder;
+use support::tcp_server::Server;
+
+use super::cluster::{SOON, cluster, command, kill, scheduler, start};
+
+/// A webhook that responds with 503 until it is up.
+#[derive(Default)]
+struct Webhook {
+    is_up: AtomicBool,
+    refused: AtomicUsize,
+    accepted: Mutex<Vec<Value>>,
+}
+
+impl Webhook {
+    fn serve(&self, stream: std::net::TcpStream) -> Option<()> {
+        let mut reader = BufReader::new(stream);
+        let lines = reader.by_ref().lines().map_while(Result::ok);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        let length = head.iter().find_map(|line| line.strip_prefix("Content-Length: "))?;
+        let mut body = vec![0; length.parse().ok()?];
+        reader.read_exact(&mut body).ok()?;
+        let status = if self.is_up.load(Ordering::SeqCst) {
+            self.accepted.lock().ok()?.push(serde_json::from_slice(&body).ok()?);
+            200
+        } else {
+            self.refused.fetch_add(1, Ordering::SeqCst);
+            503
+        };
+        write!(reader.get_mut(), "HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n").ok()
+    }
+
+    fn event(&self, name: &str) -> Option<Value> {
+        self.accepted.lock().expect("no panic").iter().find(|body| body["event"] == name).cloned()
+    }
+}
+
+#[test]
+fn a_notification_and_the_end_of_the_output_outlive_their_nodes() {
+    let (folder, webhook) = (Folder::new(), Arc::new(Webhook::default()));
+    let handler = webhook.clone();
+    let server = Server::start(move |stream| _ = handler.serve(stream));
+    let first = start(&folder, "a", &["--worker", "--worker-label", "name=a"]);
+    let mut nodes = cluster(&folder, first);
+    let leader = scheduler_with_jobs(&nodes);
+    let documents = |selector: &str| {
+        let fields = format!(
+            "parameters: {{STATUS: '3'}}\n  nodeSelector: {{{selector}}}\n  failedJobsHistoryLimit: 9\n  \
+             notify: [{{events: [Failed, Recovered], urlFrom: {{secretKeyRef: {{name: chat, key: url}}}}}}]"
+        );
+        let secret = format!(
+            "apiVersion: v1\nkind: Secret\nmetadata: {{name: chat}}\nstringData: {{url: 'http://{}/'}}\n",
+            server.at
+        );
+        secret + &command("dump", &fields, "echo disk full; exit $STATUS")
+    };
+    let other = nodes[(leader + 1) % 3].admin;
+    apply_soon(other, &documents(&format!("name: {}", ["a", "b", "c"][leader])));
+    eventually("a run starts", SOON, || run_with(other, &["job", "run", "dump"], "").good);
+    eventually("the delivery is retried", SOON, || webhook.refused.load(Ordering::SeqCst) >= 2);
+    kill(&mut nodes[leader]);
+    webhook.is_up.store(true, Ordering::SeqCst);
+    eventually("the next leader delivers", SOON, || webhook.event("Failed").is_some());
+    let failed = webhook.event("Failed").expect("the event");
+    assert_eq!((&failed["job"], &failed["output"]), (&"dump".into(), &"disk full\n".into()));
+    assert!(
+        failed["text"].as_str().is_some_and(|text| text.starts_with("Job dump failed")),
+        "{failed}"
+    );
+    eventually("the stored end is shown", SOON, || {
+        let logs = run_with(other, &["job", "logs", &failed["run"].to_string()], "");
+        logs.out == "disk full\n" && logs.err.contains("only the stored end")
+    });
+    apply_soon(other, &documents(""));
+    eventually("the job recovers", SOON, || {
+        run_with(other, &["job", "run", "dump", "--param", "STATUS=0"], "");
+        webhook.event("Recovered").is_some()
+    });
+}
+
+/// The index of the node that schedules. Only its metrics count jobs, so there has to be one.
+fn scheduler_with_jobs(nodes: &[support::Node]) -> usize {
+    apply_soon(nodes[0].admin, &command("idle", "", "true"));
+    scheduler(nodes)
+}
