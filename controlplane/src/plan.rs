@@ -12,7 +12,7 @@ use crate::load::{Rejected, finish};
 use crate::resources::listed::{MASK, has_mask};
 use crate::resources::{
     Diagnostic, Document, DocumentSet, Documents, JOB, Key, SourceLocation, SourceText, Stored,
-    job_name,
+    job_name, missing_references,
 };
 
 /// A change that is right.
@@ -69,6 +69,8 @@ pub fn plan_apply(
     let conflicts = check_result(compiler, state, &changes)
         .map_err(|error| explain(state, &keys, sources, error))?;
     warnings.extend(conflicts.iter().filter_map(|conflict| conflict.warning(&known)));
+    let exists = |key: &Key| keys.contains(key) || state.documents().contains(key);
+    warnings.extend(given.iter().flat_map(|document| missing_references(document, &known, exists)));
     Ok(Plan { changes, unchanged, warnings })
 }
 

@@ -105,3 +105,19 @@ fn a_run_that_cannot_start_is_overdue_after_a_minute() {
         );
     }
 }
+
+#[test]
+fn a_dead_webhook_leaves_room_for_others() {
+    let items = vec!["x"; 1_001].join(", ");
+    let noisy = job("noisy", &format!("withItems: [{items}], notify: [{{url: 'http://dead/'}}]"));
+    let mut harness = Harness::new(&[defaults(), noisy, job("other", "priority: 0")]);
+    harness.offer.commands = 2_000;
+    harness.fail_over();
+    harness.run("noisy");
+    harness.run("other");
+    for launch in std::mem::take(&mut harness.running) {
+        harness.scheduler.report(launch.token, Failed, String::new(), harness.now);
+    }
+    let sent = deliver(&mut harness);
+    assert_eq!((sent.len(), &*sent[1_000]), (1_001, "http://all/ Failed other: |"));
+}

@@ -1,7 +1,7 @@
 //! Parameters, pools and the pages of the API on one node.
 
 use serde_json::Value;
-use support::commands::{apply, must, refused};
+use support::commands::{apply, must, refused, run_with};
 use support::control_api::ControlApi;
 use support::eventually;
 use support::http_client::HttpClient;
@@ -37,7 +37,9 @@ fn the_api_pages_and_repeats_no_submission() {
         "apiVersion: corelane.dev/v1\nkind: JobPool\nmetadata: {name: db}\nspec: {slots: 0}\n";
     let jobs = command("a", "pool: db", "true")
         + &command("b", "pool: db\n  schedule: '0 0 1 1 *'\n  suspend: true", "true");
-    apply(node.admin, &format!("{pool}{jobs}"));
+    let warnings = run_with(node.admin, &["apply", "-f", "-"], &jobs).err;
+    assert!(warnings.contains("needs JobPool default/db, which does not exist"), "{warnings}");
+    apply(node.admin, pool);
     let token = std::fs::read_to_string(folder.path("a/admin.token")).expect("the token");
     let submit = |node: &support::Node, job: &str| {
         eventually("the worker is there", SOON, || workers(node).len() == 1);

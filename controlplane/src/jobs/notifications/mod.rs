@@ -6,7 +6,7 @@
 mod delivery;
 mod payload;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -15,6 +15,11 @@ use serde::{Deserialize, Serialize};
 pub(super) use self::delivery::Notifier;
 use super::state::{Ending, RunId, instant};
 use crate::schedule::{JobEvent, JobName, WebhookUrl};
+
+/// Undelivered notifications of all webhooks together.
+const MAX_PENDING: usize = 10_000;
+/// Undelivered notifications of one webhook, so that a dead one leaves room for the others.
+const MAX_BACKLOG: usize = 1_000;
 
 /// Something that happened to a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,6 +79,8 @@ pub enum NotificationChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Notifications {
     pending: BTreeMap<u64, Arc<Notification>>,
+    /// The number of pending notifications of each webhook.
+    backlogs: HashMap<WebhookUrl, usize>,
     alerts: BTreeMap<JobName, Alert>,
 }
 
@@ -84,14 +91,28 @@ impl Notifications {
         &self.pending
     }
 
+    /// Whether a further notification for a webhook exceeds the limits.
+    pub(super) fn is_full(&self, url: &WebhookUrl) -> bool {
+        self.pending.len() >= MAX_PENDING
+            || self.backlogs.get(url).is_some_and(|it| *it >= MAX_BACKLOG)
+    }
+
     pub(super) fn alert(&self, job: &str) -> Alert {
         self.alerts.get(job).copied().unwrap_or_default()
     }
 
     pub(super) fn apply(&mut self, change: NotificationChange) {
         match change {
-            NotificationChange::Add(new) => _ = self.pending.insert(new.id, new.into()),
-            NotificationChange::Done(id) => _ = self.pending.remove(&id),
+            NotificationChange::Add(new) => {
+                *self.backlogs.entry(new.url.clone()).or_default() += 1;
+                self.pending.insert(new.id, new.into());
+            }
+            NotificationChange::Done(id) => {
+                let Some(done) = self.pending.remove(&id) else { return };
+                if let Some(backlog) = self.backlogs.remove(&done.url).filter(|it| *it > 1) {
+                    self.backlogs.insert(done.url.clone(), backlog - 1);
+                }
+            }
             NotificationChange::Alert(job, alert) if alert == Alert::default() => self.clear(&job),
             NotificationChange::Alert(job, alert) => _ = self.alerts.insert(job, alert),
         }

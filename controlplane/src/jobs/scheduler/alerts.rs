@@ -7,9 +7,6 @@ use crate::jobs::notifications::{Alert, Incident, Notification, NotificationChan
 use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
 use crate::schedule::{JobEvent, JobName, Webhook};
 
-/// Notifications that wait for their delivery. Further ones are dropped.
-const MAX_PENDING: usize = 10_000;
-
 impl Scheduler {
     /// Removes a notification that was delivered or abandoned.
     pub fn finish_notification(&mut self, id: u64) {
@@ -98,13 +95,13 @@ impl Scheduler {
         for Webhook { url, .. } in
             webhooks.into_iter().filter(|it| it.events.contains(&incident.event))
         {
-            let pending = self.state.notifications().pending();
-            if pending.len() >= MAX_PENDING {
+            if self.state.notifications().is_full(&url) {
                 tracing::error!(
-                    "a notification for job {job} is dropped: {MAX_PENDING} others wait"
+                    "a notification for job {job} is dropped: too many are undelivered"
                 );
-                return;
+                continue;
             }
+            let pending = self.state.notifications().pending();
             let newest =
                 pending.keys().next_back().copied().unwrap_or(0).max(self.last_notification);
             let id = (newest + 1).max(now.as_microsecond().unsigned_abs());
