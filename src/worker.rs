@@ -44,7 +44,7 @@ pub(crate) struct WorkerOptions {
     /// Output that the worker stores from the beginning of each attempt. It also stores the last 64 KiB.
     #[arg(long, visible_alias = "worker-output", value_name = "BYTES", default_value = "1mb", value_parser = bytes)]
     max_output: u64,
-    /// File with the CAs for the https:// URLs of jobs. Default: those of the system.
+    /// PEM file with CA certificates for the https:// URLs of jobs, in addition to the CAs of the system.
     #[arg(long, value_name = "FILE")]
     upstream_ca: Option<PathBuf>,
     /// Seconds that running commands have to finish after SIGTERM.

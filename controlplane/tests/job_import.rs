@@ -269,7 +269,24 @@ spec: {schedule: '@daily', jobTemplate: {spec: {completions: 3, parallelism: 1, 
 #[test]
 fn what_a_cron_job_loses_is_told() {
     let imported = import(CRON_JOB, &ImportOptions::default());
-    assert_eq!(imported.notes[0], "a: left out: envFrom, completions");
+    assert_eq!(imported.notes[0], "a: left out: completions");
+}
+
+#[test]
+fn a_cron_job_keeps_its_image_and_secrets() {
+    let container = "image: 'report:1', args: [--all], \
+        env: [{name: P, valueFrom: {secretKeyRef: {name: db, key: password}}}]";
+    let imported = import(&CRON_JOB.replace("command: [a]", container), &ImportOptions::default());
+    let expected = serde_json::json!({
+        "image": "report:1",
+        "args": ["--all"],
+        "envFrom": [
+            {"secretRef": {"name": "s"}},
+            {"name": "P", "secretKeyRef": {"name": "db", "key": "password"}},
+        ],
+    });
+    assert_eq!(imported.jobs[0]["spec"]["command"], expected);
+    assert_eq!(read(&imported).len(), 1);
 }
 
 #[test]

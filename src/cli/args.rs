@@ -15,6 +15,7 @@ use shards::persistence;
 
 use crate::cli::client;
 use crate::cli::jobs::commands::{Server, Show};
+use crate::cli::jobs::workers::WorkerTarget;
 use crate::cli::log_options::LogOptions;
 use crate::cli::salvage::SalvageOptions;
 use crate::cli::transfer::{ExportOptions, ImportOptions};
@@ -225,22 +226,14 @@ pub(crate) enum JobCommand {
     Workers(Show),
     /// List the pools, with their running and waiting runs.
     Pools(Show),
-    /// Start nothing more on a node, and move its atLeastOnce runs to others.
-    Drain {
-        /// Number of the node in `corelane job workers`, or `this`.
-        #[arg(value_parser = worker)]
-        node: u64,
-        #[command(flatten)]
-        server: Server,
-    },
-    /// Let a drained node run jobs again.
-    Undrain {
-        /// Number of the node in `corelane job workers`, or `this`.
-        #[arg(value_parser = worker)]
-        node: u64,
-        #[command(flatten)]
-        server: Server,
-    },
+    /// Start nothing more on a worker, and let its runs finish.
+    Cordon(WorkerTarget),
+    /// Let a cordoned or drained worker run jobs again.
+    Uncordon(WorkerTarget),
+    /// Start nothing more on a worker, and move its atLeastOnce runs to others.
+    Drain(WorkerTarget),
+    /// The same as `uncordon`.
+    Undrain(WorkerTarget),
     /// End a run.
     Cancel {
         /// Number of the run, or name of a job that has one active run.
@@ -638,12 +631,6 @@ pub(crate) fn listen_as_in(
             .map(Listen::At)
             .map_err(|_| format!("expected an IP address and a port, as in {example}, or off")),
     }
-}
-
-/// A node without a cluster is listed as `this`.
-fn worker(text: &str) -> Result<u64, String> {
-    let number = if text == "this" { Ok(0) } else { text.parse() };
-    number.map_err(|_| "expected the number of a node, or this".into())
 }
 
 pub(crate) fn processors(text: &str) -> Result<u32, String> {

@@ -54,6 +54,7 @@ pub(crate) fn machine_offer() -> Offer {
         requests: REQUESTS,
         cpu: cores * 1_000,
         memory: container_memory().unwrap_or_else(machine_memory),
+        containers: jobs::find_container_engine().is_some(),
         ..Offer::default()
     }
 }

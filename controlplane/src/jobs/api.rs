@@ -119,12 +119,14 @@ pub enum JobRequest {
     Drain(u64),
     /// Takes that back.
     Undrain(u64),
+    /// Starts nothing more on a worker, and lets its runs finish. `undrain` takes that back.
+    Cordon(u64),
 }
 
 impl JobRequest {
     /// Whether nodes of feature level 0 do not know the request or its records.
     pub(crate) fn needs_level_1(&self) -> bool {
-        matches!(self, Self::Start { .. } | Self::CancelAll(_) | Self::CancelBackfill(_))
+        matches!(self, Self::Cordon(_) | Self::Start { .. } | Self::CancelAll(_) | Self::CancelBackfill(_))
     }
 }
 
@@ -147,6 +149,7 @@ impl fmt::Display for JobRequest {
             Self::Resume(job) => write!(f, "resume {job}"),
             Self::Backfill { job, from, to } => write!(f, "backfill {job} {from} {to}"),
             Self::Drain(node) => write!(f, "drain {node}"),
+            Self::Cordon(node) => write!(f, "cordon {node}"),
             Self::Undrain(node) => write!(f, "undrain {node}"),
         }
     }
@@ -226,9 +229,14 @@ pub(super) fn act(
             let range = (scheduler.instant(&job, &from)?, scheduler.last_instant(&job, &to, now)?);
             scheduler.backfill(&job, range, now)
         }
-        JobRequest::Drain(node) => scheduler.drain(WorkerId(node), true).map(|()| Vec::new()),
-        JobRequest::Undrain(node) => scheduler.drain(WorkerId(node), false).map(|()| Vec::new()),
+        JobRequest::Drain(node) => without_runs(scheduler.drain(WorkerId(node), true)),
+        JobRequest::Cordon(node) => without_runs(scheduler.cordon(WorkerId(node))),
+        JobRequest::Undrain(node) => without_runs(scheduler.drain(WorkerId(node), false)),
     }
+}
+
+fn without_runs(outcome: Result<(), super::UnknownWorker>) -> Result<Vec<RunId>, String> {
+    outcome.map(|()| Vec::new()).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::oneshot;
 
+use super::api::JobRequest;
 use super::job_state::{Figures, JobState, lock};
 use super::notifications::Notifier;
 use super::protocol::{Channel, Heartbeat, Order, ProtocolError};
@@ -69,8 +70,8 @@ pub(super) struct Conductor<L> {
 }
 
 impl<L: Log> Conductor<L> {
-    pub(super) fn new(scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
-        let sessions = Sessions::new(&scheduler, shared.clone(), epoch);
+    pub(super) fn new(mut scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
+        let sessions = Sessions::new(&mut scheduler, shared.clone(), epoch);
         // The last successes outlive a restart and a change of the leader.
         for (_, run) in scheduler.state().runs() {
             if let Phase::Ended(Ending::Succeeded, at) = run.phase {
@@ -174,6 +175,11 @@ impl<L: Log> Conductor<L> {
             return;
         }
         for (question, reply) in std::mem::take(&mut self.early) {
+            // The response must name the runs on all workers.
+            if started_job(&question).is_some_and(|job| self.scheduler.awaits_workers(job)) {
+                self.early.push((question, reply));
+                continue;
+            }
             if matches!(question, Question::Jobs) {
                 self.listings.push(Listing::new(reply));
                 continue;
@@ -250,6 +256,15 @@ impl<L: Log> Conductor<L> {
             tracing::warn!("the log of jobs stays long: {error}");
         }
         Ok(())
+    }
+}
+
+/// The job of which a request starts a run.
+fn started_job(question: &Question) -> Option<&str> {
+    let (Question::Act(request) | Question::Submit(_, request)) = question else { return None };
+    match request {
+        JobRequest::Run(job) | JobRequest::Start { job, .. } => Some(job),
+        _ => None,
     }
 }
 

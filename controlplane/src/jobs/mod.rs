@@ -25,6 +25,7 @@ mod replication;
 mod results;
 mod run_result;
 mod scheduler;
+mod secrets;
 mod service;
 mod sessions;
 mod state;
@@ -53,9 +54,10 @@ pub use run_result::RunResult;
 pub use scheduler::PoolStatus;
 pub(crate) use scheduler::RunFilter;
 pub use scheduler::{
-    Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler,
+    Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler, UnknownWorker,
     WorkerStatus,
 };
+pub use secrets::SecretValues;
 pub(crate) use service::Membership;
 pub use service::{JobService, ServiceOptions};
 pub use state::{
@@ -65,5 +67,5 @@ pub use state::{
 pub use submissions::Submission;
 pub(crate) use worker::refused_user;
 pub use worker::{
-    LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, memory_limit, reap,
+    LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, find_container_engine, memory_limit, reap,
 };

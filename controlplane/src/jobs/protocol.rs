@@ -11,7 +11,6 @@
 //! and new fields are optional.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::scheduler::{Launch, Offer};
+use super::secrets::SecretValues;
 use super::state::{Ending, FencingToken, Part, RunId, WorkerId, instant};
 use crate::schedule::{Action, ConcurrencyPolicy, Delivery, JobName};
 
@@ -183,21 +183,19 @@ pub(super) struct Assignment {
     #[serde(with = "instant")]
     pub(super) scheduled: Timestamp,
     pub(super) part: Option<Part>,
+    /// Includes the parameters and the values of upstream steps, as variables or headers.
     pub(super) action: Action,
     pub(super) timeout: Option<Duration>,
     /// Whether the worker must kill the attempt before the scheduler can give it up.
     #[serde(default)]
     pub(super) needs_lease: bool,
-    /// Parameters and values of upstream steps. They override the job's variables.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) env: Vec<(String, String)>,
     #[serde(default, skip_serializing_if = "SecretValues::is_empty")]
     pub(super) secrets: SecretValues,
 }
 
 impl From<Launch> for Assignment {
     fn from(launch: Launch) -> Self {
-        let Launch { run, attempt, token, scheduled, part, spec, env } = launch;
+        let Launch { run, attempt, token, scheduled, part, spec, secrets } = launch;
         let needs_lease = spec.delivery == Delivery::AtMostOnce
             && spec.policy.concurrency != ConcurrencyPolicy::Allow;
         Self {
@@ -210,32 +208,8 @@ impl From<Launch> for Assignment {
             action: spec.action.clone(),
             timeout: spec.timeout,
             needs_lease,
-            env,
-            secrets: SecretValues::default(),
+            secrets,
         }
-    }
-}
-
-/// The values that an attempt gets from Secrets. Workers keep them only in memory.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SecretValues {
-    pub(super) env: Vec<(String, String)>,
-    pub(super) headers: Vec<(String, String)>,
-}
-
-impl SecretValues {
-    fn is_empty(&self) -> bool {
-        self.env.is_empty() && self.headers.is_empty()
-    }
-
-    pub(super) fn values(&self) -> impl Iterator<Item = &str> {
-        self.env.iter().chain(&self.headers).map(|(_, value)| value.as_str())
-    }
-}
-
-impl fmt::Debug for SecretValues {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} secret values", self.values().count())
     }
 }
 

@@ -28,7 +28,7 @@ use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler};
 use super::state::State;
 use super::transport::NodeTransport;
-use super::worker::{Context, OwnListeners, Trusted, WorkerThread};
+use super::worker::{Context, OwnListeners, Trusted, WorkerThread, find_container_engine};
 use crate::peer_services::{JOB_CALLS, JOBS};
 use crate::roster::Jobs;
 use crate::runtime::start_runtime;
@@ -248,6 +248,7 @@ impl JobService {
                 identity: identity.to_owned(),
                 own_listeners: self.shared.own_listeners.clone(),
                 reaper: Default::default(),
+                engine: find_container_engine(),
                 trusted: options.trusted.clone(),
                 is_dry_run: options.starts_nothing,
                 output_limit: options.output_limit,

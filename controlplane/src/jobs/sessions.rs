@@ -17,6 +17,11 @@ const LOG_TARGET: &str = "controlplane::jobs::conductor";
 /// A longer gap between two ticks means that this thread was stalled, which says nothing about workers.
 const MAX_TICK: Duration = Duration::from_millis(1_100);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Time in which the live workers connect to a new scheduler.
+const RECONNECT_TIME: Duration = Duration::from_secs(5);
+/// Absence after which the cordon of a light worker is forgotten.
+const CORDON_EXPIRY: Duration = Duration::from_secs(7 * 86_400);
+const CORDON_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Expired workers that are logged one by one at a time.
 const MAX_LOGGED: usize = 10;
 
@@ -31,6 +36,9 @@ pub(super) struct Sessions {
     uptime: Duration,
     last_tick: Instant,
     next_expiry: Duration,
+    /// Since when each closed light worker is known to be absent.
+    absent: HashMap<WorkerId, Duration>,
+    next_cordon_check: Duration,
 }
 
 #[derive(Clone, Copy)]
@@ -41,7 +49,9 @@ struct Lease {
 
 impl Sessions {
     /// Grants a full lease to each worker that has running attempts.
-    pub(super) fn new(scheduler: &Scheduler, shared: Arc<JobState>, epoch: u64) -> Self {
+    pub(super) fn new(scheduler: &mut Scheduler, shared: Arc<JobState>, epoch: u64) -> Self {
+        // The first scheduler of a cluster inherits no workers.
+        scheduler.set_awaiting_workers(epoch > 1);
         let lease = Lease { renewed: Duration::ZERO, timeout: shared.options.worker_timeout };
         Self {
             shared,
@@ -52,6 +62,8 @@ impl Sessions {
             uptime: Duration::ZERO,
             last_tick: Instant::now(),
             next_expiry: Duration::ZERO,
+            absent: HashMap::new(),
+            next_cordon_check: CORDON_CHECK_INTERVAL,
         }
     }
 
@@ -153,6 +165,12 @@ impl Sessions {
         }
         self.next_expiry = self.uptime + EXPIRY_INTERVAL;
         let uptime = self.uptime;
+        if uptime >= RECONNECT_TIME {
+            scheduler.set_awaiting_workers(false);
+        }
+        if uptime >= self.next_cordon_check {
+            self.expire_cordons(scheduler);
+        }
         let expired: Vec<_> =
             self.leases.extract_if(|_, lease| uptime - lease.renewed > lease.timeout).collect();
         for (worker, lease) in expired.iter().take(MAX_LOGGED) {
@@ -165,6 +183,20 @@ impl Sessions {
         for (worker, _) in expired {
             self.close(worker);
             scheduler.give_up(worker, now);
+        }
+    }
+
+    /// Most light workers never return, and their cordons would pile up in the state.
+    fn expire_cordons(&mut self, scheduler: &mut Scheduler) {
+        self.next_cordon_check = self.uptime + CORDON_CHECK_INTERVAL;
+        let closed = scheduler.state().drained().iter();
+        let absent = closed.filter(|id| id.is_light() && !self.leases.contains_key(id));
+        let since = |id: &WorkerId| (*id, self.absent.get(id).copied().unwrap_or(self.uptime));
+        self.absent = absent.map(since).collect();
+        for (worker, since) in &self.absent {
+            if self.uptime - *since >= CORDON_EXPIRY {
+                let _ = scheduler.drain(*worker, false);
+            }
         }
     }
 }

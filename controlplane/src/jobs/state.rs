@@ -276,6 +276,8 @@ pub enum Change {
     Documents(u64),
     /// Nothing begins on a worker any more, or it does again.
     Drain(WorkerId, bool),
+    /// Closes a worker like `Drain`, but its attempts were left to finish. Needs feature level 1.
+    Cordon(WorkerId),
     /// What a log that was made shorter begins with: the highest numbers so far,
     Counters(RunId, FencingToken),
     /// its jobs,
@@ -327,6 +329,8 @@ pub struct State {
     last_token: FencingToken,
     documents: u64,
     drained: BTreeSet<WorkerId>,
+    /// The workers in `drained` that are only cordoned.
+    cordoned: BTreeSet<WorkerId>,
     outputs: OutputBudget,
     notifications: Notifications,
     submissions: Submissions,
@@ -342,6 +346,7 @@ impl Default for State {
             last_token: FencingToken(0),
             documents: 0,
             drained: BTreeSet::new(),
+            cordoned: BTreeSet::new(),
             outputs: OutputBudget::default(),
             notifications: Notifications::default(),
             submissions: Submissions::default(),
@@ -511,12 +516,19 @@ impl State {
         &self.drained
     }
 
+    /// Whether a closed worker is cordoned, and not drained.
+    #[must_use]
+    pub fn is_cordoned(&self, worker: WorkerId) -> bool {
+        self.cordoned.contains(&worker)
+    }
+
     /// Changes that make this state out of none.
     pub fn snapshot(&self) -> impl Iterator<Item = Change> {
         let counters = [Change::Counters(self.last_run, self.last_token)].into_iter();
         let documents = Some(Change::Documents(self.documents)).filter(|_| self.documents > 0);
         let drained = self.drained.iter().map(|worker| Change::Drain(*worker, true));
         let counters = counters.chain(documents).chain(drained);
+        let counters = counters.chain(self.cordoned.iter().copied().map(Change::Cordon));
         // Its runs come after it, and enter its lists then.
         let jobs = self.jobs.iter();
         let jobs =
@@ -564,8 +576,11 @@ impl State {
             Change::Open(run, open) => self.with_run(run, |run| run.open = open),
             Change::Forget(run) => self.forget(run),
             Change::Documents(revision) => self.documents = revision,
-            Change::Drain(worker, true) => _ = self.drained.insert(worker),
-            Change::Drain(worker, false) => _ = self.drained.remove(&worker),
+            Change::Drain(worker, is_drained) => {
+                self.cordoned.remove(&worker);
+                _ = if is_drained { self.drained.insert(worker) } else { self.drained.remove(&worker) };
+            }
+            Change::Cordon(worker) => _ = (self.drained.insert(worker), self.cordoned.insert(worker)),
             Change::Counters(run, token) => (self.last_run, self.last_token) = (run, token),
             Change::Job(name, record) => self.jobs.insert(&name, &record.pack()),
             Change::Run(id, mut run) => {

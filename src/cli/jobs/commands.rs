@@ -3,7 +3,7 @@
 use clap::Args;
 use controlplane::api::{Client, jobs as client};
 use controlplane::jobs::{
-    JobAnswer, JobList, JobRequest, JobStatus, PoolList, RunList, RunStatus, WorkerList,
+    JobAnswer, JobList, JobRequest, JobStatus, PoolList, RunList, RunStatus, WorkerId, WorkerList,
 };
 use controlplane::table::table;
 use jiff::{SignedDuration, Timestamp};
@@ -117,6 +117,13 @@ pub(crate) fn workers(show: Show) -> Result<(), String> {
             labels.collect::<Vec<_>>().join(","),
         ]
     }));
+    // Only light workers have names.
+    if workers.iter().any(|worker| worker.offer.name.is_some()) {
+        let names = workers.iter().map(|worker| worker.offer.name.as_deref().unwrap_or("-"));
+        for (row, name) in rows.iter_mut().zip(["NAME"].into_iter().chain(names)) {
+            row.insert(1, name.escape_debug().to_string());
+        }
+    }
     say(&table(&rows))
 }
 
@@ -149,10 +156,11 @@ pub(crate) fn request(asked: &JobRequest, server: &Server) -> Result<(), String>
     say(&match (asked, &runs[..]) {
         (JobRequest::Pause(job), _) => format!("{job} is paused\n"),
         (JobRequest::Resume(job), _) => format!("{job} goes on\n"),
-        (JobRequest::Drain(0), _) => "nothing more begins on this node\n".into(),
-        (JobRequest::Drain(node), _) => format!("nothing more begins on node {node}\n"),
-        (JobRequest::Undrain(0), _) => "this node runs jobs again\n".into(),
-        (JobRequest::Undrain(node), _) => format!("node {node} runs jobs again\n"),
+        (JobRequest::Drain(node), _) => format!("nothing more begins on {}\n", WorkerId(*node)),
+        (JobRequest::Cordon(node), _) => {
+            format!("{} is cordoned: its runs finish, and nothing more begins\n", WorkerId(*node))
+        }
+        (JobRequest::Undrain(node), _) => format!("{} runs jobs again\n", WorkerId(*node)),
         (JobRequest::Cancel(run), _) => format!("run {run} is ending\n"),
         (JobRequest::CancelAll(job) | JobRequest::CancelBackfill(job), _) => {
             format!("cancelled runs of {job}: {}\n", runs.len())

@@ -5,6 +5,7 @@ mod follow;
 mod import;
 mod next;
 mod streams;
+pub(crate) mod workers;
 
 use std::process::ExitCode;
 
@@ -71,11 +72,11 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         JobCommand::Pause { job, server } => commands::request(&JobRequest::Pause(job), &server),
         JobCommand::Resume { job, server } => commands::request(&JobRequest::Resume(job), &server),
         JobCommand::Workers(show) => commands::workers(show),
-        JobCommand::Drain { node, server } => commands::request(&JobRequest::Drain(node), &server),
-        JobCommand::Undrain { node, server } => {
-            commands::request(&JobRequest::Undrain(node), &server)
+        JobCommand::Cordon(target) => target.request(JobRequest::Cordon),
+        JobCommand::Drain(target) => target.request(JobRequest::Drain),
+        JobCommand::Uncordon(target) | JobCommand::Undrain(target) => {
+            target.request(JobRequest::Undrain)
         }
-        JobCommand::Pools(show) => commands::pools(show),
         JobCommand::Cancel { run, all: true, server } => {
             commands::request(&JobRequest::CancelAll(run), &server)
         }

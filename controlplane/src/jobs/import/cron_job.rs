@@ -1,4 +1,4 @@
-//! CronJobs of Kubernetes: their container's command, without its image.
+//! Converts the CronJobs of Kubernetes.
 
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ const ALIKE: [&str; 7] = [
 
 /// Fields that change what a job does, and have no equal: of the container, its pod and the job.
 const LEFT_OUT: [&[&str]; 3] = [
-    &["envFrom", "volumeMounts", "lifecycle"],
+    &["volumeMounts", "lifecycle"],
     &["initContainers", "affinity"],
     &["completions", "parallelism", "podFailurePolicy"],
 ];
@@ -60,8 +60,6 @@ fn job(name: &str, cron_job: &Value, notes: &mut Vec<String>) -> Result<Value, S
     if !fields.is_empty() {
         notes.push(format!("{name}: left out: {}", fields.join(", ")));
     }
-    let image = container["image"].as_str().unwrap_or("its image");
-    notes.push(format!("{name}: the command runs on the node itself, not in {image}"));
     spec["command"] = command(name, container, notes)?;
     if let Some(limits) = limits(name, &container["resources"]["limits"], notes) {
         spec["command"]["limits"] = limits;
@@ -166,32 +164,79 @@ fn is_set(value: &Value) -> bool {
 }
 
 fn command(name: &str, container: &Value, notes: &mut Vec<String>) -> Result<Value, String> {
-    let words = |field: &str| container[field].as_array().cloned().unwrap_or_default();
+    let mut command = environment(name, container, notes);
+    let words = |field: &str| -> Vec<String> {
+        let words = items(&container[field]).iter();
+        let word = |it: &Value| it.as_str().map_or_else(|| it.to_string(), str::to_owned);
+        words.map(|it| expanded(&word(it), &command["env"])).collect()
+    };
     let (program, arguments) = (words("command"), words("args"));
-    if program.is_empty() {
-        return Err("its container has no command: that of an image cannot be known".into());
-    }
-    let argv = [program, arguments].concat();
-    let mut command = json!({ "argv": argv });
-    for variable in words("env") {
-        let variable_name = variable["name"].as_str().unwrap_or_default();
-        match variable["value"].as_str() {
-            Some(value) => {
-                // Kubernetes expands the variables that come earlier in the list.
-                let value = expanded(value, &command["env"]);
-                command["env"][variable_name] = value.into();
-            }
-            None => notes.push(format!("{name}: the variable {variable_name} has no value here")),
+    let values = command["env"].as_object().into_iter().flatten().filter_map(|it| it.1.as_str());
+    let texts: Vec<&str> = program.iter().chain(&arguments).map(String::as_str).chain(values).collect();
+    for variable in items(&command["envFrom"]).iter().filter_map(|it| it["name"].as_str()) {
+        if texts.iter().any(|text| text.contains(&format!("$({variable})"))) {
+            notes.push(format!(
+                "{name}: $({variable}) is not replaced, since its value is in a Secret; read \
+                 ${variable} in a shell instead"
+            ));
         }
+    }
+    match (container["image"].as_str(), program.is_empty()) {
+        (None, true) => return Err("its container has neither an image nor a command".into()),
+        (None, false) => notes.push(format!("{name}: it has no image, and runs on the node itself")),
+        (Some(image), _) => {
+            notes.push(format!("{name}: it needs a worker with Podman or Docker, for {image}"));
+            command["image"] = image.into();
+        }
+    }
+    if !program.is_empty() {
+        command["argv"] = [program, arguments].concat().into();
+    } else if !arguments.is_empty() {
+        command["args"] = arguments.into();
     }
     if let Some(directory) = container["workingDir"].as_str() {
         command["directory"] = directory.into();
     }
-    let env = command["env"].clone();
-    for word in command["argv"].as_array_mut().into_iter().flatten() {
-        *word = expanded(word.as_str().unwrap_or_default(), &env).into();
-    }
     Ok(command)
+}
+
+/// The fields `env` and `envFrom` of a command.
+fn environment(name: &str, container: &Value, notes: &mut Vec<String>) -> Value {
+    let (mut command, mut sources) = (json!({}), Vec::new());
+    for source in items(&container["envFrom"]) {
+        let Some(secret) = source["secretRef"]["name"].as_str() else {
+            let config_map = source["configMapRef"]["name"].as_str().unwrap_or_default();
+            notes.push(format!("{name}: left out: the variables of ConfigMap {config_map}"));
+            continue;
+        };
+        let mut entry = json!({"secretRef": {"name": secret}});
+        if let Some(prefix) = source["prefix"].as_str() {
+            entry["prefix"] = prefix.into();
+        }
+        sources.push(entry);
+    }
+    for variable in items(&container["env"]) {
+        let (key, from) = (variable["name"].as_str().unwrap_or_default(), &variable["valueFrom"]);
+        let secret = &from["secretKeyRef"];
+        if secret.is_object() {
+            let secret = json!({"name": secret["name"], "key": secret["key"]});
+            sources.push(json!({"name": key, "secretKeyRef": secret}));
+        } else if let Some(value) = variable["value"].as_str() {
+            // Kubernetes expands the variables that come earlier in the list.
+            let value = expanded(value, &command["env"]);
+            command["env"][key] = value.into();
+        } else {
+            notes.push(format!("{name}: the variable {key} has no value here"));
+        }
+    }
+    if !sources.is_empty() {
+        command["envFrom"] = sources.into();
+    }
+    command
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// What a container may use, as far as a command has such a limit.

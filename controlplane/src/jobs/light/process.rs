@@ -14,7 +14,7 @@ use super::data_dir::DataDir;
 use super::transport::LightTransport;
 use crate::jobs::scheduler::Offer;
 use crate::jobs::state::WorkerId;
-use crate::jobs::worker::{Context, Trusted, Worker};
+use crate::jobs::worker::{Context, Trusted, Worker, find_container_engine};
 use crate::light::{LightClient, LightJoin, Role};
 
 /// How often the known nodes are compared with those in the data directory.
@@ -121,6 +121,7 @@ impl LightWorker {
             identity: directory.mark(),
             own_listeners: Arc::default(),
             reaper: Default::default(),
+            engine: find_container_engine(),
             trusted,
             is_dry_run: false,
         };

@@ -12,6 +12,8 @@ mod alerts;
 mod cancellation;
 mod concurrency;
 mod due;
+mod every_node;
+mod fleet;
 mod graphs;
 mod history;
 mod known;
@@ -21,6 +23,7 @@ mod overdue;
 mod parameters;
 mod places;
 mod queue;
+mod ranking;
 mod reasons;
 mod requests;
 mod restore;
@@ -41,23 +44,26 @@ use jiff::{SignedDuration, Timestamp};
 pub use self::concurrency::PoolStatus;
 use self::concurrency::Slots;
 pub(in crate::jobs) use self::due::next_look;
+use self::fleet::Fleet;
 use self::graphs::{Graph, GraphProgress};
 use self::known::SharedKnownJobs;
 use self::overdue::Deadlines;
-pub use self::places::Presence;
+pub use self::places::{Presence, UnknownWorker};
 use self::queue::{Queue, Turn};
 pub(super) use self::reasons::NO_WORKER;
 pub use self::reasons::{JobStatus, RunStatus, WorkerStatus};
 use self::restore::PendingPauses;
 pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;
+use self::returning::GivenUp;
 pub(crate) use self::run_pages::RunFilter;
 use self::watched::Watched;
 pub use self::workers::Offer;
-use self::workers::{Need, Workers, kind};
+use self::workers::{Demand, kind};
 use super::run_result::RunResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::timetable::Timetable;
+use super::secrets::SecretValues;
 use super::state::{
     Cause, Change, DroppedRun, Ending, FencingToken, Part, Phase, Run, RunId, State, WorkerId,
 };
@@ -98,8 +104,8 @@ pub struct Launch {
     pub part: Option<Part>,
     /// What to do.
     pub spec: Arc<JobSpec>,
-    /// Environment variables beside those of the job: parameters, and values of upstream steps.
-    pub env: Vec<(String, String)>,
+    /// The values of the job's Secrets.
+    pub secrets: SecretValues,
 }
 
 /// A run that has ended. The history may have dropped it already.
@@ -163,7 +169,7 @@ impl Lateness {
 struct Try {
     run: RunId,
     worker: WorkerId,
-    need: Need,
+    demand: Demand,
 }
 
 /// See the module's text.
@@ -178,7 +184,8 @@ pub struct Scheduler {
     timetables: [Timetable; 2],
     /// Jobs that are due and wait for the end of a run.
     held: HashSet<JobName>,
-    workers: Workers,
+    workers: Fleet,
+    given_up: GivenUp,
     /// Runs that wait for an instant.
     later: BTreeSet<(Timestamp, RunId)>,
     /// Runs that wait for a place.
@@ -265,7 +272,8 @@ impl Scheduler {
             graphs: HashMap::new(),
             timetables: Default::default(),
             held: HashSet::new(),
-            workers: Workers::default(),
+            workers: Fleet::default(),
+            given_up: GivenUp::default(),
             later: BTreeSet::new(),
             queue: Queue::default(),
             turns: HashMap::new(),
@@ -505,6 +513,7 @@ impl Scheduler {
             self.enqueue(run);
             self.watch_deadline(run);
         }
+        self.split_for_workers(first);
         for old in older {
             self.stop(old, format!("replaced by run {}", first.0), now);
         }

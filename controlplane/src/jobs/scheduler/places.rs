@@ -3,15 +3,16 @@
 //! What was committed as running is running until its worker says otherwise, or is lost. `delivery`
 //! decides then.
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::queue::Head;
-use super::workers::{Need, Worker};
+use super::workers::{Demand, Need, Target};
 use super::{Effect, LATE, Launch, Offer, Scheduler, Try};
 use crate::jobs::protocol::AttemptResult;
 use crate::jobs::run_result::RunResult;
+use crate::jobs::secrets::SecretValues;
 use crate::jobs::state::{
     Cause, Change, Destination, Ending, FencingToken, Phase, Run, RunId, WorkerId,
 };
@@ -32,15 +33,19 @@ pub struct Presence {
     pub kept: Vec<RunId>,
 }
 
+/// A request names a worker that the scheduler does not know.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0} is no worker; `corelane job workers` lists them")]
+pub struct UnknownWorker(WorkerId);
+
 impl Scheduler {
     /// A worker was heard for the first time, or after it was lost, or started anew.
     pub fn join(&mut self, id: WorkerId, presence: &Presence, now: Timestamp) {
-        if self.workers.0.contains_key(&id) {
+        if self.workers.get(id).is_some() {
             self.lose(id, "its node was started anew during the run", now);
         }
         let Presence { session, tries, .. } = presence;
-        let worker = Worker { session: *session, ..Worker::default() };
-        self.workers.0.insert(id, worker);
+        self.workers.add(id, *session);
         for run in self.unconfirmed.remove(&id).unwrap_or_default() {
             let Some((token, same)) = self.running_on(run, id).map(|it| (it.0, it.1 == *session))
             else {
@@ -66,17 +71,13 @@ impl Scheduler {
 
     /// What a worker offers now.
     pub fn update_offer(&mut self, id: WorkerId, offer: &Offer, is_ending: bool) {
-        let is_drained = self.state.drained().contains(&id);
-        let Some(worker) = self.workers.0.get_mut(&id) else { return };
-        worker.is_closed = is_ending || is_drained;
-        if worker.offer != *offer {
-            worker.offer = offer.clone();
-        }
+        self.workers.set_closed(id, is_ending || self.state.drained().contains(&id));
+        self.workers.set_offer(id, offer);
     }
 
     /// A worker is silent, or has ended: what ran there may start again elsewhere.
     pub fn lose(&mut self, id: WorkerId, why: &str, now: Timestamp) {
-        self.workers.0.remove(&id);
+        self.workers.remove(id);
         let tries = self.tries.iter().filter(|(_, it)| it.worker == id);
         let tries: Vec<_> = tries.map(|(token, it)| (*token, it.run)).collect();
         tries.iter().for_each(|(token, _)| _ = self.tries.remove(token));
@@ -84,7 +85,8 @@ impl Scheduler {
         runs.extend(self.unconfirmed.remove(&id).unwrap_or_default());
         runs.sort_unstable();
         for run in runs {
-            if self.running_on(run, id).is_some() {
+            if let Some((token, _)) = self.running_on(run, id) {
+                self.given_up.insert(token, run);
                 self.over(run, Ending::Unknown, why.to_owned(), now);
             }
         }
@@ -98,7 +100,7 @@ impl Scheduler {
     /// How many workers there are, as far as they were heard.
     #[must_use]
     pub fn heard(&self) -> usize {
-        self.workers.0.len()
+        self.workers.ids().len()
     }
 
     /// Whether anybody runs programs, and sends requests.
@@ -129,25 +131,39 @@ impl Scheduler {
 
     /// A try is over. [`Ending::Unknown`] is for one that nobody knows of any more.
     pub fn report(&mut self, token: FencingToken, ending: Ending, detail: String, now: Timestamp) {
-        let Some(Try { run, worker, need }) = self.tries.remove(&token) else { return };
-        self.workers.give_back(worker, &need);
+        let Some(Try { run, worker, demand }) = self.tries.remove(&token) else { return };
+        self.workers.give_back(worker, &demand);
         self.over(run, ending, detail, now);
     }
 
-    /// Has nothing more begin on a worker, and what may run twice run elsewhere; or takes that back.
+    /// Starts no further attempts on a worker, and lets its running ones finish.
     ///
     /// # Errors
     /// When there is no such worker.
-    pub fn drain(&mut self, id: WorkerId, is_drained: bool) -> Result<(), String> {
-        if !self.workers.0.contains_key(&id) && !self.state.drained().contains(&id) {
-            return Err(format!("{id} is no worker; `corelane job workers` lists them"));
+    pub fn cordon(&mut self, id: WorkerId) -> Result<(), UnknownWorker> {
+        self.check_worker(id)?;
+        if !self.state.is_cordoned(id) {
+            self.record(Change::Cordon(id));
         }
-        if self.state.drained().contains(&id) != is_drained {
+        self.workers.set_closed(id, true);
+        Ok(())
+    }
+
+    fn check_worker(&self, id: WorkerId) -> Result<(), UnknownWorker> {
+        let is_known = self.workers.get(id).is_some() || self.state.drained().contains(&id);
+        is_known.then_some(()).ok_or(UnknownWorker(id))
+    }
+
+    /// Closes a worker and moves its `atLeastOnce` runs to others, or opens a closed one again.
+    ///
+    /// # Errors
+    /// When there is no such worker.
+    pub fn drain(&mut self, id: WorkerId, is_drained: bool) -> Result<(), UnknownWorker> {
+        self.check_worker(id)?;
+        if self.state.drained().contains(&id) != is_drained || self.state.is_cordoned(id) {
             self.record(Change::Drain(id, is_drained));
         }
-        if let Some(worker) = self.workers.0.get_mut(&id) {
-            worker.is_closed = is_drained;
-        }
+        self.workers.set_closed(id, is_drained);
         let moves = |it: &&Try| {
             let spec = self.state.run(it.run).and_then(|run| self.known(&run.job));
             it.worker == id && spec.is_some_and(|it| it.spec.delivery == Delivery::AtLeastOnce)
@@ -169,12 +185,12 @@ impl Scheduler {
     pub(super) fn confirm(&mut self, id: RunId, token: FencingToken, worker: WorkerId) {
         let Some(run) = self.state.run(id) else { return };
         let Some(known) = self.known(&run.job) else { return };
-        let need = Need::of(&known.spec);
-        self.workers.take(worker, &need);
+        let demand = Demand::of(&known.spec);
+        self.workers.take(worker, &demand);
         if run.cancelled {
             self.effects.push(Effect::Stop(worker, token));
         }
-        self.tries.insert(token, Try { run: id, worker, need });
+        self.tries.insert(token, Try { run: id, worker, demand });
     }
 
     /// It was to be launched, and its worker has never heard of it: that was no try.
@@ -185,7 +201,7 @@ impl Scheduler {
             return self.end(id, Ending::Cancelled, why, now);
         }
         let failures = run.failures;
-        let detail = "it was not begun before another node took over".into();
+        let detail = "it was not begun before another node took over, or its worker left".into();
         self.record(Change::Retry { run: id, at: now, failures, detail });
         self.enqueue(id);
     }
@@ -196,24 +212,35 @@ impl Scheduler {
             self.later.pop_first();
             let run = self.state.run(id).filter(|_| self.has_place(id, at));
             if let Some((run, known)) = run.and_then(|run| Some((run, self.known(&run.job)?))) {
-                let need = Need::of(&known.spec).avoiding(&run.workers);
+                let need = Need::of(&known.spec, run);
                 self.queue.insert(need, known.spec.placement.priority, at, id);
             }
         }
         self.workers.release_reservations();
-        // Capacity only shrinks in this loop, so a need without a place is not tried again.
-        let mut full = HashSet::new();
-        while let Some(Head { need, priority, since, run }) = self.queue.first(&full) {
-            if !self.has_place(run, since) {
-                self.queue.pop(&need);
-            } else if let Some(worker) = self.workers.place(&need, priority) {
-                self.queue.pop(&need);
-                self.launch(run, worker, now);
-            } else {
-                self.workers.reserve(&need, priority, run);
-                full.insert(need);
+        // Capacity only shrinks in this loop, so a need without a worker is not tried again.
+        let mut heads = self.queue.heads();
+        while let Some(Reverse(((Reverse(priority), since, run), need))) = heads.pop() {
+            if !self.has_place(run, since) || self.dispatch(run, &need, priority, now) {
+                heads.extend(self.queue.pop(&need).map(|next| Reverse((next, need))));
             }
         }
+    }
+
+    /// Tries to give a run to a worker, and returns whether the run leaves its queue.
+    fn dispatch(&mut self, run: RunId, need: &Need, priority: i32, now: Timestamp) -> bool {
+        if let Some(worker) = self.workers.place(need, priority) {
+            self.launch(run, (worker, need), now);
+            return true;
+        }
+        let has_left = match need.target {
+            Target::Any => false,
+            Target::Every => self.split_for_workers(run),
+            Target::Only(worker) => self.end_if_stranded(run, (worker, need), now),
+        };
+        if !has_left {
+            self.workers.reserve(need, priority, run);
+        }
+        has_left
     }
 
     /// Whether this is the place of a run: it may have got another one, or be between two tries.
@@ -227,13 +254,15 @@ impl Scheduler {
         self.state.run(id).filter(waits).is_some_and(|run| self.has_turn(id, run))
     }
 
-    fn launch(&mut self, id: RunId, worker: WorkerId, now: Timestamp) {
+    fn launch(&mut self, id: RunId, (worker, need): (WorkerId, &Need), now: Timestamp) {
         if !self.may_start(id) || self.park_without_slot(id) {
             // It waits for another run from here on.
             self.turns.remove(&id);
             return;
         }
-        let Some(id) = self.in_time(id, now) else { return };
+        // A later run may take the turn, but not the worker of one part.
+        let is_usable = |timely: &RunId| *timely == id || need.target == Target::Any;
+        let Some(id) = self.in_time(id, now).filter(is_usable) else { return };
         let Some(run) = self.state.run(id) else { return };
         let Some(spec) = self.known(&run.job).map(|known| known.spec.clone()) else { return };
         let (token, scheduled) = (self.state.next_token(), run.scheduled);
@@ -244,16 +273,21 @@ impl Scheduler {
             self.counts.lateness.add(delay.max(SignedDuration::ZERO));
         }
         self.counts.started += 1;
-        let session = self.workers.0.get(&worker).map_or(0, |worker| worker.session);
+        let session = self.workers.get(worker).map_or(0, |worker| worker.session);
         let to = Destination { worker, session };
         self.record(Change::Launch { run: id, token, at: now, to });
-        let need = Need::of(&spec);
-        self.workers.take(worker, &need);
-        self.tries.insert(token, Try { run: id, worker, need });
+        let demand = Demand::of(&spec);
+        self.workers.take(worker, &demand);
+        self.tries.insert(token, Try { run: id, worker, demand });
         // Others may be due since it began to wait.
         self.has_changed(&spec.name);
         let spec = self.with_parameters(id, spec);
-        let launch = Launch { run: id, attempt, token, scheduled, part, spec, env: Vec::new() };
-        self.effects.push(Effect::Launch(worker, launch));
+        match SecretValues::resolve(&spec, self.jobs.context()) {
+            Ok(secrets) => {
+                let launch = Launch { run: id, attempt, token, scheduled, part, spec, secrets };
+                self.effects.push(Effect::Launch(worker, launch));
+            }
+            Err(error) => self.report(token, Ending::Failed, error.to_string(), now),
+        }
     }
 }

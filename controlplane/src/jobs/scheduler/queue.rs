@@ -3,7 +3,7 @@
 //! Runs that need the same are in one queue, so that what has no place now is asked about once.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, BinaryHeap, HashMap};
 
 use jiff::Timestamp;
 
@@ -30,30 +30,19 @@ impl Queue {
         self.0.entry(need).or_default().insert((Reverse(priority), since, run));
     }
 
-    /// The first run whose need is not in `skipped`.
-    pub(super) fn first(&self, skipped: &HashSet<Need>) -> Option<Head> {
-        let open = self.0.iter().filter(|(need, _)| !skipped.contains(need));
-        let heads = open.filter_map(|(need, runs)| Some((*runs.first()?, need)));
-        let ((Reverse(priority), since, run), need) = heads.min()?;
-        Some(Head { need: need.clone(), priority, since, run })
+    /// The first run of each need. The heap yields the next one to start.
+    pub(super) fn heads(&self) -> BinaryHeap<Reverse<(Place, Need)>> {
+        self.0.iter().filter_map(|(need, runs)| Some(Reverse((*runs.first()?, need.clone())))).collect()
     }
 
-    /// Removes the first run with this need.
-    pub(super) fn pop(&mut self, need: &Need) {
-        if let Some(runs) = self.0.get_mut(need) {
-            runs.pop_first();
-            if runs.is_empty() {
-                self.0.remove(need);
-            }
+    /// Removes the first run with this need, and returns the place of the next one.
+    pub(super) fn pop(&mut self, need: &Need) -> Option<Place> {
+        let runs = self.0.get_mut(need)?;
+        runs.pop_first();
+        let next = runs.first().copied();
+        if next.is_none() {
+            self.0.remove(need);
         }
+        next
     }
-}
-
-/// The run that is next to start.
-pub(super) struct Head {
-    pub(super) need: Need,
-    pub(super) priority: i32,
-    /// Its [`Turn::place`].
-    pub(super) since: Timestamp,
-    pub(super) run: RunId,
 }

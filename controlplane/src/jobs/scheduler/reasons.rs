@@ -103,7 +103,7 @@ pub struct RunStatus {
 pub struct WorkerStatus {
     /// Its node; 0 for one that is alone.
     pub node: u64,
-    /// `Ready`, `Drained`, `Ending` or `Silent`.
+    /// `Ready`, `Cordoned`, `Drained`, `Ending` or `Silent`.
     pub state: String,
     /// Tries that it has.
     pub running: u32,
@@ -153,14 +153,16 @@ impl Scheduler {
     pub fn worker_list(&self) -> Vec<WorkerStatus> {
         let drained = self.state.drained();
         let silent = self.unconfirmed.keys().chain(drained);
-        let silent = silent.filter(|id| !self.workers.0.contains_key(id));
-        let mut ids: Vec<WorkerId> = self.workers.0.keys().chain(silent).copied().collect();
+        // A light worker that is gone may never return. It stays closed if it does.
+        let silent = silent.filter(|id| !id.is_light() || self.unconfirmed.contains_key(id));
+        let mut ids: Vec<WorkerId> = self.workers.ids().chain(silent.copied()).collect();
         ids.sort_unstable();
         ids.dedup();
         let status = |id: WorkerId| {
-            let worker = self.workers.0.get(&id).cloned();
+            let worker = self.workers.get(id).cloned();
             let state = match &worker {
                 None => "Silent",
+                Some(_) if self.state.is_cordoned(id) => "Cordoned",
                 Some(_) if drained.contains(&id) => "Drained",
                 Some(worker) if worker.is_closed => "Ending",
                 Some(_) => "Ready",
@@ -305,7 +307,7 @@ impl Scheduler {
                 format!("try {} comes at {at}: {}", run.failures + 1, run.detail)
             }
             _ => {
-                let why = self.workers.why_full(&Need::of(spec), spec.placement.priority);
+                let why = self.workers.why_full(&Need::of(spec, run), spec.placement.priority);
                 self.why_without_slot(id, run).or(why).unwrap_or_else(|| "it starts now".into())
             }
         }

@@ -1,12 +1,12 @@
 //! Attempts of a worker that was given up and returns. They count unless a newer attempt has started.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
 
 use super::{Effect, Scheduler};
-use crate::jobs::state::{Change, Ending, FencingToken, Phase, Run, RunId, WorkerId};
+use crate::jobs::state::{Change, Ending, FencingToken, Phase, Run, RunId, State, WorkerId};
 use crate::schedule::ConcurrencyPolicy;
 
 /// The detail of a run whose worker was given up. It is stored, and marks the attempts that may still count.
@@ -15,6 +15,32 @@ const SILENT: &str = "its node was silent for too long";
 const IMMEDIATE_REPEATS: u32 = 2;
 /// The backoff doubles from one second to 32.
 const MAX_BACKOFF_EXPONENT: u32 = 5;
+
+/// Size at which [`GivenUp`] drops its outdated entries, by reading the state again.
+const MAX_INDEXED: usize = 1_000_000;
+
+/// An index of the runs whose attempts may have been given up. It is built on first use.
+#[derive(Debug, Default)]
+pub(super) struct GivenUp(Option<HashMap<FencingToken, RunId>>);
+
+impl GivenUp {
+    pub(super) fn insert(&mut self, token: FencingToken, run: RunId) {
+        self.0.take_if(|index| index.len() >= MAX_INDEXED);
+        self.0.iter_mut().for_each(|index| _ = index.insert(token, run));
+    }
+
+    fn find(&mut self, token: FencingToken, state: &State) -> Option<RunId> {
+        let index = self.0.get_or_insert_with(|| {
+            let runs = state.runs().filter(|(_, run)| is_given_up(run));
+            runs.filter_map(|(id, run)| Some((run.token?, id))).collect()
+        });
+        index.get(&token).copied()
+    }
+}
+
+fn is_given_up(run: &Run) -> bool {
+    matches!(run.phase, Phase::Waiting(_) | Phase::Ended(Ending::Unknown, _)) && run.detail == SILENT
+}
 
 /// The wait before a lost attempt is repeated. A run may itself be what brings its nodes down.
 pub(super) fn backoff(run: &Run) -> Duration {
@@ -38,15 +64,11 @@ impl Scheduler {
         tokens: &HashSet<FencingToken>,
         now: Timestamp,
     ) {
-        if tokens.iter().all(|token| self.tries.contains_key(token)) {
-            return;
-        }
-        let is_given_up = |run: &Run| {
-            matches!(run.phase, Phase::Waiting(_) | Phase::Ended(Ending::Unknown, _))
-                && run.detail == SILENT
-        };
-        let runs = self.state.runs().filter(|(_, run)| is_given_up(run) && run.worker() == worker);
-        let runs = runs.filter_map(|(id, run)| {
+        let unknown = tokens.iter().filter(|token| !self.tries.contains_key(token));
+        let ids: BTreeSet<RunId> =
+            unknown.filter_map(|token| self.given_up.find(*token, &self.state)).collect();
+        let runs = ids.into_iter().filter_map(|id| {
+            let run = self.state.run(id).filter(|it| is_given_up(it) && it.worker() == worker)?;
             Some((id, run.clone(), run.token.filter(|token| tokens.contains(token))?))
         });
         for (id, run, token) in runs.collect::<Vec<_>>() {

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
+use super::command::CommandAttempt;
 use super::mask::Masker;
 use super::output::Output;
 use super::step_outputs::OutputsFile;
-use super::{Context, command, output_path, request};
+use super::{Context, output_path, request};
 use crate::jobs::protocol::{Assignment, AttemptResult};
 use crate::jobs::state::Ending;
 use crate::schedule::{Action, CommandSpec};
@@ -18,7 +19,7 @@ pub(super) async fn run(
     context: Arc<Context>,
     stopped: oneshot::Receiver<()>,
 ) -> AttemptResult {
-    let (token, masker) = (assignment.token, Masker::new(assignment.secrets.values()));
+    let (token, masker) = (assignment.token, Masker::new(assignment.secrets.masked()));
     let path = output_path(&context.directory, assignment.run, assignment.attempt);
     let mut output = match Output::create(&path, context.output_limit, masker.clone()) {
         Ok(output) => output,
@@ -55,7 +56,8 @@ async fn run_command(
         Ok(file) => file,
         Err(error) => return AttemptResult::new(token, Ending::Failed, error.to_string()),
     };
-    let (ending, detail) = command::run(assignment, spec, context, stopped, output, &file).await;
+    let command = CommandAttempt { assignment, spec, context, outputs_file: &file };
+    let (ending, detail) = command.run(stopped, output).await;
     match file.read(masker) {
         Ok(outputs) => AttemptResult { outputs, ..AttemptResult::new(token, ending, detail) },
         // Dependent jobs must not run without the values that they expect.

@@ -1,8 +1,7 @@
-//! A try that is a program.
-//!
-//! Owns its start, its environment and its end: of the whole process tree where it was cancelled or
-//! took too long.
+//! An attempt that is a command: its environment, its start, and the end of its whole process tree.
 
+use std::collections::BTreeMap;
+use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -17,10 +16,11 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::account::Account;
+use super::container::Container;
 use super::control_group::{self, ControlGroup};
 use super::launcher::LAUNCH;
 use super::output::Output;
-use super::step_outputs::{self, OutputsFile};
+use super::step_outputs::{self, OutputsError, OutputsFile};
 use super::{Context, process_tree};
 use crate::jobs::protocol::Assignment;
 use crate::jobs::state::Ending;
@@ -35,36 +35,169 @@ const LOOK: Duration = Duration::from_millis(20);
 /// As login gives it.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Runs it to its end within its limits; how that was, and what there is to say.
-pub(super) async fn run(
-    assignment: &Assignment,
-    command: &CommandSpec,
-    context: &Context,
-    stopped: oneshot::Receiver<()>,
-    output: &mut Output,
-    outputs_file: &OutputsFile,
-) -> (Ending, String) {
-    let name = control_group::name_of(&context.tree(assignment.token));
-    let limited = command.limits != Limits::default();
-    let group = limited.then(|| ControlGroup::create(&name, &command.limits));
-    if let Some(Err(why)) = &group {
-        output.write(format!("[corelane: without limits: {why}]\n").as_bytes());
+/// Why a command does not start.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StartError {
+    #[error("{0}")]
+    Account(String),
+    #[error("there is no program")]
+    NoProgram,
+    #[error("there is no program '{program}' in {path}")]
+    NotFound { program: String, path: String },
+    #[error("there is no directory {0}")]
+    NoDirectory(String),
+    #[error("this worker has neither Podman nor Docker")]
+    NoEngine,
+    #[error("{program} cannot be started: {source}")]
+    Spawn { program: String, source: io::Error },
+    #[error(transparent)]
+    Outputs(#[from] OutputsError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// One attempt of a command.
+pub(super) struct CommandAttempt<'a> {
+    pub(super) assignment: &'a Assignment,
+    pub(super) spec: &'a CommandSpec,
+    pub(super) context: &'a Context,
+    pub(super) outputs_file: &'a OutputsFile,
+}
+
+impl CommandAttempt<'_> {
+    /// Runs the command to its end, and returns the result with its detail.
+    pub(super) async fn run(
+        &self,
+        stopped: oneshot::Receiver<()>,
+        output: &mut Output,
+    ) -> (Ending, String) {
+        let result = match self.spec.image {
+            Some(_) => self.run_in_container(stopped, output).await,
+            None => self.run_on_host(stopped, output).await,
+        };
+        result.unwrap_or_else(|error| (Ending::Failed, error.to_string()))
     }
-    let group = group.and_then(Result::ok);
-    let enter = group.as_ref().map_or(&[][..], |group| &group.folders);
-    let (mut child, pipe) = match start(assignment, command, context, enter, outputs_file) {
-        Ok(started) => started,
-        Err(why) => return (Ending::Failed, why),
-    };
-    let _registration =
-        context.reaper.register(context.tree(assignment.token), Pid::from_child(&child));
-    let mut kill = KillOnAbort(Some(Pid::from_child(&child)));
-    let (ending, mut detail) = attend(&mut child, pipe, assignment, context, stopped, output).await;
-    kill.0 = None;
-    if ending == Ending::Failed && group.is_some_and(|group| group.was_out_of_memory()) {
-        detail += ", since it had no memory left (limits)";
+
+    fn tree(&self) -> String {
+        self.context.tree(self.assignment.token)
     }
-    (ending, detail)
+
+    async fn run_on_host(
+        &self,
+        stopped: oneshot::Receiver<()>,
+        output: &mut Output,
+    ) -> Result<(Ending, String), StartError> {
+        let (name, limits) = (control_group::name_of(&self.tree()), &self.spec.limits);
+        let group = (*limits != Limits::default()).then(|| ControlGroup::create(&name, limits));
+        if let Some(Err(why)) = &group {
+            output.write(format!("[corelane: without limits: {why}]\n").as_bytes());
+        }
+        let group = group.and_then(Result::ok);
+        let command = self.host_command(group.as_ref().map_or(&[][..], |group| &group.folders))?;
+        let (ending, mut detail) = self.supervise(command, None, stopped, output).await?;
+        if ending == Ending::Failed && group.is_some_and(|group| group.was_out_of_memory()) {
+            detail += ", since it had no memory left (limits)";
+        }
+        Ok((ending, detail))
+    }
+
+    async fn run_in_container(
+        &self,
+        stopped: oneshot::Receiver<()>,
+        output: &mut Output,
+    ) -> Result<(Ending, String), StartError> {
+        let engine = self.context.engine.as_deref().ok_or(StartError::NoEngine)?;
+        let container = Container::new(engine, self.tree());
+        let command = container.command(self.spec, self.variables(), &self.outputs_file.path())?;
+        let result = self.supervise(command, Some(engine), stopped, output).await?;
+        match result.0 {
+            Ending::Succeeded => container.exited(),
+            // A container survives the engine's client.
+            _ => container.remove().await,
+        }
+        Ok(result)
+    }
+
+    /// Starts a process in a group of its own, and stores its output until it ends.
+    async fn supervise(
+        &self,
+        mut command: Command,
+        engine: Option<&Path>,
+        stopped: oneshot::Receiver<()>,
+        output: &mut Output,
+    ) -> Result<(Ending, String), StartError> {
+        let (reader, writer) = io::pipe()?;
+        let pipe = Receiver::from_owned_fd(reader.into())?;
+        let child = command.process_group(0).stderr(writer.try_clone()?).stdout(writer).spawn();
+        drop(command); // closes this process's writing ends of the pipe
+        let mut child = child.map_err(|source| {
+            let program = engine.map(|engine| engine.display().to_string());
+            let program = program.or_else(|| self.spec.argv.first().cloned()).unwrap_or_default();
+            StartError::Spawn { program, source }
+        })?;
+        let group = Pid::from_child(&child);
+        let _registration = self.context.reaper.register(self.tree(), group, engine);
+        let mut kill = KillOnAbort(Some(group));
+        let result = attend(&mut child, pipe, self.assignment, self.context, stopped, output).await;
+        kill.0 = None;
+        Ok(result)
+    }
+
+    /// The variables of the job and of the attempt. The job's `env` overrides its Secrets.
+    fn variables(&self) -> BTreeMap<String, String> {
+        let Assignment { job, run, attempt, token, scheduled, part, secrets, .. } = self.assignment;
+        let own = [
+            ("CORELANE_JOB", job.to_string()),
+            ("CORELANE_RUN", run.0.to_string()),
+            ("CORELANE_ATTEMPT", attempt.to_string()),
+            ("CORELANE_SCHEDULED", scheduled.to_string()),
+            ("CORELANE_FENCING_TOKEN", token.0.to_string()),
+            (process_tree::VARIABLE, self.tree()),
+        ];
+        let item = part.iter().map(|part| ("CORELANE_ITEM", part.item.clone()));
+        let own = own.into_iter().chain(item).map(|(name, value)| (name.to_owned(), value));
+        let mut variables = BTreeMap::new();
+        variables.extend(secrets.env.iter().chain(&self.spec.env).cloned().chain(own));
+        variables
+    }
+
+    /// The command for a process on this machine, which first enters these control groups.
+    fn host_command(&self, enter: &[PathBuf]) -> Result<Command, StartError> {
+        let account = Account::find(self.spec.user.as_deref()).map_err(StartError::Account)?;
+        if let Some(why) = account.refusal() {
+            return Err(StartError::Account(why));
+        }
+        if !account.is_own() {
+            self.outputs_file.give_to(account.uid)?;
+        }
+        let variables = self.variables();
+        let path = variables.get("PATH").cloned().or_else(|| std::env::var("PATH").ok());
+        let path = path.unwrap_or_else(|| PATH.into());
+        let (program, arguments) = self.spec.argv.split_first().ok_or(StartError::NoProgram)?;
+        let program = find_program(program, &path)?;
+        // With a path, and without another user, the standard library forks no copy of this process,
+        // whose memory may be large.
+        let mut command = if account.is_own() && enter.is_empty() {
+            Command::new(program)
+        } else {
+            prepared(&account, enter, &program)
+        };
+        let home = if Path::new(&account.home).is_dir() { account.home.as_str() } else { "/" };
+        let directory = self.spec.directory.as_deref().unwrap_or(home);
+        if !Path::new(directory).is_dir() {
+            return Err(StartError::NoDirectory(directory.into()));
+        }
+        command
+            .args(arguments)
+            .env_clear()
+            .envs([("PATH", path.as_str()), ("HOME", &account.home), ("SHELL", &account.shell)])
+            .envs([("USER", &account.name), ("LOGNAME", &account.name)])
+            .envs(variables)
+            .env(step_outputs::VARIABLE, self.outputs_file.path())
+            .current_dir(directory)
+            .stdin(Stdio::null());
+        Ok(command)
+    }
 }
 
 /// Kills and reaps the process group of a command whose task is aborted. Its processes may have dropped their mark.
@@ -179,7 +312,7 @@ fn watch(process: Pid) -> Option<AsyncFd<OwnedFd>> {
 }
 
 /// Waits for the end. It may be asked and left again at any time.
-async fn ended(child: &mut Child, told: Option<&AsyncFd<OwnedFd>>) -> std::io::Result<ExitStatus> {
+async fn ended(child: &mut Child, told: Option<&AsyncFd<OwnedFd>>) -> io::Result<ExitStatus> {
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(status);
@@ -193,70 +326,6 @@ async fn ended(child: &mut Child, told: Option<&AsyncFd<OwnedFd>>) -> std::io::R
                 }
                 ready.clear_ready();
             }
-        }
-    }
-}
-
-fn start(
-    assignment: &Assignment,
-    spec: &CommandSpec,
-    context: &Context,
-    enter: &[PathBuf],
-    outputs_file: &OutputsFile,
-) -> Result<(Child, Receiver), String> {
-    let account = Account::find(spec.user.as_deref())?;
-    if let Some(why) = account.refusal() {
-        return Err(why);
-    }
-    if !account.is_own() {
-        outputs_file.give_to(account.uid).map_err(|error| error.to_string())?;
-    }
-    let path = spec.env.iter().find(|(name, _)| name == "PATH").map(|(_, path)| path.clone());
-    let path = path.or_else(|| std::env::var("PATH").ok()).unwrap_or_else(|| PATH.into());
-    let (program, arguments) = spec.argv.split_first().ok_or("there is no program")?;
-    let program = find(program, &path)?;
-    // With a path, and without another user, the standard library forks no copy of this process,
-    // whose memory may be large.
-    let mut command = if account.is_own() && enter.is_empty() {
-        Command::new(program)
-    } else {
-        prepared(&account, enter, &program)
-    };
-    let home = if Path::new(&account.home).is_dir() { account.home.as_str() } else { "/" };
-    let directory = spec.directory.as_deref().unwrap_or(home);
-    if !Path::new(directory).is_dir() {
-        return Err(format!("there is no directory {directory}"));
-    }
-    let (ours, theirs) = std::io::pipe().map_err(|error| error.to_string())?;
-    let second = theirs.try_clone().map_err(|error| error.to_string())?;
-    command
-        .args(arguments)
-        .env_clear()
-        .envs([("PATH", path.as_str()), ("HOME", &account.home), ("SHELL", &account.shell)])
-        .envs([("USER", &account.name), ("LOGNAME", &account.name)])
-        .envs(assignment.secrets.env.iter().map(|(name, value)| (name, value)))
-        .envs(spec.env.iter().chain(&assignment.env).map(|(name, value)| (name, value)))
-        .env(step_outputs::VARIABLE, outputs_file.path())
-        .env("CORELANE_JOB", &*assignment.job)
-        .env("CORELANE_RUN", assignment.run.0.to_string())
-        .env("CORELANE_ATTEMPT", assignment.attempt.to_string())
-        .env("CORELANE_SCHEDULED", assignment.scheduled.to_string())
-        .env("CORELANE_FENCING_TOKEN", assignment.token.0.to_string())
-        .envs(assignment.part.iter().map(|part| ("CORELANE_ITEM", part.item.as_str())))
-        .env(process_tree::VARIABLE, context.tree(assignment.token))
-        .current_dir(directory)
-        .process_group(0)
-        .stdin(Stdio::null())
-        .stdout(theirs)
-        .stderr(second);
-    let started = command.spawn();
-    drop(command); // with its ends of the pipe
-    let child = started.map_err(|error| format!("{} cannot be started: {error}", spec.argv[0]))?;
-    match Receiver::from_owned_fd(ours.into()) {
-        Ok(pipe) => Ok((child, pipe)),
-        Err(error) => {
-            process_tree::kill_group(Pid::from_child(&child));
-            Err(format!("its output cannot be read: {error}"))
         }
     }
 }
@@ -276,8 +345,8 @@ fn prepared(account: &Account, enter: &[PathBuf], program: &str) -> Command {
     command
 }
 
-/// Where a program is.
-fn find(program: &str, path: &str) -> Result<String, String> {
+/// Searches the directories of `path` for a program.
+pub(super) fn find_program(program: &str, path: &str) -> Result<String, StartError> {
     if program.contains('/') {
         return Ok(program.to_owned());
     }
@@ -288,5 +357,5 @@ fn find(program: &str, path: &str) -> Result<String, String> {
         let about = std::fs::metadata(file);
         about.is_ok_and(|about| about.is_file() && about.permissions().mode() & 0o111 != 0)
     };
-    files.find(is_program).ok_or_else(|| format!("there is no program '{program}' in {path}"))
+    files.find(is_program).ok_or_else(|| StartError::NotFound { program: program.into(), path: path.into() })
 }

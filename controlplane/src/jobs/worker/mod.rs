@@ -6,6 +6,7 @@
 mod account;
 mod attempt;
 mod command;
+mod container;
 mod control_group;
 mod launcher;
 mod lease;
@@ -40,6 +41,7 @@ use super::protocol::{Assignment, AttemptResult, Order, OutputChunk, Poll, Proto
 use super::state::{Ending, FencingToken, RunId};
 pub use crate::http_client::Trusted;
 pub(crate) use account::refused_user;
+pub use container::find_container_engine;
 pub use control_group::memory_limit;
 pub use launcher::{LAUNCH, Preparation, become_command};
 pub use own_listeners::OwnListeners;
@@ -56,6 +58,8 @@ pub(super) struct Context {
     /// The destination of HTTP requests for host names.
     pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
     pub(super) reaper: Reaper,
+    /// The program of Podman or Docker.
+    pub(super) engine: Option<PathBuf>,
     /// The CAs for HTTPS requests.
     pub(super) trusted: Trusted,
     /// Attempts succeed at once, and nothing is started.

@@ -2,20 +2,21 @@
 //! them when the pipe closes. Without it they would outlive their timeout, and run beside their next attempt.
 //!
 //! ```text
-//! TREE GROUP   a command has started: its mark and its process group
-//! TREE         it has ended
+//! TREE GROUP [ENGINE]   a command has started: its mark, its process group, and its container engine
+//! TREE                  it has ended
 //! ```
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Write};
 use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Pid;
 
-use super::process_tree;
+use super::{container, process_tree};
 use crate::jobs::job_state::lock;
 
 /// The hidden command of the binary that runs [`reap`].
@@ -27,7 +28,8 @@ pub(in crate::jobs) struct Reaper(Mutex<Registry>);
 
 #[derive(Default)]
 struct Registry {
-    running: HashMap<String, Pid>,
+    /// The line that announces each running command.
+    running: HashMap<String, String>,
     helper: Option<Helper>,
 }
 
@@ -41,10 +43,12 @@ pub(super) struct Registration<'a> {
 
 impl Reaper {
     /// Has the processes of a command killed if the node dies before the registration is dropped.
-    pub(super) fn register(&self, tree: String, group: Pid) -> Registration<'_> {
+    pub(super) fn register(&self, tree: String, group: Pid, engine: Option<&Path>) -> Registration<'_> {
+        let engine = engine.map(|engine| format!(" {}", engine.display())).unwrap_or_default();
+        let line = format!("{tree} {}{engine}\n", group.as_raw_nonzero());
         let mut registry = lock(&self.0);
-        registry.running.insert(tree.clone(), group);
-        registry.send(&started_line((&tree, &group)));
+        registry.running.insert(tree.clone(), line.clone());
+        registry.send(&line);
         Registration { reaper: self, tree }
     }
 }
@@ -57,10 +61,6 @@ impl Drop for Registration<'_> {
     }
 }
 
-fn started_line((tree, group): (&String, &Pid)) -> String {
-    format!("{tree} {}\n", group.as_raw_nonzero())
-}
-
 impl Registry {
     /// Sends a line. A missing or stuck helper is replaced by one that gets all running commands.
     fn send(&mut self, line: &str) {
@@ -71,7 +71,7 @@ impl Registry {
         if self.running.is_empty() {
             return;
         }
-        let lines: String = self.running.iter().map(started_line).collect();
+        let lines: String = self.running.values().map(String::as_str).collect();
         match Helper::start().and_then(|mut helper| helper.write(&lines).map(|()| helper)) {
             Ok(helper) => self.helper = Some(helper),
             Err(error) => tracing::warn!("commands would outlive a crash of this node: {error}"),
@@ -110,14 +110,21 @@ impl Drop for Helper {
 pub fn reap() {
     let mut running = HashMap::new();
     for line in io::stdin().lock().lines().map_while(Result::ok) {
-        match line.split_once(' ') {
-            Some((tree, group)) => running.insert(
-                tree.to_owned(),
-                group.parse().ok().filter(|group| *group > 1).and_then(Pid::from_raw),
-            ),
-            None => running.remove(&line),
+        let mut words = line.splitn(3, ' ');
+        let tree = words.next().unwrap_or_default();
+        match words.next() {
+            Some(group) => {
+                let group = group.parse().ok().filter(|group| *group > 1).and_then(Pid::from_raw);
+                running.insert(tree.to_owned(), (group, words.next().map(PathBuf::from)))
+            }
+            None => running.remove(tree),
         };
     }
-    running.values().flatten().copied().for_each(process_tree::kill_group);
+    running.values().filter_map(|(group, _)| *group).for_each(process_tree::kill_group);
     process_tree::kill_marked(|tree| running.contains_key(tree));
+    let removals: Vec<Child> = running
+        .iter()
+        .filter_map(|(tree, (_, engine))| container::start_removal(engine.as_ref()?, tree))
+        .collect();
+    removals.into_iter().for_each(|mut child| _ = child.wait());
 }

@@ -1,0 +1,71 @@
+//! `everyNode`: splits a run into one part for each suitable worker.
+//!
+//! The parts are a batch, like the runs for `withItems`. The item of a part is its worker's number.
+
+use jiff::Timestamp;
+
+use super::Scheduler;
+use super::workers::{Need, Target};
+use crate::jobs::state::{Change, Ending, Part, Run, RunId, WorkerId};
+
+impl Scheduler {
+    /// Says whether workers of the last scheduler may still be connecting. Runs are not split until then.
+    pub fn set_awaiting_workers(&mut self, is_awaiting: bool) {
+        self.workers.is_incomplete = is_awaiting;
+    }
+
+    /// Whether a new run of a job could not be split yet.
+    pub(in crate::jobs) fn awaits_workers(&self, job: &str) -> bool {
+        let job = job.strip_prefix("default/").unwrap_or(job);
+        self.workers.is_incomplete && self.known(job).is_some_and(|it| it.spec.placement.every_node)
+    }
+
+    /// Splits a new run with `everyNode`, and returns whether it did. Without an open worker the run waits.
+    pub(super) fn split_for_workers(&mut self, first: RunId) -> bool {
+        let Some(run) = self.state.run(first) else { return false };
+        let known = self.known(&run.job).filter(|known| known.spec.placement.every_node);
+        let need = known.map(|known| Need::of(&known.spec, run));
+        let Some(need) = need.filter(|it| it.target == Target::Every) else { return false };
+        if self.workers.is_incomplete {
+            return false;
+        }
+        let suitable = self.workers.suitable(&need.demand, Target::Any).into_iter();
+        let workers: Vec<_> = suitable.filter(|(_, it)| !it.is_closed).map(|(id, _)| id).collect();
+        let whole = run.clone();
+        for (index, worker) in (0..).zip(&workers) {
+            let id = if index == 0 { first } else { self.state.next_run() };
+            let part = Some(Part { first, index, item: worker.0.to_string() });
+            let open = whole.open && id == first;
+            self.record(Change::Run(id, Run { part, open, ..whole.clone() }));
+            self.enqueue(id);
+            if id != first {
+                self.watch_deadline(id);
+            }
+        }
+        !workers.is_empty()
+    }
+
+    /// Ends a waiting part whose worker cannot be expected to take it, and returns whether it did.
+    pub(super) fn end_if_stranded(
+        &mut self,
+        id: RunId,
+        (worker, need): (WorkerId, &Need),
+        now: Timestamp,
+    ) -> bool {
+        let Some(run) = self.state.run(id) else { return false };
+        let is_cordoned = self.state.drained().contains(&worker);
+        let is_possible = match self.workers.get(worker) {
+            Some(connected) => connected.suits(&need.demand),
+            None => self.workers.is_incomplete || self.unconfirmed.contains_key(&worker),
+        };
+        let (ending, detail) = match run.tries {
+            _ if is_possible && !is_cordoned => return false,
+            Some(_) if run.failures > 0 => (Ending::Failed, run.detail.clone()),
+            Some(_) => (Ending::Unknown, run.detail.clone()),
+            None if is_cordoned => (Ending::Skipped, format!("{worker} is cordoned or drained")),
+            None => (Ending::Failed, format!("{worker} was lost before the run began")),
+        };
+        self.end(id, ending, detail, now);
+        true
+    }
+}

@@ -1,0 +1,76 @@
+//! Indexes that find a worker for an attempt without looking at all workers.
+//!
+//! Each distinct demand has a ranking of the workers with room for it. A ranking is updated when it
+//! is used, from a log of changed workers, so that an unused ranking costs nothing.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+
+use super::workers::{Demand, Load, Worker};
+use crate::jobs::state::WorkerId;
+
+/// Changes that are remembered beyond the number of workers. An older ranking is rebuilt.
+const MIN_LOG_LENGTH: usize = 64;
+/// Bounds the memory of all rankings. Beyond it they are dropped, and rebuilt on use.
+const MAX_ENTRIES: usize = 2_000_000;
+
+/// The workers that have room for one demand, the emptiest first.
+#[derive(Debug, Default)]
+pub(super) struct Ranking {
+    pub(super) open: BTreeSet<(Load, WorkerId)>,
+    loads: HashMap<WorkerId, Load>,
+    /// The number of changes that are applied.
+    version: u64,
+}
+
+impl Ranking {
+    fn update(&mut self, demand: &Demand, id: WorkerId, worker: Option<&Worker>) {
+        if let Some(load) = self.loads.remove(&id) {
+            self.open.remove(&(load, id));
+        }
+        if let Some(worker) = worker.filter(|it| it.suits(demand) && it.has_room(demand)) {
+            let load = worker.load(demand.kind);
+            self.loads.insert(id, load);
+            self.open.insert((load, id));
+        }
+    }
+}
+
+/// All rankings, and the log that keeps them current.
+#[derive(Debug, Default)]
+pub(super) struct Rankings {
+    by_demand: HashMap<Demand, Ranking>,
+    /// The workers of the latest changes, the newest last.
+    log: VecDeque<WorkerId>,
+    /// The number of all changes so far.
+    version: u64,
+}
+
+impl Rankings {
+    /// Notes that a worker has joined, left or changed.
+    pub(super) fn touch(&mut self, id: WorkerId, workers: usize) {
+        self.version += 1;
+        self.log.push_back(id);
+        self.log.drain(..self.log.len().saturating_sub(workers + MIN_LOG_LENGTH));
+    }
+
+    /// The current ranking for a demand.
+    pub(super) fn get(&mut self, demand: &Demand, workers: &HashMap<WorkerId, Worker>) -> &Ranking {
+        let is_new = !self.by_demand.contains_key(demand);
+        if is_new && self.by_demand.len() * (workers.len() + MIN_LOG_LENGTH) > MAX_ENTRIES {
+            self.by_demand.clear();
+        }
+        let ranking = self.by_demand.entry(demand.clone()).or_default();
+        let missed = usize::try_from(self.version - ranking.version).unwrap_or(usize::MAX);
+        match self.log.len().checked_sub(missed) {
+            Some(first) if !is_new => {
+                self.log.range(first..).for_each(|id| ranking.update(demand, *id, workers.get(id)));
+            }
+            _ => {
+                *ranking = Ranking::default();
+                workers.iter().for_each(|(id, worker)| ranking.update(demand, *id, Some(worker)));
+            }
+        }
+        ranking.version = self.version;
+        ranking
+    }
+}

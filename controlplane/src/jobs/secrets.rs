@@ -1,0 +1,131 @@
+//! Looks up the values of the Secrets to which a job refers, once for each attempt.
+
+use std::fmt;
+
+use hyper::header::HeaderValue;
+use serde::{Deserialize, Serialize};
+
+use crate::job_context::{JobContext, SecretError};
+use crate::schedule::{Action, EnvSource, JobSpec, SecretKeyRef, SecretValue};
+
+/// The values that an attempt gets from Secrets. They are in no log, and workers keep them in memory.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretValues {
+    /// Later variables override earlier ones.
+    pub(super) env: Vec<(String, String)>,
+    pub(super) headers: Vec<(String, String)>,
+}
+
+/// Why an attempt cannot get its values. The messages contain no value.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ResolveError {
+    #[error(transparent)]
+    Missing(#[from] SecretError),
+    #[error("key '{}' of Secret {} cannot be an environment variable", .0.key.escape_debug(), .0.name)]
+    NotVariable(SecretKeyRef),
+    #[error("key '{}' of Secret {} cannot be sent as a header", .0.key.escape_debug(), .0.name)]
+    NotHeader(SecretKeyRef),
+}
+
+impl SecretValues {
+    pub(super) fn resolve(spec: &JobSpec, context: &JobContext) -> Result<Self, ResolveError> {
+        let mut values = Self::default();
+        match &spec.action {
+            Action::Command(command) => {
+                for source in &command.env_from {
+                    for variable in variables(&spec.name, source, context)? {
+                        values.env.push(resolve_variable(&spec.name, variable, context)?);
+                    }
+                }
+            }
+            Action::Http(http) => {
+                for SecretValue { name, source } in &http.headers_from {
+                    // A value from a file usually ends with a line break.
+                    let text = std::str::from_utf8(context.secret_value(&spec.name, source)?);
+                    let text = text.ok().map(str::trim).filter(|it| HeaderValue::try_from(*it).is_ok());
+                    let text = text.ok_or_else(|| ResolveError::NotHeader(source.clone()))?;
+                    values.headers.push((name.clone(), text.into()));
+                }
+            }
+        }
+        Ok(values)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.env.is_empty() && self.headers.is_empty()
+    }
+
+    /// The texts to mask. They include the credentials of a header without a scheme such as `Bearer`.
+    pub(super) fn masked(&self) -> impl Iterator<Item = &str> {
+        let credentials = self.headers.iter().filter_map(|(_, it)| Some(it.split_once(' ')?.1));
+        self.env.iter().chain(&self.headers).map(|(_, value)| value.as_str()).chain(credentials)
+    }
+}
+
+impl fmt::Debug for SecretValues {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} secret values", self.env.len() + self.headers.len())
+    }
+}
+
+fn variables(
+    job: &str,
+    source: &EnvSource,
+    context: &JobContext,
+) -> Result<Vec<SecretValue>, SecretError> {
+    match source {
+        EnvSource::Key(variable) => Ok(vec![variable.clone()]),
+        EnvSource::Secret { name, prefix } => {
+            let variable = |key: &String| SecretValue {
+                name: format!("{prefix}{key}"),
+                source: SecretKeyRef { name: name.clone(), key: key.clone() },
+            };
+            Ok(context.secret(job, name)?.keys().map(variable).collect())
+        }
+    }
+}
+
+fn resolve_variable(
+    job: &str,
+    SecretValue { name, source }: SecretValue,
+    context: &JobContext,
+) -> Result<(String, String), ResolveError> {
+    let is_name = !name.is_empty() && !name.contains(['=', '\0']);
+    match std::str::from_utf8(context.secret_value(job, &source)?) {
+        Ok(value) if is_name && !value.contains('\0') => Ok((name, value.into())),
+        _ => Err(ResolveError::NotVariable(source)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::load_text;
+
+    fn resolve(action: &str) -> Result<SecretValues, String> {
+        let text = format!(
+            "apiVersion: v1\nkind: Secret\nmetadata: {{name: db}}\n\
+             stringData: {{USER: shop, TOKEN: \"Bearer abcd\\n\", PEM: \"a\\nb\"}}\n---\n\
+             apiVersion: v1\nkind: Secret\nmetadata: {{name: raw}}\ndata: {{KEY: /wA=}}\n---\n\
+             apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: a}}\nspec: {{{action}}}\n"
+        );
+        let jobs = load_text("a.yaml", &text, 1).expect("documents").jobs;
+        SecretValues::resolve(&jobs.get("a").unwrap(), jobs.context()).map_err(|it| it.to_string())
+    }
+
+    #[test]
+    fn variables_and_headers_get_their_values() {
+        let env = resolve("command: {argv: [a], envFrom: [{secretRef: {name: db}, prefix: DB_}]}");
+        assert_eq!(env.unwrap().env[2], ("DB_USER".into(), "shop".into()));
+        let binary = resolve("command: {argv: [a], envFrom: [{secretRef: {name: raw}}]}");
+        assert_eq!(binary.unwrap_err(), "key 'KEY' of Secret raw cannot be an environment variable");
+
+        let header = |key: &str| {
+            resolve(&format!(
+                "http: {{url: 'http://a/', headersFrom: [{{name: A, secretKeyRef: {{name: db, key: {key}}}}}]}}"
+            ))
+        };
+        assert_eq!(header("TOKEN").unwrap().masked().collect::<Vec<_>>(), ["Bearer abcd", "abcd"]);
+        assert_eq!(header("PEM").unwrap_err(), "key 'PEM' of Secret db cannot be sent as a header");
+    }
+}

@@ -1,0 +1,175 @@
+//! Runs a command in a container, through the command line of Podman or Docker.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Seek, Write};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use super::command::find_program;
+use super::step_outputs;
+use crate::light::JOIN_VARIABLE;
+use crate::schedule::CommandSpec;
+
+/// The variable that names the engine. Without it Podman is preferred to Docker.
+const ENGINE_VARIABLE: &str = "CORELANE_CONTAINER_ENGINE";
+/// The path of the file in `CORELANE_OUTPUT` inside the container.
+const OUTPUTS_PATH: &str = "/corelane-output";
+/// Engines refuse longer lines in a file of variables.
+const MAX_LINE_BYTES: usize = 60_000;
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The container engine of this machine.
+#[must_use]
+pub fn find_container_engine() -> Option<PathBuf> {
+    let path = std::env::var("PATH").unwrap_or_default();
+    let engine = match std::env::var(ENGINE_VARIABLE) {
+        Ok(engine) => find_program(&engine, &path),
+        Err(_) => find_program("podman", &path).or_else(|_| find_program("docker", &path)),
+    };
+    engine.ok().map(Into::into)
+}
+
+/// The container of one attempt. Dropping it removes the container, unless it has exited by itself.
+pub(super) struct Container<'a> {
+    engine: &'a Path,
+    /// The mark of the attempt.
+    tree: String,
+    has_exited: bool,
+}
+
+impl<'a> Container<'a> {
+    pub(super) fn new(engine: &'a Path, tree: String) -> Self {
+        Self { engine, tree, has_exited: false }
+    }
+
+    /// The engine's command that runs the container in the foreground.
+    ///
+    /// Variables reach the engine through a file in memory. Other users could read arguments, and the
+    /// engine's own environment would let a variable such as `HOME` redirect the engine.
+    pub(super) fn command(
+        &self,
+        spec: &CommandSpec,
+        env: impl IntoIterator<Item = (String, String)>,
+        outputs: &Path,
+    ) -> io::Result<Command> {
+        let mut command = engine_command(self.engine);
+        let mut file = File::from(memfd_create("corelane-env", MemfdFlags::CLOEXEC)?);
+        for (name, value) in env {
+            let is_plain = !name.contains(|c: char| c.is_whitespace() || c == '#');
+            if is_plain && !value.contains(['\n', '\r']) && value.len() < MAX_LINE_BYTES {
+                writeln!(file, "{name}={value}")?;
+            } else if is_plain {
+                // A name alone takes its value from the engine's environment.
+                writeln!(file, "{name}")?;
+                command.env(name, value);
+            } else {
+                let name = name.escape_debug();
+                return Err(io::Error::other(format!("a container cannot have the variable '{name}'")));
+            }
+        }
+        writeln!(file, "{}={OUTPUTS_PATH}", step_outputs::VARIABLE)?;
+        file.rewind()?;
+        command.args(run_arguments(spec, &self.tree, outputs)).stdin(file);
+        Ok(command)
+    }
+
+    /// Notes that the engine has seen the container exit, and has removed it.
+    pub(super) fn exited(mut self) {
+        self.has_exited = true;
+    }
+
+    /// Kills and removes the container, and waits for that.
+    pub(super) async fn remove(mut self) {
+        self.has_exited = true;
+        if let Some(mut child) = start_removal(self.engine, &self.tree) {
+            let wait = tokio::task::spawn_blocking(move || child.wait());
+            let _ = tokio::time::timeout(REMOVE_TIMEOUT, wait).await;
+        }
+    }
+}
+
+impl Drop for Container<'_> {
+    fn drop(&mut self) {
+        if !self.has_exited
+            && let Some(mut child) = start_removal(self.engine, &self.tree)
+        {
+            // Without a thread the process stays a zombie, which is harmless.
+            let _ = std::thread::Builder::new().spawn(move || child.wait());
+        }
+    }
+}
+
+/// Starts to kill and remove the container of the attempt with this mark.
+pub(super) fn start_removal(engine: &Path, tree: &str) -> Option<Child> {
+    let mut command = engine_command(engine);
+    command.args(["rm", "--force", &container_name(tree)]).process_group(0);
+    let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    child.inspect_err(|error| tracing::warn!("cannot remove a container: {error}")).ok()
+}
+
+/// The engine keeps the worker's environment, which has its settings.
+fn engine_command(engine: &Path) -> Command {
+    let mut command = Command::new(engine);
+    command.env_remove(JOIN_VARIABLE).env_remove("NOTIFY_SOCKET");
+    command
+}
+
+fn container_name(tree: &str) -> String {
+    format!("corelane-{tree}")
+}
+
+fn run_arguments(spec: &CommandSpec, tree: &str, outputs: &Path) -> Vec<OsString> {
+    let limits = spec.limits;
+    // The engine's log would store the output unmasked.
+    let fixed = ["run", "--rm", "--stop-timeout=0", "--log-driver=none", "--env-file=/dev/stdin"];
+    let options = [
+        ("name", Some(container_name(tree))),
+        ("volume", Some(format!("{}:{OUTPUTS_PATH}:z", outputs.display()))),
+        ("workdir", spec.directory.clone()),
+        ("user", spec.user.clone()),
+        ("cpus", limits.cpu.map(|cpu| format!("{}.{:03}", cpu / 1_000, cpu % 1_000))),
+        ("memory", limits.memory.map(|bytes| bytes.to_string())),
+        ("memory-swap", limits.memory.map(|bytes| bytes.to_string())),
+        ("pids-limit", limits.processes.map(|count| count.to_string())),
+        ("entrypoint", spec.argv.first().cloned()),
+    ];
+    let options = options.into_iter().filter_map(|(name, it)| Some(format!("--{name}={}", it?)));
+    let operands = spec.image.iter().chain(spec.argv.iter().skip(1)).chain(&spec.args);
+    let words = fixed.into_iter().map(str::to_owned).chain(options).chain(operands.cloned());
+    words.map(Into::into).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schedule::Limits;
+
+    fn line(spec: &CommandSpec) -> String {
+        let words = run_arguments(spec, "a-7", Path::new("/dev/shm/out")).join(" ".as_ref());
+        let line = words.into_string().unwrap();
+        line.split_once(":/corelane-output:z ").unwrap().1.to_owned()
+    }
+
+    #[test]
+    fn argv_replaces_the_entrypoint_and_limits_become_options() {
+        let mut spec = CommandSpec {
+            image: Some("report:1".into()),
+            args: vec!["--all".into()],
+            ..CommandSpec::default()
+        };
+        assert_eq!(line(&spec), "report:1 --all");
+        spec.argv = vec!["sh".into(), "-e".into()];
+        (spec.user, spec.directory) = (Some("1000".into()), Some("/srv".into()));
+        spec.limits = Limits { cpu: Some(1_050), memory: Some(1 << 30), processes: Some(9) };
+        assert_eq!(
+            line(&spec),
+            "--workdir=/srv --user=1000 --cpus=1.050 --memory=1073741824 --memory-swap=1073741824 \
+             --pids-limit=9 --entrypoint=sh report:1 -e --all"
+        );
+    }
+}
