@@ -10,6 +10,8 @@
 mod etcd;
 #[path = "control_plane/graph.rs"]
 mod graph;
+#[path = "control_plane/light_workers.rs"]
+mod light_workers;
 #[path = "control_plane/lost_schedulers.rs"]
 mod lost_schedulers;
 
@@ -35,7 +37,7 @@ const SOON: Duration = Duration::from_secs(60);
 /// Starts this program as a member of a log.
 const LOG_MEMBER: &str = "--log-member";
 
-const PARTS: [(&str, fn()); 9] = [
+const PARTS: [(&str, fn()); 10] = [
     ("commits", commits),
     ("change", change),
     ("failover", failover),
@@ -43,6 +45,7 @@ const PARTS: [(&str, fn()); 9] = [
     ("launches", launches),
     ("lost-schedulers", lost_schedulers::measure),
     ("graph", graph::measure),
+    ("light-workers", light_workers::measure),
     ("backlog", backlog),
     ("registered", registered),
 ];

@@ -261,7 +261,7 @@ impl<L: Log> Conductor<L> {
 
 /// The job of which a request starts a run.
 fn started_job(question: &Question) -> Option<&str> {
-    let (Question::Act(request) | Question::Submit(_, request)) = question else { return None };
+    let (Question::Act(request) | Question::ActOnce(_, request)) = question else { return None };
     match request {
         JobRequest::Run(job) | JobRequest::Start { job, .. } => Some(job),
         _ => None,

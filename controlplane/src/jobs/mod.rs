@@ -40,7 +40,7 @@ pub use api::{
 pub use finished_spans::FinishedSpans;
 pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
 pub use job_state::Figures;
-pub use light::{LightWorker, LightWorkerError, LightWorkerOptions, StopHandle};
+pub use light::{LightWorker, LightWorkerError, LightWorkerOptions, StopHandle, simulate_workers};
 pub(crate) use light::{WorkerGateway, WorkerToken};
 pub use notifications::{Alert, Incident, Notification, NotificationChange, Notifications};
 pub use protocol::AttemptResult;

@@ -28,7 +28,7 @@ use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler};
 use super::state::State;
 use super::transport::NodeTransport;
-use super::worker::{Context, OwnListeners, Trusted, WorkerThread, find_container_engine};
+use super::worker::{Context, DryRun, OwnListeners, Trusted, WorkerThread, find_container_engine};
 use crate::peer_services::{JOB_CALLS, JOBS};
 use crate::roster::Jobs;
 use crate::runtime::start_runtime;
@@ -250,7 +250,7 @@ impl JobService {
                 reaper: Default::default(),
                 engine: find_container_engine(),
                 trusted: options.trusted.clone(),
-                is_dry_run: options.starts_nothing,
+                dry_run: options.starts_nothing.then(|| -> DryRun { Box::new(|_| {}) }),
                 output_limit: options.output_limit,
             };
             let worker = WorkerThread::start(context, NodeTransport::new(self.shared.clone()));

@@ -1,7 +1,7 @@
 //! Where runs go, what happens when a worker is lost or drained, and jobs with several runs.
 
 use controlplane::jobs::{
-    Effect, Ending, FencingToken, Offer, Presence, RunId, Scheduler, State, WorkerId,
+    AttemptResult, Effect, Ending, FencingToken, Offer, Presence, RunId, Scheduler, State, WorkerId,
 };
 use controlplane::schedule::{Action, ConcurrencyPolicy, Delivery, JobSpec, Strategy, TriggerRule};
 
@@ -61,6 +61,54 @@ fn spread_takes_the_emptiest_and_fit_the_fullest() {
         placed(&mut script(jobs, &three), &["a", "a", "a", "a", "large", "a"]),
         "1 1 1 1 2 3"
     );
+}
+
+#[test]
+fn every_node_runs_once_on_each_open_worker() {
+    let mut all = job("all", 0, 0);
+    all.placement.every_node = true;
+    all.retries.limit = 1;
+    let mut script = script(vec![all], &[offer(9), offer(9), offer(9), offer(0)]);
+    script.scheduler.cordon(WorkerId(2)).expect("a worker");
+    script.scheduler.set_awaiting_workers(true);
+    assert_eq!(placed(&mut script, &["all"]), "-");
+    worker(&mut script, 5, offer(9));
+    script.scheduler.set_awaiting_workers(false);
+    script.after(0, "");
+    script.after(0, "all#1:1 all#2:2 all#3:3");
+    script.report(1, Ending::Failed);
+    script.scheduler.give_up(WorkerId(3), script.now);
+    script.after(20, "all#1:4");
+    script.runs("all#1:Running all#2:Unknown all#3:Running");
+    let nodes: Vec<_> = script.scheduler.run_list(None).iter().map(|run| run.node).collect();
+    assert_eq!(nodes, [Some(5), Some(3), Some(1)], "the retry stays on its worker");
+}
+
+#[test]
+fn a_cordon_stops_nothing_and_outlives_the_scheduler() {
+    let mut script = script(vec![job("a", 0, 0)], &[offer(9)]);
+    assert_eq!(placed(&mut script, &["a"]), "1");
+    script.scheduler.cordon(WorkerId(1)).expect("a worker");
+    script.after(1, "");
+    assert_eq!(placed(&mut script, &["a"]), "-");
+    let mut restored = State::default();
+    script.state.snapshot().for_each(|change| restored.apply(change));
+    assert!(restored.is_cordoned(WorkerId(1)));
+    script.scheduler.drain(WorkerId(1), false).expect("a worker");
+    script.after(1, "a#2:2");
+}
+
+#[test]
+fn only_the_worker_of_an_attempt_reports_it() {
+    let once = JobSpec { delivery: Delivery::AtMostOnce, ..job("a", 0, 0) };
+    let mut script = script(vec![once], &[offer(9), offer(9)]);
+    assert_eq!(placed(&mut script, &["a"]), "1");
+    let result = AttemptResult::new(FencingToken(1), Ending::Succeeded, "");
+    script.scheduler.report_result(WorkerId(2), result, script.now);
+    script.runs("a#1:Running");
+    // A worker that leaves without a result has never received the attempt.
+    script.scheduler.leave(WorkerId(1), script.now);
+    script.after(0, "a#1:2");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The job scheduler.
 
 pub(crate) mod cluster;
+mod light_workers;
 mod notifications;
 mod parameters;
 pub(crate) mod recovery;

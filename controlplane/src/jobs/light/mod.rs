@@ -11,6 +11,7 @@ mod gateway;
 mod output;
 mod process;
 mod relay;
+mod simulation;
 mod transport;
 
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use gateway::{WorkerGateway, WorkerToken};
 pub use process::{LightWorker, LightWorkerError, LightWorkerOptions, StopHandle};
 pub(super) use relay::Relay;
+pub use simulation::simulate_workers;
 
 /// The body of each call of a light worker.
 #[derive(Serialize, Deserialize)]

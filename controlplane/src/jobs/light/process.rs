@@ -83,7 +83,7 @@ impl StopHandle {
         self.0.send_modify(|requests| *requests = requests.saturating_add(1));
     }
 
-    async fn requested(&self, count: u32) {
+    pub(super) async fn requested(&self, count: u32) {
         let _ = self.0.subscribe().wait_for(|requests| *requests >= count).await;
     }
 }
@@ -123,7 +123,7 @@ impl LightWorker {
             reaper: Default::default(),
             engine: find_container_engine(),
             trusted,
-            is_dry_run: false,
+            dry_run: None,
         };
         context.clean_up();
         let client = LightClient::new(&join);

@@ -62,9 +62,12 @@ pub(super) struct Context {
     pub(super) engine: Option<PathBuf>,
     /// The CAs for HTTPS requests.
     pub(super) trusted: Trusted,
-    /// Attempts succeed at once, and nothing is started.
-    pub(super) is_dry_run: bool,
+    /// If set, assignments are only passed to this function, and succeed at once.
+    pub(super) dry_run: Option<DryRun>,
 }
+
+/// See [`Context::dry_run`].
+pub(super) type DryRun = Box<dyn Fn(&Assignment) + Send + Sync>;
 
 impl Context {
     /// The mark of an attempt's processes.
@@ -190,7 +193,8 @@ impl<T: Transport> Worker<T> {
 
     fn start(&self, assignment: Assignment) {
         let (token, needs_lease) = (assignment.token, assignment.needs_lease);
-        if self.context.is_dry_run {
+        if let Some(observe) = &self.context.dry_run {
+            observe(&assignment);
             self.results.borrow_mut().push(AttemptResult::new(token, Ending::Succeeded, ""));
             return self.changed.notify_one();
         }

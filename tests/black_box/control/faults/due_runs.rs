@@ -9,6 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use super::{Cluster, NODES, SOON};
 use support::eventually;
 
+const JOB: &str = "tick";
 const INTERVAL: SignedDuration = SignedDuration::from_secs(5);
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
 
@@ -18,20 +19,29 @@ type Runs = BTreeMap<Timestamp, Vec<u64>>;
 impl Cluster {
     /// Adds the job.
     pub(super) fn schedule_job(&self) {
-        let file = self.folder.path("runs").display().to_string();
+        self.schedule(JOB, "");
+    }
+
+    /// Adds a job with these further fields, and waits for its first run.
+    pub(super) fn schedule(&self, job: &str, fields: &str) {
+        let file = self.folder.path(job).display().to_string();
         let text = format!(
-            "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: tick}}\nspec:\n  \
+            "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {job}}}\nspec:\n  {fields}\n  \
              schedule: '@every 5s'\n  missedRuns: all\n  command: {{argv: [sh, -c, \
              'echo $CORELANE_SCHEDULED $CORELANE_FENCING_TOKEN >> {file}']}}\n"
         );
         let api = self.api(0);
         self.machines.on(0, || api.apply(&text)).expect("applied");
-        eventually("a run starts", SOON, || !self.runs().is_empty());
+        eventually("a run starts", SOON, || !self.runs_of(job).is_empty());
     }
 
     fn runs(&self) -> Runs {
+        self.runs_of(JOB)
+    }
+
+    pub(super) fn runs_of(&self, job: &str) -> Runs {
         let mut runs = Runs::new();
-        for line in fs::read_to_string(self.folder.path("runs")).unwrap_or_default().lines() {
+        for line in fs::read_to_string(self.folder.path(job)).unwrap_or_default().lines() {
             let (due, token) = line.split_once(' ').expect("two words");
             let due = due.parse().expect("an instant");
             runs.entry(due).or_default().push(token.parse().expect("a number"));
@@ -66,6 +76,11 @@ impl Cluster {
 
     /// What was due until now has run.
     pub(super) fn check_runs(&self, faults: usize) {
+        self.check_runs_of(JOB, faults);
+        self.check_light_runs(faults);
+    }
+
+    pub(super) fn check_runs_of(&self, job: &str, faults: usize) {
         let now = Timestamp::now();
         let mut runs = Runs::new();
         let is_whole = |runs: &Runs| {
@@ -74,7 +89,7 @@ impl Cluster {
                 && due.last().is_some_and(|latest| **latest + INTERVAL >= now)
         };
         eventually("what was due has run", SOON, || {
-            runs = self.runs();
+            runs = self.runs_of(job);
             is_whole(&runs)
         });
         let again: Vec<_> = runs.iter().filter(|(_, tokens)| tokens.len() > 1).collect();

@@ -6,6 +6,7 @@
 
 mod due_runs;
 mod history;
+mod light_workers;
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -18,6 +19,7 @@ use self::history::{History, Seen, service};
 use support::commands::must;
 use support::control_api::ControlApi;
 use support::http_node::Folder;
+use support::light_worker::LightWorker;
 use support::machines::{Machines, address};
 use support::rng::Rng;
 use support::small_disk::SmallDisk;
@@ -28,6 +30,8 @@ const SOON: Duration = Duration::from_secs(30);
 const NODES: usize = 5;
 /// One that comes later.
 const LATER: usize = NODES;
+/// The machine of the light workers.
+const LIGHT: usize = NODES + 1;
 /// The node with a small disk.
 const SMALL: usize = NODES - 1;
 /// The library that gives a program another wall clock; the clock that never jumps stays.
@@ -35,6 +39,7 @@ pub(crate) const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketim
 
 /// All that is there. Nodes end before their disks and networks go.
 struct Cluster {
+    light_workers: Vec<LightWorker>,
     nodes: Vec<Option<Node>>,
     disk: SmallDisk,
     folder: Folder,
@@ -51,9 +56,10 @@ enum Fault {
     Clock,
     DiskFull,
     Members,
+    LightWorkers,
 }
 
-const FAULTS: [Fault; 7] = [
+const FAULTS: [Fault; 8] = [
     Fault::KillLeader,
     Fault::Pause,
     Fault::CutOff,
@@ -61,14 +67,15 @@ const FAULTS: [Fault; 7] = [
     Fault::Clock,
     Fault::DiskFull,
     Fault::Members,
+    Fault::LightWorkers,
 ];
 
 impl Cluster {
     fn new() -> Self {
-        let (machines, folder) = (Machines::new(NODES + 1), Folder::new());
+        let (machines, folder) = (Machines::new(LIGHT + 1), Folder::new());
         let disk = SmallDisk::new(&folder.path(&format!("node{SMALL}")), 64);
         let nodes = (0..=NODES).map(|_| None).collect();
-        let mut cluster = Self { nodes, disk, folder, machines };
+        let mut cluster = Self { light_workers: Vec::new(), nodes, disk, folder, machines };
         cluster.start(0, None);
         let join = cluster.token();
         (1..NODES).for_each(|n| cluster.start(n, Some(&join)));
@@ -225,6 +232,7 @@ impl Cluster {
             }
             Fault::DiskFull => self.fill_disk(history),
             Fault::Members => self.change_members(history),
+            Fault::LightWorkers => self.lose_light_workers(history),
         }
         history.more_writes(3);
         tell(&format!("{fault:?} took {:.1?}", began.elapsed()));
@@ -314,6 +322,7 @@ impl Cluster {
 fn play(faults: impl IntoIterator<Item = Fault>) {
     let mut cluster = Cluster::new();
     cluster.schedule_job();
+    cluster.start_light_workers();
     let nodes = (0..NODES).map(|n| Some(cluster.api(n))).collect();
     let history = &History::of(nodes);
     std::thread::scope(|scope| {

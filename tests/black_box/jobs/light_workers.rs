@@ -1,0 +1,133 @@
+//! `corelane worker`: its token, its Secrets, and the loss of its node or of itself.
+
+use std::fs;
+use std::path::Path;
+
+use rustix::process::Signal;
+use support::commands::{apply, apply_soon, must, must_soon, refused, run_with};
+use support::http_node::Folder;
+use support::light_worker::{LightWorker, worker_token};
+use support::{Node, eventually};
+
+use super::cluster::{SOON, cluster, command, kill, lines, scheduler, start, states, workers};
+
+pub(super) const SECRET: &str =
+    "---\napiVersion: v1\nkind: Secret\nmetadata: {name: db}\nstringData: {PASSWORD: hunter2-x}\n";
+
+/// Starts a run once the scheduler knows the job.
+pub(super) fn run(node: &Node, job: &str) {
+    eventually("the scheduler knows the job", SOON, || {
+        run_with(node.admin, &["job", "runs", job], "").good
+    });
+    must(node.admin, &["job", "run", job]);
+}
+
+pub(super) fn logs(node: &Node, job: &str) -> String {
+    run_with(node.admin, &["job", "logs", job], "").out
+}
+
+/// A script that writes a line, and ends once the file `go` exists.
+fn until_go(folder: &Folder) -> String {
+    let (starts, go) = (folder.path("starts"), folder.path("go"));
+    let (starts, go) = (starts.display(), go.display());
+    format!("echo began | tee -a {starts}; until [ -e {go} ]; do sleep 0.1; done")
+}
+
+fn has_text(path: &Path, text: &str) -> bool {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().any(|entry| has_text(&entry.path(), text)),
+        Err(_) => String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).contains(text),
+    }
+}
+
+#[test]
+fn a_worker_gets_only_its_namespace_and_stores_no_secret() {
+    let folder = Folder::new();
+    let node = start(&folder, "a", &[]);
+    let token = worker_token(&node, &["--namespace", "default", "--label", "disk=ssd"]);
+    let mut greedy = LightWorker::spawn(&token, &["--label", "gpu=yes"], &[]);
+    assert!(!greedy.wait().success() && greedy.log().contains("the token fixes the labels"));
+    let data = folder.path("worker").display().to_string();
+    let mut worker = LightWorker::start(&token, &["--data-dir", &data]);
+
+    let script = "printf hunt; sleep 0.1; echo \"${PASSWORD#hunt} has ${#PASSWORD}\"";
+    let with_secret = |name: &str, secret: &str| {
+        let env = format!("]\n    , envFrom: [{{secretRef: {{name: {secret}}}}}]}}\n");
+        command(name, "nodeSelector: {disk: ssd}", script).replace("]}\n", &env)
+    };
+    let foreign = command("other, namespace: ops", "", "true");
+    apply(node.admin, &(with_secret("dump", "db") + &with_secret("lost", "no") + &foreign + SECRET));
+    ["dump", "lost", "ops/other"].into_iter().for_each(|job| run(&node, job));
+    eventually("both end", SOON, || {
+        states(&node, "dump") == ["Succeeded"] && states(&node, "lost") == ["Failed"]
+    });
+    assert_eq!(logs(&node, "dump"), "*** has 9\n");
+    assert!(has_text(data.as_ref(), "has 9") && !has_text(data.as_ref(), "hunter2"));
+    let runs = must(node.admin, &["job", "runs"]);
+    assert!(runs.contains("there is no Secret no"), "{runs}");
+    assert!(runs.contains("has a token for the namespace ops"), "{runs}");
+
+    let number = worker.number();
+    worker.signal(Signal::TERM);
+    assert!(worker.wait().success());
+    eventually("the worker has left", SOON, || !workers(&node).contains(&number));
+    let mut worker = LightWorker::start(&token, &["--data-dir", &data]);
+    assert_eq!(worker.number(), number);
+    must(node.admin, &["cluster", "revoke", "worker"]);
+    assert!(!worker.wait().success() && worker.log().contains("revoked"));
+}
+
+#[test]
+fn a_run_survives_the_scheduler_and_moves_when_its_worker_dies() {
+    let folder = Folder::new();
+    let mut nodes = Vec::from(cluster(&folder, start(&folder, "a", &["--worker"])));
+    let token = worker_token(&nodes[1], &["--label", "light=yes"]);
+    let first = LightWorker::start(&token, &[]);
+    let job = command("long", "nodeSelector: {light: 'yes'}", &until_go(&folder));
+    apply_soon(nodes[0].admin, &job);
+    run(&nodes[0], "long");
+    for node in &nodes {
+        eventually("each node has the live output", SOON, || logs(node, "long") == "began\n");
+    }
+
+    let mut dead = nodes.remove(scheduler(&nodes));
+    kill(&mut dead);
+    eventually("the worker has a new scheduler", SOON, || {
+        workers(&nodes[0]).contains(&first.number()) && logs(&nodes[1], "long") == "began\n"
+    });
+    let _second = LightWorker::start(&worker_token(&nodes[0], &["--label", "light=yes"]), &[]);
+    let starts = lines(&folder, "starts").len();
+    first.signal(Signal::KILL);
+    eventually("the run moves", SOON, || {
+        lines(&folder, "starts").len() > starts || !workers(&nodes[0]).contains(&first.number())
+    });
+    fs::write(folder.path("go"), "").expect("write");
+    eventually("the run ends", SOON, || states(&nodes[1], "long") == ["Succeeded"]);
+    assert!(lines(&folder, "starts").len() >= 2);
+    assert!(!must_soon(nodes[0].admin, &["job", "workers"]).contains(&first.number().to_string()));
+}
+
+#[test]
+fn a_cordoned_worker_finishes_its_run_and_gets_no_part_of_every_node() {
+    let folder = Folder::new();
+    let node = start(&folder, "a", &[]);
+    let token = worker_token(&node, &[]);
+    let _one = LightWorker::start(&token, &["--name", "one"]);
+    let jobs = command("long", "", &until_go(&folder)) + &command("all", "everyNode: true", "true");
+    apply(node.admin, &jobs);
+    run(&node, "long");
+    eventually("the run has begun", SOON, || lines(&folder, "starts").len() == 1);
+    let _others = ["two", "three"].map(|name| LightWorker::start(&token, &["--name", name]));
+
+    assert!(refused(node.admin, &["job", "cordon", "four"]).contains("no worker has the name"));
+    must(node.admin, &["job", "cordon", "one"]);
+    assert!(must(node.admin, &["job", "workers"]).contains("Cordoned"));
+    must(node.admin, &["job", "run", "--wait", "all"]);
+    assert_eq!(states(&node, "all"), ["Succeeded"; 2]);
+    fs::write(folder.path("go"), "").expect("write");
+    eventually("the run ends", SOON, || states(&node, "long") == ["Succeeded"]);
+
+    must(node.admin, &["job", "uncordon", "one"]);
+    must(node.admin, &["job", "run", "--wait", "all"]);
+    assert_eq!(states(&node, "all"), ["Succeeded"; 5]);
+}
