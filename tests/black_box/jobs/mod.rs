@@ -1,6 +1,7 @@
 //! The job scheduler.
 
 pub(crate) mod cluster;
+mod containers;
 mod light_workers;
 mod notifications;
 mod parameters;

@@ -1,0 +1,59 @@
+//! `command.image`, with a script in place of the container engine.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use rustix::process::Signal;
+use support::commands::{apply, must};
+use support::http_node::Folder;
+use support::light_worker::{LightWorker, worker_token};
+use support::{eventually, root};
+
+use super::cluster::{SOON, lines, start, states};
+use super::light_workers::{SECRET, logs, run};
+
+fn job(name: &str, command: &str) -> String {
+    format!(
+        "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\n\
+         spec: {{command: {{{command}}}}}\n"
+    )
+}
+
+#[test]
+fn the_engine_gets_no_secret_as_an_argument_and_removes_interrupted_containers() {
+    let folder = Folder::new();
+    let node = start(&folder, "a", &[]);
+    let token = worker_token(&node, &[]);
+    let _plain = LightWorker::spawn(&token, &[], &[("CORELANE_CONTAINER_ENGINE", "none")]).ready();
+    let report = "image: 'report:1', args: [--all], envFrom: [{secretRef: {name: db}}], \
+                  env: {HOME: /in/image, TEXT: \"a\\nb\"}";
+    apply(node.admin, &(job("report", report) + &job("long", "image: endless") + SECRET));
+    run(&node, "report");
+    assert!(must(node.admin, &["job", "runs"]).contains("has Podman or Docker"));
+
+    let engine = folder.path("engine").display().to_string();
+    symlink(root().join("tests/black_box/jobs/container_engine.sh"), &engine).expect("a link");
+    let worker = LightWorker::spawn(&token, &[], &[("CORELANE_CONTAINER_ENGINE", &engine)]).ready();
+    eventually("the run ends", SOON, || states(&node, "report") == ["Succeeded"]);
+    let calls = fs::read_to_string(folder.path("engine.calls")).expect("a call");
+    assert!(calls.starts_with("run --rm ") && calls.ends_with(" report:1 --all\n"), "{calls}");
+    assert!(!calls.contains("hunter2"), "{calls}");
+    let output = logs(&node, "report");
+    for line in ["PASSWORD=***\n", "HOME=/in/image\n", "CORELANE_JOB=report\n", "TEXT=a\nb\n"] {
+        assert!(output.contains(line), "{output}");
+    }
+
+    let count = |call: &str| {
+        lines(&folder, "engine.calls").iter().filter(|line| line.starts_with(call)).count()
+    };
+    run(&node, "long");
+    eventually("the container starts", SOON, || count("run ") == 2);
+    must(node.admin, &["job", "cancel", "long"]);
+    eventually("the run is cancelled", SOON, || states(&node, "long") == ["Cancelled"]);
+    assert_eq!(count("rm --force corelane-"), 1);
+    run(&node, "long");
+    // The worker reads output only after it has registered the container with its reaper.
+    eventually("the container writes", SOON, || logs(&node, "long").contains("CORELANE_RUN=3"));
+    worker.signal(Signal::KILL);
+    eventually("the reaper removes the container", SOON, || count("rm --force corelane-") == 2);
+}
