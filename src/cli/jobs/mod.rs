@@ -72,6 +72,7 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         JobCommand::Pause { job, server } => commands::request(&JobRequest::Pause(job), &server),
         JobCommand::Resume { job, server } => commands::request(&JobRequest::Resume(job), &server),
         JobCommand::Workers(show) => commands::workers(show),
+        JobCommand::Pools(show) => commands::pools(show),
         JobCommand::Cordon(target) => target.request(JobRequest::Cordon),
         JobCommand::Drain(target) => target.request(JobRequest::Drain),
         JobCommand::Uncordon(target) | JobCommand::Undrain(target) => {
