@@ -131,7 +131,7 @@ fn proxy() {
 
 fn members() {
     let count = std::env::var("CORELANE_MEMBERS").map_or(5_000, |it| it.parse().expect("a number"));
-    allow_files(2 * count as u64 + 1_000);
+    allow_files((2 * count as u64 + 1_000).max(20_000));
     let folder = Folder::new();
     let first = node(&folder, "a", &[]);
     let join = must(first.admin, &["cluster", "token", "-q"]);
