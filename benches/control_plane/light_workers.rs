@@ -93,7 +93,8 @@ fn idle_memory(cluster: &Cluster, token: &str) {
 
 fn apply_jobs(cluster: &Cluster, jobs: usize, period: SignedDuration) {
     let seconds = period.as_secs();
-    let spec = format!("  schedule: '@every {seconds}s'\n  jitter: {seconds}s\n  missedRuns: all\n");
+    let spec =
+        format!("  schedule: '@every {seconds}s'\n  jitter: {seconds}s\n  missedRuns: all\n");
     let (api, began) = (cluster.api(0), Instant::now());
     for first in (0..jobs).step_by(BATCH) {
         let batch = (first..jobs.min(first + BATCH)).map(|n| job(&format!("j{n}"), &spec));

@@ -126,7 +126,10 @@ pub enum JobRequest {
 impl JobRequest {
     /// Whether nodes of feature level 0 do not know the request or its records.
     pub(crate) fn needs_level_1(&self) -> bool {
-        matches!(self, Self::Cordon(_) | Self::Start { .. } | Self::CancelAll(_) | Self::CancelBackfill(_))
+        matches!(
+            self,
+            Self::Cordon(_) | Self::Start { .. } | Self::CancelAll(_) | Self::CancelBackfill(_)
+        )
     }
 }
 

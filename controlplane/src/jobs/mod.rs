@@ -54,8 +54,8 @@ pub use run_result::RunResult;
 pub use scheduler::PoolStatus;
 pub(crate) use scheduler::RunFilter;
 pub use scheduler::{
-    Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler, UnknownWorker,
-    WorkerStatus,
+    Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler,
+    UnknownWorker, WorkerStatus,
 };
 pub use secrets::SecretValues;
 pub(crate) use service::Membership;
@@ -67,5 +67,6 @@ pub use state::{
 pub use submissions::Submission;
 pub(crate) use worker::refused_user;
 pub use worker::{
-    LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, find_container_engine, memory_limit, reap,
+    LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, find_container_engine,
+    memory_limit, reap,
 };

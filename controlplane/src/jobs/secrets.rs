@@ -42,7 +42,8 @@ impl SecretValues {
                 for SecretValue { name, source } in &http.headers_from {
                     // A value from a file usually ends with a line break.
                     let text = std::str::from_utf8(context.secret_value(&spec.name, source)?);
-                    let text = text.ok().map(str::trim).filter(|it| HeaderValue::try_from(*it).is_ok());
+                    let text =
+                        text.ok().map(str::trim).filter(|it| HeaderValue::try_from(*it).is_ok());
                     let text = text.ok_or_else(|| ResolveError::NotHeader(source.clone()))?;
                     values.headers.push((name.clone(), text.into()));
                 }
@@ -118,7 +119,10 @@ mod tests {
         let env = resolve("command: {argv: [a], envFrom: [{secretRef: {name: db}, prefix: DB_}]}");
         assert_eq!(env.unwrap().env[2], ("DB_USER".into(), "shop".into()));
         let binary = resolve("command: {argv: [a], envFrom: [{secretRef: {name: raw}}]}");
-        assert_eq!(binary.unwrap_err(), "key 'KEY' of Secret raw cannot be an environment variable");
+        assert_eq!(
+            binary.unwrap_err(),
+            "key 'KEY' of Secret raw cannot be an environment variable"
+        );
 
         let header = |key: &str| {
             resolve(&format!(

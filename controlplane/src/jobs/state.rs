@@ -578,9 +578,15 @@ impl State {
             Change::Documents(revision) => self.documents = revision,
             Change::Drain(worker, is_drained) => {
                 self.cordoned.remove(&worker);
-                _ = if is_drained { self.drained.insert(worker) } else { self.drained.remove(&worker) };
+                _ = if is_drained {
+                    self.drained.insert(worker)
+                } else {
+                    self.drained.remove(&worker)
+                };
             }
-            Change::Cordon(worker) => _ = (self.drained.insert(worker), self.cordoned.insert(worker)),
+            Change::Cordon(worker) => {
+                _ = (self.drained.insert(worker), self.cordoned.insert(worker))
+            }
             Change::Counters(run, token) => (self.last_run, self.last_token) = (run, token),
             Change::Job(name, record) => self.jobs.insert(&name, &record.pack()),
             Change::Run(id, mut run) => {

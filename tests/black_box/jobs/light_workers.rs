@@ -56,7 +56,10 @@ fn a_worker_gets_only_its_namespace_and_stores_no_secret() {
         command(name, "nodeSelector: {disk: ssd}", script).replace("]}\n", &env)
     };
     let foreign = command("other, namespace: ops", "", "true");
-    apply(node.admin, &(with_secret("dump", "db") + &with_secret("lost", "no") + &foreign + SECRET));
+    apply(
+        node.admin,
+        &(with_secret("dump", "db") + &with_secret("lost", "no") + &foreign + SECRET),
+    );
     ["dump", "lost", "ops/other"].into_iter().for_each(|job| run(&node, job));
     eventually("both end", SOON, || {
         states(&node, "dump") == ["Succeeded"] && states(&node, "lost") == ["Failed"]

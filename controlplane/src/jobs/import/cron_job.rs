@@ -172,7 +172,8 @@ fn command(name: &str, container: &Value, notes: &mut Vec<String>) -> Result<Val
     };
     let (program, arguments) = (words("command"), words("args"));
     let values = command["env"].as_object().into_iter().flatten().filter_map(|it| it.1.as_str());
-    let texts: Vec<&str> = program.iter().chain(&arguments).map(String::as_str).chain(values).collect();
+    let texts: Vec<&str> =
+        program.iter().chain(&arguments).map(String::as_str).chain(values).collect();
     for variable in items(&command["envFrom"]).iter().filter_map(|it| it["name"].as_str()) {
         if texts.iter().any(|text| text.contains(&format!("$({variable})"))) {
             notes.push(format!(
@@ -183,7 +184,9 @@ fn command(name: &str, container: &Value, notes: &mut Vec<String>) -> Result<Val
     }
     match (container["image"].as_str(), program.is_empty()) {
         (None, true) => return Err("its container has neither an image nor a command".into()),
-        (None, false) => notes.push(format!("{name}: it has no image, and runs on the node itself")),
+        (None, false) => {
+            notes.push(format!("{name}: it has no image, and runs on the node itself"))
+        }
         (Some(image), _) => {
             notes.push(format!("{name}: it needs a worker with Podman or Docker, for {image}"));
             command["image"] = image.into();

@@ -58,9 +58,8 @@ impl Fleet {
         }
         let mut old = Offer::default();
         self.change(id, |worker| old = std::mem::replace(&mut worker.offer, offer.clone()));
-        for (kind, slots) in [[old.commands, offer.commands], [old.requests, offer.requests]]
-            .into_iter()
-            .enumerate()
+        for (kind, slots) in
+            [[old.commands, offer.commands], [old.requests, offer.requests]].into_iter().enumerate()
         {
             self.capable[kind] += usize::from(slots[1] > 0);
             self.capable[kind] -= usize::from(slots[0] > 0);
@@ -234,7 +233,9 @@ impl Fleet {
             }
             Target::Only(id) if self.get(id).is_none() => format!("{id} is not connected"),
             Target::Only(_) => explain(),
-            _ => self.reasons.borrow_mut().entry(need.demand.clone()).or_insert_with(explain).clone(),
+            _ => {
+                self.reasons.borrow_mut().entry(need.demand.clone()).or_insert_with(explain).clone()
+            }
         })
     }
 

@@ -32,7 +32,10 @@ impl Queue {
 
     /// The first run of each need. The heap yields the next one to start.
     pub(super) fn heads(&self) -> BinaryHeap<Reverse<(Place, Need)>> {
-        self.0.iter().filter_map(|(need, runs)| Some(Reverse((*runs.first()?, need.clone())))).collect()
+        self.0
+            .iter()
+            .filter_map(|(need, runs)| Some(Reverse((*runs.first()?, need.clone()))))
+            .collect()
     }
 
     /// Removes the first run with this need, and returns the place of the next one.

@@ -39,7 +39,8 @@ impl GivenUp {
 }
 
 fn is_given_up(run: &Run) -> bool {
-    matches!(run.phase, Phase::Waiting(_) | Phase::Ended(Ending::Unknown, _)) && run.detail == SILENT
+    matches!(run.phase, Phase::Waiting(_) | Phase::Ended(Ending::Unknown, _))
+        && run.detail == SILENT
 }
 
 /// The wait before a lost attempt is repeated. A run may itself be what brings its nodes down.

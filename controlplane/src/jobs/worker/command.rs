@@ -357,5 +357,7 @@ pub(super) fn find_program(program: &str, path: &str) -> Result<String, StartErr
         let about = std::fs::metadata(file);
         about.is_ok_and(|about| about.is_file() && about.permissions().mode() & 0o111 != 0)
     };
-    files.find(is_program).ok_or_else(|| StartError::NotFound { program: program.into(), path: path.into() })
+    files
+        .find(is_program)
+        .ok_or_else(|| StartError::NotFound { program: program.into(), path: path.into() })
 }

@@ -69,7 +69,9 @@ impl<'a> Container<'a> {
                 command.env(name, value);
             } else {
                 let name = name.escape_debug();
-                return Err(io::Error::other(format!("a container cannot have the variable '{name}'")));
+                return Err(io::Error::other(format!(
+                    "a container cannot have the variable '{name}'"
+                )));
             }
         }
         writeln!(file, "{}={OUTPUTS_PATH}", step_outputs::VARIABLE)?;

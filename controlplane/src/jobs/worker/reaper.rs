@@ -43,7 +43,12 @@ pub(super) struct Registration<'a> {
 
 impl Reaper {
     /// Has the processes of a command killed if the node dies before the registration is dropped.
-    pub(super) fn register(&self, tree: String, group: Pid, engine: Option<&Path>) -> Registration<'_> {
+    pub(super) fn register(
+        &self,
+        tree: String,
+        group: Pid,
+        engine: Option<&Path>,
+    ) -> Registration<'_> {
         let engine = engine.map(|engine| format!(" {}", engine.display())).unwrap_or_default();
         let line = format!("{tree} {}{engine}\n", group.as_raw_nonzero());
         let mut registry = lock(&self.0);
