@@ -175,7 +175,6 @@ impl<L: Log> Conductor<L> {
             return;
         }
         for (question, reply) in std::mem::take(&mut self.early) {
-            // The response must name the runs on all workers.
             if started_job(&question).is_some_and(|job| self.scheduler.awaits_workers(job)) {
                 self.early.push((question, reply));
                 continue;

@@ -30,7 +30,10 @@ pub(super) fn cluster(folder: &Folder, first: Node) -> [Node; 3] {
     let second = start(folder, "b", &flags("name=b"));
     let third = start(folder, "c", &flags("name=c"));
     let nodes = [first, second, third];
-    eventually("all run jobs", SOON, || workers(&nodes[1]).len() == 3);
+    eventually("all run jobs", SOON, || {
+        let listed = workers(&nodes[1]);
+        (1..=3).all(|node| listed.contains(&node))
+    });
     eventually("all vote", SOON, || {
         let status = must(nodes[0].admin, &["status", "-o", "json"]);
         let status: Value = serde_json::from_str(&status).expect("JSON");

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use rustix::process::Signal;
-use support::commands::{apply, apply_soon, must, must_soon, refused, run_with};
+use support::commands::{apply, apply_soon, must, refused, run_with};
 use support::http_node::Folder;
 use support::light_worker::{LightWorker, worker_token};
 use support::{Node, eventually};
@@ -83,9 +83,10 @@ fn a_worker_gets_only_its_namespace_and_stores_no_secret() {
 #[test]
 fn a_run_survives_the_scheduler_and_moves_when_its_worker_dies() {
     let folder = Folder::new();
-    let mut nodes = Vec::from(cluster(&folder, start(&folder, "a", &["--worker"])));
-    let token = worker_token(&nodes[1], &["--label", "light=yes"]);
-    let first = LightWorker::start(&token, &[]);
+    let founder = start(&folder, "a", &["--worker"]);
+    // The worker learns of the other nodes only later.
+    let first = LightWorker::start(&worker_token(&founder, &["--label", "light=yes"]), &[]);
+    let mut nodes = Vec::from(cluster(&folder, founder));
     let job = command("long", "nodeSelector: {light: 'yes'}", &until_go(&folder));
     apply_soon(nodes[0].admin, &job);
     run(&nodes[0], "long");
@@ -99,15 +100,14 @@ fn a_run_survives_the_scheduler_and_moves_when_its_worker_dies() {
         workers(&nodes[0]).contains(&first.number()) && logs(&nodes[1], "long") == "began\n"
     });
     let _second = LightWorker::start(&worker_token(&nodes[0], &["--label", "light=yes"]), &[]);
-    let starts = lines(&folder, "starts").len();
     first.signal(Signal::KILL);
-    eventually("the run moves", SOON, || {
-        lines(&folder, "starts").len() > starts || !workers(&nodes[0]).contains(&first.number())
+    eventually("the worker expires", SOON, || {
+        let listed = run_with(nodes[0].admin, &["job", "workers"], "");
+        listed.good && !listed.out.contains(&first.number().to_string())
     });
+    eventually("the run moves", SOON, || lines(&folder, "starts").len() >= 2);
     fs::write(folder.path("go"), "").expect("write");
     eventually("the run ends", SOON, || states(&nodes[1], "long") == ["Succeeded"]);
-    assert!(lines(&folder, "starts").len() >= 2);
-    assert!(!must_soon(nodes[0].admin, &["job", "workers"]).contains(&first.number().to_string()));
 }
 
 #[test]
@@ -125,12 +125,12 @@ fn a_cordoned_worker_finishes_its_run_and_gets_no_part_of_every_node() {
     assert!(refused(node.admin, &["job", "cordon", "four"]).contains("no worker has the name"));
     must(node.admin, &["job", "cordon", "one"]);
     assert!(must(node.admin, &["job", "workers"]).contains("Cordoned"));
-    must(node.admin, &["job", "run", "--wait", "all"]);
+    assert!(run_with(node.admin, &["job", "run", "--wait", "all"], "").good);
     assert_eq!(states(&node, "all"), ["Succeeded"; 2]);
     fs::write(folder.path("go"), "").expect("write");
     eventually("the run ends", SOON, || states(&node, "long") == ["Succeeded"]);
 
     must(node.admin, &["job", "uncordon", "one"]);
-    must(node.admin, &["job", "run", "--wait", "all"]);
+    assert!(run_with(node.admin, &["job", "run", "--wait", "all"], "").good);
     assert_eq!(states(&node, "all"), ["Succeeded"; 5]);
 }

@@ -63,7 +63,8 @@ impl Session<'_> {
         let anchor_key = &anchor.ok_or(TokenError::Invalid)?;
         let token = WorkerToken { anchor_key, name: &self.claims.name, scope };
         if call == calls::WORKER_HEARTBEAT {
-            return workers.heartbeat(token, body).await;
+            let common = self.server.catalog.borrow().common().clone();
+            return workers.heartbeat(token, body, &common.nodes).await;
         }
         let orders = workers.poll(token, body).await;
         // Orders carry Secrets, and the token may have been revoked during the poll.

@@ -40,7 +40,8 @@ impl DataDir {
         let path = path.map_or_else(temporary, Path::to_owned);
         let failed = |source| LightWorkerError::DataDir { path: path.clone(), source };
         DirBuilder::new().recursive(!is_temporary).mode(0o700).create(&path).map_err(failed)?;
-        let lock = File::create(path.join(LOCK_FILE)).map_err(failed)?;
+        let lock = File::options().append(true).create(true).open(path.join(LOCK_FILE));
+        let lock = lock.map_err(failed)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(LightWorkerError::DataDirInUse(path)),

@@ -7,8 +7,8 @@ use aws_lc_rs::hmac;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::Envelope;
 use super::relay::{Request, Response};
+use super::{Envelope, HeartbeatResponse, checksum};
 use crate::jobs::job_state::JobState;
 use crate::jobs::outbox::LIGHT_POLL_WAIT;
 use crate::jobs::protocol::{Heartbeat, LIGHT_WORKERS, MAX_TAIL_BYTES, Poll, ProtocolError};
@@ -53,20 +53,23 @@ impl WorkerGateway {
         &self,
         token: WorkerToken<'_>,
         body: &[u8],
+        nodes: &[String],
     ) -> Result<Vec<u8>, LightError> {
-        let Envelope { key, message: mut heartbeat } = serde_json::from_slice(body)?;
+        let Envelope { key, nodes: known, message: mut heartbeat } = serde_json::from_slice(body)?;
         restrict(&mut heartbeat, token.scope)?;
         // The next scheduler knows only the nodes' timeout, so all must use it.
         heartbeat.timeout = Some(self.0.options.worker_timeout);
         let worker = token.worker(key);
         let request = Request::Heartbeat(Box::new(heartbeat));
-        match timeout(BUSY_AFTER, self.0.forward(worker, request)).await {
+        encode(match timeout(BUSY_AFTER, self.0.forward(worker, request)).await {
             Ok(Ok(Response::Channel(channel))) => {
-                encode(Ok(Welcome { worker, channel, timeout: self.0.options.worker_timeout }))
+                let nodes = if checksum(nodes) == known { Vec::new() } else { nodes.to_vec() };
+                let timeout = self.0.options.worker_timeout;
+                Ok(HeartbeatResponse { worker, channel, timeout, nodes })
             }
-            Ok(other) => encode::<Welcome>(Err(failure(other))),
-            Err(_) => encode::<Welcome>(Err(ProtocolError::Busy)),
-        }
+            Ok(other) => Err(failure(other)),
+            Err(_) => Err(ProtocolError::Busy),
+        })
     }
 
     pub(crate) async fn poll(
@@ -74,7 +77,7 @@ impl WorkerGateway {
         token: WorkerToken<'_>,
         body: &[u8],
     ) -> Result<Vec<u8>, LightError> {
-        let Envelope::<Poll> { key, message } = serde_json::from_slice(body)?;
+        let Envelope::<Poll> { key, message, .. } = serde_json::from_slice(body)?;
         let response = self.0.forward(token.worker(key), Request::Poll(message));
         encode(match timeout(LIGHT_POLL_WAIT + BUSY_AFTER, response).await {
             Ok(Ok(Response::Orders(orders))) => Ok(orders),
@@ -82,15 +85,6 @@ impl WorkerGateway {
             Err(_) => Ok(Vec::new()),
         })
     }
-}
-
-/// The response to a light worker's heartbeat.
-#[derive(Serialize, serde::Deserialize)]
-pub(super) struct Welcome {
-    pub(super) worker: WorkerId,
-    pub(super) channel: crate::jobs::protocol::Channel,
-    /// The node's `--worker-timeout`.
-    pub(super) timeout: Duration,
 }
 
 fn failure(response: Result<Response, ProtocolError>) -> ProtocolError {

@@ -14,7 +14,12 @@ mod relay;
 mod simulation;
 mod transport;
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
+
+use super::protocol::Channel;
+use super::state::WorkerId;
 
 pub(crate) use gateway::{WorkerGateway, WorkerToken};
 pub use process::{LightWorker, LightWorkerError, LightWorkerOptions, StopHandle};
@@ -26,5 +31,23 @@ pub use simulation::simulate_workers;
 struct Envelope<T> {
     /// A random number that only this worker knows. It outlives a restart with a data directory.
     key: u64,
+    /// The [`checksum`] of the nodes that the worker knows.
+    nodes: u32,
     message: T,
+}
+
+/// The response to a light worker's heartbeat.
+#[derive(Serialize, Deserialize)]
+struct HeartbeatResponse {
+    worker: WorkerId,
+    channel: Channel,
+    /// The node's `--worker-timeout`.
+    timeout: Duration,
+    /// The peer ports of all nodes, if the worker's list is outdated.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    nodes: Vec<String>,
+}
+
+fn checksum(nodes: &[String]) -> u32 {
+    nodes.iter().fold(0, |sum, node| crc32c::crc32c_append(sum, node.as_bytes()))
 }

@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
-use super::Envelope;
-use super::gateway::{BUSY_AFTER, Welcome};
+use super::gateway::BUSY_AFTER;
+use super::{Envelope, HeartbeatResponse, checksum};
 use crate::jobs::job_state::REST;
 use crate::jobs::outbox::LIGHT_POLL_WAIT;
 use crate::jobs::protocol::{Channel, Heartbeat, Order, Poll, ProtocolError};
@@ -33,6 +33,8 @@ pub(super) struct LightTransport {
     backoff: Mutex<Backoff>,
     /// The highest epoch seen. It never decreases, so that a deposed scheduler opens no channel.
     epoch: Cell<u64>,
+    /// The checksum of the last list of nodes.
+    nodes: Cell<u32>,
     timeout: Cell<Duration>,
     duplicate_since: Cell<Option<Instant>>,
     pub(super) is_draining: Cell<bool>,
@@ -49,6 +51,7 @@ impl LightTransport {
             heartbeats: Mutex::new(client),
             backoff: Mutex::default(),
             epoch: Cell::new(0),
+            nodes: Cell::new(0),
             timeout: Cell::new(MIN_WORKER_TIMEOUT),
             duplicate_since: Cell::new(None),
             is_draining: Cell::new(false),
@@ -63,7 +66,7 @@ impl LightTransport {
         message: impl Serialize,
         limit: Duration,
     ) -> Result<R, ProtocolError> {
-        let request = Envelope { key: self.key, message };
+        let request = Envelope { key: self.key, nodes: self.nodes.get(), message };
         client.lock().await.call_json(call, &request, limit).await.unwrap_or_else(|error| {
             Err(match error {
                 LightError::Rejected(reason) => ProtocolError::Rejected(reason),
@@ -118,7 +121,11 @@ impl Transport for LightTransport {
         let heartbeat = Heartbeat { epoch: Some(self.epoch.get()), ..heartbeat };
         let response =
             self.call(&self.heartbeats, calls::WORKER_HEARTBEAT, heartbeat, HEARTBEAT_TIMEOUT);
-        let Welcome { worker, channel, timeout } = response.await?;
+        let HeartbeatResponse { worker, channel, timeout, nodes } = response.await?;
+        if !nodes.is_empty() {
+            self.nodes.set(checksum(&nodes));
+            self.heartbeats.lock().await.set_nodes(nodes);
+        }
         self.timeout.set(timeout);
         self.duplicate_since.set(None);
         self.backoff.lock().await.reset();

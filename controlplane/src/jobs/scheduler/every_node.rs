@@ -5,8 +5,9 @@
 use jiff::Timestamp;
 
 use super::Scheduler;
-use super::workers::{Need, Target};
+use super::workers::{Need, Target, kind};
 use crate::jobs::state::{Change, Ending, Part, Run, RunId, WorkerId};
+use crate::schedule::JobSpec;
 
 impl Scheduler {
     /// Says whether workers of the last scheduler may still be connecting. Runs are not split until then.
@@ -14,10 +15,12 @@ impl Scheduler {
         self.workers.is_incomplete = is_awaiting;
     }
 
-    /// Whether a new run of a job could not be split yet.
+    /// Whether a request to run a job should wait for the workers that are still connecting.
     pub(in crate::jobs) fn awaits_workers(&self, job: &str) -> bool {
         let job = job.strip_prefix("default/").unwrap_or(job);
-        self.workers.is_incomplete && self.known(job).is_some_and(|it| it.spec.placement.every_node)
+        let needs_more =
+            |spec: &JobSpec| spec.placement.every_node || !self.workers.can(kind(spec));
+        self.workers.is_incomplete && self.known(job).is_some_and(|known| needs_more(&known.spec))
     }
 
     /// Splits a new run with `everyNode`, and returns whether it did. Without an open worker the run waits.

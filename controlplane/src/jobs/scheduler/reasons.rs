@@ -17,8 +17,7 @@ use crate::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Variables
 const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
 
 /// Why commands do not run.
-pub(in crate::jobs) const NO_WORKER: &str =
-    "no node runs commands: start one with --worker (`corelane serve --worker`)";
+pub(in crate::jobs) const NO_WORKER: &str = "no node runs commands: start one with --worker (`corelane serve --worker`), or add a `corelane worker`";
 
 /// The status of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

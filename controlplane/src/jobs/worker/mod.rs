@@ -80,7 +80,7 @@ impl Context {
         let mark = format!("{}-", self.identity);
         process_tree::kill_marked(|value| value.starts_with(&mark));
         control_group::remove_left_over(&mark);
-        step_outputs::remove_left_over(&self.directory, &mark);
+        step_outputs::remove_left_over(Some(&self.directory), &mark);
     }
 }
 

@@ -16,7 +16,7 @@ use std::sync::Mutex;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Pid;
 
-use super::{container, process_tree};
+use super::{container, process_tree, step_outputs};
 use crate::jobs::job_state::lock;
 
 /// The hidden command of the binary that runs [`reap`].
@@ -127,6 +127,7 @@ pub fn reap() {
     }
     running.values().filter_map(|(group, _)| *group).for_each(process_tree::kill_group);
     process_tree::kill_marked(|tree| running.contains_key(tree));
+    running.keys().for_each(|tree| step_outputs::remove_left_over(None, &format!("{tree}-")));
     let removals: Vec<Child> = running
         .iter()
         .filter_map(|(tree, (_, engine))| container::start_removal(engine.as_ref()?, tree))

@@ -81,9 +81,9 @@ impl Drop for OutputsFile {
 }
 
 /// Removes the files of all attempts whose mark begins with `mark`.
-pub(super) fn remove_left_over(fallback: &Path, mark: &str) {
+pub(super) fn remove_left_over(fallback: Option<&Path>, mark: &str) {
     let prefix = format!("{PREFIX}{mark}");
-    for parent in [Path::new(SHARED_MEMORY), fallback] {
+    for parent in fallback.into_iter().chain([Path::new(SHARED_MEMORY)]) {
         for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with(&prefix) {
                 let _ = fs::remove_dir_all(entry.path());
