@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use controlplane::measure::SimulatedMembers;
+use rustix::process::Signal;
 use support::commands::{apply, must};
 use support::http_client::HttpClient;
 use support::http_node::{Folder, allow_files};
@@ -137,14 +138,8 @@ fn members() {
     let join = must(first.admin, &["cluster", "token", "-q"]);
     let [second, third] = ["b", "c"].map(|name| node(&folder, name, &["--join", join.trim()]));
     let nodes = [first, second, third];
-    let roles = || {
-        let status = must(nodes[0].admin, &["status", "-o", "json"]);
-        let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
-        let all = status["nodes"].as_array().into_iter().flatten();
-        all.map(|node| node["role"].as_str().unwrap_or_default().to_owned()).collect::<Vec<_>>()
-    };
     eventually("three nodes vote", LIMIT, || {
-        roles().iter().filter(|it| *it == "voter").count() == 2
+        roles(&nodes[0]).iter().filter(|it| *it == "voter").count() == 2
     });
     let change = |n: u32| {
         let service = format!(
@@ -157,15 +152,15 @@ fn members() {
         |n: usize| service_token(&nodes[n % 3], &format!("service-{n}")).parse().expect("a token");
     let tokens: Vec<_> = (0..SERVICES).map(token).collect();
 
-    let (before, began) = (roles(), Instant::now());
+    let (before, began) = (leader(&nodes[0]), Instant::now());
     let members =
         SimulatedMembers::start(&tokens, count, &"db".parse().expect("a name")).expect("a thread");
     let counts = &members.counts;
     eventually("all are registered", 4 * LIMIT, || counts.registered.load(Relaxed) == count);
     let (took, failures) = (began.elapsed(), counts.failures.load(Relaxed));
-    let leader = if roles() == before { "stayed" } else { "changed" };
+    let outcome = if leader(&nodes[0]) == before { "stayed" } else { "changed" };
     tell(&format!(
-        "{count} members start at once: registered in {took:.1?}, {failures} retries; the leader {leader}"
+        "{count} members start at once: registered in {took:.1?}, {failures} retries; the leader {outcome}"
     ));
 
     std::thread::sleep(Duration::from_secs(5));
@@ -190,4 +185,26 @@ fn members() {
     let mut times: Vec<_> = (2..12).map(reach).collect();
     let [median, max] = [0.5, 1.0].map(|share| quantile(&mut times, share));
     tell(&format!("from `apply` to the last member: median {median:.0?}, at most {max:.0?}"));
+
+    // The members of a killed node all connect to the other nodes at once.
+    let before = leader(&nodes[0]);
+    nodes[2].signal(Signal::KILL);
+    let took = reach(12);
+    let outcome = if leader(&nodes[0]) == before { "stayed" } else { "changed" };
+    tell(&format!(
+        "a node killed: the next change reaches all in {took:.1?}; the leader {outcome}"
+    ));
+}
+
+/// The role of each node, as `node` sees them.
+fn roles(node: &Node) -> Vec<String> {
+    let status = must(node.admin, &["status", "-o", "json"]);
+    let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+    let all = status["nodes"].as_array().into_iter().flatten();
+    all.map(|node| node["role"].as_str().unwrap_or_default().to_owned()).collect()
+}
+
+/// The position of the leader in that list.
+fn leader(node: &Node) -> Option<usize> {
+    roles(node).iter().position(|role| role == "leader")
 }
