@@ -7,13 +7,13 @@ use support::http_node::{allow_files, counter, expect_files_back, open_files, pr
 use support::http_server::Upstream;
 use support::{connect_one_of_many, eventually, tell};
 
+use crate::AT_A_TIME;
+
 const WANTED: usize = 20_000;
 /// Open files that a node keeps for itself; of the others it gives fifteen of sixteen to clients.
 const OWN: usize = 64;
 /// Clients that the test has besides, with some to spare.
 const OTHERS: usize = 50;
-/// Clients that speak at the same time.
-const AT_A_TIME: usize = 200;
 /// Most that an idle connection may cost, in bytes of the node's resident memory.
 const BYTES_EACH: u64 = 1024;
 

@@ -14,6 +14,10 @@ mod resp;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+/// Clients that speak at the same time. Each request in a burst touches one of the shard's shared
+/// buffers, and how many arrive together is chance. A small burst keeps that out of the result.
+const AT_A_TIME: usize = 25;
+
 /// One test at a time has the files.
 fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());

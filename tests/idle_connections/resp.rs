@@ -5,6 +5,8 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use support::{Client, Node, connect_one_of_many, eventually, tell};
 
+use crate::AT_A_TIME;
+
 const WANTED: usize = 20_000;
 /// Open files that are no connection, in the node and in this test.
 const OTHERS: usize = 100;
@@ -32,12 +34,12 @@ fn idle_connections_are_cheap(driver: &str) {
     let before = node.anonymous_bytes();
     let mut clients = Vec::with_capacity(count);
     while clients.len() < count {
-        for _ in 0..500.min(count - clients.len()) {
+        for _ in 0..AT_A_TIME.min(count - clients.len()) {
             let stream = connect_one_of_many(clients.len(), node.resp);
             clients.push(Client::over(stream).expect("a client"));
         }
         // Each has spoken once, as real ones have.
-        let from = clients.len().saturating_sub(500);
+        let from = clients.len().saturating_sub(AT_A_TIME);
         for client in &mut clients[from..] {
             client.send(b"PING\r\n");
         }
