@@ -1,6 +1,6 @@
 //! `corelane-bench` against a real Redis server, and its results in HdrHistogram's formats.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -18,8 +18,8 @@ struct Redis {
 impl Redis {
     fn start() -> Self {
         // Not one of those that the kernel gives to clients, which come and go.
-        let free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-        let port = (0..100).map(|_| fastrand::u16(20_000..32_000)).find(free).unwrap();
+        let free = |port: &u16| TcpStream::connect(("127.0.0.1", *port)).is_err();
+        let port = (0..100).map(|_| fastrand::u16(10_000..12_000)).find(free).unwrap();
         let child = Command::new("redis-server")
             .args(["--port", &port.to_string(), "--save", "", "--requirepass", "p@ss"])
             .stdout(Stdio::null())

@@ -1,7 +1,7 @@
 //! `corelane-bench run` against servers with known faults.
 
 use std::io::Read;
-use std::net::TcpListener;
+use std::net::TcpStream;
 use std::process::Stdio;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
@@ -177,11 +177,13 @@ fn who_reads_no_further_ends_it_without_a_panic() {
 
 #[test]
 fn what_cannot_be_measured_is_said_in_one_line() {
-    let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let text = serve(|mut stream| {
         let _ = stream.read(&mut [0; 4096]);
         let _ = std::io::Write::write_all(&mut stream, b"HTTP/1.1 400 Bad Request\r\n\r\n");
     });
+    // The port of a client refuses connections, and no listener can take it meanwhile.
+    let client = TcpStream::connect(text).unwrap();
+    let closed = client.local_addr().unwrap();
     for (target, args, expected) in [
         (closed, &["--duration", "1"][..], "refused"),
         (text, &["--duration", "1"], "no answer to a RESP request"),
