@@ -119,5 +119,16 @@ fn a_dead_webhook_leaves_room_for_others() {
         harness.scheduler.report(launch.token, Failed, String::new(), harness.now);
     }
     let sent = deliver(&mut harness);
-    assert_eq!((sent.len(), &*sent[1_000]), (1_001, "http://all/ Failed other: |"));
+    assert_eq!((sent.len(), &*sent[1_000]), (1_001, "http://all/ Failed other: Failed|"));
+}
+
+#[test]
+fn a_recovery_without_a_detail_has_a_cause() {
+    let mut harness = Harness::new(&[defaults(), job("a", "priority: 0")]);
+    for ending in [Failed, Succeeded] {
+        harness.run("a");
+        let token = harness.running.remove(0).token;
+        harness.scheduler.report(token, ending, String::new(), harness.now);
+    }
+    assert_eq!(deliver(&mut harness)[1], "http://all/ Recovered a: Succeeded|");
 }

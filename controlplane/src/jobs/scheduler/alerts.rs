@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 
 use super::Scheduler;
+use super::reasons::state_name;
 use crate::jobs::notifications::{Alert, Incident, Notification, NotificationChange};
 use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
 use crate::schedule::{JobEvent, JobName, Webhook};
@@ -74,13 +75,15 @@ impl Scheduler {
         }
     }
 
-    /// Whether the runs for all items of an instant have succeeded.
+    /// Whether the runs for all items of an instant have succeeded. `everyNode` skips cordoned workers.
     fn has_batch_succeeded(&self, id: RunId, run: &Run) -> bool {
         let batch = run.batch(id);
         run.part.is_none()
             || self.state.runs_of(&run.job).all().all(|other| {
                 let other = self.state.run(other).filter(|it| it.batch(other) == batch);
-                other.is_none_or(|it| it.ending() == Some(Ending::Succeeded))
+                other.is_none_or(|it| {
+                    matches!(it.ending(), Some(Ending::Succeeded | Ending::Skipped))
+                })
             })
     }
 
@@ -119,7 +122,8 @@ fn incident(event: JobEvent, id: RunId, run: &Run) -> Incident {
         item: run.part.as_ref().map(|part| part.item.clone()),
         scheduled: run.scheduled,
         ending: run.ending(),
-        cause: run.detail.clone(),
+        // A command that succeeds leaves no detail.
+        cause: if run.detail.is_empty() { state_name(run) } else { run.detail.clone() },
         output: String::new(),
     }
 }
