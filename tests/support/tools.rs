@@ -22,6 +22,11 @@ pub fn envoy() -> PathBuf {
     installed(cache().join("venv/bin/envoy"))
 }
 
+/// `kube-apiserver`, `etcd`, `kubectl` or `helm`.
+pub fn kubernetes(program: &str) -> PathBuf {
+    installed(cache().join("kubernetes/bin").join(program))
+}
+
 /// Valkey's server: Debian 12 has none.
 pub fn valkey_server() -> PathBuf {
     installed(cache().join("valkey/bin/valkey-server"))
