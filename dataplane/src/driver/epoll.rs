@@ -57,12 +57,17 @@ struct Conn {
     watched: Option<EventFlags>,
 }
 
+struct Listener {
+    fd: Arc<OwnedFd>,
+    is_paused: bool,
+}
+
 /// See the module's text.
 pub struct Epoll {
     set: OwnedFd,
     ready: Vec<epoll::Event>,
     conns: ConnSlots<Conn>,
-    listeners: Vec<Option<Arc<OwnedFd>>>,
+    listeners: Vec<Option<Listener>>,
     accept_paused_until: Option<Nanos>,
     buffers: HeapBuffers,
     direct: DirectIo,
@@ -160,7 +165,7 @@ impl Epoll {
     fn accept(&mut self, index: usize, events: &mut Vec<Event>) {
         let Some(Some(listener)) = self.listeners.get(index) else { return };
         for _ in 0..ACCEPTS_PER_TURN {
-            match accept_with(listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) {
+            match accept_with(&listener.fd, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) {
                 Ok(fd) => events.push(Event::Accepted(ListenerId(index as u16), fd.into())),
                 Err(Errno::AGAIN) => return,
                 Err(Errno::INTR | Errno::CONNABORTED) => {}
@@ -176,7 +181,7 @@ impl Epoll {
 
     fn watch_listeners(&self, flags: EventFlags) {
         for (index, listener) in self.listeners.iter().enumerate() {
-            let Some(listener) = listener else { continue };
+            let Some(Listener { fd: listener, is_paused: false }) = listener else { continue };
             let data = EventData::new_u64(LISTENER << 32 | index as u64);
             // Both are ours and in the set, so this cannot fail but for lack of memory,
             // and then accepting pauses a little longer.
@@ -308,7 +313,8 @@ impl Driver for Epoll {
 
     fn listen(&mut self, fd: Arc<OwnedFd>) -> io::Result<ListenerId> {
         rustix::io::ioctl_fionbio(&fd, true)?;
-        let id = ListenerId::place(&mut self.listeners, fd.clone());
+        let listener = Listener { fd: fd.clone(), is_paused: false };
+        let id = ListenerId::place(&mut self.listeners, listener);
         let data = EventData::new_u64(LISTENER << 32 | u64::from(id.0));
         if let Err(error) = epoll::add(&self.set, &fd, data, EventFlags::IN) {
             self.listeners[usize::from(id.0)] = None;
@@ -323,10 +329,26 @@ impl Driver for Epoll {
 
     fn close_listener(&mut self, listener: ListenerId) {
         let there = self.listeners.get_mut(usize::from(listener.0));
-        if let Some(fd) = there.and_then(Option::take) {
+        if let Some(Listener { fd, .. }) = there.and_then(Option::take) {
             // Both cannot fail: it is ours, in the set, and listens.
             let _ = epoll::delete(&self.set, &fd);
             let _ = shutdown(&fd, Shutdown::Both);
+        }
+    }
+
+    fn set_accepting(&mut self, id: ListenerId, accepts: bool) {
+        let Some(Some(listener)) = self.listeners.get_mut(usize::from(id.0)) else { return };
+        if std::mem::replace(&mut listener.is_paused, !accepts) != accepts {
+            return;
+        }
+        // A listener that stayed in the set would report a shutdown by the other process.
+        let data = EventData::new_u64(LISTENER << 32 | u64::from(id.0));
+        let changed = match accepts {
+            true => epoll::add(&self.set, &listener.fd, data, EventFlags::IN),
+            false => epoll::delete(&self.set, &listener.fd),
+        };
+        if let Err(error) = changed {
+            tracing::error!(%error, "cannot pause or resume a listener");
         }
     }
 

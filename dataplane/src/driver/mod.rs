@@ -200,6 +200,10 @@ pub trait Driver {
     /// whom the kernel had taken in and nobody has accepted are reset, and others are refused.
     fn close_listener(&mut self, listener: ListenerId);
 
+    /// Pauses or resumes accepting on a listener. The socket keeps listening, so connections wait in
+    /// its backlog, where another process can accept them.
+    fn set_accepting(&mut self, listener: ListenerId, accepts: bool);
+
     /// Takes a connection over and starts receiving.
     ///
     /// # Errors

@@ -51,12 +51,13 @@ pub(super) struct Links {
     outgoing: BTreeMap<MemberId, Outgoing>,
     incoming: HashMap<ConnKey, Incoming>,
     pub(super) events: Vec<LinkEvent>,
+    is_isolated: bool,
 }
 
 impl Links {
     pub(super) fn new() -> io::Result<Self> {
         let driver = Tls::new(Epoll::new()?, Default::default());
-        Ok(Self { driver, outgoing: BTreeMap::new(), incoming: HashMap::new(), events: Vec::new() })
+        Ok(Self { driver, outgoing: BTreeMap::new(), incoming: HashMap::new(), events: Vec::new(), is_isolated: false })
     }
 
     pub(super) fn waker(&self) -> Waker {
@@ -74,6 +75,14 @@ impl Links {
         {
             self.incoming.insert(key, Incoming { member: None, unread: Vec::new(), heard: now });
         }
+    }
+
+    /// Closes all links. Further dials fail.
+    pub(super) fn isolate(&mut self) {
+        self.is_isolated = true;
+        let outgoing = std::mem::take(&mut self.outgoing).into_values().filter_map(|it| it.conn);
+        let incoming = std::mem::take(&mut self.incoming).into_keys();
+        outgoing.chain(incoming).for_each(|key| self.driver.close(key));
     }
 
     pub(super) fn send(&mut self, to: MemberId, message: &Message) {
@@ -94,7 +103,7 @@ impl Links {
 
     /// Closes dead links, dials missing ones, and sends.
     pub(super) fn flush(&mut self, directory: &PeerDirectory, now: Nanos) {
-        let Self { driver, outgoing, incoming, events } = self;
+        let Self { driver, outgoing, incoming, events, is_isolated } = self;
         incoming.retain(|key, link| {
             let is_member = link.member.is_none_or(|it| directory.members.contains_key(&it));
             let is_kept = is_member && now.since(link.heard) < IDLE_TIMEOUT;
@@ -113,7 +122,9 @@ impl Links {
                 if link.unsent.is_empty() {
                     return false;
                 }
-                link.conn = directory.dial(driver, *member, PREFACE).ok();
+                if !*is_isolated {
+                    link.conn = directory.dial(driver, *member, PREFACE).ok();
+                }
                 (link.alive, link.next_dial) = (now, now.after(REDIAL_INTERVAL));
                 if link.conn.is_none() {
                     link.unsent.clear();

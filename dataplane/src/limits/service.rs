@@ -24,6 +24,7 @@ use crate::publish::{Publisher, Subscriber};
 const RING_CAPACITY: usize = 1_024;
 /// Incoming links that may wait for the thread.
 const WAITING_LINKS: usize = 256;
+const DETACH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// What the service needs to start.
 pub struct LimitServiceSetup {
@@ -44,6 +45,8 @@ pub struct LimitServiceSetup {
 #[derive(Default)]
 struct Shared {
     is_closing: AtomicBool,
+    /// Told when the thread has carried out [`LimitService::detach`].
+    detach: Mutex<Option<mpsc::Sender<()>>>,
     round_trip_ns: AtomicU64,
     delegation: Arc<Delegation>,
 }
@@ -123,6 +126,15 @@ impl LimitService {
         Nanos(self.shared.round_trip_ns.load(Ordering::Relaxed))
     }
 
+    /// Saves the quotas and leaves their file and the other nodes to a new process. The service
+    /// continues to decide on its own.
+    pub fn detach(&self) {
+        let (done, detached) = mpsc::channel();
+        *self.shared.detach.lock().unwrap_or_else(PoisonError::into_inner) = Some(done);
+        self.waker.wake();
+        let _ = detached.recv_timeout(DETACH_TIMEOUT);
+    }
+
     /// Saves the quotas and ends the thread.
     pub fn close(&self) {
         self.shared.is_closing.store(true, Ordering::Release);
@@ -176,6 +188,12 @@ impl Worker {
 
     fn run(mut self) {
         while !self.shared.is_closing.load(Ordering::Acquire) {
+            let detach = self.shared.detach.lock().unwrap_or_else(PoisonError::into_inner).take();
+            if let Some(done) = detach {
+                self.close_file();
+                self.links.isolate();
+                let _ = done.send(());
+            }
             let wait = self.turn(self.links.now());
             if let Err(error) = self.links.poll(wait, self.directory.get()) {
                 // Requests wait for this thread, so it goes on and decides without other nodes.
@@ -183,10 +201,14 @@ impl Worker {
                 std::thread::sleep(std::time::Duration::from_millis(10));
             }
         }
+        self.close_file();
+    }
+
+    fn close_file(&mut self) {
         let now = self.links.now();
         self.coordinator.save(now);
         self.handle_output(now);
-        self.file.into_iter().for_each(QuotaFile::close);
+        self.file.take().into_iter().for_each(QuotaFile::close);
     }
 
     fn turn(&mut self, now: Now) -> Wait {

@@ -88,16 +88,21 @@ impl<D: Driver> Protocol<D> for HttpProxy {
     }
 
     fn drain(&mut self, cx: &mut Context<'_, D>) {
-        self.draining = true;
         self.close_idle_h1_clients(cx);
+        self.end_keep_alive(cx);
+    }
+}
+
+impl HttpProxy {
+    /// Sends GOAWAY to HTTP/2 clients. HTTP/1 clients get `Connection: close` with their next response.
+    pub(crate) fn end_keep_alive<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.draining = true;
         self.shut_down_h2_clients();
         // The shard may sleep after this call, so GOAWAY cannot wait for the next turn.
         self.flush(cx);
         self.report_departures(cx);
     }
-}
 
-impl HttpProxy {
     fn report_departures<D: Driver>(&mut self, cx: &Context<'_, D>) {
         let departed = std::mem::take(&mut self.admission.departed);
         (0..departed).for_each(|_| cx.node[0].clients(Owner::Http).leave());

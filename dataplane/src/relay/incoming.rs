@@ -8,7 +8,7 @@ use super::{LINGER, Relay, State, TOO_MANY_CLIENTS, WAIT_TIMEOUT};
 use crate::driver::{ConnKey, Driver, Event, Payload};
 use crate::peer::IncomingLink;
 use crate::replication::port::Route;
-use crate::shard::{Context, Owner, RunState};
+use crate::shard::{Context, Owner};
 
 /// Longer than any two socket addresses.
 const MAX_HEADER_BYTES: usize = 256;
@@ -24,7 +24,7 @@ pub(crate) struct RelayedClient {
 }
 
 fn takes_clients<D: Driver>(cx: &Context<'_, D>) -> bool {
-    cx.is_primary() && cx.route() == Route::Local && cx.node[0].run_state() == RunState::Run
+    cx.is_primary() && cx.route() == Route::Local && !cx.node[0].is_leaving()
 }
 
 impl Relay {

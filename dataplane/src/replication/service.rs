@@ -220,7 +220,7 @@ impl Service {
     /// Does all that is due, and says how long the thread may sleep.
     fn turn(&mut self) -> Wait {
         let now = now();
-        if self.shards[0].run_state() != RunState::Run {
+        if self.shards[0].is_leaving() {
             self.leaving_since.get_or_insert(now.mono);
         }
         let wait = match self.session.take() {

@@ -60,6 +60,13 @@ impl Listener {
     }
 }
 
+/// Which new clients are rejected, because of a shutdown or an upgrade.
+#[derive(Clone, Copy)]
+pub(super) struct Rejects {
+    pub(super) redis: bool,
+    pub(super) proxied: bool,
+}
+
 /// See the module's text.
 pub(super) struct Acceptor {
     /// By their ids; none where nobody listens any more.
@@ -196,6 +203,15 @@ impl Acceptor {
         outcome
     }
 
+    /// Pauses or resumes each listener, depending on its service.
+    pub(super) fn set_accepting(&self, driver: &mut impl Driver, accepts: impl Fn(Service) -> bool) {
+        for (listener, id) in self.listeners.iter().zip(0..) {
+            if let Some(listener) = listener {
+                driver.set_accepting(ListenerId(id), accepts(listener.service));
+            }
+        }
+    }
+
     /// Somebody has connected; to nobody, where the listener has just been closed.
     pub(super) fn arrived(&mut self, listener: ListenerId, socket: Socket) {
         if let Some(Some(listener)) = self.listeners.get(usize::from(listener.0)) {
@@ -231,12 +247,12 @@ impl Acceptor {
         &mut self,
         cx: &mut Context<'_, D>,
         protocols: &mut Protocols,
-        draining: bool,
+        rejects: Rejects,
     ) {
         for _ in 0..self.arrivals.len().min(ACCEPTS_PER_TURN) {
             let Some((socket, listener)) = self.arrivals.pop_front() else { return };
             if !self.is_announced(&socket, listener) {
-                self.accept_one(cx, protocols, draining, (socket, listener, None));
+                self.accept_one(cx, protocols, rejects, (socket, listener, None));
             } else if !self.awaited_headers.add(socket, listener, cx.now.mono) {
                 self.refuse_header(cx);
             }
@@ -244,13 +260,13 @@ impl Acceptor {
         while let Some(outcome) = self.awaited_headers.next_done(cx.now.mono) {
             match outcome {
                 Outcome::Known(socket, listener, origin) => {
-                    self.accept_one(cx, protocols, draining, (socket, listener, origin));
+                    self.accept_one(cx, protocols, rejects, (socket, listener, origin));
                 }
                 Outcome::Refused => self.refuse_header(cx),
             }
         }
         for arrival in self.dispatcher.take_ready(cx.now.mono) {
-            self.admit(cx, protocols, draining, arrival);
+            self.admit(cx, protocols, rejects, arrival);
         }
         cx.loop_stats().refused_dispatch.add(self.dispatcher.take_refused());
     }
@@ -283,11 +299,11 @@ impl Acceptor {
         &mut self,
         cx: &mut Context<'_, D>,
         protocols: &mut Protocols,
-        draining: bool,
+        rejects: Rejects,
         arrival: Arrival,
     ) {
         if let Some(arrival) = self.dispatcher.add(arrival, cx.now.mono) {
-            self.admit(cx, protocols, draining, arrival);
+            self.admit(cx, protocols, rejects, arrival);
         }
     }
 
@@ -295,9 +311,11 @@ impl Acceptor {
         &mut self,
         cx: &mut Context<'_, D>,
         protocols: &mut Protocols,
-        draining: bool,
+        rejects: Rejects,
         (socket, listener, origin): Arrival,
     ) {
+        let is_redis = matches!(listener.service, Service::Resp(_));
+        let draining = if is_redis { rejects.redis } else { rejects.proxied };
         let admitted = protocols.admit(cx, listener, socket, draining);
         let Some((socket, client)) = admitted else { return };
         let conn = AcceptedConn { socket, client, listener, origin };

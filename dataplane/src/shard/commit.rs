@@ -116,6 +116,11 @@ impl Commit {
         }
     }
 
+    /// Abandons the current snapshot, and takes no further one.
+    pub(super) fn stop_snapshots(&mut self) {
+        (self.snapshots, self.snapshot) = (None, None);
+    }
+
     pub(super) fn has_journal(&self) -> bool {
         self.port.is_some()
     }

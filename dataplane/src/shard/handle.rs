@@ -11,7 +11,7 @@ use shards::stats::ShardStats;
 use shards::time::Nanos;
 
 use super::addresses::NewAddresses;
-use super::{Owner, ProtocolStats};
+use super::{Owner, ProtocolStats, UpgradeHandle, UpgradePhase};
 use crate::driver::Waker;
 use crate::telemetry::{LoopStats, Mailbox, Stages, TlsStats};
 
@@ -91,12 +91,14 @@ pub struct ShardHandle {
     pub shard_stats: Arc<ShardStats>,
     /// Where histograms are asked for.
     pub stages: Mailbox<Stages>,
+    /// The shard's part in an upgrade.
+    pub upgrade: UpgradeHandle,
 }
 
 impl ShardHandle {
     /// Tells the shard what to do; an earlier and stronger order stays.
     pub fn order(&self, state: RunState, waker: &Waker) {
-        self.run_state.fetch_max(state as u8, Ordering::Relaxed);
+        self.run_state.fetch_max(state as u8, Ordering::Release);
         waker.wake();
     }
 
@@ -125,9 +127,14 @@ impl ShardHandle {
         self.clients.iter().all(ClientCounter::is_empty)
     }
 
+    /// Whether the shard gives up its keys, because of a shutdown or an upgrade.
+    pub fn is_leaving(&self) -> bool {
+        self.run_state() != RunState::Run || self.upgrade.phase() >= UpgradePhase::ReleaseCache
+    }
+
     /// What the shard is to do.
     pub fn run_state(&self) -> RunState {
-        match self.run_state.load(Ordering::Relaxed) {
+        match self.run_state.load(Ordering::Acquire) {
             0 => RunState::Run,
             1 => RunState::Drain,
             _ => RunState::Stop,

@@ -35,6 +35,7 @@ mod shutdown;
 mod slots;
 mod spin;
 mod turn;
+mod upgrade;
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -57,6 +58,7 @@ pub use outstanding::Outstanding;
 pub(crate) use protocol::{Protocol, RemoteReply};
 pub use protocols::{Owner, ProtocolSetup, ProtocolStats, Service};
 pub use runner::ShardRunner;
+pub use upgrade::{UpgradeHandle, UpgradePhase};
 
 use crate::driver::{Driver, Event, ListenerId, Tls, Wait};
 use crate::publish::{Publisher, Subscriber};
@@ -113,6 +115,7 @@ pub struct EventLoop<D> {
     events: Vec<Event>,
     /// Until when requests under way may take, once the node has been told to end.
     draining: Option<Nanos>,
+    upgrade: upgrade::Upgrade,
     spin: Spin,
     /// How long the work at hand lets it sleep.
     wait: Wait,
@@ -177,6 +180,7 @@ impl<D: Driver> EventLoop<D> {
             stats,
             events: Vec::new(),
             draining: None,
+            upgrade: upgrade::Upgrade::default(),
             spin: Spin::new(setup.spin),
             wait: Wait::Poll,
             pending_wait: None,

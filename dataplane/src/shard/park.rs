@@ -23,6 +23,7 @@ impl<D: Driver> EventLoop<D> {
     /// # Errors
     /// When the driver fails as a whole.
     pub fn run(&mut self) -> io::Result<()> {
+        self.follow_upgrade()?;
         loop {
             self.prepare_wait()?;
             if self.poll()? {
@@ -90,6 +91,7 @@ impl<D: Driver> EventLoop<D> {
             return Ok(true);
         }
         self.wait = self.turn()?;
+        self.follow_upgrade()?;
         // Last, since until now the driver had taken bytes in that nobody had looked at.
         Ok(drains && self.drain())
     }

@@ -489,6 +489,20 @@ impl Protocols {
         with(&mut self.tcp, (), |tcp| tcp.drain(cx));
     }
 
+    /// Closes Redis clients between their commands, or at once if `is_forced`.
+    pub(super) fn close_redis_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>, is_forced: bool) {
+        self.resp.drain(cx);
+        self.relay.iter_mut().for_each(|relay| relay.drain(cx));
+        if is_forced {
+            self.reroute(cx, false);
+        }
+    }
+
+    /// Tells HTTP clients to reconnect, without closing idle connections.
+    pub(super) fn end_keep_alive<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        with(&mut self.http, (), |http| http.end_keep_alive(cx));
+    }
+
     /// The shard stops. Logs the requests and connections that this cuts off.
     pub(super) fn record_unfinished(&mut self, now: Now) {
         let (Some(http), Some(tcp)) = (&mut self.http, &mut self.tcp) else { return };

@@ -15,6 +15,7 @@ use crate::limits::LimitPort;
 use crate::peer::ShardPeers;
 use crate::publish::Publisher;
 use crate::replication::ReplicationPort;
+use crate::storage::loading::LoadPort;
 use crate::tls::TlsConfigs;
 
 enum AnyLoop {
@@ -89,6 +90,11 @@ impl ShardRunner {
     /// See [`EventLoop::with_storage`].
     pub fn with_storage(&mut self, storage: ShardStorage) {
         with_loop!(self, event_loop => event_loop.with_storage(storage));
+    }
+
+    /// See [`EventLoop::with_imported_keys`].
+    pub fn with_imported_keys(&mut self, port: LoadPort) {
+        with_loop!(self, event_loop => event_loop.with_imported_keys(port));
     }
 
     /// Runs the shard until it is told to stop.

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{EventLoop, RunState};
+use super::{EventLoop, RunState, UpgradePhase};
 use crate::driver::Driver;
 
 impl<D: Driver> EventLoop<D> {
@@ -16,7 +16,11 @@ impl<D: Driver> EventLoop<D> {
             RunState::Stop => true,
             RunState::Drain => {
                 if self.draining.is_none() {
-                    self.driver.stop_listening();
+                    // In these phases another process accepts on the same sockets.
+                    let phase = self.handle.upgrade.phase();
+                    if !matches!(phase, UpgradePhase::Standby | UpgradePhase::Retire) {
+                        self.driver.stop_listening();
+                    }
                     self.draining = Some(self.now.mono.after(self.handle.drain_limit()));
                     // What the kernel had received by now comes with the next turn, which is
                     // the first that lets go of anybody.
@@ -29,12 +33,16 @@ impl<D: Driver> EventLoop<D> {
     /// Lets go of all clients with nothing under way; `true` when the node has none left, on its
     /// way from shard to shard or elsewhere, and takes none any more, or their time is up.
     pub(super) fn drain(&mut self) -> bool {
-        let (mut cx, protocols, _) = self.split();
-        protocols.drain(&mut cx);
+        let late = self.draining.is_some_and(|end| self.now.mono >= end);
+        if !self.upgrade.is_retiring() {
+            let (mut cx, protocols, _) = self.split();
+            protocols.drain(&mut cx);
+        } else if !self.drain_retiring() && !late {
+            return false;
+        }
         // From here on this shard accepts nobody, so that clients only get fewer.
         self.handle.closed.store(true, Ordering::Release);
         let closed = self.node.iter().all(|shard| shard.closed.load(Ordering::Acquire));
-        let late = self.draining.is_some_and(|end| self.now.mono >= end);
         closed && (self.node[0].has_no_clients() || late)
     }
 }

@@ -9,9 +9,9 @@ use shards::ids::DbId;
 use shards::store::NextTick;
 use shards::time::Nanos;
 
-use super::accept::Acceptor;
+use super::accept::{Acceptor, Rejects};
 use super::protocols::Protocols;
-use super::{Context, EventLoop};
+use super::{Context, EventLoop, UpgradePhase};
 use crate::driver::{Driver, Event, Tls, Wait};
 
 impl<D: Driver> EventLoop<D> {
@@ -44,11 +44,15 @@ impl<D: Driver> EventLoop<D> {
     pub(super) fn turn(&mut self) -> io::Result<Wait> {
         let start = self.now.mono;
         let draining = self.draining.is_some();
+        let rejects = Rejects {
+            redis: draining || self.upgrade.rejects_redis_clients(),
+            proxied: draining && self.handle.upgrade.phase() != UpgradePhase::Retire,
+        };
         let mut events = std::mem::take(&mut self.events);
         self.begin_commit();
         self.begin_replication();
         self.take_links();
-        let (loading, follows) = (self.is_loading(), self.follows_primary());
+        let (loading, follows) = (self.is_loading(), self.follows_primary() || self.upgrade.holds_keys());
         let loads_soon = loading && self.now.mono < self.commit.loads_until();
         let snapshot = self.commit.snapshot_turn().map(|first| (first, self.driver.cpu_time()));
         let traffic = [self.stats.received_bytes.get(), self.stats.sent_bytes.get()];
@@ -74,7 +78,7 @@ impl<D: Driver> EventLoop<D> {
         }
         protocols.receive(&mut cx)?;
         acceptor.hold_early(loads_soon && !draining);
-        acceptor.accept_some(&mut cx, protocols, draining);
+        acceptor.accept_some(&mut cx, protocols, rejects);
         protocols.work(&mut cx)?;
         // A command may have changed them, and the next turn may be far off.
         cx.refresh_settings();

@@ -29,3 +29,4 @@ pub mod segments;
 pub mod sim;
 pub mod snapshot_file;
 pub mod snapshots;
+pub mod transfer;

@@ -174,6 +174,8 @@ impl Driver for SimDriver {
     /// The listener of a simulated network stays.
     fn close_listener(&mut self, _: ListenerId) {}
 
+    fn set_accepting(&mut self, _: ListenerId, _: bool) {}
+
     fn open(&mut self, socket: Socket) -> io::Result<ConnKey> {
         let Socket::Simulated(socket) = socket else {
             return Err(io::ErrorKind::InvalidInput.into());

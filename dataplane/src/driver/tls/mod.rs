@@ -279,6 +279,10 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.close_listener(listener);
     }
 
+    fn set_accepting(&mut self, listener: ListenerId, accepts: bool) {
+        self.inner.set_accepting(listener, accepts);
+    }
+
     fn open(&mut self, socket: Socket) -> io::Result<ConnKey> {
         self.inner.open(socket)
     }

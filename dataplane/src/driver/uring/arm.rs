@@ -126,7 +126,7 @@ impl Uring {
 
     pub(super) fn arm_listeners(&mut self) {
         for index in 0..self.listeners.len() {
-            let fits = |it: &Listener| !it.closing && it.armed < ACCEPTS_PER_TURN;
+            let fits = |it: &Listener| !it.closing && !it.is_paused && it.armed < ACCEPTS_PER_TURN;
             if self.listeners[index].as_ref().is_some_and(fits) {
                 self.arm_accept(index);
             }

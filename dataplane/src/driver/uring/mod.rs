@@ -71,6 +71,7 @@ struct Listener {
     armed: usize,
     /// Whether it goes once there are none.
     closing: bool,
+    is_paused: bool,
 }
 
 /// See the module's text.
@@ -172,7 +173,7 @@ impl Driver for Uring {
     }
 
     fn listen(&mut self, fd: Arc<OwnedFd>) -> io::Result<ListenerId> {
-        let listener = Listener { fd, armed: 0, closing: false };
+        let listener = Listener { fd, armed: 0, closing: false, is_paused: false };
         Ok(ListenerId::place(&mut self.listeners, listener))
     }
 
@@ -185,6 +186,15 @@ impl Driver for Uring {
         if let Some(Some(listener)) = self.listeners.get_mut(index) {
             listener.closing = true;
             let _ = shutdown(&listener.fd, Shutdown::Both); // it listens: this cannot fail
+            self.disarm_accept(index);
+        }
+    }
+
+    fn set_accepting(&mut self, listener: ListenerId, accepts: bool) {
+        let index = usize::from(listener.0);
+        let Some(Some(listener)) = self.listeners.get_mut(index) else { return };
+        let was_paused = std::mem::replace(&mut listener.is_paused, !accepts);
+        if !accepts && !was_paused && listener.armed > 0 {
             self.disarm_accept(index);
         }
     }

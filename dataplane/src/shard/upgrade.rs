@@ -1,0 +1,257 @@
+//! A shard's part in an upgrade, during which two processes share the listening sockets.
+//!
+//! ```text
+//! old process  Serve -> ReleaseCache -> DropKeys ----------------> Retire
+//! new process                           Standby (loads the keys) -> Serve
+//! ```
+//! Neither process shuts a shared socket down. Connections wait in its backlog while nobody accepts.
+
+#![forbid(unsafe_code)]
+
+use std::fs::File;
+use std::io;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use shards::journal::Recorder;
+use shards::replication::millis;
+use shards::time::Nanos;
+
+use super::{EventLoop, Outstanding, Owner, Service};
+use crate::driver::{Driver, Wait};
+use crate::storage::loading::{LoadPort, LoadStep};
+use crate::storage::transfer::KeyExport;
+
+/// Time for accepts that the kernel had begun when a listener was paused.
+const ACCEPT_GRACE: Nanos = millis(20);
+/// Time in which Redis clients that have just connected can send their commands.
+const REDIS_GRACE: Nanos = millis(100);
+/// Time after which busy Redis clients are closed, since new ones are waiting.
+const REDIS_TIMEOUT: Nanos = millis(2_000);
+/// Batches of the proxy's rate limits never stop, so the links need not become empty.
+const MESH_GRACE: Nanos = millis(50);
+/// Closing an idle HTTP/1 connection races with its next request. Most clients send one within this
+/// time, and get `Connection: close`.
+const KEEP_ALIVE_GRACE: Nanos = millis(2_000);
+const POLL_INTERVAL: Nanos = Nanos::MILLISECOND;
+
+/// What an upgrade requires of a shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum UpgradePhase {
+    /// No upgrade is in progress.
+    #[default]
+    Serve,
+    /// The new process accepts no connection yet.
+    Standby,
+    /// The old process closes its Redis clients and passes its last changes on. It still proxies.
+    ReleaseCache,
+    /// The journal is closed, and the old process frees the memory of its keys.
+    DropKeys,
+    /// The new process serves. The old one accepts no connection and drains.
+    Retire,
+}
+
+/// How far a shard has come in [`UpgradePhase::ReleaseCache`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    #[default]
+    Open,
+    /// It admits no Redis client.
+    Closed,
+    /// The node has no Redis client, and none of this shard's commands is in progress.
+    Idle,
+    /// Its store no longer changes.
+    Frozen,
+}
+
+/// The upgrade state that a shard shares with the control side.
+#[derive(Debug, Default)]
+pub struct UpgradeHandle {
+    phase: AtomicU8,
+    stage: AtomicU8,
+    export_file: OnceLock<Weak<File>>,
+    released: OnceLock<io::Result<()>>,
+}
+
+impl UpgradeHandle {
+    /// Sets the phase. The caller wakes the shard.
+    pub fn set_phase(&self, phase: UpgradePhase) {
+        self.phase.store(phase as u8, Ordering::Release);
+    }
+
+    /// The current phase.
+    #[inline]
+    pub fn phase(&self) -> UpgradePhase {
+        match self.phase.load(Ordering::Acquire) {
+            0 => UpgradePhase::Serve,
+            1 => UpgradePhase::Standby,
+            2 => UpgradePhase::ReleaseCache,
+            3 => UpgradePhase::DropKeys,
+            _ => UpgradePhase::Retire,
+        }
+    }
+
+    /// Has the shard write its keys to `file` when it releases the cache.
+    pub fn export_keys_to(&self, file: &Arc<File>) {
+        self.export_file.get_or_init(|| Arc::downgrade(file));
+    }
+
+    /// The outcome of [`UpgradePhase::ReleaseCache`]; `None` while it is in progress.
+    pub fn released(&self) -> Option<&io::Result<()>> {
+        self.released.get()
+    }
+}
+
+/// The shard's own state of an upgrade.
+#[derive(Default)]
+pub(super) struct Upgrade {
+    phase: UpgradePhase,
+    /// When the phase began.
+    since: Nanos,
+    stage: Stage,
+    /// When the node's last Redis client left.
+    empty_since: Option<Nanos>,
+    import: Option<LoadPort>,
+    export: Option<Box<KeyExport>>,
+    /// Kept alive for the values that it has lent to storage threads.
+    detached_recorder: Option<Box<Recorder>>,
+}
+
+impl Upgrade {
+    /// Whether keys must not expire, because they are being passed between the processes.
+    #[inline]
+    pub(super) fn holds_keys(&self) -> bool {
+        self.stage == Stage::Frozen || self.import.is_some()
+    }
+
+    pub(super) fn rejects_redis_clients(&self) -> bool {
+        self.stage > Stage::Open
+    }
+
+    pub(super) fn is_retiring(&self) -> bool {
+        self.phase == UpgradePhase::Retire
+    }
+}
+
+impl<D: Driver> EventLoop<D> {
+    /// Lets the shard load the keys of the previous process. Call this before it runs in
+    /// [`UpgradePhase::Standby`].
+    pub fn with_imported_keys(&mut self, port: LoadPort) {
+        self.upgrade.import = Some(port);
+    }
+
+    /// Follows the phase of an upgrade, after each turn.
+    #[inline]
+    pub(super) fn follow_upgrade(&mut self) -> io::Result<()> {
+        match (self.handle.upgrade.phase(), self.upgrade.phase) {
+            (UpgradePhase::Serve, UpgradePhase::Serve) => Ok(()),
+            (phase, _) => self.step_upgrade(phase),
+        }
+    }
+
+    #[cold]
+    fn step_upgrade(&mut self, phase: UpgradePhase) -> io::Result<()> {
+        if std::mem::replace(&mut self.upgrade.phase, phase) != phase {
+            self.upgrade.since = self.now.mono;
+            self.wait = Wait::Poll;
+        }
+        // In each turn, since a new configuration may have added listeners.
+        self.acceptor.set_accepting(&mut self.driver, |service| match phase {
+            UpgradePhase::Serve => true,
+            UpgradePhase::Standby | UpgradePhase::Retire => false,
+            UpgradePhase::ReleaseCache | UpgradePhase::DropKeys => {
+                !matches!(service, Service::Resp(_))
+            }
+        });
+        match phase {
+            UpgradePhase::Serve => self.upgrade.import = None,
+            UpgradePhase::Standby => self.import_keys(),
+            UpgradePhase::ReleaseCache => self.release_cache()?,
+            UpgradePhase::DropKeys | UpgradePhase::Retire => self.drop_keys(),
+        }
+        Ok(())
+    }
+
+    fn import_keys(&mut self) {
+        let Some(port) = &mut self.upgrade.import else { return };
+        match port.step(&mut self.shard.store, self.now) {
+            Ok(LoadStep::Loaded) => self.wait = Wait::Poll,
+            Ok(LoadStep::Waiting) => self.wait = self.wait.at_most(POLL_INTERVAL.0),
+            // The thread that reads the keys reports errors.
+            Ok(LoadStep::Done | LoadStep::Abandoned) | Err(_) => self.upgrade.import = None,
+        }
+    }
+
+    fn release_cache(&mut self) -> io::Result<()> {
+        if self.handle.upgrade.released().is_some() {
+            return Ok(());
+        }
+        self.wait = self.wait.at_most(POLL_INTERVAL.0);
+        let elapsed = self.now.mono.since(self.upgrade.since);
+        if elapsed >= REDIS_GRACE {
+            let (mut cx, protocols, _) = self.split();
+            protocols.close_redis_clients(&mut cx, elapsed >= REDIS_TIMEOUT);
+        }
+        let stage = self.upgrade.stage;
+        let is_everywhere =
+            self.node.iter().all(|it| it.upgrade.stage.load(Ordering::Acquire) >= stage as u8);
+        self.upgrade.stage = match stage {
+            Stage::Open if elapsed >= ACCEPT_GRACE && self.acceptor.waiting() == 0 => Stage::Closed,
+            Stage::Closed if is_everywhere && self.has_finished_commands() => Stage::Idle,
+            Stage::Idle if is_everywhere => {
+                self.commit.stop_snapshots();
+                self.end_commit()?;
+                let file = self.handle.upgrade.export_file.get().and_then(Weak::upgrade);
+                self.upgrade.export = file.map(|file| Box::new(KeyExport::new(&self.shard, file)));
+                Stage::Frozen
+            }
+            Stage::Frozen => {
+                self.export_keys();
+                stage
+            }
+            _ => stage,
+        };
+        self.handle.upgrade.stage.store(self.upgrade.stage as u8, Ordering::Release);
+        Ok(())
+    }
+
+    fn has_finished_commands(&mut self) -> bool {
+        if !self.node[0].clients(Owner::Resp).is_empty() {
+            return false;
+        }
+        let since = *self.upgrade.empty_since.get_or_insert(self.now.mono);
+        let Outstanding { busy, operations, running, locks, waiting, batches, messages, .. } =
+            self.outstanding();
+        let is_mesh_drained = batches + messages == 0 || self.now.mono.since(since) > MESH_GRACE;
+        is_mesh_drained && busy + operations + running + locks + waiting == 0
+    }
+
+    fn export_keys(&mut self) {
+        match self.upgrade.export.as_mut().map_or(Ok(true), |export| export.step(&self.shard)) {
+            Ok(false) => self.wait = Wait::Poll,
+            outcome => {
+                self.upgrade.export = None;
+                self.handle.upgrade.released.get_or_init(|| outcome.map(drop));
+            }
+        }
+    }
+
+    fn drop_keys(&mut self) {
+        if let Some(recorder) = self.shard.store.recorder.take() {
+            self.upgrade.detached_recorder = Some(recorder);
+        }
+        self.shard.store.flush_all();
+    }
+
+    /// Drains the proxy of a process that has been replaced. Returns whether all connections that
+    /// this shard has accepted have reached their protocol.
+    pub(super) fn drain_retiring(&mut self) -> bool {
+        let elapsed = self.now.mono.since(self.upgrade.since);
+        let (mut cx, protocols, acceptor) = self.split();
+        match elapsed < KEEP_ALIVE_GRACE {
+            true => protocols.end_keep_alive(&mut cx),
+            false => protocols.drain(&mut cx),
+        }
+        elapsed >= ACCEPT_GRACE && acceptor.waiting() == 0 && acceptor.next_look().is_none()
+    }
+}
