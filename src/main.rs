@@ -33,6 +33,7 @@ fn main() -> ExitCode {
         args::Command::Audit(options) => client::audit(&options),
         args::Command::Rollback(options) => client::rollback(&options),
         args::Command::Status(options) => client::status(&options),
+        args::Command::Upgrade(options) => return client::upgrade(&options),
         args::Command::Cluster(options) => client::cluster(&options),
         args::Command::Certificate(options) => client::certificate(&options),
         args::Command::Limit(options) => client::limit(&options),

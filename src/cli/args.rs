@@ -134,6 +134,8 @@ pub(crate) enum Command {
     Rollback(client::RollbackOptions),
     /// Show the nodes and the configuration revision that each of them serves.
     Status(client::StatusOptions),
+    /// Replace the process of a running node with the installed binary, without refusing connections.
+    Upgrade(client::UpgradeOptions),
     /// Add nodes that share one configuration, and manage them.
     Cluster(client::ClusterOptions),
     /// Issue certificates for programs with the CA of a cluster.

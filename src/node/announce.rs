@@ -2,6 +2,7 @@
 //!
 //! With `--log-format json` they are lines of the log, without the commands.
 
+use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
@@ -34,9 +35,12 @@ impl Addresses {
         let facts = self.facts(node);
         match node.format {
             LogFormat::Text => {
-                let say = |line: String| match node.to_stderr {
-                    true => eprintln!("{line}"),
-                    false => println!("{line}"),
+                // After an upgrade, the reader of the first start's output may be gone.
+                let say = |line: String| {
+                    let _ = match node.to_stderr {
+                        true => writeln!(io::stderr(), "{line}"),
+                        false => writeln!(io::stdout(), "{line}"),
+                    };
                 };
                 facts.into_iter().for_each(say);
                 for (n, command) in self.commands(node.password).iter().enumerate() {

@@ -13,6 +13,7 @@ use routing::config::{CompiledConfig, Protocol};
 
 use crate::cli::args::Listen;
 use crate::node::sockets::{PortRegistry, address_of};
+use crate::node::upgrade::SharedSocket;
 
 /// Where the default listener is when nobody says.
 const DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
@@ -249,6 +250,12 @@ impl Listeners {
     /// The addresses of the listeners that are bound.
     pub(crate) fn bound(&self) -> impl Iterator<Item = SocketAddr> {
         self.0.iter().filter(|one| one.socket().is_some()).map(|one| one.address)
+    }
+
+    /// The open sockets, for an upgrade.
+    pub(crate) fn shared(&self) -> Vec<SharedSocket> {
+        let share = |one: &Listener| Some(SharedSocket { label: one.what(), fd: one.socket()?.clone() });
+        self.0.iter().filter_map(share).collect()
     }
 
     /// Where they are, or are going to be.

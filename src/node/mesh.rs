@@ -1,13 +1,13 @@
 //! The node's part in the service mesh: its routes reach instances, and it can be a mesh gateway.
 
 use std::collections::HashSet;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use controlplane::mesh::{MeshBackend, Plan, PortKey, Snapshot};
 use dataplane::proxy::{ActiveInputs, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
-use dataplane::shard::RunState;
+use dataplane::shard::{RunState, UpgradePhase};
 use routing::config::{BackendId, CompiledConfig, RuleId};
 
 use crate::cli::args::ServeOptions;
@@ -35,11 +35,9 @@ impl std::fmt::Debug for MeshInbox {
 }
 
 impl MeshInbox {
-    /// Opens the port of `--mesh-gateway`, if the flag is given.
-    pub(crate) fn open(options: &ServeOptions, log: &Log) -> Result<Self, String> {
-        let Some(address) = options.mesh_gateway else { return Ok(Self::default()) };
-        let socket =
-            dataplane::net::listen_on(address).map_err(|why| format!("--mesh-gateway: {why}"))?;
+    /// Starts the mesh gateway on the socket of `--mesh-gateway`, if the flag is given.
+    pub(crate) fn open(options: &ServeOptions, socket: Option<TcpListener>, log: &Log) -> Result<Self, String> {
+        let Some(socket) = socket else { return Ok(Self::default()) };
         let address = address_of(&socket)?;
         let options = ProxyOptions {
             thread_name: "mesh-gateway",
@@ -62,8 +60,16 @@ impl MeshInbox {
         *self.snapshot.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
     }
 
-    fn latest(&self) -> Option<Arc<Snapshot>> {
+    pub(crate) fn latest(&self) -> Option<Arc<Snapshot>> {
         self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Leaves the mesh gateway's socket to the process that replaces this one.
+    pub(crate) fn retire(&self) {
+        let Some((_, proxy)) = &self.gateway else { return };
+        let proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
+        proxy.handle.upgrade.set_phase(UpgradePhase::Retire);
+        proxy.order(RunState::Run); // wakes the shard
     }
 
     /// Drains the mesh gateway.

@@ -16,7 +16,7 @@ use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestFigures};
 use dataplane::publish::Publisher;
 use dataplane::replication::Replication;
 use dataplane::shard::links::MeshStats;
-use dataplane::shard::{RunState, ShardHandle};
+use dataplane::shard::{RunState, ShardHandle, UpgradePhase};
 use dataplane::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
 use hdrhistogram::Histogram;
 use shards::command::COMMANDS;
@@ -72,7 +72,8 @@ impl Source for NodeView {
     }
 
     fn ready(&self) -> bool {
-        self.node.iter().all(|control| control.run_state() == RunState::Run)
+        // After an upgrade the node is ready, although this process drains.
+        self.node.iter().all(|shard| shard.run_state() == RunState::Run || shard.upgrade.phase() == UpgradePhase::Retire)
     }
 
     fn cache_fault(&self) -> Option<&'static str> {

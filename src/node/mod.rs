@@ -29,4 +29,5 @@ pub(crate) mod storage;
 pub(crate) mod traces;
 pub(crate) mod trim;
 mod unix_socket;
+pub(crate) mod upgrade;
 pub(crate) mod upstream_tls;

@@ -92,7 +92,7 @@ impl Jobs {
             if is_ending {
                 since.get_or_init(Instant::now);
             }
-            is_ending
+            since.get().is_some()
         };
         let service = JobService::new(ServiceOptions {
             directory: directory.map(|path| path.join(jobs::FOLDER)),
@@ -114,8 +114,15 @@ impl Jobs {
         Ok(Self { service: Arc::new(service), token, node: node.clone(), patience, ending })
     }
 
+    /// Starts no further run, and gives running ones as long as a shutdown would.
+    pub(crate) fn close_for_upgrade(&self) {
+        let since = *self.ending.get_or_init(Instant::now);
+        let is_forced = || self.node.iter().any(|shard| shard.run_state() == RunState::Stop);
+        self.service.close(|| !is_forced() && since.elapsed() < self.patience);
+    }
+
     /// The shards have ended: lets runs end, too, and then ends them.
-    pub(crate) fn close(self) {
+    pub(crate) fn close(&self) {
         let since = *self.ending.get_or_init(Instant::now);
         let is_asked = || self.node.iter().all(|shard| shard.run_state() == RunState::Drain);
         self.service.close(|| is_asked() && since.elapsed() < self.patience);

@@ -10,7 +10,7 @@
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use controlplane::admin::{self, Access, AdminListeners};
+use controlplane::admin::{self, Access, AdminHandle, AdminListeners};
 use controlplane::configuration::ConfigState;
 use controlplane::jobs::Jobs as KnownJobs;
 use controlplane::names::{NameStats, Names};
@@ -22,7 +22,6 @@ use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, TraceSetup}
 use dataplane::publish::Publisher;
 use dataplane::replication::{Replication, ThreadPorts};
 use routing::config::CompiledConfig;
-use sd_notify::NotifyState;
 use shards::link::LinkKind;
 use shards::time::Nanos;
 
@@ -51,6 +50,8 @@ use crate::node::signals::{self, EarlyHangup, OrderQueue, Orders};
 use crate::node::sockets::{self, Addresses, PortRegistry};
 use crate::node::storage::{NodeStorage, Wanted};
 use crate::node::traces;
+use crate::node::upgrade::requests::{Requester, Requests};
+use crate::node::upgrade::{Inheritance, RunningNode, SharedSocket};
 use crate::node::upstream_tls::UpstreamCertificates;
 
 const LOG_TARGET: &str = "corelane::serve";
@@ -60,19 +61,31 @@ const LOG_TARGET: &str = "corelane::serve";
 /// # Errors
 /// One line that says what is wrong and what to do.
 pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Result<(), String> {
-    let Prepared { mut shards, mut control, routes, max_connections, addresses } =
-        Prepared::new(options)?;
+    let mut inherited = Inheritance::receive()
+        .map_err(|error| format!("cannot take over from the previous process: {error}"))?;
+    serve(options, log, early, &mut inherited).inspect_err(|reason| inherited.report_failure(reason))
+}
+
+fn serve(options: &ServeOptions, log: &Log, early: &EarlyHangup, inherited: &mut Inheritance) -> Result<(), String> {
+    let program = inherited.program();
+    let Prepared { mut shards, mut control, routes, max_connections, addresses, sockets, mesh_gateway } =
+        Prepared::new(options, inherited)?;
+    inherited.report_checked();
+    if inherited.is_check() {
+        return Ok(());
+    }
     let (cores, clients) = (shards.cores.clone(), shards.settings.maxclients);
     let (access_log, log_senders) = access_log::start(options.access_log.as_deref(), cores.len())?;
     let (traces, tracers) = traces::start(options, cores.len())?;
     let percent = options.trace_percent;
     let tracers = tracers.into_iter().map(|sender| TraceSetup { sender, percent }).collect();
     let wanted = Wanted {
-        durability: shards.settings.durability,
+        durability: inherited.durability(shards.settings.durability),
         is_explicit: options.durability.is_some() || control.keyspace.durability.is_some(),
         has_configuration: control.applied.is_some(),
     };
     let mut storage = NodeStorage::open(options, wanted, addresses.resp, cores.len())?;
+    let import = inherited.stand_by(&shards.handles, &mut storage);
     if addresses.resp.is_some() {
         crate::node::scheduler::check_memory_limit(shards.settings.maxmemory);
     }
@@ -93,7 +106,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
     let (ports, shard_ports) = ThreadPorts::new(cores.len(), awaited.is_some());
     shards.replication = shard_ports;
     let limits = start_limits(options, &mut shards, &control.links, &served, &storage)?;
-    let mut shards = shards.start(proxies, &mut storage, log)?;
+    let shards = shards.start(proxies, &mut storage, log)?;
     let directory = control.links.directory().clone();
     let replication = replication::set_up(
         ports,
@@ -102,7 +115,8 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         directory,
         replication::announced(options, &addresses),
     )?;
-    let mesh = Arc::new(MeshInbox::open(options, log)?);
+    let mesh = Arc::new(MeshInbox::open(options, mesh_gateway, log)?);
+    let requests = Requests::listen();
     let node = Node {
         options,
         shards: &shards,
@@ -112,13 +126,14 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         replication: &replication,
         limits: &limits,
         mesh: &mesh,
+        upgrades: &requests.requester,
     };
     let control = control.start(&node, awaited, access_log.as_ref(), early)?;
     if let Some(why) = &addresses.no_cluster {
         tracing::warn!(target: LOG_TARGET, "no cluster ports: {why}");
     }
     dataplane::trim::trim_heap(); // many times what stays of the documents
-    let journal = match storage.keys {
+    let journal = match storage.keys.take() {
         Some(keys) => keys.load(
             &shards.wakers,
             u64::from_ne_bytes(random()?),
@@ -127,9 +142,11 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         )?,
         None => None,
     };
+    import.map_or(Ok(()), |homes| inherited.load_keys(homes))?;
     // First: in a cluster, other nodes have their say about jobs.
     control.plane.start()?;
     jobs.service.begin(control.jobs, control.revision)?;
+    inherited.take_over(&shards, &mesh, &control.orders);
     // Who reads `ready` finds all that was said about the start before it.
     log.flush();
     addresses.announce(&Announcement {
@@ -140,21 +157,11 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         format: options.log.format,
         to_stderr: access_log::is_stdout(options.access_log.as_deref()),
     });
-    // Without a service manager that waits for it, this does nothing.
-    if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
-        tracing::warn!(target: LOG_TARGET, %error, "the service manager cannot be told that the node is ready");
-    }
-    let outcome = shards.join();
-    mesh.close();
-    limits.close();
-    replication.close();
-    jobs.close();
-    control.plane.close();
-    if let Some(journal) = journal {
-        journal.close();
-    }
-    // The last lines of the access log and spans, and then the lock of a directory without keys.
-    drop((access_log, traces, storage.without_keys));
+    inherited.report_ready();
+    let Control { plane, admin, orders, .. } = control;
+    let node = RunningNode { shards, storage, journal, replication, limits, mesh, jobs, plane, admin, orders, sockets, program };
+    let outcome = node.run(&requests);
+    drop((access_log, traces)); // writes the last lines and spans
     outcome
 }
 
@@ -191,6 +198,9 @@ struct Prepared {
     /// Open files that are left for connections.
     max_connections: u64,
     addresses: Addresses,
+    /// Duplicates for the next upgrade.
+    sockets: Vec<SharedSocket>,
+    mesh_gateway: Option<TcpListener>,
 }
 
 /// What is for the control side.
@@ -199,6 +209,7 @@ struct ControlSetup {
     compiler: Arc<Compiler>,
     admin: Option<TcpListener>,
     admin_tls: Option<TcpListener>,
+    inherited_peer_port: Option<Arc<TcpListener>>,
     listeners: Listeners,
     ports: PortRegistry,
     certificates: CertificateStore,
@@ -219,7 +230,7 @@ struct ControlSetup {
 }
 
 impl Prepared {
-    fn new(options: &ServeOptions) -> Result<Self, String> {
+    fn new(options: &ServeOptions, inherited: &Inheritance) -> Result<Self, String> {
         let compiler = Arc::<Compiler>::default();
         let (applied, loaded) = load(options, &compiler)?;
         replication::refuse_in_files(options, &loaded.keyspace)?;
@@ -236,7 +247,8 @@ impl Prepared {
         let max_connections = node_settings::limit_clients(&mut settings, cores.len())?;
         // What commands have made is served as far as that goes: nobody may be there to mend it.
         let on_fault = if applied.is_some() { OnFault::LeaveOut } else { OnFault::Refuse };
-        let (sockets, addresses) = sockets::open(options, &loaded, cores.len() as u16, on_fault)?;
+        let (sockets, addresses) = sockets::open(options, &loaded, cores.len() as u16, on_fault, &inherited.sockets)?;
+        let shared = sockets.share().map_err(|error| format!("cannot duplicate a listener: {error}"))?;
         config::refuse_own(&loaded, &sockets.http)?;
         let are_from_files = applied.is_none();
         certificates.follow(sockets.http.secured_ports(), loaded.certificates, are_from_files)?;
@@ -276,6 +288,7 @@ impl Prepared {
             compiler,
             admin: sockets.admin,
             admin_tls: sockets.admin_tls,
+            inherited_peer_port: inherited.peer_port(),
             listeners: sockets.http,
             ports: sockets.ports,
             certificates,
@@ -292,7 +305,7 @@ impl Prepared {
             jobs: loaded.jobs,
         };
         let routes = loaded.config;
-        Ok(Self { shards, control, routes, max_connections, addresses })
+        Ok(Self { shards, control, routes, max_connections, addresses, sockets: shared, mesh_gateway: sockets.mesh_gateway })
     }
 }
 
@@ -323,11 +336,14 @@ struct Node<'a> {
     replication: &'a Arc<Replication>,
     limits: &'a Arc<LimitService>,
     mesh: &'a Arc<MeshInbox>,
+    upgrades: &'a Requester,
 }
 
 /// The control side of a node that runs.
 struct Control {
     plane: Arc<ControlPlane>,
+    admin: AdminHandle,
+    orders: Orders,
     /// The jobs to begin with, and the revision of the configuration that they are from.
     jobs: KnownJobs,
     revision: u64,
@@ -342,7 +358,7 @@ impl ControlSetup {
         access_log: Option<&LogThread>,
         early: &EarlyHangup,
     ) -> Result<Control, String> {
-        let Node { options, shards, served, jobs, storage, replication, limits, mesh } = *node;
+        let Node { options, shards, served, jobs, storage, replication, limits, mesh, upgrades } = *node;
         let limits = Arc::new(NodeLimits {
             service: limits.clone(),
             config: served.clone(),
@@ -371,6 +387,7 @@ impl ControlSetup {
             address: options.peer.clone(),
             join,
             trust_domain: options.trust_domain.clone(),
+            inherited: self.inherited_peer_port,
             data_plane: Some(bridge),
         };
         let known = self.applied.clone().unwrap_or_default();
@@ -381,7 +398,7 @@ impl ControlSetup {
             home,
             peer,
             known,
-            Arc::new(orders),
+            Arc::new(orders.clone()),
             jobs.service.clone(),
         );
         let journal = storage.journal.clone();
@@ -392,7 +409,7 @@ impl ControlSetup {
             access: Access::new(jobs.token.clone(), options.admin_access.clone())?,
         };
         let view = node.view(stats.clone(), self.names.stats(), limits);
-        admin::spawn(ports, Arc::new(view), plane.clone())
+        let admin = admin::spawn(ports, Arc::new(view), plane.clone())
             .map_err(|error| format!("cannot serve the admin port: {error}"))?;
         let reload = Reload {
             options: options.clone(),
@@ -417,8 +434,8 @@ impl ControlSetup {
         };
         let patience = Nanos(u64::from(options.drain_timeout) * 1_000_000_000);
         shards.handles.iter().for_each(|shard| shard.limit_drain(patience));
-        signals::spawn(shards.handles.clone(), shards.wakers.clone(), reload, queue, early)?;
-        Ok(Control { plane, jobs: self.jobs, revision })
+        signals::spawn(shards.handles.clone(), shards.wakers.clone(), reload, queue, early, upgrades.clone())?;
+        Ok(Control { plane, admin, orders, jobs: self.jobs, revision })
     }
 }
 

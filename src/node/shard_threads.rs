@@ -16,6 +16,7 @@ use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, MeshStats};
 use dataplane::shard::{
     Listener, ProtocolSetup, Service, Setup, ShardHandle, ShardRunner, ShardStorage,
 };
+use dataplane::storage::loading::LoadPort;
 use dataplane::tls::{TlsConfigs, TlsProfile};
 use shards::command::NodeInfo;
 use shards::memory_budget::MemoryBudget;
@@ -83,6 +84,7 @@ struct ThreadSetup {
     /// Where it accepts Redis clients that speak TLS, and as what it serves them.
     tls_listeners: Vec<(OwnedFd, Listener)>,
     storage: Option<ShardStorage>,
+    import: Option<LoadPort>,
     peers: Option<ShardPeers>,
     limits: Option<LimitPort>,
     replication: Option<ReplicationPort>,
@@ -154,6 +156,7 @@ impl ShardSetup {
         let mut cluster_tls = self.cluster_tls.into_iter();
         let (mut peers, mut replication) = (self.peers.into_iter(), self.replication.into_iter());
         let mut limits = self.limits.into_iter();
+        let mut imports = std::mem::take(&mut storage.imports).into_iter();
         let mut storage = std::mem::take(&mut storage.shards).into_iter();
         let secured = |mode| Listener { service: Service::Resp(mode), tls: Some(TlsProfile::Resp) };
         let setup = |handle: &Arc<ShardHandle>| {
@@ -186,6 +189,7 @@ impl ShardSetup {
                     .map(|(socket, mode)| (socket.into(), secured(mode)))
                     .collect(),
                 storage: storage.next(),
+                import: imports.next(),
                 peers: peers.next(),
                 limits: limits.next(),
                 replication: replication.next(),
@@ -196,15 +200,22 @@ impl ShardSetup {
 }
 
 impl ShardThreads {
-    /// Waits until all have ended, and says what went wrong first, if anything did.
-    pub(crate) fn join(&mut self) -> Result<(), String> {
-        let mut outcome = Ok(());
-        for thread in self.threads.drain(..) {
-            let ended = thread.join().map_err(|_| "a shard's thread has panicked")?;
-            outcome = outcome.and(ended);
-        }
-        outcome
+    /// Calls `report` with the first error, if any, once all shards have ended.
+    pub(crate) fn on_end(&mut self, report: impl FnOnce(Result<(), String>) + Send + 'static) -> Result<(), String> {
+        let threads = std::mem::take(&mut self.threads);
+        let thread = std::thread::Builder::new().name("supervisor".into());
+        let spawned = thread.spawn(move || report(join(threads)));
+        spawned.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
     }
+}
+
+fn join(threads: Vec<JoinHandle<Result<(), String>>>) -> Result<(), String> {
+    let mut outcome = Ok(());
+    for thread in threads {
+        let ended = thread.join().map_err(|_| "a shard's thread has panicked")?;
+        outcome = outcome.and(ended);
+    }
+    outcome
 }
 
 pub(crate) fn preference(flag: DriverFlag) -> DriverPreference {
@@ -271,6 +282,9 @@ fn run_thread(
     }
     if let Some(storage) = setup.storage {
         server.with_storage(storage);
+    }
+    if let Some(port) = setup.import {
+        server.with_imported_keys(port);
     }
     let _ = started.send(Ok((server.waker(), choice)));
     server.run().map_err(|error| format!("the event loop has failed: {error}"))

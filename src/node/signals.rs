@@ -1,5 +1,5 @@
 //! SIGTERM and SIGINT: the first drains the node, the second ends it at once. SIGHUP, and
-//! configurations that commands have changed: see `reload`.
+//! configurations that commands have changed: see `reload`. SIGUSR2: see `upgrade`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,11 +9,13 @@ use controlplane::configuration::ConfigState;
 use controlplane::{DataPath, LoadedDocuments};
 use dataplane::driver::Waker;
 use dataplane::shard::{RunState, ShardHandle};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::iterator::Signals;
 
 use crate::node::reload::{ConfigStats, Reload};
 use crate::node::trim::{self, MemoryTrimmer};
+use crate::node::upgrade::SharedSocket;
+use crate::node::upgrade::requests::Requester;
 
 const LOG_TARGET: &str = "corelane::signals";
 
@@ -32,6 +34,8 @@ const TRIMS: [usize; 4] = [0, 15, 27, 40];
 enum Order {
     /// SIGHUP.
     ReadAnew,
+    /// An upgrade needs the proxy's listeners. With `is_last`, the thread ends afterwards.
+    ShareListeners { response: mpsc::SyncSender<Vec<SharedSocket>>, is_last: bool },
     /// A configuration that a command has changed; the answer says why it is not served.
     Serve(Arc<ConfigState>, mpsc::SyncSender<Result<(), String>>),
     /// The addresses of backends' host names, or the instances of services, have changed.
@@ -67,6 +71,27 @@ impl Orders {
             // Commands wait for their answers, so that the queue has room again soon.
             let _ = self.to.send(Order::ReadAnew);
         }
+    }
+
+    /// The open listeners of the proxy, once all earlier orders are carried out.
+    pub(crate) fn listeners(&self) -> Vec<SharedSocket> {
+        self.share_listeners(false)
+    }
+
+    /// Like [`Self::listeners`], and the configuration of this process stays as it is from then on.
+    pub(crate) fn stop_reloading(&self) -> Vec<SharedSocket> {
+        self.share_listeners(true)
+    }
+
+    /// Whether SIGHUP has come after [`Self::stop_reloading`].
+    pub(crate) fn has_missed_reload(&self) -> bool {
+        self.read_anew.load(Ordering::Acquire)
+    }
+
+    fn share_listeners(&self, is_last: bool) -> Vec<SharedSocket> {
+        let (response, listeners) = mpsc::sync_channel(1);
+        let _ = self.to.send(Order::ShareListeners { response, is_last });
+        listeners.recv().unwrap_or_default()
     }
 }
 
@@ -108,13 +133,14 @@ impl DataPath for Orders {
 /// Whether SIGHUP has come before the node could reload.
 pub(crate) struct EarlyHangup(Arc<AtomicBool>);
 
-/// From here on SIGHUP does not end the process.
+/// From here on SIGHUP and SIGUSR2 do not end the process.
 ///
 /// # Errors
 /// In words, when signals cannot be caught.
 pub(crate) fn catch_hangup() -> Result<EarlyHangup, String> {
     let early = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(SIGHUP, early.clone())
+        .and_then(|_| signal_hook::flag::register(SIGUSR2, Arc::default()))
         .map_err(|error| format!("cannot catch signals: {error}"))?;
     Ok(EarlyHangup(early))
 }
@@ -130,8 +156,9 @@ pub(crate) fn spawn(
     reload: Reload,
     OrderQueue(queue, orders): OrderQueue,
     early: &EarlyHangup,
+    upgrades: Requester,
 ) -> Result<(), String> {
-    let signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
+    let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGUSR2])
         .map_err(|error| format!("cannot catch signals: {error}"))?;
     let (trimmer, own) = (MemoryTrimmer::new(node.clone()), orders.clone());
     let patience = reload.options.drain_timeout;
@@ -142,7 +169,7 @@ pub(crate) fn spawn(
     let order = move |order: RunState| {
         node.iter().zip(&wakers).for_each(|(control, waker)| control.order(order, waker));
     };
-    thread("signals", move || follow_signals(signals, &orders, patience, order))
+    thread("signals", move || follow_signals(signals, &orders, &upgrades, patience, order))
 }
 
 /// Carries out one order after the other. Signals that come meanwhile ask for one more reading, together.
@@ -161,6 +188,11 @@ fn carry_out(
     let mut idle_looks = usize::MAX;
     loop {
         match queue.recv_timeout(trim::INTERVAL) {
+            Ok(Order::ShareListeners { response, is_last }) => {
+                if response.send(reload.listeners.shared()).is_ok() && is_last {
+                    return;
+                }
+            }
             Ok(Order::ReadAnew) => {
                 orders.read_anew.store(false, Ordering::Release);
                 reload.reload();
@@ -191,9 +223,13 @@ fn carry_out(
     }
 }
 
-fn follow_signals(mut signals: Signals, orders: &Orders, patience: u16, order: impl Fn(RunState)) {
+fn follow_signals(mut signals: Signals, orders: &Orders, upgrades: &Requester, patience: u16, order: impl Fn(RunState)) {
     let mut ending = false;
     for signal in signals.forever() {
+        if signal == SIGUSR2 {
+            upgrades.request(None);
+            continue;
+        }
         if signal == SIGHUP && ending {
             tracing::warn!(target: LOG_TARGET, "SIGHUP: the node is ending, and its configuration stays as it was");
             continue;

@@ -1,7 +1,9 @@
 //! The sockets of a node: bound before anything else is started.
 
 use std::net::{SocketAddr, TcpListener};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener;
+use std::sync::Arc;
 
 use controlplane::{Loaded, Summary};
 use dataplane::net;
@@ -10,6 +12,7 @@ use shards::settings::Settings;
 use crate::cli::args::{Listen, ServeOptions};
 use crate::node::cluster::{self, Cluster};
 use crate::node::listeners::{Listeners, OnFault};
+use crate::node::upgrade::SharedSocket;
 
 /// See the module's text.
 pub(crate) struct BoundSockets {
@@ -23,7 +26,29 @@ pub(crate) struct BoundSockets {
     pub(crate) rls: Option<TcpListener>,
     pub(crate) admin: Option<TcpListener>,
     pub(crate) admin_tls: Option<TcpListener>,
+    pub(crate) mesh_gateway: Option<TcpListener>,
     pub(crate) ports: PortRegistry,
+}
+
+impl BoundSockets {
+    /// Duplicates of all sockets but those of the proxy, for an upgrade.
+    pub(crate) fn share(&self) -> std::io::Result<Vec<SharedSocket>> {
+        let tcp = [
+            ("--resp", self.resp.as_slice()),
+            ("--resp-tls", self.resp_tls.as_slice()),
+            ("--cluster", self.cluster.as_slice()),
+            ("--cluster-tls", self.cluster_tls.as_slice()),
+            ("--rls", self.rls.as_slice()),
+            ("--admin", self.admin.as_slice()),
+            ("--admin-tls", self.admin_tls.as_slice()),
+            ("--mesh-gateway", self.mesh_gateway.as_slice()),
+        ];
+        let tcp = tcp.into_iter().flat_map(|(flag, all)| all.iter().map(move |it| (flag, it.as_fd())));
+        let unix = self.resp_socket.iter().map(|socket| (SharedSocket::UNIX, socket.as_fd()));
+        tcp.chain(unix)
+            .map(|(flag, fd)| Ok(SharedSocket { label: flag.into(), fd: Arc::new(fd.try_clone_to_owned()?) }))
+            .collect()
+    }
 }
 
 /// Where they are, for who reads the first lines.
@@ -54,7 +79,7 @@ impl Addresses {
     }
 }
 
-/// Binds all of them.
+/// Binds all of them, except those that are `inherited` from the previous process.
 ///
 /// # Errors
 /// One line that says what is wrong and what to do.
@@ -63,34 +88,23 @@ pub(crate) fn open(
     loaded: &Loaded,
     shards: u16,
     on_fault: OnFault,
+    inherited: &[SharedSocket],
 ) -> Result<(BoundSockets, Addresses), String> {
-    let mut taken = PortRegistry::default();
-    let resp = options
-        .resp
-        .address()
-        .map(|at| taken.listen("--resp", at).map_err(|why| format!("--resp: {why}")))
-        .transpose()?;
-    let resp_tls = options
-        .resp_tls_address()
-        .map(|at| taken.listen("--resp-tls", at).map_err(|why| format!("--resp-tls: {why}")))
-        .transpose()?;
-    let listen = |at| taken.listen("--rls", at).map_err(|why| format!("--rls: {why}"));
-    let rls = options.rls.map(listen).transpose()?;
+    let mut taken = PortRegistry { inherited: inherited.to_vec(), ..PortRegistry::default() };
+    let resp = taken.listen_for_flag("--resp", options.resp.address())?;
+    let resp_tls = taken.listen_for_flag("--resp-tls", options.resp_tls_address())?;
+    let rls = taken.listen_for_flag("--rls", options.rls)?;
     let (http, no_http) =
         Listeners::open(options.http, options.https_address(), loaded, &mut taken, on_fault)?;
-    let admin = match options.admin {
-        Listen::Off => None,
-        Listen::At(at) => {
-            Some(taken.listen("--admin", at).map_err(|why| format!("--admin: {why}"))?)
-        }
-    };
-    let listen = |at| taken.listen("--admin-tls", at).map_err(|why| format!("--admin-tls: {why}"));
-    let admin_tls = options.admin_tls.map(listen).transpose()?;
+    let admin = taken.listen_for_flag("--admin", options.admin.address())?;
+    let admin_tls = taken.listen_for_flag("--admin-tls", options.admin_tls)?;
+    let mesh_gateway = taken.listen_for_flag("--mesh-gateway", options.mesh_gateway)?;
     let cluster_tls = Cluster::open_tls(options.cluster_tls, shards, &mut taken)?;
     // Last, so that the default ports of this are nobody's whom the user has named.
     let cluster = Cluster::open(options.cluster_flag(), shards, &mut taken)?;
     let resp_socket = options.resp_socket.as_deref().map(|path| {
-        super::unix_socket::listen(path)
+        let socket = inherited.iter().find(|socket| socket.label == SharedSocket::UNIX);
+        socket.map_or_else(|| super::unix_socket::listen(path), |it| it.fd.try_clone().map(Into::into))
             .map_err(|error| format!("--resp-socket {}: {error}", path.display()))
     });
     let resp_socket = resp_socket.transpose()?;
@@ -114,7 +128,7 @@ pub(crate) fn open(
         admin_tls: admin_tls.as_ref().map(address_of).transpose()?,
     };
     let (cluster, cluster_tls) = (cluster.listeners, cluster_tls.listeners);
-    let ports = taken;
+    let ports = PortRegistry { inherited: Vec::new(), ..taken };
     let sockets = BoundSockets {
         resp,
         resp_tls,
@@ -125,6 +139,7 @@ pub(crate) fn open(
         rls,
         admin,
         admin_tls,
+        mesh_gateway,
         ports,
     };
     Ok((sockets, addresses))
@@ -157,7 +172,11 @@ fn configured(options: &ServeOptions, summary: &Summary) -> Vec<String> {
 
 /// What this node listens on so far, and on whose behalf.
 #[derive(Clone, Default)]
-pub(crate) struct PortRegistry(Vec<(String, SocketAddr)>);
+pub(crate) struct PortRegistry {
+    bound: Vec<(String, SocketAddr)>,
+    /// Sockets of the previous process that are not in use yet.
+    inherited: Vec<SharedSocket>,
+}
 
 impl PortRegistry {
     /// Binds and listens for a flag, or whatever else `what` names.
@@ -165,19 +184,34 @@ impl PortRegistry {
     /// # Errors
     /// One line for the operator; it says so when the port is taken by this node itself.
     pub(crate) fn listen(&mut self, what: &str, at: SocketAddr) -> Result<TcpListener, String> {
-        let listener = net::listen_on(at).map_err(|why| match self.holder(at) {
+        let listener = self.inherit(what, at).map_or_else(|| net::listen_on(at), Ok);
+        let listener = listener.map_err(|why| match self.holder(at) {
             Some((holder, address)) => {
                 format!("cannot listen on {at}: {holder} listens on {address}; choose another")
             }
             None => why,
         })?;
-        self.0.push((what.to_owned(), address_of(&listener)?));
+        self.bound.push((what.to_owned(), address_of(&listener)?));
         Ok(listener)
+    }
+
+    fn listen_for_flag(&mut self, flag: &str, at: Option<SocketAddr>) -> Result<Option<TcpListener>, String> {
+        at.map(|at| self.listen(flag, at).map_err(|why| format!("{flag}: {why}"))).transpose()
+    }
+
+    /// Takes the inherited socket with this address, or with this label if any port will do.
+    fn inherit(&mut self, label: &str, at: SocketAddr) -> Option<TcpListener> {
+        let index = self.inherited.iter().position(|socket| {
+            let address = rustix::net::getsockname(&socket.fd).ok();
+            let address = address.and_then(|address| SocketAddr::try_from(address).ok());
+            address == Some(at) || at.port() == 0 && socket.label == label
+        })?;
+        self.inherited.remove(index).fd.try_clone().ok().map(Into::into)
     }
 
     /// It listens there no more.
     pub(crate) fn forget(&mut self, address: SocketAddr) {
-        self.0.retain(|(_, there)| *there != address);
+        self.bound.retain(|(_, there)| *there != address);
     }
 
     /// Who has that port on that address, or on one that is both.
@@ -186,7 +220,7 @@ impl PortRegistry {
             let any = other.ip().is_unspecified() || at.ip().is_unspecified();
             other.port() == at.port() && (any || other.ip() == at.ip())
         };
-        self.0.iter().find(|(_, address)| both(address))
+        self.bound.iter().find(|(_, address)| both(address))
     }
 }
 

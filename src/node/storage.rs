@@ -18,7 +18,7 @@ use dataplane::shard::ShardStorage;
 use dataplane::storage::bulk::Bulk;
 use dataplane::storage::directory::{DataDirectory, DirectoryError, HowToSalvage, JOURNAL};
 use dataplane::storage::disk::RealDisk;
-use dataplane::storage::loading::Homes;
+use dataplane::storage::loading::{Homes, LoadPort};
 use dataplane::storage::log_thread::{JournalHandle, start};
 use dataplane::storage::port::{JournalPort, JournalState, Wake};
 use dataplane::storage::rebuild::open_journal;
@@ -58,6 +58,8 @@ pub(crate) struct NodeStorage {
     pub(crate) keys: Option<StoredKeys>,
     /// What each shard begins with; empty where keys are not stored.
     pub(crate) shards: Vec<ShardStorage>,
+    /// For each shard, where the keys of the previous process come from; empty without any.
+    pub(crate) imports: Vec<LoadPort>,
     /// Whether the cache takes writes.
     pub(crate) journal: Arc<JournalView>,
     /// Keeps the lock of a directory without keys.
@@ -175,6 +177,7 @@ impl NodeStorage {
             seed: u64::from_ne_bytes(random()?),
             keys: None,
             shards: Vec::new(),
+            imports: Vec::new(),
             journal: Arc::new(JournalView::new(stores_keys && directory.is_some())),
             without_keys: None,
         };
@@ -187,6 +190,15 @@ impl NodeStorage {
             directory => storage.without_keys = directory,
         }
         Ok(storage)
+    }
+
+    /// Connects the shards to the returned sender of keys, for an upgrade without a journal.
+    pub(crate) fn prepare_import(&mut self, shards: usize) -> Option<Homes> {
+        // Shards poll while they import, so they need no wake-ups.
+        let wakes = (0..shards).map(|_| Box::new(|| ()) as Wake).collect();
+        let (homes, ports) = Homes::new(Partition::new(shards as u16)?, wakes);
+        self.imports = ports;
+        Some(homes)
     }
 }
 

@@ -37,6 +37,7 @@ pub mod stall;
 pub mod strict_http_reader;
 pub mod tcp_server;
 pub mod tools;
+pub mod upgrade;
 
 pub use base::rng;
 pub use client::Client;

@@ -10,7 +10,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use super::{Client, eventually, http, resp};
 
@@ -44,6 +44,8 @@ pub struct Options {
     pub default_http: bool,
     /// Its standard output goes there; by default to a file that [`Node::output`] reads.
     pub stdout: Option<PathBuf>,
+    /// Starts this file, in a process group that is killed on drop. Upgrades stay in that group.
+    pub program: Option<PathBuf>,
 }
 
 impl Options {
@@ -70,6 +72,16 @@ pub struct Node {
     /// As the node itself said at start.
     pub driver: String,
     password: Option<String>,
+    _group: Option<ProcessGroup>,
+}
+
+/// Kills the processes of a group on drop.
+struct ProcessGroup(Pid);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        let _ = kill_process_group(self.0, Signal::KILL);
+    }
 }
 
 static BINARY: std::sync::OnceLock<PathBuf> = std::sync::OnceLock::new();
@@ -144,6 +156,7 @@ impl Node {
     pub fn try_start(options: Options) -> Result<Self, String> {
         let dir = fresh_dir();
         let mut child = spawn(&options, &dir).map_err(|error| error.to_string())?;
+        let _group = options.program.as_ref().map(|_| ProcessGroup(Pid::from_child(&child)));
         let mut ended = None;
         let mut ready = false;
         eventually("the node is ready or ends", START, || {
@@ -164,7 +177,7 @@ impl Node {
         };
         let cluster = cluster_ports(&output);
         let http = http_ports(&output);
-        Ok(Self { child, dir, resp, cluster, admin, http, driver, password: options.password })
+        Ok(Self { child, dir, resp, cluster, admin, http, driver, password: options.password, _group })
     }
 
     /// A new connection, authenticated if the node has a password.
@@ -331,6 +344,7 @@ pub fn public_copy(dir: &Path) -> io::Result<PathBuf> {
 
 fn spawn(options: &Options, dir: &Path) -> io::Result<Child> {
     let program = if options.user.is_some() { public_copy(dir)? } else { binary() };
+    let program = options.program.clone().unwrap_or(program);
     let mut command = match (&options.ulimit, &options.cores) {
         (None, None) => Command::new(&program),
         (None, Some(cores)) => {
@@ -346,6 +360,9 @@ fn spawn(options: &Options, dir: &Path) -> io::Result<Child> {
             shell
         }
     };
+    if options.program.is_some() {
+        command.process_group(0);
+    }
     command.arg("serve");
     for flag in ["--resp", "--admin", "--cluster", "--http"] {
         let default = flag == "--cluster" && options.default_cluster

@@ -13,7 +13,7 @@ use openraft::{BasicNode, ChangeMembers, Config, Instant, ReadPolicy, SnapshotPo
 
 use super::compaction::keep_short;
 use super::heartbeat::{self, Heard};
-use super::log_file::{self, Place};
+use super::log_file::{self, FileJournal, Journal, Place};
 use super::log_store::LogStore;
 use super::machine::{self, Machine, StateMachine};
 use super::network::{APPEND, Dialer, Raft, SNAPSHOT, answer};
@@ -31,6 +31,8 @@ pub(super) const ELECTION_MS: (u64, u64) = (300, 600);
 /// How long a change of members waits for another one, and how often it looks.
 const MEMBERS_PATIENCE: Duration = Duration::from_secs(5);
 const MEMBERS_REST: Duration = Duration::from_millis(20);
+/// How long a leader waits for its successor.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A snapshot may be hundreds of megabytes.
 const SNAPSHOT_MS: u64 = 60_000;
 /// Entries from one snapshot to the next, and entries that stay for followers that are a little
@@ -61,6 +63,8 @@ pub struct Group {
     log_health: StorageHealth,
     snapshot_health: StorageHealth,
     is_removed: OnceLock<IsRemoved>,
+    /// The writers of the group's files, for [`Group::stop`].
+    files: (Arc<FileJournal>, Machine),
 }
 
 /// Tells whether a node was removed from the cluster.
@@ -120,8 +124,10 @@ impl Group {
         let (journal, records, _) =
             log_file::open(Place { folder: folder.clone(), directory, salt }).map_err(text)?;
         let log_health = journal.1.clone();
-        let store = LogStore::new(Arc::new(journal), records).map_err(text)?;
+        let journal = Arc::new(journal);
+        let store = LogStore::new(journal.clone(), records).map_err(text)?;
         let machine = Machine::open(&folder, machine).map_err(text)?;
+        let files = (journal, machine.clone());
         let (log, snapshot_health) = (store.clone(), machine.health.clone());
         let config = Config {
             heartbeat_interval: HEARTBEAT_MS,
@@ -140,7 +146,7 @@ impl Group {
         tokio::spawn(keep_short(raft.clone(), log, folder.join(machine::FILE)));
         let heard: Arc<Heard> = Arc::default();
         tokio::spawn(heartbeat::keep(raft.clone(), heard.clone()));
-        Ok(Self { raft, heard, log_health, snapshot_health, is_removed: OnceLock::new() })
+        Ok(Self { raft, heard, log_health, snapshot_health, is_removed: OnceLock::new(), files })
     }
 
     /// Rejects the calls of removed nodes, once they have left this group. Only the first call has an effect.
@@ -267,6 +273,33 @@ impl Group {
     /// In words.
     pub async fn transfer(&self, to: NodeId) -> Result<(), String> {
         self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())
+    }
+
+    /// If this node leads, asks the most current other voter to lead, and waits briefly until it does.
+    pub async fn step_down(&self) {
+        use openraft::async_runtime::WatchReceiver;
+        let (own, status) = (self.raft.metrics().borrow_watched().id, self.status());
+        let others = status.voters.iter().copied().filter(|node| *node != own);
+        let next = others.min_by_key(|node| status.behind.get(node).copied().unwrap_or(u64::MAX));
+        let Some(next) = next.filter(|_| status.leader == Some(own)) else { return };
+        let succeeded = async {
+            while self.status().leader.is_none_or(|leader| leader == own) {
+                tokio::time::sleep(MEMBERS_REST).await;
+            }
+        };
+        if self.transfer(next).await.is_ok() {
+            // Without a successor, the other voters hold an election.
+            let _ = tokio::time::timeout(STEP_DOWN_TIMEOUT, succeeded).await;
+        }
+    }
+
+    /// Stops the group and waits for its last writes, so that another process can open its files.
+    pub async fn stop(&self) {
+        let _ = self.raft.shutdown().await; // it may have stopped already
+        let (journal, machine) = self.files.clone();
+        let (done, written) = tokio::sync::oneshot::channel();
+        journal.append(Vec::new(), Some(Box::new(move |outcome| drop(done.send(outcome)))));
+        let _ = tokio::join!(written, tokio::task::spawn_blocking(move || machine.close()));
     }
 
     /// Since when no leader has sent anything to this node. Nobody sends to the leader itself.

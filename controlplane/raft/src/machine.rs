@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::{Stream, StreamExt};
@@ -47,6 +48,7 @@ pub(super) struct Machine {
     /// The last entry of the snapshot in `file`. Locked while the file is written, because openraft
     /// builds and installs snapshots concurrently.
     saved: Arc<Mutex<Option<LogId>>>,
+    is_closed: Arc<AtomicBool>,
     pub(super) health: StorageHealth,
 }
 
@@ -61,6 +63,7 @@ impl Machine {
             state: Arc::new(Mutex::new(state)),
             file: folder.join(FILE),
             saved: Arc::default(),
+            is_closed: Arc::default(),
             health: StorageHealth::default(),
         };
         if let Some(snapshot) = opened.load()? {
@@ -94,12 +97,18 @@ impl Machine {
         };
         self.health.retry(&self.file.display().to_string(), || {
             let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
-            if *saved <= snapshot.meta.last_log_id {
+            if *saved <= snapshot.meta.last_log_id && !self.is_closed.load(Ordering::Acquire) {
                 stored_file::prepare_with(&self.file, FILE, write)?.commit()?;
                 *saved = snapshot.meta.last_log_id;
             }
             Ok(())
         });
+    }
+
+    /// Waits for a snapshot that is being written, and writes no further one.
+    pub(super) fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        drop(self.saved.lock());
     }
 
     /// Carries out what comes after the snapshot.

@@ -12,7 +12,7 @@ use axum::routing::get;
 use super::routes::{QueryPairs, Refused, Routes, answer, json_text, refusal};
 use crate::admin::Role;
 use crate::api::{
-    ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, MembersRequest, RollbackRequest,
+    ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, MembersRequest, Process, RollbackRequest,
 };
 use crate::jobs::{JobAnswer, JobList, JobRequest, OutputPart, RunList};
 use crate::resources::{MAX_FILE, kind_called, unknown_kind};
@@ -32,6 +32,9 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
     let mut routes = Routes::new()
         .read("/api/v1/status", "Which configuration nodes serve.", &[], |control, _| {
             Ok(control.status())
+        })
+        .read("/api/v1/process", "The process of this node.", &[], |_, _| {
+            Ok(Process { pid: std::process::id() })
         })
         .read("/api/v1/history", "The last revisions, the newest first.", &[], |control, _| {
             Ok(control.history())

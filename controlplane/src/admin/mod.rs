@@ -17,6 +17,7 @@ mod secure;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Extension;
 pub use axum::Router;
@@ -24,6 +25,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
 use axum::routing::get;
+use tokio::sync::watch;
 
 pub use access::{Access, Role};
 use gate::{Remote, Visitor};
@@ -61,6 +63,20 @@ pub struct AdminListeners {
     pub access: Access,
 }
 
+/// How long open connections are still served once the admin port accepts no new ones.
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
+
+/// Controls the admin port's thread.
+#[derive(Debug, Default)]
+pub struct AdminHandle(watch::Sender<bool>);
+
+impl AdminHandle {
+    /// Leaves new connections to another process that has the same sockets.
+    pub fn stop_accepting(&self) {
+        self.0.send_replace(true);
+    }
+}
+
 /// Serves on a thread of its own until the process ends.
 ///
 /// # Errors
@@ -69,10 +85,12 @@ pub fn spawn(
     listeners: AdminListeners,
     source: Arc<dyn Source>,
     control: Arc<ControlPlane>,
-) -> io::Result<()> {
+) -> io::Result<AdminHandle> {
+    let handle = AdminHandle::default();
+    let mut is_stopped = handle.0.subscribe();
     let AdminListeners { plain, secure, access } = listeners;
     if plain.is_none() && secure.is_none() {
-        return Ok(());
+        return Ok(handle);
     }
     let sockets = plain.iter().chain(secure.iter().map(|(listener, _)| listener));
     for listener in sockets {
@@ -85,24 +103,30 @@ pub fn spawn(
         let all = router(source.clone(), control.clone()).merge(api).merge(api::router(control));
         let all = all.layer(from_fn_with_state(Arc::new(access), gate::admit));
         let open = tokio::net::TcpListener::from_std;
-        let served = runtime.block_on(async {
+        let secure = async {
             if let Some((listener, tls)) = secure {
-                tokio::spawn(secure::serve(open(listener)?, tls, all.clone()));
+                secure::serve(open(listener)?, tls, all.clone()).await;
             }
-            match plain {
-                Some(listener) => {
-                    axum::serve(
-                        open(listener)?,
-                        all.into_make_service_with_connect_info::<Remote>(),
-                    )
-                    .await
-                }
-                None => std::future::pending().await,
+            Ok(())
+        };
+        let plain = async {
+            let Some(listener) = plain else { return Ok(()) };
+            let service = all.clone().into_make_service_with_connect_info::<Remote>();
+            axum::serve(open(listener)?, service).await
+        };
+        runtime.block_on(async {
+            let mut accept = Box::pin(futures_util::future::try_join(plain, secure));
+            tokio::select! {
+                Err(error) = &mut accept => tracing::error!(%error, "the admin port has failed"),
+                true = async { is_stopped.wait_for(|it| *it).await.is_ok() } => {}
             }
+            // Dropping axum's server closes its idle connections, including those just accepted.
+            tokio::time::sleep(CLOSE_DELAY).await;
+            drop(accept);
+            std::future::pending::<()>().await;
         });
-        served.unwrap_or_else(|error| tracing::error!(%error, "the admin port has failed"));
     })?;
-    Ok(())
+    Ok(handle)
 }
 
 fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {

@@ -69,6 +69,13 @@ pub struct MembersRequest {
     pub change: Management,
 }
 
+/// `GET /api/v1/process`
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Process {
+    /// The process ID of the node.
+    pub pid: u32,
+}
+
 /// `POST /api/v1/cluster/token`
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

@@ -26,6 +26,7 @@ mod renewing_programs;
 mod replication;
 mod rotation;
 mod tasks;
+mod upgrade;
 mod workload;
 
 use std::io;
@@ -93,6 +94,8 @@ pub(crate) struct Start<'a> {
 pub(crate) struct Cluster {
     runtime: Handle,
     member: Arc<Member>,
+    /// A duplicate of the peer port, for an upgrade.
+    listener: Arc<Mutex<Option<TcpListener>>>,
 }
 
 impl Cluster {
@@ -200,9 +203,11 @@ impl Cluster {
         services.insert(NODES, member.clone());
         services.insert(CONFIG, group);
         light::start(&runtime, &member);
-        runtime.spawn(listen(listener, saved.listen, endpoint, services));
+        let duplicate = Arc::<Mutex<_>>::default();
+        let accept = listen(listener, saved.listen, duplicate.clone(), endpoint.clone(), services);
+        runtime.spawn(endpoint.until_closed(accept));
         tasks::start(&runtime, &member, seed);
-        Ok(Self { runtime, member })
+        Ok(Self { runtime, member, listener: duplicate })
     }
 
     /// The newest configuration that this node knows, and each newer one.
@@ -366,12 +371,14 @@ impl Cluster {
 async fn listen(
     bound: Option<TcpListener>,
     address: SocketAddr,
+    duplicate: Arc<Mutex<Option<TcpListener>>>,
     endpoint: Arc<Endpoint>,
     services: Services,
 ) {
     let listener = async |bound: Option<TcpListener>| {
         let bound = bound.map_or_else(|| TcpListener::bind(address), Ok)?;
         bound.set_nonblocking(true)?;
+        *lock(&duplicate) = Some(bound.try_clone()?);
         tokio::net::TcpListener::from_std(bound)
     };
     let mut opened = listener(bound).await;

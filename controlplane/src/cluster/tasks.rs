@@ -15,10 +15,10 @@ use super::{FIRST_NODE, NODES};
 
 /// Starts all of it.
 pub(super) fn start(runtime: &Handle, member: &Arc<Member>, seed: Option<String>) {
-    runtime.spawn(report(member.clone()));
-    runtime.spawn(look_after(member.clone()));
-
-    runtime.spawn(look_for_silent(member.clone(), seed));
+    let endpoint = &member.endpoint;
+    runtime.spawn(endpoint.until_closed(report(member.clone())));
+    runtime.spawn(endpoint.until_closed(look_after(member.clone())));
+    runtime.spawn(endpoint.until_closed(look_for_silent(member.clone(), seed)));
     let poller = member.clone();
     runtime.spawn(async move { poller.poll_levels().await });
     if let Some(data_plane) = member.own.data_plane.clone() {

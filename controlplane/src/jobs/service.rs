@@ -283,7 +283,7 @@ impl JobService {
         if self.shared.member.set(member.clone()).is_err() {
             return Err("this node belongs to a cluster already".into());
         }
-        member.runtime.spawn(member.clone().look_after(is_founder));
+        member.runtime.spawn(member.endpoint.until_closed(member.clone().look_after(is_founder)));
         self.start_worker(&mut threads, &identity)?;
         let (shared, ending) = (self.shared.clone(), self.ending.clone());
         threads.scheduler = Some(thread(move || schedule(&shared, &member, &directory, &ending))?);

@@ -15,6 +15,7 @@ mod light_members;
 mod loaded;
 mod nodes;
 mod replication;
+mod upgrade;
 mod views;
 
 use std::path::Path;
@@ -113,6 +114,8 @@ pub struct ControlPlane {
     cluster: OnceLock<Cluster>,
     /// Whether this node belongs to a cluster that it does not hear yet.
     is_starting: AtomicBool,
+    /// Whether an upgrade has given the data directory to a new process.
+    is_released: AtomicBool,
     peer: PeerOptions,
     jobs: Arc<JobService>,
     tasks: health::Tasks,
@@ -151,6 +154,7 @@ impl ControlPlane {
             following: Mutex::default(),
             cluster: OnceLock::new(),
             is_starting: is_starting.into(),
+            is_released: false.into(),
             peer,
             tasks: health::Tasks { jobs: jobs.clone(), journal: Arc::new(|| None) },
             jobs,
@@ -300,6 +304,7 @@ impl ControlPlane {
 
     /// The cluster, if this node belongs to one. What changes while it starts would be unknown to the others.
     fn cluster(&self) -> Result<Option<&Cluster>, WriteError> {
+        self.require_unreleased()?;
         match self.cluster.get() {
             None if self.is_starting() => Err(WriteError::Unavailable(
                 "this node is starting, and has not reached its cluster yet; try again in a moment"

@@ -31,6 +31,8 @@ pub struct PeerOptions {
     pub join: Option<Join>,
     /// `--trust-domain`
     pub trust_domain: Option<String>,
+    /// The peer port of the process that this one replaces.
+    pub inherited: Option<Arc<TcpListener>>,
     /// Gets the member list and the data links.
     pub data_plane: Option<Arc<dyn cluster::DataPlane>>,
 }
@@ -74,7 +76,7 @@ impl ControlPlane {
                 if self.peer.address.is_some() {
                     saved.host = self.peer.host();
                 }
-                (saved, None)
+                (saved, self.peer.inherited.as_ref().and_then(|it| it.try_clone().ok()))
             }
             None => {
                 let Some(join) = &self.peer.join else { return Ok(()) };
@@ -197,7 +199,7 @@ impl ControlPlane {
         let served = self.served.borrow().clone();
         let refused = served.refused.as_ref().map_or(0, |(revision, _)| *revision);
         // After a start the log is gone through from the last snapshot on.
-        if revision <= served.serves.max(refused) {
+        if revision <= served.serves.max(refused) || self.require_unreleased().is_err() {
             return;
         }
         self.known.send_replace(state.clone());
@@ -265,6 +267,7 @@ impl ControlPlane {
         let entry = AuditEntry::new(writer, now_ms(), what);
         tracing::info!("{entry}");
         let _one_at_a_time = lock(&self.writing);
+        self.require_unreleased()?;
         let mut state = ConfigState::clone(&self.known());
         state.record(entry);
         let kept = home::prepare(directory, &state).and_then(PreparedFile::commit);

@@ -8,6 +8,7 @@ mod limit;
 mod server;
 mod show;
 mod token;
+mod upgrade;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,7 @@ pub(crate) use certificate::{CertificateOptions, certificate};
 pub(crate) use cluster::{ClusterOptions, cluster};
 pub(crate) use limit::{LimitOptions, limit};
 pub(crate) use server::Server;
+pub(crate) use upgrade::{UpgradeOptions, upgrade};
 
 /// Which documents.
 #[derive(Debug, Args)]

@@ -9,3 +9,4 @@ pub(crate) mod released;
 pub(crate) mod released_additions;
 pub(crate) mod released_catalog;
 pub(crate) mod startup;
+pub(crate) mod upgrade;

@@ -55,6 +55,9 @@ impl Peer {
         body: &[u8],
         limit: Duration,
     ) -> io::Result<Vec<u8>> {
+        if self.endpoint.is_closed() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
         // Callers may give up midway: the connection comes back only after a whole answer, or the
         // next one would read the old answer.
         let connection = self.connection.take();

@@ -81,13 +81,13 @@ pub async fn serve(listener: TcpListener, endpoint: Arc<Endpoint>, services: Arc
                 continue;
             }
         };
-        let (endpoint, services) = (endpoint.clone(), services.clone());
-        tokio::spawn(async move {
-            if let Err(error) = converse(stream, &endpoint, &services).await {
+        let (own, services) = (endpoint.clone(), services.clone());
+        tokio::spawn(endpoint.until_closed(async move {
+            if let Err(error) = converse(stream, &own, &services).await {
                 tracing::debug!(target: LOG_TARGET, %error, "a connection of another node has ended");
             }
             drop(place);
-        });
+        }));
     }
 }
 

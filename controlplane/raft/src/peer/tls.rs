@@ -13,6 +13,7 @@ use rustls::server::{ServerConfig, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use super::{LightHandler, LinkHandler, LinkTls};
 use crate::NodeId;
@@ -50,6 +51,7 @@ pub struct Endpoint {
     addresses: RwLock<HashMap<NodeId, String>>,
     pub(super) link_handler: OnceLock<Arc<dyn LinkHandler>>,
     pub(super) light_handler: OnceLock<LightHandler>,
+    is_closed: watch::Sender<bool>,
 }
 
 #[derive(Debug)]
@@ -67,6 +69,27 @@ impl Endpoint {
         let sides = sides(identity).map_err(|error| error.to_string())?;
         *self.sides.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(sides));
         Ok(())
+    }
+
+    /// Fails all further calls, and cancels the tasks of [`Self::until_closed`].
+    pub fn close(&self) {
+        self.is_closed.send_replace(true);
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        *self.is_closed.borrow()
+    }
+
+    /// Runs `task` until it ends or the endpoint is closed.
+    pub fn until_closed<F: Future>(&self, task: F) -> impl Future<Output = ()> + use<F> {
+        let (mut is_closed, task) = (self.is_closed.subscribe(), Box::pin(task));
+        async move {
+            tokio::select! {
+                biased;
+                true = async { is_closed.wait_for(|it| *it).await.is_ok() } => {}
+                _ = task => {}
+            }
+        }
     }
 
     /// New connections to this node go to this address.

@@ -77,12 +77,12 @@ impl LightServer {
         let Ok(permit) = self.connections.clone().try_acquire_owned() else { return };
         let Some(runtime) = self.runtime() else { return };
         let server = self.clone();
-        runtime.spawn(async move {
+        runtime.spawn(self.member.endpoint.until_closed(async move {
             if let Err(error) = session::serve(&server, socket).await {
                 tracing::debug!(%error, "a connection of a light member has ended");
             }
             drop(permit);
-        });
+        }));
     }
 
     fn runtime(self: &Arc<Self>) -> Option<&Handle> {
@@ -91,7 +91,7 @@ impl LightServer {
                 .inspect_err(|error| tracing::error!("no thread for light members: {error}"))
                 .ok()?;
             let server = self.clone();
-            runtime.spawn(async move {
+            runtime.spawn(self.member.endpoint.until_closed(async move {
                 let _ = rustix::process::nice(NICE);
                 tokio::join!(
                     server.follow_state(),
@@ -100,7 +100,7 @@ impl LightServer {
                     server.poll_remotes(),
                     server.serve_data_plane(),
                 );
-            });
+            }));
             Some(runtime)
         };
         self.runtime.get_or_init(start).as_ref()

@@ -9,6 +9,7 @@ mod failover;
 mod history;
 mod set_up;
 mod shared_keys;
+mod upgrade;
 
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

@@ -1,0 +1,83 @@
+//! `corelane upgrade`: asks a node on this machine to replace its process, and waits for the outcome.
+
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
+use std::process::ExitCode;
+
+use clap::Args;
+use controlplane::api::{CallError, Process};
+use rustix::net::sockopt::socket_peercred;
+
+use super::Server;
+use crate::cli::config::say;
+use crate::node::upgrade::requests::{REQUEST, Response, socket_address};
+
+/// Exit status for a node that needs a restart instead. The Debian package depends on it.
+const UNSUPPORTED: u8 = 3;
+
+/// Flags of `corelane upgrade`.
+#[derive(Debug, Args)]
+pub(crate) struct UpgradeOptions {
+    /// Process ID of the node. Default: that of the node with the admin port of --server.
+    #[arg(long, value_name = "PID", conflicts_with = "server")]
+    pid: Option<u32>,
+    #[command(flatten)]
+    server: Server,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("{0}")]
+    Failed(String),
+    #[error("the node does not support upgrades ({0}); restart it instead")]
+    OldNode(String),
+    #[error(
+        "process {0} is no node that supports upgrades; run this command on the node's machine, or \
+         restart the node instead"
+    )]
+    NoSocket(u32),
+    #[error("the node has ended without reporting the outcome; see its log")]
+    NoResponse,
+}
+
+pub(crate) fn upgrade(options: &UpgradeOptions) -> ExitCode {
+    let Err(error) = run(options) else { return ExitCode::SUCCESS };
+    eprintln!("corelane: {error}");
+    match error {
+        RequestError::OldNode(_) | RequestError::NoSocket(_) => UNSUPPORTED.into(),
+        RequestError::Failed(_) | RequestError::NoResponse => ExitCode::FAILURE,
+    }
+}
+
+fn run(options: &UpgradeOptions) -> Result<(), RequestError> {
+    let old = options.pid.map_or_else(|| pid_of(&options.server), Ok)?;
+    let mut stream = connect(old).map_err(|_| RequestError::NoSocket(old))?;
+    // A node that rejects the user responds without reading the request.
+    let _ = stream.write_all(REQUEST);
+    let mut line = String::new();
+    BufReader::new(stream).read_line(&mut line).map_err(|_| RequestError::NoResponse)?;
+    match serde_json::from_str(&line).map_err(|_| RequestError::NoResponse)? {
+        Response::Upgraded { pid } => {
+            say(&format!("upgraded: process {pid} serves; process {old} ends with its last request\n"))
+                .map_err(RequestError::Failed)
+        }
+        Response::Failed { reason } => Err(RequestError::Failed(reason)),
+    }
+}
+
+fn pid_of(server: &Server) -> Result<u32, RequestError> {
+    match server.client().map_err(RequestError::Failed)?.get::<Process>("/api/v1/process") {
+        Ok(process) => Ok(process.pid),
+        Err(CallError::Refused(refusal)) if refusal.message.contains("404 Not Found") => {
+            Err(RequestError::OldNode(refusal.message))
+        }
+        Err(error) => Err(RequestError::Failed(error.to_string())),
+    }
+}
+
+/// Any process can bind an abstract socket, so its owner is verified.
+fn connect(pid: u32) -> io::Result<UnixStream> {
+    let stream = UnixStream::connect_addr(&socket_address(pid)?)?;
+    let owner = socket_peercred(&stream)?.pid.as_raw_nonzero().get();
+    (owner as u32 == pid).then_some(stream).ok_or(io::ErrorKind::NotFound.into())
+}

@@ -1,0 +1,128 @@
+//! The messages between the old and the new process. Different releases exchange them, so they may
+//! only gain optional fields and further variants.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rustix::io::retry_on_intr;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, recvmsg, sendmsg,
+};
+use serde::{Deserialize, Serialize};
+
+/// Has the ID of the old process, if standard input is the channel to it.
+pub(super) const PARENT_VARIABLE: &str = "CORELANE_UPGRADE_FROM";
+const MAX_MESSAGE_BYTES: usize = 64 << 10;
+
+/// A listening socket that the next process gets.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedSocket {
+    /// The flag that has opened it. It identifies the socket if the flag has port 0.
+    pub(crate) label: String,
+    pub(crate) fd: Arc<OwnedFd>,
+}
+
+impl SharedSocket {
+    pub(crate) const PEER: &str = "--peer";
+    pub(crate) const UNIX: &str = "--resp-socket";
+}
+
+/// What a new process is started for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Purpose {
+    /// It checks flags and configuration, and exits.
+    Check,
+    Upgrade,
+    /// It runs the previous binary, since the new one has failed.
+    Rollback,
+}
+
+/// What the new process must know about the old one.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Offer {
+    pub(super) purpose: Purpose,
+    /// The path of the installed binary, for later upgrades.
+    pub(super) program: PathBuf,
+    pub(super) has_journal: bool,
+    /// The hash seed of the keys, on which SCAN cursors depend.
+    pub(super) seed: u64,
+    /// Whether routes may lead to instances of the mesh.
+    pub(super) has_mesh: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "camelCase")]
+pub(super) enum Message {
+    /// Carries a listening socket.
+    Listener { label: String },
+    /// Carries a memory file with the keys of one shard.
+    Keys,
+    /// The last message of the old process.
+    Start(Offer),
+    /// The new process has accepted flags and configuration.
+    Checked,
+    /// The new process accepts connections.
+    Ready { pid: u32 },
+    Failed { reason: String },
+    #[serde(other)]
+    Unknown,
+}
+
+/// One end of a Unix socket pair of type `SOCK_SEQPACKET`.
+#[derive(Debug)]
+pub(super) struct Channel(pub(super) OwnedFd);
+
+impl Channel {
+    pub(super) fn send(&self, message: &Message, fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
+        let bytes = serde_json::to_vec(message)?;
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        if fd.is_some() {
+            control.push(SendAncillaryMessage::ScmRights(fd.as_slice()));
+        }
+        let data = [IoSlice::new(&bytes)];
+        retry_on_intr(|| sendmsg(&self.0, &data, &mut control, SendFlags::NOSIGNAL))?;
+        Ok(())
+    }
+
+    /// Waits for a message. Fails with `UnexpectedEof` if the other end is closed.
+    pub(super) fn receive(&self) -> io::Result<(Message, Option<OwnedFd>)> {
+        let mut bytes = vec![0; MAX_MESSAGE_BYTES];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        // Commands of jobs must not inherit the descriptors.
+        let flags = RecvFlags::CMSG_CLOEXEC;
+        let received = retry_on_intr(|| {
+            recvmsg(&self.0, &mut [IoSliceMut::new(&mut bytes)], &mut control, flags)
+        })?;
+        if received.bytes == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let fd = control.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
+            _ => None,
+        });
+        Ok((serde_json::from_slice(&bytes[..received.bytes])?, fd))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_of_other_releases_are_understood() {
+        let read = |text: &str| serde_json::from_str::<Message>(text).unwrap();
+        let start = r#"{"type": "start", "purpose": "check", "program": "/usr/bin/corelane",
+            "hasJournal": true, "seed": 18446744073709551615, "hasMesh": false, "later": 1}"#;
+        assert!(matches!(read(start), Message::Start(Offer { seed: u64::MAX, .. })));
+        assert!(matches!(read(r#"{"type": "ready", "pid": 7}"#), Message::Ready { pid: 7 }));
+        assert!(matches!(read(r#"{"type": "later", "field": 1}"#), Message::Unknown));
+    }
+}

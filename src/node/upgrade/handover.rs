@@ -1,0 +1,228 @@
+//! The main thread of a running node: it carries out upgrades, and closes the node's parts in order.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use controlplane::ControlPlane;
+use controlplane::admin::AdminHandle;
+use dataplane::limits::LimitService;
+use dataplane::replication::Replication;
+use dataplane::shard::{RunState, UpgradePhase};
+use rustix::process::{Pid, Signal, kill_process};
+use sd_notify::NotifyState;
+use shards::replication::Role;
+
+use super::channel::{Offer, Purpose, SharedSocket};
+use super::requests::{Event, Requests, respond};
+use super::successor::{Launch, memory_file};
+use super::{StartError, UpgradeError};
+use crate::node::mesh::MeshInbox;
+use crate::node::scheduler::Jobs;
+use crate::node::shard_threads::ShardThreads;
+use crate::node::signals::Orders;
+use crate::node::storage::{Journal, NodeStorage};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The parts of a node that is ready.
+pub(crate) struct RunningNode {
+    pub(crate) shards: ShardThreads,
+    pub(crate) storage: NodeStorage,
+    pub(crate) journal: Option<Journal>,
+    pub(crate) replication: Arc<Replication>,
+    pub(crate) limits: Arc<LimitService>,
+    pub(crate) mesh: Arc<MeshInbox>,
+    pub(crate) jobs: Jobs,
+    pub(crate) plane: Arc<ControlPlane>,
+    pub(crate) admin: AdminHandle,
+    pub(crate) orders: Orders,
+    /// The listeners that flags have opened. The control thread has those of the proxy.
+    pub(crate) sockets: Vec<SharedSocket>,
+    /// The binary that an upgrade starts.
+    pub(crate) program: PathBuf,
+}
+
+/// Moves all shards to a phase of an upgrade.
+pub(super) fn set_phase(shards: &ShardThreads, phase: UpgradePhase) {
+    for (shard, waker) in shards.handles.iter().zip(&shards.wakers) {
+        shard.upgrade.set_phase(phase);
+        waker.wake();
+    }
+}
+
+impl RunningNode {
+    /// Serves until the shards have ended, after a signal or an upgrade.
+    ///
+    /// # Errors
+    /// One line for the operator.
+    pub(crate) fn run(mut self, requests: &Requests) -> Result<(), String> {
+        let events = requests.requester.events.clone();
+        self.shards.on_end(move |outcome| drop(events.send(Event::ShardsEnded(outcome))))?;
+        let mut outcome = Ok(());
+        while let Ok(event) = requests.events.recv() {
+            let client = match event {
+                Event::Upgrade(client) => client,
+                Event::ShardsEnded(ended) => {
+                    outcome = outcome.and(ended);
+                    break;
+                }
+            };
+            let upgraded = self.upgrade();
+            match &upgraded {
+                Ok(pid) => tracing::info!("upgrade: process {pid} serves, and this one drains"),
+                Err(error @ UpgradeError::NoSuccessor { .. }) => outcome = Err(error.to_string()),
+                Err(error) => tracing::error!("upgrade: {error}"),
+            }
+            requests.requester.is_busy.store(self.is_stopping(), Ordering::Release);
+            respond(client, &upgraded);
+        }
+        self.mesh.close();
+        self.limits.close();
+        self.replication.close();
+        self.jobs.close();
+        self.plane.close();
+        self.journal.take().into_iter().for_each(Journal::close);
+        outcome
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.shards.handles.iter().any(|shard| shard.run_state() != RunState::Run)
+    }
+
+    /// Returns the ID of the new process.
+    fn upgrade(&mut self) -> Result<u32, UpgradeError> {
+        self.check_preconditions()?;
+        let program = self.program.clone();
+        tracing::info!("upgrade: checking {}", program.display());
+        let offer = self.offer(Purpose::Check);
+        let sockets = [self.sockets.clone(), self.orders.listeners()].concat();
+        if let Err(cause) = self.launch(offer, &sockets, &[]) {
+            return Err(UpgradeError::Rejected { program, cause });
+        }
+        self.check_preconditions()?;
+        let mut keys = self.create_key_files()?;
+        let (offer, rollback) = (self.offer(Purpose::Upgrade), self.offer(Purpose::Rollback));
+
+        // From here on, this process cannot take its keys back.
+        self.jobs.close_for_upgrade();
+        self.plane.step_down();
+        let export_error = self.release_cache()?;
+        if export_error.is_some() {
+            keys.clear();
+        }
+        let sockets = self.release_data_directory();
+        let outcome = match self.launch(offer, &sockets, &keys) {
+            Ok(pid) => Ok((pid, None)),
+            Err(StartError::Interrupted) => Err(UpgradeError::ShuttingDown),
+            Err(new) => match self.launch(rollback, &sockets, &keys) {
+                Ok(pid) => Ok((pid, Some(new))),
+                Err(StartError::Interrupted) => Err(UpgradeError::ShuttingDown),
+                Err(previous) => Err(UpgradeError::NoSuccessor { new, previous }),
+            },
+        };
+        if let Ok((pid, _)) = &outcome {
+            self.retire(*pid);
+        }
+        for (shard, waker) in self.shards.handles.iter().zip(&self.shards.wakers) {
+            shard.order(RunState::Drain, waker);
+        }
+        match (outcome?, export_error) {
+            ((pid, _), Some(cause)) => Err(UpgradeError::KeysLost { pid, cause }),
+            ((pid, Some(cause)), None) => Err(UpgradeError::RolledBack { program, pid, cause }),
+            ((pid, None), None) => Ok(pid),
+        }
+    }
+
+    fn check_preconditions(&self) -> Result<(), UpgradeError> {
+        let has_only_copy = self.replication.status().is_some_and(|status| {
+            self.journal.is_none() && status.progress.role == Role::Primary && status.in_sync < 2
+        });
+        match self.storage.journal.fault() {
+            _ if std::process::id() == 1 => Err(UpgradeError::InitProcess),
+            _ if self.is_stopping() => Err(UpgradeError::ShuttingDown),
+            Some(fault) => Err(UpgradeError::KeysAtRisk(fault)),
+            None if has_only_copy => Err(UpgradeError::KeysAtRisk(
+                "this primary has durability none, and no replica is in sync",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn offer(&self, purpose: Purpose) -> Offer {
+        Offer {
+            purpose,
+            program: self.program.clone(),
+            has_journal: self.journal.is_some(),
+            seed: self.storage.seed,
+            has_mesh: self.mesh.latest().is_some(),
+        }
+    }
+
+    fn launch(
+        &self,
+        offer: Offer,
+        sockets: &[SharedSocket],
+        keys: &[Arc<File>],
+    ) -> Result<u32, StartError> {
+        Launch { offer, sockets, keys, is_interrupted: &|| self.is_stopping() }.run()
+    }
+
+    /// One memory file for each shard, unless the journal or other nodes have the keys.
+    fn create_key_files(&self) -> std::io::Result<Vec<Arc<File>>> {
+        if self.journal.is_some() || self.replication.status().is_some() {
+            return Ok(Vec::new());
+        }
+        let files = self.shards.handles.iter().map(|_| memory_file("keys").map(Arc::new));
+        let files = files.collect::<Result<Vec<_>, _>>()?;
+        for (shard, file) in self.shards.handles.iter().zip(&files) {
+            shard.upgrade.export_keys_to(file);
+        }
+        Ok(files)
+    }
+
+    /// Closes the Redis clients and ends replication. Returns why keys were not exported, if so.
+    fn release_cache(&self) -> Result<Option<String>, UpgradeError> {
+        set_phase(&self.shards, UpgradePhase::ReleaseCache);
+        let outcomes = || self.shards.handles.iter().map(|shard| shard.upgrade.released());
+        while outcomes().any(|outcome| outcome.is_none()) {
+            if self.is_stopping() {
+                return Err(UpgradeError::ShuttingDown);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        self.replication.close();
+        Ok(outcomes().flatten().find_map(|outcome| Some(outcome.as_ref().err()?.to_string())))
+    }
+
+    /// Stops all writers of the data directory and unlocks it. Returns all listeners of the node.
+    fn release_data_directory(&mut self) -> Vec<SharedSocket> {
+        self.admin.stop_accepting();
+        let peer_port = self.plane.release().map(|listener| SharedSocket {
+            label: SharedSocket::PEER.into(),
+            fd: Arc::new(listener.into()),
+        });
+        let mut sockets = std::mem::take(&mut self.sockets);
+        sockets.extend(self.orders.stop_reloading().into_iter().chain(peer_port));
+        self.limits.detach();
+        self.journal.take().into_iter().for_each(Journal::close);
+        self.storage.without_keys = None;
+        set_phase(&self.shards, UpgradePhase::DropKeys);
+        sockets
+    }
+
+    /// Leaves the listeners and the role of the service's main process to `successor`.
+    fn retire(&self, successor: u32) {
+        set_phase(&self.shards, UpgradePhase::Retire);
+        self.mesh.retire();
+        if let Err(error) = sd_notify::notify(&[NotifyState::MainPid(successor)]) {
+            tracing::warn!(%error, "cannot tell the service manager about the new process");
+        }
+        if let Some(pid) = Pid::from_raw(successor as i32).filter(|_| self.orders.has_missed_reload())
+        {
+            let _ = kill_process(pid, Signal::HUP); // fails only if the process has ended
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The new process's side of an upgrade: what it gets from the old one, and what it reports.
+
+use std::fs::File;
+use std::io;
+use std::net::TcpListener;
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dataplane::shard::{ShardHandle, UpgradePhase};
+use dataplane::storage::loading::Homes;
+use dataplane::storage::transfer;
+use sd_notify::NotifyState;
+use rustix::net::sockopt::socket_peercred;
+use shards::persistence::Durability;
+
+use super::channel::{Channel, Message, Offer, PARENT_VARIABLE, Purpose, SharedSocket};
+use super::handover::set_phase;
+use super::program;
+use crate::node::mesh::MeshInbox;
+use crate::node::shard_threads::ShardThreads;
+use crate::node::signals::Orders;
+use crate::node::storage::NodeStorage;
+
+/// How long the new process waits for the instances of the mesh.
+const MESH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Characters of an error that fit into one message.
+const MAX_REASON_CHARS: usize = 8_000;
+
+/// What this process has inherited. It is empty unless an upgrade has started the process.
+#[derive(Debug, Default)]
+pub(crate) struct Inheritance {
+    predecessor: Option<(Channel, Offer)>,
+    pub(crate) sockets: Vec<SharedSocket>,
+    /// The keys of a node without a journal.
+    keys: Vec<File>,
+}
+
+impl Inheritance {
+    /// Receives sockets and keys, if an upgrade has started this process.
+    pub(crate) fn receive() -> io::Result<Self> {
+        let mut inherited = Self::default();
+        let Some(channel) = channel_to_parent() else { return Ok(inherited) };
+        loop {
+            match channel.receive()? {
+                (Message::Listener { label }, Some(fd)) => {
+                    inherited.sockets.push(SharedSocket { label, fd: Arc::new(fd) });
+                }
+                (Message::Keys, Some(fd)) => inherited.keys.push(fd.into()),
+                (Message::Listener { .. } | Message::Keys, None) => {
+                    return Err(io::Error::other("too few file descriptors; raise `ulimit -n`"));
+                }
+                (Message::Start(offer), _) => {
+                    if offer.purpose == Purpose::Rollback {
+                        // `ps` would show the name `exe`.
+                        let _ = rustix::thread::set_name(c"corelane");
+                    }
+                    return Ok(Self { predecessor: Some((channel, offer)), ..inherited });
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn offer(&self) -> Option<&Offer> {
+        self.predecessor.as_ref().map(|(_, offer)| offer)
+    }
+
+    /// Whether this process only checks flags and configuration.
+    pub(crate) fn is_check(&self) -> bool {
+        self.offer().is_some_and(|offer| offer.purpose == Purpose::Check)
+    }
+
+    /// The binary that the next upgrade starts.
+    pub(crate) fn program(&self) -> PathBuf {
+        self.offer().map_or_else(program::installed, |offer| offer.program.clone())
+    }
+
+    /// The durability to start with. Switching the journal on or off would lose the keys, so that
+    /// takes a restart.
+    pub(crate) fn durability(&self, configured: Durability) -> Durability {
+        match (self.offer().map(|offer| offer.has_journal), configured) {
+            (Some(false), _) => Durability::None,
+            (Some(true), Durability::None) => Durability::Everysec,
+            _ => configured,
+        }
+    }
+
+    pub(crate) fn peer_port(&self) -> Option<Arc<TcpListener>> {
+        let socket = self.sockets.iter().find(|socket| socket.label == SharedSocket::PEER)?;
+        Some(Arc::new(socket.fd.try_clone().ok()?.into()))
+    }
+
+    /// Keeps the shards from accepting, so that a failed start harms no client. Returns the argument
+    /// of [`Self::load_keys`] if keys were passed in memory.
+    pub(crate) fn stand_by(&self, shards: &[Arc<ShardHandle>], storage: &mut NodeStorage) -> Option<Homes> {
+        let offer = self.offer()?;
+        shards.iter().for_each(|shard| shard.upgrade.set_phase(UpgradePhase::Standby));
+        if self.keys.is_empty() {
+            return None;
+        }
+        storage.seed = offer.seed;
+        storage.prepare_import(shards.len())
+    }
+
+    pub(crate) fn load_keys(&mut self, homes: Homes) -> Result<(), String> {
+        transfer::import(std::mem::take(&mut self.keys), homes)
+            .map_err(|error| format!("cannot load the keys of the previous process: {error}"))
+    }
+
+    /// Lets the shards accept, once routes to the mesh have their instances.
+    pub(crate) fn take_over(&self, shards: &ShardThreads, mesh: &MeshInbox, orders: &Orders) {
+        let Some(offer) = self.offer() else { return };
+        if offer.has_mesh {
+            let deadline = Instant::now() + MESH_TIMEOUT;
+            while mesh.latest().is_none() && Instant::now() < deadline {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            orders.follow_names();
+            orders.listeners(); // returns when the control thread serves the instances
+        }
+        set_phase(shards, UpgradePhase::Serve);
+    }
+
+    pub(crate) fn report_checked(&self) {
+        self.report(&Message::Checked);
+    }
+
+    /// Tells the old process, or else the service manager, that the node is ready. Closes the
+    /// inherited sockets that are not in use.
+    pub(crate) fn report_ready(&mut self) {
+        if self.predecessor.is_none() && let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
+            tracing::warn!(target: "corelane::serve", %error, "the service manager cannot be told that the node is ready");
+        }
+        self.report(&Message::Ready { pid: std::process::id() });
+        *self = Self::default();
+    }
+
+    pub(crate) fn report_failure(&self, reason: &str) {
+        self.report(&Message::Failed { reason: reason.chars().take(MAX_REASON_CHARS).collect() });
+    }
+
+    fn report(&self, message: &Message) {
+        if let Some((channel, _)) = &self.predecessor
+            && let Err(error) = channel.send(message, None)
+        {
+            tracing::warn!(%error, "the previous process does not listen");
+        }
+    }
+}
+
+/// Standard input, if it leads to the process that the variable names. Commands of jobs inherit the
+/// variable, but not the channel.
+fn channel_to_parent() -> Option<Channel> {
+    let parent: i32 = std::env::var(PARENT_VARIABLE).ok()?.parse().ok()?;
+    let fd = io::stdin().as_fd().try_clone_to_owned().ok()?;
+    (socket_peercred(&fd).ok()?.pid.as_raw_nonzero().get() == parent).then_some(Channel(fd))
+}

@@ -1,0 +1,67 @@
+//! Replaces the process of a running node with the installed binary, without closing its listeners.
+//!
+//! ```text
+//! old process                          new binary
+//! starts a check ---- listeners -----> reads flags and configuration, and exits
+//! ends jobs, releases cache and Raft
+//! starts the node --- listeners, keys -> starts as after a restart
+//! drains <------------------- ready --- accepts
+//! ```
+//! The old process proxies until the new one is ready. docs/internals/upgrade.md has the details.
+
+mod channel;
+mod handover;
+mod inheritance;
+mod program;
+pub(crate) mod requests;
+mod successor;
+
+use std::io;
+use std::path::PathBuf;
+
+pub(crate) use channel::SharedSocket;
+pub(crate) use handover::RunningNode;
+pub(crate) use inheritance::Inheritance;
+
+/// Why an upgrade has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UpgradeError {
+    #[error("process 1 cannot be upgraded, because its exit ends the container; replace the container")]
+    InitProcess,
+    #[error("an upgrade of this process has already begun")]
+    InProgress,
+    #[error("only root and the user of the node may upgrade it")]
+    Forbidden,
+    #[error("the node is shutting down")]
+    ShuttingDown,
+    #[error("the node was not upgraded, since keys would be lost: {0}")]
+    KeysAtRisk(&'static str),
+    #[error("{} cannot start, and the node runs unchanged: {cause}", program.display())]
+    Rejected { program: PathBuf, cause: StartError },
+    #[error(
+        "{} has failed, and the previous binary serves again as process {pid}: {cause}",
+        program.display()
+    )]
+    RolledBack { program: PathBuf, pid: u32, cause: StartError },
+    #[error("the node stops, since neither binary starts. The new one: {new}. The previous one: {previous}")]
+    NoSuccessor { new: StartError, previous: StartError },
+    #[error("process {pid} serves without keys, since they could not be passed to it: {cause}")]
+    KeysLost { pid: u32, cause: String },
+    #[error("the node was not upgraded: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// Why a new process has not become ready.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Reported(String),
+    #[error("it has ended with {status}{output}")]
+    Exited { status: std::process::ExitStatus, output: String },
+    #[error("it has not responded within {0} s; it may not support upgrades")]
+    Timeout(u64),
+    #[error("the node is shutting down")]
+    Interrupted,
+}

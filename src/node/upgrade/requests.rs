@@ -1,0 +1,113 @@
+//! How an upgrade is requested: by SIGUSR2, or on an abstract Unix socket that is named after the
+//! process. The socket needs no admin port and no token, and releases without upgrades lack it.
+
+use std::io::{self, Read, Write};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use rustix::net::sockopt::socket_peercred;
+use serde::{Deserialize, Serialize};
+
+use super::UpgradeError;
+
+/// What a client sends on the socket.
+pub(crate) const REQUEST: &[u8; 8] = b"upgrade\n";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The node's response on the socket, as JSON.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Response {
+    Upgraded { pid: u32 },
+    Failed { reason: String },
+}
+
+/// What the main thread of a running node waits for.
+pub(super) enum Event {
+    /// An upgrade is requested, by this client or by a signal.
+    Upgrade(Option<UnixStream>),
+    ShardsEnded(Result<(), String>),
+}
+
+/// Passes one request at a time to the main thread.
+#[derive(Clone)]
+pub(crate) struct Requester {
+    pub(super) events: mpsc::Sender<Event>,
+    pub(super) is_busy: Arc<AtomicBool>,
+}
+
+/// The main thread's end of a [`Requester`].
+pub(crate) struct Requests {
+    pub(super) events: mpsc::Receiver<Event>,
+    pub(crate) requester: Requester,
+}
+
+pub(crate) fn socket_address(pid: u32) -> io::Result<SocketAddr> {
+    SocketAddr::from_abstract_name(format!("corelane/upgrade/{pid}"))
+}
+
+impl Requests {
+    /// Opens the socket. Without it, SIGUSR2 still works.
+    pub(crate) fn listen() -> Self {
+        let (sender, events) = mpsc::channel();
+        let requester = Requester { events: sender, is_busy: Arc::default() };
+        let own = requester.clone();
+        let started = socket_address(std::process::id())
+            .and_then(|address| UnixListener::bind_addr(&address))
+            .and_then(|listener| {
+                let thread = std::thread::Builder::new().name("upgrade".into());
+                thread.spawn(move || own.accept(&listener))
+            });
+        if let Err(error) = started {
+            tracing::info!(%error, "`corelane upgrade` cannot reach this process; use SIGUSR2");
+        }
+        Self { events, requester }
+    }
+}
+
+impl Requester {
+    /// Requests an upgrade, whose outcome goes to `client` and to the log.
+    pub(crate) fn request(&self, client: Option<UnixStream>) {
+        if self.is_busy.swap(true, Ordering::AcqRel) {
+            tracing::warn!("{}", UpgradeError::InProgress);
+            return respond(client, &Err(UpgradeError::InProgress));
+        }
+        // Without a receiver the process is ending, and the client sees its connection closed.
+        let _ = self.events.send(Event::Upgrade(client));
+    }
+
+    fn accept(&self, listener: &UnixListener) {
+        for client in listener.incoming() {
+            let Ok(mut client) = client else {
+                std::thread::sleep(ACCEPT_BACKOFF);
+                continue;
+            };
+            let own = rustix::process::geteuid();
+            if !socket_peercred(&client).is_ok_and(|peer| peer.uid == own || peer.uid.is_root()) {
+                respond(Some(client), &Err(UpgradeError::Forbidden));
+                continue;
+            }
+            let mut request = [0; REQUEST.len()];
+            let read = client
+                .set_read_timeout(Some(REQUEST_TIMEOUT))
+                .and_then(|()| client.read_exact(&mut request));
+            if read.is_ok() && request == *REQUEST {
+                self.request(Some(client));
+            }
+        }
+    }
+}
+
+pub(super) fn respond(client: Option<UnixStream>, outcome: &Result<u32, UpgradeError>) {
+    let response = match outcome {
+        Ok(pid) => Response::Upgraded { pid: *pid },
+        Err(error) => Response::Failed { reason: error.to_string() },
+    };
+    if let (Some(mut client), Ok(line)) = (client, serde_json::to_string(&response)) {
+        let _ = client.write_all((line + "\n").as_bytes()); // the client may have left
+    }
+}

@@ -1,0 +1,143 @@
+//! A new process, as the old one starts and watches it.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+
+use super::channel::{Channel, Message, Offer, PARENT_VARIABLE, Purpose, SharedSocket};
+use super::{StartError, program};
+
+/// Time for reading flags and configuration. Loading the keys afterwards has no limit.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Bytes of a failed check's standard error that the error message quotes.
+const MAX_QUOTED_BYTES: usize = 1_024;
+
+/// What a new process is given.
+pub(super) struct Launch<'a> {
+    pub(super) offer: Offer,
+    pub(super) sockets: &'a [SharedSocket],
+    pub(super) keys: &'a [Arc<File>],
+    /// Whether the node has been told to shut down.
+    pub(super) is_interrupted: &'a dyn Fn() -> bool,
+}
+
+/// A child process, which is killed on drop unless it has become ready.
+struct Successor {
+    child: Child,
+    channel: Channel,
+    /// Standard error of a check.
+    output: Option<File>,
+    is_ready: bool,
+}
+
+pub(super) fn memory_file(name: &str) -> io::Result<File> {
+    Ok(memfd_create(name, MemfdFlags::CLOEXEC)?.into())
+}
+
+impl Launch<'_> {
+    /// Starts the process with the flags of this one, and waits until it has fulfilled its purpose.
+    /// Returns its ID.
+    pub(super) fn run(&self) -> Result<u32, StartError> {
+        let mut successor = Successor::spawn(&self.offer)?;
+        // If the process has ended, its exit status says more than the failed send.
+        let sent = self.send(&successor.channel);
+        let mut deadline = Some(Instant::now() + CHECK_TIMEOUT);
+        if sent.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            deadline = Some(Instant::now());
+        }
+        loop {
+            match successor.next_message()? {
+                Some(Message::Checked) if self.offer.purpose == Purpose::Check => {
+                    return Ok(successor.child.id());
+                }
+                Some(Message::Checked) => deadline = None,
+                Some(Message::Ready { pid }) => {
+                    successor.is_ready = true;
+                    return Ok(pid);
+                }
+                Some(Message::Failed { reason }) => return Err(StartError::Reported(reason)),
+                _ if (self.is_interrupted)() => return Err(StartError::Interrupted),
+                _ if deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
+                    return Err(StartError::Timeout(CHECK_TIMEOUT.as_secs()));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn send(&self, channel: &Channel) -> io::Result<()> {
+        for SharedSocket { label, fd } in self.sockets {
+            channel.send(&Message::Listener { label: label.clone() }, Some(fd.as_fd()))?;
+        }
+        for file in self.keys {
+            channel.send(&Message::Keys, Some(file.as_fd()))?;
+        }
+        channel.send(&Message::Start(self.offer.clone()), None)
+    }
+}
+
+impl Successor {
+    fn spawn(offer: &Offer) -> io::Result<Self> {
+        let (own, other) =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        set_socket_timeout(&own, Timeout::Send, Some(CHECK_TIMEOUT))?;
+        set_socket_timeout(&own, Timeout::Recv, Some(POLL_INTERVAL))?;
+        let mut command = Command::new(match offer.purpose {
+            Purpose::Check | Purpose::Upgrade => offer.program.as_path(),
+            Purpose::Rollback => Path::new(program::RUNNING),
+        });
+        command.arg0(&offer.program).args(std::env::args_os().skip(1));
+        command.env(PARENT_VARIABLE, std::process::id().to_string()).stdin(other);
+        let output = (offer.purpose == Purpose::Check).then(|| memory_file("check")).transpose()?;
+        if let Some(output) = &output {
+            command.stdout(Stdio::null()).stderr(output.try_clone()?);
+        }
+        Ok(Self { child: command.spawn()?, channel: Channel(own), output, is_ready: false })
+    }
+
+    /// Waits briefly for a message. Fails if the process has ended without one.
+    fn next_message(&mut self) -> Result<Option<Message>, StartError> {
+        // First, so that the last message of a process that has ended is still read.
+        let status = self.child.try_wait()?;
+        match (self.channel.receive(), status) {
+            (Ok((message, _)), _) => Ok(Some(message)),
+            (Err(_), Some(status)) => Err(StartError::Exited { status, output: self.quote() }),
+            (Err(error), None) => {
+                if error.kind() != io::ErrorKind::WouldBlock {
+                    std::thread::sleep(POLL_INTERVAL);
+                }
+                Ok(None)
+            }
+        }
+    }
+
+    fn quote(&self) -> String {
+        let mut bytes = [0; MAX_QUOTED_BYTES];
+        let len = self.output.as_ref().and_then(|file| file.read_at(&mut bytes, 0).ok());
+        match String::from_utf8_lossy(&bytes[..len.unwrap_or(0)]).trim() {
+            "" => String::new(),
+            text => format!(": {text}"),
+        }
+    }
+}
+
+impl Drop for Successor {
+    fn drop(&mut self) {
+        if !self.is_ready {
+            // Both fail only if the process is gone. The wait ensures that its locks are free.
+            let _ = self.child.kill();
+            let _ = self.child.wait();
+        }
+    }
+}

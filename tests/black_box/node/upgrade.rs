@@ -1,0 +1,223 @@
+//! `corelane upgrade` and SIGUSR2: clients and keys survive, also if the new binary fails.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::net::UnixStream;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use support::commands::{apply, must, refused};
+use support::http_client::HttpClient;
+use support::http_node::{Folder, flags, manifests};
+use support::http_server::Upstream;
+use support::peer::free_address;
+use support::upgrade::Installation;
+use support::{Client, Node, Options, eventually, node, on_each_driver, resp, tools};
+
+const SOON: Duration = Duration::from_secs(20);
+/// The old process may close a connection that has been idle for this long.
+const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(2);
+
+on_each_driver!(clients_and_journal_survive, keys_survive_without_a_journal);
+
+/// A client that repeats a step until it is stopped. The step says whether it has made progress.
+struct Load {
+    stop: Arc<AtomicBool>,
+    done: Arc<AtomicU64>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Load {
+    fn start(mut step: impl FnMut(u64) -> bool + Send + 'static) -> Self {
+        let (stop, done) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
+        let (is_stopped, count) = (stop.clone(), done.clone());
+        let thread = std::thread::spawn(move || {
+            while !is_stopped.load(Ordering::Relaxed) {
+                count.fetch_add(step(count.load(Ordering::Relaxed)).into(), Ordering::Relaxed);
+                std::thread::sleep(Duration::from_millis(2));
+            }
+        });
+        let load = Self { stop, done, thread: Some(thread) };
+        load.wait_for_progress();
+        load
+    }
+
+    /// Sends requests, and panics if one fails.
+    fn http(address: SocketAddr, path: &'static str, keeps_alive: bool) -> Self {
+        let mut open = None;
+        Self::start(move |_| {
+            let began = Instant::now();
+            let (mut client, active) =
+                open.take().unwrap_or_else(|| (HttpClient::connect(address), began));
+            match client.try_get(path) {
+                Ok(response) => {
+                    assert_eq!(response.status, 200, "{}", response.text());
+                    open = (keeps_alive && !response.closes()).then_some((client, began));
+                }
+                Err(error) => assert!(active.elapsed() >= KEEP_ALIVE_GRACE, "{error}"),
+            }
+            true
+        })
+    }
+
+    /// Sets `key0`, `key1` and so on. A connection may be closed, but not refused.
+    fn redis(address: SocketAddr) -> Self {
+        let mut open = None;
+        Self::start(move |n| {
+            let mut client = open.take().unwrap_or_else(|| Client::connect(address));
+            let sent = client.stream.write_all(&resp::request(&["SET", &format!("key{n}"), "v"]));
+            let Ok(Some(reply)) = sent.and_then(|()| client.try_reply()) else { return false };
+            assert_eq!(reply.text(), "OK");
+            open = Some(client);
+            true
+        })
+    }
+
+    fn wait_for_progress(&self) {
+        let goal = self.done.load(Ordering::Relaxed) + 5;
+        eventually("the client makes progress", SOON, || {
+            assert!(!self.thread.as_ref().is_some_and(JoinHandle::is_finished), "it has failed");
+            self.done.load(Ordering::Relaxed) >= goal
+        });
+    }
+
+    /// Returns the number of successful steps.
+    fn finish(mut self) -> u64 {
+        self.wait_for_progress();
+        self.stop.store(true, Ordering::Relaxed);
+        self.thread.take().expect("a thread").join().expect("the client has not failed");
+        self.done.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+fn serving_pid(node: &Node) -> u32 {
+    let (_, _, body) = support::http::get(node.admin, "/api/v1/process");
+    let process: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+    process["pid"].as_u64().expect("a process ID") as u32
+}
+
+fn expect_keys(node: &Node, count: u64) {
+    let names: Vec<String> = (0..count).map(|n| format!("key{n}")).collect();
+    let command: Vec<&str> = ["EXISTS"].into_iter().chain(names.iter().map(|it| &**it)).collect();
+    assert_eq!(node.client().command(&command), support::Value::Int(count as i64));
+}
+
+fn tcp_route(port: u16) -> String {
+    format!(
+        "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: raw}}\n\
+         spec: {{gatewayClassName: corelane, listeners: [{{name: raw, port: {port}, protocol: TCP}}]}}\n\
+         ---\napiVersion: gateway.networking.k8s.io/v1alpha2\nkind: TCPRoute\nmetadata: {{name: raw}}\n\
+         spec: {{parentRefs: [{{name: raw}}], rules: [{{backendRefs: [{{name: test, port: 80}}]}}]}}\n"
+    )
+}
+
+fn clients_and_journal_survive(driver: &str) {
+    let (installation, folder, backend) = (Installation::new(), Folder::new(), Upstream::start());
+    let (tcp, rls, socket) = (free_address(), free_address(), folder.path("socket"));
+    let options = Options::driver(driver).arg("--shards").arg("2").arg("--rls").arg(rls.to_string());
+    let options = options.arg("--data-dir").arg(folder.path("data").display().to_string());
+    let options = options.arg("--resp-socket").arg(socket.display().to_string());
+    let mut node = Node::start_with(installation.options(options));
+    apply(node.admin, &manifests(&[backend.addr], "", &tcp_route(tcp.port())));
+    let loads = [
+        Load::http(node.http[0], "/bytes/100", true),
+        Load::http(node.http[0], "/bytes/100", false),
+        Load::http(tcp, "/bytes/100", false),
+        Load::http(node.admin, "/readyz", false),
+    ];
+    let writer = Load::redis(node.resp);
+
+    let output = must(node.admin, &["upgrade"]);
+    let second = serving_pid(&node);
+    assert!(second != node.pid() && output.contains(&format!("process {second} serves")), "{output}");
+    writer.wait_for_progress();
+    must(node.admin, &["upgrade"]);
+    assert_ne!(serving_pid(&node), second);
+    assert!(node.wait(SOON).success());
+
+    loads.into_iter().for_each(|load| _ = load.finish());
+    expect_keys(&node, writer.finish());
+    assert_eq!(node.cluster_client(1).call("PING").text(), "PONG");
+    TcpStream::connect(rls).expect("the rate-limit service listens");
+    let (mut local, mut reply) = (UnixStream::connect(socket).expect("the Unix socket"), [0; 7]);
+    local.write_all(b"PING\r\n").and_then(|()| local.read_exact(&mut reply)).expect("a reply");
+    assert_eq!(&reply, b"+PONG\r\n");
+    apply(node.admin, &manifests(&[backend.addr, backend.addr], "", ""));
+}
+
+fn keys_survive_without_a_journal(driver: &str) {
+    let installation = Installation::new();
+    let options = Options::driver(driver).arg("--shards").arg("3");
+    let mut node = Node::start_with(installation.options(options));
+    let mut client = node.client();
+    let members: Vec<String> = (0..20_000).map(|n| format!("member{n}")).collect();
+    let large = ["SADD", "large"].into_iter().chain(members.iter().map(|it| &**it));
+    client.command(&large.collect::<Vec<_>>());
+    let long = "x".repeat(1 << 20);
+    client.command(&["SET", "long", &long]);
+    let library = "#!lua name=lib\nredis.register_function('one', function() return 1 end)";
+    client.command(&["FUNCTION", "LOAD", library]);
+    for command in ["SET expiring v EXAT 4000000000", "SELECT 3", "RPUSH list a b"] {
+        assert!(!client.call(command).is_error(), "{command}");
+    }
+    let writer = Load::redis(node.resp);
+
+    node.signal(Signal::USR2);
+    assert!(node.wait(SOON).success());
+
+    expect_keys(&node, writer.finish());
+    let mut client = node.client();
+    assert!(client.call("GET long").text() == long);
+    for (command, expected) in
+        [("SCARD large", 20_000), ("EXPIRETIME expiring", 4_000_000_000), ("FCALL one 0", 1)]
+    {
+        assert_eq!(client.call(command), support::Value::Int(expected), "{command}");
+    }
+    client.call("SELECT 3");
+    assert_eq!(client.call("LINDEX list 1").text(), "b");
+}
+
+#[test]
+fn a_binary_that_fails_does_no_harm() {
+    let (installation, folder, backend) = (Installation::new(), Folder::new(), Upstream::start());
+    let node = Node::start_with(installation.options(flags(Options::default(), &[backend.addr])));
+    let (http, writer) = (Load::http(node.http[0], "/bytes/100", true), Load::redis(node.resp));
+    let mut client = node.client();
+
+    installation.install_script(r#"exec "$REAL" "$@" --unknown-flag"#);
+    let error = refused(node.admin, &["upgrade"]);
+    assert!(error.contains("runs unchanged") && error.contains("--unknown-flag"), "{error}");
+    assert_eq!((serving_pid(&node), &*client.call("PING").text()), (node.pid(), "PONG"));
+
+    // The check does not open the access log, so this fails after the old process has released its keys.
+    let log = folder.path("missing/access.log");
+    installation.install_script(&format!(r#"exec "$REAL" "$@" --access-log '{}'"#, log.display()));
+    let error = refused(node.admin, &["upgrade"]);
+    assert!(error.contains("serves again") && error.contains("missing/access.log"), "{error}");
+    writer.wait_for_progress();
+
+    installation.install_binary();
+    must(node.admin, &["upgrade"]);
+    http.finish();
+    expect_keys(&node, writer.finish());
+}
+
+/// The Debian package restarts the service at this exit status.
+#[test]
+fn a_process_without_upgrades_is_left_alone() {
+    let mut command = Command::new(node::binary());
+    command.args(["upgrade", "--pid", &std::process::id().to_string()]);
+    let output = tools::run(&mut command, SOON);
+    assert_eq!(output.status.code(), Some(3));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("restart the node"));
+}
