@@ -93,7 +93,8 @@ fn measure(driver: &str) {
         whole_ratios.push(whole.div_duration_f64(normal));
         command_ratios.push(during.div_duration_f64(normal));
     }
-    for (name, mut ratios) in [("whole run", whole_ratios), ("during the command", command_ratios)] {
+    for (name, mut ratios) in [("whole run", whole_ratios), ("during the command", command_ratios)]
+    {
         ratios.sort_by(f64::total_cmp);
         let (least, median, most) = (ratios[0], ratios[ROUNDS / 2], ratios[ROUNDS - 1]);
         println!("  {name}: p99 is {median:.2} times normal ({least:.2} to {most:.2})");

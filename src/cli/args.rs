@@ -417,6 +417,8 @@ pub(crate) struct ServeOptions {
     /// File with the output of `corelane cluster token`. Unlike --join, it hides the token from other users.
     #[arg(long, help_heading = CONTROL, value_name = "FILE", conflicts_with = "join", value_parser = join_file)]
     pub(crate) join_file: Option<Join>,
+    #[command(flatten)]
+    pub(crate) bootstrap: crate::node::bootstrap::BootstrapOptions,
     /// SPIFFE trust domain of the service mesh. The first token with a role stores it in the cluster.
     /// Default: a random one.
     #[arg(long, help_heading = CONTROL, value_name = "DOMAIN")]
@@ -493,7 +495,7 @@ pub(crate) struct ServeOptions {
 const PROXY: &str = "Proxy";
 const TLS: &str = "TLS";
 const CACHE: &str = "Cache";
-const CONTROL: &str = "Control plane and jobs";
+pub(crate) const CONTROL: &str = "Control plane and jobs";
 const CPU: &str = "CPU and kernel";
 pub(crate) const LOG: &str = "Logs";
 

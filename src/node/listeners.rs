@@ -254,7 +254,8 @@ impl Listeners {
 
     /// The open sockets, for an upgrade.
     pub(crate) fn shared(&self) -> Vec<SharedSocket> {
-        let share = |one: &Listener| Some(SharedSocket { label: one.what(), fd: one.socket()?.clone() });
+        let share =
+            |one: &Listener| Some(SharedSocket { label: one.what(), fd: one.socket()?.clone() });
         self.0.iter().filter_map(share).collect()
     }
 

@@ -36,7 +36,11 @@ impl std::fmt::Debug for MeshInbox {
 
 impl MeshInbox {
     /// Starts the mesh gateway on the socket of `--mesh-gateway`, if the flag is given.
-    pub(crate) fn open(options: &ServeOptions, socket: Option<TcpListener>, log: &Log) -> Result<Self, String> {
+    pub(crate) fn open(
+        options: &ServeOptions,
+        socket: Option<TcpListener>,
+        log: &Log,
+    ) -> Result<Self, String> {
         let Some(socket) = socket else { return Ok(Self::default()) };
         let address = address_of(&socket)?;
         let options = ProxyOptions {

@@ -58,6 +58,8 @@ pub(crate) struct NodeView {
     pub(crate) journal: Arc<JournalView>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) names: Arc<NameStats>,
+    /// Whether a node with `--initial-peers` still waits for its cluster.
+    pub(crate) is_forming: Arc<std::sync::atomic::AtomicBool>,
     pub(crate) limits: Arc<crate::node::limits::NodeLimits>,
     pub(crate) served: Publisher<ActiveConfig>,
     pub(crate) jobs: Arc<JobService>,
@@ -73,10 +75,15 @@ impl Source for NodeView {
 
     fn ready(&self) -> bool {
         // After an upgrade the node is ready, although this process drains.
-        self.node.iter().all(|shard| shard.run_state() == RunState::Run || shard.upgrade.phase() == UpgradePhase::Retire)
+        self.node.iter().all(|shard| {
+            shard.run_state() == RunState::Run || shard.upgrade.phase() == UpgradePhase::Retire
+        })
     }
 
     fn cache_fault(&self) -> Option<&'static str> {
+        if self.is_forming.load(Ordering::Relaxed) {
+            return Some("the node waits for its cluster");
+        }
         let lacks_primary =
             self.replication.status().is_some_and(|status| status.primary.is_none());
         self.journal.fault().or(lacks_primary.then_some("the cache has no primary"))

@@ -2,6 +2,7 @@
 
 pub(crate) mod access_log;
 pub(crate) mod announce;
+pub(crate) mod bootstrap;
 pub(crate) mod certificates;
 pub(crate) mod cluster;
 pub(crate) mod control;

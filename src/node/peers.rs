@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use base::link::Preface;
 use controlplane::placement::{CacheReport, CacheStatus};
@@ -30,6 +30,8 @@ pub(crate) struct ClusterBridge {
     pub(crate) replication: Arc<Replication>,
     /// Older revisions are history that Raft replays after a start.
     pub(crate) first_revision: u64,
+    /// Cleared once a node with `--initial-peers` has reached that revision.
+    pub(crate) is_forming: Arc<AtomicBool>,
     pub(crate) shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),
 }
 
@@ -50,6 +52,7 @@ impl DataPlane for ClusterBridge {
                 has_leader: cluster.has_leader,
                 propose: cluster.propose.clone(),
             });
+            self.is_forming.store(false, Ordering::Relaxed);
         }
     }
 

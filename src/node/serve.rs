@@ -9,6 +9,7 @@
 
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use controlplane::admin::{self, Access, AdminHandle, AdminListeners};
 use controlplane::configuration::ConfigState;
@@ -29,6 +30,7 @@ use crate::cli::args::ServeOptions;
 use crate::cli::config;
 use crate::node::access_log::{self, LogThread};
 use crate::node::announce::Announcement;
+use crate::node::bootstrap::Bootstrap;
 use crate::node::certificates::CertificateStore;
 use crate::node::cluster;
 use crate::node::control;
@@ -63,13 +65,26 @@ const LOG_TARGET: &str = "corelane::serve";
 pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Result<(), String> {
     let mut inherited = Inheritance::receive()
         .map_err(|error| format!("cannot take over from the previous process: {error}"))?;
-    serve(options, log, early, &mut inherited).inspect_err(|reason| inherited.report_failure(reason))
+    serve(options, log, early, &mut inherited)
+        .inspect_err(|reason| inherited.report_failure(reason))
 }
 
-fn serve(options: &ServeOptions, log: &Log, early: &EarlyHangup, inherited: &mut Inheritance) -> Result<(), String> {
+fn serve(
+    options: &ServeOptions,
+    log: &Log,
+    early: &EarlyHangup,
+    inherited: &mut Inheritance,
+) -> Result<(), String> {
     let program = inherited.program();
-    let Prepared { mut shards, mut control, routes, max_connections, addresses, sockets, mesh_gateway } =
-        Prepared::new(options, inherited)?;
+    let Prepared {
+        mut shards,
+        mut control,
+        routes,
+        max_connections,
+        addresses,
+        sockets,
+        mesh_gateway,
+    } = Prepared::new(options, inherited)?;
     inherited.report_checked();
     if inherited.is_check() {
         return Ok(());
@@ -102,7 +117,8 @@ fn serve(options: &ServeOptions, log: &Log, early: &EarlyHangup, inherited: &mut
     let served = proxies.served.clone();
     replication::drop_stale_checkpoint(options, storage.path.as_deref())?;
     let awaited =
-        replication::awaited_revision(options, storage.path.as_deref(), control.applied.as_deref());
+        replication::awaited_revision(options, storage.path.as_deref(), control.applied.as_deref())
+            .max(options.bootstrap.awaited_revision());
     let (ports, shard_ports) = ThreadPorts::new(cores.len(), awaited.is_some());
     shards.replication = shard_ports;
     let limits = start_limits(options, &mut shards, &control.links, &served, &storage)?;
@@ -159,7 +175,20 @@ fn serve(options: &ServeOptions, log: &Log, early: &EarlyHangup, inherited: &mut
     });
     inherited.report_ready();
     let Control { plane, admin, orders, .. } = control;
-    let node = RunningNode { shards, storage, journal, replication, limits, mesh, jobs, plane, admin, orders, sockets, program };
+    let node = RunningNode {
+        shards,
+        storage,
+        journal,
+        replication,
+        limits,
+        mesh,
+        jobs,
+        plane,
+        admin,
+        orders,
+        sockets,
+        program,
+    };
     let outcome = node.run(&requests);
     drop((access_log, traces)); // writes the last lines and spans
     outcome
@@ -209,6 +238,7 @@ struct ControlSetup {
     compiler: Arc<Compiler>,
     admin: Option<TcpListener>,
     admin_tls: Option<TcpListener>,
+    bootstrap: Bootstrap,
     inherited_peer_port: Option<Arc<TcpListener>>,
     listeners: Listeners,
     ports: PortRegistry,
@@ -247,8 +277,10 @@ impl Prepared {
         let max_connections = node_settings::limit_clients(&mut settings, cores.len())?;
         // What commands have made is served as far as that goes: nobody may be there to mend it.
         let on_fault = if applied.is_some() { OnFault::LeaveOut } else { OnFault::Refuse };
-        let (sockets, addresses) = sockets::open(options, &loaded, cores.len() as u16, on_fault, &inherited.sockets)?;
-        let shared = sockets.share().map_err(|error| format!("cannot duplicate a listener: {error}"))?;
+        let (sockets, addresses) =
+            sockets::open(options, &loaded, cores.len() as u16, on_fault, &inherited.sockets)?;
+        let shared =
+            sockets.share().map_err(|error| format!("cannot duplicate a listener: {error}"))?;
         config::refuse_own(&loaded, &sockets.http)?;
         let are_from_files = applied.is_none();
         certificates.follow(sockets.http.secured_ports(), loaded.certificates, are_from_files)?;
@@ -288,6 +320,8 @@ impl Prepared {
             compiler,
             admin: sockets.admin,
             admin_tls: sockets.admin_tls,
+            bootstrap: Bootstrap::read(options, shards.handles[0].clone())
+                .map_err(|error| error.to_string())?,
             inherited_peer_port: inherited.peer_port(),
             listeners: sockets.http,
             ports: sockets.ports,
@@ -305,7 +339,15 @@ impl Prepared {
             jobs: loaded.jobs,
         };
         let routes = loaded.config;
-        Ok(Self { shards, control, routes, max_connections, addresses, sockets: shared, mesh_gateway: sockets.mesh_gateway })
+        Ok(Self {
+            shards,
+            control,
+            routes,
+            max_connections,
+            addresses,
+            sockets: shared,
+            mesh_gateway: sockets.mesh_gateway,
+        })
     }
 }
 
@@ -358,7 +400,8 @@ impl ControlSetup {
         access_log: Option<&LogThread>,
         early: &EarlyHangup,
     ) -> Result<Control, String> {
-        let Node { options, shards, served, jobs, storage, replication, limits, mesh, upgrades } = *node;
+        let Node { options, shards, served, jobs, storage, replication, limits, mesh, upgrades } =
+            *node;
         let limits = Arc::new(NodeLimits {
             service: limits.clone(),
             config: served.clone(),
@@ -375,7 +418,9 @@ impl ControlSetup {
         let claimant = replication.clone();
         self.links.claim(LinkKind::REPLICATION, move |link| claimant.accept(link));
         let served_revision = self.applied.as_ref().map(|state| state.revision());
+        let is_forming = Arc::new(AtomicBool::new(self.bootstrap.discovery.is_some()));
         let bridge = Arc::new(ClusterBridge {
+            is_forming: is_forming.clone(),
             links: self.links,
             limits: limits.clone(),
             mesh: (mesh.clone(), orders.clone()),
@@ -387,6 +432,8 @@ impl ControlSetup {
             address: options.peer.clone(),
             join,
             trust_domain: options.trust_domain.clone(),
+            discovery: self.bootstrap.discovery,
+            initial_config: self.bootstrap.initial_config,
             inherited: self.inherited_peer_port,
             data_plane: Some(bridge),
         };
@@ -408,7 +455,7 @@ impl ControlSetup {
             secure: self.admin_tls.map(|listener| (listener, self.certificates.for_admin())),
             access: Access::new(jobs.token.clone(), options.admin_access.clone())?,
         };
-        let view = node.view(stats.clone(), self.names.stats(), limits);
+        let view = node.view(stats.clone(), self.names.stats(), limits, is_forming);
         let admin = admin::spawn(ports, Arc::new(view), plane.clone())
             .map_err(|error| format!("cannot serve the admin port: {error}"))?;
         let reload = Reload {
@@ -434,7 +481,14 @@ impl ControlSetup {
         };
         let patience = Nanos(u64::from(options.drain_timeout) * 1_000_000_000);
         shards.handles.iter().for_each(|shard| shard.limit_drain(patience));
-        signals::spawn(shards.handles.clone(), shards.wakers.clone(), reload, queue, early, upgrades.clone())?;
+        signals::spawn(
+            shards.handles.clone(),
+            shards.wakers.clone(),
+            reload,
+            queue,
+            early,
+            upgrades.clone(),
+        )?;
         Ok(Control { plane, admin, orders, jobs: self.jobs, revision })
     }
 }
@@ -446,6 +500,7 @@ impl Node<'_> {
         config: Arc<ConfigStats>,
         names: Arc<NameStats>,
         limits: Arc<NodeLimits>,
+        is_forming: Arc<AtomicBool>,
     ) -> NodeView {
         NodeView {
             node: self.shards.handles.clone(),
@@ -460,6 +515,7 @@ impl Node<'_> {
             replication: self.replication.clone(),
             limits,
             names,
+            is_forming,
         }
     }
 }

@@ -201,7 +201,10 @@ impl ShardSetup {
 
 impl ShardThreads {
     /// Calls `report` with the first error, if any, once all shards have ended.
-    pub(crate) fn on_end(&mut self, report: impl FnOnce(Result<(), String>) + Send + 'static) -> Result<(), String> {
+    pub(crate) fn on_end(
+        &mut self,
+        report: impl FnOnce(Result<(), String>) + Send + 'static,
+    ) -> Result<(), String> {
         let threads = std::mem::take(&mut self.threads);
         let thread = std::thread::Builder::new().name("supervisor".into());
         let spawned = thread.spawn(move || report(join(threads)));

@@ -223,7 +223,13 @@ fn carry_out(
     }
 }
 
-fn follow_signals(mut signals: Signals, orders: &Orders, upgrades: &Requester, patience: u16, order: impl Fn(RunState)) {
+fn follow_signals(
+    mut signals: Signals,
+    orders: &Orders,
+    upgrades: &Requester,
+    patience: u16,
+    order: impl Fn(RunState),
+) {
     let mut ending = false;
     for signal in signals.forever() {
         if signal == SIGUSR2 {

@@ -43,10 +43,13 @@ impl BoundSockets {
             ("--admin-tls", self.admin_tls.as_slice()),
             ("--mesh-gateway", self.mesh_gateway.as_slice()),
         ];
-        let tcp = tcp.into_iter().flat_map(|(flag, all)| all.iter().map(move |it| (flag, it.as_fd())));
+        let tcp =
+            tcp.into_iter().flat_map(|(flag, all)| all.iter().map(move |it| (flag, it.as_fd())));
         let unix = self.resp_socket.iter().map(|socket| (SharedSocket::UNIX, socket.as_fd()));
         tcp.chain(unix)
-            .map(|(flag, fd)| Ok(SharedSocket { label: flag.into(), fd: Arc::new(fd.try_clone_to_owned()?) }))
+            .map(|(flag, fd)| {
+                Ok(SharedSocket { label: flag.into(), fd: Arc::new(fd.try_clone_to_owned()?) })
+            })
             .collect()
     }
 }
@@ -104,7 +107,11 @@ pub(crate) fn open(
     let cluster = Cluster::open(options.cluster_flag(), shards, &mut taken)?;
     let resp_socket = options.resp_socket.as_deref().map(|path| {
         let socket = inherited.iter().find(|socket| socket.label == SharedSocket::UNIX);
-        socket.map_or_else(|| super::unix_socket::listen(path), |it| it.fd.try_clone().map(Into::into))
+        socket
+            .map_or_else(
+                || super::unix_socket::listen(path),
+                |it| it.fd.try_clone().map(Into::into),
+            )
             .map_err(|error| format!("--resp-socket {}: {error}", path.display()))
     });
     let resp_socket = resp_socket.transpose()?;
@@ -195,7 +202,11 @@ impl PortRegistry {
         Ok(listener)
     }
 
-    fn listen_for_flag(&mut self, flag: &str, at: Option<SocketAddr>) -> Result<Option<TcpListener>, String> {
+    fn listen_for_flag(
+        &mut self,
+        flag: &str,
+        at: Option<SocketAddr>,
+    ) -> Result<Option<TcpListener>, String> {
         at.map(|at| self.listen(flag, at).map_err(|why| format!("{flag}: {why}"))).transpose()
     }
 

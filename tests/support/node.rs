@@ -177,7 +177,17 @@ impl Node {
         };
         let cluster = cluster_ports(&output);
         let http = http_ports(&output);
-        Ok(Self { child, dir, resp, cluster, admin, http, driver, password: options.password, _group })
+        Ok(Self {
+            child,
+            dir,
+            resp,
+            cluster,
+            admin,
+            http,
+            driver,
+            password: options.password,
+            _group,
+        })
     }
 
     /// A new connection, authenticated if the node has a password.

@@ -12,7 +12,8 @@ use axum::routing::get;
 use super::routes::{QueryPairs, Refused, Routes, answer, json_text, refusal};
 use crate::admin::Role;
 use crate::api::{
-    ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, MembersRequest, Process, RollbackRequest,
+    ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, MembersRequest, Process,
+    RollbackRequest,
 };
 use crate::jobs::{JobAnswer, JobList, JobRequest, OutputPart, RunList};
 use crate::resources::{MAX_FILE, kind_called, unknown_kind};

@@ -1,14 +1,15 @@
-//! How a node comes to a cluster: it shows a token, and gets a number and a certificate.
+//! How a node comes to a cluster: it shows a token or proves the shared secret, and gets a number and a certificate.
 
 use std::fmt;
-use std::net::{IpAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
 use raft::now_ms;
 use raft::peer::{
-    Caller, Identity, JoinToken, NodeKey, call_before_joining, fingerprint, is_cluster_at,
+    Caller, Fingerprint, Identity, JoinToken, NodeKey, SharedSecret, call_before_joining,
+    fingerprint, is_cluster_at,
 };
 use serde::{Deserialize, Serialize};
 
@@ -83,6 +84,22 @@ pub(super) struct JoinRequest {
     /// Absent, and so 0, for releases from before feature levels.
     #[serde(default)]
     feature_level: u32,
+    /// Replaces the token: a MAC of this request under the cluster's shared secret.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    proof: Option<Vec<u8>>,
+}
+
+impl JoinRequest {
+    /// The address that the proof covers.
+    fn signed_address(&self) -> String {
+        advertised(self.host.as_deref(), self.ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), self.port)
+    }
+}
+
+/// What entitles a node to join.
+pub(super) enum Credential<'a> {
+    Token(&'a JoinToken),
+    Secret(&'a SharedSecret),
 }
 
 /// What it is told.
@@ -111,11 +128,7 @@ impl Member {
         caller: Caller,
         request: JoinRequest,
     ) -> Result<Admission, String> {
-        let token: JoinToken = request.token.parse()?;
-        {
-            let authority = self.signer().ok_or("this node has no vote; ask a voter")?;
-            token.check(&authority, now_ms()).map_err(|error| error.to_string())?;
-        }
+        self.authorize(&request)?;
         let status = self.group.status();
         if !self.leads(&status) {
             let leader = status.leader.filter(|leader| *leader != self.id());
@@ -133,15 +146,19 @@ impl Member {
         if status.members.len() == 1 {
             self.take_address(caller.reached).await?;
         }
+        let ip = request.ip.unwrap_or(caller.from);
+        let address = advertised(request.host.as_deref(), ip, request.port);
+        if request.proof.is_some() {
+            self.remove_predecessors(&address, &status).await?;
+        }
         let answer =
             self.decide_soon(&Command::NewNode).await.map_err(|error| error.to_string())?;
         let Answer::Node(node) = answer else { return Err("the cluster gives no number".into()) };
         let (certificate, until_ms) = self.certify(node, &request.public_key)?;
-        let ip = request.ip.unwrap_or(caller.from);
-        let address = advertised(request.host.as_deref(), ip, request.port);
         self.group.add(node, &address).await.map_err(|error| error.to_string())?;
         tracing::info!("node {node} at {address} joins the cluster");
-        let writer = Writer { name: "join token".into(), from: caller.from.to_string() };
+        let name = if request.proof.is_some() { "cluster secret" } else { "join token" };
+        let writer = Writer { name: name.into(), from: caller.from.to_string() };
         let entry = AuditEntry::new(&writer, now_ms(), format!("cluster join {node} at {address}"));
         // It is a member already, so it gets its certificate in any case.
         if let Err(error) = self.decide_soon(&Command::Record(entry)).await {
@@ -152,6 +169,20 @@ impl Member {
             (saved.identity.authorities.clone(), saved.trust)
         };
         Ok(Admission::Admitted { node, authorities, certificate, until_ms, address, trust })
+    }
+
+    fn authorize(&self, request: &JoinRequest) -> Result<(), String> {
+        let Some(proof) = &request.proof else {
+            let token: JoinToken = request.token.parse()?;
+            let authority = self.signer().ok_or("this node has no vote; ask a voter")?;
+            return token.check(&authority, now_ms()).map_err(|error| error.to_string());
+        };
+        let secret = self.endpoint.shared_secret().ok_or("this node has no cluster secret")?;
+        let address = request.signed_address();
+        match secret.verify(&[b"join", &request.public_key, address.as_bytes()], proof) {
+            true => Ok(()),
+            false => Err("this node has another cluster secret".into()),
+        }
     }
 
     /// The founder learns from the first who joins which of its addresses others use.
@@ -211,25 +242,45 @@ pub(crate) fn join(
     listener: &TcpListener,
     host: Option<String>,
 ) -> Result<Saved, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let (member, token) =
+        ((join.address.clone(), join.token.authority), Credential::Token(&join.token));
+    runtime
+        .map_err(|error| error.to_string())?
+        .block_on(request_admission(directory, member, token, listener, host))
+}
+
+/// Joins through the member at `address`, whose CA has the fingerprint `authority`.
+pub(super) async fn request_admission(
+    directory: &Path,
+    (mut address, authority): (String, Fingerprint),
+    credential: Credential<'_>,
+    listener: &TcpListener,
+    host: Option<String>,
+) -> Result<Saved, String> {
     let text = |error: std::io::Error| error.to_string();
     let listen = listener.local_addr().map_err(text)?;
     let key = NodeKey::create()?;
-    let request = JoinRequest {
-        token: join.token.to_string(),
+    let mut request = JoinRequest {
+        token: String::new(),
+        proof: None,
         public_key: key.public(),
         ip: Some(listen.ip()).filter(|ip| !ip.is_unspecified()),
         port: listen.port(),
         host: host.clone(),
         feature_level: super::features::LEVEL,
     };
+    match credential {
+        Credential::Token(token) => request.token = token.to_string(),
+        Credential::Secret(secret) => {
+            let own = request.signed_address();
+            request.proof = Some(secret.sign(&[b"join", &request.public_key, own.as_bytes()]));
+        }
+    }
     let body = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(text)?;
-    let mut address = join.address.clone();
     for _ in 0..HOPS {
-        let call =
-            call_before_joining(&address, join.token.authority, (NODES, JOIN), &body, PATIENCE);
-        let answer = runtime.block_on(call).map_err(|error| format!("{address}: {error}"))?;
+        let call = call_before_joining(&address, authority, (NODES, JOIN), &body, PATIENCE);
+        let answer = call.await.map_err(|error| format!("{address}: {error}"))?;
         match serde_json::from_slice(&answer).map_err(|error| error.to_string())? {
             Admission::Ask(leader) => address = leader,
             Admission::Admitted { node, authorities, certificate, until_ms, address, trust } => {

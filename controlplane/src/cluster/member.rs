@@ -356,7 +356,7 @@ impl Member {
         Err(self.missing().await)
     }
 
-    async fn manage(&self, change: Management) -> Result<(), String> {
+    pub(super) async fn manage(&self, change: Management) -> Result<(), String> {
         let text = |error: ProposeError| error.to_string();
         let status = self.group.status();
         let (Management::Promote(node) | Management::Remove(node) | Management::Transfer(node)) =

@@ -11,6 +11,7 @@
 mod address;
 mod data_plane;
 mod detector;
+mod discovery;
 pub(crate) mod features;
 mod files;
 mod join;
@@ -48,6 +49,8 @@ use crate::peer_services::{CONFIG, JOBS, NODES};
 use crate::runtime::{random, start_runtime};
 pub(crate) use address::own_address;
 pub use data_plane::{ClusterState, DataPlane, PeerAddress};
+pub(crate) use discovery::Discovered;
+pub use discovery::Discovery;
 pub(crate) use files::{Files, Saved};
 pub use join::Join;
 pub(crate) use join::{check_join, join};

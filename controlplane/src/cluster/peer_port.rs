@@ -38,6 +38,15 @@ impl FromStr for PeerPort {
     }
 }
 
+impl std::fmt::Display for PeerPort {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Ip(address) => address.fmt(f),
+            Self::Host(host, port) => write!(f, "{host}:{port}"),
+        }
+    }
+}
+
 impl PeerPort {
     /// The host name that other nodes are told.
     pub(crate) fn host(&self) -> Option<String> {

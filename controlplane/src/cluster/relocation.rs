@@ -148,7 +148,7 @@ impl Member {
         Ok(())
     }
 
-    async fn answers_at(&self, node: NodeId, address: &str) -> bool {
+    pub(super) async fn answers_at(&self, node: NodeId, address: &str) -> bool {
         let mut peer = Peer::at(self.endpoint.clone(), node, address);
         peer.call(NODES, PING, b"null", SHORT).await.is_ok()
     }

@@ -8,6 +8,7 @@
 //! waits for anything here.
 
 mod backup;
+mod bootstrap;
 mod certificates;
 mod health;
 mod home;
@@ -140,7 +141,11 @@ impl ControlPlane {
     ) -> Self {
         let served = Report { serves: state.revision(), ..Report::default() };
         // The admin port is open before the node has read its keys, and only then it calls others.
-        let is_member = |path: &Path| peer.join.is_some() || !matches!(Files::read(path), Ok(None));
+        let is_member = |path: &Path| {
+            peer.join.is_some()
+                || peer.discovery.is_some()
+                || !matches!(Files::read(path), Ok(None))
+        };
         let is_starting = home.directory().is_ok_and(is_member);
         Self {
             data_path,

@@ -11,8 +11,12 @@ use raft::stored_file::PreparedFile;
 
 use super::{ControlPlane, WriteError, home, lock, not_served};
 use crate::api::{Fault, Invitation, MembersRequest};
-use crate::cluster::{self, Cluster, Files, Join, Management, OwnState, PeerPort, Report, Start};
+use crate::cluster::{
+    self, Cluster, Discovered, Discovery, Files, Join, Management, OwnState, PeerPort, Report,
+    Start,
+};
 use crate::configuration::{AuditEntry, ConfigState, LoadedConfiguration, Writer};
+use crate::resources::SourceText;
 
 /// Where other nodes reach a node that is told nothing. All traffic there is authenticated, so that
 /// it may be open to the network.
@@ -29,6 +33,10 @@ pub struct PeerOptions {
     pub address: Option<PeerPort>,
     /// `--join`
     pub join: Option<Join>,
+    /// `--initial-peers` and `--cluster-secret-file`
+    pub discovery: Option<Discovery>,
+    /// `--initial-config`
+    pub initial_config: Vec<SourceText>,
     /// `--trust-domain`
     pub trust_domain: Option<String>,
     /// The peer port of the process that this one replaces.
@@ -42,7 +50,7 @@ impl PeerOptions {
         self.address.as_ref().map(PeerPort::listen)
     }
 
-    fn host(&self) -> Option<String> {
+    pub(super) fn host(&self) -> Option<String> {
         self.address.as_ref()?.host()
     }
 }
@@ -55,17 +63,21 @@ impl ControlPlane {
     pub fn start(self: &Arc<Self>) -> Result<(), String> {
         self.take_part()?;
         self.is_starting.store(false, Ordering::Release);
-        Ok(())
+        self.follow_discovery()
     }
 
     fn take_part(self: &Arc<Self>) -> Result<(), String> {
         let directory = match self.home.directory() {
             Ok(directory) => directory,
             Err(why) if self.peer.join.is_some() => return Err(format!("--join: {why}")),
+            Err(why) if self.peer.discovery.is_some() => {
+                return Err(format!("--initial-peers: {why}"));
+            }
             Err(_) => return Ok(()),
         };
-        let (saved, listener) = match Files::read(directory).map_err(|error| error.to_string())? {
-            Some(mut saved) => {
+        let saved = Files::read(directory).map_err(|error| error.to_string())?;
+        let (saved, listener) = match (saved, &self.peer.discovery) {
+            (Some(mut saved), _) => {
                 if let Some(join) = &self.peer.join {
                     cluster::check_join(directory, join, &saved)
                         .map_err(|why| format!("--join: {why}"))?;
@@ -78,7 +90,12 @@ impl ControlPlane {
                 }
                 (saved, self.peer.inherited.as_ref().and_then(|it| it.try_clone().ok()))
             }
-            None => {
+            (None, Some(discovery)) => match self.discover(discovery, directory)? {
+                (Discovered::Joined(saved), listener) => (saved, Some(listener)),
+                (Discovered::Bootstrap, listener) => return self.found(directory, listener),
+                (Discovered::Cancelled, _) => return Ok(()),
+            },
+            (None, None) => {
                 let Some(join) = &self.peer.join else { return Ok(()) };
                 if self.known().revision() > 0 {
                     return Err(format!(
@@ -127,7 +144,9 @@ impl ControlPlane {
         let _no_change_meanwhile = lock(&self.writing);
         if self.cluster()?.is_none() {
             let directory = self.home.directory().map_err(|why| WriteError::Refused(why.into()))?;
-            self.found(directory).map_err(WriteError::Refused)?;
+            self.listen()
+                .and_then(|listener| self.found(directory, listener))
+                .map_err(WriteError::Refused)?;
         }
         self.cluster.get().ok_or_else(|| WriteError::Refused(String::new()))
     }
@@ -142,8 +161,7 @@ impl ControlPlane {
         Invitation { join, note }
     }
 
-    fn found(self: &Arc<Self>, directory: &Path) -> Result<(), String> {
-        let listener = self.listen()?;
+    fn found(self: &Arc<Self>, directory: &Path, listener: TcpListener) -> Result<(), String> {
         let listen = listener.local_addr().map_err(|error| error.to_string())?;
         // Without a network others can only be on this machine.
         let own = || cluster::own_address().unwrap_or(Ipv4Addr::LOCALHOST).into();
@@ -163,7 +181,7 @@ impl ControlPlane {
         Ok(())
     }
 
-    fn listen(&self) -> Result<TcpListener, String> {
+    pub(super) fn listen(&self) -> Result<TcpListener, String> {
         let address = self.peer.listen().unwrap_or(DEFAULT);
         TcpListener::bind(address).map_err(|error| {
             format!("cannot listen for other nodes on {address}: {error}; choose with --peer")

@@ -57,7 +57,13 @@ pub(super) struct Links {
 impl Links {
     pub(super) fn new() -> io::Result<Self> {
         let driver = Tls::new(Epoll::new()?, Default::default());
-        Ok(Self { driver, outgoing: BTreeMap::new(), incoming: HashMap::new(), events: Vec::new(), is_isolated: false })
+        Ok(Self {
+            driver,
+            outgoing: BTreeMap::new(),
+            incoming: HashMap::new(),
+            events: Vec::new(),
+            is_isolated: false,
+        })
     }
 
     pub(super) fn waker(&self) -> Waker {

@@ -204,7 +204,11 @@ impl Acceptor {
     }
 
     /// Pauses or resumes each listener, depending on its service.
-    pub(super) fn set_accepting(&self, driver: &mut impl Driver, accepts: impl Fn(Service) -> bool) {
+    pub(super) fn set_accepting(
+        &self,
+        driver: &mut impl Driver,
+        accepts: impl Fn(Service) -> bool,
+    ) {
         for (listener, id) in self.listeners.iter().zip(0..) {
             if let Some(listener) = listener {
                 driver.set_accepting(ListenerId(id), accepts(listener.service));

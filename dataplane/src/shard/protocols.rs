@@ -490,7 +490,11 @@ impl Protocols {
     }
 
     /// Closes Redis clients between their commands, or at once if `is_forced`.
-    pub(super) fn close_redis_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>, is_forced: bool) {
+    pub(super) fn close_redis_clients<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        is_forced: bool,
+    ) {
         self.resp.drain(cx);
         self.relay.iter_mut().for_each(|relay| relay.drain(cx));
         if is_forced {

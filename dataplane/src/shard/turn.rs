@@ -52,7 +52,8 @@ impl<D: Driver> EventLoop<D> {
         self.begin_commit();
         self.begin_replication();
         self.take_links();
-        let (loading, follows) = (self.is_loading(), self.follows_primary() || self.upgrade.holds_keys());
+        let (loading, follows) =
+            (self.is_loading(), self.follows_primary() || self.upgrade.holds_keys());
         let loads_soon = loading && self.now.mono < self.commit.loads_until();
         let snapshot = self.commit.snapshot_turn().map(|first| (first, self.driver.cpu_time()));
         let traffic = [self.stats.received_bytes.get(), self.stats.sent_bytes.get()];

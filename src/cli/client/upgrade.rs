@@ -57,10 +57,10 @@ fn run(options: &UpgradeOptions) -> Result<(), RequestError> {
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).map_err(|_| RequestError::NoResponse)?;
     match serde_json::from_str(&line).map_err(|_| RequestError::NoResponse)? {
-        Response::Upgraded { pid } => {
-            say(&format!("upgraded: process {pid} serves; process {old} ends with its last request\n"))
-                .map_err(RequestError::Failed)
-        }
+        Response::Upgraded { pid } => say(&format!(
+            "upgraded: process {pid} serves; process {old} ends with its last request\n"
+        ))
+        .map_err(RequestError::Failed),
         Response::Failed { reason } => Err(RequestError::Failed(reason)),
     }
 }

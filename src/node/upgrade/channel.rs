@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use rustix::io::retry_on_intr;
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use serde::{Deserialize, Serialize};
 
@@ -60,7 +60,9 @@ pub(super) struct Offer {
 #[serde(tag = "type", rename_all = "camelCase")]
 pub(super) enum Message {
     /// Carries a listening socket.
-    Listener { label: String },
+    Listener {
+        label: String,
+    },
     /// Carries a memory file with the keys of one shard.
     Keys,
     /// The last message of the old process.
@@ -68,8 +70,12 @@ pub(super) enum Message {
     /// The new process has accepted flags and configuration.
     Checked,
     /// The new process accepts connections.
-    Ready { pid: u32 },
-    Failed { reason: String },
+    Ready {
+        pid: u32,
+    },
+    Failed {
+        reason: String,
+    },
     #[serde(other)]
     Unknown,
 }

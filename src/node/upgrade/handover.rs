@@ -220,7 +220,8 @@ impl RunningNode {
         if let Err(error) = sd_notify::notify(&[NotifyState::MainPid(successor)]) {
             tracing::warn!(%error, "cannot tell the service manager about the new process");
         }
-        if let Some(pid) = Pid::from_raw(successor as i32).filter(|_| self.orders.has_missed_reload())
+        if let Some(pid) =
+            Pid::from_raw(successor as i32).filter(|_| self.orders.has_missed_reload())
         {
             let _ = kill_process(pid, Signal::HUP); // fails only if the process has ended
         }

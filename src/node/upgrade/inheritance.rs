@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use dataplane::shard::{ShardHandle, UpgradePhase};
 use dataplane::storage::loading::Homes;
 use dataplane::storage::transfer;
-use sd_notify::NotifyState;
 use rustix::net::sockopt::socket_peercred;
+use sd_notify::NotifyState;
 use shards::persistence::Durability;
 
 use super::channel::{Channel, Message, Offer, PARENT_VARIABLE, Purpose, SharedSocket};
@@ -94,7 +94,11 @@ impl Inheritance {
 
     /// Keeps the shards from accepting, so that a failed start harms no client. Returns the argument
     /// of [`Self::load_keys`] if keys were passed in memory.
-    pub(crate) fn stand_by(&self, shards: &[Arc<ShardHandle>], storage: &mut NodeStorage) -> Option<Homes> {
+    pub(crate) fn stand_by(
+        &self,
+        shards: &[Arc<ShardHandle>],
+        storage: &mut NodeStorage,
+    ) -> Option<Homes> {
         let offer = self.offer()?;
         shards.iter().for_each(|shard| shard.upgrade.set_phase(UpgradePhase::Standby));
         if self.keys.is_empty() {
@@ -130,7 +134,9 @@ impl Inheritance {
     /// Tells the old process, or else the service manager, that the node is ready. Closes the
     /// inherited sockets that are not in use.
     pub(crate) fn report_ready(&mut self) {
-        if self.predecessor.is_none() && let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
+        if self.predecessor.is_none()
+            && let Err(error) = sd_notify::notify(&[NotifyState::Ready])
+        {
             tracing::warn!(target: "corelane::serve", %error, "the service manager cannot be told that the node is ready");
         }
         self.report(&Message::Ready { pid: std::process::id() });

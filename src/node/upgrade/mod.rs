@@ -26,7 +26,9 @@ pub(crate) use inheritance::Inheritance;
 /// Why an upgrade has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UpgradeError {
-    #[error("process 1 cannot be upgraded, because its exit ends the container; replace the container")]
+    #[error(
+        "process 1 cannot be upgraded, because its exit ends the container; replace the container"
+    )]
     InitProcess,
     #[error("an upgrade of this process has already begun")]
     InProgress,
@@ -43,7 +45,9 @@ pub(crate) enum UpgradeError {
         program.display()
     )]
     RolledBack { program: PathBuf, pid: u32, cause: StartError },
-    #[error("the node stops, since neither binary starts. The new one: {new}. The previous one: {previous}")]
+    #[error(
+        "the node stops, since neither binary starts. The new one: {new}. The previous one: {previous}"
+    )]
     NoSuccessor { new: StartError, previous: StartError },
     #[error("process {pid} serves without keys, since they could not be passed to it: {cause}")]
     KeysLost { pid: u32, cause: String },

@@ -124,7 +124,8 @@ fn tcp_route(port: u16) -> String {
 fn clients_and_journal_survive(driver: &str) {
     let (installation, folder, backend) = (Installation::new(), Folder::new(), Upstream::start());
     let (tcp, rls, socket) = (free_address(), free_address(), folder.path("socket"));
-    let options = Options::driver(driver).arg("--shards").arg("2").arg("--rls").arg(rls.to_string());
+    let options =
+        Options::driver(driver).arg("--shards").arg("2").arg("--rls").arg(rls.to_string());
     let options = options.arg("--data-dir").arg(folder.path("data").display().to_string());
     let options = options.arg("--resp-socket").arg(socket.display().to_string());
     let mut node = Node::start_with(installation.options(options));
@@ -139,7 +140,10 @@ fn clients_and_journal_survive(driver: &str) {
 
     let output = must(node.admin, &["upgrade"]);
     let second = serving_pid(&node);
-    assert!(second != node.pid() && output.contains(&format!("process {second} serves")), "{output}");
+    assert!(
+        second != node.pid() && output.contains(&format!("process {second} serves")),
+        "{output}"
+    );
     writer.wait_for_progress();
     must(node.admin, &["upgrade"]);
     assert_ne!(serving_pid(&node), second);

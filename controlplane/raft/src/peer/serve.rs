@@ -102,6 +102,11 @@ async fn converse(
             (handler.0)(stream.into_std()?);
             return Ok(());
         }
+        if let Some(responder) =
+            endpoint.probe_responder.get().filter(|_| preface == super::probe::PREFACE)
+        {
+            return responder.respond(stream).await;
+        }
         let handler = endpoint.link_handler.get().ok_or(io::ErrorKind::Unsupported)?;
         handler.accept_link(preface, stream.into_std()?);
         return Ok(());

@@ -15,7 +15,7 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, Sign
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::{LightHandler, LinkHandler, LinkTls};
+use super::{LightHandler, LinkHandler, LinkTls, ProbeResponder, SharedSecret};
 use crate::NodeId;
 
 /// The SHA-256 of an authority's certificate.
@@ -51,6 +51,7 @@ pub struct Endpoint {
     addresses: RwLock<HashMap<NodeId, String>>,
     pub(super) link_handler: OnceLock<Arc<dyn LinkHandler>>,
     pub(super) light_handler: OnceLock<LightHandler>,
+    pub(super) probe_responder: OnceLock<ProbeResponder>,
     is_closed: watch::Sender<bool>,
 }
 
@@ -111,6 +112,16 @@ impl Endpoint {
     /// Sets who gets the connections of light members. Only the first call counts.
     pub fn set_light_handler(&self, handler: LightHandler) {
         let _ = self.light_handler.set(handler);
+    }
+
+    /// Sets who responds to probes. Only the first call counts.
+    pub fn set_probe_responder(&self, responder: ProbeResponder) {
+        let _ = self.probe_responder.set(responder);
+    }
+
+    /// The secret of the probe responder, if there is one.
+    pub fn shared_secret(&self) -> Option<&SharedSecret> {
+        self.probe_responder.get().map(|responder| &responder.secret)
     }
 
     /// The current settings for data links; `None` outside a cluster.
