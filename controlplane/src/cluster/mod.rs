@@ -11,6 +11,7 @@
 mod address;
 mod data_plane;
 mod detector;
+mod discovery;
 pub(crate) mod features;
 mod files;
 mod join;
@@ -26,6 +27,7 @@ mod renewing_programs;
 mod replication;
 mod rotation;
 mod tasks;
+mod upgrade;
 mod workload;
 
 use std::io;
@@ -47,6 +49,8 @@ use crate::peer_services::{CONFIG, JOBS, NODES};
 use crate::runtime::{random, start_runtime};
 pub(crate) use address::own_address;
 pub use data_plane::{ClusterState, DataPlane, PeerAddress};
+pub(crate) use discovery::Discovered;
+pub use discovery::Discovery;
 pub(crate) use files::{Files, Saved};
 pub use join::Join;
 pub(crate) use join::{check_join, join};
@@ -93,6 +97,8 @@ pub(crate) struct Start<'a> {
 pub(crate) struct Cluster {
     runtime: Handle,
     member: Arc<Member>,
+    /// A duplicate of the peer port, for an upgrade.
+    listener: Arc<Mutex<Option<TcpListener>>>,
 }
 
 impl Cluster {
@@ -200,9 +206,11 @@ impl Cluster {
         services.insert(NODES, member.clone());
         services.insert(CONFIG, group);
         light::start(&runtime, &member);
-        runtime.spawn(listen(listener, saved.listen, endpoint, services));
+        let duplicate = Arc::<Mutex<_>>::default();
+        let accept = listen(listener, saved.listen, duplicate.clone(), endpoint.clone(), services);
+        runtime.spawn(endpoint.until_closed(accept));
         tasks::start(&runtime, &member, seed);
-        Ok(Self { runtime, member })
+        Ok(Self { runtime, member, listener: duplicate })
     }
 
     /// The newest configuration that this node knows, and each newer one.
@@ -366,12 +374,14 @@ impl Cluster {
 async fn listen(
     bound: Option<TcpListener>,
     address: SocketAddr,
+    duplicate: Arc<Mutex<Option<TcpListener>>>,
     endpoint: Arc<Endpoint>,
     services: Services,
 ) {
     let listener = async |bound: Option<TcpListener>| {
         let bound = bound.map_or_else(|| TcpListener::bind(address), Ok)?;
         bound.set_nonblocking(true)?;
+        *lock(&duplicate) = Some(bound.try_clone()?);
         tokio::net::TcpListener::from_std(bound)
     };
     let mut opened = listener(bound).await;

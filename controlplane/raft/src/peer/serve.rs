@@ -81,13 +81,13 @@ pub async fn serve(listener: TcpListener, endpoint: Arc<Endpoint>, services: Arc
                 continue;
             }
         };
-        let (endpoint, services) = (endpoint.clone(), services.clone());
-        tokio::spawn(async move {
-            if let Err(error) = converse(stream, &endpoint, &services).await {
+        let (own, services) = (endpoint.clone(), services.clone());
+        tokio::spawn(endpoint.until_closed(async move {
+            if let Err(error) = converse(stream, &own, &services).await {
                 tracing::debug!(target: LOG_TARGET, %error, "a connection of another node has ended");
             }
             drop(place);
-        });
+        }));
     }
 }
 
@@ -101,6 +101,11 @@ async fn converse(
         if let Some(handler) = endpoint.light_handler.get().filter(|_| preface == light::PREFACE) {
             (handler.0)(stream.into_std()?);
             return Ok(());
+        }
+        if let Some(responder) =
+            endpoint.probe_responder.get().filter(|_| preface == super::probe::PREFACE)
+        {
+            return responder.respond(stream).await;
         }
         let handler = endpoint.link_handler.get().ok_or(io::ErrorKind::Unsupported)?;
         handler.accept_link(preface, stream.into_std()?);
