@@ -254,7 +254,7 @@ fn several_files_are_one_set_of_jobs() {
     let [first, second] = &imported.errors[..] else { panic!("{:?}", imported.errors) };
     assert!(first.starts_with("a: line 2: @reboot") && second.starts_with("c: line 2: @reboot"));
     let [left_out, _, place, twice] = &imported.notes[..] else { panic!("{:?}", imported.notes) };
-    assert_eq!(left_out, "b.yaml: a: left out: envFrom, completions");
+    assert_eq!(left_out, "b.yaml: a: left out: completions");
     assert!(place.contains("run as the user of the node") && twice.contains("runs twice"));
 }
 

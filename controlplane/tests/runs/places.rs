@@ -163,7 +163,12 @@ fn delivery_decides_when_a_worker_is_lost_or_drained() {
     script.after(0, "often#1:3");
     script.runs("often#1:Running once#2:Running");
     assert_eq!(script.scheduler.run_list(Some("often"))[0].node, Some(2), "elsewhere");
-    assert!(script.scheduler.drain(WorkerId(9), true).is_err_and(|why| why.to_string().contains("workers")));
+    assert!(
+        script
+            .scheduler
+            .drain(WorkerId(9), true)
+            .is_err_and(|why| why.to_string().contains("workers"))
+    );
 
     script.scheduler.lose(WorkerId(1), "gone", script.now);
     script.scheduler.lose(WorkerId(2), "gone", script.now);
