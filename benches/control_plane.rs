@@ -8,6 +8,10 @@
 
 #[path = "control_plane/etcd.rs"]
 mod etcd;
+#[path = "control_plane/graph.rs"]
+mod graph;
+#[path = "control_plane/light_workers.rs"]
+mod light_workers;
 #[path = "control_plane/lost_schedulers.rs"]
 mod lost_schedulers;
 
@@ -33,13 +37,15 @@ const SOON: Duration = Duration::from_secs(60);
 /// Starts this program as a member of a log.
 const LOG_MEMBER: &str = "--log-member";
 
-const PARTS: [(&str, fn()); 8] = [
+const PARTS: [(&str, fn()); 10] = [
     ("commits", commits),
     ("change", change),
     ("failover", failover),
     ("idle", idle),
     ("launches", launches),
     ("lost-schedulers", lost_schedulers::measure),
+    ("graph", graph::measure),
+    ("light-workers", light_workers::measure),
     ("backlog", backlog),
     ("registered", registered),
 ];

@@ -15,6 +15,7 @@ use shards::persistence;
 
 use crate::cli::client;
 use crate::cli::jobs::commands::{Server, Show};
+use crate::cli::jobs::workers::WorkerTarget;
 use crate::cli::log_options::LogOptions;
 use crate::cli::salvage::SalvageOptions;
 use crate::cli::transfer::{ExportOptions, ImportOptions};
@@ -81,6 +82,8 @@ pub(crate) enum Command {
     Serve(ServeOptions),
     /// Run the proxy that connects one program to the service mesh.
     Sidecar(crate::sidecar::options::SidecarOptions),
+    /// Run the commands of jobs for a cluster, without an open port or a copy of its state.
+    Worker(crate::worker::WorkerOptions),
     /// Redirect the connections of this network namespace to a sidecar with --transparent. Needs root.
     Intercept(crate::sidecar::intercept::InterceptOptions),
     /// Check a configuration and print all its errors. Needs no node.
@@ -183,6 +186,9 @@ pub(crate) enum JobCommand {
         /// Repeat a failed run. For jobs with dependents, repeat all failed steps and the steps after them.
         #[arg(long, value_name = "RUN", conflicts_with = "job")]
         again: Option<String>,
+        /// Set a parameter of the job, or of a job that depends on it. Can be repeated.
+        #[arg(long, value_name = "NAME=VALUE", value_parser = crate::cli::jobs::commands::parameter, conflicts_with = "again")]
+        param: Vec<(String, String)>,
         /// Print the output of the run until it ends. The exit status is 0 if the run succeeds, 1 if it fails,
         /// and 125 if its result is not known, for example because the node cannot be reached.
         #[arg(long)]
@@ -220,27 +226,24 @@ pub(crate) enum JobCommand {
     },
     /// List the nodes that run jobs, with their free capacity.
     Workers(Show),
-    /// Start nothing more on a node, and move its atLeastOnce runs to others.
-    Drain {
-        /// Number of the node in `corelane job workers`, or `this`.
-        #[arg(value_parser = worker)]
-        node: u64,
-        #[command(flatten)]
-        server: Server,
-    },
-    /// Let a drained node run jobs again.
-    Undrain {
-        /// Number of the node in `corelane job workers`, or `this`.
-        #[arg(value_parser = worker)]
-        node: u64,
-        #[command(flatten)]
-        server: Server,
-    },
+    /// List the pools, with their running and waiting runs.
+    Pools(Show),
+    /// Start nothing more on a worker, and let its runs finish.
+    Cordon(WorkerTarget),
+    /// Let a cordoned or drained worker run jobs again.
+    Uncordon(WorkerTarget),
+    /// Start nothing more on a worker, and move its atLeastOnce runs to others.
+    Drain(WorkerTarget),
+    /// The same as `uncordon`.
+    Undrain(WorkerTarget),
     /// End a run.
     Cancel {
         /// Number of the run, or name of a job that has one active run.
         #[arg(value_name = "RUN|JOB")]
         run: String,
+        /// End all active runs of the job, and the later steps of their graphs.
+        #[arg(long)]
+        all: bool,
         #[command(flatten)]
         server: Server,
     },
@@ -262,11 +265,14 @@ pub(crate) enum JobCommand {
         job: String,
         /// Start of the period, such as 2027-01-01 or 2027-01-01T12:00:00Z. A time without an offset is in the
         /// job's time zone.
-        #[arg(long, value_name = "INSTANT")]
-        from: String,
+        #[arg(long, value_name = "INSTANT", required_unless_present = "cancel")]
+        from: Option<String>,
         /// End of the period, included: a day without a time is included as a whole.
-        #[arg(long, value_name = "INSTANT")]
-        to: String,
+        #[arg(long, value_name = "INSTANT", required_unless_present = "cancel")]
+        to: Option<String>,
+        /// End the waiting and running runs of the job's backfills instead.
+        #[arg(long, conflicts_with_all = ["from", "to"])]
+        cancel: bool,
         #[command(flatten)]
         server: Server,
     },
@@ -631,24 +637,18 @@ pub(crate) fn listen_as_in(
     }
 }
 
-/// A node without a cluster is listed as `this`.
-fn worker(text: &str) -> Result<u64, String> {
-    let number = if text == "this" { Ok(0) } else { text.parse() };
-    number.map_err(|_| "expected the number of a node, or this".into())
-}
-
-fn processors(text: &str) -> Result<u32, String> {
+pub(crate) fn processors(text: &str) -> Result<u32, String> {
     controlplane::processors(text)
         .ok_or_else(|| format!("expected processors, as in 2 or 500m, not '{text}'"))
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
+pub(crate) fn label(text: &str) -> Result<(String, String), String> {
     let parts = text.split_once('=').filter(|(name, _)| !name.is_empty());
     let parts = parts.ok_or_else(|| format!("expected a label, as in disk=ssd, not '{text}'"))?;
     Ok((parts.0.to_owned(), parts.1.to_owned()))
 }
 
-fn bytes(text: &str) -> Result<u64, String> {
+pub(crate) fn bytes(text: &str) -> Result<u64, String> {
     controlplane::bytes(text)
         .ok_or_else(|| format!("expected bytes, as in 100000, 512mb or 4Gi, not '{text}'"))
 }

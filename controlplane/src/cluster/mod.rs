@@ -14,6 +14,7 @@ mod detector;
 mod discovery;
 pub(crate) mod features;
 mod files;
+mod job_features;
 mod join;
 mod leave;
 mod light;
@@ -44,7 +45,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration};
-use crate::jobs::{JobService, Membership};
+use crate::jobs::{JobService, Membership, WorkerGateway};
 use crate::peer_services::{CONFIG, JOBS, NODES};
 use crate::runtime::{random, start_runtime};
 pub(crate) use address::own_address;
@@ -205,7 +206,7 @@ impl Cluster {
         })?;
         services.insert(NODES, member.clone());
         services.insert(CONFIG, group);
-        light::start(&runtime, &member);
+        light::start(&runtime, &member, WorkerGateway::new(jobs));
         let duplicate = Arc::<Mutex<_>>::default();
         let accept = listen(listener, saved.listen, duplicate.clone(), endpoint.clone(), services);
         runtime.spawn(endpoint.until_closed(accept));

@@ -5,10 +5,12 @@ mod follow;
 mod import;
 mod next;
 mod streams;
+pub(crate) mod workers;
 
 use std::process::ExitCode;
 
 use controlplane::jobs::JobRequest;
+use controlplane::schedule::Variables;
 
 use crate::cli::args::JobCommand;
 use crate::cli::client::Server;
@@ -60,7 +62,9 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         JobCommand::Next(options) => next::next(&options),
         JobCommand::Ls { job, show } => commands::list(job.as_deref(), show),
         JobCommand::Runs { job, show } => commands::runs(job.as_deref(), show),
-        JobCommand::Run { job, again, wait, server } => return start(job, again, wait, &server),
+        JobCommand::Run { job, again, param, wait, server } => {
+            return start(job, again, param.into_iter().collect(), wait, &server);
+        }
         JobCommand::Logs { what, follow, attempt, server } => {
             follow::logs(&what, attempt, follow, &server)
         }
@@ -68,16 +72,25 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         JobCommand::Pause { job, server } => commands::request(&JobRequest::Pause(job), &server),
         JobCommand::Resume { job, server } => commands::request(&JobRequest::Resume(job), &server),
         JobCommand::Workers(show) => commands::workers(show),
-        JobCommand::Drain { node, server } => commands::request(&JobRequest::Drain(node), &server),
-        JobCommand::Undrain { node, server } => {
-            commands::request(&JobRequest::Undrain(node), &server)
+        JobCommand::Pools(show) => commands::pools(show),
+        JobCommand::Cordon(target) => target.request(JobRequest::Cordon),
+        JobCommand::Drain(target) => target.request(JobRequest::Drain),
+        JobCommand::Uncordon(target) | JobCommand::Undrain(target) => {
+            target.request(JobRequest::Undrain)
         }
-        JobCommand::Cancel { run, server } => {
+        JobCommand::Cancel { run, all: true, server } => {
+            commands::request(&JobRequest::CancelAll(run), &server)
+        }
+        JobCommand::Cancel { run, all: false, server } => {
             let run = commands::active_run(&run, &server)?;
             commands::request(&JobRequest::Cancel(run), &server)
         }
-        JobCommand::Backfill { job, from, to, server } => {
-            commands::request(&JobRequest::Backfill { job, from, to }, &server)
+        JobCommand::Backfill { job, from, to, cancel, server } => {
+            let request = match from.zip(to).filter(|_| !cancel) {
+                Some((from, to)) => JobRequest::Backfill { job, from, to },
+                None => JobRequest::CancelBackfill(job),
+            };
+            commands::request(&request, &server)
         }
     }
     .map_err(Failure::from)
@@ -87,12 +100,16 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
 fn start(
     job: Option<String>,
     again: Option<String>,
+    parameters: Variables,
     wait: bool,
     server: &Server,
 ) -> Result<(), Failure> {
+    let no_job = || "expected a job".to_owned();
     let request = match again {
         Some(run) => commands::failed_run(&run, server).map(JobRequest::Again),
-        None => job.map(JobRequest::Run).ok_or_else(|| "expected a job".into()),
+        // Earlier releases know only `Run`.
+        None if parameters.is_empty() => job.map(JobRequest::Run).ok_or_else(no_job),
+        None => job.map(|job| JobRequest::Start { job, parameters }).ok_or_else(no_job),
     };
     match wait {
         true => follow::run_to_end(&request.map_err(Failure::without_result)?, server),

@@ -1,6 +1,10 @@
 //! The job scheduler.
 
 pub(crate) mod cluster;
+mod containers;
+mod light_workers;
+mod notifications;
+mod parameters;
 pub(crate) mod recovery;
 mod schedules;
 pub(crate) mod single_node;

@@ -193,6 +193,9 @@ impl GroupLog {
     /// # Errors
     /// When another node leads.
     pub(crate) fn lead(member: &Member, ending: Arc<Ending>) -> Result<(Self, State), LogError> {
+        member
+            .check_clock(jiff::Timestamp::now())
+            .map_err(|skew| LogError::Lost(skew.to_string()))?;
         let Member { group, runtime, node, machine, .. } = member;
         let (group, machine) = (group.clone(), machine.clone());
         let (runtime, node, epoch) = (runtime.clone(), *node, 0);
@@ -344,7 +347,13 @@ mod tests {
                 after: None,
             },
         ];
-        let end = vec![Change::End { run, ending: RunEnding::Failed, at, detail: "no".into() }];
+        let end = vec![Change::End {
+            run,
+            ending: RunEnding::Failed,
+            at,
+            detail: "no".into(),
+            result: None,
+        }];
         let mut scheduler = State::default();
         for changes in [begin, end] {
             changes.iter().for_each(|change| scheduler.apply(change.clone()));

@@ -14,9 +14,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 
+use super::clocks::{CLOCK, VoterClocks};
 use super::group::JobsMachine;
 use crate::jobs::job_state::{JobState, Lead, UNKNOWN};
-use crate::jobs::protocol::{ASK, CONTACT, FETCH, HAND_OVER, OUTPUT};
+use crate::jobs::protocol::{
+    ASK, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_COLLECT,
+    RELAY_SUBMIT,
+};
 use crate::jobs::state::WorkerId;
 use crate::jobs::worker::read_output;
 use crate::peer_services::JOB_CALLS;
@@ -39,6 +43,7 @@ pub(crate) struct Member {
     /// Who belongs to the cluster.
     pub(crate) config: Arc<Group>,
     pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) clocks: VoterClocks,
 }
 
 impl Member {
@@ -51,6 +56,7 @@ impl Member {
 
     /// Founds the group, if that is this node's part, and keeps its members as they should be.
     pub(crate) async fn look_after(self: Arc<Self>, is_founder: impl Fn() -> bool + Send) {
+        tokio::spawn(self.clone().watch_clocks());
         loop {
             let (own, cluster) = (self.group.status(), self.config.status());
             if let Some(why) = &own.failed {
@@ -157,8 +163,12 @@ impl JobState {
     ) -> Result<Vec<u8>, String> {
         let worker = WorkerId(node);
         match call {
-            CONTACT => written(&self.contact(worker, read(body)?).await?),
-            FETCH => written(&self.outboxes.fetch(worker, read(body)?).await?),
+            HEARTBEAT => respond(self.heartbeat(worker, read(body)?).await),
+            POLL => respond(self.outboxes.poll(worker, read(body)?).await),
+            RELAY_SUBMIT => respond(self.submit_relayed(read(body)?)),
+            RELAY_COLLECT => respond(self.collect_relayed(read(body)?).await),
+            LIGHT_OUTPUT => written(&self.request_output(read(body)?).await),
+            CLOCK => written(&jiff::Timestamp::now().as_millisecond()),
             ASK => written(&self.answer_other(read(body)?).await?),
             OUTPUT => {
                 let read = read_output(&self.output_folder(), read(body)?);
@@ -183,6 +193,10 @@ impl Service for JobState {
 
 fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     serde_json::from_slice(body).map_err(|error| format!("{UNKNOWN}: {error}"))
+}
+
+fn respond(response: Result<impl Serialize, ProtocolError>) -> Result<Vec<u8>, String> {
+    written(&response.map_err(|error| error.to_string())?)
 }
 
 fn written(answer: &impl Serialize) -> Result<Vec<u8>, String> {
