@@ -288,7 +288,7 @@ impl JobService {
             return Err("this node belongs to a cluster already".into());
         }
         self.shared.relay.enable(&self.shared);
-        member.runtime.spawn(member.clone().look_after(is_founder));
+        member.runtime.spawn(member.endpoint.until_closed(member.clone().look_after(is_founder)));
         self.start_worker(&mut threads, &identity)?;
         let (shared, ending) = (self.shared.clone(), self.ending.clone());
         threads.scheduler = Some(thread(move || schedule(&shared, &member, &directory, &ending))?);

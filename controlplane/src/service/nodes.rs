@@ -11,8 +11,12 @@ use raft::stored_file::PreparedFile;
 
 use super::{ControlPlane, WriteError, home, lock, not_served};
 use crate::api::{Fault, Invitation, MembersRequest};
-use crate::cluster::{self, Cluster, Files, Join, Management, OwnState, PeerPort, Report, Start};
+use crate::cluster::{
+    self, Cluster, Discovered, Discovery, Files, Join, Management, OwnState, PeerPort, Report,
+    Start,
+};
 use crate::configuration::{AuditEntry, ConfigState, LoadedConfiguration, Writer};
+use crate::resources::SourceText;
 
 /// Where other nodes reach a node that is told nothing. All traffic there is authenticated, so that
 /// it may be open to the network.
@@ -29,8 +33,14 @@ pub struct PeerOptions {
     pub address: Option<PeerPort>,
     /// `--join`
     pub join: Option<Join>,
+    /// `--initial-peers` and `--cluster-secret-file`
+    pub discovery: Option<Discovery>,
+    /// `--initial-config`
+    pub initial_config: Vec<SourceText>,
     /// `--trust-domain`
     pub trust_domain: Option<String>,
+    /// The peer port of the process that this one replaces.
+    pub inherited: Option<Arc<TcpListener>>,
     /// Gets the member list and the data links.
     pub data_plane: Option<Arc<dyn cluster::DataPlane>>,
 }
@@ -40,7 +50,7 @@ impl PeerOptions {
         self.address.as_ref().map(PeerPort::listen)
     }
 
-    fn host(&self) -> Option<String> {
+    pub(super) fn host(&self) -> Option<String> {
         self.address.as_ref()?.host()
     }
 }
@@ -53,17 +63,21 @@ impl ControlPlane {
     pub fn start(self: &Arc<Self>) -> Result<(), String> {
         self.take_part()?;
         self.is_starting.store(false, Ordering::Release);
-        Ok(())
+        self.follow_discovery()
     }
 
     fn take_part(self: &Arc<Self>) -> Result<(), String> {
         let directory = match self.home.directory() {
             Ok(directory) => directory,
             Err(why) if self.peer.join.is_some() => return Err(format!("--join: {why}")),
+            Err(why) if self.peer.discovery.is_some() => {
+                return Err(format!("--initial-peers: {why}"));
+            }
             Err(_) => return Ok(()),
         };
-        let (saved, listener) = match Files::read(directory).map_err(|error| error.to_string())? {
-            Some(mut saved) => {
+        let saved = Files::read(directory).map_err(|error| error.to_string())?;
+        let (saved, listener) = match (saved, &self.peer.discovery) {
+            (Some(mut saved), _) => {
                 if let Some(join) = &self.peer.join {
                     cluster::check_join(directory, join, &saved)
                         .map_err(|why| format!("--join: {why}"))?;
@@ -74,9 +88,14 @@ impl ControlPlane {
                 if self.peer.address.is_some() {
                     saved.host = self.peer.host();
                 }
-                (saved, None)
+                (saved, self.peer.inherited.as_ref().and_then(|it| it.try_clone().ok()))
             }
-            None => {
+            (None, Some(discovery)) => match self.discover(discovery, directory)? {
+                (Discovered::Joined(saved), listener) => (saved, Some(listener)),
+                (Discovered::Bootstrap, listener) => return self.found(directory, listener),
+                (Discovered::Cancelled, _) => return Ok(()),
+            },
+            (None, None) => {
                 let Some(join) = &self.peer.join else { return Ok(()) };
                 if self.known().revision() > 0 {
                     return Err(format!(
@@ -125,7 +144,9 @@ impl ControlPlane {
         let _no_change_meanwhile = lock(&self.writing);
         if self.cluster()?.is_none() {
             let directory = self.home.directory().map_err(|why| WriteError::Refused(why.into()))?;
-            self.found(directory).map_err(WriteError::Refused)?;
+            self.listen()
+                .and_then(|listener| self.found(directory, listener))
+                .map_err(WriteError::Refused)?;
         }
         self.cluster.get().ok_or_else(|| WriteError::Refused(String::new()))
     }
@@ -140,8 +161,7 @@ impl ControlPlane {
         Invitation { join, note }
     }
 
-    fn found(self: &Arc<Self>, directory: &Path) -> Result<(), String> {
-        let listener = self.listen()?;
+    fn found(self: &Arc<Self>, directory: &Path, listener: TcpListener) -> Result<(), String> {
         let listen = listener.local_addr().map_err(|error| error.to_string())?;
         // Without a network others can only be on this machine.
         let own = || cluster::own_address().unwrap_or(Ipv4Addr::LOCALHOST).into();
@@ -161,7 +181,7 @@ impl ControlPlane {
         Ok(())
     }
 
-    fn listen(&self) -> Result<TcpListener, String> {
+    pub(super) fn listen(&self) -> Result<TcpListener, String> {
         let address = self.peer.listen().unwrap_or(DEFAULT);
         TcpListener::bind(address).map_err(|error| {
             format!("cannot listen for other nodes on {address}: {error}; choose with --peer")
@@ -197,7 +217,7 @@ impl ControlPlane {
         let served = self.served.borrow().clone();
         let refused = served.refused.as_ref().map_or(0, |(revision, _)| *revision);
         // After a start the log is gone through from the last snapshot on.
-        if revision <= served.serves.max(refused) {
+        if revision <= served.serves.max(refused) || self.require_unreleased().is_err() {
             return;
         }
         self.known.send_replace(state.clone());
@@ -265,6 +285,7 @@ impl ControlPlane {
         let entry = AuditEntry::new(writer, now_ms(), what);
         tracing::info!("{entry}");
         let _one_at_a_time = lock(&self.writing);
+        self.require_unreleased()?;
         let mut state = ConfigState::clone(&self.known());
         state.record(entry);
         let kept = home::prepare(directory, &state).and_then(PreparedFile::commit);
