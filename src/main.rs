@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod cli;
+mod demo;
 mod node;
 #[cfg(test)]
 mod reference;
@@ -22,6 +23,10 @@ fn main() -> ExitCode {
         args::Command::Serve(options) if options.print => config::print(&options),
         args::Command::Serve(options) => return serve(options),
         args::Command::Sidecar(options) => return run_sidecar(&options),
+        args::Command::Demo(options) => demo::run(&options),
+        args::Command::DemoChild(options) => {
+            demo::run_child(&options).map_err(|error| error.to_string())
+        }
         args::Command::Intercept(options) => sidecar::intercept::run(&options),
         args::Command::Validate { files, flagged } => config::validate([flagged, files].concat()),
         args::Command::Explain { what } => config::explain(what.as_deref()),

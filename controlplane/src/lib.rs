@@ -37,7 +37,7 @@ mod short_text;
 pub mod suggest;
 pub mod table;
 
-pub use cluster::{ClusterState, DataPlane, Join, PeerAddress, PeerPort};
+pub use cluster::{ClusterState, DataPlane, Join, PeerAddress, PeerPort, stats};
 pub use compile::{BackendTls, ListenerCertificate};
 pub use compiler::Compiler;
 pub use example::Example;

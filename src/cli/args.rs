@@ -79,6 +79,11 @@ pub(crate) fn join_from_environment<T: std::str::FromStr<Err: std::fmt::Display>
 pub(crate) enum Command {
     /// Run a node (the default).
     Serve(ServeOptions),
+    /// Start a temporary cluster with sample services, jobs and traffic, to explore in the web console.
+    Demo(crate::demo::DemoOptions),
+    /// Run a command that dies with the demo; the demo starts its processes with it.
+    #[command(name = crate::demo::CHILD_COMMAND, hide = true)]
+    DemoChild(crate::demo::ChildOptions),
     /// Run the proxy that connects one program to the service mesh.
     Sidecar(crate::sidecar::options::SidecarOptions),
     /// Redirect the connections of this network namespace to a sidecar with --transparent. Needs root.

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use controlplane::LoadedDocuments;
+use controlplane::admin::browse::{RoutePage, Search};
 use controlplane::admin::exposition::Page;
 use controlplane::admin::loaded::RouteList;
 use controlplane::admin::{Router, Source};
@@ -87,6 +88,10 @@ impl Source for NodeView {
 
     fn routes(&self) -> RouteList {
         route_list::of(self.served.subscribe().get())
+    }
+
+    fn search_routes(&self, search: &Search) -> RoutePage {
+        route_list::search(self.served.subscribe().get(), search)
     }
 
     fn metrics(&self) -> String {

@@ -25,6 +25,7 @@ pub(crate) mod serve;
 pub(crate) mod shard_threads;
 pub(crate) mod signals;
 pub(crate) mod sockets;
+pub(crate) mod stats;
 pub(crate) mod storage;
 pub(crate) mod traces;
 pub(crate) mod trim;

@@ -28,6 +28,7 @@ pub(crate) struct ClusterBridge {
     /// Where snapshots of the mesh go, and who is told.
     pub(crate) mesh: (Arc<MeshInbox>, Orders),
     pub(crate) replication: Arc<Replication>,
+    pub(crate) stats: Arc<crate::node::stats::NodeStatsSource>,
     /// Older revisions are history that Raft replays after a start.
     pub(crate) first_revision: u64,
     pub(crate) shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),
@@ -64,6 +65,10 @@ impl DataPlane for ClusterBridge {
 
     fn mesh_gateway(&self) -> Option<std::net::SocketAddr> {
         self.mesh.0.gateway_address()
+    }
+
+    fn stats(&self) -> Arc<dyn controlplane::stats::StatsSource> {
+        self.stats.clone()
     }
 
     fn cache_status(&self) -> Option<CacheStatus> {

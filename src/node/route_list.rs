@@ -1,16 +1,84 @@
 //! The routing table in force, with the state of its endpoints, as the admin port shows it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
+use controlplane::admin::browse::{RoutePage, Search};
 use controlplane::admin::loaded::{
     Backend, Endpoint, EndpointState, Field, MAX_ROUTES, Route, RouteList,
 };
+use controlplane::stats::BackendHealth;
 use dataplane::proxy::{ActiveConfig, EndpointView};
 use routing::config::{BackendId, Protocol, RouteRow};
 
 /// What a generation routes where.
 pub(crate) fn of(served: &ActiveConfig) -> RouteList {
+    let config = served.config();
+    RouteList {
+        generation: config.generation(),
+        routes: routes(served, config.route_rows().take(MAX_ROUTES)),
+        omitted: config.route_row_count().saturating_sub(MAX_ROUTES),
+    }
+}
+
+/// A page of the rows whose host, path, route or backend contains the text. Unhealthy ones come first.
+pub(crate) fn search(served: &ActiveConfig, search: &Search) -> RoutePage {
+    let (config, open) = (served.config(), open_circuits(served));
+    let has_text = |name: &str| name.to_lowercase().contains(&search.text);
+    let backends = |row: &RouteRow<'_>| config.rule(row.rule).weights().map(|(_, id)| id);
+    let matches = |row: &RouteRow<'_>| {
+        search.text.is_empty()
+            || has_text(&format!("{}{}", row.host, row.path))
+            || has_text(config.rule(row.rule).route())
+            || backends(row).flatten().any(|id| has_text(config.backend(id).name()))
+    };
+    let is_unhealthy: Vec<bool> = (0..config.backends())
+        .map(|id| unhealthy_backend(served, BackendId(id), &open).is_some())
+        .collect();
+    let (unhealthy, healthy): (Vec<_>, Vec<_>) = config
+        .route_rows()
+        .filter(matches)
+        .partition(|row| backends(row).any(|id| id.is_none_or(|id| is_unhealthy[id.0 as usize])));
+    let (total, unhealthy_count) = (unhealthy.len() + healthy.len(), unhealthy.len());
+    let rows = unhealthy.into_iter().chain(healthy).skip(search.offset).take(search.limit);
+    let routes = routes(served, rows);
+    let shown: HashSet<_> = routes
+        .iter()
+        .flat_map(|route| &route.backends)
+        .filter_map(|it| it.name.as_deref())
+        .collect();
+    let breakers = served.circuits().filter(|(name, _)| shown.contains(name));
+    let circuit_breakers = breakers.map(|(name, is_open)| (name.to_owned(), is_open)).collect();
+    RoutePage { total, unhealthy: unhealthy_count, routes, circuit_breakers }
+}
+
+/// The names of the backends whose circuit breaker is open.
+pub(crate) fn open_circuits(served: &ActiveConfig) -> HashSet<&str> {
+    served.circuits().filter_map(|(name, is_open)| is_open.then_some(name)).collect()
+}
+
+/// The health of a backend, unless it has endpoints and all of them get requests.
+pub(crate) fn unhealthy_backend(
+    served: &ActiveConfig,
+    id: BackendId,
+    open_circuits: &HashSet<&str>,
+) -> Option<BackendHealth> {
+    let name = served.config().backend(id).name();
+    let (mut ready, mut endpoints) = (0, 0);
+    for endpoint in served.endpoints_of(id) {
+        endpoints += 1;
+        ready += usize::from(!endpoint.is_ejected && endpoint.failed_check.is_none());
+    }
+    let circuit_open = open_circuits.contains(name);
+    (circuit_open || ready < endpoints.max(1)).then(|| BackendHealth {
+        name: name.into(),
+        ready,
+        endpoints,
+        circuit_open,
+    })
+}
+
+fn routes<'a>(served: &ActiveConfig, rows: impl Iterator<Item = RouteRow<'a>>) -> Vec<Route> {
     let config = served.config();
     // The default port has one with TLS beside it, or in its place.
     let mut listeners: HashMap<_, Vec<SocketAddr>> = HashMap::new();
@@ -44,11 +112,7 @@ pub(crate) fn of(served: &ActiveConfig) -> RouteList {
         Some(open) => open.iter().map(|address| route(&row, Some(*address))).collect(),
         None => vec![route(&row, None)],
     };
-    RouteList {
-        generation: config.generation(),
-        routes: config.route_rows().take(MAX_ROUTES).flat_map(each).collect(),
-        omitted: config.route_row_count().saturating_sub(MAX_ROUTES),
-    }
+    rows.flat_map(each).collect()
 }
 
 fn backend(served: &ActiveConfig, weight: u32, id: Option<BackendId>) -> Backend {

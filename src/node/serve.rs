@@ -364,6 +364,12 @@ impl ControlSetup {
             limits: limits.clone(),
             mesh: (mesh.clone(), orders.clone()),
             replication: replication.clone(),
+            stats: Arc::new(super::stats::NodeStatsSource::new(
+                (&shards.handles, &shards.wakers),
+                served.clone(),
+                stats.clone(),
+                jobs.service.clone(),
+            )),
             first_revision: awaited_revision.max(served_revision).unwrap_or(0),
             shards: (shards.handles.clone(), shards.wakers.clone()),
         });

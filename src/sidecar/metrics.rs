@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use controlplane::admin::exposition::Page;
 use controlplane::light::MemberName;
-use controlplane::mesh::{INBOUND, SidecarStatus, View};
+use controlplane::mesh::{INBOUND, SidecarStatus, TrafficByCallee, View};
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestFigures};
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
@@ -132,6 +132,10 @@ fn show_table<S>(page: &mut Page, metrics: &[Metric<S>], stats: &S) {
 impl SidecarStatus for Status {
     fn unready(&self) -> Option<&'static str> {
         self.gauges().unready
+    }
+
+    fn traffic(&self) -> TrafficByCallee {
+        crate::node::stats::outbound_traffic(self.served.subscribe().get())
     }
 
     fn metrics(&self) -> String {

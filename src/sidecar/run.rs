@@ -81,7 +81,8 @@ pub(crate) fn run(options: &SidecarOptions, log: &Log) -> Result<(), String> {
     let (of_agent, of_names) = (sender.clone(), sender);
     let report = Box::new(move |event| drop(of_agent.send(Event::Agent(event))));
     let start_agent = || {
-        let agent = Agent::start(&join, &spec, options.data_dir.as_deref(), report)?;
+        let agent =
+            Agent::start(&join, &spec, options.data_dir.as_deref(), status.clone(), report)?;
         sockets.admin.map_or(Ok(()), |socket| agent.serve_admin(socket, status.clone()))?;
         sockets.dns.into_iter().try_for_each(|it| agent.serve_dns(it, spec.name.namespace()))?;
         let (delegate, link) = (proxy.limits.delegate(), agent.limit_link());

@@ -115,6 +115,7 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
     routes.describe::<(), Changes>(CHANGES, "get", summary, &after, Role::Read);
     describe_jobs(&mut routes);
     super::limits::describe(&mut routes);
+    let routes = super::browse::add_routes(routes);
     let routes = routes.finish("/api/v1/openapi.json").route(CHANGES, get(changes));
     // A file in JSON is longer than by itself, and there may be several.
     routes.layer(DefaultBodyLimit::max(2 * MAX_FILE as usize)).with_state(control)

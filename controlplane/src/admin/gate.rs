@@ -64,7 +64,8 @@ pub(super) async fn admit(
     let (is_anonymous, is_remote) = (visitor.role.is_none(), remote.names.is_some());
     let rejection = Some(&request)
         .filter(|_| is_anonymous)
-        .and_then(|request| reject_anonymous(request, is_remote));
+        .and_then(|request| reject_anonymous(request, is_remote))
+        .or_else(|| reject_cross_site(&request));
     // Handlers of jobs know the node's own token alone.
     if visitor.role >= Some(Role::Write)
         && let Some(own) = access.own()
@@ -89,7 +90,7 @@ pub(super) async fn admit(
 
 /// Why a request without credentials is rejected, if it is.
 fn reject_anonymous(request: &Request, is_remote: bool) -> Option<(StatusCode, &'static str)> {
-    if HEALTH.contains(&request.uri().path()) {
+    if HEALTH.contains(&request.uri().path()) || super::console::is_public(request) {
         return None;
     }
     if is_remote {
@@ -100,6 +101,22 @@ fn reject_anonymous(request: &Request, is_remote: bool) -> Option<(StatusCode, &
     let message = "without a token, the header Host must be localhost or an IP address";
     let mut hosts = request.headers().get_all(header::HOST).iter();
     (!hosts.all(|host| is_safe_host(host.as_bytes()))).then_some((StatusCode::FORBIDDEN, message))
+}
+
+/// Rejects a write that a page of another origin has caused. A browser would add its client
+/// certificate to it. Programs other than browsers send neither of the two headers.
+fn reject_cross_site(request: &Request) -> Option<(StatusCode, &'static str)> {
+    let value = |name: &str| request.headers().get(name).map(HeaderValue::as_bytes);
+    let is_same_origin = match (value("sec-fetch-site"), value("origin")) {
+        (Some(site), _) => site == b"same-origin" || site == b"none",
+        (None, Some(origin)) => {
+            let host = origin.strip_prefix(b"http://").or_else(|| origin.strip_prefix(b"https://"));
+            host.is_some() && host == value("host")
+        }
+        (None, None) => true,
+    };
+    let message = "a web page of another origin may not send this request";
+    (!is_same_origin && !request.method().is_safe()).then_some((StatusCode::FORBIDDEN, message))
 }
 
 /// Whether a web page cannot point this `Host` at loopback by DNS rebinding (RFC 9110, section 7.4).
@@ -132,6 +149,37 @@ fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn writes_from_other_origins_are_rejected() {
+        let is_rejected = |method: &str, name: &str, value: &str| {
+            let request = Request::builder().method(method).header("host", "node:9901");
+            let request = request.header(name, value).body(axum::body::Body::empty());
+            reject_cross_site(&request.unwrap()).is_some()
+        };
+        for (name, value, expected) in [
+            ("user-agent", "curl", false),
+            ("sec-fetch-site", "same-origin", false),
+            ("sec-fetch-site", "same-site", true),
+            ("sec-fetch-site", "cross-site", true),
+            ("origin", "https://node:9901", false),
+            ("origin", "https://node:8080", true),
+            ("origin", "null", true),
+        ] {
+            assert_eq!(is_rejected("POST", name, value), expected, "{name}: {value}");
+            assert!(!is_rejected("GET", name, value), "{name}: {value}");
+        }
+    }
+
+    #[test]
+    fn remote_strangers_get_only_the_files_of_the_console() {
+        let is_rejected = |path: &str| {
+            let request = Request::get(path).body(axum::body::Body::empty());
+            reject_anonymous(&request.unwrap(), true).is_some()
+        };
+        assert!(!is_rejected("/ui/routes") && !is_rejected("/ui/assets/console.js"));
+        assert!(is_rejected("/api/v1/stats") && is_rejected("/uix") && is_rejected("/"));
+    }
 
     #[test]
     fn anonymous_requests_need_a_host_that_cannot_be_rebound() {

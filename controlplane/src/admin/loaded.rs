@@ -12,6 +12,7 @@ use axum::extract::RawQuery;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -35,7 +36,7 @@ pub struct RouteList {
 }
 
 /// A match of a route at one listener.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Route {
     /// Where requests come in; none where the port is not open.
@@ -65,7 +66,7 @@ pub struct Route {
 }
 
 /// A name and its value.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Field {
     name: String,
     value: String,
@@ -80,7 +81,7 @@ impl Field {
 }
 
 /// A port of a Service.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Backend {
     /// `namespace/name:port`; none where the reference leads nowhere.
     pub name: Option<String>,
@@ -91,7 +92,7 @@ pub struct Backend {
 }
 
 /// An address of a backend.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Endpoint {
     /// Its address.
@@ -114,7 +115,7 @@ fn is_zero(number: &u32) -> bool {
 }
 
 /// Whether an endpoint gets requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum EndpointState {
     /// It does.

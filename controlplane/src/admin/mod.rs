@@ -5,6 +5,8 @@
 
 mod access;
 mod api;
+pub mod browse;
+mod console;
 mod control_metrics;
 pub mod exposition;
 mod gate;
@@ -20,7 +22,7 @@ use std::sync::Arc;
 
 use axum::Extension;
 pub use axum::Router;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
 use axum::routing::get;
@@ -45,6 +47,8 @@ pub trait Source: Send + Sync + 'static {
     fn documents(&self) -> LoadedDocuments;
     /// The routing table in force.
     fn routes(&self) -> RouteList;
+    /// A page of the routing table in force.
+    fn search_routes(&self, search: &browse::Search) -> browse::RoutePage;
     /// What else is there.
     fn api(&self) -> Router {
         Router::new()
@@ -107,6 +111,7 @@ pub fn spawn(
 
 fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
     let (ready, cache, loaded) = (source.clone(), source.clone(), source.clone());
+    let browse = browse::router(source.clone(), control.clone());
     Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
         .route(
@@ -137,8 +142,12 @@ fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
             }),
         )
         .merge(loaded::router(loaded))
-        .fallback(|| async {
-            let pages = "/healthz, /readyz, /readyz/cache, /metrics, /config, /routes and /api/v1";
-            (StatusCode::NOT_FOUND, format!("not found; here are {pages}\n"))
+        .merge(browse)
+        .merge(console::router())
+        .fallback(async |uri: Uri, headers: HeaderMap| {
+            let pages =
+                "/ui/, /healthz, /readyz, /readyz/cache, /metrics, /config, /routes and /api/v1";
+            let not_found = (StatusCode::NOT_FOUND, format!("not found; here are {pages}\n"));
+            console::redirect(&uri, &headers).unwrap_or_else(|| not_found.into_response())
         })
 }

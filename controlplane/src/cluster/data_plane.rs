@@ -29,6 +29,8 @@ pub trait DataPlane: LinkHandler {
     fn update_mesh(&self, snapshot: Arc<crate::mesh::Snapshot>);
     /// Decides a sidecar's operations on rate limits. This method may block.
     fn decide_limits(&self, calls: Vec<crate::mesh::LimitCall>) -> Vec<Vec<u8>>;
+    /// The node's statistics.
+    fn stats(&self) -> Arc<dyn super::StatsSource>;
     /// The address of `--mesh-gateway`.
     fn mesh_gateway(&self) -> Option<SocketAddr>;
 }

@@ -24,7 +24,7 @@ use super::join::JoinRequest;
 use super::machine::{Answer, Command, Replicated};
 use super::member_reports::{MemberReports, OwnState, Report, named, plain};
 use super::renewing_programs::RenewingPrograms;
-use super::{NODES, NodeStatus};
+use super::{NODES, NodeStatus, stats};
 use crate::cluster::{CertificateRequest, IssuedCertificate};
 
 /// Calls of one node to another. Numbers are part of the protocol.
@@ -104,6 +104,7 @@ pub(super) struct Member {
     pub(super) is_removed: AtomicBool,
     /// Those that renew their certificates here.
     pub(super) programs: Mutex<RenewingPrograms>,
+    pub(super) traffic: Mutex<super::edges::TrafficReports>,
     /// A random number of this process.
     pub(super) instance: u64,
     pub(super) levels: KnownLevels,
@@ -471,6 +472,9 @@ impl Member {
             HOLD => written(&self.hold(read(body)?)?),
             ISSUE => written(&self.issue(&read(body)?)?),
             PING => written(&()),
+            stats::STATS => written(&self.stats().await),
+            stats::SLOW_COMMANDS => written(&self.slow_commands().await),
+            stats::EDGES => written(&self.edges().await),
             FEATURE_LEVEL => written(&LEVEL),
             CACHE_REPORT => written(&self.cache_report().await),
             CACHE_STATUS => written(&self.cache_status()),

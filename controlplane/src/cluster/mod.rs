@@ -11,6 +11,7 @@
 mod address;
 mod data_plane;
 mod detector;
+mod edges;
 pub(crate) mod features;
 mod files;
 mod join;
@@ -25,6 +26,7 @@ mod relocation;
 mod renewing_programs;
 mod replication;
 mod rotation;
+pub mod stats;
 mod tasks;
 mod workload;
 
@@ -47,6 +49,7 @@ use crate::peer_services::{CONFIG, JOBS, NODES};
 use crate::runtime::{random, start_runtime};
 pub(crate) use address::own_address;
 pub use data_plane::{ClusterState, DataPlane, PeerAddress};
+pub(crate) use edges::Edge;
 pub(crate) use files::{Files, Saved};
 pub use join::Join;
 pub(crate) use join::{check_join, join};
@@ -63,6 +66,7 @@ pub use peer_port::PeerPort;
 pub(crate) use peer_port::advertised;
 pub use renewing_programs::ASK_INTERVAL;
 pub(crate) use replication::ReplicationPlan;
+pub(crate) use stats::{ByNode, NodeStats, SlowCommand, StatsSource, gateway_edges};
 pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 
 /// The number of who has founded the cluster.
@@ -178,6 +182,7 @@ impl Cluster {
             saved: Mutex::new(saved.clone()),
             is_removed: AtomicBool::new(false),
             programs: Mutex::default(),
+            traffic: Mutex::default(),
             instance: random().max(1),
             levels: features::KnownLevels::default(),
             leases: light::Leases::default(),

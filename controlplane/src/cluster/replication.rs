@@ -114,7 +114,7 @@ impl Member {
     }
 
     /// The answers of all members to a call; `own` is this node's.
-    async fn ask_all<A: DeserializeOwned>(
+    pub(super) async fn ask_all<A: DeserializeOwned>(
         &self,
         call: u8,
         own: Option<A>,

@@ -9,6 +9,7 @@
 
 mod api;
 mod backup;
+mod browse;
 mod conductor;
 mod finished_spans;
 mod import;
@@ -27,6 +28,7 @@ mod worker;
 
 pub use crate::roster::Jobs;
 pub use api::{JobAnswer, JobList, JobRefusal, JobRequest, OutputPart, RunList, WorkerList};
+pub(crate) use browse::{JobBrowser, JobGraph, JobPage};
 pub use finished_spans::FinishedSpans;
 pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
 pub use job_state::Figures;

@@ -75,6 +75,7 @@ async fn poll(
     loop {
         let wanted = Wanted::Named([watched.clone()].into());
         let poll = Poll {
+            traffic: Default::default(),
             instance: Some(instance.clone()),
             wanted,
             version: view.version,

@@ -13,6 +13,8 @@ pub trait SidecarStatus: Send + Sync + 'static {
     fn unready(&self) -> Option<&'static str>;
     /// The metrics in Prometheus' text format.
     fn metrics(&self) -> String;
+    /// The counters of outbound requests.
+    fn traffic(&self) -> super::TrafficByCallee;
 }
 
 pub(super) async fn serve(listener: TcpListener, status: Arc<dyn SidecarStatus>) {

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft::peer::NodeKey;
 use raft::stored_file::{self, PreparedFile};
@@ -14,8 +14,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::{
-    Credentials, Instance, POLL_TIME, Poll, SidecarSpec, SidecarStatus, Snapshot, Update, Version,
-    View, Wanted, admin, dns,
+    Credentials, Instance, POLL_TIME, Poll, SidecarSpec, SidecarStatus, Snapshot, TrafficWindow,
+    Update, Version, View, Wanted, admin, dns,
 };
 use crate::light::{Backoff, Enrolment, LightClient, LightError, LightJoin, RoleToken, calls};
 use crate::runtime::start_runtime;
@@ -66,6 +66,8 @@ struct Poller {
     has_changed: bool,
     snapshots: watch::Sender<Option<Arc<Snapshot>>>,
     report: Box<dyn Fn(AgentEvent) + Send + Sync>,
+    status: Arc<dyn SidecarStatus>,
+    traffic: TrafficWindow,
 }
 
 impl Agent {
@@ -77,6 +79,7 @@ impl Agent {
         join: &LightJoin,
         spec: &SidecarSpec,
         data_dir: Option<&Path>,
+        status: Arc<dyn SidecarStatus>,
         report: Box<dyn Fn(AgentEvent) + Send + Sync>,
     ) -> io::Result<Self> {
         if let Some(directory) = data_dir {
@@ -95,6 +98,8 @@ impl Agent {
             has_changed: false,
             snapshots,
             report,
+            status,
+            traffic: TrafficWindow::new(Instant::now()),
         };
         let is_restored = poller.restore();
         let (runtime, (instance, instances)) = (start_runtime("agent")?, watch::channel(None));
@@ -202,7 +207,8 @@ impl Poller {
     async fn poll(&mut self, instance: Option<Instance>) -> Result<(), LightError> {
         let is_ready = instance.as_ref().is_some_and(|instance| instance.ready);
         let View { version, checksum, .. } = self.view;
-        let poll = Poll { instance, wanted: self.wanted.clone(), version, checksum };
+        let traffic = self.traffic.rates(Instant::now(), self.status.traffic());
+        let poll = Poll { instance, wanted: self.wanted.clone(), version, checksum, traffic };
         let update: Update =
             self.client.call_json(calls::POLL, &poll, POLL_TIME + CALL_TIMEOUT).await?;
         if let Some(address) = update.registered {

@@ -17,6 +17,7 @@ mod limit_link;
 mod plan;
 mod protocol;
 mod spec;
+mod traffic;
 mod view;
 
 pub use admin::SidecarStatus;
@@ -30,6 +31,7 @@ pub use inbound::INBOUND;
 pub use limit_link::{LimitCall, LimitLink};
 pub use plan::{Plan, PortKey};
 pub use spec::{FlagError, LocalPort, SidecarSpec, Upstream};
+pub use traffic::{LATENCY_BOUNDS_MS, MAX_CALLEES, Traffic, TrafficByCallee, TrafficWindow};
 pub use view::{
     AppProtocol, Common, Instance, POLL_TIME, Poll, RemoteView, ServiceView, Update, Version, View,
     ViewDocument, Wanted,

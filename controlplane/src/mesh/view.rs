@@ -139,6 +139,9 @@ pub struct Poll {
     pub version: Version,
     /// The checksum of the sidecar's view.
     pub checksum: u64,
+    /// The rates of the sidecar's outbound requests.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub traffic: super::TrafficByCallee,
 }
 
 /// The response to a long poll: the parts of the view that have changed.

@@ -8,6 +8,7 @@
 //! waits for anything here.
 
 mod backup;
+mod browse;
 mod certificates;
 mod health;
 mod home;
@@ -15,6 +16,7 @@ mod light_members;
 mod loaded;
 mod nodes;
 mod replication;
+mod stats;
 mod views;
 
 use std::path::Path;
@@ -37,10 +39,12 @@ use crate::plan::{Plan, PlanError, plan_apply, plan_delete, plan_delete_all, pla
 use crate::resources::JOB;
 use crate::runtime::random;
 pub use backup::Backup;
+pub use browse::Search;
 pub(crate) use health::GroupHealth;
 pub use home::{Home, LeaveOutcome, last_served, leave_cluster};
 pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
+pub(crate) use stats::SlowCommands;
 
 /// How often a change is checked anew since others came first.
 const ATTEMPTS: usize = 10;

@@ -158,7 +158,7 @@ pub(super) fn outcome(state: &ConfigState, change: &DocumentChange, is_whole: bo
     Outcome { key: change.key.clone(), action, before, after }
 }
 
-fn action(before: bool, after: bool) -> Action {
+pub(super) fn action(before: bool, after: bool) -> Action {
     match (before, after) {
         (false, _) => Action::Created,
         (true, true) => Action::Configured,

@@ -91,6 +91,8 @@ pub struct ShardHandle {
     pub shard_stats: Arc<ShardStats>,
     /// Where histograms are asked for.
     pub stages: Mailbox<Stages>,
+    /// Where the first shard is asked for the latest entries of SLOWLOG.
+    pub slow_commands: Mailbox<Vec<shards::slow_log::SlowCommand>>,
 }
 
 impl ShardHandle {

@@ -14,6 +14,9 @@ use super::protocols::Protocols;
 use super::{Context, EventLoop};
 use crate::driver::{Driver, Event, Tls, Wait};
 
+/// Entries of SLOWLOG that a shard copies for the admin API.
+const MAX_SLOW_COMMANDS: usize = 32;
+
 impl<D: Driver> EventLoop<D> {
     /// What protocols share, and what is beside it.
     pub(super) fn split(&mut self) -> (Context<'_, Tls<D>>, &mut Protocols, &mut Acceptor) {
@@ -159,6 +162,9 @@ impl<D: Driver> EventLoop<D> {
             counts.expiring_keys.set(all.map(|db| store.expires(db) as u64).sum());
             counts.memory_used_bytes.set(store.memory_used() as u64);
             limiter.report();
+        });
+        self.handle.slow_commands.answer(|entries| {
+            entries.extend(self.shard.slow_commands().take(MAX_SLOW_COMMANDS).cloned());
         });
     }
 }

@@ -92,6 +92,11 @@ impl Shard {
         }
     }
 
+    /// The entries of SLOWLOG, the latest first. Only the first shard has any.
+    pub fn slow_commands(&self) -> impl Iterator<Item = &SlowCommand> {
+        self.command_logs[CommandLog::Slow as usize].latest().map(|(_, command)| command)
+    }
+
     /// Puts something into the logs of the first shard, or on its way there. One whose client is
     /// elsewhere goes there before.
     pub fn log_slow(&mut self, slow: Slow) {

@@ -251,7 +251,7 @@ fn links_lead_somewhere() {
                     let mut headings = text.lines().filter(|line| line.starts_with('#'));
                     name.is_empty() || headings.any(|heading| anchor(heading) == name)
                 }
-                Err(_) => target.is_dir() && name.is_empty(),
+                Err(_) => target.exists() && name.is_empty(),
             };
             if !there {
                 broken.insert(format!("{}: {link}", page.display()));

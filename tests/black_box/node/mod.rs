@@ -1,6 +1,7 @@
 //! The process as a whole: startup, logs, metrics, stored data and the manual.
 
 pub(crate) mod data_directory;
+pub(crate) mod demo;
 pub(crate) mod driver_choice;
 pub(crate) mod logging;
 pub(crate) mod manual;

@@ -22,6 +22,9 @@ impl Session<'_> {
         let deadline = Instant::now() + POLL_TIME;
         // A rotation of the CA then leaves time for each step to reach the sidecars.
         lock(&self.server.member.programs).note_request(std::time::Instant::now());
+        let (sidecar, rates) =
+            ((self.claims.name.clone(), self.instance), std::mem::take(&mut poll.traffic));
+        lock(&self.server.member.traffic).record(sidecar, rates, std::time::Instant::now());
         let mut is_awaited = match &mut poll.instance {
             Some(instance) => self.register(instance)?,
             None => false,

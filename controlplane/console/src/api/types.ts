@@ -1,0 +1,224 @@
+// The parts of the admin API's responses that the console reads. /api/v1/openapi.json describes them.
+
+export interface User {
+  name: string;
+  role: "read" | "write" | "admin" | null;
+}
+
+export interface Status {
+  version: string;
+  tokenFile?: string;
+  readOnly?: string;
+  revision: number;
+  stale?: string;
+  nodes: NodeStatus[];
+  scheduler?: { node: number | null };
+}
+
+export interface NodeStatus {
+  name: string;
+  address?: string;
+  role: string;
+  serves: number;
+  refused?: [revision: number, reason: string];
+  faults?: string[];
+  failures?: string[];
+  silent?: string;
+  clockOffsetMs?: number;
+  certifiedUntilMs?: number;
+  cache?: CacheStatus;
+}
+
+export interface CacheStatus {
+  role: "primary" | "replica" | "spare";
+  epoch: number;
+  primary: number | null;
+  inSync: boolean;
+  offset: number | null;
+  lag: number;
+  share?: { set: number | null; slots: number };
+  moving?: { to: number; slots: number; percent: number };
+  limitBytes: number;
+  resyncPercent?: number;
+  problems?: string[];
+}
+
+export interface ClusterStats {
+  node: string;
+  nodes: Record<string, NodeStats | null>;
+}
+
+export interface NodeStats {
+  uptimeMs: number;
+  shards: { cpuUs: number; keys: number }[];
+  http: RequestStats;
+  commands: RequestStats;
+  cache: { usedBytes: number; hits: number; misses: number; evicted: number };
+  limits: { admitted: number; rejected: number; dryRunRejected: number };
+  certificates: Record<string, number>;
+  unhealthyBackends: { name: string; ready: number; endpoints: number; circuitOpen: boolean }[];
+  jobsWithFailures: string[];
+}
+
+export interface RequestStats {
+  requests: number;
+  errors: number;
+  latencyUs: Record<string, number>;
+}
+
+export interface SlowCommands {
+  nodes: Record<string, SlowCommand[] | null>;
+}
+
+export interface SlowCommand {
+  at: number;
+  durationUs: number;
+  command: string;
+  arguments: string[] | null;
+  client: string | null;
+}
+
+export interface RoutePage {
+  total: number;
+  unhealthy: number;
+  routes: Route[];
+  circuitBreakers: Record<string, boolean>;
+}
+
+export interface Route {
+  listener: string | null;
+  protocol: string;
+  host: string;
+  path: string;
+  pathType: string;
+  method: string | null;
+  headers: { name: string; value: string }[];
+  queryParams: { name: string; value: string }[];
+  route: string;
+  limits: string[];
+  backends: Backend[];
+}
+
+export interface Backend {
+  name: string | null;
+  weight: number;
+  endpoints: Endpoint[];
+}
+
+export interface Endpoint {
+  address: string;
+  state: "ready" | "ejected";
+  failure?: string;
+  failedCheck?: string;
+}
+
+export interface EdgeList {
+  latencyBoundsMs: number[];
+  edges: Edge[];
+  missingNodes: string[];
+}
+
+export interface Edge {
+  source: string;
+  destination: string;
+  requests: number;
+  errors: number;
+  latency: number[];
+}
+
+export interface InstanceList {
+  items: { service: string; address: string; ready: boolean }[];
+}
+
+export interface Guarantee {
+  summary: string;
+  normal: string;
+  nodeLoss: string;
+  partition: string;
+  notes: string[];
+}
+
+export interface RejectedBuckets {
+  items: { bucket: string; rejected: number }[];
+}
+
+export interface JobPage {
+  stale?: string;
+  total: number;
+  jobs: Job[];
+}
+
+export interface Job {
+  name: string;
+  schedule: string | null;
+  timeZone: string;
+  dependsOn: string[];
+  state: string;
+  next: string | null;
+  active: number;
+  last: Run | null;
+  reason: string | null;
+}
+
+export interface Run {
+  run: number;
+  job: string;
+  scheduled: string;
+  cause: string;
+  state: string;
+  tries: number;
+  started: string | null;
+  latestStarted?: string;
+  ended: string | null;
+  detail: string;
+  node?: number;
+  item?: string;
+}
+
+export interface JobGraph {
+  steps: { name: string; dependsOn: string[]; runs: Run[] }[];
+  truncated: boolean;
+}
+
+export interface OutputPart {
+  text: string;
+  next: number;
+  isWhole: boolean;
+  leftOut?: number;
+}
+
+export type JobRequest = { run: string } | { pause: string } | { resume: string } | { again: number } | { cancel: number };
+
+export interface DocumentKey {
+  kind: string;
+  namespace: string;
+  name: string;
+}
+
+export interface DocumentPage<Document = unknown> {
+  kinds: Record<string, number>;
+  total: number;
+  items: (DocumentKey & { revision: number; document: Document })[];
+}
+
+export interface Change extends DocumentKey {
+  action: "created" | "configured" | "unchanged" | "deleted";
+  before?: unknown;
+  after?: unknown;
+}
+
+export interface Revision {
+  revision: number;
+  atMs: number;
+  by: string;
+  what: string;
+  changes: Change[];
+  truncated: boolean;
+}
+
+export interface Written {
+  revision: number;
+  documents: Change[];
+  warnings: { text: string }[];
+  rebalancing?: string[];
+}

@@ -1,0 +1,101 @@
+// The live output of a run.
+
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { type ApiError, request } from "../api/client";
+import { POLL_INTERVAL_MS, repeat } from "../api/poll";
+import type { OutputPart, Run } from "../api/types";
+import { Card, Empty, Notice } from "../components/basics";
+import { bytes, nodeLabel } from "../format";
+import { isActive } from "../model/runs";
+import { withQuery } from "../router";
+
+const FOLLOW_INTERVAL_MS = 500;
+/** Characters on the page. Earlier ones are dropped. */
+const MAX_LENGTH = 200_000;
+/** The control sequences that colour text in a terminal. */
+const COLOUR_CODES = new RegExp(`${String.fromCodePoint(0x1b)}\\[[0-9;]*m`, "g");
+
+interface Log {
+  text: string;
+  isCut: boolean;
+  isWhole: boolean;
+  leftOut?: number;
+  error?: string;
+}
+
+function useLog(run: number, attempt: number): Log {
+  const [log, setLog] = useState<Log>({ text: "", isCut: false, isWhole: false });
+  useEffect(() => {
+    let from = 0;
+    return repeat(async () => {
+      try {
+        const part = await request<OutputPart>(withQuery("jobs/output", { run, attempt, from }));
+        from = part.next;
+        setLog((old) => {
+          const text = old.text + part.text;
+          const isCut = old.isCut || text.length > MAX_LENGTH;
+          return { text: text.slice(-MAX_LENGTH), isCut, isWhole: part.isWhole, leftOut: part.leftOut };
+        });
+        if (part.isWhole) return undefined;
+        // A long part is probably not the last one.
+        return part.text.length > 4_096 ? 0 : FOLLOW_INTERVAL_MS;
+      } catch (error) {
+        setLog((old) => ({ ...old, error: (error as ApiError).message }));
+        return POLL_INTERVAL_MS;
+      }
+    });
+  }, [run, attempt]);
+  return log;
+}
+
+function AttemptOutput({ run, attempt }: { run: number; attempt: number }) {
+  const log = useLog(run, attempt);
+  const element = useRef<HTMLPreElement>(null);
+  const isFollowingRef = useRef(true);
+  useLayoutEffect(() => {
+    if (isFollowingRef.current) element.current?.scrollTo(0, element.current.scrollHeight);
+  }, [log.text]);
+  const onScroll = ({ currentTarget: view }: { currentTarget: HTMLElement }) => {
+    isFollowingRef.current = view.scrollHeight - view.scrollTop - view.clientHeight < 20;
+  };
+  return (
+    <>
+      {log.error && <Notice tone="warn">Cannot read the output: {log.error}</Notice>}
+      {log.isCut && <Notice tone="neutral">This is the end of the output. corelane job logs {run} prints more.</Notice>}
+      {log.leftOut !== undefined && <Notice tone="warn">The node has not stored {bytes(log.leftOut)} of the output.</Notice>}
+      <pre class="code log" ref={element} role="log" tabIndex={0} onScroll={onScroll}>
+        {log.text.replaceAll(COLOUR_CODES, "") || <span class="muted">{log.isWhole ? "No output." : "Waiting for output…"}</span>}
+      </pre>
+    </>
+  );
+}
+
+export function Output({ run }: { run: Run }) {
+  const [attempt, setAttempt] = useState(run.tries);
+  const attempts = Array.from({ length: Math.min(run.tries, 100) }, (_, n) => run.tries - n);
+  const aside = (
+    <>
+      {isActive(run) && (
+        <span>
+          <i class="dot info" /> live
+        </span>
+      )}
+      {run.tries > 1 && (
+        <select aria-label="Attempt" value={attempt} onChange={(event) => setAttempt(Number(event.currentTarget.value))}>
+          {attempts.map((number) => (
+            <option key={number} value={number}>
+              Attempt {number}
+            </option>
+          ))}
+        </select>
+      )}
+    </>
+  );
+  const facts = [run.detail, run.node && nodeLabel(run.node), `scheduled for ${new Date(run.scheduled).toLocaleString()}`];
+  return (
+    <Card title={`Output of run ${run.run}`} aside={aside}>
+      {run.tries > 0 ? <AttemptOutput key={attempt} run={run.run} attempt={attempt} /> : <Empty title="The run has not started" />}
+      <footer class="muted">{facts.filter(Boolean).join(" · ")}</footer>
+    </Card>
+  );
+}

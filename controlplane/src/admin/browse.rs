@@ -1,0 +1,190 @@
+//! Routes for dashboards such as the console: statistics of all nodes, and pages of long lists.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use axum::routing::get;
+use axum::{Extension, Router};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::loaded::Route;
+use super::routes::{Parameter, QueryPairs, Refused, Routes, answer, json_text, refusal};
+use super::{Role, Source, Visitor};
+use crate::jobs::{self, JobBrowser, JobGraph, JobPage};
+use crate::resources::{kind_called, unknown_kind};
+pub use crate::service::Search;
+use crate::service::{ControlPlane, SlowCommands};
+
+const USER: &str = "/api/v1/user";
+const ROUTES: &str = "/api/v1/routes";
+const SLOW_COMMANDS: &str = "/api/v1/cache/slow-commands";
+const JOB_SEARCH: &str = "/api/v1/jobs/search";
+const JOB_GRAPH: &str = "/api/v1/jobs/graph";
+
+const DEFAULT_PAGE_SIZE: usize = 50;
+const MAX_PAGE_SIZE: usize = 200;
+const TEXT: Parameter = ("q", "Text to search for.", false);
+const OFFSET: Parameter = ("offset", "The number of matches to skip.", false);
+const LIMIT: Parameter = ("limit", "The size of the page: 50 by default, at most 200.", false);
+
+/// `GET /api/v1/routes`
+#[derive(Debug, Default, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RoutePage {
+    /// The number of matches that fit the search.
+    pub total: usize,
+    /// The number of those with an unhealthy backend. They come first.
+    pub unhealthy: usize,
+    /// The matches on the page, once for each listener.
+    pub routes: Vec<Route>,
+    /// Whether the circuit breaker is open, for the page's backends that have one.
+    pub circuit_breakers: BTreeMap<String, bool>,
+}
+
+/// `GET /api/v1/user`
+#[derive(Debug, Serialize, JsonSchema)]
+struct User {
+    /// Empty without valid credentials.
+    name: String,
+    /// `read`, `write` or `admin`; null without valid credentials.
+    role: Option<String>,
+}
+
+/// Adds the routes that need only the control plane, and describes those of [`router`].
+pub(super) fn add_routes(routes: Routes) -> Routes {
+    let kind = ("kind", "Only this kind, such as HTTPRoute.", false);
+    let revision = [("revision", "Its number.", true)];
+    let mut routes = routes
+        .read("/api/v1/stats", "The counters of all nodes.", &[], |control, _| Ok(control.stats()))
+        .read("/api/v1/edges", "Request rates between services.", &[], |control, _| {
+            Ok(control.edges())
+        })
+        .read(
+            "/api/v1/revisions",
+            "The last revisions with their first changes.",
+            &[],
+            |control, _| Ok(control.revisions()),
+        )
+        .read(
+            "/api/v1/revisions/diff",
+            "The documents before and after a revision.",
+            &revision,
+            |control, query| {
+                let revision = number(query, "revision")?.ok_or_else(|| missing("revision"))?;
+                let unknown = || {
+                    refusal(
+                        StatusCode::NOT_FOUND,
+                        format!("the history has no revision {revision}"),
+                    )
+                };
+                control.revision_diff(revision).ok_or_else(unknown)
+            },
+        )
+        .read(
+            "/api/v1/documents/search",
+            "A page of documents, without their secrets.",
+            &[TEXT, kind, OFFSET, LIMIT],
+            |control, query| {
+                let kind = query.get("kind").map(|word| {
+                    kind_called(word)
+                        .ok_or_else(|| refusal(StatusCode::NOT_FOUND, unknown_kind(word)))
+                });
+                Ok(control.search_documents(kind.transpose()?, &search(query)?))
+            },
+        );
+    let page = [TEXT, OFFSET, LIMIT];
+    let names = ("names", "Names of jobs with commas between them, instead of a search.", false);
+    let graph = [
+        ("job", "A step of the graph.", true),
+        ("run", "A run of that step; by default the latest.", false),
+    ];
+    routes.describe::<(), User>(USER, "get", "The user of the request.", &[], Role::Read);
+    let summary = "A page of this node's routing table.";
+    routes.describe::<(), RoutePage>(ROUTES, "get", summary, &page, Role::Read);
+    let summary = "The slow Redis commands of all nodes. Their arguments need a token.";
+    routes.describe::<(), SlowCommands>(SLOW_COMMANDS, "get", summary, &[], Role::Read);
+    let parameters = [TEXT, OFFSET, LIMIT, names];
+    routes.describe::<(), JobPage>(JOB_SEARCH, "get", "A page of jobs.", &parameters, Role::Read);
+    let summary = "The steps of a graph of jobs, and their runs.";
+    routes.describe::<(), JobGraph>(JOB_GRAPH, "get", summary, &graph, Role::Read);
+    routes
+}
+
+pub(super) fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
+    let browser = Arc::new(JobBrowser::new(control.jobs()));
+    let user = |Extension(visitor): Extension<Visitor>| {
+        let role = visitor.role.map(|role| format!("{role:?}").to_lowercase());
+        answer(move || Ok(json_text(&User { name: visitor.writer.name, role })))
+    };
+    let routes = move |Query(query): Query<QueryPairs>| {
+        answer(move || Ok(json_text(&source.search_routes(&search(&query)?))))
+    };
+    let slow_commands = move |Extension(visitor): Extension<Visitor>| {
+        answer(move || Ok(json_text(&control.slow_commands(visitor.role.is_some()))))
+    };
+    Router::new()
+        .route(USER, get(user))
+        .route(ROUTES, get(routes))
+        .route(SLOW_COMMANDS, get(slow_commands))
+        .route(JOB_SEARCH, get(search_jobs))
+        .route(JOB_GRAPH, get(job_graph))
+        .with_state(browser)
+}
+
+async fn search_jobs(
+    State(jobs): State<Arc<JobBrowser>>,
+    Query(query): Query<QueryPairs>,
+) -> Response {
+    let page = async {
+        let Search { text, offset, limit } = search(&query)?;
+        let page = match query.get("names") {
+            Some(names) => {
+                let names: Vec<_> = names.split(',').take(limit).map(str::to_owned).collect();
+                jobs.by_names(&names).await
+            }
+            None => jobs.search(text, offset, limit).await,
+        };
+        page.map(|page| json_text(&page)).map_err(job_error)
+    };
+    let page = page.await;
+    answer(|| page).await
+}
+
+async fn job_graph(
+    State(jobs): State<Arc<JobBrowser>>,
+    Query(query): Query<QueryPairs>,
+) -> Response {
+    let graph = async {
+        let job = query.get("job").ok_or_else(|| missing("job"))?;
+        let run = number(&query, "run")?;
+        jobs.graph(job, run).await.map(|graph| json_text(&graph)).map_err(job_error)
+    };
+    let graph = graph.await;
+    answer(|| graph).await
+}
+
+fn job_error(error: jobs::Refused) -> Refused {
+    refusal(StatusCode::from_u16(error.status).unwrap_or(StatusCode::CONFLICT), error.message)
+}
+
+fn missing(parameter: &str) -> Refused {
+    refusal(StatusCode::BAD_REQUEST, format!("the parameter `{parameter}` is missing"))
+}
+
+fn number<T: FromStr>(query: &QueryPairs, parameter: &str) -> Result<Option<T>, Refused> {
+    let invalid = |_| refusal(StatusCode::BAD_REQUEST, format!("{parameter}: expected a number"));
+    query.get(parameter).map(|text| text.parse().map_err(invalid)).transpose()
+}
+
+fn search(query: &QueryPairs) -> Result<Search, Refused> {
+    Ok(Search {
+        text: query.get("q").map_or_else(String::new, |text| text.trim().to_lowercase()),
+        offset: number(query, "offset")?.unwrap_or(0),
+        limit: number(query, "limit")?.unwrap_or(DEFAULT_PAGE_SIZE).min(MAX_PAGE_SIZE),
+    })
+}

@@ -1,0 +1,189 @@
+//! Statistics of the data plane, and the calls that collect them from all nodes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::Cluster;
+use super::edges::Edge;
+use super::member::{Member, lock};
+use crate::light::MemberName;
+use crate::mesh::TrafficByCallee;
+
+/// Calls between nodes. Their numbers are part of the protocol.
+pub(super) const STATS: u8 = 50;
+pub(super) const SLOW_COMMANDS: u8 = 51;
+pub(super) const EDGES: u8 = 52;
+
+/// Reads the statistics of this node. The binary implements it, and its methods may block.
+pub trait StatsSource: Send + Sync {
+    /// The node's counters.
+    fn stats(&self) -> NodeStats;
+    /// The latest entries of SLOWLOG.
+    fn slow_commands(&self) -> Vec<SlowCommand>;
+    /// The rates of requests that the node's routes send to services.
+    fn gateway_traffic(&self) -> TrafficByCallee;
+}
+
+/// The counters of one node. They count from the start of its process.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NodeStats {
+    /// Milliseconds since the start of the node.
+    pub uptime_ms: u64,
+    /// The load of each shard.
+    pub shards: Vec<ShardLoad>,
+    /// Requests of the HTTP proxy. Errors are responses with a 5xx status.
+    pub http: RequestStats,
+    /// Redis commands. Their latency is the duration of the event loop's turn.
+    pub commands: RequestStats,
+    /// The keys on this node.
+    pub cache: CacheStats,
+    /// Decisions of rate limits.
+    pub limits: LimitStats,
+    /// When each TLS certificate expires, in Unix time; 0 if it cannot be used.
+    pub certificates: BTreeMap<String, u64>,
+    /// Up to 20 backends with an open circuit breaker or with endpoints that get no requests.
+    pub unhealthy_backends: Vec<BackendHealth>,
+    /// Up to 20 jobs with failed runs, on the node that schedules. The oldest success comes first.
+    pub jobs_with_failures: Vec<String>,
+}
+
+/// The load of one shard.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ShardLoad {
+    /// CPU time of its thread in microseconds.
+    pub cpu_us: u64,
+    /// Its keys.
+    pub keys: u64,
+}
+
+/// Counts of requests.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RequestStats {
+    /// All requests.
+    pub requests: u64,
+    /// Failed requests.
+    pub errors: u64,
+    /// Requests by the upper bound of their latency in microseconds. Empty if a shard was too busy.
+    pub latency_us: BTreeMap<u64, u64>,
+}
+
+/// Keys and lookups.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct CacheStats {
+    /// Memory of keys and values.
+    pub used_bytes: u64,
+    /// Lookups of keys that exist.
+    pub hits: u64,
+    /// Lookups of keys that do not exist.
+    pub misses: u64,
+    /// Keys evicted because of `maxmemory`.
+    pub evicted: u64,
+}
+
+/// Decisions of rate limits.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct LimitStats {
+    /// Admitted requests.
+    pub admitted: u64,
+    /// Rejected requests.
+    pub rejected: u64,
+    /// Requests that a policy with `dryRun` would have rejected.
+    pub dry_run_rejected: u64,
+}
+
+/// The health of a port of a Service.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct BackendHealth {
+    /// `namespace/name:port`.
+    pub name: String,
+    /// Endpoints that get requests.
+    pub ready: usize,
+    /// All endpoints.
+    pub endpoints: usize,
+    /// Whether the circuit breaker rejects requests.
+    pub circuit_open: bool,
+}
+
+/// An entry of SLOWLOG.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SlowCommand {
+    /// When the command ended, in Unix time.
+    pub at: u64,
+    /// Its duration in microseconds.
+    pub duration_us: u64,
+    /// Its name.
+    pub command: String,
+    /// Its arguments, shortened. They hold user data, so they are only sent to a known user.
+    pub arguments: Option<Vec<String>>,
+    /// The client's address, under the same condition.
+    pub client: Option<String>,
+}
+
+/// The edges from the routes of this node.
+pub(crate) fn gateway_edges(source: &dyn StatsSource) -> Vec<Edge> {
+    Edge::all_from(&MemberName::gateway(), &source.gateway_traffic())
+}
+
+impl Member {
+    async fn read_source<T: Send + 'static>(&self, read: fn(&dyn StatsSource) -> T) -> Option<T> {
+        let source: Arc<dyn StatsSource> = self.own.data_plane.as_ref()?.stats();
+        tokio::task::spawn_blocking(move || read(&*source)).await.ok()
+    }
+
+    pub(super) async fn stats(&self) -> Option<NodeStats> {
+        self.read_source(|source| source.stats()).await
+    }
+
+    pub(super) async fn slow_commands(&self) -> Option<Vec<SlowCommand>> {
+        self.read_source(|source| source.slow_commands()).await
+    }
+
+    pub(super) async fn edges(&self) -> Option<Vec<Edge>> {
+        let mut edges = self.read_source(gateway_edges).await?;
+        edges.extend(lock(&self.traffic).edges(Instant::now()));
+        Some(edges)
+    }
+}
+
+/// A value of each node, by its name in the cluster's status; none for a node that does not respond.
+pub(crate) type ByNode<T> = BTreeMap<String, Option<T>>;
+
+impl Cluster {
+    fn collect<T: DeserializeOwned>(
+        &self,
+        call: u8,
+        own: impl Future<Output = Option<T>>,
+    ) -> ByNode<T> {
+        let all = self.runtime.block_on(async { self.member.ask_all(call, own.await).await });
+        all.into_iter().map(|(node, value)| (node.to_string(), value)).collect()
+    }
+
+    /// The name of this node in the cluster's status.
+    pub(crate) fn own_name(&self) -> String {
+        self.member.id().to_string()
+    }
+
+    pub(crate) fn stats(&self) -> ByNode<NodeStats> {
+        self.collect(STATS, self.member.stats())
+    }
+
+    pub(crate) fn slow_commands(&self) -> ByNode<Vec<SlowCommand>> {
+        self.collect(SLOW_COMMANDS, self.member.slow_commands())
+    }
+
+    pub(crate) fn edges(&self) -> ByNode<Vec<Edge>> {
+        self.collect(EDGES, self.member.edges())
+    }
+}

@@ -1,0 +1,216 @@
+//! Search for jobs, and the graph of a job. The size of a response does not grow with the number of jobs.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::join_all;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::job_state::{JobState, lock};
+use super::{JobQueries, JobService, JobStatus, Jobs, Refused, RunStatus};
+
+/// Steps in one graph. Those nearest to the job are kept.
+const MAX_STEPS: usize = 200;
+/// Runs of one step in a graph. A job with items has several.
+const MAX_STEP_RUNS: usize = 100;
+
+/// `GET /api/v1/jobs/search`
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct JobPage {
+    /// Why there may be newer data elsewhere.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stale: Option<String>,
+    /// The number of jobs that match.
+    total: usize,
+    /// The jobs on the page, by name.
+    #[schemars(with = "Vec<serde_json::Value>")]
+    jobs: Vec<JobStatus>,
+}
+
+/// `GET /api/v1/jobs/graph`
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct JobGraph {
+    /// The job, and all jobs that are connected to it by `dependsOn`.
+    steps: Vec<Step>,
+    /// Whether the graph has further steps.
+    truncated: bool,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Step {
+    name: String,
+    depends_on: Vec<String>,
+    /// The step's runs in the requested run of the graph.
+    #[schemars(with = "Vec<serde_json::Value>")]
+    runs: Vec<RunStatus>,
+}
+
+/// The jobs that each job depends on, and those that depend on it.
+type Neighbours = HashMap<String, Vec<String>>;
+
+/// The admin port's handle for browsing jobs.
+pub(crate) struct JobBrowser {
+    state: Arc<JobState>,
+    queries: JobQueries,
+    /// The links of all graphs, and the revision that they belong to.
+    neighbours: Mutex<Option<(u64, Arc<Neighbours>)>>,
+}
+
+impl JobService {
+    /// Up to `count` jobs with failed runs, if this node schedules. The oldest success comes first.
+    pub fn jobs_with_failures(&self, count: usize) -> Vec<String> {
+        let mut failed: Vec<_> =
+            self.results().into_iter().filter(|it| it.1.failures > 0).collect();
+        failed.sort_by_key(|(_, result)| result.last_success);
+        failed.into_iter().take(count).map(|(name, _)| name.to_string()).collect()
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Refused> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| Refused::unavailable(error.to_string()))
+}
+
+impl JobBrowser {
+    pub(crate) fn new(jobs: &JobService) -> Self {
+        let (state, queries) = (jobs.shared.clone(), JobQueries::new(jobs));
+        Self { state, queries, neighbours: Mutex::default() }
+    }
+
+    /// A page of the jobs whose names contain `text`.
+    pub(crate) async fn search(
+        &self,
+        text: String,
+        offset: usize,
+        limit: usize,
+    ) -> Result<JobPage, Refused> {
+        let jobs = self.state.documents().jobs;
+        let (names, total) = blocking(move || {
+            let matches = || jobs.names_after("").filter(|name| name.contains(&text));
+            let names: Vec<_> = matches().skip(offset).take(limit).map(str::to_owned).collect();
+            (names, if text.is_empty() { jobs.len() } else { matches().count() })
+        })
+        .await?;
+        Ok(JobPage { total, ..self.by_names(&names).await? })
+    }
+
+    /// The jobs with these names, as far as they exist.
+    pub(crate) async fn by_names(&self, names: &[String]) -> Result<JobPage, Refused> {
+        let mut jobs = Vec::new();
+        for found in join_all(names.iter().map(|name| self.queries.one_job(name))).await {
+            jobs.extend(empty_if_deleted(found)?);
+        }
+        Ok(JobPage { stale: self.queries.staleness(), total: jobs.len(), jobs })
+    }
+
+    /// The graph of a job, with the runs that belong to `run`, or else to the job's latest run.
+    pub(crate) async fn graph(
+        self: &Arc<Self>,
+        job: &str,
+        run: Option<u64>,
+    ) -> Result<JobGraph, Refused> {
+        let job = job.strip_prefix("default/").unwrap_or(job).to_owned();
+        let own_runs = self.queries.runs(Some(job.clone())).await?;
+        let selected = own_runs.iter().find(|it| run.is_none_or(|run| run == it.run));
+        let browser = self.clone();
+        let mut graph = blocking(move || browser.steps(job)).await?;
+        let Some(selected) = selected else { return Ok(graph) };
+        let runs = graph.steps.iter().map(|step| self.queries.runs(Some(step.name.clone())));
+        let runs = join_all(runs).await;
+        for (step, runs) in graph.steps.iter_mut().zip(runs) {
+            let runs = empty_if_deleted(runs)?.into_iter();
+            step.runs = runs.filter(|it| is_same_start(it, selected)).take(MAX_STEP_RUNS).collect();
+        }
+        Ok(graph)
+    }
+
+    fn steps(&self, job: String) -> JobGraph {
+        let documents = self.state.documents();
+        let neighbours = {
+            let mut cached = lock(&self.neighbours);
+            // Jobs from files have no revision.
+            cached.take_if(|(revision, _)| *revision != documents.revision || *revision == 0);
+            let build = || (documents.revision, Arc::new(neighbours(&documents.jobs)));
+            cached.get_or_insert_with(build).1.clone()
+        };
+        let mut names = connected(&neighbours, job);
+        let truncated = names.len() > MAX_STEPS;
+        names.truncate(MAX_STEPS);
+        names.sort();
+        let step = |name: String| {
+            let spec = documents.jobs.get(&name)?;
+            let depends_on = spec.depends_on.iter().map(ToString::to_string).collect();
+            Some(Step { name, depends_on, runs: Vec::new() })
+        };
+        JobGraph { steps: names.into_iter().filter_map(step).collect(), truncated }
+    }
+}
+
+fn empty_if_deleted<T>(found: Result<Vec<T>, Refused>) -> Result<Vec<T>, Refused> {
+    match found {
+        Err(Refused { status: 404, .. }) => Ok(Vec::new()),
+        found => found,
+    }
+}
+
+/// Whether two runs belong to one run of a graph. All its steps and items have one scheduled time.
+fn is_same_start(one: &RunStatus, other: &RunStatus) -> bool {
+    let first = |run: &RunStatus| {
+        run.cause.strip_prefix("after ").and_then(|first| first.parse().ok()).unwrap_or(run.run)
+    };
+    first(one) == first(other)
+        || (one.item.is_some() || other.item.is_some()) && one.scheduled == other.scheduled
+}
+
+fn neighbours(jobs: &Jobs) -> Neighbours {
+    let mut neighbours = Neighbours::new();
+    for job in jobs.in_graphs() {
+        for parent in &job.depends_on {
+            neighbours.entry(job.name.to_string()).or_default().push(parent.to_string());
+            neighbours.entry(parent.to_string()).or_default().push(job.name.to_string());
+        }
+    }
+    neighbours
+}
+
+/// The jobs connected to `job`, the nearest first. It stops one job after [`MAX_STEPS`].
+fn connected(neighbours: &Neighbours, job: String) -> Vec<String> {
+    let (mut seen, mut found) = (HashSet::from([job.clone()]), vec![job]);
+    let mut next = 0;
+    while let Some(name) = found.get(next).filter(|_| found.len() <= MAX_STEPS) {
+        let new =
+            neighbours.get(name).into_iter().flatten().filter(|it| seen.insert((*it).clone()));
+        let new: Vec<_> = new.take(MAX_STEPS + 1 - found.len()).cloned().collect();
+        found.extend(new);
+        next += 1;
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::load_text;
+
+    #[test]
+    fn a_graph_has_the_nearest_connected_jobs() {
+        let job = |name: &str, trigger: &str| {
+            format!(
+                "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\n\
+                 spec: {{{trigger}, http: {{url: 'http://a/'}}}}\n"
+            )
+        };
+        let mut text = job("s0", "schedule: '@yearly'") + &job("alone", "schedule: '@yearly'");
+        text.extend((1..300).map(|n| job(&format!("s{n}"), &format!("dependsOn: [s{}]", n - 1))));
+        let links = neighbours(&load_text("a.yaml", &text, 1).expect("jobs").jobs.into());
+        assert_eq!(connected(&links, "alone".into()), ["alone"]);
+        let chain = connected(&links, "s1".into());
+        assert_eq!(
+            (&chain[..4], chain.len()),
+            (&["s1", "s0", "s2", "s3"].map(String::from)[..], 201)
+        );
+    }
+}

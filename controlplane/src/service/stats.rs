@@ -1,0 +1,78 @@
+//! Statistics of all nodes, for the admin API.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::ControlPlane;
+use crate::cluster::{ByNode, Cluster, Edge, NodeStats, SlowCommand, StatsSource, gateway_edges};
+use crate::mesh::LATENCY_BOUNDS_MS;
+
+/// The name of a node without a cluster, as in its status.
+const SINGLE_NODE: &str = "this node";
+
+/// `GET /api/v1/stats`
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct ClusterStats {
+    /// The name of the node that has responded.
+    node: String,
+    /// The counters by node; null for a node that does not respond.
+    nodes: ByNode<NodeStats>,
+}
+
+/// `GET /api/v1/cache/slow-commands`
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct SlowCommands {
+    /// The latest entries by node; null for a node that does not respond.
+    nodes: ByNode<Vec<SlowCommand>>,
+}
+
+/// `GET /api/v1/edges`
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct EdgeList {
+    /// The upper bounds of the latency buckets. The last bucket has none.
+    latency_bounds_ms: Vec<u64>,
+    /// The busiest edges first.
+    edges: Vec<Edge>,
+    /// Nodes that do not respond. Their traffic and that of their sidecars is missing.
+    missing_nodes: Vec<String>,
+}
+
+impl ControlPlane {
+    fn by_node<T>(
+        &self,
+        all: fn(&Cluster) -> ByNode<T>,
+        own: fn(&dyn StatsSource) -> T,
+    ) -> ByNode<T> {
+        if let Some(cluster) = self.cluster.get() {
+            return all(cluster);
+        }
+        let value = self.peer.data_plane.as_ref().map(|data_plane| own(&*data_plane.stats()));
+        [(SINGLE_NODE.into(), value)].into()
+    }
+
+    pub(crate) fn stats(&self) -> ClusterStats {
+        ClusterStats {
+            nodes: self.by_node(Cluster::stats, |source| source.stats()),
+            node: self.cluster.get().map_or_else(|| SINGLE_NODE.into(), Cluster::own_name),
+        }
+    }
+
+    pub(crate) fn slow_commands(&self, with_user_data: bool) -> SlowCommands {
+        let mut nodes = self.by_node(Cluster::slow_commands, |source| source.slow_commands());
+        for entry in nodes.values_mut().flatten().flatten().filter(|_| !with_user_data) {
+            (entry.arguments, entry.client) = (None, None);
+        }
+        SlowCommands { nodes }
+    }
+
+    pub(crate) fn edges(&self) -> EdgeList {
+        let nodes = self.by_node(Cluster::edges, gateway_edges);
+        let missing = nodes.iter().filter(|(_, edges)| edges.is_none());
+        EdgeList {
+            latency_bounds_ms: LATENCY_BOUNDS_MS.into(),
+            missing_nodes: missing.map(|(node, _)| node.clone()).collect(),
+            edges: Edge::merge(nodes.into_values().flatten().flatten()),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Starts the nodes and sidecars of the demo, and applies its documents.
+
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::time::{Duration, Instant};
+
+use controlplane::api::{CallError, Client, Invitation, ServerAddress, TOKEN_FILE, Written};
+use controlplane::jobs::{JobAnswer, JobRequest};
+use controlplane::light::Role;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use tokio::runtime::Handle;
+
+use super::process::{Launcher, Process};
+use super::services::{self, Instance, SERVICES};
+use super::{DemoError, cache_traffic};
+
+/// The index of the node that becomes the primary. It is not the first one, so that the console
+/// stays reachable when the user kills the primary.
+pub(super) const FIRST_PRIMARY: usize = 1;
+
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+const SHOP: &str = include_str!("shop.yaml");
+const JOBS: &str = include_str!("jobs.yaml");
+const KEYSPACE: &str = include_str!("keyspace.yaml");
+
+pub(super) struct Node {
+    pub(super) process: Process,
+    pub(super) resp: SocketAddr,
+    pub(super) http: SocketAddr,
+    pub(super) admin: SocketAddr,
+}
+
+pub(super) struct Cluster {
+    pub(super) nodes: Vec<Node>,
+    sidecars: Vec<Process>,
+}
+
+fn loopback(port: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, port).into()
+}
+
+fn words(line: &str) -> Vec<String> {
+    line.split_whitespace().map(str::to_owned).collect()
+}
+
+impl Node {
+    /// Starts the node with this index, on its default ports where they are free.
+    fn start(
+        launcher: &Launcher,
+        index: u16,
+        join: Option<&str>,
+        free_ports: bool,
+    ) -> Result<Self, DemoError> {
+        let name = format!("node-{}", index + 1);
+        let arguments = |[resp, http, admin]: [SocketAddr; 3]| {
+            words(&format!(
+                "serve --shards 1 --data-dir {name} --resp {resp} --http {http} --admin {admin} \
+                 --cluster off --peer 127.0.0.1:0"
+            ))
+        };
+        let address = |first_port: u16| {
+            let default = loopback(first_port + index);
+            if !free_ports && TcpListener::bind(default).is_ok() { default } else { loopback(0) }
+        };
+        let wanted = [6379, 8080, 9901].map(address);
+        let mut process = launcher.spawn(&name, arguments(wanted), join.map(str::to_owned))?;
+        let log = match process.wait_until_ready(launcher) {
+            // Another program may have taken a port since the probe.
+            Err(DemoError::Start { .. }) if !free_ports => {
+                drop(process);
+                return Self::start(launcher, index, join, true);
+            }
+            log => log?,
+        };
+        let [resp, http, admin] =
+            [log.address("resp")?, log.address("http")?, log.address("admin")?];
+        process.restart_with(arguments([resp, http, admin]));
+        Ok(Self { process, resp, http, admin })
+    }
+}
+
+impl Cluster {
+    pub(super) fn start(
+        launcher: &Launcher,
+        free_ports: bool,
+        runtime: &Handle,
+    ) -> Result<Self, DemoError> {
+        let mut nodes = vec![Node::start(launcher, 0, None, free_ports)?];
+        let client = Client::new(ServerAddress::Plain(nodes[0].admin), None, None)?;
+        let api = Api { client, launcher };
+        let Invitation { join, .. } = api.post("/api/v1/cluster/token", &())?;
+        for index in 1..3 {
+            // One token then works in the consoles of all nodes.
+            let directory = launcher.directory().join(format!("node-{}", index + 1));
+            fs::create_dir(&directory)?;
+            fs::copy(
+                launcher.directory().join("node-1").join(TOKEN_FILE),
+                directory.join(TOKEN_FILE),
+            )?;
+            nodes.push(Node::start(launcher, index, Some(&join), free_ports)?);
+        }
+        // The only node that has keys becomes the primary.
+        cache_traffic::fill(nodes[FIRST_PRIMARY].resp)?;
+
+        let job_server = services::start_job_server(runtime)?;
+        api.apply("shop.yaml", SHOP)?;
+        let sidecars = start_sidecars(launcher, &api, runtime)?;
+        api.apply("keyspace.yaml", KEYSPACE)?;
+        api.apply("jobs.yaml", &JOBS.replace("JOB_SERVER", &job_server.to_string()))?;
+        // A change for the console's history.
+        api.apply("shop.yaml", &SHOP.replace("rate: 2, burst: 5", "rate: 5, burst: 10"))?;
+        for job in ["export-orders", "sync-rates"] {
+            api.post::<JobAnswer>("/api/v1/jobs", &JobRequest::Run(job.into()))?;
+        }
+        Ok(Self { nodes, sidecars })
+    }
+
+    pub(super) fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
+        self.nodes.iter_mut().map(|node| &mut node.process).chain(&mut self.sidecars)
+    }
+}
+
+/// The admin API of the first node.
+struct Api<'a> {
+    client: Client,
+    launcher: &'a Launcher,
+}
+
+impl Api<'_> {
+    /// Retries, since on a busy machine the young cluster may lack a leader or its voters.
+    fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, DemoError> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        while !self.launcher.is_interrupted() {
+            match self.client.post(path, body) {
+                Err(CallError::Refused(refusal)) if !refusal.errors.is_empty() => {
+                    let errors: Vec<_> =
+                        refusal.errors.into_iter().map(|error| error.text).collect();
+                    return Err(DemoError::Documents(errors.join("; ")));
+                }
+                Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
+                result => return Ok(result?),
+            }
+        }
+        Err(DemoError::Interrupted)
+    }
+
+    fn apply(&self, file: &str, text: &str) -> Result<(), DemoError> {
+        let request = json!({"files": [{"name": file, "text": text}]});
+        self.post::<Written>("/api/v1/apply", &request).map(drop)
+    }
+}
+
+fn sidecar_arguments(instance: &Instance, upstream_ports: &[u16]) -> Vec<String> {
+    let port = instance.address.port();
+    let mut line = format!("sidecar --inbound 127.0.0.1:0 --admin off --port 80:{port}/http");
+    for (callee, port) in instance.service.callees().zip(upstream_ports) {
+        line += &format!(" --upstream {port}={callee}");
+    }
+    words(&line)
+}
+
+fn start_sidecars(
+    launcher: &Launcher,
+    api: &Api<'_>,
+    runtime: &Handle,
+) -> Result<Vec<Process>, DemoError> {
+    let mut starting = Vec::new();
+    for service in &SERVICES {
+        let request = json!({"role": Role::Service, "name": service.name});
+        let Invitation { join, .. } = api.post("/api/v1/cluster/role-token", &request)?;
+        for number in 1..=service.instances {
+            let instance = Instance::start(service, runtime)?;
+            let arguments = sidecar_arguments(&instance, &vec![0; service.calls.len()]);
+            let name = format!("sidecar-{}-{number}", service.name);
+            starting.push((launcher.spawn(&name, arguments, Some(join.clone()))?, instance));
+        }
+    }
+    let connect = |(mut sidecar, instance): (Process, Instance)| {
+        let log = sidecar.wait_until_ready(launcher)?;
+        let upstreams =
+            instance.service.callees().map(|name| log.address(&format!("upstream {name}")));
+        let upstreams = upstreams.collect::<Result<Vec<_>, _>>()?;
+        let ports: Vec<_> = upstreams.iter().map(SocketAddr::port).collect();
+        sidecar.restart_with(sidecar_arguments(&instance, &ports));
+        instance.set_upstreams(upstreams);
+        Ok(sidecar)
+    };
+    starting.into_iter().map(connect).collect()
+}
