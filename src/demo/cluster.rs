@@ -1,7 +1,9 @@
 //! Starts the nodes and sidecars of the demo, and applies its documents.
 
 use std::fs;
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use controlplane::api::{CallError, Client, Invitation, ServerAddress, TOKEN_FILE, Written};
@@ -10,6 +12,7 @@ use controlplane::light::Role;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 
 use super::process::{Launcher, Process};
@@ -23,6 +26,7 @@ pub(super) const FIRST_PRIMARY: usize = 1;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+const ACCESS_FILE: &str = "admin-access";
 const SHOP: &str = include_str!("shop.yaml");
 const JOBS: &str = include_str!("jobs.yaml");
 const KEYSPACE: &str = include_str!("keyspace.yaml");
@@ -56,10 +60,11 @@ impl Node {
         free_ports: bool,
     ) -> Result<Self, DemoError> {
         let name = format!("node-{}", index + 1);
+        let access = join.map_or(String::new(), |_| format!("--admin-access {ACCESS_FILE}"));
         let arguments = |[resp, http, admin]: [SocketAddr; 3]| {
             words(&format!(
                 "serve --shards 1 --data-dir {name} --resp {resp} --http {http} --admin {admin} \
-                 --cluster off --peer 127.0.0.1:0"
+                 --cluster off --peer 127.0.0.1:0 {access}"
             ))
         };
         let address = |first_port: u16| {
@@ -93,14 +98,8 @@ impl Cluster {
         let client = Client::new(ServerAddress::Plain(nodes[0].admin), None, None)?;
         let api = Api { client, launcher };
         let Invitation { join, .. } = api.post("/api/v1/cluster/token", &())?;
+        share_token(launcher.directory())?;
         for index in 1..3 {
-            // One token then works in the consoles of all nodes.
-            let directory = launcher.directory().join(format!("node-{}", index + 1));
-            fs::create_dir(&directory)?;
-            fs::copy(
-                launcher.directory().join("node-1").join(TOKEN_FILE),
-                directory.join(TOKEN_FILE),
-            )?;
             nodes.push(Node::start(launcher, index, Some(&join), free_ports)?);
         }
         // The only node that has keys becomes the primary.
@@ -122,6 +121,13 @@ impl Cluster {
     pub(super) fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
         self.nodes.iter_mut().map(|node| &mut node.process).chain(&mut self.sidecars)
     }
+}
+
+/// Writes the users of the other nodes, so that the first node's token works in all consoles.
+fn share_token(directory: &Path) -> io::Result<()> {
+    let token = fs::read_to_string(directory.join("node-1").join(TOKEN_FILE))?;
+    let hash = Sha256::digest(token.trim());
+    fs::write(directory.join(ACCESS_FILE), format!("demo admin sha256:{hash:x}\n"))
 }
 
 /// The admin API of the first node.

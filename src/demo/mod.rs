@@ -116,9 +116,9 @@ Try these in another terminal, and watch the console:
   curl http://{http}/
   # Exceed the cluster-wide rate limit.
   curl -sI -H 'X-Api-Key: me' 'http://{http}/api/[1-30]' | grep ^HTTP
-  # Write a key, kill the cache's primary, and read the key from the new one.
+  # Write a key, kill the primary of the cache, and read the key from the new one.
   redis-cli -p {resp_port} set greeting hello
-  kill -9 {primary}
+  kill -9 {primary}; sleep 2
   redis-cli -p {resp_port} get greeting
 
 The job sync-rates fails once, so that you can retry it. Ctrl-C removes everything.

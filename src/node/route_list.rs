@@ -1,6 +1,6 @@
 //! The routing table in force, with the state of its endpoints, as the admin port shows it.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 
 use controlplane::admin::browse::{RoutePage, Search};
@@ -9,7 +9,7 @@ use controlplane::admin::loaded::{
 };
 use controlplane::stats::BackendHealth;
 use dataplane::proxy::{ActiveConfig, EndpointView};
-use routing::config::{BackendId, Protocol, RouteRow};
+use routing::config::{BackendId, Protocol, RouteRow, RuleId};
 
 /// What a generation routes where.
 pub(crate) fn of(served: &ActiveConfig) -> RouteList {
@@ -23,7 +23,7 @@ pub(crate) fn of(served: &ActiveConfig) -> RouteList {
 
 /// A page of the rows whose host, path, route or backend contains the text. Unhealthy ones come first.
 pub(crate) fn search(served: &ActiveConfig, search: &Search) -> RoutePage {
-    let (config, open) = (served.config(), open_circuits(served));
+    let config = served.config();
     let has_text = |name: &str| name.to_lowercase().contains(&search.text);
     let backends = |row: &RouteRow<'_>| config.rule(row.rule).weights().map(|(_, id)| id);
     let matches = |row: &RouteRow<'_>| {
@@ -32,13 +32,11 @@ pub(crate) fn search(served: &ActiveConfig, search: &Search) -> RoutePage {
             || has_text(config.rule(row.rule).route())
             || backends(row).flatten().any(|id| has_text(config.backend(id).name()))
     };
-    let is_unhealthy: Vec<bool> = (0..config.backends())
-        .map(|id| unhealthy_backend(served, BackendId(id), &open).is_some())
-        .collect();
+    let failing = unhealthy_backends(served);
     let (unhealthy, healthy): (Vec<_>, Vec<_>) = config
         .route_rows()
         .filter(matches)
-        .partition(|row| backends(row).any(|id| id.is_none_or(|id| is_unhealthy[id.0 as usize])));
+        .partition(|row| backends(row).any(|id| id.is_none_or(|id| failing.contains_key(&id.0))));
     let (total, unhealthy_count) = (unhealthy.len() + healthy.len(), unhealthy.len());
     let rows = unhealthy.into_iter().chain(healthy).skip(search.offset).take(search.limit);
     let routes = routes(served, rows);
@@ -52,30 +50,27 @@ pub(crate) fn search(served: &ActiveConfig, search: &Search) -> RoutePage {
     RoutePage { total, unhealthy: unhealthy_count, routes, circuit_breakers }
 }
 
-/// The names of the backends whose circuit breaker is open.
-pub(crate) fn open_circuits(served: &ActiveConfig) -> HashSet<&str> {
-    served.circuits().filter_map(|(name, is_open)| is_open.then_some(name)).collect()
-}
-
-/// The health of a backend, unless it has endpoints and all of them get requests.
-pub(crate) fn unhealthy_backend(
-    served: &ActiveConfig,
-    id: BackendId,
-    open_circuits: &HashSet<&str>,
-) -> Option<BackendHealth> {
-    let name = served.config().backend(id).name();
-    let (mut ready, mut endpoints) = (0, 0);
-    for endpoint in served.endpoints_of(id) {
-        endpoints += 1;
-        ready += usize::from(!endpoint.is_ejected && endpoint.failed_check.is_none());
-    }
-    let circuit_open = open_circuits.contains(name);
-    (circuit_open || ready < endpoints.max(1)).then(|| BackendHealth {
-        name: name.into(),
-        ready,
-        endpoints,
-        circuit_open,
-    })
+/// The backends of routes that have an open circuit breaker, no endpoints, or failing ones, by id.
+pub(crate) fn unhealthy_backends(served: &ActiveConfig) -> BTreeMap<u32, BackendHealth> {
+    let config = served.config();
+    let open: HashSet<_> =
+        served.circuits().filter_map(|(name, is_open)| is_open.then_some(name)).collect();
+    // A Service that only sidecars call has no endpoints on the node.
+    let rules = (0..config.rules()).map(|n| config.rule(RuleId(n)));
+    let routed: HashSet<u32> =
+        rules.flat_map(|rule| rule.weights()).filter_map(|(_, id)| Some(id?.0)).collect();
+    let health = |id: u32| {
+        let name = config.backend(BackendId(id)).name();
+        let (mut ready, mut endpoints) = (0, 0);
+        for endpoint in served.endpoints_of(BackendId(id)) {
+            endpoints += 1;
+            ready += usize::from(!endpoint.is_ejected && endpoint.failed_check.is_none());
+        }
+        let circuit_open = open.contains(name);
+        (circuit_open || ready < endpoints.max(1))
+            .then(|| (id, BackendHealth { name: name.into(), ready, endpoints, circuit_open }))
+    };
+    routed.into_iter().filter_map(health).collect()
 }
 
 fn routes<'a>(served: &ActiveConfig, rows: impl Iterator<Item = RouteRow<'a>>) -> Vec<Route> {

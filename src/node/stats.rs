@@ -13,7 +13,6 @@ use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
 use dataplane::telemetry::Stages;
 use hdrhistogram::Histogram;
-use routing::config::BackendId;
 
 use crate::node::reload::ConfigStats;
 use crate::node::{metrics, route_list};
@@ -61,15 +60,11 @@ impl StatsSource for NodeStatsSource {
         // First, since a shard updates its gauges when it responds.
         let stages: Vec<_> =
             self.shards.iter().map(|(shard, waker)| metrics::ask((shard, waker))).collect();
-        let served = self.served.subscribe();
-        let served = served.get();
-        let backends = (0..served.config().backends()).map(BackendId);
-        let open = route_list::open_circuits(served);
-        let unhealthy = backends.filter_map(|id| route_list::unhealthy_backend(served, id, &open));
+        let unhealthy = route_list::unhealthy_backends(self.served.subscribe().get());
         let mut stats = NodeStats {
             uptime_ms: self.started.elapsed().as_millis() as u64,
             certificates: self.config.certificate_expiries(),
-            unhealthy_backends: unhealthy.take(MAX_NAMED).collect(),
+            unhealthy_backends: unhealthy.into_values().take(MAX_NAMED).collect(),
             jobs_with_failures: self.jobs.jobs_with_failures(MAX_NAMED),
             ..NodeStats::default()
         };

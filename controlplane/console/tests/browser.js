@@ -49,6 +49,18 @@ function clickFor(target, result) {
   });
 }
 
+/** Has the cache log a command as slow, until the view shows `text`. */
+function showSlowCommand(text) {
+  const threshold = (micros) => `CONFIG SET slowlog-log-slower-than ${micros}\r\n`;
+  return eventually(async () => {
+    const [host, port] = demo.nodes[0].resp.split(":");
+    const socket = connect(port, host).resume();
+    socket.write(`${threshold(0)}GETDEL ${MARKUP}\r\n${threshold(-1)}QUIT\r\n`);
+    await once(socket, "close");
+    return card("Slow commands").getByText(text).first().isVisible();
+  });
+}
+
 async function signIn() {
   await button("Sign in").click();
   await page.getByLabel("Token").fill("wrong");
@@ -73,8 +85,8 @@ async function showsAllViews() {
   await card("Service graph").getByRole("link", { name: "storefront: 2 of 2 ready" }).waitFor();
   await page.keyboard.press("4");
   await seeRow("Nodes", /replica.*In sync/);
-  await seeRow("Slow commands", "SORT");
-  assert.doesNotMatch(await card("Slow commands").innerText(), /order-totals/, "arguments need a token");
+  await showSlowCommand("GETDEL");
+  assert.ok(!(await card("Slow commands").innerText()).includes(MARKUP), "arguments need a token");
   await page.keyboard.press("5");
   await see(card("Guarantee of per-api-key"), "at most");
   await see(card("Most rejected keys"), "need a token");
@@ -95,6 +107,7 @@ async function rendersUserDataAsText() {
   );
   await open("");
   await see(card("Problems"), "Backend nobody:80");
+  assert.doesNotMatch(await card("Problems").innerText(), /Backend inventory/, "no route of the nodes uses it");
   await open("routes");
   await seeRow("Routing table", MARKUP);
   for (const path of ["configuration?kind=Secret", "configuration/history"]) {
@@ -110,13 +123,7 @@ async function rendersUserDataAsText() {
     return card("Most rejected keys").getByText(MARKUP).isVisible();
   });
   await open("cache");
-  await eventually(async () => {
-    const [host, port] = demo.nodes[0].resp.split(":");
-    const socket = connect(port, host).resume();
-    socket.write(`SORT order-totals BY ${MARKUP}* LIMIT 0 1\r\nQUIT\r\n`);
-    await once(socket, "close");
-    return card("Slow commands").getByText(MARKUP).first().isVisible();
-  });
+  await showSlowCommand(`GETDEL ${MARKUP}`);
 }
 
 async function rollsBack() {

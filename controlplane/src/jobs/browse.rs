@@ -14,6 +14,8 @@ use super::{JobQueries, JobService, JobStatus, Jobs, Refused, RunStatus};
 const MAX_STEPS: usize = 200;
 /// Runs of one step in a graph. A job with items has several.
 const MAX_STEP_RUNS: usize = 100;
+/// Each query to another node's scheduler takes a connection.
+const PARALLEL_QUERIES: usize = 10;
 
 /// `GET /api/v1/jobs/search`
 #[derive(Debug, Serialize, JsonSchema)]
@@ -100,8 +102,10 @@ impl JobBrowser {
     /// The jobs with these names, as far as they exist.
     pub(crate) async fn by_names(&self, names: &[String]) -> Result<JobPage, Refused> {
         let mut jobs = Vec::new();
-        for found in join_all(names.iter().map(|name| self.queries.one_job(name))).await {
-            jobs.extend(empty_if_deleted(found)?);
+        for names in names.chunks(PARALLEL_QUERIES) {
+            for found in join_all(names.iter().map(|name| self.queries.one_job(name))).await {
+                jobs.extend(empty_if_deleted(found)?);
+            }
         }
         Ok(JobPage { stale: self.queries.staleness(), total: jobs.len(), jobs })
     }
@@ -118,11 +122,14 @@ impl JobBrowser {
         let browser = self.clone();
         let mut graph = blocking(move || browser.steps(job)).await?;
         let Some(selected) = selected else { return Ok(graph) };
-        let runs = graph.steps.iter().map(|step| self.queries.runs(Some(step.name.clone())));
-        let runs = join_all(runs).await;
-        for (step, runs) in graph.steps.iter_mut().zip(runs) {
-            let runs = empty_if_deleted(runs)?.into_iter();
-            step.runs = runs.filter(|it| is_same_start(it, selected)).take(MAX_STEP_RUNS).collect();
+        for steps in graph.steps.chunks_mut(PARALLEL_QUERIES) {
+            let runs =
+                join_all(steps.iter().map(|step| self.queries.runs(Some(step.name.clone())))).await;
+            for (step, runs) in steps.iter_mut().zip(runs) {
+                let runs = empty_if_deleted(runs)?.into_iter();
+                step.runs =
+                    runs.filter(|it| is_same_start(it, selected)).take(MAX_STEP_RUNS).collect();
+            }
         }
         Ok(graph)
     }

@@ -47,6 +47,27 @@ impl ListedDocument {
         Self::new(source, &canonical(Cow::Owned(document)))
     }
 
+    /// Its kind, namespace and name. This is much faster than [`Self::document`].
+    pub(crate) fn key(&self) -> Option<Key> {
+        #[derive(serde::Deserialize)]
+        struct Head {
+            kind: String,
+            metadata: Metadata,
+        }
+        #[derive(serde::Deserialize)]
+        struct Metadata {
+            namespace: Option<String>,
+            name: String,
+        }
+        let Head { kind, metadata } = serde_json::from_str(&self.text).ok()?;
+        let namespace = metadata.namespace.filter(|namespace| !namespace.is_empty());
+        Some(Key {
+            kind,
+            namespace: namespace.unwrap_or_else(|| "default".into()),
+            name: metadata.name,
+        })
+    }
+
     /// The document without its secrets.
     #[must_use]
     pub fn document(&self) -> Json {

@@ -129,13 +129,13 @@ impl ControlPlane {
         };
         let mut items = Vec::new();
         if self.read_only().is_some() {
-            let all = self.documents(|_| true).items.into_iter();
-            let found = all.filter(|it| count(&it.key.kind, &it.key.namespace, &it.key.name));
-            items.extend(found.map(|it| FoundDocument {
-                key: it.key,
-                revision: 0,
-                document: it.document,
-            }));
+            for listed in self.data_path.documents().iter() {
+                if let Some(key) =
+                    listed.key().filter(|key| count(&key.kind, &key.namespace, &key.name))
+                {
+                    items.push(FoundDocument { key, revision: 0, document: listed.document() });
+                }
+            }
             return DocumentPage { items, ..page };
         }
         let state = self.known();

@@ -94,7 +94,7 @@ export function History({ canRollBack }: { canRollBack: boolean }) {
                 <Table columns={["Revision", "Change", "#Time"]}>
                   {revisions.slice(offset, offset + REVISIONS_PER_PAGE).map((entry) => (
                     <tr key={entry.revision} class={entry.revision === selected ? "selected" : undefined}>
-                      <th scope="row">
+                      <th scope="row" class="nowrap">
                         <Link to={urlWith({ revision: entry.revision })}>Revision {entry.revision}</Link>{" "}
                         {entry.revision === latest && <Badge tone="info">current</Badge>}
                       </th>

@@ -40,6 +40,7 @@ function Endpoints({ endpoints }: { endpoints: Endpoint[] }) {
 }
 
 function Match({ route }: { route: Route }) {
+  const target = (route.host === "*" ? "" : route.host) + (route.protocol === "tcp" ? "" : route.path);
   const conditions = [
     route.listener ?? "port is closed",
     route.protocol === "tcp" ? "TCP" : route.pathType,
@@ -49,10 +50,7 @@ function Match({ route }: { route: Route }) {
   ];
   return (
     <>
-      <span class="mono">
-        <span class={route.host === "*" ? "muted" : undefined}>{route.host}</span>
-        {route.protocol !== "tcp" && route.path}
-      </span>
+      <span class="mono">{target || "all connections"}</span>
       <small class="muted">{conditions.filter(Boolean).join(" · ")}</small>
     </>
   );

@@ -46,7 +46,7 @@ function serviceNode(name: string, instances: Instances, search: string): GraphN
   const node = { id: name, title: label(name), selected, link: viewUrl("services", { q: selected ? "" : name }) };
   const counts = instances.get(name);
   if (name === GATEWAY) return { ...node, tone: "info", detail: "routes of the nodes" };
-  if (!counts) return { ...node, tone: "neutral", detail: "no instances" };
+  if (!counts) return { ...node, tone: "neutral", detail: "no sidecars" };
   const partly = counts.ready > 0 ? "warn" : "bad";
   return { ...node, tone: counts.ready === counts.all ? "good" : partly, detail: `${counts.ready} of ${counts.all} ready` };
 }
