@@ -30,7 +30,7 @@ function plotOptions(spec: ChartSpec, width: number, onCursor: (index?: number) 
   return {
     width,
     height: HEIGHT,
-    padding: [10, 18, 0, 0],
+    padding: [10, 26, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false }, sync: { key: "rates" } },
     hooks: { setCursor: [(plot) => onCursor(plot.cursor.idx ?? undefined)] },

@@ -52,7 +52,7 @@ function SignInForm({ onSignedIn }: { onSignedIn?: () => void }) {
   return (
     <Dialog title="Sign in" submitLabel="Sign in" canSubmit={text.trim() !== ""} onSubmit={submit} onClose={close}>
       <p>
-        Use a token from <code>--admin-access</code>, or the node's own token from this file:
+        Use a token from <code>--admin-access</code>, or the one in this file on the node:
       </p>
       <pre class="snippet">{tokenFile}</pre>
       <label>

@@ -22,15 +22,16 @@ export function certificateTone(expiresAtMs: number): "good" | "warn" | "bad" {
   return left < CERTIFICATE_WARNING_MS ? "warn" : "good";
 }
 
-/** Why a node is missing, if it is. */
-export function outageOf(node: NodeStatus, { stats }: Cluster): string | undefined {
-  return node.silent ?? (stats.nodes[node.name] === null ? "does not respond" : undefined);
+/** One sign alone is not enough: an older release sends no statistics, and without a leader all others are silent. */
+export function isDown(node: NodeStatus, { stats }: Cluster): boolean {
+  return node.silent !== undefined && !stats.nodes[node.name];
 }
 
 function* nodeProblems(node: NodeStatus, cluster: Cluster): Generator<Problem> {
   const subject = nodeLabel(node.name);
-  const outage = outageOf(node, cluster);
-  if (outage) yield { tone: "bad", subject, text: outage };
+  if (isDown(node, cluster)) yield { tone: "bad", subject, text: `does not respond (${node.silent})` };
+  else if (!cluster.stats.nodes[node.name]) yield { tone: "warn", subject, text: "sends no statistics" };
+  else if (node.silent && !cluster.status.stale) yield { tone: "warn", subject, text: node.silent };
   if (node.refused) {
     const [revision, reason] = node.refused;
     yield { tone: "bad", subject, text: `has rejected revision ${revision}: ${reason}` };

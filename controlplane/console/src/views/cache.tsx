@@ -44,7 +44,7 @@ function State({ cache }: { cache: CacheStatus }) {
 function NodeRow({ node, stats }: { node: NodeStatus; stats?: NodeStats | null }) {
   const { cache } = node;
   const used = stats?.cache.usedBytes;
-  const unreplicated = stats ? <Badge tone="good">Serving</Badge> : <Badge tone="bad">Down</Badge>;
+  const unreplicated = stats ? <Badge tone="good">Serving</Badge> : <Badge tone="bad">No response</Badge>;
   return (
     <tr>
       <th scope="row">{nodeLabel(node.name)}</th>

@@ -6,7 +6,7 @@ import { Badge, Card, Meter, Notice, PageHeader, Table } from "../components/bas
 import { Chart, type ChartSpec } from "../components/chart";
 import { duration, millis, nodeLabel, orUnknown, percent, plural, rate, UNKNOWN } from "../format";
 import type { Cluster } from "../model/cluster";
-import { outageOf, problemsOf } from "../model/problems";
+import { isDown, problemsOf } from "../model/problems";
 import { Link, withQuery } from "../router";
 
 const MAX_PROBLEMS = 12;
@@ -94,14 +94,14 @@ function ShardLoad({ loads }: { loads?: number[] }) {
 }
 
 function NodeRow({ node, cluster }: { node: NodeStatus; cluster: Cluster }) {
-  const hasFaults = node.refused || node.failures?.length || node.faults?.length;
+  const hasFaults = node.refused || node.failures?.length || node.faults?.length || !cluster.stats.nodes[node.name];
   const up = hasFaults ? <Badge tone="warn">Degraded</Badge> : <Badge tone="good">Up</Badge>;
   return (
     <tr>
       <th scope="row">
         {nodeLabel(node.name)} <span class="muted mono">{node.address}</span>
       </th>
-      <td>{outageOf(node, cluster) ? <Badge tone="bad">Down</Badge> : up}</td>
+      <td>{isDown(node, cluster) ? <Badge tone="bad">Down</Badge> : up}</td>
       <td>
         <span class="row">
           <Badge tone={node.role === "leader" ? "info" : "neutral"}>{node.role}</Badge>
@@ -120,11 +120,11 @@ function NodeRow({ node, cluster }: { node: NodeStatus; cluster: Cluster }) {
 
 export function Overview({ cluster }: { cluster: Cluster }) {
   const { nodes, revision } = cluster.status;
-  const isDown = (node: NodeStatus) => Number(outageOf(node, cluster) !== undefined);
-  const up = nodes.filter((node) => !isDown(node)).length;
+  const down = nodes.filter((node) => isDown(node, cluster));
+  const up = nodes.filter((node) => !isDown(node, cluster));
   return (
     <>
-      <PageHeader title="Overview" subtitle={`${up} of ${plural(nodes.length, "node")} up · revision ${revision}`} />
+      <PageHeader title="Overview" subtitle={`${up.length} of ${plural(nodes.length, "node")} up · revision ${revision}`} />
       <Problems cluster={cluster} />
       <div class="grid">
         {CHARTS.map((spec) => (
@@ -133,11 +133,9 @@ export function Overview({ cluster }: { cluster: Cluster }) {
       </div>
       <Card title="Nodes">
         <Table columns={["Node", "State", "Control plane", "Cache", "Shard load", "#Revision", "#Uptime"]}>
-          {nodes
-            .toSorted((one, other) => isDown(other) - isDown(one))
-            .map((node) => (
-              <NodeRow key={node.name} node={node} cluster={cluster} />
-            ))}
+          {[...down, ...up].map((node) => (
+            <NodeRow key={node.name} node={node} cluster={cluster} />
+          ))}
         </Table>
       </Card>
     </>
