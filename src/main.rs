@@ -9,6 +9,7 @@ mod node;
 mod reference;
 mod sidecar;
 mod stdout;
+mod worker;
 
 use std::process::ExitCode;
 
@@ -27,6 +28,7 @@ fn main() -> ExitCode {
         args::Command::DemoChild(options) => {
             demo::run_child(&options).map_err(|error| error.to_string())
         }
+        args::Command::Worker(options) => return run_worker(&options),
         args::Command::Intercept(options) => sidecar::intercept::run(&options),
         args::Command::Validate { files, flagged } => config::validate([flagged, files].concat()),
         args::Command::Explain { what } => config::explain(what.as_deref()),
@@ -38,6 +40,7 @@ fn main() -> ExitCode {
         args::Command::Audit(options) => client::audit(&options),
         args::Command::Rollback(options) => client::rollback(&options),
         args::Command::Status(options) => client::status(&options),
+        args::Command::Upgrade(options) => return client::upgrade(&options),
         args::Command::Cluster(options) => client::cluster(&options),
         args::Command::Certificate(options) => client::certificate(&options),
         args::Command::Limit(options) => client::limit(&options),
@@ -78,6 +81,18 @@ fn run_sidecar(options: &sidecar::options::SidecarOptions) -> ExitCode {
     dataplane::trim::limit_free_memory();
     let log = logging::start(&options.log);
     exit_code(sidecar::run(options, &log), |message| {
+        log.flush();
+        match options.log.format {
+            LogFormat::Text => eprintln!("corelane: {message}"),
+            LogFormat::Json => tracing::error!("{message}"),
+        }
+    })
+}
+
+fn run_worker(options: &worker::WorkerOptions) -> ExitCode {
+    let log = logging::start(&options.log);
+    let ended = worker::run(options).map_err(|error| error.to_string());
+    exit_code(ended, |message| {
         log.flush();
         match options.log.format {
             LogFormat::Text => eprintln!("corelane: {message}"),

@@ -15,6 +15,7 @@ mod encoding;
 mod example;
 mod http_client;
 mod instance_guard;
+mod job_context;
 pub mod jobs;
 pub mod light;
 mod load;
@@ -37,7 +38,7 @@ mod short_text;
 pub mod suggest;
 pub mod table;
 
-pub use cluster::{ClusterState, DataPlane, Join, PeerAddress, PeerPort, stats};
+pub use cluster::{ClusterState, DataPlane, Discovery, Join, PeerAddress, PeerPort, stats};
 pub use compile::{BackendTls, ListenerCertificate};
 pub use compiler::Compiler;
 pub use example::Example;

@@ -46,20 +46,32 @@ pub(crate) fn own_listeners(listeners: &Listeners) -> OwnListeners {
     OwnListeners { default: listeners.for_names(), all: listeners.bound().collect() }
 }
 
+/// The whole capacity of this machine.
+pub(crate) fn machine_offer() -> Offer {
+    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
+    Offer {
+        commands: COMMANDS,
+        requests: REQUESTS,
+        cpu: cores * 1_000,
+        memory: container_memory().unwrap_or_else(machine_memory),
+        containers: jobs::find_container_engine().is_some(),
+        ..Offer::default()
+    }
+}
+
 /// What this node offers to jobs: all that the machine has, unless flags say otherwise.
 fn offer(options: &ServeOptions) -> Offer {
-    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
-    let memory = container_memory().unwrap_or_else(machine_memory);
+    let machine = machine_offer();
     Offer {
         commands: match (options.worker, options.worker_dry_run) {
             (false, _) => 0,
             (true, false) => COMMANDS,
             (true, true) => COMMANDS_DRY,
         },
-        requests: REQUESTS,
-        cpu: options.worker_cpu.unwrap_or(cores * 1_000),
-        memory: options.worker_memory.unwrap_or(memory),
+        cpu: options.worker_cpu.unwrap_or(machine.cpu),
+        memory: options.worker_memory.unwrap_or(machine.memory),
         labels: options.worker_label.iter().cloned().collect(),
+        ..machine
     }
 }
 
@@ -92,7 +104,7 @@ impl Jobs {
             if is_ending {
                 since.get_or_init(Instant::now);
             }
-            is_ending
+            since.get().is_some()
         };
         let service = JobService::new(ServiceOptions {
             directory: directory.map(|path| path.join(jobs::FOLDER)),
@@ -114,8 +126,15 @@ impl Jobs {
         Ok(Self { service: Arc::new(service), token, node: node.clone(), patience, ending })
     }
 
+    /// Starts no further run, and gives running ones as long as a shutdown would.
+    pub(crate) fn close_for_upgrade(&self) {
+        let since = *self.ending.get_or_init(Instant::now);
+        let is_forced = || self.node.iter().any(|shard| shard.run_state() == RunState::Stop);
+        self.service.close(|| !is_forced() && since.elapsed() < self.patience);
+    }
+
     /// The shards have ended: lets runs end, too, and then ends them.
-    pub(crate) fn close(self) {
+    pub(crate) fn close(&self) {
         let since = *self.ending.get_or_init(Instant::now);
         let is_asked = || self.node.iter().all(|shard| shard.run_state() == RunState::Drain);
         self.service.close(|| is_asked() && since.elapsed() < self.patience);

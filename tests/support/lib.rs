@@ -23,6 +23,7 @@ pub mod http_load;
 pub mod http_node;
 pub mod http_peers;
 pub mod http_server;
+pub mod light_worker;
 pub mod machines;
 pub mod node;
 pub mod peer;
@@ -37,6 +38,7 @@ pub mod stall;
 pub mod strict_http_reader;
 pub mod tcp_server;
 pub mod tools;
+pub mod upgrade;
 
 pub use base::rng;
 pub use client::Client;

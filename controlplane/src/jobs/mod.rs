@@ -15,40 +15,60 @@ mod finished_spans;
 mod import;
 mod job_record;
 mod job_state;
+mod light;
 mod local_copy;
+mod notifications;
 mod outbox;
 mod protocol;
 mod queries;
+mod question;
 mod replication;
 mod results;
+mod run_result;
 mod scheduler;
+mod secrets;
 mod service;
+mod sessions;
 mod state;
+mod submissions;
+mod transport;
 mod worker;
 
 pub use crate::roster::Jobs;
-pub use api::{JobAnswer, JobList, JobRefusal, JobRequest, OutputPart, RunList, WorkerList};
+pub use api::{
+    JobAnswer, JobList, JobRefusal, JobRequest, OutputPart, PoolList, RunList, WorkerList,
+};
 pub(crate) use browse::{JobBrowser, JobGraph, JobPage};
 pub use finished_spans::FinishedSpans;
 pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
 pub use job_state::Figures;
-pub(crate) use protocol::Refused;
+pub use light::{LightWorker, LightWorkerError, LightWorkerOptions, StopHandle, simulate_workers};
+pub(crate) use light::{WorkerGateway, WorkerToken};
+pub use notifications::{Alert, Incident, Notification, NotificationChange, Notifications};
+pub use protocol::AttemptResult;
 pub(crate) use queries::JobQueries;
+pub(crate) use question::Refused;
 pub use replication::leave::FOLDER;
 pub(crate) use replication::leave::take_jobs_along;
 pub use replication::log::{Log, LogError};
 pub use replication::log_file::{LogFile, LogFileError};
+pub use run_result::RunResult;
+pub use scheduler::PoolStatus;
+pub(crate) use scheduler::RunFilter;
 pub use scheduler::{
     Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler,
-    WorkerStatus,
+    UnknownWorker, WorkerStatus,
 };
+pub use secrets::SecretValues;
 pub(crate) use service::Membership;
 pub use service::{JobService, ServiceOptions};
 pub use state::{
     Cause, Change, Destination, DroppedRun, Ending, FencingToken, JobRecord, JobRuns, Part, Phase,
     Run, RunId, State, Tries, WorkerId,
 };
+pub use submissions::Submission;
 pub(crate) use worker::refused_user;
 pub use worker::{
-    LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, memory_limit, reap,
+    LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, find_container_engine,
+    memory_limit, reap,
 };

@@ -15,6 +15,7 @@ use super::registrar::Registrar;
 use super::session;
 use crate::cluster::member::{Member, lock};
 use crate::cluster::workload;
+use crate::jobs::WorkerGateway;
 use crate::mesh::Common;
 use crate::runtime::start_runtime;
 
@@ -34,6 +35,7 @@ pub(super) struct LightServer {
     pub(super) member: Arc<Member>,
     pub(super) catalog: watch::Sender<Arc<Catalog>>,
     pub(super) registrar: Registrar,
+    pub(super) workers: WorkerGateway,
     connections: Arc<Semaphore>,
     acceptor: Mutex<Option<CachedAcceptor>>,
     /// Started on first use, so that a cluster without light members has no further thread.
@@ -48,12 +50,13 @@ struct CachedAcceptor {
 
 /// Takes the connections of light members from the peer port, and starts all tasks of the mesh once
 /// the cluster uses it.
-pub(in crate::cluster) fn start(runtime: &Handle, member: &Arc<Member>) {
+pub(in crate::cluster) fn start(runtime: &Handle, member: &Arc<Member>, workers: WorkerGateway) {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let server = Arc::new(LightServer {
         member: member.clone(),
         catalog: watch::Sender::default(),
         registrar: Registrar::default(),
+        workers,
         connections: Arc::new(Semaphore::new(MAX_CONNECTIONS.min(descriptors / 2) as usize)),
         acceptor: Mutex::default(),
         runtime: OnceLock::new(),
@@ -77,12 +80,12 @@ impl LightServer {
         let Ok(permit) = self.connections.clone().try_acquire_owned() else { return };
         let Some(runtime) = self.runtime() else { return };
         let server = self.clone();
-        runtime.spawn(async move {
+        runtime.spawn(self.member.endpoint.until_closed(async move {
             if let Err(error) = session::serve(&server, socket).await {
                 tracing::debug!(%error, "a connection of a light member has ended");
             }
             drop(permit);
-        });
+        }));
     }
 
     fn runtime(self: &Arc<Self>) -> Option<&Handle> {
@@ -91,7 +94,7 @@ impl LightServer {
                 .inspect_err(|error| tracing::error!("no thread for light members: {error}"))
                 .ok()?;
             let server = self.clone();
-            runtime.spawn(async move {
+            runtime.spawn(self.member.endpoint.until_closed(async move {
                 let _ = rustix::process::nice(NICE);
                 tokio::join!(
                     server.follow_state(),
@@ -100,7 +103,7 @@ impl LightServer {
                     server.poll_remotes(),
                     server.serve_data_plane(),
                 );
-            });
+            }));
             Some(runtime)
         };
         self.runtime.get_or_init(start).as_ref()

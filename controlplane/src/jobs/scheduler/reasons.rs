@@ -10,30 +10,31 @@ use super::Scheduler;
 use super::missed::is_new;
 use super::workers::{Need, Offer, kind};
 use crate::jobs::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
-use crate::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns};
+use crate::resources::listed::masked_variables;
+use crate::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Variables};
 
 /// A clock that goes back further is told of.
 const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
 
 /// Why commands do not run.
-pub(in crate::jobs) const NO_WORKER: &str =
-    "no node runs commands: start one with --worker (`corelane serve --worker`)";
+pub(in crate::jobs) const NO_WORKER: &str = "no node runs commands: start one with --worker (`corelane serve --worker`), or add a `corelane worker`";
 
-/// A job as people and programs see it.
+/// The status of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[derive(schemars::JsonSchema)]
 pub struct JobStatus {
-    /// Its name.
+    /// The name, such as `backup`, or `ops/backup` in the namespace ops.
     pub name: String,
-    /// When it is due; none where it follows others.
+    /// The schedule; null for a dependent job, and for one that runs only on request.
     pub schedule: Option<String>,
-    /// Whose clock counts.
+    /// The time zone of the schedule.
     pub time_zone: String,
-    /// Jobs that it follows.
+    /// The jobs in `dependsOn`.
     pub depends_on: Vec<String>,
-    /// `Scheduled`, `Paused`, `Suspended` or `Finished`.
+    /// `Scheduled`, `OnRequest`, `Paused`, `Suspended` or `Finished`.
     pub state: String,
-    /// When it is due next.
+    /// The time of the next run.
     pub next: Option<String>,
     /// Runs that have not ended.
     pub active: usize,
@@ -44,30 +45,35 @@ pub struct JobStatus {
     pub last_items: BTreeMap<String, usize>,
     /// Why a run has not started, if there is something to say.
     pub reason: Option<String>,
+    /// The parameters with their defaults. Values whose names look like secrets are masked.
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    pub parameters: Variables,
 }
 
-/// A run as people and programs see it.
+/// The status of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[derive(schemars::JsonSchema)]
 pub struct RunStatus {
-    /// Its number.
+    /// The number of the run.
     pub run: u64,
-    /// Whose.
+    /// The name of the job.
     pub job: String,
-    /// The instant that names it.
+    /// The scheduled time, or the time of the request.
     pub scheduled: String,
     /// `schedule`, `request`, `backfill` or `after N`, the first run of its graph.
     pub cause: String,
-    /// `Waiting`, `Running`, or how it ended.
+    /// `Waiting`, `Running`, `Ending`, `Succeeded`, `Failed`, `TimedOut`, `Cancelled`, `Unknown`, `Skipped` or
+    /// `UpstreamFailed`.
     pub state: String,
-    /// How often it was begun.
+    /// The number of attempts.
     pub tries: u32,
-    /// When it was begun first.
+    /// The start of the first attempt.
     pub started: Option<String>,
     /// When its latest try began, if that was not the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_started: Option<String>,
-    /// When it ended.
+    /// The end of the run.
     pub ended: Option<String>,
     /// How long after its instant, and the jitter of its job, it began, in milliseconds.
     pub late_ms: Option<i64>,
@@ -78,18 +84,25 @@ pub struct RunStatus {
     /// The node that has, or had, its latest try; none where a node is alone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<u64>,
-    /// What it is about, where its job has several runs at an instant.
+    /// The item, for a job with `withItems`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub item: Option<String>,
+    /// The parameters that the request has set. Values whose names look like secrets are masked.
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    pub parameters: Variables,
+    /// The values that the run passes to its dependents, masked in the same way.
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    pub values: Variables,
 }
 
 /// A worker as people and programs see it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[derive(schemars::JsonSchema)]
 pub struct WorkerStatus {
     /// Its node; 0 for one that is alone.
     pub node: u64,
-    /// `Ready`, `Drained`, `Ending` or `Silent`.
+    /// `Ready`, `Cordoned`, `Drained`, `Ending` or `Silent`.
     pub state: String,
     /// Tries that it has.
     pub running: u32,
@@ -139,14 +152,16 @@ impl Scheduler {
     pub fn worker_list(&self) -> Vec<WorkerStatus> {
         let drained = self.state.drained();
         let silent = self.unconfirmed.keys().chain(drained);
-        let silent = silent.filter(|id| !self.workers.0.contains_key(id));
-        let mut ids: Vec<WorkerId> = self.workers.0.keys().chain(silent).copied().collect();
+        // A light worker that is gone may never return. It stays closed if it does.
+        let silent = silent.filter(|id| !id.is_light() || self.unconfirmed.contains_key(id));
+        let mut ids: Vec<WorkerId> = self.workers.ids().chain(silent.copied()).collect();
         ids.sort_unstable();
         ids.dedup();
         let status = |id: WorkerId| {
-            let worker = self.workers.0.get(&id).cloned();
+            let worker = self.workers.get(id).cloned();
             let state = match &worker {
                 None => "Silent",
+                Some(_) if self.state.is_cordoned(id) => "Cordoned",
                 Some(_) if drained.contains(&id) => "Drained",
                 Some(worker) if worker.is_closed => "Ending",
                 Some(_) => "Ready",
@@ -174,6 +189,7 @@ impl Scheduler {
         let state = match () {
             () if job.paused => "Paused",
             () if spec.suspended => "Suspended",
+            () if !is_due && spec.depends_on.is_empty() => "OnRequest",
             () if is_due && next.is_none() => "Finished",
             () => "Scheduled",
         };
@@ -196,11 +212,12 @@ impl Scheduler {
             last: last.map(|(id, run)| self.run_status(id, run)),
             last_items,
             reason: self.reason(spec, &job),
+            parameters: masked_variables(&spec.parameters),
         })
     }
 
     /// Why runs of a job do not start, or the latest one never did.
-    fn reason(&self, spec: &JobSpec, job: &JobRecord) -> Option<String> {
+    pub(super) fn reason(&self, spec: &JobSpec, job: &JobRecord) -> Option<String> {
         let (name, runs) = (&spec.name, self.state.runs_of(&spec.name));
         if !self.workers.can(kind(spec)) {
             return Some(NO_WORKER.into());
@@ -260,7 +277,7 @@ impl Scheduler {
         })
     }
 
-    fn why_waiting(&self, id: RunId, run: &Run) -> String {
+    pub(super) fn why_waiting(&self, id: RunId, run: &Run) -> String {
         let Some((known, job)) = self.known(&run.job).zip(self.state.job(&run.job)) else {
             return String::new();
         };
@@ -289,13 +306,13 @@ impl Scheduler {
                 format!("try {} comes at {at}: {}", run.failures + 1, run.detail)
             }
             _ => {
-                let why = self.workers.why_full(&Need::of(spec), spec.placement.priority);
-                why.unwrap_or_else(|| "it starts now".into())
+                let why = self.workers.why_full(&Need::of(spec, run), spec.placement.priority);
+                self.why_without_slot(id, run).or(why).unwrap_or_else(|| "it starts now".into())
             }
         }
     }
 
-    fn run_status(&self, id: RunId, run: &Run) -> RunStatus {
+    pub(super) fn run_status(&self, id: RunId, run: &Run) -> RunStatus {
         let (ended, detail) = match run.phase {
             Phase::Waiting(_) => (None, self.why_waiting(id, run)),
             Phase::Running if run.cancelled => (None, run.detail.clone()),
@@ -333,12 +350,14 @@ impl Scheduler {
             detail,
             node: Some(run.worker().0).filter(|node| *node > 0),
             item: run.part.as_ref().map(|part| part.item.clone()),
+            parameters: masked_variables(&run.parameters),
+            values: run.result.as_ref().map(|it| masked_variables(&it.values)).unwrap_or_default(),
         }
     }
 }
 
 /// See [`RunStatus::state`].
-fn state_name(run: &Run) -> String {
+pub(super) fn state_name(run: &Run) -> String {
     match run.phase {
         Phase::Waiting(_) => "Waiting".into(),
         Phase::Running if run.cancelled => "Ending".into(),

@@ -1,0 +1,53 @@
+//! Light workers: `corelane worker` processes that only dial out and hold no replicated state.
+//!
+//! ```text
+//! process --two connections--> gateway of any node --relay, in batches--> scheduler
+//! ```
+//! They speak the same protocol as the workers of nodes. The gateway derives a worker's number from
+//! its token, and enforces the token's scope.
+
+mod data_dir;
+mod gateway;
+mod output;
+mod process;
+mod relay;
+mod simulation;
+mod transport;
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::protocol::Channel;
+use super::state::WorkerId;
+
+pub(crate) use gateway::{WorkerGateway, WorkerToken};
+pub use process::{LightWorker, LightWorkerError, LightWorkerOptions, StopHandle};
+pub(super) use relay::Relay;
+pub use simulation::simulate_workers;
+
+/// The body of each call of a light worker.
+#[derive(Serialize, Deserialize)]
+struct Envelope<T> {
+    /// A random number that only this worker knows. It outlives a restart with a data directory.
+    key: u64,
+    /// The [`checksum`] of the nodes that the worker knows.
+    nodes: u32,
+    message: T,
+}
+
+/// The response to a light worker's heartbeat.
+#[derive(Serialize, Deserialize)]
+struct HeartbeatResponse {
+    worker: WorkerId,
+    channel: Channel,
+    /// The node's `--worker-timeout`.
+    timeout: Duration,
+    /// The peer ports of all nodes, if the worker's list is outdated.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    nodes: Vec<String>,
+}
+
+fn checksum(nodes: &[String]) -> u32 {
+    nodes.iter().fold(0, |sum, node| crc32c::crc32c_append(sum, node.as_bytes()))
+}
