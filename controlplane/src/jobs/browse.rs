@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::job_state::{JobState, lock};
-use super::{JobQueries, JobService, JobStatus, Jobs, Refused, RunStatus};
+use super::{JobQueries, JobService, JobStatus, Jobs, Refused, RunFilter, RunStatus};
 
 /// Steps in one graph. Those nearest to the job are kept.
 const MAX_STEPS: usize = 200;
@@ -26,7 +26,6 @@ pub(crate) struct JobPage {
     /// The number of jobs that match.
     total: usize,
     /// The jobs on the page, by name.
-    #[schemars(with = "Vec<serde_json::Value>")]
     jobs: Vec<JobStatus>,
 }
 
@@ -45,7 +44,6 @@ struct Step {
     name: String,
     depends_on: Vec<String>,
     /// The step's runs in the requested run of the graph.
-    #[schemars(with = "Vec<serde_json::Value>")]
     runs: Vec<RunStatus>,
 }
 
@@ -90,10 +88,17 @@ impl JobBrowser {
         limit: usize,
     ) -> Result<JobPage, Refused> {
         let jobs = self.state.documents().jobs;
+        if text.is_empty() {
+            // Consecutive jobs need only one query.
+            let total = jobs.len();
+            let previous = move || jobs.names_after("").take(offset).last().map(str::to_owned);
+            let jobs = self.queries.job_page(blocking(previous).await?, limit).await?;
+            return Ok(JobPage { stale: self.queries.staleness(), total, jobs });
+        }
         let (names, total) = blocking(move || {
             let matches = || jobs.names_after("").filter(|name| name.contains(&text));
             let names: Vec<_> = matches().skip(offset).take(limit).map(str::to_owned).collect();
-            (names, if text.is_empty() { jobs.len() } else { matches().count() })
+            (names, matches().count())
         })
         .await?;
         Ok(JobPage { total, ..self.by_names(&names).await? })
@@ -117,18 +122,22 @@ impl JobBrowser {
         run: Option<u64>,
     ) -> Result<JobGraph, Refused> {
         let job = job.strip_prefix("default/").unwrap_or(job).to_owned();
-        let own_runs = self.queries.runs(Some(job.clone())).await?;
-        let selected = own_runs.iter().find(|it| run.is_none_or(|run| run == it.run));
+        let own = RunFilter { job: Some(job.clone()), run, limit: 1, ..RunFilter::default() };
+        let selected = self.queries.run_page(own).await?.runs.first().map(|run| run.run);
         let browser = self.clone();
         let mut graph = blocking(move || browser.steps(job)).await?;
-        let Some(selected) = selected else { return Ok(graph) };
+        if selected.is_none() {
+            return Ok(graph);
+        }
+        // By step, since a busy cluster has many other runs between those of one graph.
+        let runs_of = |step: &Step| {
+            let (job, limit) = (Some(step.name.clone()), MAX_STEP_RUNS);
+            self.queries.run_page(RunFilter { job, graph: selected, limit, ..RunFilter::default() })
+        };
         for steps in graph.steps.chunks_mut(PARALLEL_QUERIES) {
-            let runs =
-                join_all(steps.iter().map(|step| self.queries.runs(Some(step.name.clone())))).await;
-            for (step, runs) in steps.iter_mut().zip(runs) {
-                let runs = empty_if_deleted(runs)?.into_iter();
-                step.runs =
-                    runs.filter(|it| is_same_start(it, selected)).take(MAX_STEP_RUNS).collect();
+            let pages = join_all(steps.iter().map(runs_of)).await;
+            for (step, page) in steps.iter_mut().zip(pages) {
+                step.runs = empty_if_deleted(page.map(|page| page.runs))?;
             }
         }
         Ok(graph)
@@ -161,15 +170,6 @@ fn empty_if_deleted<T>(found: Result<Vec<T>, Refused>) -> Result<Vec<T>, Refused
         Err(Refused { status: 404, .. }) => Ok(Vec::new()),
         found => found,
     }
-}
-
-/// Whether two runs belong to one run of a graph. All its steps and items have one scheduled time.
-fn is_same_start(one: &RunStatus, other: &RunStatus) -> bool {
-    let first = |run: &RunStatus| {
-        run.cause.strip_prefix("after ").and_then(|first| first.parse().ok()).unwrap_or(run.run)
-    };
-    first(one) == first(other)
-        || (one.item.is_some() || other.item.is_some()) && one.scheduled == other.scheduled
 }
 
 fn neighbours(jobs: &Jobs) -> Neighbours {

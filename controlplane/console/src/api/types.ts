@@ -173,6 +173,7 @@ export interface Run {
   detail: string;
   node?: number;
   item?: string;
+  parameters?: Record<string, string>;
 }
 
 export interface JobGraph {
@@ -185,6 +186,7 @@ export interface OutputPart {
   next: number;
   isWhole: boolean;
   leftOut?: number;
+  onlyTail?: string;
 }
 
 export type JobRequest = { run: string } | { pause: string } | { resume: string } | { again: number } | { cancel: number };

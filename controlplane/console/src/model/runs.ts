@@ -14,9 +14,9 @@ export function runTone(run: Run): Tone {
   return run.state === "UpstreamFailed" ? "warn" : "neutral";
 }
 
-/** As in `Timed out`. */
-export function stateLabel(run: Run): string {
-  return run.state.replaceAll(/\B[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`);
+/** The state of a run or a job, as in `Timed out`. */
+export function stateLabel({ state }: { state: string }): string {
+  return state.replaceAll(/\B[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`);
 }
 
 /** The run that stands for all items of a step: an active one, or else a failed one. */

@@ -17,7 +17,7 @@ export function triggerOf({ schedule, dependsOn }: Job): string {
 export function JobState({ job }: { job: Job }) {
   return (
     <Badge tone={job.state === "Paused" || job.state === "Suspended" ? "warn" : "neutral"} title={job.reason ?? undefined}>
-      {job.state}
+      {stateLabel(job)}
     </Badge>
   );
 }

@@ -5,7 +5,7 @@ import { type ApiError, request } from "../api/client";
 import { POLL_INTERVAL_MS, repeat } from "../api/poll";
 import type { OutputPart, Run } from "../api/types";
 import { Card, Empty, Notice } from "../components/basics";
-import { bytes, nodeLabel } from "../format";
+import { bytes } from "../format";
 import { isActive } from "../model/runs";
 import { withQuery } from "../router";
 
@@ -20,6 +20,7 @@ interface Log {
   isCut: boolean;
   isWhole: boolean;
   leftOut?: number;
+  onlyTail?: string;
   error?: string;
 }
 
@@ -34,7 +35,7 @@ function useLog(run: number, attempt: number): Log {
         setLog((old) => {
           const text = old.text + part.text;
           const isCut = old.isCut || text.length > MAX_LENGTH;
-          return { text: text.slice(-MAX_LENGTH), isCut, isWhole: part.isWhole, leftOut: part.leftOut };
+          return { text: text.slice(-MAX_LENGTH), isCut, isWhole: part.isWhole, leftOut: part.leftOut, onlyTail: part.onlyTail };
         });
         if (part.isWhole) return undefined;
         // A long part is probably not the last one.
@@ -61,6 +62,7 @@ function AttemptOutput({ run, attempt }: { run: number; attempt: number }) {
   return (
     <>
       {log.error && <Notice tone="warn">Cannot read the output: {log.error}</Notice>}
+      {log.onlyTail && <Notice tone="warn">Only the end is available: {log.onlyTail}</Notice>}
       {log.isCut && <Notice tone="neutral">This is the end of the output. corelane job logs {run} prints more.</Notice>}
       {log.leftOut !== undefined && <Notice tone="warn">The node has not stored {bytes(log.leftOut)} of the output.</Notice>}
       <pre class="code log" ref={element} role="log" tabIndex={0} onScroll={onScroll}>
@@ -91,7 +93,8 @@ export function Output({ run }: { run: Run }) {
       )}
     </>
   );
-  const facts = [run.detail, run.node && nodeLabel(run.node), `scheduled for ${new Date(run.scheduled).toLocaleString()}`];
+  const parameters = Object.entries(run.parameters ?? {}).map(([name, value]) => `${name}=${value}`);
+  const facts = [run.detail, run.node && `worker ${run.node}`, run.scheduled.replace(/\.\d+/, ""), ...parameters];
   return (
     <Card title={`Output of run ${run.run}`} aside={aside}>
       {run.tries > 0 ? <AttemptOutput key={attempt} run={run.run} attempt={attempt} /> : <Empty title="The run has not started" />}

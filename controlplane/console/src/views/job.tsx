@@ -11,6 +11,7 @@ import { JobActions, JobState, RunActions, RunState, triggerOf } from "./job-con
 import { Output } from "./job-output";
 
 const RUNS_PER_PAGE = 10;
+const MAX_RUNS = 500;
 const LIVE = { intervalMs: 1_000 };
 
 function stepNode({ name, runs }: JobGraph["steps"][number], selected: boolean): GraphNode {
@@ -72,7 +73,7 @@ function History({ runs, selected }: { runs: Run[]; selected?: Run }) {
 
 export function JobDetails({ name }: { name: string }) {
   const jobs = useQuery<Pick<JobPage, "jobs" | "stale">>(withQuery("jobs", { job: name }));
-  const history = useQuery<{ runs: Run[] }>(withQuery("jobs/runs", { job: name }), LIVE);
+  const history = useQuery<{ runs: Run[] }>(withQuery("jobs/runs", { job: name, limit: MAX_RUNS }), LIVE);
   const wanted = useNumberParam("run");
   const selected = history.data?.runs.find((run) => wanted === 0 || run.run === wanted);
   const title = (
