@@ -27,6 +27,7 @@ pub mod machines;
 pub mod node;
 pub mod peer;
 pub mod peer_cluster;
+pub mod pod;
 pub mod proxy_script;
 pub mod refusal;
 pub mod resp;

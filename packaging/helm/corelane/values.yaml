@@ -29,3 +29,34 @@ gateway:
 # The StatefulSet for the replicated cache, rate limits and jobs.
 cluster:
   enabled: false
+  # The number of pods, at least 3.
+  replicas: 3
+  # The DNS domain of the Kubernetes cluster.
+  domain: cluster.local
+  # A Secret with the keys `cluster-secret` and `password`. By default the chart creates one with random values.
+  existingSecret: ""
+  # `spec` of the Keyspace. It is applied once, when the cluster forms. Change it later with `corelane apply`.
+  keyspace:
+    cluster:
+      primaries: 1
+      replicas: 2
+  # Threads of each pod that serve clients.
+  shards: 1
+  # Keep it well below the memory limit.
+  maxmemory: 512mb
+  resources:
+    requests:
+      cpu: 500m
+      memory: 1Gi
+    limits:
+      memory: 1Gi
+  storage:
+    size: 8Gi
+    # The default is the cluster's default class.
+    className: ""
+  # Further flags of `corelane serve`, such as --worker.
+  extraArgs: []
+  nodeSelector: {}
+  tolerations: []
+  # The default prefers a different machine for each pod.
+  affinity: {}

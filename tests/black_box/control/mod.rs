@@ -10,4 +10,5 @@ mod light_members;
 mod limits;
 mod loaded;
 pub(crate) mod recovery;
+pub(crate) mod stateful_set;
 pub(crate) mod workload_certificates;

@@ -1,0 +1,134 @@
+//! The chart's StatefulSet. Its pods are processes in network namespaces, with their own `/etc/hosts`.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value;
+use support::commands::run_with;
+use support::http_node::Folder;
+use support::machines::{Machines, address};
+use support::pod::{Pod, StatefulSet};
+use support::{Client, eventually, http, resp, root, tools};
+
+const SOON: Duration = Duration::from_secs(20);
+const PODS: usize = 3;
+
+fn render() -> Vec<Value> {
+    let (mut helm, mut kubectl) =
+        (Command::new(tools::kubernetes("helm")), Command::new(tools::kubernetes("kubectl")));
+    helm.args(["template", "test", "--namespace", "shop"])
+        .arg(root().join("packaging/helm/corelane"));
+    helm.args([
+        "--set",
+        "cluster.enabled=true,gateway.enabled=false,cluster.extraArgs={--durability=always}",
+    ]);
+    let folder = Folder::new();
+    kubectl.args(["annotate", "--local", "-o", "json", "converted=yes", "-f"]);
+    kubectl.arg(folder.write("chart.yaml", &tools::must(&mut helm, SOON)));
+    let json = tools::must(&mut kubectl, SOON);
+    serde_json::Deserializer::from_str(&json).into_iter().collect::<Result<_, _>>().expect("JSON")
+}
+
+/// The release, whose pod `n` runs on machine `first_machine + n`.
+struct Release {
+    set: StatefulSet,
+    machines: Machines,
+    first_machine: usize,
+}
+
+impl Release {
+    fn move_to(&mut self, first_machine: usize) {
+        self.first_machine = first_machine;
+        self.set.publish(&(0..PODS).map(|pod| address(first_machine + pod)).collect::<Vec<_>>());
+    }
+
+    fn start(&self, pod: usize) -> Pod {
+        self.set.start(pod, &self.machines, self.first_machine + pod)
+    }
+
+    fn on<T: Send>(&self, pod: usize, port: u16, work: impl FnOnce(SocketAddr) -> T + Send) -> T {
+        let machine = self.first_machine + pod;
+        let target = SocketAddr::new(address(machine).parse().expect("an address"), port);
+        self.machines.on(machine, || work(target))
+    }
+
+    fn passes(&self, pod: usize, probe: &str) -> bool {
+        let (port, path) = self.set.probe(probe);
+        self.on(pod, port, |at| TcpStream::connect(at).is_ok() && http::get(at, path).0 == 200)
+    }
+
+    /// Waits until all pods are ready, vote and have the keys. Returns their node numbers.
+    #[track_caller]
+    fn wait_until_formed(&self) -> BTreeSet<String> {
+        let mut nodes = Vec::new();
+        eventually("all pods are ready, vote and are in sync", SOON, || {
+            let admin = SocketAddr::from(([127, 0, 0, 1], 9901));
+            let said = self.on(0, 0, |_| run_with(admin, &["status", "-o", "json"], ""));
+            let status: Value = serde_json::from_str(&said.out).unwrap_or_default();
+            nodes = status["nodes"].as_array().cloned().unwrap_or_default();
+            let is_settled =
+                |node: &Value| node["role"] != "member" && node["cache"]["inSync"] == true;
+            nodes.len() == PODS
+                && nodes.iter().all(is_settled)
+                && (0..PODS).all(|pod| self.passes(pod, "readinessProbe"))
+        });
+        nodes.iter().map(|node| node["name"].as_str().expect("a number").to_owned()).collect()
+    }
+
+    /// Repeats a command until it has a reply that is no error.
+    #[track_caller]
+    fn call(&self, pod: usize, command: &[&str]) -> String {
+        let password = self.set.file("secret/password");
+        let request = [resp::request(&["AUTH", &password]), resp::request(command)].concat();
+        let mut reply = None;
+        eventually("the cache responds", SOON, || {
+            reply = self.on(pod, 6379, |at| {
+                let mut client = Client::try_connect(at).ok()?;
+                client.stream.write_all(&request).ok()?;
+                client.try_reply().ok()?;
+                client.try_reply().ok()?.filter(|reply| !reply.is_error())
+            });
+            reply.is_some()
+        });
+        reply.expect("a reply").text()
+    }
+
+    /// Starts pod 0 alone. It must be alive, and wait for the others.
+    #[track_caller]
+    fn start_first_alone(&self) -> Pod {
+        let pod = self.start(0);
+        eventually("it waits", SOON, || pod.log().contains("waiting for the cluster"));
+        assert!(self.passes(0, "livenessProbe") && !self.passes(0, "readinessProbe"));
+        pod
+    }
+}
+
+#[test]
+fn pods_form_one_cluster_and_keep_it() {
+    let (set, machines) = (StatefulSet::new(render()), Machines::new(PODS + 1));
+    let mut release = Release { set, machines, first_machine: 0 };
+    release.move_to(0);
+    let pods = [release.start_first_alone(), release.start(1), release.start(2)];
+    let nodes = release.wait_until_formed();
+    assert_eq!(release.call(1, &["SET", "greeting", "hello"]), "OK");
+    assert_eq!(release.call(2, &["GET", "greeting"]), "hello");
+
+    // Two of the new addresses belonged to other pods.
+    drop(pods);
+    release.move_to(1);
+    let pods = [0, 1, 2].map(|pod| release.start(pod));
+    assert_eq!(release.wait_until_formed(), nodes);
+    assert_eq!(release.call(0, &["GET", "greeting"]), "hello");
+
+    // The pod that has bootstrapped the cluster loses its volume, while the others are down.
+    drop(pods);
+    release.set.delete_volume(0);
+    let pods = [release.start_first_alone(), release.start(1), release.start(2)];
+    let after = release.wait_until_formed();
+    assert_eq!(nodes.difference(&after).collect::<Vec<_>>(), ["1"], "{after:?}");
+    assert!(!pods[0].log().contains("the first of a cluster"));
+    assert_eq!(release.call(0, &["GET", "greeting"]), "hello");
+}

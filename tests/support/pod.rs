@@ -1,0 +1,171 @@
+//! Runs the container of a rendered StatefulSet as a process, since no kubelet runs in the tests.
+
+use std::fs::{self, File};
+use std::os::unix::fs::chown;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::http_node::Folder;
+use super::machines::Machines;
+use super::node::binary;
+use super::tools;
+
+/// Mounts the hosts file and the binary, which the pod's user may not reach at its own path.
+const ENTER: &str =
+    r#"mount --bind "$1" /etc/hosts && mount --bind "$2" "$3" && shift 3 && exec "$@""#;
+
+/// The objects of a release, and the files that its pods mount.
+pub struct StatefulSet {
+    objects: Vec<Value>,
+    folder: Folder,
+}
+
+/// A running container. It is killed on drop.
+pub struct Pod {
+    child: Child,
+    log: std::path::PathBuf,
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_else(|| panic!("no string: {value}"))
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+impl StatefulSet {
+    /// Takes all objects of a release.
+    pub fn new(objects: Vec<Value>) -> Self {
+        let set = Self { objects, folder: Folder::new() };
+        set.folder.write("corelane", "");
+        set.folder.write("hosts", "");
+        for volume in items(&set.pod_spec()["volumes"]) {
+            let name = text(&volume["name"]);
+            fs::create_dir(set.folder.path(name)).expect("a folder");
+            let secret = volume["secret"]["secretName"].as_str();
+            let object = match secret {
+                Some(secret) => set.object("Secret", secret),
+                None => set.object("ConfigMap", text(&volume["configMap"]["name"])),
+            };
+            for (key, value) in object["data"].as_object().expect("data") {
+                let file = set.folder.write(&format!("{name}/{key}"), text(value));
+                if secret.is_some() {
+                    let mut decode = Command::new("base64");
+                    let plain = tools::must(decode.arg("-d").arg(&file), Duration::from_secs(10));
+                    fs::write(file, plain).expect("write");
+                }
+            }
+        }
+        set
+    }
+
+    pub fn object(&self, kind: &str, name: &str) -> &Value {
+        let found =
+            self.objects.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] == name);
+        found.unwrap_or_else(|| panic!("the release has no {kind} {name}"))
+    }
+
+    fn manifest(&self) -> &Value {
+        self.objects.iter().find(|it| it["kind"] == "StatefulSet").expect("a StatefulSet")
+    }
+
+    fn pod_spec(&self) -> &Value {
+        &self.manifest()["spec"]["template"]["spec"]
+    }
+
+    fn container(&self) -> &Value {
+        &self.pod_spec()["containers"][0]
+    }
+
+    fn pod_name(&self, ordinal: usize) -> String {
+        format!("{}-{ordinal}", text(&self.manifest()["metadata"]["name"]))
+    }
+
+    /// A file of a Secret or ConfigMap, as in `secret/password`.
+    pub fn file(&self, path: &str) -> String {
+        fs::read_to_string(self.folder.path(path)).expect("a mounted file")
+    }
+
+    /// The port and path of a probe, such as `readinessProbe`.
+    pub fn probe(&self, kind: &str) -> (u16, &str) {
+        let request = &self.container()[kind]["httpGet"];
+        let port =
+            items(&self.container()["ports"]).iter().find(|it| it["name"] == request["port"]);
+        let port = port.and_then(|port| port["containerPort"].as_u64()).expect("a named port");
+        (port as u16, text(&request["path"]))
+    }
+
+    /// Publishes the pods' addresses under the names that the headless Service gives them.
+    pub fn publish(&self, addresses: &[String]) {
+        let service = self.object("Service", text(&self.manifest()["spec"]["serviceName"]));
+        assert_eq!(service["spec"]["clusterIP"], "None");
+        assert_eq!(service["spec"]["publishNotReadyAddresses"], true);
+        let [name, namespace] =
+            ["name", "namespace"].map(|field| text(&service["metadata"][field]));
+        let line = |(n, address): (usize, &String)| {
+            format!("{address} {}.{name}.{namespace}.svc.cluster.local\n", self.pod_name(n))
+        };
+        let hosts: String = addresses.iter().enumerate().map(line).collect();
+        fs::write(self.folder.path("hosts"), hosts).expect("write");
+    }
+
+    /// Deletes the persistent volume of a stopped pod.
+    pub fn delete_volume(&self, ordinal: usize) {
+        fs::remove_dir_all(self.folder.path(&self.pod_name(ordinal))).expect("remove the volume");
+    }
+
+    /// Starts a pod in the network of a machine. Mount paths in its arguments are replaced by folders.
+    pub fn start(&self, ordinal: usize, machines: &Machines, machine: usize) -> Pod {
+        let (name, container) = (self.pod_name(ordinal), self.container());
+        let user = self.pod_spec()["securityContext"]["runAsUser"].as_u64().expect("a user");
+        let volume = self.folder.path(&name);
+        fs::create_dir_all(volume.join("lost+found")).expect("a volume");
+        chown(&volume, Some(user as u32), None).expect("chown");
+
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", ENTER, "sh"]).arg(self.folder.path("hosts"));
+        command.arg(binary()).arg(self.folder.path("corelane"));
+        command.args(["setpriv", "--clear-groups", "--no-new-privs"]);
+        command.args([format!("--reuid={user}"), format!("--regid={user}")]);
+        command.arg(self.folder.path(text(&container["command"][0])));
+        let mut replacements = Vec::new();
+        for variable in items(&container["env"]) {
+            assert_eq!(variable["valueFrom"]["fieldRef"]["fieldPath"], "metadata.name");
+            command.env(text(&variable["name"]), &name);
+            replacements.push((format!("$({})", text(&variable["name"])), name.clone()));
+        }
+        let claim = &self.manifest()["spec"]["volumeClaimTemplates"][0]["metadata"]["name"];
+        for mount in items(&container["volumeMounts"]) {
+            let folder = if mount["name"] == *claim { &name } else { text(&mount["name"]) };
+            let path = self.folder.path(folder).display().to_string();
+            replacements.push((format!("={}", text(&mount["mountPath"])), format!("={path}")));
+        }
+        for arg in items(&container["args"]) {
+            let replace = |arg: String, (from, to): &(String, String)| arg.replace(from, to);
+            command.arg(replacements.iter().fold(text(arg).to_owned(), replace));
+        }
+        let log = self.folder.path(&format!("{name}.log"));
+        let file = File::create(&log).expect("a log");
+        command.stdin(Stdio::null()).stdout(file.try_clone().expect("dup")).stderr(file);
+        machines.on(machine, move || Pod { child: command.spawn().expect("unshare"), log })
+    }
+}
+
+impl Pod {
+    pub fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
+    }
+}
+
+impl Drop for Pod {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}:\n{}", self.log.display(), self.log());
+        }
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
