@@ -55,6 +55,7 @@ const CONTROL_PLANE_ORDER: &[&str] = &[
     "api",
     "service",
     "admin",
+    "kubernetes",
     "measure",
 ];
 

@@ -16,6 +16,7 @@ mod example;
 mod http_client;
 mod instance_guard;
 pub mod jobs;
+pub mod kubernetes;
 pub mod light;
 mod load;
 #[doc(hidden)]

@@ -77,6 +77,28 @@ pub struct Loaded {
     pub listed: Vec<ListedDocument>,
 }
 
+impl Loaded {
+    /// A configuration that consists of routes only.
+    pub(crate) fn of(config: CompiledConfig) -> Self {
+        Self {
+            config,
+            example: None,
+            proxy_settings: ProxySettings::default(),
+            keyspace: Keyspace::default(),
+            jobs: Jobs::default(),
+            summary: Summary::default(),
+            locations: EndpointLocations(Vec::new()),
+            warnings: Vec::new(),
+            conflicts: Vec::new(),
+            proxy: String::new(),
+            certificates: Vec::new(),
+            backend_tls: Vec::new(),
+            passthrough_ports: Vec::new(),
+            listed: Vec::new(),
+        }
+    }
+}
+
 /// Where endpoints are written.
 #[derive(Debug)]
 pub struct EndpointLocations(Vec<Arc<EndpointSlice>>);

@@ -401,6 +401,10 @@ pub(crate) struct ServeOptions {
     /// --admin-access.
     #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", requires = "tls_cert", value_parser = address_as_in("0.0.0.0:9902"))]
     pub(crate) admin_tls: Option<SocketAddr>,
+    /// Address that serves only /healthz, /readyz, /readyz/cache and /metrics, without TLS or a token, for
+    /// probes on other machines. Default: none.
+    #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", value_parser = address_as_in("0.0.0.0:9903"))]
+    pub(crate) health: Option<SocketAddr>,
     /// File with the users of the admin port, one on each line: a name, its role (read, write or admin), and
     /// sha256: with the hash of a token, or `certificate`. Changes apply at once.
     #[arg(long, help_heading = CONTROL, value_name = "FILE")]
@@ -483,6 +487,8 @@ pub(crate) struct ServeOptions {
     /// Microseconds for which an idle shard polls for work before it sleeps.
     #[arg(long, help_heading = CPU, value_name = "US", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub(crate) spin: u32,
+    #[command(flatten)]
+    pub(crate) kubernetes: crate::node::kubernetes::KubernetesOptions,
     #[command(flatten)]
     pub(crate) log: LogOptions,
 }

@@ -18,7 +18,7 @@ const LOG_TARGET: &str = "corelane::control";
 /// When it is damaged or cannot be read.
 pub(crate) fn applied(options: &ServeOptions) -> Result<Option<ConfigState>, String> {
     let path = data_dir::path(options);
-    if !options.config.is_empty() || !options.proxy.is_empty() {
+    if !flags_of(options).is_empty() {
         if path.as_deref().is_some_and(data_dir::is_of_cluster) {
             tell_absent(options);
         }
@@ -71,7 +71,11 @@ fn tell_hidden(options: &ServeOptions, state: &ConfigState) {
 
 /// The flags that name a configuration.
 fn flags_of(options: &ServeOptions) -> Vec<&'static str> {
-    let flags = [("--config", !options.config.is_empty()), ("--proxy", !options.proxy.is_empty())];
+    let flags = [
+        ("--config", !options.config.is_empty()),
+        ("--proxy", !options.proxy.is_empty()),
+        ("--kubernetes", options.kubernetes.is_enabled),
+    ];
     flags.into_iter().filter_map(|(flag, is_given)| is_given.then_some(flag)).collect()
 }
 
@@ -81,6 +85,11 @@ pub(crate) fn home(
     directory: Option<PathBuf>,
     token: Option<AdminToken>,
 ) -> Home {
+    if options.kubernetes.is_enabled {
+        return Home::ReadOnly(
+            "this node reads its configuration from Kubernetes; change it with kubectl".into(),
+        );
+    }
     if !options.config.is_empty() || !options.proxy.is_empty() {
         return Home::ReadOnly(how_to_move(options));
     }

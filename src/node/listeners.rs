@@ -229,6 +229,14 @@ impl Listeners {
         refused.collect()
     }
 
+    /// The ports that could not be opened, each with the reason.
+    pub(crate) fn refused(&self) -> impl Iterator<Item = (u16, &str)> {
+        self.0.iter().filter_map(|listener| match &listener.state {
+            State::Refused(reason) => Some((listener.address.port(), reason.as_str())),
+            _ => None,
+        })
+    }
+
     /// Whether one of those could be opened by now.
     pub(crate) fn could_open_more(&self) -> bool {
         let mut refused = self.0.iter().filter(|one| matches!(one.state, State::Refused(_)));

@@ -75,6 +75,10 @@ impl Source for NodeView {
         self.node.iter().all(|control| control.run_state() == RunState::Run)
     }
 
+    fn is_waiting(&self) -> bool {
+        self.config.kubernetes.is_waiting()
+    }
+
     fn cache_fault(&self) -> Option<&'static str> {
         let lacks_primary =
             self.replication.status().is_some_and(|status| status.primary.is_none());
@@ -108,6 +112,13 @@ impl Source for NodeView {
         for (name, expiry) in self.config.certificate_expiries() {
             page.sample("", &[("certificate", &name)], expiry);
         }
+        family(
+            &mut page,
+            "kubernetes_errors",
+            true,
+            "Failed requests to the Kubernetes API server.",
+        );
+        page.sample("", &[], self.config.kubernetes.errors());
         show_names(&mut page, &self.names);
         show_jobs(&mut page, &self.jobs.figures());
         replication::show_metrics(&mut page, self.replication.status().as_ref());

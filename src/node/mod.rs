@@ -8,6 +8,7 @@ pub(crate) mod control;
 pub(crate) mod cores;
 pub(crate) mod data_dir;
 pub(crate) mod flag_file;
+pub(crate) mod kubernetes;
 pub(crate) mod limits;
 pub(crate) mod listeners;
 pub(crate) mod logging;

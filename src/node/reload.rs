@@ -46,6 +46,7 @@ pub(crate) struct ConfigStats {
     pub(crate) generation: AtomicU64,
     pub(crate) published: AtomicU64,
     pub(crate) refused: AtomicU64,
+    pub(crate) kubernetes: Arc<controlplane::kubernetes::Stats>,
     /// What is in force; no shard looks at it.
     loaded: Mutex<LoadedDocuments>,
     /// What of it is not served, and why.
@@ -160,12 +161,33 @@ impl Reload {
         }
     }
 
+    /// Serves a configuration from Kubernetes. `complete` gets this node and the next listeners, and
+    /// adds the endpoints.
+    pub(crate) fn serve_loaded(
+        &mut self,
+        mut loaded: Loaded,
+        source: DocumentSource,
+        complete: impl FnOnce(&Self, &Listeners, &mut ActiveInputs),
+    ) -> Result<(), String> {
+        let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
+        loaded.config = loaded.config.with_generation(generation);
+        let read = self.check_with(loaded, OnFault::LeaveOut, None, complete);
+        let published = read.and_then(|read| self.publish(Read { source, ..read }, generation));
+        let outcome = if published.is_ok() { &self.stats.published } else { &self.stats.refused };
+        outcome.fetch_add(1, Ordering::Relaxed);
+        published
+            .map(|_| tracing::debug!(target: LOG_TARGET, "configuration {generation} is published"))
+    }
+
     /// Reads and publishes, or says why not.
     pub(crate) fn reload(&mut self) {
         if let Some(log) = &self.access_log {
             log.reopen();
         }
         self.renew_certificates();
+        if self.options.kubernetes.is_enabled {
+            return;
+        }
         let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
         let read = self.read(generation);
         let read = read.map_err(|why| format!("the configuration stays as it was: {why}"));
@@ -208,6 +230,16 @@ impl Reload {
         on_fault: OnFault,
         applied: Option<&Arc<ConfigState>>,
     ) -> Result<Read, String> {
+        self.check_with(loaded, on_fault, applied, |_, _, _| {})
+    }
+
+    fn check_with(
+        &mut self,
+        loaded: Loaded,
+        on_fault: OnFault,
+        applied: Option<&Arc<ConfigState>>,
+        complete: impl FnOnce(&Self, &Listeners, &mut ActiveInputs),
+    ) -> Result<Read, String> {
         let https = self.options.https_address();
         let mut listeners = self.listeners.follow(self.options.http, https, &loaded)?;
         config::refuse_own(&loaded, &listeners)?;
@@ -224,7 +256,9 @@ impl Reload {
         let resolved = names::resolved(&loaded.config, &self.names.answers(), &listeners);
         let trusted = self.inputs.trusted.clone();
         let mesh = self.mesh.inputs(&loaded.config, &loaded.passthrough_ports);
-        let inputs = ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh };
+        let mut inputs =
+            ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh };
+        complete(self, &listeners, &mut inputs);
         let served = listeners.serve(loaded.config, &mut self.endpoints, &inputs)?;
         let Loaded { keyspace, certificates, backend_tls, jobs, summary, listed, .. } = loaded;
         let read = Read {

@@ -58,7 +58,7 @@ pub(crate) fn announced(options: &ServeOptions, addresses: &Addresses) -> Endpoi
 }
 
 pub(crate) fn follows_cluster(options: &ServeOptions) -> bool {
-    options.config.is_empty() && options.proxy.is_empty()
+    options.config.is_empty() && options.proxy.is_empty() && !options.kubernetes.is_enabled
 }
 
 /// Removes the checkpoint of a node that starts outside its cluster. Its keys will change on their

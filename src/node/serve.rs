@@ -13,6 +13,7 @@ use std::sync::Arc;
 use controlplane::admin::{self, Access, AdminListeners};
 use controlplane::configuration::ConfigState;
 use controlplane::jobs::Jobs as KnownJobs;
+use controlplane::kubernetes::Controller;
 use controlplane::names::{NameStats, Names};
 use controlplane::resources::model::Keyspace;
 use controlplane::{Compiler, ControlPlane, ListedDocument, Loaded, PeerOptions};
@@ -145,6 +146,7 @@ pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Res
         tracing::warn!(target: LOG_TARGET, %error, "the service manager cannot be told that the node is ready");
     }
     let outcome = shards.join();
+    control.kubernetes.iter().for_each(Controller::close);
     mesh.close();
     limits.close();
     replication.close();
@@ -328,6 +330,7 @@ struct Node<'a> {
 /// The control side of a node that runs.
 struct Control {
     plane: Arc<ControlPlane>,
+    kubernetes: Option<Controller>,
     /// The jobs to begin with, and the revision of the configuration that they are from.
     jobs: KnownJobs,
     revision: u64,
@@ -336,7 +339,7 @@ struct Control {
 impl ControlSetup {
     /// Opens the admin port, and follows signals and changes of the configuration from here on.
     fn start(
-        self,
+        mut self,
         node: &Node<'_>,
         awaited_revision: Option<u64>,
         access_log: Option<&LogThread>,
@@ -354,6 +357,8 @@ impl ControlSetup {
         stats.set_faults(&self.listeners, &self.certificates);
         stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
         let (orders, queue) = self.orders;
+        let kubernetes =
+            crate::node::kubernetes::start(options, &self.listeners, &orders, &stats.kubernetes)?;
         let join = options.join.clone().or_else(|| options.join_file.clone());
         self.links.wake_by(shards.wakers.clone());
         let claimant = replication.clone();
@@ -389,6 +394,12 @@ impl ControlSetup {
         let ports = AdminListeners {
             plain: self.admin,
             secure: self.admin_tls.map(|listener| (listener, self.certificates.for_admin())),
+            health: options
+                .health
+                .map(|at| {
+                    self.ports.listen("--health", at).map_err(|why| format!("--health: {why}"))
+                })
+                .transpose()?,
             access: Access::new(jobs.token.clone(), options.admin_access.clone())?,
         };
         let view = node.view(stats.clone(), self.names.stats(), limits);
@@ -418,7 +429,7 @@ impl ControlSetup {
         let patience = Nanos(u64::from(options.drain_timeout) * 1_000_000_000);
         shards.handles.iter().for_each(|shard| shard.limit_drain(patience));
         signals::spawn(shards.handles.clone(), shards.wakers.clone(), reload, queue, early)?;
-        Ok(Control { plane, jobs: self.jobs, revision })
+        Ok(Control { plane, kubernetes, jobs: self.jobs, revision })
     }
 }
 

@@ -36,6 +36,8 @@ enum Order {
     Serve(Arc<ConfigState>, mpsc::SyncSender<Result<(), String>>),
     /// The addresses of backends' host names, or the instances of services, have changed.
     FollowNames,
+    /// A change of the Kubernetes controller.
+    Run(Box<dyn FnOnce(&mut Reload) + Send>),
 }
 
 /// Who asks the control thread for something.
@@ -71,6 +73,16 @@ impl Orders {
 }
 
 impl Orders {
+    /// Runs a task on the control thread, and waits for its result.
+    pub(crate) fn run<T: Send + 'static>(
+        &self,
+        task: impl FnOnce(&mut Reload) -> T + Send + 'static,
+    ) -> Result<T, String> {
+        let (response, result) = mpsc::sync_channel(1);
+        let _ = self.to.send(Order::Run(Box::new(move |reload| drop(response.send(task(reload))))));
+        result.recv().map_err(|_| "the node is ending".into())
+    }
+
     /// Has the endpoints changed that names stand for.
     pub(crate) fn follow_names(&self) {
         if !self.follow_names.swap(true, Ordering::AcqRel) {
@@ -170,6 +182,10 @@ fn carry_out(
                 orders.follow_names.store(false, Ordering::Release);
                 reload.follow_names();
                 reload.follow_mesh();
+            }
+            Ok(Order::Run(task)) => {
+                task(&mut reload);
+                idle_looks = 0;
             }
             Ok(Order::Serve(state, answer)) => {
                 // Who has asked may have gone.

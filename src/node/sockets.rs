@@ -147,7 +147,7 @@ fn configured(options: &ServeOptions, summary: &Summary) -> Vec<String> {
             lines.push("no routes in the configuration files".into());
         }
         lines.push(format!("to reload changed files: kill -HUP {}", std::process::id()));
-    } else if has_none {
+    } else if has_none && !options.kubernetes.is_enabled {
         let how = "no routes yet; add them with `corelane apply -f FILE`, or start with --proxy \
                    http://ADDRESS:PORT";
         lines.push(how.into());

@@ -27,6 +27,9 @@ pub(crate) struct InterceptOptions {
     /// Redirect all outbound TCP connections, not only those to Services. The sidecar passes them through.
     #[arg(long)]
     all: bool,
+    /// Leave DNS queries alone, as in Kubernetes, where Services have addresses already.
+    #[arg(long)]
+    no_dns: bool,
     /// Print the rules instead of installing them.
     #[arg(long)]
     print: bool,
@@ -49,7 +52,8 @@ enum NftError {
 
 /// `corelane intercept`
 pub(crate) fn run(options: &InterceptOptions) -> Result<(), String> {
-    let servers: Vec<_> = controlplane::mesh::name_servers().iter().map(|it| it.ip()).collect();
+    let servers = if options.no_dns { Vec::new() } else { controlplane::mesh::name_servers() };
+    let servers: Vec<_> = servers.iter().map(|it| it.ip()).collect();
     let script = script(options, &servers);
     if options.print {
         return say(&script);

@@ -45,6 +45,10 @@ pub(crate) struct SidecarOptions {
     /// loopback.
     #[arg(long)]
     transparent: bool,
+    /// File with a token of the pod's service account, for a control plane with --mesh. The webhook sets
+    /// this flag.
+    #[arg(long, value_name = "FILE", requires = "transparent", conflicts_with = "port")]
+    service_account_token: Option<PathBuf>,
     /// Directory for the last view and the certificate, so that the sidecar can restart while the
     /// control plane is down. Default: none.
     #[arg(long, value_name = "DIR")]
@@ -113,6 +117,7 @@ impl SidecarOptions {
             ports: self.port.clone(),
             upstreams: self.upstream.clone(),
             is_transparent: self.transparent,
+            token_file: self.service_account_token.clone(),
         };
         Ok((join, spec))
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use controlplane::mesh::{Plan, PortKey, SidecarSpec, Snapshot};
+use controlplane::mesh::{Plan, PortKey, SidecarSpec, Snapshot, View};
 use controlplane::names::Names;
 use dataplane::proxy::{ActiveInputs, Direction, DispatchTable, ListenerRole, MeshInputs};
 use dataplane::tls::TlsConfigs;
@@ -29,6 +29,19 @@ pub(crate) fn settings() -> ProxySettings {
         response_timeout: YEAR,
         tunnel_timeout: DAY,
         ..ProxySettings::default()
+    }
+}
+
+/// The TLS server names under which callers reach an inbound listener.
+fn server_names(spec: &SidecarSpec, view: &View, key: &PortKey) -> Vec<String> {
+    let domain = &view.common.trust_domain;
+    match (key, &view.pod) {
+        (PortKey::Inbound(service_port), _) => vec![spec.name.server_name(*service_port, domain)],
+        (PortKey::Pod(port), Some(pod)) => {
+            let services = pod.ports.get(port).into_iter().flat_map(|port| &port.services);
+            services.map(|(name, service_port)| name.server_name(*service_port, domain)).collect()
+        }
+        _ => Vec::new(),
     }
 }
 
@@ -77,14 +90,13 @@ impl Routing {
             let table = &mut self.proxy.listeners;
             let Some(number) = table.number(ListenerKey::Planned(key.clone())) else { continue };
             let role = match key {
-                PortKey::Inbound(service_port) => {
-                    let domain = &snapshot.view.common.trust_domain;
-                    inbound
-                        .by_server_name
-                        .insert(self.spec.name.server_name(*service_port, domain), number);
+                PortKey::Inbound(_) | PortKey::Pod(_) => {
+                    let names = server_names(&self.spec, &snapshot.view, key).into_iter();
+                    inbound.by_server_name.extend(names.map(|name| (name, number)));
                     let config = tls.server(plan.is_http(*port), is_exported);
-                    certificates.listeners.resize(usize::from(number), None);
-                    certificates.listeners.push(Some(config.map_err(|error| error.to_string())?));
+                    let (configs, at) = (&mut certificates.listeners, usize::from(number));
+                    configs.resize(configs.len().max(at + 1), None);
+                    configs[at] = Some(config.map_err(|error| error.to_string())?);
                     ListenerRole::Sidecar(Direction::Inbound)
                 }
                 PortKey::Redirected(program_port) => {

@@ -64,7 +64,7 @@ impl Sockets {
         }
         let any = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
         let inbound = match options.inbound {
-            _ if spec.ports.is_empty() => None,
+            _ if spec.ports.is_empty() && spec.token_file.is_none() => None,
             Some(address) => Some(listen("--inbound", address)?),
             None if spec.is_transparent => Some(listen("--inbound", any(INBOUND_PORT))?),
             None => Some(listen_once(any(INBOUND_PORT)).or_else(|_| listen("--inbound", any(0)))?),
@@ -83,10 +83,12 @@ impl Sockets {
         };
         let admin_address = admin.as_ref().map(address_of).transpose()?;
         described.extend(admin_address.map(|it| format!("admin listening on http://{it}")));
-        let advertised = bound.map(|bound| match options.advertise {
-            Some(address) if address.port() == 0 => SocketAddr::new(address.ip(), bound.port()),
-            address => address.unwrap_or(bound),
-        });
+        // In Kubernetes, EndpointSlices list the pod.
+        let advertised =
+            bound.filter(|_| spec.token_file.is_none()).map(|bound| match options.advertise {
+                Some(address) if address.port() == 0 => SocketAddr::new(address.ip(), bound.port()),
+                address => address.unwrap_or(bound),
+            });
         let proxy = ProxySockets { inbound, upstreams, intercepted };
         Ok(Self { proxy, admin, dns, advertised, described })
     }

@@ -25,8 +25,8 @@ pub(crate) struct MeshTls {
     identity: Identity,
     /// The local trust domain, and then those of other clusters.
     bundles: Vec<TrustBundle>,
-    /// By server name.
-    clients: HashMap<String, UpstreamTls>,
+    /// By server name and expected SPIFFE IDs.
+    clients: HashMap<(String, Vec<String>), UpstreamTls>,
     /// By whether the port speaks HTTP, and whether it is exported.
     servers: HashMap<(bool, bool), Arc<ServerConfigs>>,
 }
@@ -84,14 +84,14 @@ impl MeshTls {
         let (local, mut old) = (self.bundles[0].domain.clone(), std::mem::take(&mut self.clients));
         let mut group = |backend: &MeshBackend, domain: &str, addresses: &[_]| {
             let name = backend.service.server_name(backend.port, domain);
+            let key = (name.clone(), backend.spiffe_ids(domain));
             let create = || {
                 let bundle = self.bundles.iter().find(|bundle| bundle.domain == domain)?;
-                let tls =
-                    bundle.client(&self.identity, name.clone(), backend.service.spiffe_id(domain));
+                let tls = bundle.client(&self.identity, name.clone(), key.1.clone());
                 tls.inspect_err(|error| tracing::warn!("{name}: {error}")).ok()
             };
-            let tls = old.remove(&name).or_else(create);
-            self.clients.extend(tls.clone().map(|tls| (name, tls)));
+            let tls = old.remove(&key).or_else(create);
+            self.clients.extend(tls.clone().map(|tls| (key, tls)));
             // Without settings the group is empty: it must never be called in the clear.
             let addresses = if tls.is_some() { addresses.to_vec() } else { Vec::new() };
             EndpointGroup { addresses, tls, is_reserve: domain != local }

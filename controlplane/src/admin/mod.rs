@@ -8,6 +8,7 @@ mod api;
 mod control_metrics;
 pub mod exposition;
 mod gate;
+mod health;
 mod jobs;
 pub mod limits;
 pub mod loaded;
@@ -30,6 +31,7 @@ use gate::{Remote, Visitor};
 pub use jobs::router as jobs_router;
 use loaded::RouteList;
 pub use secure::TlsSource;
+pub(crate) use secure::serve as serve_tls;
 
 use crate::service::{ControlPlane, LoadedDocuments};
 
@@ -37,6 +39,10 @@ use crate::service::{ControlPlane, LoadedDocuments};
 pub trait Source: Send + Sync + 'static {
     /// Whether clients are served.
     fn ready(&self) -> bool;
+    /// Whether the node waits for its first configuration from Kubernetes.
+    fn is_waiting(&self) -> bool {
+        false
+    }
     /// Why keys cannot be written though clients are served, if they cannot.
     fn cache_fault(&self) -> Option<&'static str>;
     /// The metrics page in Prometheus' text format.
@@ -57,6 +63,8 @@ pub struct AdminListeners {
     pub plain: Option<TcpListener>,
     /// For other machines, with TLS.
     pub secure: Option<(TcpListener, TlsSource)>,
+    /// For probes on other machines: only health checks and metrics.
+    pub health: Option<TcpListener>,
     /// Who gets in.
     pub access: Access,
 }
@@ -70,8 +78,8 @@ pub fn spawn(
     source: Arc<dyn Source>,
     control: Arc<ControlPlane>,
 ) -> io::Result<()> {
-    let AdminListeners { plain, secure, access } = listeners;
-    if plain.is_none() && secure.is_none() {
+    let AdminListeners { plain, secure, health, access } = listeners;
+    if plain.is_none() && secure.is_none() && health.is_none() {
         return Ok(());
     }
     let sockets = plain.iter().chain(secure.iter().map(|(listener, _)| listener));
@@ -81,11 +89,15 @@ pub fn spawn(
     // With its clock: axum rests where the process has no descriptor left for a connection.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new().name("admin".into()).spawn(move || {
+        let pages = router(source.clone(), control.clone());
         let api = source.api().layer(Extension(control.clone()));
-        let all = router(source.clone(), control.clone()).merge(api).merge(api::router(control));
+        let all = pages.clone().merge(api).merge(api::router(control));
         let all = all.layer(from_fn_with_state(Arc::new(access), gate::admit));
         let open = tokio::net::TcpListener::from_std;
         let served = runtime.block_on(async {
+            if let Some(listener) = health {
+                tokio::spawn(health::serve(listener, pages));
+            }
             if let Some((listener, tls)) = secure {
                 tokio::spawn(secure::serve(open(listener)?, tls, all.clone()));
             }
@@ -112,7 +124,9 @@ fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
         .route(
             "/readyz",
             get(move || async move {
-                if ready.ready() {
+                if ready.is_waiting() {
+                    (StatusCode::SERVICE_UNAVAILABLE, "waiting for the Kubernetes API server\n")
+                } else if ready.ready() {
                     (StatusCode::OK, "ready\n")
                 } else {
                     (StatusCode::SERVICE_UNAVAILABLE, "draining\n")

@@ -350,7 +350,7 @@ fn fits(route: &Attaching<'_>, listener: &ListenerInfo) -> bool {
 
 /// The names that a hostname and that of a listener have in common: of two that have any, one is
 /// within the other.
-fn common<'n>(name: &'n str, listener: Option<&'n str>) -> Option<&'n str> {
+pub(crate) fn common<'n>(name: &'n str, listener: Option<&'n str>) -> Option<&'n str> {
     let within = |name: &str, pattern: &str| match pattern.strip_prefix('*') {
         Some(end) => name.trim_start_matches('*').ends_with(end) && name.len() > end.len(),
         None => name == pattern,

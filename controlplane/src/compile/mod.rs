@@ -27,6 +27,7 @@ pub(crate) use backend_tls::backend_tls;
 pub(crate) use backends::backend;
 pub use certificates::ListenerCertificate;
 pub(crate) use certificates::certificates;
+pub(crate) use listeners::common as common_hostname;
 pub(crate) use resolved::ResolvedRoutes;
 pub(crate) use routes::lay_out_rule;
 pub(crate) use warnings::{Conflict, conflicts};

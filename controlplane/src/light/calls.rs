@@ -35,4 +35,7 @@ pub(crate) struct Hello {
     pub(crate) token: RoleToken,
     /// A random number of the member's process.
     pub(crate) instance: u64,
+    /// In Kubernetes, this proves the sidecar's identity instead of `token`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) service_account_token: Option<String>,
 }

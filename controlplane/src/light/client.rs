@@ -1,6 +1,7 @@
 //! The client of a light member: it enrols, makes calls, and moves to another node when one fails.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -51,6 +52,8 @@ struct State {
     /// The node that new connections go to.
     current: String,
     anchor_mismatches: u32,
+    /// The file with the token of a Kubernetes service account. The kubelet renews it.
+    token_file: Option<PathBuf>,
 }
 
 /// One connection of a light member, with one call at a time.
@@ -73,6 +76,7 @@ impl LightClient {
             seed: join.address.clone(),
             current: join.address.clone(),
             anchor_mismatches: 0,
+            token_file: None,
         };
         Self { state: Arc::new(Mutex::new(state)), instance: random().max(1), connection: None }
     }
@@ -81,6 +85,11 @@ impl LightClient {
     pub fn resume(&self, enrolment: Enrolment) {
         let mut state = self.state();
         (state.enrolment, state.is_enrolled) = (enrolment, true);
+    }
+
+    /// Sends the content of this file with each new connection, as a service account's token.
+    pub fn set_token_file(&self, file: Option<PathBuf>) {
+        self.state().token_file = file;
     }
 
     /// A further connection of the same member.
@@ -169,7 +178,9 @@ impl LightClient {
             (state.current.clone(), state.enrolment.token.clone())
         };
         let anchor = token.anchor();
-        let hello = serde_json::to_vec(&Hello { token, instance: self.instance })?;
+        let service_account_token = self.state().service_account_token()?;
+        let hello =
+            serde_json::to_vec(&Hello { token, instance: self.instance, service_account_token })?;
         let greet = async {
             let mut stream = LightStream::connect(&address, anchor).await?;
             let response = exchange(&mut stream, calls::HELLO, &hello).await?;
@@ -196,6 +207,13 @@ impl LightClient {
 }
 
 impl State {
+    fn service_account_token(&self) -> Result<Option<String>, LightError> {
+        let Some(file) = &self.token_file else { return Ok(None) };
+        let text = std::fs::read_to_string(file)
+            .map_err(|error| unavailable(&file.to_string_lossy(), &error))?;
+        Ok(Some(text.trim().into()))
+    }
+
     /// Moves on from a node that has failed.
     fn skip(&mut self, failed: &str) {
         if self.current != failed {

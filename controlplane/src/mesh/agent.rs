@@ -85,6 +85,7 @@ impl Agent {
             )?;
         }
         let (client, (snapshots, latest)) = (LightClient::new(join), watch::channel(None));
+        client.set_token_file(spec.token_file.clone());
         let mut poller = Poller {
             client: client.another(),
             token: join.token.clone(),

@@ -13,10 +13,20 @@ pub struct MeshBackend {
     pub service: MemberName,
     /// The Service's port.
     pub port: u16,
+    /// See [`ServiceView::identities`].
+    pub identities: BTreeSet<MemberName>,
     /// The ready instances; `None` if no instance, ready or not, has this port.
     pub instances: Option<Vec<SocketAddr>>,
     /// The trust domain and the mesh gateways of the cluster that is the reserve.
     pub failover: Option<(String, Vec<SocketAddr>)>,
+}
+
+impl MeshBackend {
+    /// The SPIFFE IDs of which an instance must prove one.
+    pub fn spiffe_ids(&self, trust_domain: &str) -> Vec<String> {
+        let own = self.identities.is_empty().then_some(&self.service);
+        self.identities.iter().chain(own).map(|name| name.spiffe_id(trust_domain)).collect()
+    }
 }
 
 impl ServiceView {
@@ -49,6 +59,7 @@ impl View {
                 MeshBackend {
                     service: name.clone(),
                     port: *port,
+                    identities: service.identities.clone(),
                     instances: service.instances_of(*port),
                     failover: remote.map(|(it, _)| (it.trust_domain.clone(), it.gateways.clone())),
                 }

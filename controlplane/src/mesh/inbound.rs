@@ -85,7 +85,7 @@ impl Plan {
 }
 
 /// Turns the `workloads` of a policy into SPIFFE IDs of the local trust domain.
-fn in_domain(access: &Access, trust_domain: &str) -> Access {
+pub(super) fn in_domain(access: &Access, trust_domain: &str) -> Access {
     let mut access = access.clone();
     for identity in access.rules.iter_mut().flat_map(|rule| &mut rule.identities) {
         if let Some(path) = identity.strip_prefix(LOCAL_WORKLOAD) {

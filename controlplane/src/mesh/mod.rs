@@ -15,6 +15,7 @@ mod documents;
 mod inbound;
 mod limit_link;
 mod plan;
+mod pod;
 mod protocol;
 mod spec;
 mod view;
@@ -29,6 +30,7 @@ pub(crate) use documents::{DocumentIndex, RemoteSpec, service_document};
 pub use inbound::INBOUND;
 pub use limit_link::{LimitCall, LimitLink};
 pub use plan::{Plan, PortKey};
+pub use pod::{PodPort, PodView, Probe};
 pub use spec::{FlagError, LocalPort, SidecarSpec, Upstream};
 pub use view::{
     AppProtocol, Common, Instance, POLL_TIME, Poll, RemoteView, ServiceView, Update, Version, View,

@@ -22,6 +22,8 @@ use crate::resources::{Documents, ReadOnce};
 pub enum PortKey {
     /// Callers of this port of the sidecar's own Service.
     Inbound(u16),
+    /// In Kubernetes: callers of all Services that lead to this port of the program.
+    Pod(u16),
     /// Intercepted inbound connections to this port of the program. They are plain.
     Redirected(u16),
     /// The `--upstream` flag at this position.
@@ -95,7 +97,10 @@ impl Plan {
             return Err(format!("{error}; upgrade this sidecar"));
         }
         let mut plan = Self::default();
-        plan.add_inbound(spec, view, &model);
+        match &view.pod {
+            Some(pod) => plan.add_pod_ports(pod, &view.common.trust_domain, &model),
+            None => plan.add_inbound(spec, view, &model),
+        }
         let services: HashMap<_, _> = model.services.iter().map(|it| (&it.id, &**it)).collect();
         let mut called = CalledPorts::new();
         for name in view.services.keys() {

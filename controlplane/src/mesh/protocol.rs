@@ -66,6 +66,7 @@ mod tests {
             ports: vec![LocalPort { service_port: 80, port: 9000, protocol: own }],
             upstreams: vec!["0=api".parse().unwrap()],
             is_transparent: false,
+            token_file: None,
         };
         let services = [(spec.name.clone(), Arc::new(service))].into();
         Plan::of_sidecar(&spec, &View { services, ..View::default() }).unwrap()

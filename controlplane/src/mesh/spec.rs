@@ -1,5 +1,6 @@
 //! What the flags of a sidecar declare: the ports of its program, and the services that it calls.
 
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use super::{AppProtocol, Wanted};
@@ -38,6 +39,8 @@ pub struct SidecarSpec {
     pub upstreams: Vec<Upstream>,
     /// Whether it serves the virtual IPs of all Services.
     pub is_transparent: bool,
+    /// In a Kubernetes pod: the file with the token of its service account.
+    pub token_file: Option<PathBuf>,
 }
 
 /// The value of a flag is malformed.
@@ -119,7 +122,13 @@ mod tests {
         }
         let upstreams = ["1=api", "2=default/db:5432"].map(|it| it.parse().unwrap()).to_vec();
         let name = "shop/web".parse().unwrap();
-        let spec = SidecarSpec { name, ports: Vec::new(), upstreams, is_transparent: false };
+        let spec = SidecarSpec {
+            name,
+            ports: Vec::new(),
+            upstreams,
+            is_transparent: false,
+            token_file: None,
+        };
         let services = spec.upstreams.iter().map(|it| (spec.service_of(it).to_string(), it.port));
         assert!(services.eq([("shop/api".into(), None), ("db".into(), Some(5432))]));
         for text in ["api", "1=", "1=Api", "1=api:0", "x=api", "1=a/b/c"] {

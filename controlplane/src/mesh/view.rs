@@ -8,6 +8,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::PodView;
 use crate::light::MemberName;
 use crate::resources::Key;
 
@@ -63,6 +64,9 @@ pub struct ServiceView {
     pub failover: Vec<String>,
     /// Whether it has a ServiceExport.
     pub is_exported: bool,
+    /// In Kubernetes: the service accounts of its pods. Without any, instances have the Service's name.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub identities: BTreeSet<MemberName>,
 }
 
 /// Another cluster.
@@ -115,6 +119,9 @@ pub struct View {
     pub policies: Arc<Vec<ViewDocument>>,
     /// The sidecar's own Service, those that it calls, and the backends of their routes.
     pub services: BTreeMap<MemberName, Arc<ServiceView>>,
+    /// In Kubernetes: the ports of the sidecar's pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<Arc<PodView>>,
 }
 
 /// The Services that a sidecar calls.
@@ -161,6 +168,9 @@ pub struct Update {
     /// See [`View::policies`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policies: Option<Arc<Vec<ViewDocument>>>,
+    /// See [`View::pod`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod: Option<Arc<PodView>>,
     /// Changed Services, and `None` for removed ones.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<MemberName, Option<Arc<ServiceView>>>,
@@ -184,6 +194,7 @@ impl View {
         if let Some(policies) = update.policies {
             self.policies = policies;
         }
+        self.pod = update.pod.or(self.pod.take());
         self.version = update.version;
         std::mem::replace(&mut self.checksum, update.checksum) != update.checksum
     }

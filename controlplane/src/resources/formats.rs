@@ -12,12 +12,12 @@ use super::schema::Format;
 
 /// RFC 1123 section 2.1, as Kubernetes reads it: small letters only.
 fn is_label(text: &str) -> bool {
+    text.len() <= 63 && has_label_syntax(text)
+}
+
+fn has_label_syntax(text: &str) -> bool {
     let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    !text.is_empty()
-        && text.len() <= 63
-        && text.chars().all(inner)
-        && !text.starts_with('-')
-        && !text.ends_with('-')
+    !text.is_empty() && text.chars().all(inner) && !text.starts_with('-') && !text.ends_with('-')
 }
 
 /// Bytes of a DNS name (RFC 1035 section 2.3.4, without the root).
@@ -25,6 +25,11 @@ const MAX_NAME: usize = 253;
 
 fn is_subdomain(text: &str) -> bool {
     text.len() <= MAX_NAME && text.split('.').all(is_label)
+}
+
+/// Kubernetes limits the length of an object's name, but not that of its parts.
+fn is_object_name(text: &str) -> bool {
+    text.len() <= MAX_NAME && text.split('.').all(has_label_syntax)
 }
 
 /// A token (RFC 9110 section 5.6.2).
@@ -36,13 +41,13 @@ fn is_token(text: &str) -> bool {
 /// The name of an object.
 pub(crate) static NAME: Format = Format {
     expect: "a name of lowercase letters, digits, dashes and dots (RFC 1123), as in shop",
-    accepts: is_subdomain,
+    accepts: is_object_name,
 };
 
 /// The name of a part of an object.
 pub(crate) static SECTION: Format = Format {
     expect: "a name of lowercase letters, digits, dashes and dots (RFC 1123), as in web",
-    accepts: is_subdomain,
+    accepts: is_object_name,
 };
 
 /// The name of a port.

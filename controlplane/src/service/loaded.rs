@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::configuration::ConfigState;
+use crate::mesh::ViewDocument;
 use crate::resources::listed::ListedDocument;
 
 /// The documents of the active configuration.
@@ -21,6 +22,8 @@ pub enum DocumentSource {
     Files(Arc<[ListedDocument]>),
     /// Documents from `apply`. They are rendered on demand.
     Applied(Arc<ConfigState>),
+    /// Routes and policies from the Kubernetes API server.
+    Kubernetes(Arc<[Arc<ViewDocument>]>),
 }
 
 impl Default for DocumentSource {
@@ -34,6 +37,11 @@ impl LoadedDocuments {
     pub(crate) fn iter(&self) -> Box<dyn ExactSizeIterator<Item = ListedDocument> + '_> {
         let state = match &self.source {
             DocumentSource::Files(documents) => return Box::new(documents.iter().cloned()),
+            DocumentSource::Kubernetes(documents) => {
+                return Box::new(
+                    documents.iter().map(|it| ListedDocument::stored(&it.key, &it.text)),
+                );
+            }
             DocumentSource::Applied(state) => state.documents(),
         };
         let mut order: Vec<_> = state.iter().map(|(key, it)| (it.created, key)).collect();

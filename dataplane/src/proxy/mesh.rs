@@ -64,7 +64,7 @@ pub struct DispatchTable {
 pub struct EndpointGroup {
     /// Inbound ports of sidecars, or mesh gateways of another cluster.
     pub addresses: Vec<SocketAddr>,
-    /// `None` in a mesh gateway, whose clients bring their own TLS.
+    /// `None` for the backend's own TLS settings, if it has any.
     pub tls: Option<UpstreamTls>,
     /// Whether the group gets requests only while no other endpoint works.
     pub is_reserve: bool,

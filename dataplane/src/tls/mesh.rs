@@ -42,7 +42,7 @@ fn failed(error: impl std::fmt::Display) -> MeshTlsError {
 }
 
 impl TrustBundle {
-    /// Settings to call the service with this SPIFFE ID under this server name.
+    /// Settings to call a service with one of these SPIFFE IDs under this server name.
     ///
     /// # Errors
     /// If the CA certificates or the name are malformed.
@@ -50,15 +50,12 @@ impl TrustBundle {
         &self,
         own: &Identity,
         server_name: String,
-        spiffe_id: String,
+        spiffe_ids: Vec<String>,
     ) -> Result<UpstreamTls, MeshTlsError> {
         let roots = authorities(self.authorities.as_bytes()).map_err(failed)?;
         // Without the CAs in the identity, connections and health outlive a rotation.
-        let identity = ServerIdentity {
-            name: Some(server_name),
-            alternatives: vec![spiffe_id],
-            authorities: None,
-        };
+        let identity =
+            ServerIdentity { name: Some(server_name), alternatives: spiffe_ids, authorities: None };
         UpstreamTls::new(identity, roots, Some(own)).map_err(failed)
     }
 }

@@ -25,6 +25,43 @@ securityContext:
 # The Gateway API controller and its proxy.
 gateway:
   enabled: true
+  replicas: 2
+  # Creates the GatewayClass, if the cluster has the CRDs of the Gateway API.
+  createClass: true
+  # The Gateways to serve, as NAMESPACE/NAME. The default is all of our classes.
+  only: []
+  # Listeners use this host. The port itself is for HTTP. '[::]:8080' adds IPv6.
+  listen: 0.0.0.0:8080
+  # Threads of the proxy in each pod.
+  shards: 2
+  # Further flags of `corelane serve`, such as --access-log=-.
+  extraArgs: []
+  service:
+    type: LoadBalancer
+    # Each port of a Gateway's listener must be here, too.
+    ports:
+    - {name: http, port: 80}
+    - {name: https, port: 443}
+    # Local keeps the clients' addresses, which AccessPolicies and rate limits need.
+    externalTrafficPolicy: Local
+    annotations: {}
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
+
+# Sidecars for the pods of namespaces with the label corelane.dev/inject=true.
+mesh:
+  enabled: false
+  replicas: 2
+  trustDomain: cluster.local
+  extraArgs: []
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
 
 # The StatefulSet for the replicated cache, rate limits and jobs.
 cluster:

@@ -16,6 +16,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::certificate::{ANY_NODE, Authority, NodeKey, expected_name};
 use super::dial::has_other_authority;
+use super::link::read_preface;
 use super::tls::{Fingerprint, pinned};
 use super::{receive, send};
 
@@ -55,6 +56,18 @@ impl LightAcceptor {
                 .map_err(io::Error::other)?;
         config.send_tls13_tickets = 0;
         Ok(Self(Arc::new(config)))
+    }
+
+    /// Like [`Self::accept`], for a port that serves only light members.
+    ///
+    /// # Errors
+    /// When the client is no light member, or the handshake fails.
+    pub async fn accept_with_preface(&self, mut stream: TcpStream) -> io::Result<LightStream> {
+        stream.set_nodelay(true)?;
+        if read_preface(&mut stream).await? != Some(PREFACE) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        self.accept(stream).await
     }
 
     /// Completes the handshake of a connection whose preface has been read.

@@ -81,6 +81,7 @@ impl Catalog {
                 virtual_ip: state.and_then(|it| it.virtual_ip),
                 failover: own.map(|it| it.failover.clone()).unwrap_or_default(),
                 is_exported: own.is_some_and(|it| it.is_exported),
+                identities: BTreeSet::new(),
             };
             Arc::new(Part::new(name, view))
         };

@@ -90,7 +90,7 @@ fn admit<'a>(
     body: &[u8],
 ) -> Result<(Session<'a>, Enrolment), LightError> {
     let hello = decode::<Hello>(body).ok().filter(|_| call == calls::HELLO);
-    let Hello { token, instance } = hello.ok_or(TokenError::Invalid)?;
+    let Hello { token, instance, .. } = hello.ok_or(TokenError::Invalid)?;
     let mesh = server.member.replicated.borrow().mesh.clone();
     let anchor = mesh.anchor.as_ref().ok_or(TokenError::Invalid)?;
     let claims = token.verify(anchor, now_ms())?.clone();

@@ -158,7 +158,7 @@ impl EndpointRegistry {
             let groups = inputs.mesh.endpoints.get(view.name()).map_or(&[][..], Vec::as_slice);
             let (mut instances, mut gateways) = (Vec::new(), Vec::new());
             for group in groups {
-                let transport = Transport::with_tls(view, group.tls.as_ref());
+                let transport = Transport::with_tls(view, group.tls.as_ref().or(transport.tls));
                 let places = group.addresses.iter().map(|it| (place_with(*it, &transport), 1.0));
                 if group.is_reserve { &mut gateways } else { &mut instances }.extend(places);
             }

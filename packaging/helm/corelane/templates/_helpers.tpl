@@ -20,3 +20,82 @@ app.kubernetes.io/component: {{ last . }}
 app.kubernetes.io/version: {{ (first .).Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{- end }}
+
+{{/* Where the pods of a Deployment run. The argument is (list $ "gateway"). */}}
+{{- define "corelane.scheduling" -}}
+{{- $values := get (first .).Values (last .) -}}
+topologySpreadConstraints:
+- maxSkew: 1
+  topologyKey: kubernetes.io/hostname
+  whenUnsatisfiable: ScheduleAnyway
+  labelSelector:
+    matchLabels: {{- include "corelane.selectorLabels" . | nindent 6 }}
+nodeSelector: {{ toJson $values.nodeSelector }}
+tolerations: {{ toJson $values.tolerations }}
+imagePullSecrets: {{ toJson (first .).Values.imagePullSecrets }}
+{{- end }}
+
+{{/* What the containers of both controllers have in common. The argument is (list $ "gateway"). */}}
+{{- define "corelane.controllerContainer" -}}
+{{- $root := first . -}}
+name: corelane
+image: {{ include "corelane.image" $root | quote }}
+imagePullPolicy: {{ $root.Values.image.pullPolicy }}
+command: [corelane]
+securityContext: {{ toJson $root.Values.securityContext }}
+resources: {{ toJson (get $root.Values (last .)).resources }}
+readinessProbe:
+  httpGet: {path: /readyz, port: 9903}
+  periodSeconds: 2
+livenessProbe:
+  httpGet: {path: /healthz, port: 9903}
+  timeoutSeconds: 5
+lifecycle:
+  # Load balancers send new connections for some seconds after a pod has begun to terminate.
+  preStop:
+    exec:
+      command: [sleep, "10"]
+volumeMounts:
+- {name: data, mountPath: /data}
+{{- end }}
+
+{{/*
+A controller's ServiceAccount, the bindings of its Role and ClusterRole, and its disruption budget.
+The argument is (list $ NAME "gateway").
+*/}}
+{{- define "corelane.controllerObjects" -}}
+{{- $root := first . -}}
+{{- $name := index . 1 -}}
+{{- $labels := include "corelane.labels" (list $root (last .)) -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  namespace: {{ $root.Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
+{{- range list "ClusterRole" "Role" }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ . }}Binding
+metadata:
+  name: {{ $name }}
+  {{- if eq . "Role" }}
+  namespace: {{ $root.Release.Namespace }}
+  {{- end }}
+  labels: {{- $labels | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ . }}, name: {{ $name }}}
+subjects:
+- {kind: ServiceAccount, name: {{ $name }}, namespace: {{ $root.Release.Namespace }}}
+{{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  namespace: {{ $root.Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "corelane.selectorLabels" (list $root (last .)) | nindent 6 }}
+{{- end }}

@@ -1,0 +1,140 @@
+//! Requests to the API server, with JSON bodies and a timeout.
+
+use std::fmt::Display;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use hyper::header::CONTENT_TYPE;
+use hyper::{Method, Request};
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use serde_json::Value;
+
+use super::{StartError, Stats};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of all requests except lists and watches.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// An outage fails every watch each second, so failures are logged at most this often.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) const NOT_FOUND: u16 = 404;
+pub(super) const CONFLICT: u16 = 409;
+
+/// Why a request has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ApiError {
+    #[error("{message} ({code})")]
+    Status { code: u16, message: String },
+    #[error("{0}")]
+    Transport(String),
+}
+
+impl ApiError {
+    /// The HTTP status, if the API server has responded.
+    pub(super) fn code(&self) -> Option<u16> {
+        match self {
+            Self::Status { code, .. } => Some(*code),
+            Self::Transport(_) => None,
+        }
+    }
+}
+
+impl From<kube::Error> for ApiError {
+    fn from(error: kube::Error) -> Self {
+        match error {
+            kube::Error::Api(status) => Self::Status { code: status.code, message: status.message },
+            other => Self::Transport(root_cause(&other)),
+        }
+    }
+}
+
+/// The outer layers of kube's errors only name its middleware.
+fn root_cause(mut error: &dyn std::error::Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
+}
+
+/// A connection pool to the API server. Clones share it.
+#[derive(Clone)]
+pub(super) struct ApiClient {
+    pub(super) kube: kube::Client,
+    stats: Arc<Stats>,
+    last_logged: Arc<Mutex<Option<Instant>>>,
+}
+
+impl ApiClient {
+    /// Never falls back to `~/.kube/config`, whose current context may be any cluster.
+    pub(super) async fn new(file: Option<&Path>, stats: Arc<Stats>) -> Result<Self, StartError> {
+        let mut config = match file {
+            Some(path) => read_kubeconfig(path).await.map_err(|error| StartError::Kubeconfig {
+                path: path.into(),
+                reason: root_cause(&error),
+            })?,
+            None => kube::Config::incluster()
+                .map_err(|error| StartError::NotInCluster(error.to_string()))?,
+        };
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        // The callers retry, with shorter pauses than kube's.
+        config.default_retry = false;
+        config.proxy_url = None;
+        tracing::info!("watching the Kubernetes API server at {}", config.cluster_url);
+        let kube = kube::Client::try_from(config)
+            .map_err(|error| StartError::Credentials(error.to_string()))?;
+        Ok(Self { kube, stats, last_logged: Arc::default() })
+    }
+
+    pub(super) fn default_namespace(&self) -> &str {
+        self.kube.default_namespace()
+    }
+
+    /// The object at `path`, or `None` if there is none.
+    pub(super) async fn get(&self, path: &str) -> Result<Option<Value>, ApiError> {
+        match self.send(Method::GET, path, Vec::new()).await {
+            Err(error) if error.code() == Some(NOT_FOUND) => Ok(None),
+            response => response.map(Some),
+        }
+    }
+
+    pub(super) async fn create(&self, collection: &str, object: &Value) -> Result<Value, ApiError> {
+        self.send(Method::POST, collection, object.to_string().into()).await
+    }
+
+    /// Applies a JSON merge patch. With `metadata.resourceVersion`, it fails with [`CONFLICT`] if
+    /// the object has changed.
+    pub(super) async fn patch(&self, path: &str, patch: &Value) -> Result<Value, ApiError> {
+        self.send(Method::PATCH, path, patch.to_string().into()).await
+    }
+
+    async fn send(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Value, ApiError> {
+        let content_type = if method == Method::PATCH {
+            "application/merge-patch+json"
+        } else {
+            "application/json"
+        };
+        let request =
+            Request::builder().method(method).uri(path).header(CONTENT_TYPE, content_type);
+        let request = request.body(body).map_err(|error| ApiError::Transport(error.to_string()))?;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.kube.request_text(request)).await;
+        let text = response.map_err(|_| ApiError::Transport("the request timed out".into()))??;
+        serde_json::from_str(&text).map_err(|error| ApiError::Transport(error.to_string()))
+    }
+
+    /// Counts a failure, and logs it unless another one was logged recently.
+    pub(super) fn report(&self, action: &str, error: &dyn Display) {
+        self.stats.errors.fetch_add(1, Ordering::Relaxed);
+        let mut last = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.is_none_or(|time| time.elapsed() >= LOG_INTERVAL) {
+            *last = Some(Instant::now());
+            tracing::warn!("Kubernetes: cannot {action}: {error}");
+        }
+    }
+}
+
+async fn read_kubeconfig(path: &Path) -> Result<kube::Config, kube::config::KubeconfigError> {
+    let file = Kubeconfig::read_from(path)?;
+    kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await
+}

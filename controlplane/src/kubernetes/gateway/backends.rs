@@ -1,0 +1,242 @@
+//! The Service ports that routes use, with their policies and endpoints.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::SocketAddr;
+
+use routing::config::filters::Fault;
+use routing::config::input::Backend;
+
+use super::{Endpoints, Proxy};
+use crate::compile::{BackendTls, backend};
+use crate::kubernetes::kind::{GATEWAY_GROUP, Kind};
+use crate::kubernetes::objects::{Content, Object, Policy, PolicyRules, Reference, Route, Service};
+use crate::kubernetes::policies::{Attachment, Policies};
+use crate::kubernetes::status::{Condition, Problem, Report, Status};
+use crate::kubernetes::store::{Resolver, Store};
+use crate::resources::SourceLocation;
+use crate::resources::model::{BackendRef, Id, ServicePort};
+
+/// The backends of each Service: their names, and the names of the Service's ports.
+#[derive(Default)]
+pub(super) struct BackendPorts(HashMap<Id, Vec<(String, String)>>);
+
+impl BackendPorts {
+    pub(super) fn services(&self) -> impl Iterator<Item = &Id> {
+        self.0.keys()
+    }
+
+    /// The endpoints of those of `services` that are backends.
+    pub(super) fn endpoints<'a>(
+        &self,
+        store: &Store,
+        services: impl Iterator<Item = &'a Id>,
+    ) -> Endpoints {
+        let mut all = Endpoints::new();
+        for service in services {
+            for (backend, port) in self.0.get(service).into_iter().flatten() {
+                all.insert(backend.clone(), addresses(store, service, port));
+            }
+        }
+        all
+    }
+}
+
+/// The ready endpoints of a port. Like kube-proxy, it falls back to terminating ones.
+fn addresses(store: &Store, service: &Id, port_name: &str) -> Vec<SocketAddr> {
+    let (mut ready, mut draining) = (Vec::new(), Vec::new());
+    for slice in store.slices_of(service) {
+        let Some(port) = slice.port(port_name) else { continue };
+        for endpoint in &slice.endpoints {
+            let address = SocketAddr::new(endpoint.ip, port);
+            ready.extend(endpoint.is_ready.then_some(address));
+            draining.extend(endpoint.is_draining.then_some(address));
+        }
+    }
+    let mut addresses = if ready.is_empty() { draining } else { ready };
+    // A dual-stack Service lists each pod twice.
+    if addresses.iter().any(SocketAddr::is_ipv4) {
+        addresses.retain(SocketAddr::is_ipv4);
+    }
+    addresses.sort_unstable();
+    addresses.dedup();
+    addresses
+}
+
+/// The Service and port behind a `backendRef`. `needs_grant` tells whether another namespace must
+/// allow the reference.
+pub(in crate::kubernetes) fn resolve_service<'s>(
+    resolver: &Resolver<'s>,
+    route: &Object,
+    reference: &BackendRef,
+    needs_grant: bool,
+) -> Result<(&'s Service, &'s ServicePort), Problem> {
+    let at = |problem: Problem| {
+        Problem::new(problem.reason, format!("{}: {}", reference.path, problem.message))
+    };
+    if Route::is_unknown_kind(reference) {
+        return Err(at(Problem::new("InvalidKind", "expected a Service")));
+    }
+    let namespace = reference.namespace.as_ref().map_or(&route.id.namespace, |it| &it.value);
+    let id = Id { namespace: namespace.clone(), name: reference.name.value.clone() };
+    if needs_grant {
+        resolver.permit(route, Kind::Service, &id).map_err(at)?;
+    }
+    let service = resolver.service(&id).map_err(at)?;
+    let number = reference.port.as_ref().map_or(0, |port| port.value);
+    let port = service.model.ports.iter().find(|port| port.port == number);
+    let missing =
+        || at(Problem::new("BackendNotFound", format!("Service {id} has no TCP port {number}")));
+    Ok((service, port.ok_or_else(missing)?))
+}
+
+/// The position of a backend and its injected faults, or `None` if its BackendTLSPolicy is invalid.
+type Position = Option<(usize, Option<Fault>)>;
+
+/// The backends of the proxy.
+pub(super) struct Backends<'a, 's> {
+    resolver: &'a Resolver<'s>,
+    policies: &'a Policies<'s>,
+    proxy: &'a dyn Proxy,
+    positions: HashMap<(&'s Id, u16), Position>,
+    /// The Gateways whose routes use the Service of a BackendTLSPolicy, by the policy's name.
+    ancestors: HashMap<&'s Id, BTreeSet<&'s Id>>,
+    pub(super) inputs: Vec<Backend>,
+    pub(super) tls: Vec<BackendTls>,
+    pub(super) ports: BackendPorts,
+}
+
+impl<'a, 's> Backends<'a, 's> {
+    pub(super) fn new(
+        resolver: &'a Resolver<'s>,
+        policies: &'a Policies<'s>,
+        proxy: &'a dyn Proxy,
+    ) -> Self {
+        let (positions, ancestors, inputs, tls, ports) = Default::default();
+        Self { resolver, policies, proxy, positions, ancestors, inputs, tls, ports }
+    }
+
+    /// Adds the backend of a route that is attached to `gateways`. `None` makes its requests fail.
+    pub(super) fn add(
+        &mut self,
+        route: &Object,
+        reference: &BackendRef,
+        gateways: &[&'s Id],
+    ) -> Position {
+        let (service, port) = resolve_service(self.resolver, route, reference, true).ok()?;
+        let id = &service.model.id;
+        let attached = self.policies.of(Kind::Service, id);
+        for policy in attached.iter().filter(|it| it.object.kind == Kind::BackendTlsPolicy) {
+            self.ancestors.entry(&policy.object.id).or_default().extend(gateways);
+        }
+        if let Some(known) = self.positions.get(&(id, port.port)) {
+            return *known;
+        }
+        let position = self.create(service, port, attached);
+        self.positions.insert((id, port.port), position);
+        position
+    }
+
+    fn create(
+        &mut self,
+        service: &Service,
+        port: &ServicePort,
+        attached: &[Attachment<'s>],
+    ) -> Position {
+        let name = format!("{}:{}", service.model.id, port.port);
+        let tls_policy = |section: Option<&str>| {
+            attached
+                .iter()
+                .find(|it| it.object.kind == Kind::BackendTlsPolicy && it.section == section)
+        };
+        let plain = BackendTls {
+            backend: name.clone(),
+            hostname: None,
+            alternatives: Vec::new(),
+            authorities: None,
+        };
+        match tls_policy(Some(&port.name)).or(tls_policy(None)) {
+            Some(Attachment { object, policy, .. }) => {
+                let Some(PolicyRules::BackendTls(rules)) = &policy.rules else { return None };
+                self.tls.push(BackendTls {
+                    hostname: Some(rules.hostname.clone()),
+                    alternatives: rules.alternatives.clone(),
+                    authorities: self.authorities(object, policy).ok()?,
+                    ..plain
+                });
+            }
+            None => self.tls.extend(port.is_https.then_some(plain)),
+        }
+        let traffic = attached.iter().find_map(|it| match &it.policy.rules {
+            Some(PolicyRules::Traffic(policy)) => Some(&**policy),
+            _ => None,
+        });
+        let ports = self.ports.0.entry(service.model.id.clone()).or_default();
+        ports.push((name.clone(), port.name.clone()));
+        let (is_http2, balance) = (port.is_http2, service.model.balance);
+        self.inputs.push(Backend { is_http2, balance, ..backend(name, traffic) });
+        Some((self.inputs.len() - 1, traffic.and_then(|policy| policy.fault)))
+    }
+
+    /// The CA certificates of a BackendTLSPolicy; `None` for those of the system.
+    fn authorities(
+        &self,
+        object: &Object,
+        policy: &Policy,
+    ) -> Result<Option<(String, SourceLocation)>, Problem> {
+        let Some(PolicyRules::BackendTls(rules)) = &policy.rules else { return Ok(None) };
+        let Some(name) = &rules.authorities else { return Ok(None) };
+        let id = Id { namespace: object.id.namespace.clone(), name: name.value.clone() };
+        let (pem, source) = (self.resolver.authorities(&id)?, format!("ConfigMap {id}"));
+        let invalid = |error| Problem::new("InvalidCACertificateRef", format!("{source}: {error}"));
+        self.proxy.check_authorities(pem).map_err(invalid)?;
+        Ok(Some((pem.into(), SourceLocation::file(&source))))
+    }
+
+    /// The status of all BackendTLSPolicies.
+    pub(super) fn reports(&self) -> Vec<Report> {
+        let report = |object: &Object| {
+            let Content::Policy(policy) = &object.content else { return None };
+            let unresolved = self.authorities(object, policy).err();
+            let rejected = (policy.error.as_ref().map(|error| Problem::new("Invalid", error)))
+                .or_else(|| {
+                    Some(Problem::new("NoValidCACertificate", &unresolved.as_ref()?.message))
+                })
+                .or_else(|| self.conflict(object, policy));
+            let conditions = vec![
+                Condition::new("Accepted", rejected),
+                Condition::new("ResolvedRefs", unresolved),
+            ];
+            let gateways = self.ancestors.get(&object.id).into_iter().flatten();
+            let ancestors = gateways.map(|id| (gateway_reference(id), conditions.clone()));
+            Some(Report::new(object, Status::Ancestors(ancestors.collect())))
+        };
+        self.resolver
+            .store
+            .all(Kind::BackendTlsPolicy)
+            .filter_map(|object| report(object))
+            .collect()
+    }
+
+    fn conflict(&self, object: &Object, policy: &Policy) -> Option<Problem> {
+        policy.targets.iter().find_map(|target| {
+            let service = Id { namespace: object.id.namespace.clone(), name: target.name.clone() };
+            let mut rivals = self.policies.of(Kind::Service, &service).iter();
+            let oldest = rivals.find(|it| {
+                it.object.kind == object.kind && it.section == target.section.as_deref()
+            })?;
+            let message =
+                format!("Service {service} has the older policy {}", oldest.object.id.name);
+            (oldest.object.id != object.id).then(|| Problem::new("Conflicted", message))
+        })
+    }
+}
+
+fn gateway_reference(id: &Id) -> Reference {
+    Reference {
+        group: Some(GATEWAY_GROUP.into()),
+        kind: Some("Gateway".into()),
+        namespace: Some(id.namespace.clone()),
+        name: id.name.clone(),
+        ..Reference::default()
+    }
+}

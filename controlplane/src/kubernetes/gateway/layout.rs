@@ -1,0 +1,117 @@
+//! One pass over the store: the proxy's configuration, and the status of every object in it.
+
+use std::sync::Arc;
+
+use routing::config::ProxySettings;
+use routing::config::input::ConfigInput;
+
+use super::backends::{BackendPorts, Backends};
+use super::listeners::Listeners;
+use super::routes::Routes;
+use super::{ProxyError, Settings, UnavailablePorts};
+use crate::compile::BackendTls;
+use crate::kubernetes::kind::Kind;
+use crate::kubernetes::objects::Content;
+use crate::kubernetes::policies::Policies;
+use crate::kubernetes::status::{Problem, Report};
+use crate::kubernetes::store::{Resolver, Store};
+use crate::load::{Loaded, Summary};
+use crate::mesh::ViewDocument;
+use crate::resources::model::Id;
+use crate::service::DocumentSource;
+
+/// The result of resolving all references. Invalid objects are left out.
+pub(super) struct Layout<'s> {
+    input: ConfigInput,
+    listeners: Listeners<'s>,
+    backend_tls: Vec<BackendTls>,
+    pub(super) backend_ports: BackendPorts,
+    proxy_settings: ProxySettings,
+    /// The served routes and all valid policies.
+    documents: Arc<[Arc<ViewDocument>]>,
+    /// The status of everything except Gateways.
+    reports: Vec<Report>,
+}
+
+impl<'s> Layout<'s> {
+    pub(super) fn new(resolver: &Resolver<'s>, settings: &Settings) -> Self {
+        let (store, mut policies) = (resolver.store, Policies::resolve(resolver));
+        let mut reports = std::mem::take(&mut policies.reports);
+        let limits = std::mem::take(&mut policies.limits);
+        let mut listeners = Listeners::new(resolver, settings, &mut reports);
+        let backends = Backends::new(resolver, &policies, &*settings.options.proxy);
+        let mut routes = Routes::new(resolver, &policies, backends);
+        for route in store.oldest_first(&Kind::ROUTES) {
+            reports.extend(routes.add(route, &mut listeners));
+        }
+        reports.extend(routes.backends.reports());
+        let Routes { mut backends, inputs, served, tcp_backends, .. } = routes;
+        // Only TCP connections get a PROXY header, so the health checks of other backends send none.
+        for (position, backend) in backends.inputs.iter_mut().enumerate() {
+            backend.announces.take_if(|_| !tcp_backends.contains(&position));
+        }
+        let kinds = [Kind::AccessPolicy, Kind::RateLimitPolicy, Kind::TrafficPolicy];
+        let listed = served.into_iter().chain(store.oldest_first(&kinds));
+        Self {
+            input: ConfigInput {
+                generation: 0,
+                listeners: std::mem::take(&mut listeners.inputs),
+                routes: inputs,
+                backends: backends.inputs,
+                limits,
+            },
+            listeners,
+            backend_tls: backends.tls,
+            backend_ports: backends.ports,
+            proxy_settings: proxy_settings(store, &settings.namespace, &mut reports),
+            documents: listed.filter_map(|object| object.document.clone()).collect(),
+            reports,
+        }
+    }
+
+    /// Compiles the configuration. The proxy gives it its generation.
+    pub(super) fn compile(&mut self) -> Result<(Loaded, DocumentSource), ProxyError> {
+        let input = std::mem::take(&mut self.input);
+        let config = input.compile().map_err(|error| ProxyError(error.to_string()))?;
+        let summary = Summary {
+            documents: self.documents.len(),
+            routes: input.routes.len(),
+            rules: config.rules() as usize,
+            backends: input.backends.len(),
+            limits: input.limits.len(),
+            ..Summary::default()
+        };
+        let loaded = Loaded {
+            summary,
+            proxy_settings: self.proxy_settings,
+            certificates: self.listeners.certificates.clone(),
+            backend_tls: std::mem::take(&mut self.backend_tls),
+            passthrough_ports: std::mem::take(&mut self.listeners.passthrough_ports),
+            ..Loaded::of(config)
+        };
+        Ok((loaded, DocumentSource::Kubernetes(self.documents.clone())))
+    }
+
+    pub(super) fn into_reports(
+        mut self,
+        outcome: &Result<UnavailablePorts, ProxyError>,
+    ) -> Vec<Report> {
+        self.reports.extend(self.listeners.reports(outcome));
+        self.reports
+    }
+}
+
+/// The ProxySettings named `default` in the controller's namespace.
+fn proxy_settings(store: &Store, namespace: &str, reports: &mut Vec<Report>) -> ProxySettings {
+    let id = Id { namespace: namespace.into(), name: "default".into() };
+    let Some(object) = store.get(Kind::ProxySettings, &id) else { return ProxySettings::default() };
+    let (settings, problem) = match &object.content {
+        Content::ProxySettings(settings) => (**settings, None),
+        Content::Invalid(reason) => {
+            (ProxySettings::default(), Some(Problem::new("Invalid", reason)))
+        }
+        _ => (ProxySettings::default(), None),
+    };
+    reports.push(Report::accepted(object, problem));
+    settings
+}

@@ -1,0 +1,208 @@
+//! The Gateway API controller: turns the store into the proxy's configuration, and into status.
+//!
+//! Endpoints are not part of the compiled configuration, so an EndpointSlice changes them without a
+//! compilation. All Gateways share the node's address: listeners with the same port and hostname
+//! become one.
+
+mod backends;
+mod layout;
+mod listener;
+mod listeners;
+mod routes;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{HashMap, HashSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::kind::Kind;
+use super::status::StatusBook;
+use super::store::{Changes, Resolver, Store};
+use super::{RETRY_INTERVAL, Reconciler};
+use crate::load::Loaded;
+use crate::resources::model::Id;
+use crate::service::DocumentSource;
+use backends::BackendPorts;
+use layout::Layout;
+
+pub(super) use backends::resolve_service;
+
+/// The kinds that a gateway watches.
+pub(super) const KINDS: [Kind; 17] = [
+    Kind::GatewayClass,
+    Kind::Gateway,
+    Kind::HttpRoute,
+    Kind::GrpcRoute,
+    Kind::TcpRoute,
+    Kind::TlsRoute,
+    Kind::ReferenceGrant,
+    Kind::BackendTlsPolicy,
+    Kind::AccessPolicy,
+    Kind::RateLimitPolicy,
+    Kind::TrafficPolicy,
+    Kind::ProxySettings,
+    Kind::Namespace,
+    Kind::Service,
+    Kind::EndpointSlice,
+    Kind::Secret,
+    Kind::ConfigMap,
+];
+
+/// The addresses of backends, by the backend's name.
+pub type Endpoints = HashMap<String, Vec<SocketAddr>>;
+
+/// The ports that the node cannot listen on, each with the reason.
+pub type UnavailablePorts = HashMap<u16, String>;
+
+/// Why the proxy rejects a certificate or a configuration.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ProxyError(pub String);
+
+/// The node's proxy, as the controller sees it.
+pub trait Proxy: Send {
+    /// Checks that a certificate and its key, both in PEM, can be offered to clients.
+    ///
+    /// # Errors
+    /// What is wrong with them.
+    fn check_key_pair(&self, certificate: &[u8], key: &[u8]) -> Result<(), ProxyError>;
+
+    /// Checks CA certificates in PEM.
+    ///
+    /// # Errors
+    /// What is wrong with them.
+    fn check_authorities(&self, pem: &str) -> Result<(), ProxyError>;
+
+    /// Replaces the configuration and all endpoints.
+    ///
+    /// # Errors
+    /// Why the previous configuration stays in force.
+    fn serve(
+        &self,
+        loaded: Loaded,
+        source: DocumentSource,
+        endpoints: Endpoints,
+    ) -> Result<UnavailablePorts, ProxyError>;
+
+    /// Replaces the endpoints of some backends.
+    ///
+    /// # Errors
+    /// Why the previous endpoints stay in force.
+    fn serve_endpoints(&self, endpoints: Endpoints) -> Result<(), ProxyError>;
+
+    /// Whether one of the [`UnavailablePorts`] has become free.
+    fn can_open_more_ports(&self) -> bool;
+}
+
+/// The settings of a gateway.
+pub struct GatewayOptions {
+    /// Where the routes are served.
+    pub proxy: Box<dyn Proxy>,
+    /// The Gateways to serve; empty for all of our GatewayClasses.
+    pub only: Vec<Id>,
+    /// The ports of `--http` and `--https`, each with whether it has TLS.
+    pub fixed_ports: Vec<(u16, bool)>,
+}
+
+/// Everything that a layout depends on besides the store.
+struct Settings {
+    options: GatewayOptions,
+    /// The Service whose addresses the Gateways get.
+    service: Option<Id>,
+    /// The namespace of the ProxySettings.
+    namespace: String,
+}
+
+/// What is known of the configuration in force.
+struct Served {
+    /// The objects that the configuration refers to, whether they exist or not.
+    targets: HashSet<(Kind, Id)>,
+    backends: BackendPorts,
+    has_unavailable_ports: bool,
+}
+
+/// Keeps the proxy and the status in line with the store.
+pub(super) struct Gateways {
+    settings: Settings,
+    book: Arc<StatusBook>,
+    served: Option<Served>,
+    /// Whether the proxy has rejected the last change.
+    is_behind: bool,
+    last_attempt: Option<Instant>,
+}
+
+impl Gateways {
+    pub(super) fn new(
+        options: GatewayOptions,
+        service: Option<Id>,
+        namespace: String,
+        book: Arc<StatusBook>,
+    ) -> Self {
+        let settings = Settings { options, service, namespace };
+        Self { settings, book, served: None, is_behind: false, last_attempt: None }
+    }
+
+    fn needs_layout(&mut self, changes: &Changes) -> bool {
+        let is_relevant = |key: &(Kind, Id)| {
+            !matches!(key.0, Kind::Service | Kind::Secret | Kind::ConfigMap | Kind::Namespace)
+                || self.served.as_ref().is_none_or(|served| served.targets.contains(key))
+        };
+        if changes.objects.iter().any(is_relevant) {
+            return true;
+        }
+        if self.last_attempt.is_some_and(|time| time.elapsed() < RETRY_INTERVAL) {
+            return false;
+        }
+        self.last_attempt = Some(Instant::now());
+        let proxy = &self.settings.options.proxy;
+        self.is_behind
+            || self
+                .served
+                .as_ref()
+                .is_none_or(|it| it.has_unavailable_ports && proxy.can_open_more_ports())
+    }
+
+    fn serve_all(&mut self, store: &Store) {
+        let resolver = Resolver::new(store);
+        let mut layout = Layout::new(&resolver, &self.settings);
+        let backends = std::mem::take(&mut layout.backend_ports);
+        let endpoints = backends.endpoints(store, backends.services());
+        let proxy = &self.settings.options.proxy;
+        let outcome =
+            layout.compile().and_then(|(loaded, source)| proxy.serve(loaded, source, endpoints));
+        self.book.set_desired(layout.into_reports(&outcome));
+        (self.is_behind, self.last_attempt) = (outcome.is_err(), Some(Instant::now()));
+        match outcome {
+            Ok(unavailable) => {
+                let (targets, has_unavailable_ports) =
+                    (resolver.into_targets(), !unavailable.is_empty());
+                self.served = Some(Served { targets, backends, has_unavailable_ports });
+            }
+            Err(error) => tracing::error!("the configuration stays as it was: {error}"),
+        }
+    }
+
+    fn serve_endpoints(&mut self, store: &Store, services: &HashSet<Id>) {
+        let Some(served) = &self.served else { return };
+        let endpoints = served.backends.endpoints(store, services.iter());
+        if !endpoints.is_empty()
+            && let Err(error) = self.settings.options.proxy.serve_endpoints(endpoints)
+        {
+            tracing::error!("the endpoints stay as they were: {error}");
+            self.is_behind = true;
+        }
+    }
+}
+
+impl Reconciler for Gateways {
+    fn reconcile(&mut self, store: &Store, changes: &Changes) -> bool {
+        // Endpoints first: they need not wait for a compilation, and still change if that fails.
+        self.serve_endpoints(store, &changes.endpoints);
+        if self.needs_layout(changes) {
+            self.serve_all(store);
+        }
+        self.served.is_some()
+    }
+}

@@ -1,0 +1,261 @@
+//! The controller with a recording proxy, and without an API server.
+
+use std::sync::Mutex;
+
+use routing::config::{CompiledConfig, RuleId};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::kubernetes::objects::Object;
+use crate::kubernetes::status::{Condition, Status, StatusOwner};
+use crate::kubernetes::store::Event;
+
+#[derive(Default)]
+struct Recorded {
+    config: Option<CompiledConfig>,
+    compilations: u32,
+    endpoints: Endpoints,
+}
+
+impl Proxy for Arc<Mutex<Recorded>> {
+    fn check_key_pair(&self, _: &[u8], _: &[u8]) -> Result<(), ProxyError> {
+        Ok(())
+    }
+
+    fn check_authorities(&self, _: &str) -> Result<(), ProxyError> {
+        Ok(())
+    }
+
+    fn serve(
+        &self,
+        loaded: Loaded,
+        _: DocumentSource,
+        endpoints: Endpoints,
+    ) -> Result<UnavailablePorts, ProxyError> {
+        let mut recorded = self.lock().unwrap();
+        (recorded.config, recorded.endpoints) = (Some(loaded.config), endpoints);
+        recorded.compilations += 1;
+        Ok(UnavailablePorts::new())
+    }
+
+    fn serve_endpoints(&self, endpoints: Endpoints) -> Result<(), ProxyError> {
+        self.lock().unwrap().endpoints.extend(endpoints);
+        Ok(())
+    }
+
+    fn can_open_more_ports(&self) -> bool {
+        false
+    }
+}
+
+struct Fixture {
+    store: Store,
+    gateways: Gateways,
+    recorded: Arc<Mutex<Recorded>>,
+    /// The `creationTimestamp` of each object, in seconds.
+    created: HashMap<(Kind, String), usize>,
+}
+
+impl Fixture {
+    /// Has the Gateway `web` on port 80, and the route `shop` to the Service `shop`.
+    fn new() -> Self {
+        let (recorded, book) =
+            (Arc::<Mutex<Recorded>>::default(), StatusBook::new(StatusOwner::gateways(Vec::new())));
+        let options = GatewayOptions {
+            proxy: Box::new(recorded.clone()),
+            only: Vec::new(),
+            fixed_ports: vec![(8080, false)],
+        };
+        let gateways = Gateways::new(options, None, "ns".into(), book.clone());
+        let mut new =
+            Self { store: Store::new(&[], book), gateways, recorded, created: HashMap::new() };
+        new.apply(
+            Kind::GatewayClass,
+            "ours",
+            json!({"spec": {"controllerName": "corelane.dev/gateway"}}),
+        );
+        new.gateway("web", json!([{"name": "http", "port": 80, "protocol": "HTTP"}]));
+        new.apply(Kind::Service, "shop", json!({"spec": {"ports": [{"port": 80}]}}));
+        new.apply(Kind::HttpRoute, "shop", route());
+        new
+    }
+
+    fn apply(&mut self, kind: Kind, name: &str, mut object: Value) {
+        let count = self.created.len();
+        let seconds = *self.created.entry((kind, name.into())).or_insert(count);
+        object["metadata"]["creationTimestamp"] = format!("2026-01-01T00:00:{seconds:02}Z").into();
+        (object["metadata"]["name"], object["metadata"]["namespace"]) = (name.into(), "ns".into());
+        let object = Object::read(kind, "v1", serde_json::from_value(object).unwrap());
+        let mut changes = Changes::default();
+        self.store.apply(Event::Applied(Box::new(object)), &mut changes);
+        assert!(self.gateways.reconcile(&self.store, &changes) && !self.gateways.is_behind);
+    }
+
+    fn gateway(&mut self, name: &str, listeners: Value) {
+        self.apply(
+            Kind::Gateway,
+            name,
+            json!({"spec": {"gatewayClassName": "ours", "listeners": listeners}}),
+        );
+    }
+
+    fn slice(&mut self, endpoints: Value) {
+        let labels = json!({"kubernetes.io/service-name": "shop"});
+        let slice = json!({"metadata": {"labels": labels}, "ports": [{"port": 9000}], "endpoints": endpoints});
+        self.apply(Kind::EndpointSlice, "shop-1", slice);
+    }
+
+    /// The reasons of the condition `Accepted`, for a Gateway those of its listeners.
+    fn accepted(&self, kind: Kind, name: &str) -> Vec<&'static str> {
+        let resolver = Resolver::new(&self.store);
+        let reports = Layout::new(&resolver, &self.gateways.settings)
+            .into_reports(&Ok(UnavailablePorts::new()));
+        let report = reports.into_iter().find(|it| it.kind == kind && it.id.name == name).unwrap();
+        let conditions: Vec<Condition> = match report.status {
+            Status::Conditions(conditions) => conditions,
+            Status::Gateway { listeners, .. } => {
+                listeners.into_iter().flat_map(|it| it.conditions).collect()
+            }
+            Status::Parents(all) | Status::Ancestors(all) => {
+                all.into_iter().flat_map(|it| it.1).collect()
+            }
+        };
+        conditions.iter().filter(|it| it.name == "Accepted").map(|it| it.reason).collect()
+    }
+
+    fn config(&self) -> CompiledConfig {
+        self.recorded.lock().unwrap().config.clone().unwrap()
+    }
+
+    fn endpoints(&self) -> Vec<String> {
+        self.recorded.lock().unwrap().endpoints["ns/shop:80"]
+            .iter()
+            .map(ToString::to_string)
+            .collect()
+    }
+}
+
+fn route() -> Value {
+    json!({"spec": {"parentRefs": [{"name": "web"}], "rules": [{"backendRefs": [{"name": "shop", "port": 80}]}]}})
+}
+
+#[test]
+fn endpoints_status_and_unrelated_objects_need_no_compilation() {
+    let mut fixture = Fixture::new();
+    let before = fixture.recorded.lock().unwrap().compilations;
+    let draining = json!({"addresses": ["10.0.0.2"], "conditions": {"ready": false, "serving": true, "terminating": true}});
+    fixture.slice(json!([{"addresses": ["10.0.0.1"]}, draining]));
+    assert_eq!(fixture.endpoints(), ["10.0.0.1:9000"]);
+    fixture.slice(json!([{"addresses": ["10.0.0.1"], "conditions": {"ready": false}}, draining]));
+    assert_eq!(fixture.endpoints(), ["10.0.0.2:9000"]);
+    let mut with_status = route();
+    with_status["status"] = json!({"parents": []});
+    fixture.apply(Kind::HttpRoute, "shop", with_status);
+    fixture.apply(Kind::Service, "unused", json!({"spec": {"ports": [{"port": 80}]}}));
+    fixture.apply(Kind::Secret, "unused", json!({"data": {}}));
+    assert_eq!(fixture.recorded.lock().unwrap().compilations, before);
+}
+
+#[test]
+fn a_service_keeps_its_tcp_ports_whatever_else_it_has() {
+    let mut fixture = Fixture::new();
+    let ports = json!([
+        {"name": "dns", "port": 80, "protocol": "UDP"},
+        {"name": "web", "port": 80, "nodePort": 30080, "targetPort": "http", "appProtocol": "example.com/x"},
+    ]);
+    let metadata = json!({"annotations": {"corelane.dev/balance": "nonsense"}});
+    let spec = json!({"type": "NodePort", "sessionAffinity": "ClientIP", "ports": ports});
+    fixture.apply(Kind::Service, "shop", json!({"metadata": metadata, "spec": spec}));
+    assert_eq!(fixture.config().backends(), 1);
+    let external =
+        json!({"type": "ExternalName", "externalName": "example.com", "ports": [{"port": 80}]});
+    fixture.apply(Kind::Service, "shop", json!({"spec": external}));
+    assert_eq!(fixture.config().backends(), 0);
+}
+
+#[test]
+fn malformed_objects_leave_the_others_served() {
+    let mut fixture = Fixture::new();
+    let parents = json!([{"name": "web"}]);
+    for spec in [
+        json!(null),
+        json!([1]),
+        json!({"parentRefs": 1, "targetRefs": 1, "listeners": 1, "gatewayClassName": "ours"}),
+        json!({"parentRefs": parents, "rules": [7, {"backendRefs": [7], "filters": [7]}], "targetRefs": [7]}),
+        json!({"gatewayClassName": "ours", "listeners": [{"protocol": "HTTP"}, {"protocol": "HTTP", "port": 81, "hostname": "A B"}]}),
+    ] {
+        for kind in KINDS {
+            fixture.apply(kind, "malformed", json!({"spec": spec, "data": spec, "status": spec}));
+            assert_eq!(fixture.config().rules(), 1, "{kind:?} {spec}");
+        }
+    }
+}
+
+#[test]
+fn an_invalid_access_policy_denies_its_targets() {
+    let mut fixture = Fixture::new();
+    let is_denied = |fixture: &Fixture| {
+        let filters = fixture.config().rule(RuleId(0)).filters();
+        filters
+            .is_some_and(|it| it.access.iter().any(|it| !it.allows_others && it.rules.is_empty()))
+    };
+    for (target, expected) in [
+        (json!({"name": "other"}), false),
+        (json!({"name": "shop"}), true),
+        (json!({"kind": "Gateway", "name": "web"}), true),
+    ] {
+        let spec =
+            json!({"targetRefs": [target], "defaultAction": "Allow", "rules": [{"adresses": []}]});
+        fixture.apply(Kind::AccessPolicy, "typo", json!({"spec": spec}));
+        assert_eq!(fixture.accepted(Kind::AccessPolicy, "typo"), ["Invalid"]);
+        assert_eq!(is_denied(&fixture), expected, "{target}");
+    }
+}
+
+#[test]
+fn a_backend_with_an_unusable_tls_policy_is_not_called() {
+    let mut fixture = Fixture::new();
+    let validation = json!({"hostname": "shop.test", "caCertificateRefs": [{"group": "", "kind": "ConfigMap", "name": "ca"}]});
+    let spec = json!({"targetRefs": [{"group": "", "kind": "Service", "name": "shop"}], "validation": validation});
+    fixture.apply(Kind::BackendTlsPolicy, "older", json!({"spec": spec}));
+    assert_eq!(fixture.accepted(Kind::BackendTlsPolicy, "older"), ["NoValidCACertificate"]);
+    assert_eq!(fixture.config().backends(), 0);
+    fixture.apply(Kind::ConfigMap, "ca", json!({"data": {"ca.crt": "pem"}}));
+    fixture.apply(Kind::BackendTlsPolicy, "newer", json!({"spec": spec}));
+    assert_eq!(fixture.config().backends(), 1);
+    assert_eq!(fixture.accepted(Kind::BackendTlsPolicy, "older"), ["Accepted"]);
+    assert_eq!(fixture.accepted(Kind::BackendTlsPolicy, "newer"), ["Conflicted"]);
+}
+
+#[test]
+fn the_older_object_wins_a_conflict() {
+    let mut fixture = Fixture::new();
+    let listener = |port: u16, protocol: &str| json!({"name": format!("{protocol}{port}"), "port": port, "protocol": protocol});
+    fixture.gateway("same", json!([listener(80, "HTTP")]));
+    fixture.gateway(
+        "other",
+        json!([
+            listener(80, "TCP"),
+            listener(81, "TCP"),
+            listener(81, "HTTP"),
+            listener(8080, "TCP")
+        ]),
+    );
+    assert_eq!(fixture.accepted(Kind::Gateway, "same"), ["Accepted"]);
+    assert_eq!(
+        fixture.accepted(Kind::Gateway, "other"),
+        ["ProtocolConflict", "ProtocolConflict", "ProtocolConflict", "PortUnavailable"]
+    );
+    for (kind, spec) in [
+        (
+            Kind::RateLimitPolicy,
+            json!({"targetRefs": [{"name": "shop"}], "limits": [{"name": "all", "rate": 1, "period": "1s"}]}),
+        ),
+        (Kind::TrafficPolicy, json!({"targetRefs": [{"name": "shop"}], "slowStart": "1s"})),
+    ] {
+        for (name, expected) in [("z-older", "Accepted"), ("a-newer", "Conflicted")] {
+            fixture.apply(kind, name, json!({"spec": spec}));
+            assert_eq!(fixture.accepted(kind, name), [expected], "{kind:?}");
+        }
+    }
+}

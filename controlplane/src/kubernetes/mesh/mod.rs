@@ -1,0 +1,132 @@
+//! `--mesh`: injects sidecars into pods, and is their control plane.
+//!
+//! A sidecar proves its service account with a projected token, and gets a certificate for it.
+//! EndpointSlices take the place of registrations, so the replicas share only the CA's Secret.
+
+mod authority;
+mod catalog;
+mod inject;
+mod session;
+mod webhook;
+
+use std::io;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::Reconciler;
+use super::client::ApiClient;
+use super::kind::Kind;
+use super::status::StatusBook;
+use super::store::{Changes, Store};
+use crate::resources::model::Id;
+use authority::Certificates;
+use catalog::Catalog;
+
+/// The label of pods that have a sidecar. Only those are watched.
+pub(super) const INJECTED_LABEL: &str = "corelane.dev/injected";
+pub(super) const SIDECAR_CONTAINER: &str = "corelane-sidecar";
+/// The audience of the sidecars' tokens. The API server itself does not accept such a token.
+const TOKEN_AUDIENCE: &str = "corelane.dev/mesh";
+/// The inbound port of a transparent sidecar.
+const INBOUND_PORT: u16 = 15_006;
+/// Time between two catalogs. Each one wakes all polls.
+const CATALOG_PAUSE: Duration = Duration::from_millis(50);
+
+/// The kinds that the mesh watches.
+pub(super) const KINDS: [Kind; 9] = [
+    Kind::HttpRoute,
+    Kind::GrpcRoute,
+    Kind::TcpRoute,
+    Kind::AccessPolicy,
+    Kind::RateLimitPolicy,
+    Kind::TrafficPolicy,
+    Kind::Service,
+    Kind::EndpointSlice,
+    Kind::Pod,
+];
+
+/// The settings of the mesh's control plane.
+pub struct MeshOptions {
+    /// For sidecars. The published Service must have the same port.
+    pub sidecar_listener: TcpListener,
+    /// For the API server's admission requests.
+    pub webhook_listener: TcpListener,
+    /// The container image of sidecars.
+    pub image: String,
+    /// The SPIFFE trust domain.
+    pub trust_domain: String,
+}
+
+/// What the tasks of the mesh share.
+struct MeshServer {
+    client: ApiClient,
+    /// The published Service. The CA's Secret and the webhook configuration have the same name.
+    service: Id,
+    /// The `HOST:PORT` that sidecars connect to.
+    address: String,
+    image: String,
+    trust_domain: String,
+    /// `None` until the CA is read.
+    certificates: watch::Sender<Option<Arc<Certificates>>>,
+    /// `None` until all kinds are listed.
+    catalog: watch::Sender<Option<Arc<Catalog>>>,
+}
+
+/// Keeps the sidecars' catalog in line with the store.
+pub(super) struct Mesh {
+    server: Arc<MeshServer>,
+    book: Arc<StatusBook>,
+}
+
+impl Mesh {
+    /// Starts the servers on the current runtime.
+    pub(super) fn start(
+        options: MeshOptions,
+        service: Id,
+        client: &ApiClient,
+        book: Arc<StatusBook>,
+    ) -> io::Result<Self> {
+        let MeshOptions { sidecar_listener, webhook_listener, image, trust_domain } = options;
+        let port = sidecar_listener.local_addr()?.port();
+        let server = Arc::new(MeshServer {
+            client: client.clone(),
+            address: format!("{}.{}.svc:{port}", service.name, service.namespace),
+            service,
+            image,
+            trust_domain,
+            certificates: watch::Sender::default(),
+            catalog: watch::Sender::default(),
+        });
+        let register = |listener: TcpListener| {
+            listener.set_nonblocking(true)?;
+            tokio::net::TcpListener::from_std(listener)
+        };
+        tokio::spawn(authority::maintain(server.clone()));
+        tokio::spawn(session::accept(server.clone(), register(sidecar_listener)?));
+        tokio::spawn(webhook::serve(server.clone(), register(webhook_listener)?));
+        Ok(Self { server, book })
+    }
+}
+
+impl MeshServer {
+    /// The CA and the catalog, once there are both.
+    fn state(&self) -> Option<(Arc<Certificates>, Arc<Catalog>)> {
+        self.certificates.borrow().clone().zip(self.catalog.borrow().clone())
+    }
+}
+
+impl Reconciler for Mesh {
+    fn reconcile(&mut self, store: &Store, changes: &Changes) -> bool {
+        let is_first = self.server.catalog.borrow().is_none();
+        if is_first || !changes.objects.is_empty() || !changes.endpoints.is_empty() {
+            let (catalog, reports) = Catalog::build(store);
+            self.server.catalog.send_replace(Some(Arc::new(catalog)));
+            self.book.set_desired(reports);
+            std::thread::sleep(CATALOG_PAUSE);
+        }
+        self.server.state().is_some()
+    }
+}

@@ -1,0 +1,222 @@
+//! One connection of a sidecar: the review of its token, its polls and its certificates.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft::peer::{LightStream, enable_keepalive};
+use serde_json::json;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::authority::sign;
+use super::catalog::{Catalog, Part, PodEntry};
+use super::{MeshServer, TOKEN_AUDIENCE};
+use crate::cluster::CertificateRequest;
+use crate::kubernetes::objects::{items, text};
+use crate::light::calls::{self, Hello};
+use crate::light::{Enrolment, LightError, MemberName};
+use crate::mesh::{Common, POLL_TIME, Poll, Signed, Update};
+use crate::resources::model::Id;
+
+const MAX_CONNECTIONS: usize = 16_384;
+const MAX_REQUEST_BYTES: u32 = 32 << 10;
+/// Timeout of the handshake and the first call together.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of waiting for a call, and of sending a response.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// The claim of a TokenReview that names the pod to which the token is bound.
+const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
+
+/// Serves sidecars for as long as the runtime lives.
+pub(super) async fn accept(server: Arc<MeshServer>, listener: TcpListener) {
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    while let Ok(permit) = permits.clone().acquire_owned().await {
+        let Ok((socket, address)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
+            continue;
+        };
+        let server = server.clone();
+        tokio::spawn(async move {
+            if let Err(error) = serve(&server, socket).await {
+                tracing::debug!(%error, %address, "a connection of a sidecar has ended");
+            }
+            drop(permit);
+        });
+    }
+}
+
+async fn serve(server: &MeshServer, socket: TcpStream) -> io::Result<()> {
+    let (certificates, _) = server.state().ok_or(io::ErrorKind::NotConnected)?;
+    enable_keepalive(&socket)?;
+    let greet = async {
+        let mut stream = certificates.for_sidecars.accept_with_preface(socket).await?;
+        let hello = stream.receive(MAX_REQUEST_BYTES).await?;
+        io::Result::Ok((stream, hello))
+    };
+    let (mut stream, (call, body)) = timeout(HELLO_TIMEOUT, Box::pin(greet)).await??;
+    let hello = serde_json::from_slice::<Hello>(&body).ok().filter(|_| call == calls::HELLO);
+    let hello = hello.ok_or(io::ErrorKind::InvalidData)?;
+    let mut session = match Session::admit(server, &hello).await {
+        Ok(session) => session,
+        Err(error) => return respond(&mut stream, Err(error)).await,
+    };
+    let enrolment = Enrolment { token: hello.token, nodes: Vec::new() };
+    respond(&mut stream, Ok(serde_json::to_vec(&enrolment)?)).await?;
+    loop {
+        let (call, body) = timeout(IDLE_TIMEOUT, stream.receive(MAX_REQUEST_BYTES)).await??;
+        let response = session.dispatch(call, &body).await;
+        respond(&mut stream, response).await?;
+    }
+}
+
+async fn respond(
+    stream: &mut LightStream,
+    response: Result<Vec<u8>, LightError>,
+) -> io::Result<()> {
+    let (outcome, body) = match response {
+        Ok(body) => (calls::OK, body),
+        Err(LightError::Failed(reason)) => (calls::FAILED, reason.into()),
+        // A rejected sidecar would exit, although its token may only be late after an outage.
+        Err(LightError::Rejected(reason) | LightError::Unavailable(reason)) => {
+            (calls::UNAVAILABLE, reason.into())
+        }
+    };
+    timeout(IDLE_TIMEOUT, stream.send(outcome, &body)).await?
+}
+
+/// The checksums of the view that a connection has been sent.
+#[derive(Default)]
+struct Sent {
+    total: u64,
+    services: BTreeMap<MemberName, u64>,
+}
+
+/// A sidecar whose token the API server has verified.
+struct Session<'a> {
+    server: &'a MeshServer,
+    /// The namespace and name of the service account.
+    identity: MemberName,
+    pod: Id,
+    sent: Sent,
+}
+
+impl<'a> Session<'a> {
+    async fn admit(server: &'a MeshServer, hello: &Hello) -> Result<Self, LightError> {
+        let rejected =
+            |reason: &str| LightError::Rejected(format!("the token is not accepted: {reason}"));
+        let token = hello
+            .service_account_token
+            .as_ref()
+            .ok_or_else(|| rejected("it is of no service account"))?;
+        let review = json!({"spec": {"token": token, "audiences": [TOKEN_AUDIENCE]}});
+        let review =
+            server.client.create("/apis/authentication.k8s.io/v1/tokenreviews", &review).await;
+        let review = review.map_err(|error| {
+            server.client.report("review a token", &error);
+            LightError::Unavailable(format!("the API server cannot review the token: {error}"))
+        })?;
+        let status = &review["status"];
+        if status["authenticated"] != true
+            || items(&status["audiences"]).all(|it| it != TOKEN_AUDIENCE)
+        {
+            return Err(rejected(status["error"].as_str().unwrap_or("it is invalid")));
+        }
+        let account = text(&status["user"]["username"]).strip_prefix("system:serviceaccount:");
+        let identity = account
+            .and_then(|it| it.split_once(':'))
+            .and_then(|it| MemberName::new(it.0, it.1).ok());
+        let identity = identity.ok_or_else(|| rejected("it is of no service account"))?;
+        let pod = status["user"]["extra"][POD_NAME][0]
+            .as_str()
+            .ok_or_else(|| rejected("it is bound to no pod"))?;
+        let pod = Id { namespace: identity.namespace().into(), name: pod.into() };
+        Ok(Self { server, identity, pod, sent: Sent::default() })
+    }
+
+    async fn dispatch(&mut self, call: u8, body: &[u8]) -> Result<Vec<u8>, LightError> {
+        Ok(match call {
+            calls::POLL => serde_json::to_vec(&self.poll(&serde_json::from_slice(body)?).await?)?,
+            calls::CERTIFY => serde_json::to_vec(&self.certify(serde_json::from_slice(body)?)?)?,
+            _ => return Err(LightError::Failed(format!("Kubernetes has no call {call}"))),
+        })
+    }
+
+    /// A connection that outlives its pod gets neither views nor certificates.
+    fn own_pod<'c>(&self, catalog: &'c Catalog) -> Result<&'c PodEntry, LightError> {
+        let entry =
+            catalog.pods.get(&self.pod).filter(|it| it.service_account == self.identity.name());
+        entry.ok_or_else(|| {
+            LightError::Unavailable(format!("{} is no pod with a sidecar", self.pod))
+        })
+    }
+
+    fn certify(&self, public_key: String) -> Result<Signed, LightError> {
+        let (certificates, catalog) = self.server.state().ok_or_else(not_ready)?;
+        self.own_pod(&catalog)?;
+        let name = self.identity.spiffe_id(&self.server.trust_domain);
+        let request = CertificateRequest { name, dns_names: Vec::new(), public_key };
+        let issued = sign(&certificates.authority, &request)
+            .map_err(|it| LightError::Failed(it.to_string()))?;
+        Ok(Signed {
+            certificate: issued.certificate,
+            authorities: issued.authorities,
+            until_ms: issued.until_ms,
+        })
+    }
+
+    /// Returns once the view has changed, or after [`POLL_TIME`].
+    async fn poll(&mut self, poll: &Poll) -> Result<Update, LightError> {
+        let (deadline, mut catalogs) =
+            (Instant::now() + POLL_TIME, self.server.catalog.subscribe());
+        loop {
+            let update = self.update(poll.checksum)?;
+            if update.checksum != poll.checksum
+                || timeout_at(deadline, catalogs.changed()).await.is_err()
+            {
+                return Ok(update);
+            }
+        }
+    }
+
+    /// What a sidecar whose view has the checksum `known` needs to be current.
+    fn update(&mut self, known: u64) -> Result<Update, LightError> {
+        let (certificates, catalog) = self.server.state().ok_or_else(not_ready)?;
+        let PodEntry { ports, policies, .. } = self.own_pod(&catalog)?;
+        let common = Part::new(Common {
+            trust_domain: self.server.trust_domain.clone(),
+            authorities: certificates.bundle.clone(),
+            ..Common::default()
+        });
+        let parts = [catalog.services_checksum, common.checksum, ports.checksum, policies.checksum];
+        let checksum = parts.into_iter().fold(0, u64::wrapping_add);
+        let mut update = Update { checksum, ..Update::default() };
+        if checksum != known {
+            update.is_complete = known != self.sent.total || known == 0;
+            update.common = Some(common.content);
+            (update.pod, update.policies) =
+                (Some(ports.content.clone()), Some(policies.content.clone()));
+            for (name, part) in &catalog.services {
+                if update.is_complete || self.sent.services.get(name) != Some(&part.checksum) {
+                    update.services.insert(name.clone(), Some(part.content.clone()));
+                }
+            }
+            let removed =
+                self.sent.services.keys().filter(|name| !catalog.services.contains_key(name));
+            update.services.extend(removed.map(|name| (name.clone(), None)));
+        }
+        if self.sent.total != checksum {
+            let services =
+                catalog.services.iter().map(|(name, part)| (name.clone(), part.checksum));
+            self.sent = Sent { total: checksum, services: services.collect() };
+        }
+        Ok(update)
+    }
+}
+
+fn not_ready() -> LightError {
+    LightError::Unavailable("the control plane is starting".into())
+}

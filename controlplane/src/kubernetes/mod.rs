@@ -1,0 +1,190 @@
+//! `serve --kubernetes`: the Gateway API controller, and the control plane of injected sidecars.
+//!
+//! ```text
+//! API server --watch--> objects --> store --> gateway --> the node's proxy
+//!      ^                                  \-> mesh ----> sidecars, webhook
+//!      \-------- status, written by the holder of the Lease
+//! ```
+//! Each replica watches by itself and stores nothing. Requests to the API server run on one async
+//! thread. The store and everything that is computed from it belong to a second thread.
+
+mod client;
+mod gateway;
+mod kind;
+mod lease;
+mod mesh;
+mod objects;
+mod policies;
+mod status;
+mod store;
+mod watch;
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+
+pub use gateway::{Endpoints, GatewayOptions, Proxy, ProxyError, UnavailablePorts};
+pub use mesh::MeshOptions;
+
+use crate::resources::model::Id;
+use crate::runtime::start_runtime;
+use client::ApiClient;
+use kind::Kind;
+use lease::Lease;
+use status::{StatusBook, StatusOwner};
+use store::{Changes, Event, Store};
+
+/// Pause before a step that has failed is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Watch events that may wait for the store. At the limit, the watches stop reading.
+const MAX_QUEUED_EVENTS: usize = 1_024;
+
+/// What a controller does, and where it finds the API server.
+pub struct Options {
+    /// Without a file, the controller uses the service account of its pod.
+    pub kubeconfig: Option<PathBuf>,
+    /// The Service in front of the replicas. The Lease has the same name and namespace.
+    pub service: Option<Id>,
+    /// Gateway or mesh.
+    pub role: Role,
+}
+
+/// The two kinds of controllers.
+pub enum Role {
+    /// Serves Gateways with the node's proxy.
+    Gateway(GatewayOptions),
+    /// Injects sidecars and serves them.
+    Mesh(MeshOptions),
+}
+
+/// Why a controller cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The kubeconfig file is missing or malformed.
+    #[error("--kubeconfig {}: {reason}", path.display())]
+    Kubeconfig {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// There is neither a kubeconfig file nor a service account.
+    #[error("--kubernetes: this is no pod with a service account ({0}); add --kubeconfig FILE")]
+    NotInCluster(String),
+    /// The credentials or CA certificates cannot be used.
+    #[error("--kubernetes: cannot use the credentials: {0}")]
+    Credentials(String),
+    /// Sidecars could not find the control plane.
+    #[error("--mesh needs --publish-service, by which sidecars reach this node")]
+    NoService,
+    /// A thread or socket cannot be set up.
+    #[error("--kubernetes: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// The state of a controller, for `/readyz` and metrics.
+#[derive(Debug, Default)]
+pub struct Stats {
+    is_waiting: AtomicBool,
+    errors: AtomicU64,
+}
+
+impl Stats {
+    /// Whether a controller runs and has not served its first complete lists yet.
+    pub fn is_waiting(&self) -> bool {
+        self.is_waiting.load(Ordering::Acquire)
+    }
+
+    /// The number of failed requests to the API server.
+    pub fn errors(&self) -> u64 {
+        self.errors.load(Ordering::Relaxed)
+    }
+}
+
+/// Serves the content of the store.
+trait Reconciler: Send {
+    /// Called after each batch of events once all kinds are listed, and at least every
+    /// [`RETRY_INTERVAL`]. Returns whether this replica can serve clients.
+    fn reconcile(&mut self, store: &Store, changes: &Changes) -> bool;
+}
+
+/// The handle to a running controller.
+pub struct Controller {
+    runtime: Handle,
+    lease: Arc<Lease>,
+}
+
+impl Controller {
+    /// Starts to watch. The API server need not be reachable yet.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn start(options: Options, stats: Arc<Stats>) -> Result<Self, StartError> {
+        stats.is_waiting.store(true, Ordering::Release);
+        let runtime = start_runtime("kubernetes-api")?;
+        let connect = ApiClient::new(options.kubeconfig.as_deref(), stats.clone());
+        let client = runtime.block_on(connect)?;
+        let _context = runtime.enter();
+        let own = options.service.clone().unwrap_or_else(|| Id {
+            namespace: client.default_namespace().into(),
+            name: "corelane".into(),
+        });
+        let (kinds, book, reconciler): (&[Kind], _, Box<dyn Reconciler>) = match options.role {
+            Role::Gateway(gateway) => {
+                let book = StatusBook::new(StatusOwner::gateways(gateway.only.clone()));
+                let namespace = own.namespace.clone();
+                let reconciler =
+                    gateway::Gateways::new(gateway, options.service, namespace, book.clone());
+                (&gateway::KINDS, book, Box::new(reconciler))
+            }
+            Role::Mesh(mesh) => {
+                let service = options.service.ok_or(StartError::NoService)?;
+                let book = StatusBook::new(StatusOwner::mesh());
+                let reconciler = mesh::Mesh::start(mesh, service, &client, book.clone())?;
+                (&mesh::KINDS, book, Box::new(reconciler))
+            }
+        };
+        let (sender, events) = flume::bounded(MAX_QUEUED_EVENTS);
+        for kind in kinds {
+            runtime.spawn(watch::follow(client.clone(), *kind, sender.clone()));
+        }
+        let lease = Arc::new(Lease::new(client.clone(), own));
+        runtime.spawn(lease.clone().campaign());
+        runtime.spawn(status::write_changes(client, book.clone(), lease.clone()));
+        let store = Store::new(kinds, book);
+        let run = move || follow_events(&events, store, reconciler, &stats);
+        std::thread::Builder::new().name("kubernetes".into()).spawn(run)?;
+        Ok(Self { runtime: runtime.clone(), lease })
+    }
+
+    /// Gives up the Lease, so that another replica writes status at once.
+    pub fn close(&self) {
+        self.runtime.block_on(self.lease.release());
+    }
+}
+
+/// Applies all waiting events together, so that a burst is reconciled once.
+fn follow_events(
+    events: &flume::Receiver<Event>,
+    mut store: Store,
+    mut reconciler: Box<dyn Reconciler>,
+    stats: &Stats,
+) {
+    loop {
+        let first = match events.recv_timeout(RETRY_INTERVAL) {
+            Err(flume::RecvTimeoutError::Disconnected) => return,
+            event => event.ok(),
+        };
+        let mut changes = Changes::default();
+        for event in first.into_iter().chain(events.drain()) {
+            store.apply(event, &mut changes);
+        }
+        if store.is_complete() && reconciler.reconcile(&store, &changes) {
+            stats.is_waiting.store(false, Ordering::Release);
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! GatewayClass and Gateway. Unlike in a file, each listener of a Gateway is valid or not by itself.
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{Labels, Reference, text};
+
+pub(in crate::kubernetes) struct GatewayClass {
+    pub(in crate::kubernetes) controller: String,
+    pub(in crate::kubernetes) has_parameters: bool,
+}
+
+impl GatewayClass {
+    pub(super) fn read(spec: &Value) -> Self {
+        let controller = text(&spec["controllerName"]).into();
+        Self { controller, has_parameters: !spec["parametersRef"].is_null() }
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(in crate::kubernetes) struct Gateway {
+    pub(in crate::kubernetes) gateway_class_name: String,
+    pub(in crate::kubernetes) listeners: Vec<Listener>,
+    pub(in crate::kubernetes) addresses: Vec<Address>,
+    tls: GatewayTls,
+    #[serde(skip)]
+    pub(in crate::kubernetes) has_parameters: bool,
+    /// Why the whole Gateway is invalid.
+    #[serde(skip)]
+    pub(in crate::kubernetes) error: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(in crate::kubernetes) struct Address {
+    pub(in crate::kubernetes) value: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(in crate::kubernetes) struct Listener {
+    pub(in crate::kubernetes) name: String,
+    pub(in crate::kubernetes) port: u16,
+    pub(in crate::kubernetes) protocol: String,
+    pub(in crate::kubernetes) hostname: Option<String>,
+    pub(in crate::kubernetes) tls: ListenerTls,
+    pub(in crate::kubernetes) allowed_routes: AllowedRoutes,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(in crate::kubernetes) struct ListenerTls {
+    pub(in crate::kubernetes) mode: String,
+    pub(in crate::kubernetes) certificate_refs: Vec<Reference>,
+    frontend_validation: Option<ClientValidation>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(in crate::kubernetes) struct AllowedRoutes {
+    pub(in crate::kubernetes) namespaces: NamespaceScope,
+    pub(in crate::kubernetes) kinds: Vec<Reference>,
+}
+
+/// The namespaces whose routes may attach to a listener.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(in crate::kubernetes) struct NamespaceScope {
+    pub(in crate::kubernetes) from: String,
+    pub(in crate::kubernetes) selector: Option<LabelSelector>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(in crate::kubernetes) struct LabelSelector {
+    match_labels: Labels,
+    match_expressions: Vec<Requirement>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Requirement {
+    key: String,
+    operator: String,
+    values: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct GatewayTls {
+    frontend: FrontendTls,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct FrontendTls {
+    default: PortTls,
+    per_port: Vec<PortOverride>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PortOverride {
+    port: u16,
+    tls: PortTls,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PortTls {
+    validation: Option<ClientValidation>,
+}
+
+/// The CAs of client certificates.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(in crate::kubernetes) struct ClientValidation {
+    pub(in crate::kubernetes) ca_certificate_refs: Vec<Reference>,
+    pub(in crate::kubernetes) mode: String,
+}
+
+impl Gateway {
+    pub(super) fn read(spec: &Value) -> Self {
+        let mut gateway = Self::deserialize(spec).unwrap_or_else(|error| Self {
+            gateway_class_name: text(&spec["gatewayClassName"]).into(),
+            error: Some(format!("spec: {error}")),
+            ..Self::default()
+        });
+        gateway.has_parameters = !spec["infrastructure"]["parametersRef"].is_null();
+        if !spec["tls"]["backend"]["clientCertificateRef"].is_null() {
+            gateway.error = Some("spec.tls.backend is not supported; use --upstream-cert".into());
+        }
+        gateway
+    }
+
+    /// How the clients of a listener are verified, if they need a certificate.
+    pub(in crate::kubernetes) fn client_validation<'a>(
+        &'a self,
+        listener: &'a Listener,
+    ) -> Option<&'a ClientValidation> {
+        let FrontendTls { default, per_port } = &self.tls.frontend;
+        let of_port =
+            per_port.iter().find(|it| it.port == listener.port).map_or(default, |it| &it.tls);
+        let shared = of_port.validation.as_ref().filter(|_| listener.protocol == "HTTPS");
+        listener.tls.frontend_validation.as_ref().or(shared)
+    }
+}
+
+impl LabelSelector {
+    pub(in crate::kubernetes) fn matches(&self, labels: &Labels) -> bool {
+        let is_met = |Requirement { key, operator, values }: &Requirement| {
+            let is_listed = labels.get(key).is_some_and(|value| values.contains(value));
+            match operator.as_str() {
+                "In" => is_listed,
+                "NotIn" => !is_listed,
+                "Exists" => labels.contains_key(key),
+                "DoesNotExist" => !labels.contains_key(key),
+                _ => false,
+            }
+        };
+        self.match_labels.iter().all(|(key, value)| labels.get(key) == Some(value))
+            && self.match_expressions.iter().all(is_met)
+    }
+}

@@ -1,0 +1,262 @@
+//! Reduces each object of the API server to what the controllers need, and validates it by itself.
+//!
+//! Routes and policies pass through the schema and the readers of configuration files. An invalid
+//! object is kept with its error, which becomes a condition.
+
+mod gateway;
+mod pod;
+mod policy;
+mod route;
+mod service;
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use kube::api::DynamicObject;
+use routing::config::ProxySettings;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+pub(super) use gateway::{Gateway, GatewayClass, Listener, NamespaceScope};
+pub(super) use pod::Pod;
+pub(super) use policy::{Policy, PolicyRules, Target};
+pub(super) use route::{Route, RouteRules};
+pub(super) use service::{EndpointSlice, Service};
+
+use super::kind::{GATEWAY_GROUP, Kind};
+use super::status::Observed;
+use crate::mesh::ViewDocument;
+use crate::resources::model::{Id, Model, ReferenceGrant};
+use crate::resources::{Documents, Key, ReadOnce};
+
+/// Errors of one object that its condition lists.
+const MAX_ERRORS: usize = 5;
+
+pub(super) type Labels = BTreeMap<String, String>;
+
+/// One object of the API server.
+pub(super) struct Object {
+    pub(super) kind: Kind,
+    /// The namespace is empty for a kind that has none.
+    pub(super) id: Id,
+    pub(super) generation: i64,
+    /// `creationTimestamp` in microseconds since 1970.
+    pub(super) created_us: i64,
+    /// Changes with everything that `content` depends on.
+    pub(super) checksum: u64,
+    pub(super) content: Content,
+    /// The object as a valid configuration document, for sidecars and `corelane get`.
+    pub(super) document: Option<Arc<ViewDocument>>,
+    /// The current status. The store passes it on to the status writer.
+    pub(super) observed: Option<Box<Observed>>,
+}
+
+/// The part of an object that depends on its kind.
+pub(super) enum Content {
+    GatewayClass(GatewayClass),
+    Gateway(Box<Gateway>),
+    Route(Route),
+    Policy(Box<Policy>),
+    ProxySettings(Box<ProxySettings>),
+    Grant(ReferenceGrant),
+    Namespace(Labels),
+    Service(Box<Service>),
+    EndpointSlice(EndpointSlice),
+    /// `tls.crt` and `tls.key` of a Secret.
+    KeyPair {
+        certificate: Vec<u8>,
+        key: Vec<u8>,
+    },
+    /// `ca.crt` of a ConfigMap.
+    Authorities(String),
+    Pod(Box<Pod>),
+    /// Why the object cannot be used.
+    Invalid(String),
+}
+
+/// A reference to another object, with the defaults left to its user.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Reference {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) group: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) kind: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) namespace: Option<String>,
+    pub(super) name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) section_name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) port: Option<u16>,
+}
+
+impl Reference {
+    /// Whether the target is of this kind. A missing group or kind counts as a match.
+    pub(super) fn is(&self, kind: Kind) -> bool {
+        let resource = kind.resource();
+        let is_group =
+            |group: &str| group == resource.group || group == "core" && resource.group.is_empty();
+        self.group.as_deref().is_none_or(is_group)
+            && self.kind.as_deref().is_none_or(|name| name == resource.name)
+    }
+
+    /// The target of a reference in this namespace.
+    pub(super) fn id(&self, namespace: &str) -> Id {
+        let namespace = self.namespace.as_deref().unwrap_or(namespace).into();
+        Id { namespace, name: self.name.clone() }
+    }
+}
+
+pub(super) fn id_of(raw: &DynamicObject) -> Id {
+    let text = |field: &Option<String>| field.clone().unwrap_or_default();
+    Id { namespace: text(&raw.metadata.namespace), name: text(&raw.metadata.name) }
+}
+
+impl Object {
+    /// Reads an object that was listed in this API version.
+    pub(super) fn read(kind: Kind, version: &'static str, raw: DynamicObject) -> Self {
+        let id = id_of(&raw);
+        let DynamicObject { metadata, mut data, .. } = raw;
+        let generation = metadata.generation.unwrap_or_default();
+        let created_us = metadata.creation_timestamp.map_or(0, |time| time.0.as_microsecond());
+        let observed = kind.has_status().then(|| Observed {
+            version,
+            generation,
+            resource_version: metadata.resource_version.unwrap_or_default(),
+            status: data["status"].take().to_string().into(),
+        });
+        if kind == Kind::Pod {
+            data["status"] = json!({"podIP": data["status"]["podIP"]});
+        }
+        let labels = metadata.labels.unwrap_or_default();
+        let balance = metadata.annotations.and_then(|mut all| all.remove(service::BALANCE));
+        let mut hasher = DefaultHasher::new();
+        (&metadata.uid, generation, &labels, &balance, &data).hash(&mut hasher);
+        let mut reader = DocumentReader { kind, id: &id, created_us, document: None };
+        let content = match kind {
+            Kind::GatewayClass => Content::GatewayClass(GatewayClass::read(&data["spec"])),
+            Kind::Gateway => Content::Gateway(Box::new(Gateway::read(&data["spec"]))),
+            Kind::HttpRoute | Kind::GrpcRoute | Kind::TcpRoute | Kind::TlsRoute => {
+                Content::Route(Route::read(data["spec"].take(), &mut reader))
+            }
+            Kind::AccessPolicy
+            | Kind::RateLimitPolicy
+            | Kind::TrafficPolicy
+            | Kind::BackendTlsPolicy => {
+                Content::Policy(Box::new(Policy::read(&data["spec"], &mut reader)))
+            }
+            Kind::ProxySettings => read_settings(&data["spec"]),
+            Kind::ReferenceGrant => Content::Grant(read_grant(id.clone(), &data["spec"])),
+            Kind::Namespace => Content::Namespace(labels),
+            Kind::Service => Service::read(&data, balance, &mut reader),
+            Kind::EndpointSlice => Content::EndpointSlice(EndpointSlice::read(&id, &labels, &data)),
+            Kind::Secret => {
+                let field =
+                    |name: &str| STANDARD.decode(text(&data["data"][name])).unwrap_or_default();
+                Content::KeyPair { certificate: field("tls.crt"), key: field("tls.key") }
+            }
+            Kind::ConfigMap => match data["data"]["ca.crt"].as_str() {
+                Some(pem) => Content::Authorities(pem.into()),
+                None => Content::Invalid(String::new()),
+            },
+            Kind::Pod => Content::Pod(Box::new(Pod::read(labels, &data))),
+        };
+        let (document, observed) = (reader.document, observed.map(Box::new));
+        Self {
+            kind,
+            id,
+            generation,
+            created_us,
+            checksum: hasher.finish(),
+            content,
+            document,
+            observed,
+        }
+    }
+}
+
+/// Validates an object with the schema of configuration files.
+struct DocumentReader<'a> {
+    kind: Kind,
+    id: &'a Id,
+    created_us: i64,
+    /// The last document that was valid.
+    document: Option<Arc<ViewDocument>>,
+}
+
+/// The errors of a document, as one line.
+struct Invalid(String);
+
+impl DocumentReader<'_> {
+    fn read(&mut self, spec: &Value) -> Result<Model, Invalid> {
+        self.read_annotated(spec, None)
+    }
+
+    fn read_annotated(
+        &mut self,
+        spec: &Value,
+        annotations: Option<Value>,
+    ) -> Result<Model, Invalid> {
+        let (resource, Id { namespace, name }) = (self.kind.resource(), self.id.clone());
+        let mut metadata = json!({"name": name, "namespace": namespace});
+        if let Some(annotations) = annotations {
+            metadata["annotations"] = annotations;
+        }
+        let api_version = resource.api_version("v1");
+        let document = json!({"apiVersion": api_version, "kind": resource.name, "metadata": metadata, "spec": spec});
+        let key = Key { kind: resource.name.into(), namespace, name };
+        let text: Arc<str> = document.to_string().into();
+        let mut documents = Documents::default();
+        documents.read_stored(&key, &text, &ReadOnce::default());
+        if !documents.errors.is_empty() {
+            let errors: Vec<_> =
+                documents.errors.iter().take(MAX_ERRORS).map(|it| &*it.text).collect();
+            return Err(Invalid(errors.join("; ")));
+        }
+        let created = self.created_us.unsigned_abs();
+        self.document = Some(Arc::new(ViewDocument { created, key, text }));
+        Ok(documents.model)
+    }
+}
+
+/// Configuration files have only the ProxySettings `default/default`. Here the controller selects them.
+fn read_settings(spec: &Value) -> Content {
+    let id = Id { namespace: "default".into(), name: "default".into() };
+    let mut reader =
+        DocumentReader { kind: Kind::ProxySettings, id: &id, created_us: 0, document: None };
+    match reader.read(spec) {
+        Ok(model) => Content::ProxySettings(Box::new(model.proxy_settings.unwrap_or_default())),
+        Err(Invalid(reason)) => Content::Invalid(reason),
+    }
+}
+
+/// Entries for other API groups are meant for other controllers, and are no errors.
+fn read_grant(id: Id, spec: &Value) -> ReferenceGrant {
+    let from = items(&spec["from"]).filter(|it| it["group"] == GATEWAY_GROUP);
+    let from = from.map(|it| (text(&it["kind"]).into(), text(&it["namespace"]).into()));
+    let to = items(&spec["to"]).filter(|it| matches!(text(&it["group"]), "" | "core"));
+    let to = to.map(|it| (text(&it["kind"]).into(), it["name"].as_str().map(String::from)));
+    ReferenceGrant { id, from: from.collect(), to: to.collect() }
+}
+
+/// The elements of a JSON array; none for another value.
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// The content of a JSON string; empty for another value.
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn port_number(value: &Value) -> Option<u16> {
+    u16::try_from(value.as_u64()?).ok().filter(|port| *port != 0)
+}
+
+fn is_tcp(port: &&Value) -> bool {
+    matches!(text(&port["protocol"]), "" | "TCP")
+}

@@ -1,0 +1,95 @@
+//! Policies. Their targets are read even if the rest is invalid, since some must then fail closed.
+
+use std::sync::Arc;
+
+use routing::config::access::Access;
+use routing::config::input::Limit;
+use serde_json::{Value, json};
+
+use super::{DocumentReader, Invalid, items};
+use crate::kubernetes::kind::Kind;
+use crate::resources::formats::{NAME, SECTION};
+use crate::resources::model::{BackendTlsPolicy, Model, TrafficPolicy};
+
+pub(in crate::kubernetes) struct Policy {
+    /// Empty for an AccessPolicy of a whole namespace.
+    pub(in crate::kubernetes) targets: Vec<Target>,
+    /// `None` if the policy is invalid. An invalid AccessPolicy has rules that deny everything.
+    pub(in crate::kubernetes) rules: Option<PolicyRules>,
+    pub(in crate::kubernetes) error: Option<String>,
+}
+
+/// An object in the policy's namespace.
+pub(in crate::kubernetes) struct Target {
+    pub(in crate::kubernetes) kind: Kind,
+    pub(in crate::kubernetes) name: String,
+    /// One rule of a route, or one port of a Service.
+    pub(in crate::kubernetes) section: Option<String>,
+}
+
+pub(in crate::kubernetes) enum PolicyRules {
+    Access(Access),
+    Limits(Vec<Limit>),
+    Traffic(Arc<TrafficPolicy>),
+    BackendTls(Arc<BackendTlsPolicy>),
+}
+
+impl Policy {
+    pub(super) fn read(spec: &Value, reader: &mut DocumentReader<'_>) -> Self {
+        let default_kind = match reader.kind {
+            Kind::AccessPolicy | Kind::RateLimitPolicy => Kind::HttpRoute,
+            _ => Kind::Service,
+        };
+        let references = || items(&spec["targetRefs"]);
+        let mut targets: Vec<_> =
+            references().filter_map(|it| Target::read(it, default_kind)).collect();
+        let error = match reader.read(spec) {
+            Ok(model) => return Self { targets, rules: PolicyRules::of(model), error: None },
+            Err(Invalid(reason)) => reason,
+        };
+        if reader.kind != Kind::AccessPolicy {
+            return Self { targets, rules: None, error: Some(error) };
+        }
+        // If one target is unreadable, anything in the namespace may have been meant.
+        if targets.len() < references().count() {
+            targets.clear();
+        }
+        let is_dry_run = spec["dryRun"] == true;
+        let mut deny = json!({"defaultAction": "Deny", "dryRun": is_dry_run});
+        if !targets.is_empty() {
+            deny["targetRefs"] = targets.iter().map(Target::to_json).collect();
+        }
+        let rules = reader.read(&deny).ok().and_then(PolicyRules::of);
+        let effect =
+            if is_dry_run { "counts all requests as denied" } else { "denies all requests" };
+        Self { targets, rules, error: Some(format!("{error}; the policy {effect}")) }
+    }
+}
+
+impl Target {
+    fn read(reference: &Value, default_kind: Kind) -> Option<Self> {
+        let kind = match &reference["kind"] {
+            Value::Null => default_kind,
+            name => [Kind::HttpRoute, Kind::GrpcRoute, Kind::Service]
+                .into_iter()
+                .find(|kind| name == kind.name())?,
+        };
+        let name = reference["name"].as_str().filter(|name| (NAME.accepts)(name))?.into();
+        let section = reference["sectionName"].as_str().filter(|name| (SECTION.accepts)(name));
+        Some(Self { kind, name, section: section.map(String::from) })
+    }
+
+    fn to_json(&self) -> Value {
+        let resource = self.kind.resource();
+        json!({"group": resource.group, "kind": resource.name, "name": self.name, "sectionName": self.section})
+    }
+}
+
+impl PolicyRules {
+    fn of(mut model: Model) -> Option<Self> {
+        (model.access.pop().map(|policy| Self::Access(policy.access.clone())))
+            .or_else(|| model.policies.pop().map(|policy| Self::Limits(policy.limits.clone())))
+            .or_else(|| model.traffic.pop().map(Self::Traffic))
+            .or_else(|| model.backend_tls_policies.pop().map(Self::BackendTls))
+    }
+}

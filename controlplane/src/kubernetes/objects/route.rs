@@ -1,0 +1,99 @@
+//! Routes of all kinds.
+
+use std::sync::Arc;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{DocumentReader, Invalid, Reference, items, text};
+use crate::kubernetes::kind::{GATEWAY_GROUP, Kind};
+use crate::resources::Spanned;
+use crate::resources::model::{BackendRef, HttpRoute, TcpRoute};
+
+/// Replaces a backend of an unknown kind, so that the route stays valid and the backend keeps its
+/// share of the requests. No Service has this name, since it contains a dot.
+const UNKNOWN_BACKEND: &str = "unknown.kind";
+
+pub(in crate::kubernetes) struct Route {
+    /// With group and kind filled in, as the status lists them.
+    pub(in crate::kubernetes) parents: Vec<Reference>,
+    pub(in crate::kubernetes) rules: RouteRules,
+}
+
+pub(in crate::kubernetes) enum RouteRules {
+    /// HTTPRoute or GRPCRoute.
+    Http(Arc<HttpRoute>),
+    /// TCPRoute or TLSRoute.
+    Tcp(Arc<TcpRoute>),
+    Invalid(String),
+}
+
+impl Route {
+    pub(super) fn read(mut spec: Value, reader: &mut DocumentReader<'_>) -> Self {
+        let parent = |value: &Value| {
+            let mut parent = Reference::deserialize(value).ok()?;
+            parent.group.get_or_insert_with(|| GATEWAY_GROUP.into());
+            parent.kind.get_or_insert_with(|| "Gateway".into());
+            Some(parent)
+        };
+        let mut parents: Vec<Reference> = items(&spec["parentRefs"]).filter_map(parent).collect();
+        parents.shrink_to_fit();
+        if let Some(fields) = spec.as_object_mut() {
+            // Parents of other kinds belong to other controllers.
+            let known = parents.iter().filter(|it| it.is(Kind::Gateway) || it.is(Kind::Service));
+            fields.insert("parentRefs".into(), json!(known.collect::<Vec<_>>()));
+        }
+        for rule in items_mut(&mut spec, "rules") {
+            items_mut(rule, "backendRefs").for_each(replace_unknown_backend);
+            items_mut(rule, "filters")
+                .filter_map(|filter| filter.pointer_mut("/requestMirror/backendRef"))
+                .for_each(replace_unknown_backend);
+        }
+        let rules = match reader.read(&spec) {
+            Ok(mut model) => (model.routes.pop().map(RouteRules::Http))
+                .or_else(|| model.tcp_routes.pop().map(RouteRules::Tcp))
+                .unwrap_or_else(|| RouteRules::Invalid("spec.rules is required".into())),
+            Err(Invalid(reason)) => RouteRules::Invalid(reason),
+        };
+        Self { parents, rules }
+    }
+
+    pub(in crate::kubernetes) fn hostnames(&self) -> &[Spanned<String>] {
+        match &self.rules {
+            RouteRules::Http(route) => &route.hostnames,
+            RouteRules::Tcp(route) => &route.hostnames,
+            RouteRules::Invalid(_) => &[],
+        }
+    }
+
+    /// The backends and mirrors of all rules.
+    pub(in crate::kubernetes) fn backends(&self) -> Vec<&BackendRef> {
+        match &self.rules {
+            RouteRules::Http(route) => (route.rules.iter())
+                .flat_map(|rule| rule.backends.iter().chain(rule.mirror.as_ref().map(|it| &it.0)))
+                .collect(),
+            RouteRules::Tcp(route) => route.backends.iter().collect(),
+            RouteRules::Invalid(_) => Vec::new(),
+        }
+    }
+
+    /// Whether a backend of a route is of another kind than Service.
+    pub(in crate::kubernetes) fn is_unknown_kind(backend: &BackendRef) -> bool {
+        backend.name.value == UNKNOWN_BACKEND
+    }
+}
+
+fn items_mut<'v>(object: &'v mut Value, field: &str) -> impl Iterator<Item = &'v mut Value> {
+    object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+fn replace_unknown_backend(backend: &mut Value) {
+    let is_service = matches!(text(&backend["group"]), "" | "core")
+        && matches!(text(&backend["kind"]), "" | "Service");
+    let Some(fields) = backend.as_object_mut() else { return };
+    fields.remove("group");
+    if !is_service {
+        fields.retain(|name, _| name == "weight");
+        fields.extend([("name".into(), UNKNOWN_BACKEND.into()), ("port".into(), 1.into())]);
+    }
+}

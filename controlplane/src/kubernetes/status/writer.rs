@@ -1,0 +1,170 @@
+//! Compares the desired status of each object with the observed one, and writes the differences.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+
+use super::render::Renderer;
+use super::{Report, Status, StatusOwner};
+use crate::kubernetes::RETRY_INTERVAL;
+use crate::kubernetes::client::{ApiClient, CONFLICT, NOT_FOUND};
+use crate::kubernetes::kind::Kind;
+use crate::kubernetes::lease::Lease;
+use crate::resources::model::Id;
+
+const MAX_CONCURRENT_WRITES: usize = 8;
+/// Objects that are compared before the watches get their turn again.
+const MAX_COMPARISONS: usize = 64;
+/// How often a replica without the Lease looks whether it has become the holder.
+const STANDBY_INTERVAL: Duration = Duration::from_millis(200);
+/// The status with which the API server rejects a status that its CRD does not allow.
+const UNPROCESSABLE: u16 = 422;
+
+type ObjectKey = (Kind, Id);
+
+/// The status of an object in the API server.
+pub(in crate::kubernetes) struct Observed {
+    /// The API version in which the object was read.
+    pub(in crate::kubernetes) version: &'static str,
+    pub(in crate::kubernetes) generation: i64,
+    pub(in crate::kubernetes) resource_version: String,
+    /// JSON, which takes far less memory than a tree.
+    pub(in crate::kubernetes) status: Box<str>,
+}
+
+struct Entry {
+    observed: Observed,
+    /// With the generation that it was computed for.
+    desired: Option<(i64, Status)>,
+}
+
+#[derive(Default)]
+struct Entries {
+    all: HashMap<ObjectKey, Entry>,
+    /// The objects whose two statuses may differ.
+    dirty: BTreeSet<ObjectKey>,
+}
+
+/// The observed and the desired status of all objects. Every replica keeps it current.
+pub(in crate::kubernetes) struct StatusBook {
+    owner: StatusOwner,
+    entries: Mutex<Entries>,
+    changed: Notify,
+}
+
+struct Write {
+    key: ObjectKey,
+    path: String,
+    patch: Value,
+}
+
+impl StatusBook {
+    pub(in crate::kubernetes) fn new(owner: StatusOwner) -> Arc<Self> {
+        Arc::new(Self { owner, entries: Mutex::default(), changed: Notify::new() })
+    }
+
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(in crate::kubernetes) fn observe(&self, kind: Kind, id: &Id, observed: Observed) {
+        let (key, mut entries) = ((kind, id.clone()), self.entries());
+        let desired = entries.all.remove(&key).and_then(|entry| entry.desired);
+        if desired.is_some() {
+            entries.dirty.insert(key.clone());
+            self.changed.notify_one();
+        }
+        entries.all.insert(key, Entry { observed, desired });
+    }
+
+    pub(in crate::kubernetes) fn forget(&self, kind: Kind, id: &Id) {
+        let (key, mut entries) = ((kind, id.clone()), self.entries());
+        entries.all.remove(&key);
+        entries.dirty.remove(&key);
+    }
+
+    /// Replaces all desired statuses. Objects without a report are not ours, and stay as they are.
+    pub(in crate::kubernetes) fn set_desired(&self, reports: Vec<Report>) {
+        let mut reports: HashMap<_, _> =
+            reports.into_iter().map(|it| ((it.kind, it.id), (it.generation, it.status))).collect();
+        let Entries { all, dirty } = &mut *self.entries();
+        for (key, entry) in all {
+            let desired = reports.remove(key);
+            if desired != entry.desired {
+                entry.desired = desired;
+                dirty.insert(key.clone());
+            }
+        }
+        self.changed.notify_one();
+    }
+
+    /// The next writes, or `None` if no object is dirty.
+    fn take_writes(&self) -> Option<Vec<Write>> {
+        let mut entries = self.entries();
+        entries.dirty.first()?;
+        let now = format!("{:.0}", jiff::Timestamp::now());
+        let Entries { all, dirty } = &mut *entries;
+        let keys = std::iter::from_fn(|| dirty.pop_first()).take(MAX_COMPARISONS);
+        let writes = keys.filter_map(|key| {
+            let Entry { observed, desired } = all.get(&key)?;
+            let (generation, status) = desired.as_ref().filter(|it| it.0 == observed.generation)?;
+            let (owner, namespace) = (&self.owner, key.1.namespace.as_str());
+            let renderer = Renderer { owner, namespace, generation: *generation, now: &now };
+            let status = renderer.patch(status, &serde_json::from_str(&observed.status).ok()?)?;
+            let patch =
+                json!({"metadata": {"resourceVersion": observed.resource_version}, "status": status});
+            Some(Write { path: key.0.resource().status_path(observed.version, &key.1), key, patch })
+        });
+        Some(writes.take(MAX_CONCURRENT_WRITES).collect())
+    }
+}
+
+/// Writes status while this replica holds the Lease.
+pub(in crate::kubernetes) async fn write_changes(
+    client: ApiClient,
+    book: Arc<StatusBook>,
+    lease: Arc<Lease>,
+) {
+    let failed = Arc::new(Mutex::new(Vec::new()));
+    let (retried, retry_book) = (failed.clone(), book.clone());
+    // Failed writes wait apart from the others, so that they cannot hold those up.
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            let keys = std::mem::take(&mut *retried.lock().unwrap_or_else(PoisonError::into_inner));
+            retry_book.entries().dirty.extend(keys);
+            retry_book.changed.notify_one();
+        }
+    });
+    loop {
+        if !lease.is_held() {
+            tokio::time::sleep(STANDBY_INTERVAL).await;
+            continue;
+        }
+        let Some(writes) = book.take_writes() else {
+            book.changed.notified().await;
+            continue;
+        };
+        let tasks: JoinSet<_> = writes.into_iter().map(|it| write(client.clone(), it)).collect();
+        let keys = tasks.join_all().await.into_iter().flatten();
+        failed.lock().unwrap_or_else(PoisonError::into_inner).extend(keys);
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Returns the object if the write must be repeated.
+async fn write(client: ApiClient, Write { key, path, patch }: Write) -> Option<ObjectKey> {
+    let error = client.patch(&path, &patch).await.err()?;
+    // The watch reports the newer version.
+    if error.code() == Some(CONFLICT) {
+        return None;
+    }
+    if error.code() != Some(NOT_FOUND) {
+        client.report(&format!("write the status of {} {}", key.0.name(), key.1), &error);
+    }
+    (!matches!(error.code(), Some(NOT_FOUND | UNPROCESSABLE))).then_some(key)
+}

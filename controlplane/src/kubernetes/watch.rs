@@ -1,0 +1,127 @@
+//! Lists and watches one kind of object for as long as the process lives.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use kube::api::{Api, ApiResource, DynamicObject};
+use kube::runtime::watcher::{self, watcher};
+
+use super::RETRY_INTERVAL;
+use super::client::{ApiClient, ApiError, NOT_FOUND};
+use super::kind::Kind;
+use super::mesh::INJECTED_LABEL;
+use super::objects::{Object, id_of};
+use super::store::Event;
+use crate::runtime::random;
+
+/// Seconds after which a watch is opened anew. This also ends a connection to a dead API server.
+const WATCH_TIMEOUT: u32 = 30;
+/// Rounds without the CRD after which its objects count as deleted. An API server that is starting
+/// can deny a CRD that exists, and that must not remove routes.
+const MISSING_ROUNDS: u32 = 30;
+
+/// Sends the changes of all objects of a kind. A kind whose CRD is not installed has no objects.
+pub(super) async fn follow(client: ApiClient, kind: Kind, events: flume::Sender<Event>) {
+    let mut watch = Watch { client, kind, events, is_listed: false, missing_rounds: 0 };
+    loop {
+        for version in kind.resource().versions {
+            watch.follow_version(version).await;
+        }
+        watch.missing_rounds = watch.missing_rounds.saturating_add(1);
+        if !watch.is_listed || watch.missing_rounds == MISSING_ROUNDS {
+            let name = kind.name();
+            if matches!(kind, Kind::Gateway | Kind::HttpRoute) {
+                tracing::warn!("the cluster has no CRD for {name}; install the Gateway API");
+            } else {
+                tracing::info!("the cluster has no CRD for {name}");
+            }
+            watch.missing_rounds = MISSING_ROUNDS;
+            watch.send_list(Vec::new()).await;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+struct Watch {
+    client: ApiClient,
+    kind: Kind,
+    events: flume::Sender<Event>,
+    is_listed: bool,
+    missing_rounds: u32,
+}
+
+impl Watch {
+    /// Returns when the API server does not have this version of the kind.
+    async fn follow_version(&mut self, version: &'static str) {
+        let (kind, resource) = (self.kind, self.kind.resource());
+        let resource = ApiResource {
+            group: resource.group.into(),
+            version: version.into(),
+            api_version: resource.api_version(version),
+            kind: resource.name.into(),
+            plural: resource.plural.into(),
+        };
+        let api = Api::<DynamicObject>::all_with(self.client.kube.clone(), &resource);
+        let mut stream = Box::pin(watcher(api, selection(kind)));
+        // A new list replaces the old one only when it is complete.
+        let mut list = Vec::new();
+        while let Some(event) = stream.next().await {
+            match event {
+                Ok(watcher::Event::Init) => list.clear(),
+                Ok(watcher::Event::InitApply(raw)) => list.push(Object::read(kind, version, raw)),
+                Ok(watcher::Event::InitDone) => {
+                    self.missing_rounds = 0;
+                    self.send_list(std::mem::take(&mut list)).await;
+                }
+                Ok(watcher::Event::Apply(raw)) => {
+                    self.send(Event::Applied(Box::new(Object::read(kind, version, raw)))).await;
+                }
+                Ok(watcher::Event::Delete(raw)) => {
+                    self.send(Event::Deleted(kind, id_of(&raw))).await
+                }
+                Err(error) => {
+                    let error = api_error(error);
+                    match error.code() {
+                        Some(NOT_FOUND) => return,
+                        Some(GONE) => {}
+                        _ => self.client.report(&format!("watch {}", resource.plural), &error),
+                    }
+                    // Random, so that the replicas do not all return at once.
+                    tokio::time::sleep(Duration::from_millis(500 + random() % 1_000)).await;
+                }
+            }
+        }
+    }
+
+    async fn send_list(&mut self, objects: Vec<Object>) {
+        self.is_listed = true;
+        self.send(Event::Listed(self.kind, objects)).await;
+    }
+
+    async fn send(&self, event: Event) {
+        // The receiver ends only with the process.
+        let _ = self.events.send_async(event).await;
+    }
+}
+
+/// The status of a watch whose resource version is too old. The watcher then lists again.
+const GONE: u16 = 410;
+
+fn selection(kind: Kind) -> watcher::Config {
+    let all = watcher::Config::default().timeout(WATCH_TIMEOUT);
+    match kind {
+        Kind::Secret => all.fields("type=kubernetes.io/tls"),
+        Kind::Pod => all.labels(&format!("{INJECTED_LABEL}=true")),
+        _ => all,
+    }
+}
+
+fn api_error(error: watcher::Error) -> ApiError {
+    match error {
+        watcher::Error::InitialListFailed(error)
+        | watcher::Error::WatchStartFailed(error)
+        | watcher::Error::WatchFailed(error) => error.into(),
+        watcher::Error::WatchError(status) => kube::Error::Api(status).into(),
+        watcher::Error::NoResourceVersion => ApiError::Transport(error.to_string()),
+    }
+}

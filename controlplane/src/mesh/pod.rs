@@ -1,0 +1,137 @@
+//! The inbound half of the plan of a sidecar in Kubernetes.
+//!
+//! A pod can be behind several Services, and its identity is its service account. The control plane
+//! therefore lists its ports. A port has the policies of all Services that lead to it, so that none
+//! of them is a way around another's.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use routing::config::input::{Backend, Match, Path, Rule};
+use routing::config::route_path;
+use serde::{Deserialize, Serialize};
+
+use super::inbound::in_domain;
+use super::plan::{id_of, policy_of};
+use super::protocol::protocol_of;
+use super::{AppProtocol, INBOUND, Plan, PortKey};
+use crate::light::MemberName;
+use crate::resources::model::{Id, Model, ServicePort, ServiceRef};
+
+/// The ports of a sidecar's own pod.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodView {
+    /// By the port on which the program listens.
+    pub ports: BTreeMap<u16, PodPort>,
+}
+
+/// One port of a pod.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodPort {
+    /// The Services that lead to it, each with its own port.
+    pub services: Vec<(MemberName, u16)>,
+    /// The kubelet has no identity, so these requests pass without policies.
+    pub probes: BTreeSet<Probe>,
+}
+
+/// The request of a startup, readiness or liveness probe.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Probe {
+    /// A GET of exactly this path.
+    Http(String),
+    /// A gRPC health check.
+    Grpc,
+}
+
+impl Probe {
+    fn to_match(&self) -> Option<Match> {
+        let (method, path) = match self {
+            Self::Http(path) => ("GET", path.as_str()),
+            Self::Grpc => ("POST", "/grpc.health.v1.Health/Check"),
+        };
+        route_path(path).ok()?;
+        Some(Match {
+            path: Path::Exact(path.into()),
+            method: Some(method.into()),
+            ..Match::default()
+        })
+    }
+
+    fn protocol(&self) -> AppProtocol {
+        if *self == Self::Grpc { AppProtocol::Grpc } else { AppProtocol::Http }
+    }
+}
+
+impl Plan {
+    pub(super) fn add_pod_ports(&mut self, pod: &PodView, trust_domain: &str, model: &Model) {
+        self.input.limits =
+            model.policies.iter().flat_map(|it| it.limits.iter().cloned()).collect();
+        for (number, port) in &pod.ports {
+            let documented = |(name, number): &(MemberName, u16)| {
+                let id = id_of(name);
+                let service = model.services.iter().find(|service| service.id == id)?;
+                Some((&service.id, service.ports.iter().find(|port| port.port == *number)?))
+            };
+            let services: Vec<_> = port.services.iter().filter_map(documented).collect();
+            self.add_pod_port((*number, port), &services, trust_domain, model);
+        }
+    }
+
+    fn add_pod_port(
+        &mut self,
+        (number, port): (u16, &PodPort),
+        services: &[(&Id, &ServicePort)],
+        trust_domain: &str,
+        model: &Model,
+    ) {
+        let declared = services.iter().map(|(_, port)| protocol_of(Some(port), std::iter::empty()));
+        let protocol = protocol_of(None, declared);
+        let applies = |targets: &[ServiceRef]| {
+            targets.iter().any(|it| {
+                services
+                    .iter()
+                    .any(|(id, port)| it.id() == **id && it.selects(port.port, &port.name))
+            })
+        };
+        let mut rule = Rule::default();
+        for policy in model.access.iter().filter(|it| it.targets.is_none() || applies(&it.services))
+        {
+            rule.filters
+                .get_or_insert_default()
+                .access
+                .push(in_domain(&policy.access, trust_domain));
+        }
+        let has_access_policy = rule.filters.is_some();
+        let limits =
+            model.policies.iter().flat_map(|it| it.limits.iter().map(|_| applies(&it.services)));
+        let limits =
+            limits.enumerate().filter(|(_, applies)| *applies && protocol != AppProtocol::Tcp);
+        rule.limits = limits.map(|(position, _)| position).collect();
+
+        // Only HTTP can tell a probe from other requests, and a probe shows that the port speaks it.
+        let probed = port.probes.iter().map(Probe::protocol).filter(|_| has_access_policy);
+        let plain_protocol = protocol_of(None, [protocol].into_iter().chain(probed));
+        let announces = services.iter().find_map(|(id, _)| policy_of(model, id)?.announces);
+        let backend = self.add_backend(Backend {
+            name: format!("{INBOUND}:{number}"),
+            is_http2: plain_protocol == AppProtocol::Grpc,
+            endpoints: vec![(Ipv4Addr::LOCALHOST, number).into()],
+            announces: announces.filter(|_| plain_protocol == AppProtocol::Tcp),
+            ..Backend::default()
+        });
+        rule.backends = vec![(1, Some(backend))];
+
+        let mut plain_rules = vec![rule.clone()];
+        let matches: Vec<_> = port.probes.iter().filter_map(Probe::to_match).collect();
+        if plain_protocol != AppProtocol::Tcp && !matches.is_empty() {
+            plain_rules.push(Rule { matches, backends: rule.backends.clone(), ..Rule::default() });
+        }
+        let listener = self.add_listener(PortKey::Redirected(number), plain_protocol.into());
+        self.add_route(INBOUND.into(), listener, plain_rules);
+        if !services.is_empty() {
+            let listener = self.add_listener(PortKey::Pod(number), protocol.into());
+            self.add_route(INBOUND.into(), listener, vec![rule]);
+        }
+    }
+}

@@ -1,0 +1,48 @@
+{{- if .Values.gateway.enabled }}
+{{- $name := include "corelane.name" . }}
+{{- $labels := include "corelane.labels" (list $ "gateway") }}
+{{ include "corelane.controllerObjects" (list $ $name "gateway") }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}
+  labels: {{- $labels | nindent 4 }}
+rules:
+- apiGroups: [""]
+  resources: [namespaces, services, secrets, configmaps]
+  verbs: [list, watch]
+- apiGroups: [discovery.k8s.io]
+  resources: [endpointslices]
+  verbs: [list, watch]
+- apiGroups: [gateway.networking.k8s.io]
+  resources: [gatewayclasses, gateways, httproutes, grpcroutes, tcproutes, tlsroutes, referencegrants,
+    backendtlspolicies]
+  verbs: [list, watch]
+- apiGroups: [gateway.networking.k8s.io]
+  resources: [gatewayclasses/status, gateways/status, httproutes/status, grpcroutes/status, tcproutes/status,
+    tlsroutes/status, backendtlspolicies/status]
+  verbs: [patch]
+- apiGroups: [corelane.dev]
+  resources: [accesspolicies, ratelimitpolicies, trafficpolicies, proxysettings]
+  verbs: [list, watch]
+- apiGroups: [corelane.dev]
+  resources: [accesspolicies/status, ratelimitpolicies/status, trafficpolicies/status, proxysettings/status]
+  verbs: [patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
+rules:
+# Kubernetes cannot restrict `create` to a name.
+- apiGroups: [coordination.k8s.io]
+  resources: [leases]
+  verbs: [create]
+- apiGroups: [coordination.k8s.io]
+  resources: [leases]
+  resourceNames: [{{ $name }}]
+  verbs: [get, patch]
+{{- end }}

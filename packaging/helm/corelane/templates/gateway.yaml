@@ -1,0 +1,81 @@
+{{- if .Values.gateway.enabled }}
+{{- $name := include "corelane.name" . }}
+{{- $component := list $ "gateway" }}
+{{- $gateway := .Values.gateway }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "corelane.labels" $component | nindent 4 }}
+spec:
+  replicas: {{ $gateway.replicas }}
+  strategy:
+    rollingUpdate: {maxUnavailable: 0}
+  selector:
+    matchLabels: {{- include "corelane.selectorLabels" $component | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "corelane.labels" $component | nindent 8 }}
+        corelane.dev/inject: "false"
+      annotations: {{ toJson $gateway.podAnnotations }}
+    spec:
+      serviceAccountName: {{ $name }}
+      # The sysctl lets a user other than root listen on the ports 80 and 443.
+      {{- $lowPorts := dict "sysctls" (list (dict "name" "net.ipv4.ip_unprivileged_port_start" "value" "0")) }}
+      securityContext: {{ merge (deepCopy .Values.podSecurityContext) $lowPorts | toJson }}
+      terminationGracePeriodSeconds: 45
+      {{- include "corelane.scheduling" $component | nindent 6 }}
+      containers:
+      - {{- include "corelane.controllerContainer" $component | nindent 8 }}
+        args:
+        - serve
+        - --kubernetes
+        - --publish-service={{ .Release.Namespace }}/{{ $name }}
+        - --http={{ $gateway.listen }}
+        - --health={{ regexReplaceAll ":[0-9]+$" $gateway.listen "" }}:9903
+        - --resp=off
+        - --shards={{ $gateway.shards }}
+        {{- range $gateway.only }}
+        - --gateway={{ . }}
+        {{- end }}
+        {{- range $gateway.extraArgs }}
+        - {{ quote . }}
+        {{- end }}
+        ports:
+        - {name: health, containerPort: 9903}
+        {{- range $gateway.service.ports }}
+        - {containerPort: {{ .port }}}
+        {{- end }}
+      volumes:
+      - {name: data, emptyDir: {}}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "corelane.labels" $component | nindent 4 }}
+  annotations: {{ toJson $gateway.service.annotations }}
+spec:
+  type: {{ $gateway.service.type }}
+  {{- if ne $gateway.service.type "ClusterIP" }}
+  externalTrafficPolicy: {{ $gateway.service.externalTrafficPolicy }}
+  {{- end }}
+  selector: {{- include "corelane.selectorLabels" $component | nindent 4 }}
+  ports: {{ toJson $gateway.service.ports }}
+{{- /* `helm template` knows no API of the cluster, not even that of Deployments. */}}
+{{- $apis := .Capabilities.APIVersions }}
+{{- $hasGatewayApi := or ($apis.Has "gateway.networking.k8s.io/v1") (not ($apis.Has "apps/v1/Deployment")) }}
+{{- if and $gateway.createClass $hasGatewayApi }}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: GatewayClass
+metadata:
+  name: {{ $name }}
+  labels: {{- include "corelane.labels" $component | nindent 4 }}
+spec:
+  controllerName: corelane.dev/gateway
+{{- end }}
+{{- end }}
