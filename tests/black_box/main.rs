@@ -13,6 +13,7 @@ mod any_shards;
 mod cache;
 mod control;
 mod jobs;
+mod kubernetes;
 mod mesh;
 mod node;
 mod proxy;

@@ -23,6 +23,7 @@ pub mod http_load;
 pub mod http_node;
 pub mod http_peers;
 pub mod http_server;
+pub mod kubernetes;
 pub mod machines;
 pub mod node;
 pub mod peer;

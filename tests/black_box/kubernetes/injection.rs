@@ -1,0 +1,191 @@
+//! Sidecar injection: the API server calls the webhook, and the injected containers run as processes.
+
+use std::net::SocketAddr;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use support::kubernetes::{ApiServer, Container, LIMIT, Process, SYSTEM};
+use support::machines::{self, Machines};
+use support::{eventually, tools};
+
+use super::{
+    FIRST_BACKEND_PORT, HEALTH_PORT, add_service, await_outcome, await_result, get, on_machine,
+    start_backends,
+};
+
+/// The machines of the two pods. The control plane and a client without a sidecar are on the first one.
+const SERVER: usize = 1;
+const CLIENT: usize = 2;
+const SIDECAR_ADMIN_PORT: u16 = 15_020;
+
+fn shell(script: &str) {
+    tools::must(
+        Command::new("bash").args(["-ec", &format!("PATH=$PATH:/usr/sbin; {script}")]),
+        LIMIT,
+    );
+}
+
+fn cluster_address(api: &ApiServer, service: &str, port: u16) -> SocketAddr {
+    let service = api.get("Service", service);
+    SocketAddr::new(
+        service["spec"]["clusterIP"].as_str().expect("an IP").parse().expect("an IP"),
+        port,
+    )
+}
+
+#[test]
+fn injected_sidecars_call_each_other_as_their_service_accounts() {
+    let machines = Machines::new(3);
+    machines.on(0, || {
+        let api = ApiServer::start();
+        api.install_gateway_api(&["HTTPRoute"]);
+        api.install_chart("corelane", &["mesh.enabled=true", "gateway.enabled=false"]);
+        // In place of kube-proxy, for the API server's calls to the webhook.
+        let webhook = cluster_address(&api, &format!("{SYSTEM}/corelane-mesh"), 443).ip();
+        shell(&format!(
+            "ip address add {webhook} dev lo
+             nft 'table ip proxy {{ chain output {{ type nat hook output priority -100;
+                  ip daddr {webhook} tcp dport 443 redirect to :9443; }}; }}'"
+        ));
+        let container = api.container_of("corelane-mesh");
+        let control_plane = api.run(&container).started();
+        await_outcome(on_machine(0, HEALTH_PORT), "pod/readyz", "200");
+
+        let [server, client] = create_pods(&api);
+        let _backends = (start_backends(), machines.on(SERVER, start_backends));
+        let _server = machines.on(SERVER, || start_sidecar(&api, &server));
+        machines.on(CLIENT, || refuses_the_token_of_another_audience(&api, &client));
+        let _client = machines.on(CLIENT, || start_sidecar(&api, &client));
+        let cart = cluster_address(&api, "shop/cart", 80);
+        let from_client =
+            |address, expected| machines.on(CLIENT, || await_outcome(address, "cart/", expected));
+        machines.on(CLIENT, || has_identity(cart));
+        from_client(cluster_address(&api, "shop/plain", 80), "b");
+        from_client(on_machine(0, FIRST_BACKEND_PORT + 2), "c");
+
+        allow(&api, "frontend");
+        let program = on_machine(SERVER, FIRST_BACKEND_PORT);
+        await_outcome(program, "pod/", "403");
+        await_outcome(program, "pod/healthz", "a");
+        await_outcome(program, "pod/healthz/below", "403");
+        from_client(cart, "a");
+        allow(&api, "other");
+        from_client(cart, "403");
+
+        // A new replica has the same CA, and the sidecars serve meanwhile.
+        drop(control_plane);
+        from_client(cart, "403");
+        let _control_plane = api.run(&container).started();
+        let parent = "parentRefs: [{group: '', kind: Service, name: cart}]";
+        let rules = "rules: [{backendRefs: [{name: plain, port: 80}]}]";
+        api.apply("HTTPRoute", "shop/detour", &format!("spec: {{{parent}, {rules}}}"));
+        from_client(cart, "b");
+        api.wait_for("HTTPRoute", "shop/detour", "cart.Accepted=True cart.ResolvedRefs=True");
+    });
+}
+
+/// Creates the Service `cart`, its pod and a client's pod. Returns the pods as they are stored.
+fn create_pods(api: &ApiServer) -> [Value; 2] {
+    api.apply("Namespace", "shop", "labels: {corelane.dev/inject: 'true'}");
+    api.apply("Namespace", "legacy", "");
+    let create = |name: &str, account: &str, labels: &str, fields: &str| {
+        let namespace = name.split('/').next().expect("a namespace");
+        api.apply("ServiceAccount", &format!("{namespace}/{account}"), "");
+        let containers = format!("containers: [{{name: main, image: program, {fields}}}]");
+        api.apply(
+            "Pod",
+            name,
+            &format!("labels: {{{labels}}}\nspec: {{serviceAccountName: {account}, {containers}}}"),
+        )
+    };
+    let is_injected = |pod: &Value| !pod["spec"]["initContainers"].is_null();
+    // The API server learns of the webhook and of the label by watches.
+    let mut attempts = 0..;
+    eventually("the webhook is called", LIMIT, || {
+        is_injected(&create(
+            &format!("shop/trial-{}", attempts.next().expect("a number")),
+            "frontend",
+            "",
+            "",
+        ))
+    });
+    assert!(!is_injected(&create("legacy/old", "old", "", "")));
+    assert!(!is_injected(&create(
+        "shop/opted-out",
+        "frontend",
+        "corelane.dev/inject: 'false'",
+        ""
+    )));
+
+    let ports = format!("ports: [{{name: web, containerPort: {FIRST_BACKEND_PORT}}}]");
+    let probe = "readinessProbe: {httpGet: {port: web, path: /healthz}}";
+    let server = create("shop/cart-1", "backend", "app: cart", &format!("{ports}, {probe}"));
+    assert_eq!(server["spec"]["initContainers"][1]["restartPolicy"], "Always");
+    let ports = "ports: [{name: http, port: 80, targetPort: web, appProtocol: http}]";
+    api.apply("Service", "shop/cart", &format!("spec: {{selector: {{app: cart}}, {ports}}}"));
+    let endpoint = json!({"addresses": [machines::address(SERVER)], "targetRef": {"kind": "Pod", "name": "cart-1"}});
+    let slice = format!(
+        "labels: {{kubernetes.io/service-name: cart}}\naddressType: IPv4\nendpoints: [{endpoint}]\n\
+         ports: [{{name: http, port: {FIRST_BACKEND_PORT}}}]"
+    );
+    api.apply("EndpointSlice", "shop/cart", &slice);
+    add_service(api, "shop", "plain", "b");
+    [server, create("shop/web-1", "frontend", "", "")]
+}
+
+/// The sidecar of a pod, with what the kubelet and the cluster's DNS would provide: a file with a token
+/// that is bound to the pod, and the address of the control plane.
+fn sidecar(api: &ApiServer, pod: &Value, audience: &Value) -> Container {
+    let name = pod["metadata"]["name"].as_str().expect("a name");
+    let account =
+        format!("shop/{}", pod["spec"]["serviceAccountName"].as_str().expect("an account"));
+    let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": name});
+    let token = api.token(&account, &json!({"audiences": [audience], "boundObjectRef": bound}));
+    let file = api.publish(name, &token).display().to_string();
+    let mut container = Container::of(&pod["spec"], "corelane-sidecar");
+    for arg in &mut container.args {
+        *arg = arg.replace("/var/run/secrets/corelane.dev/token", &file);
+    }
+    for (_, value) in &mut container.env {
+        *value = value.replace(&format!("corelane-mesh.{SYSTEM}.svc"), &machines::address(0));
+    }
+    container
+}
+
+/// Runs the two injected containers on the current machine.
+fn start_sidecar(api: &ApiServer, pod: &Value) -> Process {
+    shell(&format!("ip route add default via {}", machines::address(0)));
+    assert!(api.run(&Container::of(&pod["spec"], "corelane-intercept")).wait().success());
+    let mut volumes = pod["spec"]["volumes"].as_array().expect("volumes").iter();
+    let volume =
+        volumes.find(|volume| volume["name"] == "corelane-token").expect("the token's volume");
+    let audience = &volume["projected"]["sources"][0]["serviceAccountToken"]["audience"];
+    let process = api.run(&sidecar(api, pod, audience)).started();
+    await_outcome(SocketAddr::from(([127, 0, 0, 1], SIDECAR_ADMIN_PORT)), "pod/readyz", "200");
+    process
+}
+
+fn refuses_the_token_of_another_audience(api: &ApiServer, pod: &Value) {
+    let process = api.run(&sidecar(api, pod, &json!("https://kubernetes.default.svc")));
+    eventually("the token is refused", LIMIT, || {
+        process.output().contains("the token is not accepted")
+    });
+    await_outcome(SocketAddr::from(([127, 0, 0, 1], SIDECAR_ADMIN_PORT)), "pod/readyz", "503");
+}
+
+fn has_identity(service: SocketAddr) {
+    await_result("the caller's identity", "URI=spiffe://cluster.local/ns/shop/sa/frontend", || {
+        let head = get(service, "cart/", &[]).map(|response| response.text()).unwrap_or_default();
+        support::http::header(&head, "x-forwarded-client-cert").unwrap_or(&head).into()
+    });
+}
+
+fn allow(api: &ApiServer, account: &str) {
+    let rules = format!("rules: [{{action: Allow, workloads: [{account}]}}]");
+    api.apply(
+        "AccessPolicy",
+        "shop/cart",
+        &format!("spec: {{targetRefs: [{{group: '', kind: Service, name: cart}}], {rules}}}"),
+    );
+    api.wait_for("AccessPolicy", "shop/cart", "Accepted=True");
+}

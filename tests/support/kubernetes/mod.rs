@@ -1,0 +1,18 @@
+//! A real kube-apiserver with etcd, and containers that run as plain processes.
+//!
+//! All of it uses fixed ports, so it must run on the first of some [`super::machines::Machines`].
+
+mod api_server;
+mod objects;
+mod process;
+
+use std::time::Duration;
+
+pub use api_server::ApiServer;
+pub use objects::endpoint_slice;
+pub use process::{Container, Process};
+
+/// The time limit of each wait, before [`super::BUSY`].
+pub const LIMIT: Duration = Duration::from_secs(20);
+/// The namespace of the chart's releases.
+pub const SYSTEM: &str = "corelane-system";
