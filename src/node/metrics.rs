@@ -80,6 +80,10 @@ impl Source for NodeView {
         })
     }
 
+    fn is_waiting(&self) -> bool {
+        self.config.kubernetes.is_waiting()
+    }
+
     fn cache_fault(&self) -> Option<&'static str> {
         if self.is_forming.load(Ordering::Relaxed) {
             return Some("the node waits for its cluster");
@@ -116,6 +120,13 @@ impl Source for NodeView {
         for (name, expiry) in self.config.certificate_expiries() {
             page.sample("", &[("certificate", &name)], expiry);
         }
+        family(
+            &mut page,
+            "kubernetes_errors",
+            true,
+            "Failed requests to the Kubernetes API server.",
+        );
+        page.sample("", &[], self.config.kubernetes.errors());
         show_names(&mut page, &self.names);
         show_jobs(&mut page, &self.jobs.figures());
         replication::show_metrics(&mut page, self.replication.status().as_ref());

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use controlplane::ControlPlane;
 use controlplane::admin::AdminHandle;
+use controlplane::kubernetes::Controller;
 use dataplane::limits::LimitService;
 use dataplane::replication::Replication;
 use dataplane::shard::{RunState, UpgradePhase};
@@ -39,6 +40,7 @@ pub(crate) struct RunningNode {
     pub(crate) plane: Arc<ControlPlane>,
     pub(crate) admin: AdminHandle,
     pub(crate) orders: Orders,
+    pub(crate) kubernetes: Option<Controller>,
     /// The listeners that flags have opened. The control thread has those of the proxy.
     pub(crate) sockets: Vec<SharedSocket>,
     /// The binary that an upgrade starts.
@@ -79,6 +81,7 @@ impl RunningNode {
             requests.requester.is_busy.store(self.is_stopping(), Ordering::Release);
             respond(client, &upgraded);
         }
+        self.kubernetes.iter().for_each(Controller::close);
         self.mesh.close();
         self.limits.close();
         self.replication.close();
@@ -142,6 +145,7 @@ impl RunningNode {
         });
         match self.storage.journal.fault() {
             _ if std::process::id() == 1 => Err(UpgradeError::InitProcess),
+            _ if self.kubernetes.is_some() => Err(UpgradeError::Kubernetes),
             _ if self.is_stopping() => Err(UpgradeError::ShuttingDown),
             Some(fault) => Err(UpgradeError::KeysAtRisk(fault)),
             None if has_only_copy => Err(UpgradeError::KeysAtRisk(

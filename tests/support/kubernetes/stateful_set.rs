@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::http_node::Folder;
-use super::machines::Machines;
-use super::node::binary;
-use super::tools;
+use crate::http_node::Folder;
+use crate::machines::Machines;
+use crate::node::binary;
+use crate::tools;
 
 /// Mounts the hosts file and the binary, which the pod's user may not reach at its own path.
 const ENTER: &str =

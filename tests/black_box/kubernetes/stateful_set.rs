@@ -3,33 +3,31 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
-use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
 use support::commands::run_with;
-use support::http_node::Folder;
+use support::kubernetes::{ApiServer, SYSTEM};
+use support::kubernetes::{Pod, StatefulSet};
 use support::machines::{Machines, address};
-use support::pod::{Pod, StatefulSet};
-use support::{Client, eventually, http, resp, root, tools};
+use support::{Client, eventually, http, resp, tools};
 
 const SOON: Duration = Duration::from_secs(20);
 const PODS: usize = 3;
 
-fn render() -> Vec<Value> {
-    let (mut helm, mut kubectl) =
-        (Command::new(tools::kubernetes("helm")), Command::new(tools::kubernetes("kubectl")));
-    helm.args(["template", "test", "--namespace", "shop"])
-        .arg(root().join("packaging/helm/corelane"));
-    helm.args([
-        "--set",
-        "cluster.enabled=true,gateway.enabled=false,cluster.extraArgs={--durability=always}",
-    ]);
-    let folder = Folder::new();
-    kubectl.args(["annotate", "--local", "-o", "json", "converted=yes", "-f"]);
-    kubectl.arg(folder.write("chart.yaml", &tools::must(&mut helm, SOON)));
-    let json = tools::must(&mut kubectl, SOON);
-    serde_json::Deserializer::from_str(&json).into_iter().collect::<Result<_, _>>().expect("JSON")
+/// Installs the chart, and returns the objects that the API server has stored.
+fn install() -> Vec<Value> {
+    let api = ApiServer::start();
+    let install = |extra: &str| {
+        api.install_chart("test", &["cluster.enabled=true", "gateway.enabled=false", extra]);
+        api.get("Secret", &format!("{SYSTEM}/corelane-cluster"))["data"].clone()
+    };
+    let secret = install("cluster.shards=2");
+    assert_eq!(install("cluster.extraArgs={--durability=always}"), secret, "an upgrade keeps it");
+    let mut kubectl = api.client("kubectl");
+    kubectl.args(["get", "statefulsets,services,secrets,configmaps", "-o", "json", "-n", SYSTEM]);
+    let list: Value = serde_json::from_str(&tools::must(&mut kubectl, SOON)).expect("JSON");
+    list["items"].as_array().expect("a list").clone()
 }
 
 /// The release, whose pod `n` runs on machine `first_machine + n`.
@@ -108,7 +106,8 @@ impl Release {
 
 #[test]
 fn pods_form_one_cluster_and_keep_it() {
-    let (set, machines) = (StatefulSet::new(render()), Machines::new(PODS + 1));
+    let machines = Machines::new(PODS + 1);
+    let set = StatefulSet::new(machines.on(0, install));
     let mut release = Release { set, machines, first_machine: 0 };
     release.move_to(0);
     let pods = [release.start_first_alone(), release.start(1), release.start(2)];
