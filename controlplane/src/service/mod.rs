@@ -12,6 +12,7 @@ mod bootstrap;
 mod certificates;
 mod health;
 mod home;
+mod job_options;
 mod light_members;
 mod loaded;
 mod nodes;

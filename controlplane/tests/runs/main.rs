@@ -2,13 +2,18 @@
 
 #![forbid(unsafe_code)]
 
+mod alerts;
+mod concurrency;
 mod crashes;
 mod decisions;
 mod graphs;
+mod harness;
 mod launches;
 mod missed;
+mod parameters;
 mod places;
 mod recovery;
+mod retention;
 mod trigger_rules;
 
 use controlplane::jobs::Offer;
@@ -41,13 +46,7 @@ fn job(name: &str, schedule: &str) -> JobSpec {
         zone: TimeZone::UTC,
         policy: LaunchPolicy::default(),
         suspended: false,
-        action: Action::Command(CommandSpec {
-            argv,
-            env: Vec::new(),
-            directory: None,
-            user: None,
-            limits,
-        }),
+        action: Action::Command(CommandSpec { argv, limits, ..CommandSpec::default() }),
         delivery: Delivery::default(),
         timeout: None,
         retries: Retries::default(),
@@ -56,6 +55,10 @@ fn job(name: &str, schedule: &str) -> JobSpec {
         history: HistoryLimits { succeeded: 100_000, failed: 100_000 },
         items: Vec::new(),
         placement: Placement::default(),
+        parameters: Default::default(),
+        active: Default::default(),
+        alerts: Default::default(),
+        keep_runs_for: None,
     }
 }
 
