@@ -68,11 +68,11 @@ impl MeshInbox {
         self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Leaves the mesh gateway's socket to the process that replaces this one.
-    pub(crate) fn retire(&self) {
+    /// Moves the mesh gateway to a phase of an upgrade.
+    pub(crate) fn set_upgrade_phase(&self, phase: UpgradePhase) {
         let Some((_, proxy)) = &self.gateway else { return };
         let proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
-        proxy.handle.upgrade.set_phase(UpgradePhase::Retire);
+        proxy.handle.upgrade.set_phase(phase);
         proxy.order(RunState::Run); // wakes the shard
     }
 

@@ -33,6 +33,8 @@ const MESH_GRACE: Nanos = millis(50);
 /// Closing an idle HTTP/1 connection races with its next request. Most clients send one within this
 /// time, and get `Connection: close`.
 const KEEP_ALIVE_GRACE: Nanos = millis(2_000);
+/// The new process renews its accepts at doubling intervals, up to this one.
+const MAX_RENEWAL_INTERVAL: Nanos = millis(60_000);
 const POLL_INTERVAL: Nanos = Nanos::MILLISECOND;
 
 /// What an upgrade requires of a shard.
@@ -109,6 +111,8 @@ pub(super) struct Upgrade {
     /// When the phase began.
     since: Nanos,
     stage: Stage,
+    /// Time from `since` until the next [`EventLoop::renew_accepts`].
+    next_renewal: Option<Nanos>,
     /// When the node's last Redis client left.
     empty_since: Option<Nanos>,
     import: Option<LoadPort>,
@@ -144,7 +148,9 @@ impl<D: Driver> EventLoop<D> {
     #[inline]
     pub(super) fn follow_upgrade(&mut self) -> io::Result<()> {
         match (self.handle.upgrade.phase(), self.upgrade.phase) {
-            (UpgradePhase::Serve, UpgradePhase::Serve) => Ok(()),
+            (UpgradePhase::Serve, UpgradePhase::Serve) if self.upgrade.next_renewal.is_none() => {
+                Ok(())
+            }
             (phase, _) => self.step_upgrade(phase),
         }
     }
@@ -153,7 +159,11 @@ impl<D: Driver> EventLoop<D> {
     fn step_upgrade(&mut self, phase: UpgradePhase) -> io::Result<()> {
         if std::mem::replace(&mut self.upgrade.phase, phase) != phase {
             self.upgrade.since = self.now.mono;
+            self.upgrade.next_renewal = (phase == UpgradePhase::Serve).then_some(POLL_INTERVAL);
             self.wait = Wait::Poll;
+        } else if phase == UpgradePhase::Serve {
+            self.renew_accepts();
+            return Ok(());
         }
         // In each turn, since a new configuration may have added listeners.
         self.acceptor.set_accepting(&mut self.driver, |service| match phase {
@@ -170,6 +180,21 @@ impl<D: Driver> EventLoop<D> {
             UpgradePhase::DropKeys | UpgradePhase::Retire => self.drop_keys(),
         }
         Ok(())
+    }
+
+    /// io_uring wakes one accept for each connection. If that is an accept which the old process is
+    /// cancelling, the connection stays in the backlog until a new accept looks there.
+    fn renew_accepts(&mut self) {
+        let elapsed = self.now.mono.since(self.upgrade.since);
+        if self.upgrade.next_renewal.is_some_and(|due| elapsed >= due) {
+            self.acceptor.set_accepting(&mut self.driver, |_| false);
+            self.acceptor.set_accepting(&mut self.driver, |_| true);
+            self.upgrade.next_renewal =
+                (elapsed < MAX_RENEWAL_INTERVAL).then(|| Nanos(2 * elapsed.0));
+            self.wait = Wait::Poll;
+        } else if let Some(due) = self.upgrade.next_renewal {
+            self.wait = self.wait.at_most(due.since(elapsed).0);
+        }
     }
 
     fn import_keys(&mut self) {

@@ -220,7 +220,7 @@ impl RunningNode {
     /// Leaves the listeners and the role of the service's main process to `successor`.
     fn retire(&self, successor: u32) {
         set_phase(&self.shards, UpgradePhase::Retire);
-        self.mesh.retire();
+        self.mesh.set_upgrade_phase(UpgradePhase::Retire);
         if let Err(error) = sd_notify::notify(&[NotifyState::MainPid(successor)]) {
             tracing::warn!(%error, "cannot tell the service manager about the new process");
         }

@@ -116,6 +116,7 @@ impl Inheritance {
     /// Lets the shards accept, once routes to the mesh have their instances.
     pub(crate) fn take_over(&self, shards: &ShardThreads, mesh: &MeshInbox, orders: &Orders) {
         let Some(offer) = self.offer() else { return };
+        mesh.set_upgrade_phase(UpgradePhase::Standby);
         if offer.has_mesh {
             let deadline = Instant::now() + MESH_TIMEOUT;
             while mesh.latest().is_none() && Instant::now() < deadline {
@@ -125,6 +126,7 @@ impl Inheritance {
             orders.listeners(); // returns when the control thread serves the instances
         }
         set_phase(shards, UpgradePhase::Serve);
+        mesh.set_upgrade_phase(UpgradePhase::Serve);
     }
 
     pub(crate) fn report_checked(&self) {

@@ -1,6 +1,6 @@
 //! `corelane upgrade` and SIGUSR2: clients and keys survive, also if the new binary fails.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
@@ -58,7 +58,14 @@ impl Load {
                     assert_eq!(response.status, 200, "{}", response.text());
                     open = (keeps_alive && !response.closes()).then_some((client, began));
                 }
-                Err(error) => assert!(active.elapsed() >= KEEP_ALIVE_GRACE, "{error}"),
+                Err(error) => {
+                    let is_closed =
+                        !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
+                    assert!(
+                        is_closed && active.elapsed() >= KEEP_ALIVE_GRACE,
+                        "{address}: {error}"
+                    );
+                }
             }
             true
         })
