@@ -56,6 +56,7 @@ const CONTROL_PLANE_ORDER: &[&str] = &[
     "api",
     "service",
     "admin",
+    "kubernetes",
     "measure",
 ];
 

@@ -17,6 +17,7 @@ mod http_client;
 mod instance_guard;
 mod job_context;
 pub mod jobs;
+pub mod kubernetes;
 pub mod light;
 mod load;
 #[doc(hidden)]

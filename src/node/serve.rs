@@ -14,6 +14,7 @@ use std::sync::atomic::AtomicBool;
 use controlplane::admin::{self, Access, AdminHandle, AdminListeners};
 use controlplane::configuration::ConfigState;
 use controlplane::jobs::Jobs as KnownJobs;
+use controlplane::kubernetes::Controller;
 use controlplane::names::{NameStats, Names};
 use controlplane::resources::model::Keyspace;
 use controlplane::{Compiler, ControlPlane, ListedDocument, Loaded, PeerOptions};
@@ -174,7 +175,7 @@ fn serve(
         to_stderr: access_log::is_stdout(options.access_log.as_deref()),
     });
     inherited.report_ready();
-    let Control { plane, admin, orders, .. } = control;
+    let Control { plane, admin, orders, kubernetes, .. } = control;
     let node = RunningNode {
         shards,
         storage,
@@ -186,6 +187,7 @@ fn serve(
         plane,
         admin,
         orders,
+        kubernetes,
         sockets,
         program,
     };
@@ -238,6 +240,7 @@ struct ControlSetup {
     compiler: Arc<Compiler>,
     admin: Option<TcpListener>,
     admin_tls: Option<TcpListener>,
+    health: Option<TcpListener>,
     bootstrap: Bootstrap,
     inherited_peer_port: Option<Arc<TcpListener>>,
     listeners: Listeners,
@@ -320,6 +323,7 @@ impl Prepared {
             compiler,
             admin: sockets.admin,
             admin_tls: sockets.admin_tls,
+            health: sockets.health,
             bootstrap: Bootstrap::read(options, shards.handles[0].clone())
                 .map_err(|error| error.to_string())?,
             inherited_peer_port: inherited.peer_port(),
@@ -386,6 +390,7 @@ struct Control {
     plane: Arc<ControlPlane>,
     admin: AdminHandle,
     orders: Orders,
+    kubernetes: Option<Controller>,
     /// The jobs to begin with, and the revision of the configuration that they are from.
     jobs: KnownJobs,
     revision: u64,
@@ -413,6 +418,8 @@ impl ControlSetup {
         stats.set_faults(&self.listeners, &self.certificates);
         stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
         let (orders, queue) = self.orders;
+        let kubernetes =
+            crate::node::kubernetes::start(options, &self.listeners, &orders, &stats.kubernetes)?;
         let join = options.join.clone().or_else(|| options.join_file.clone());
         self.links.wake_by(shards.wakers.clone());
         let claimant = replication.clone();
@@ -459,6 +466,7 @@ impl ControlSetup {
         let ports = AdminListeners {
             plain: self.admin,
             secure: self.admin_tls.map(|listener| (listener, self.certificates.for_admin())),
+            health: self.health,
             access: Access::new(jobs.token.clone(), options.admin_access.clone())?,
         };
         let view = node.view(stats.clone(), self.names.stats(), limits, is_forming);
@@ -495,7 +503,7 @@ impl ControlSetup {
             early,
             upgrades.clone(),
         )?;
-        Ok(Control { plane, admin, orders, jobs: self.jobs, revision })
+        Ok(Control { plane, admin, orders, kubernetes, jobs: self.jobs, revision })
     }
 }
 

@@ -26,6 +26,7 @@ pub(crate) struct BoundSockets {
     pub(crate) rls: Option<TcpListener>,
     pub(crate) admin: Option<TcpListener>,
     pub(crate) admin_tls: Option<TcpListener>,
+    pub(crate) health: Option<TcpListener>,
     pub(crate) mesh_gateway: Option<TcpListener>,
     pub(crate) ports: PortRegistry,
 }
@@ -41,6 +42,7 @@ impl BoundSockets {
             ("--rls", self.rls.as_slice()),
             ("--admin", self.admin.as_slice()),
             ("--admin-tls", self.admin_tls.as_slice()),
+            ("--health", self.health.as_slice()),
             ("--mesh-gateway", self.mesh_gateway.as_slice()),
         ];
         let tcp =
@@ -101,6 +103,7 @@ pub(crate) fn open(
         Listeners::open(options.http, options.https_address(), loaded, &mut taken, on_fault)?;
     let admin = taken.listen_for_flag("--admin", options.admin.address())?;
     let admin_tls = taken.listen_for_flag("--admin-tls", options.admin_tls)?;
+    let health = taken.listen_for_flag("--health", options.health)?;
     let mesh_gateway = taken.listen_for_flag("--mesh-gateway", options.mesh_gateway)?;
     let cluster_tls = Cluster::open_tls(options.cluster_tls, shards, &mut taken)?;
     // Last, so that the default ports of this are nobody's whom the user has named.
@@ -146,6 +149,7 @@ pub(crate) fn open(
         rls,
         admin,
         admin_tls,
+        health,
         mesh_gateway,
         ports,
     };
@@ -169,7 +173,7 @@ fn configured(options: &ServeOptions, summary: &Summary) -> Vec<String> {
             lines.push("no routes in the configuration files".into());
         }
         lines.push(format!("to reload changed files: kill -HUP {}", std::process::id()));
-    } else if has_none {
+    } else if has_none && !options.kubernetes.is_enabled {
         let how = "no routes yet; add them with `corelane apply -f FILE`, or start with --proxy \
                    http://ADDRESS:PORT";
         lines.push(how.into());

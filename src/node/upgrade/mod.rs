@@ -30,6 +30,8 @@ pub(crate) enum UpgradeError {
         "process 1 cannot be upgraded, because its exit ends the container; replace the container"
     )]
     InitProcess,
+    #[error("a node with --kubernetes cannot be upgraded in place; replace its pod, or restart it")]
+    Kubernetes,
     #[error("an upgrade of this process has already begun")]
     InProgress,
     #[error("only root and the user of the node may upgrade it")]
