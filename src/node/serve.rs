@@ -90,6 +90,8 @@ fn serve(
     if inherited.is_check() {
         return Ok(());
     }
+    let configured = shards.settings.clone();
+    inherited.carry_settings(&mut shards.settings);
     let (cores, clients) = (shards.cores.clone(), shards.settings.maxclients);
     let (access_log, log_senders) = access_log::start(options.access_log.as_deref(), cores.len())?;
     let (traces, tracers) = traces::start(options, cores.len())?;
@@ -177,6 +179,7 @@ fn serve(
     inherited.report_ready();
     let Control { plane, admin, orders, kubernetes, .. } = control;
     let node = RunningNode {
+        configured,
         shards,
         storage,
         journal,

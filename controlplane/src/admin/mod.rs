@@ -76,7 +76,7 @@ pub struct AdminListeners {
 }
 
 /// How long open connections are still served once the admin port accepts no new ones.
-const CLOSE_DELAY: Duration = Duration::from_secs(1);
+const CLOSE_DELAY: Duration = Duration::from_secs(2);
 
 /// Controls the admin port's thread.
 #[derive(Debug, Default)]

@@ -143,7 +143,9 @@ impl Member {
             let own = self.id();
             return Err(format!("node {own} cannot connect to node {node} at {address}"));
         }
-        tracing::info!("node {node} has moved from {known} to {address}");
+        if !known.is_empty() {
+            tracing::info!("node {node} has moved from {known} to {address}");
+        }
         self.endpoint.set_address(node, &address);
         Ok(())
     }

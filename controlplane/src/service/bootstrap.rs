@@ -5,11 +5,13 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::ControlPlane;
+use super::{ControlPlane, WriteError};
 use crate::api::ApplyRequest;
 use crate::cluster::{Discovered, Discovery};
 use crate::configuration::Writer;
 
+/// The author of the first revision.
+const AUTHOR: &str = "--initial-config";
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 impl ControlPlane {
@@ -39,6 +41,19 @@ impl ControlPlane {
         spawned.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
     }
 
+    /// Rejects a change that would become the first revision in place of `--initial-config`.
+    pub(super) fn require_initial_config(&self, writer: &Writer) -> Result<(), WriteError> {
+        if self.peer.initial_config.is_empty()
+            || self.known().revision() > 0
+            || writer.name == AUTHOR
+        {
+            return Ok(());
+        }
+        Err(WriteError::Unavailable(
+            "the cluster has not applied --initial-config yet; try again".into(),
+        ))
+    }
+
     fn is_leader(&self) -> bool {
         let group = self.cluster.get().map(|cluster| cluster.config_group());
         group.is_some_and(|(node, group)| group.status().leader == Some(node))
@@ -47,7 +62,7 @@ impl ControlPlane {
 
 /// Retries on the leader, since replication needs enough nodes and voters first.
 fn apply_initial_config(plane: &Weak<ControlPlane>) {
-    let writer = Writer { name: "--initial-config".into(), from: "the leader".into() };
+    let writer = Writer { name: AUTHOR.into(), from: "the leader".into() };
     let mut logged = String::new();
     while let Some(plane) = plane.upgrade().filter(|plane| plane.known().revision() == 0) {
         let request = ApplyRequest { files: plane.peer.initial_config.clone(), dry_run: false };

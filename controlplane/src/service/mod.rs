@@ -230,6 +230,7 @@ impl ControlPlane {
         dry_run: bool,
         plan: impl Fn(&ConfigState) -> Result<Plan, PlanError>,
     ) -> Result<Written, WriteError> {
+        self.require_initial_config(writer)?;
         let _one_at_a_time = lock(&self.writing);
         let id = random();
         let mut sent = None;

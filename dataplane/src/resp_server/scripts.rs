@@ -82,6 +82,12 @@ impl RespServer {
         self.scripts.push_back(script);
     }
 
+    /// Whether a script continues in later turns.
+    pub(crate) fn runs_script(&self) -> bool {
+        !self.scripts.is_empty()
+            || self.cross.as_ref().is_some_and(|it| !it.scripts.is_empty() || !it.busy.is_empty())
+    }
+
     /// Whether a lock is that of a script, which releases it itself.
     pub(super) fn is_script(&self, op: OpId) -> bool {
         self.scripts.iter().any(|script| script.op == op)

@@ -545,6 +545,10 @@ impl Protocols {
         }
     }
 
+    pub(super) fn runs_script(&self) -> bool {
+        self.resp.runs_script()
+    }
+
     /// What is under way.
     pub(super) fn outstanding(&self) -> Outstanding {
         self.resp.outstanding()

@@ -158,6 +158,7 @@ impl<D: Driver> EventLoop<D> {
         let (limiter, protocols) = (&self.shard.limiter, &self.protocols);
         self.handle.stages.answer(|form| {
             protocols.measure(form);
+            self.handle.upgrade.runs_script.store(protocols.runs_script(), Ordering::Relaxed);
             stats.set_path_counts(self.driver.path_counts());
             stats.cpu_ns.set(self.driver.cpu_time().0);
             let all = (0..store.databases()).map(DbId);

@@ -10,7 +10,7 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use shards::journal::Recorder;
@@ -73,6 +73,8 @@ pub struct UpgradeHandle {
     stage: AtomicU8,
     export_file: OnceLock<Weak<File>>,
     released: OnceLock<io::Result<()>>,
+    /// Whether a script was running when the shard last reported its gauges.
+    pub runs_script: AtomicBool,
 }
 
 impl UpgradeHandle {

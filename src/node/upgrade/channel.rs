@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 /// Has the ID of the old process, if standard input is the channel to it.
 pub(super) const PARENT_VARIABLE: &str = "CORELANE_UPGRADE_FROM";
-const MAX_MESSAGE_BYTES: usize = 64 << 10;
+const MAX_MESSAGE_BYTES: usize = 128 << 10;
 
 /// A listening socket that the next process gets.
 #[derive(Clone, Debug)]
@@ -54,6 +54,9 @@ pub(super) struct Offer {
     pub(super) seed: u64,
     /// Whether routes may lead to instances of the mesh.
     pub(super) has_mesh: bool,
+    /// The values of CONFIG SET.
+    #[serde(default)]
+    pub(super) settings: super::settings::Changes,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

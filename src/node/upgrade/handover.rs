@@ -14,7 +14,7 @@ use dataplane::replication::Replication;
 use dataplane::shard::{RunState, UpgradePhase};
 use rustix::process::{Pid, Signal, kill_process};
 use sd_notify::NotifyState;
-use shards::replication::Role;
+use shards::settings::Settings;
 
 use super::channel::{Offer, Purpose, SharedSocket};
 use super::requests::{Event, Requests, respond};
@@ -43,6 +43,8 @@ pub(crate) struct RunningNode {
     pub(crate) kubernetes: Option<Controller>,
     /// The listeners that flags have opened. The control thread has those of the proxy.
     pub(crate) sockets: Vec<SharedSocket>,
+    /// The settings from flags and files, without the values of CONFIG SET.
+    pub(crate) configured: Settings,
     /// The binary that an upgrade starts.
     pub(crate) program: PathBuf,
 }
@@ -91,7 +93,7 @@ impl RunningNode {
         outcome
     }
 
-    fn is_stopping(&self) -> bool {
+    pub(super) fn is_stopping(&self) -> bool {
         self.shards.handles.iter().any(|shard| shard.run_state() != RunState::Run)
     }
 
@@ -107,16 +109,18 @@ impl RunningNode {
         }
         self.check_preconditions()?;
         let mut keys = self.create_key_files()?;
-        let (offer, rollback) = (self.offer(Purpose::Upgrade), self.offer(Purpose::Rollback));
 
         // From here on, this process cannot take its keys back.
         self.jobs.close_for_upgrade();
+        self.wait_for_scripts(None);
         self.plane.step_down();
         let export_error = self.release_cache()?;
         if export_error.is_some() {
             keys.clear();
         }
+        let (offer, rollback) = (self.offer(Purpose::Upgrade), self.offer(Purpose::Rollback));
         let sockets = self.release_data_directory();
+        let loss = export_error.or(self.storage.journal.failure().map(str::to_owned));
         let outcome = match self.launch(offer, &sockets, &keys) {
             Ok(pid) => Ok((pid, None)),
             Err(StartError::Interrupted) => Err(UpgradeError::ShuttingDown),
@@ -132,26 +136,10 @@ impl RunningNode {
         for (shard, waker) in self.shards.handles.iter().zip(&self.shards.wakers) {
             shard.order(RunState::Drain, waker);
         }
-        match (outcome?, export_error) {
+        match (outcome?, loss) {
             ((pid, _), Some(cause)) => Err(UpgradeError::KeysLost { pid, cause }),
             ((pid, Some(cause)), None) => Err(UpgradeError::RolledBack { program, pid, cause }),
             ((pid, None), None) => Ok(pid),
-        }
-    }
-
-    fn check_preconditions(&self) -> Result<(), UpgradeError> {
-        let has_only_copy = self.replication.status().is_some_and(|status| {
-            self.journal.is_none() && status.progress.role == Role::Primary && status.in_sync < 2
-        });
-        match self.storage.journal.fault() {
-            _ if std::process::id() == 1 => Err(UpgradeError::InitProcess),
-            _ if self.kubernetes.is_some() => Err(UpgradeError::Kubernetes),
-            _ if self.is_stopping() => Err(UpgradeError::ShuttingDown),
-            Some(fault) => Err(UpgradeError::KeysAtRisk(fault)),
-            None if has_only_copy => Err(UpgradeError::KeysAtRisk(
-                "this primary has durability none, and no replica is in sync",
-            )),
-            None => Ok(()),
         }
     }
 
@@ -162,6 +150,10 @@ impl RunningNode {
             has_journal: self.journal.is_some(),
             seed: self.storage.seed,
             has_mesh: self.mesh.latest().is_some(),
+            settings: super::settings::changes(
+                &self.configured,
+                self.shards.settings.subscribe().get(),
+            ),
         }
     }
 
@@ -176,7 +168,7 @@ impl RunningNode {
 
     /// One memory file for each shard, unless the journal or other nodes have the keys.
     fn create_key_files(&self) -> std::io::Result<Vec<Arc<File>>> {
-        if self.journal.is_some() || self.replication.status().is_some() {
+        if !self.exports_keys() {
             return Ok(Vec::new());
         }
         let files = self.shards.handles.iter().map(|_| memory_file("keys").map(Arc::new));

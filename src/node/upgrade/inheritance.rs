@@ -14,6 +14,7 @@ use dataplane::storage::transfer;
 use rustix::net::sockopt::socket_peercred;
 use sd_notify::NotifyState;
 use shards::persistence::Durability;
+use shards::settings::Settings;
 
 use super::channel::{Channel, Message, Offer, PARENT_VARIABLE, Purpose, SharedSocket};
 use super::handover::set_phase;
@@ -75,6 +76,13 @@ impl Inheritance {
     /// The binary that the next upgrade starts.
     pub(crate) fn program(&self) -> PathBuf {
         self.offer().map_or_else(program::installed, |offer| offer.program.clone())
+    }
+
+    /// Applies the values that CONFIG SET has changed in the old process.
+    pub(crate) fn carry_settings(&self, settings: &mut Settings) {
+        if let Some(offer) = self.offer() {
+            super::settings::apply(&offer.settings, settings);
+        }
     }
 
     /// The durability to start with. Switching the journal on or off would lose the keys, so that

@@ -12,8 +12,10 @@
 mod channel;
 mod handover;
 mod inheritance;
+mod preconditions;
 mod program;
 pub(crate) mod requests;
+mod settings;
 mod successor;
 
 use std::io;
@@ -34,6 +36,10 @@ pub(crate) enum UpgradeError {
     Kubernetes,
     #[error("an upgrade of this process has already begun")]
     InProgress,
+    #[error(
+        "the node was not upgraded, since a Lua script is running; wait for it, or use SCRIPT KILL"
+    )]
+    BusyScript,
     #[error("only root and the user of the node may upgrade it")]
     Forbidden,
     #[error("the node is shutting down")]
@@ -51,7 +57,7 @@ pub(crate) enum UpgradeError {
         "the node stops, since neither binary starts. The new one: {new}. The previous one: {previous}"
     )]
     NoSuccessor { new: StartError, previous: StartError },
-    #[error("process {pid} serves without keys, since they could not be passed to it: {cause}")]
+    #[error("process {pid} serves, but keys or recent writes were lost: {cause}")]
     KeysLost { pid: u32, cause: String },
     #[error("the node was not upgraded: {0}")]
     Io(#[from] io::Error),
@@ -66,7 +72,7 @@ pub(crate) enum StartError {
     Reported(String),
     #[error("it has ended with {status}{output}")]
     Exited { status: std::process::ExitStatus, output: String },
-    #[error("it has not responded within {0} s; it may not support upgrades")]
+    #[error("it has not become ready within {0} s; it may not support upgrades")]
     Timeout(u64),
     #[error("the node is shutting down")]
     Interrupted,

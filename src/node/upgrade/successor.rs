@@ -17,8 +17,10 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use super::channel::{Channel, Message, Offer, PARENT_VARIABLE, Purpose, SharedSocket};
 use super::{StartError, program};
 
-/// Time for reading flags and configuration. Loading the keys afterwards has no limit.
+/// Time for reading flags and configuration.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for the whole start, including the keys. A rollback has no limit, since nothing follows it.
+const START_TIMEOUT: Duration = Duration::from_secs(1_800);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Bytes of a failed check's standard error that the error message quotes.
 const MAX_QUOTED_BYTES: usize = 1_024;
@@ -52,24 +54,27 @@ impl Launch<'_> {
         let mut successor = Successor::spawn(&self.offer)?;
         // If the process has ended, its exit status says more than the failed send.
         let sent = self.send(&successor.channel);
-        let mut deadline = Some(Instant::now() + CHECK_TIMEOUT);
         if sent.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-            deadline = Some(Instant::now());
+            return Err(StartError::Timeout(CHECK_TIMEOUT.as_secs()));
         }
+        let (began, mut timeout) = (Instant::now(), CHECK_TIMEOUT);
         loop {
             match successor.next_message()? {
                 Some(Message::Checked) if self.offer.purpose == Purpose::Check => {
                     return Ok(successor.child.id());
                 }
-                Some(Message::Checked) => deadline = None,
+                Some(Message::Checked) if self.offer.purpose == Purpose::Rollback => {
+                    timeout = Duration::MAX
+                }
+                Some(Message::Checked) => timeout = START_TIMEOUT,
                 Some(Message::Ready { pid }) => {
                     successor.is_ready = true;
                     return Ok(pid);
                 }
                 Some(Message::Failed { reason }) => return Err(StartError::Reported(reason)),
                 _ if (self.is_interrupted)() => return Err(StartError::Interrupted),
-                _ if deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
-                    return Err(StartError::Timeout(CHECK_TIMEOUT.as_secs()));
+                _ if began.elapsed() >= timeout => {
+                    return Err(StartError::Timeout(timeout.as_secs()));
                 }
                 _ => {}
             }

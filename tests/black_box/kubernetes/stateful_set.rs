@@ -2,18 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::io::Write;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use serde_json::Value;
 use support::commands::run_with;
+use support::http_node::manifests;
 use support::kubernetes::{ApiServer, SYSTEM};
-use support::kubernetes::{Pod, StatefulSet};
+use support::kubernetes::{Process, StatefulSet};
 use support::machines::{Machines, address};
 use support::{Client, eventually, http, resp, tools};
 
 const SOON: Duration = Duration::from_secs(20);
 const PODS: usize = 3;
+const ADMIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9901);
 
 /// Installs the chart, and returns the objects that the API server has stored.
 fn install() -> Vec<Value> {
@@ -43,7 +45,7 @@ impl Release {
         self.set.publish(&(0..PODS).map(|pod| address(first_machine + pod)).collect::<Vec<_>>());
     }
 
-    fn start(&self, pod: usize) -> Pod {
+    fn start(&self, pod: usize) -> Process {
         self.set.start(pod, &self.machines, self.first_machine + pod)
     }
 
@@ -63,8 +65,7 @@ impl Release {
     fn wait_until_formed(&self) -> BTreeSet<String> {
         let mut nodes = Vec::new();
         eventually("all pods are ready, vote and are in sync", SOON, || {
-            let admin = SocketAddr::from(([127, 0, 0, 1], 9901));
-            let said = self.on(0, 0, |_| run_with(admin, &["status", "-o", "json"], ""));
+            let said = self.on(0, 0, |_| run_with(ADMIN, &["status", "-o", "json"], ""));
             let status: Value = serde_json::from_str(&said.out).unwrap_or_default();
             nodes = status["nodes"].as_array().cloned().unwrap_or_default();
             let is_settled =
@@ -96,9 +97,9 @@ impl Release {
 
     /// Starts pod 0 alone. It must be alive, and wait for the others.
     #[track_caller]
-    fn start_first_alone(&self) -> Pod {
+    fn start_first_alone(&self) -> Process {
         let pod = self.start(0);
-        eventually("it waits", SOON, || pod.log().contains("waiting for the cluster"));
+        eventually("it waits", SOON, || pod.output().contains("waiting for the cluster"));
         assert!(self.passes(0, "livenessProbe") && !self.passes(0, "readinessProbe"));
         pod
     }
@@ -110,7 +111,11 @@ fn pods_form_one_cluster_and_keep_it() {
     let set = StatefulSet::new(machines.on(0, install));
     let mut release = Release { set, machines, first_machine: 0 };
     release.move_to(0);
-    let pods = [release.start_first_alone(), release.start(1), release.start(2)];
+    let first = release.start_first_alone();
+    let early =
+        release.on(0, 9901, |_| run_with(ADMIN, &["apply", "-f", "-"], &manifests(&[], "", "")));
+    assert!(early.err.contains("--initial-config"), "{early:?}");
+    let pods = [first, release.start(1), release.start(2)];
     let nodes = release.wait_until_formed();
     assert_eq!(release.call(1, &["SET", "greeting", "hello"]), "OK");
     assert_eq!(release.call(2, &["GET", "greeting"]), "hello");
@@ -128,6 +133,6 @@ fn pods_form_one_cluster_and_keep_it() {
     let pods = [release.start_first_alone(), release.start(1), release.start(2)];
     let after = release.wait_until_formed();
     assert_eq!(nodes.difference(&after).collect::<Vec<_>>(), ["1"], "{after:?}");
-    assert!(!pods[0].log().contains("the first of a cluster"));
+    assert!(!pods[0].output().contains("the first of a cluster"));
     assert_eq!(release.call(0, &["GET", "greeting"]), "hello");
 }

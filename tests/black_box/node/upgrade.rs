@@ -232,3 +232,24 @@ fn a_process_without_upgrades_is_left_alone() {
     assert_eq!(output.status.code(), Some(3));
     assert!(String::from_utf8_lossy(&output.stderr).contains("restart the node"));
 }
+
+#[test]
+fn a_busy_script_delays_the_upgrade_and_settings_survive_it() {
+    let installation = Installation::new();
+    let node = Node::start_with(installation.options(Options::default()));
+    let (mut looping, mut other) = (node.client(), node.client());
+    assert_eq!(other.call("CONFIG SET busy-reply-threshold 10").text(), "OK");
+    looping.send(&resp::request(&["EVAL", "while true do end", "1", "key"]));
+    eventually("the script is busy", SOON, || other.call("GET key").is_error());
+    assert!(refused(node.admin, &["upgrade"]).contains("SCRIPT KILL"));
+    assert_eq!(other.call("SCRIPT KILL").text(), "OK");
+    assert!(looping.reply().is_error());
+
+    assert_eq!(other.call("CONFIG SET requirepass secret").text(), "OK");
+    for _ in 0..2 {
+        must(node.admin, &["upgrade"]);
+        let mut client = Client::connect(node.resp);
+        assert!(client.call("GET key").text().starts_with("NOAUTH"));
+        assert_eq!(client.call("AUTH secret").text(), "OK");
+    }
+}

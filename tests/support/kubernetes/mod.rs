@@ -12,7 +12,7 @@ use std::time::Duration;
 pub use api_server::ApiServer;
 pub use objects::endpoint_slice;
 pub use process::{Container, Process};
-pub use stateful_set::{Pod, StatefulSet};
+pub use stateful_set::StatefulSet;
 
 /// The time limit of each wait, before [`super::BUSY`].
 pub const LIMIT: Duration = Duration::from_secs(20);

@@ -1,12 +1,12 @@
 //! Runs the container of a rendered StatefulSet as a process, since no kubelet runs in the tests.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::chown;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
 use serde_json::Value;
 
+use super::{LIMIT, Process};
 use crate::http_node::Folder;
 use crate::machines::Machines;
 use crate::node::binary;
@@ -20,12 +20,6 @@ const ENTER: &str =
 pub struct StatefulSet {
     objects: Vec<Value>,
     folder: Folder,
-}
-
-/// A running container. It is killed on drop.
-pub struct Pod {
-    child: Child,
-    log: std::path::PathBuf,
 }
 
 fn text(value: &Value) -> &str {
@@ -54,11 +48,13 @@ impl StatefulSet {
                 let file = set.folder.write(&format!("{name}/{key}"), text(value));
                 if secret.is_some() {
                     let mut decode = Command::new("base64");
-                    let plain = tools::must(decode.arg("-d").arg(&file), Duration::from_secs(10));
+                    let plain = tools::must(decode.arg("-d").arg(&file), LIMIT);
                     fs::write(file, plain).expect("write");
                 }
             }
         }
+        // The pod's user must read the files, whatever the umask is.
+        tools::must(Command::new("chmod").args(["-R", "a+rX"]).arg(&set.folder.0), LIMIT);
         set
     }
 
@@ -118,7 +114,7 @@ impl StatefulSet {
     }
 
     /// Starts a pod in the network of a machine. Mount paths in its arguments are replaced by folders.
-    pub fn start(&self, ordinal: usize, machines: &Machines, machine: usize) -> Pod {
+    pub fn start(&self, ordinal: usize, machines: &Machines, machine: usize) -> Process {
         let (name, container) = (self.pod_name(ordinal), self.container());
         let user = self.pod_spec()["securityContext"]["runAsUser"].as_u64().expect("a user");
         let volume = self.folder.path(&name);
@@ -127,10 +123,12 @@ impl StatefulSet {
 
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", ENTER, "sh"]).arg(self.folder.path("hosts"));
-        command.arg(binary()).arg(self.folder.path("corelane"));
+        command
+            .arg(fs::canonicalize(binary()).expect("the binary"))
+            .arg(self.folder.path("corelane"));
         command.args(["setpriv", "--clear-groups", "--no-new-privs"]);
         command.args([format!("--reuid={user}"), format!("--regid={user}")]);
-        command.arg(self.folder.path(text(&container["command"][0])));
+        command.args(["env", "--chdir=/"]).arg(self.folder.path(text(&container["command"][0])));
         let mut replacements = Vec::new();
         for variable in items(&container["env"]) {
             assert_eq!(variable["valueFrom"]["fieldRef"]["fieldPath"], "metadata.name");
@@ -147,25 +145,6 @@ impl StatefulSet {
             let replace = |arg: String, (from, to): &(String, String)| arg.replace(from, to);
             command.arg(replacements.iter().fold(text(arg).to_owned(), replace));
         }
-        let log = self.folder.path(&format!("{name}.log"));
-        let file = File::create(&log).expect("a log");
-        command.stdin(Stdio::null()).stdout(file.try_clone().expect("dup")).stderr(file);
-        machines.on(machine, move || Pod { child: command.spawn().expect("unshare"), log })
-    }
-}
-
-impl Pod {
-    pub fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default()
-    }
-}
-
-impl Drop for Pod {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("{}:\n{}", self.log.display(), self.log());
-        }
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        machines.on(machine, || Process::start(&command))
     }
 }

@@ -235,9 +235,11 @@ fn is_own(group: &Path) -> bool {
         let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
         status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
     };
-    let node = std::process::id();
+    // After an upgrade, the previous process of the node may still drain in the group.
+    let previous = std::env::var("CORELANE_UPGRADE_FROM").ok().and_then(|pid| pid.parse().ok());
+    let is_node = |process: u32| process == std::process::id() || Some(process) == previous;
     let mut ancestors = processes(group).into_iter().map(|process| {
-        std::iter::successors(Some(process), |process| parent(*process)).any(|it| it == node)
+        std::iter::successors(Some(process), |process| parent(*process)).any(is_node)
     });
     ancestors.all(|is_own| is_own)
 }

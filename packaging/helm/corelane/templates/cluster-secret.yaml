@@ -8,6 +8,9 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "corelane.labels" (list $ "cluster") | nindent 4 }}
+  annotations:
+    # The volumes outlive the release, so the password does, too.
+    helm.sh/resource-policy: keep
 type: Opaque
 data:
   {{- range $key := list "cluster-secret" "password" }}

@@ -26,6 +26,7 @@ spec:
     metadata:
       labels:
         {{- include "corelane.labels" (list $ "cluster") | nindent 8 }}
+        corelane.dev/inject: "false"
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false

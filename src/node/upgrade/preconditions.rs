@@ -1,0 +1,78 @@
+//! Checks that an upgrade can succeed, before the old process gives anything up.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Resource, getrlimit};
+use shards::replication::Role;
+
+use super::{RunningNode, UpgradeError};
+use crate::node::metrics;
+
+/// How long an upgrade waits for Lua scripts before it is refused.
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl RunningNode {
+    pub(super) fn check_preconditions(&self) -> Result<(), UpgradeError> {
+        let has_only_copy = self.replication.status().is_some_and(|status| {
+            self.journal.is_none() && status.progress.role == Role::Primary && status.in_sync < 2
+        });
+        match self.storage.journal.fault() {
+            _ if std::process::id() == 1 => Err(UpgradeError::InitProcess),
+            _ if self.kubernetes.is_some() => Err(UpgradeError::Kubernetes),
+            _ if self.is_stopping() => Err(UpgradeError::ShuttingDown),
+            Some(fault) => Err(UpgradeError::KeysAtRisk(fault)),
+            None if has_only_copy => Err(UpgradeError::KeysAtRisk(
+                "this primary has durability none, and no replica is in sync",
+            )),
+            // This also brings the gauges of memory up to date.
+            None if !self.wait_for_scripts(Some(SCRIPT_TIMEOUT)) => Err(UpgradeError::BusyScript),
+            None if self.exports_keys() && !self.has_room_for_keys() => Err(
+                UpgradeError::KeysAtRisk("durability none needs memory for a second copy of them"),
+            ),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the keys pass through memory, since neither the journal nor other nodes have them.
+    pub(super) fn exports_keys(&self) -> bool {
+        self.journal.is_none() && self.replication.status().is_none()
+    }
+
+    /// Waits until each shard has been seen without a running script. SCRIPT KILL could not reach a
+    /// node that has released its cache. Returns `false` after the timeout, or at a shutdown.
+    pub(super) fn wait_for_scripts(&self, timeout: Option<Duration>) -> bool {
+        let deadline = timeout.map(|timeout| Instant::now() + timeout);
+        for shard in self.shards.handles.iter().zip(&self.shards.wakers) {
+            loop {
+                let has_responded = metrics::ask(shard).is_some();
+                if has_responded && !shard.0.upgrade.runs_script.load(Ordering::Relaxed) {
+                    break;
+                }
+                let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+                if self.is_stopping() || has_responded && is_late {
+                    return false;
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+        true
+    }
+
+    fn has_room_for_keys(&self) -> bool {
+        let used = || self.shards.handles.iter().map(|it| it.shard_stats.memory_used_bytes.get());
+        let resident = proc_bytes("/proc/self/status", "RssAnon:").unwrap_or(0);
+        let in_group = controlplane::jobs::memory_limit().map(|it| it.saturating_sub(resident));
+        let mut free = proc_bytes("/proc/meminfo", "MemAvailable:").into_iter().chain(in_group);
+        let max_file = getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX);
+        free.all(|free| used().sum::<u64>() < free) && used().all(|bytes| bytes < max_file)
+    }
+}
+
+/// The value of a line such as `MemAvailable:  1024 kB`.
+fn proc_bytes(file: &str, field: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(file).ok()?;
+    let value = text.lines().find_map(|line| line.strip_prefix(field))?;
+    Some(value.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+}
