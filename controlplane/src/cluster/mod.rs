@@ -63,6 +63,7 @@ pub use peer_port::PeerPort;
 pub(crate) use peer_port::advertised;
 pub use renewing_programs::ASK_INTERVAL;
 pub(crate) use replication::ReplicationPlan;
+pub(crate) use workload::authorities as authorities_pem;
 pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 
 /// The number of who has founded the cluster.

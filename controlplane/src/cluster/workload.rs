@@ -106,7 +106,7 @@ impl CertificateRequest {
 }
 
 /// Certificates in PEM.
-pub(super) fn authorities(trusted: &[Vec<u8>]) -> String {
+pub(crate) fn authorities(trusted: &[Vec<u8>]) -> String {
     trusted.iter().map(|certificate| pem("CERTIFICATE", certificate)).collect()
 }
 

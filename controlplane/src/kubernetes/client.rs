@@ -118,9 +118,21 @@ impl ApiClient {
         let request =
             Request::builder().method(method).uri(path).header(CONTENT_TYPE, content_type);
         let request = request.body(body).map_err(|error| ApiError::Transport(error.to_string()))?;
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.kube.request_text(request)).await;
-        let text = response.map_err(|_| ApiError::Transport("the request timed out".into()))??;
-        serde_json::from_str(&text).map_err(|error| ApiError::Transport(error.to_string()))
+        // kube's own methods log a warning for each 404 of an unknown API version.
+        let exchange = async {
+            let (head, body) = self.kube.send(request.map(Into::into)).await?.into_parts();
+            kube::Result::Ok((head.status, body.collect_bytes().await?))
+        };
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await;
+        let (status, body) =
+            response.map_err(|_| ApiError::Transport("the request timed out".into()))??;
+        let json = serde_json::from_slice::<Value>(&body);
+        if status.is_success() {
+            return json.map_err(|error| ApiError::Transport(error.to_string()));
+        }
+        let message =
+            json.unwrap_or_default()["message"].as_str().unwrap_or("the request failed").into();
+        Err(ApiError::Status { code: status.as_u16(), message })
     }
 
     /// Counts a failure, and logs it unless another one was logged recently.

@@ -10,7 +10,7 @@ use super::RETRY_INTERVAL;
 use super::client::{ApiClient, ApiError, NOT_FOUND};
 use super::kind::Kind;
 use super::mesh::INJECTED_LABEL;
-use super::objects::{Object, id_of};
+use super::objects::{Object, id_of, items};
 use super::store::Event;
 use crate::runtime::random;
 
@@ -25,7 +25,10 @@ pub(super) async fn follow(client: ApiClient, kind: Kind, events: flume::Sender<
     let mut watch = Watch { client, kind, events, is_listed: false, missing_rounds: 0 };
     loop {
         for version in kind.resource().versions {
-            watch.follow_version(version).await;
+            // Discovery can lag behind, so only a list proves at the start that there are no policies.
+            if !watch.is_listed || watch.is_served(version).await {
+                watch.follow_version(version).await;
+            }
         }
         watch.missing_rounds = watch.missing_rounds.saturating_add(1);
         if !watch.is_listed || watch.missing_rounds == MISSING_ROUNDS {
@@ -51,6 +54,24 @@ struct Watch {
 }
 
 impl Watch {
+    /// Whether discovery lists the kind in this version. Waits until the API server has responded.
+    async fn is_served(&self, version: &str) -> bool {
+        let resource = self.kind.resource();
+        if resource.group.is_empty() {
+            return true;
+        }
+        loop {
+            match self.client.get(&format!("/apis/{}", resource.api_version(version))).await {
+                Ok(list) => {
+                    let list = list.unwrap_or_default();
+                    return items(&list["resources"]).any(|it| it["name"] == resource.plural);
+                }
+                Err(error) => self.client.report(&format!("discover {}", resource.plural), &error),
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Returns when the API server does not have this version of the kind.
     async fn follow_version(&mut self, version: &'static str) {
         let (kind, resource) = (self.kind, self.kind.resource());

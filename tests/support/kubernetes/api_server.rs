@@ -51,7 +51,8 @@ impl ApiServer {
              --service-cluster-ip-range=10.96.0.0/16 --token-auth-file={folder}/tokens \
              --service-account-key-file={folder}/accounts.key --enable-priority-and-fairness=false \
              --service-account-signing-key-file={folder}/accounts.key \
-             --service-account-issuer=https://kubernetes.default.svc"
+             --service-account-issuer=https://kubernetes.default.svc \
+             --feature-gates=SizeBasedListCostEstimate=false"
         );
         let mut server = Command::new(tools::kubernetes("kube-apiserver"));
         self.server = Some(Process::start(server.args(flags.split_whitespace())));

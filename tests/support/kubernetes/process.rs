@@ -12,7 +12,7 @@ use crate::http_node::Folder;
 use crate::{eventually, node};
 
 /// Lines of a process's output that a failing test shows.
-const SHOWN_LINES: usize = 25;
+const SHOWN_LINES: usize = 12;
 
 /// A child process. It is killed on drop.
 pub struct Process {

@@ -7,12 +7,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use raft::peer::{Authority, LightAcceptor, NodeKey};
 use rustls::ServerConfig;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::PrivateKeyDer;
 use serde_json::json;
 
 use super::MeshServer;
-use crate::cluster::{CertificateRequest, IssuedCertificate};
+use crate::cluster::authorities_pem;
 use crate::kubernetes::RETRY_INTERVAL;
 use crate::kubernetes::client::{ApiError, CONFLICT};
 use crate::kubernetes::objects::text;
@@ -23,7 +22,7 @@ const RENEWAL_AGE: Duration = Duration::from_secs(3_600);
 const SECRET_KEY: &str = "authority.json";
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum AuthorityError {
+enum AuthorityError {
     #[error(transparent)]
     Api(#[from] ApiError),
     #[error("{SECRET_KEY} in the Secret is damaged; restore it, or remove it to get a new CA")]
@@ -52,37 +51,27 @@ impl Certificates {
     fn issue(authority: Authority, server: &MeshServer) -> Result<Self, AuthorityError> {
         let key = NodeKey::create().map_err(failed)?;
         let host = format!("{}.{}.svc", server.service.name, server.service.namespace);
-        let request = CertificateRequest {
-            name: format!("spiffe://{}/webhook", server.trust_domain),
-            // Loopback is for a webhook configuration with a `url`, beside the API server.
-            dns_names: vec![host, "localhost".into(), "127.0.0.1".into()],
-            public_key: key.to_pem().1,
-        };
-        let issued = sign(&authority, &request)?;
-        let certificate =
-            CertificateDer::from_pem_slice(issued.certificate.as_bytes()).map_err(failed)?;
+        // Loopback is for a webhook configuration with a `url`, beside the API server.
+        let hosts = [host, "localhost".into(), "127.0.0.1".into()];
+        let uri = format!("spiffe://{}/webhook", server.trust_domain);
+        let (certificate, _) = authority
+            .sign_names((&uri, &hosts), "corelane webhook", &key.public())
+            .map_err(failed)?;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let for_webhook = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(failed)?
             .with_no_client_auth()
-            .with_single_cert(vec![certificate], PrivateKeyDer::Pkcs8(key.to_der().into()))
+            .with_single_cert(vec![certificate.into()], PrivateKeyDer::Pkcs8(key.to_der().into()))
             .map_err(failed)?;
         Ok(Self {
             for_sidecars: LightAcceptor::new(&authority).map_err(failed)?,
             for_webhook: Arc::new(for_webhook),
-            bundle: issued.authorities,
+            bundle: authorities_pem(&[authority.certificate().to_vec()]),
             authority,
             created: Instant::now(),
         })
     }
-}
-
-pub(super) fn sign(
-    authority: &Authority,
-    request: &CertificateRequest,
-) -> Result<IssuedCertificate, AuthorityError> {
-    request.sign(authority, &[authority.certificate().to_vec()]).map_err(failed)
 }
 
 /// Keeps the Secret, our certificates and the webhook's `caBundle` current.

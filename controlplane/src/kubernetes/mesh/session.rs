@@ -11,7 +11,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::authority::sign;
 use super::catalog::{Catalog, Part, PodEntry};
 use super::{MeshServer, TOKEN_AUDIENCE};
 use crate::cluster::CertificateRequest;
@@ -159,8 +158,10 @@ impl<'a> Session<'a> {
         self.own_pod(&catalog)?;
         let name = self.identity.spiffe_id(&self.server.trust_domain);
         let request = CertificateRequest { name, dns_names: Vec::new(), public_key };
-        let issued = sign(&certificates.authority, &request)
-            .map_err(|it| LightError::Failed(it.to_string()))?;
+        let authority = &certificates.authority;
+        let issued = request
+            .sign(authority, &[authority.certificate().to_vec()])
+            .map_err(LightError::Failed)?;
         Ok(Signed {
             certificate: issued.certificate,
             authorities: issued.authorities,
