@@ -2,6 +2,7 @@
 
 pub(crate) mod access_log;
 pub(crate) mod announce;
+pub(crate) mod bootstrap;
 pub(crate) mod certificates;
 pub(crate) mod cluster;
 pub(crate) mod control;
@@ -30,4 +31,5 @@ pub(crate) mod storage;
 pub(crate) mod traces;
 pub(crate) mod trim;
 mod unix_socket;
+pub(crate) mod upgrade;
 pub(crate) mod upstream_tls;

@@ -18,6 +18,7 @@ mod secure;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Extension;
 pub use axum::Router;
@@ -25,6 +26,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
 use axum::routing::get;
+use tokio::sync::watch;
 
 pub use access::{Access, Role};
 use gate::{Remote, Visitor};
@@ -69,6 +71,20 @@ pub struct AdminListeners {
     pub access: Access,
 }
 
+/// How long open connections are still served once the admin port accepts no new ones.
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
+
+/// Controls the admin port's thread.
+#[derive(Debug, Default)]
+pub struct AdminHandle(watch::Sender<bool>);
+
+impl AdminHandle {
+    /// Leaves new connections to another process that has the same sockets.
+    pub fn stop_accepting(&self) {
+        self.0.send_replace(true);
+    }
+}
+
 /// Serves on a thread of its own until the process ends.
 ///
 /// # Errors
@@ -77,10 +93,12 @@ pub fn spawn(
     listeners: AdminListeners,
     source: Arc<dyn Source>,
     control: Arc<ControlPlane>,
-) -> io::Result<()> {
+) -> io::Result<AdminHandle> {
+    let handle = AdminHandle::default();
+    let mut is_stopped = handle.0.subscribe();
     let AdminListeners { plain, secure, health, access } = listeners;
     if plain.is_none() && secure.is_none() && health.is_none() {
-        return Ok(());
+        return Ok(handle);
     }
     let sockets = plain.iter().chain(secure.iter().map(|(listener, _)| listener));
     for listener in sockets {
@@ -94,27 +112,34 @@ pub fn spawn(
         let all = pages.clone().merge(api).merge(api::router(control));
         let all = all.layer(from_fn_with_state(Arc::new(access), gate::admit));
         let open = tokio::net::TcpListener::from_std;
-        let served = runtime.block_on(async {
-            if let Some(listener) = health {
-                tokio::spawn(health::serve(listener, pages));
-            }
+        let secure = async {
             if let Some((listener, tls)) = secure {
-                tokio::spawn(secure::serve(open(listener)?, tls, all.clone()));
+                secure::serve(open(listener)?, tls, all.clone()).await;
             }
-            match plain {
-                Some(listener) => {
-                    axum::serve(
-                        open(listener)?,
-                        all.into_make_service_with_connect_info::<Remote>(),
-                    )
-                    .await
-                }
-                None => std::future::pending().await,
+            Ok(())
+        };
+        let health = async {
+            let Some(listener) = health else { return Ok(()) };
+            health::serve(listener, pages).await
+        };
+        let plain = async {
+            let Some(listener) = plain else { return Ok(()) };
+            let service = all.clone().into_make_service_with_connect_info::<Remote>();
+            axum::serve(open(listener)?, service).await
+        };
+        runtime.block_on(async {
+            let mut accept = Box::pin(futures_util::future::try_join3(plain, secure, health));
+            tokio::select! {
+                Err(error) = &mut accept => tracing::error!(%error, "the admin port has failed"),
+                true = async { is_stopped.wait_for(|it| *it).await.is_ok() } => {}
             }
+            // Dropping axum's server closes its idle connections, including those just accepted.
+            tokio::time::sleep(CLOSE_DELAY).await;
+            drop(accept);
+            std::future::pending::<()>().await;
         });
-        served.unwrap_or_else(|error| tracing::error!(%error, "the admin port has failed"));
     })?;
-    Ok(())
+    Ok(handle)
 }
 
 fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {

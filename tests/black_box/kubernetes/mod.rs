@@ -4,6 +4,7 @@
 mod conformance;
 mod gateway;
 mod injection;
+mod stateful_set;
 
 use std::io;
 use std::net::SocketAddr;

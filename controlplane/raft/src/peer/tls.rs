@@ -13,8 +13,9 @@ use rustls::server::{ServerConfig, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
-use super::{LightHandler, LinkHandler, LinkTls};
+use super::{LightHandler, LinkHandler, LinkTls, ProbeResponder, SharedSecret};
 use crate::NodeId;
 
 /// The SHA-256 of an authority's certificate.
@@ -50,6 +51,8 @@ pub struct Endpoint {
     addresses: RwLock<HashMap<NodeId, String>>,
     pub(super) link_handler: OnceLock<Arc<dyn LinkHandler>>,
     pub(super) light_handler: OnceLock<LightHandler>,
+    pub(super) probe_responder: OnceLock<ProbeResponder>,
+    is_closed: watch::Sender<bool>,
 }
 
 #[derive(Debug)]
@@ -67,6 +70,27 @@ impl Endpoint {
         let sides = sides(identity).map_err(|error| error.to_string())?;
         *self.sides.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(sides));
         Ok(())
+    }
+
+    /// Fails all further calls, and cancels the tasks of [`Self::until_closed`].
+    pub fn close(&self) {
+        self.is_closed.send_replace(true);
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        *self.is_closed.borrow()
+    }
+
+    /// Runs `task` until it ends or the endpoint is closed.
+    pub fn until_closed<F: Future>(&self, task: F) -> impl Future<Output = ()> + use<F> {
+        let (mut is_closed, task) = (self.is_closed.subscribe(), Box::pin(task));
+        async move {
+            tokio::select! {
+                biased;
+                true = async { is_closed.wait_for(|it| *it).await.is_ok() } => {}
+                _ = task => {}
+            }
+        }
     }
 
     /// New connections to this node go to this address.
@@ -88,6 +112,16 @@ impl Endpoint {
     /// Sets who gets the connections of light members. Only the first call counts.
     pub fn set_light_handler(&self, handler: LightHandler) {
         let _ = self.light_handler.set(handler);
+    }
+
+    /// Sets who responds to probes. Only the first call counts.
+    pub fn set_probe_responder(&self, responder: ProbeResponder) {
+        let _ = self.probe_responder.set(responder);
+    }
+
+    /// The secret of the probe responder, if there is one.
+    pub fn shared_secret(&self) -> Option<&SharedSecret> {
+        self.probe_responder.get().map(|responder| &responder.secret)
     }
 
     /// The current settings for data links; `None` outside a cluster.
