@@ -13,6 +13,7 @@ use super::secrets::{is_job_secret, is_secret, mask_url};
 use super::stored::node;
 use super::tree::{Node, Value};
 use crate::resources::Key;
+use crate::schedule::Variables;
 
 /// What stands in the place of a secret.
 pub(crate) const MASK: &str = "***";
@@ -59,6 +60,14 @@ pub(crate) fn masked<'a>(name: &str, value: &'a str) -> &'a str {
     if is_secret(name) { MASK } else { value }
 }
 
+/// Parameters or values of a job as readers see them.
+pub(crate) fn masked_variables(variables: &Variables) -> Variables {
+    let shown = |(name, value): (&String, &String)| {
+        (name.clone(), if is_job_secret(name) { MASK.into() } else { mask_url(value) })
+    };
+    variables.iter().map(shown).collect()
+}
+
 /// Puts [`MASK`] in the place of each secret.
 pub(crate) fn mask_document(document: &mut Json) {
     if document["kind"] == "Secret" {
@@ -69,7 +78,7 @@ pub(crate) fn mask_document(document: &mut Json) {
         }
     }
     // Here names are keys.
-    for fields in ["/spec/command/env", "/spec/http/headers"] {
+    for fields in ["/spec/command/env", "/spec/http/headers", "/spec/parameters"] {
         if let Some(Json::Object(entries)) = document.pointer_mut(fields) {
             for (name, value) in entries {
                 if is_job_secret(name) {
@@ -82,6 +91,11 @@ pub(crate) fn mask_document(document: &mut Json) {
     }
     if let Some(Json::String(url)) = document.pointer_mut("/spec/http/url") {
         *url = mask_url(url);
+    }
+    if let Some(Json::Array(webhooks)) = document.pointer_mut("/spec/notify") {
+        for url in webhooks.iter_mut().filter_map(|webhook| webhook.get_mut("url")) {
+            *url = url.as_str().map_or(Json::Null, |text| mask_url(text).into());
+        }
     }
     if let Some(annotations) = document.pointer_mut("/metadata/annotations")
         && let Some(copy) = annotations.get_mut(KUBECTL_COPY)
