@@ -54,6 +54,15 @@ pub(crate) struct KubernetesOptions {
     /// Container image of injected sidecars.
     #[arg(long, help_heading = HEADING, value_name = "IMAGE", requires = "mesh", default_value = "corelane")]
     sidecar_image: String,
+    /// Requests and limits of injected containers, as the field `resources` of a container.
+    #[arg(long, help_heading = HEADING, value_name = "JSON", requires = "mesh", default_value = "{}", value_parser = json_object)]
+    sidecar_resources: JsonObject,
+}
+
+type JsonObject = serde_json::Map<String, serde_json::Value>;
+
+fn json_object(text: &str) -> Result<JsonObject, serde_json::Error> {
+    serde_json::from_str(text)
 }
 
 fn object_id(text: &str) -> Result<Id, &'static str> {
@@ -90,6 +99,7 @@ pub(crate) fn start(
             sidecar_listener: listen("--mesh-listen", flags.mesh_listen)?,
             webhook_listener: listen("--webhook-listen", flags.webhook_listen)?,
             image: flags.sidecar_image.clone(),
+            resources: flags.sidecar_resources.clone().into(),
             trust_domain: options.trust_domain.clone().unwrap_or_else(|| "cluster.local".into()),
         })
     } else {

@@ -121,7 +121,7 @@ impl ApiClient {
         // kube's own methods log a warning for each 404 of an unknown API version.
         let exchange = async {
             let (head, body) = self.kube.send(request.map(Into::into)).await?.into_parts();
-            kube::Result::Ok((head.status, body.collect_bytes().await?))
+            Ok::<_, kube::Error>((head.status, body.collect_bytes().await?))
         };
         let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await;
         let (status, body) =

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use base::rate::LONGEST_NAME;
 use routing::config::input::{Limit, Rule};
 
 use super::kind::Kind;
@@ -28,7 +29,7 @@ pub(super) struct Policies<'s> {
     by_target: HashMap<(Kind, Id), Vec<Attachment<'s>>>,
     /// The AccessPolicies without targets.
     by_namespace: HashMap<&'s str, Vec<Attachment<'s>>>,
-    limit_owners: HashMap<&'s str, &'s Id>,
+    limit_owners: HashMap<String, &'s Id>,
     pub(super) limits: Vec<Limit>,
     /// The status of all policies except BackendTLSPolicies, whose status depends on Gateways.
     pub(super) reports: Vec<Report>,
@@ -93,15 +94,23 @@ impl<'s> Policies<'s> {
         outcome
     }
 
-    fn add_limits(&mut self, policy: &'s Id, limits: &'s [Limit]) -> Result<(), Problem> {
-        for Limit { name, .. } in limits {
-            if let Some(owner) = self.limit_owners.get(name.as_str()) {
+    /// Names of limits are unique on a node, so one that another namespace has gets a prefix.
+    fn add_limits(&mut self, policy: &'s Id, limits: &[Limit]) -> Result<(), Problem> {
+        let mut limits = limits.to_vec();
+        for Limit { name, keys, .. } in &mut limits {
+            let qualified = format!("{}/{name}", policy.namespace);
+            if self.limit_owners.get(name).is_some_and(|it| it.namespace != policy.namespace)
+                && qualified.len() + keys.len() <= LONGEST_NAME
+            {
+                *name = qualified;
+            }
+            if let Some(owner) = self.limit_owners.get(name) {
                 let message = format!("the older RateLimitPolicy {owner} has a limit named {name}");
                 return Err(Problem::new("Conflicted", message));
             }
         }
-        self.limit_owners.extend(limits.iter().map(|limit| (limit.name.as_str(), policy)));
-        self.limits.extend_from_slice(limits);
+        self.limit_owners.extend(limits.iter().map(|limit| (limit.name.clone(), policy)));
+        self.limits.extend(limits);
         Ok(())
     }
 
@@ -142,7 +151,10 @@ fn check_target(resolver: &Resolver<'_>, policy: &Object, target: &Target) -> Re
     let id = Id { namespace: policy.id.namespace.clone(), name: target.name.clone() };
     let kind = target.kind.name();
     let Some(object) = resolver.get(target.kind, &id) else {
-        return Err(Problem::new("TargetNotFound", format!("there is no {kind} {id}")));
+        return Err(Problem::new(
+            "TargetNotFound",
+            format!("there is no {kind} {id}; other targets have the policy"),
+        ));
     };
     let Some(section) = &target.section else { return Ok(()) };
     let has_section = match &object.content {

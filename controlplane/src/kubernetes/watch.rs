@@ -132,6 +132,8 @@ fn selection(kind: Kind) -> watcher::Config {
     let all = watcher::Config::default().timeout(WATCH_TIMEOUT);
     match kind {
         Kind::Secret => all.fields("type=kubernetes.io/tls"),
+        // Each can have 1 MiB, and a page is in memory as a whole.
+        Kind::ConfigMap => all.page_size(50),
         Kind::Pod => all.labels(&format!("{INJECTED_LABEL}=true")),
         _ => all,
     }

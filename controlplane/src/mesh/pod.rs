@@ -5,7 +5,7 @@
 //! of them is a way around another's.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use routing::config::input::{Backend, Match, Path, Rule};
 use routing::config::route_path;
@@ -21,6 +21,8 @@ use crate::resources::model::{Id, Model, ServicePort, ServiceRef};
 /// The ports of a sidecar's own pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodView {
+    /// Where the sidecar calls the program, which need not listen on loopback. `None` until the pod has one.
+    pub ip: Option<IpAddr>,
     /// By the port on which the program listens.
     pub ports: BTreeMap<u16, PodPort>,
 }
@@ -74,17 +76,19 @@ impl Plan {
                 Some((&service.id, service.ports.iter().find(|port| port.port == *number)?))
             };
             let services: Vec<_> = port.services.iter().filter_map(documented).collect();
-            self.add_pod_port((*number, port), &services, trust_domain, model);
+            let address = SocketAddr::new(pod.ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), *number);
+            self.add_pod_port((address, port), &services, trust_domain, model);
         }
     }
 
     fn add_pod_port(
         &mut self,
-        (number, port): (u16, &PodPort),
+        (address, port): (SocketAddr, &PodPort),
         services: &[(&Id, &ServicePort)],
         trust_domain: &str,
         model: &Model,
     ) {
+        let number = address.port();
         let declared = services.iter().map(|(_, port)| protocol_of(Some(port), std::iter::empty()));
         let protocol = protocol_of(None, declared);
         let applies = |targets: &[ServiceRef]| {
@@ -116,7 +120,7 @@ impl Plan {
         let backend = self.add_backend(Backend {
             name: format!("{INBOUND}:{number}"),
             is_http2: plain_protocol == AppProtocol::Grpc,
-            endpoints: vec![(Ipv4Addr::LOCALHOST, number).into()],
+            endpoints: vec![address],
             announces: announces.filter(|_| plain_protocol == AppProtocol::Tcp),
             ..Backend::default()
         });
@@ -125,6 +129,12 @@ impl Plan {
         let mut plain_rules = vec![rule.clone()];
         let matches: Vec<_> = port.probes.iter().filter_map(Probe::to_match).collect();
         if plain_protocol != AppProtocol::Tcp && !matches.is_empty() {
+            // A request that has come through a gateway is no probe.
+            let header_patterns = vec![("x-forwarded-for".into(), ".*".into())];
+            let forwarded = matches
+                .iter()
+                .map(|it| Match { header_patterns: header_patterns.clone(), ..it.clone() });
+            plain_rules.push(Rule { matches: forwarded.collect(), ..rule.clone() });
             plain_rules.push(Rule { matches, backends: rule.backends.clone(), ..Rule::default() });
         }
         let listener = self.add_listener(PortKey::Redirected(number), plain_protocol.into());

@@ -56,6 +56,9 @@ mesh:
   enabled: false
   replicas: 2
   trustDomain: cluster.local
+  # Of the injected containers. A namespace with a ResourceQuota may need limits, too.
+  sidecarResources:
+    requests: {cpu: 10m, memory: 32Mi}
   extraArgs: []
   resources:
     requests: {cpu: 50m, memory: 64Mi}

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use serde_json::{Value, json};
+use support::http_server::Upstream;
 use support::kubernetes::{ApiServer, Container, LIMIT, Process, SYSTEM};
 use support::machines::{self, Machines};
 use support::{eventually, tools};
@@ -17,6 +18,24 @@ use super::{
 const SERVER: usize = 1;
 const CLIENT: usize = 2;
 const SIDECAR_ADMIN_PORT: u16 = 15_020;
+
+/// The program of the server's pod. It listens only on the pod's address.
+struct Program<'a>(&'a Machines, Option<Upstream>);
+
+impl<'a> Program<'a> {
+    fn start(machines: &'a Machines) -> Self {
+        let address = on_machine(SERVER, FIRST_BACKEND_PORT);
+        Self(machines, Some(machines.on(SERVER, || Upstream::with(address, super::echo))))
+    }
+}
+
+/// A backend ends by connecting to itself, which works only on its own machine.
+impl Drop for Program<'_> {
+    fn drop(&mut self) {
+        let backend = self.1.take();
+        self.0.on(SERVER, move || drop(backend));
+    }
+}
 
 fn shell(script: &str) {
     tools::must(
@@ -52,7 +71,7 @@ fn injected_sidecars_call_each_other_as_their_service_accounts() {
         await_outcome(on_machine(0, HEALTH_PORT), "pod/readyz", "200");
 
         let [server, client] = create_pods(&api);
-        let _backends = (start_backends(), machines.on(SERVER, start_backends));
+        let _backends = (start_backends(), Program::start(&machines));
         let _server = machines.on(SERVER, || start_sidecar(&api, &server));
         machines.on(CLIENT, || refuses_the_token_of_another_audience(&api, &client));
         let _client = machines.on(CLIENT, || start_sidecar(&api, &client));
@@ -68,6 +87,10 @@ fn injected_sidecars_call_each_other_as_their_service_accounts() {
         await_outcome(program, "pod/", "403");
         await_outcome(program, "pod/healthz", "a");
         await_outcome(program, "pod/healthz/below", "403");
+        assert_eq!(
+            super::outcome(&get(program, "pod/healthz", &["X-Forwarded-For:192.0.2.1"])),
+            "403"
+        );
         from_client(cart, "a");
         allow(&api, "other");
         from_client(cart, "403");
@@ -120,6 +143,7 @@ fn create_pods(api: &ApiServer) -> [Value; 2] {
     let ports = format!("ports: [{{name: web, containerPort: {FIRST_BACKEND_PORT}}}]");
     let probe = "readinessProbe: {httpGet: {port: web, path: /healthz}}";
     let server = create("shop/cart-1", "backend", "app: cart", &format!("{ports}, {probe}"));
+    api.set_status("Pod", "shop/cart-1", &json!({"podIP": machines::address(SERVER)}));
     assert_eq!(server["spec"]["initContainers"][1]["restartPolicy"], "Always");
     let ports = "ports: [{name: http, port: 80, targetPort: web, appProtocol: http}]";
     api.apply("Service", "shop/cart", &format!("spec: {{selector: {{app: cart}}, {ports}}}"));

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -55,13 +57,22 @@ impl ApiServer {
              --feature-gates=SizeBasedListCostEstimate=false"
         );
         let mut server = Command::new(tools::kubernetes("kube-apiserver"));
-        self.server = Some(Process::start(server.args(flags.split_whitespace())));
-        // It writes its certificate before it listens.
-        eventually("the API server listens", LIMIT, || {
-            std::net::TcpStream::connect((&*host, 6443)).is_ok()
+        server.args(flags.split_whitespace());
+        // A start takes much CPU time, and the server exits if it is too slow. So only one starts at a
+        // time, and it is started again.
+        static STARTING: Mutex<()> = Mutex::new(());
+        let _turn = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
+        eventually("the API server is ready", 2 * LIMIT, || {
+            std::thread::sleep(Duration::from_millis(100));
+            self.server.take_if(Process::has_ended);
+            self.server.get_or_insert_with(|| Process::start(&server));
+            // It writes its certificate before it listens.
+            if self.proxy.is_none() && std::net::TcpStream::connect((&*host, 6443)).is_ok() {
+                self.proxy =
+                    Some(Process::start(self.client("kubectl").args(["proxy", "--port=8001"])));
+            }
+            self.is_ready()
         });
-        self.proxy = Some(Process::start(self.client("kubectl").args(["proxy", "--port=8001"])));
-        eventually("the API server is ready", LIMIT, || self.is_ready());
     }
 
     /// Writes a file that every user may read.

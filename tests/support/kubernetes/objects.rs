@@ -95,7 +95,9 @@ impl ApiServer {
 
     #[track_caller]
     pub fn delete(&self, kind: &str, name: &str) {
-        self.must("DELETE", &path(kind, name), "");
+        // A repeated request finds the object gone.
+        let (status, response) = self.send("DELETE", &path(kind, name), "");
+        assert!(status < 300 || status == 404, "{response}");
     }
 
     /// Creates or replaces an object. `yaml` has the fields after `metadata`, and may begin with a line

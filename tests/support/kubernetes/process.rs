@@ -43,6 +43,10 @@ impl Process {
         fs::read_to_string(self.folder.path("output")).unwrap_or_default()
     }
 
+    pub(super) fn has_ended(&mut self) -> bool {
+        self.child.try_wait().expect("wait").is_some()
+    }
+
     pub fn pid(&self) -> u32 {
         self.child.id()
     }

@@ -74,7 +74,10 @@ pub(in crate::kubernetes) fn resolve_service<'s>(
         Problem::new(problem.reason, format!("{}: {}", reference.path, problem.message))
     };
     if Route::is_unknown_kind(reference) {
-        return Err(at(Problem::new("InvalidKind", "expected a Service")));
+        return Err(at(Problem::new(
+            "InvalidKind",
+            "expected a Service, and no ExtensionRef or ExternalAuth filter",
+        )));
     }
     let namespace = reference.namespace.as_ref().map_or(&route.id.namespace, |it| &it.value);
     let id = Id { namespace: namespace.clone(), name: reference.name.value.clone() };

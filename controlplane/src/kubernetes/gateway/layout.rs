@@ -23,7 +23,7 @@ use crate::service::DocumentSource;
 /// The result of resolving all references. Invalid objects are left out.
 pub(super) struct Layout<'s> {
     input: ConfigInput,
-    listeners: Listeners<'s>,
+    pub(super) listeners: Listeners<'s>,
     backend_tls: Vec<BackendTls>,
     pub(super) backend_ports: BackendPorts,
     proxy_settings: ProxySettings,

@@ -1,6 +1,6 @@
 //! Merges the listeners of all our Gateways onto the node's ports, and reports their status.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use routing::config::input;
 
@@ -16,8 +16,8 @@ use crate::kubernetes::store::Resolver;
 use crate::resources::SourceLocation;
 use crate::resources::model::Id;
 
-/// Ports of all Gateways together. A node can open 1,024 in its life.
-const MAX_PORTS: usize = 256;
+/// Ports that Gateways can have had since the start. The node itself fails at 1,024.
+const MAX_PORTS: usize = 1_000;
 
 /// One of our Gateways.
 pub(super) struct GatewayState<'s> {
@@ -43,6 +43,8 @@ pub(super) struct Listeners<'s> {
     pub(super) certificates: Vec<ListenerCertificate>,
     pub(super) passthrough_ports: Vec<u16>,
     ports: HashMap<u16, PortUse>,
+    /// The ports of this configuration and all earlier ones.
+    pub(super) used_ports: HashSet<u16>,
     positions: HashMap<(u16, Option<&'s str>), usize>,
     /// The Service in front of the node.
     service: Option<&'s Service>,
@@ -66,7 +68,7 @@ impl<'s> Listeners<'s> {
             }
         }
         let service = settings.service.as_ref().and_then(|id| resolver.service(id).ok());
-        let mut all = Self { service, ..Self::default() };
+        let mut all = Self { service, used_ports: settings.used_ports.clone(), ..Self::default() };
         let options = &settings.options;
         for object in resolver.store.oldest_first(&[Kind::Gateway]) {
             let Content::Gateway(spec) = &object.content else { continue };
@@ -103,8 +105,8 @@ impl<'s> Listeners<'s> {
             let message = format!("--http or --https uses port {port} with another protocol");
             return listener.rejected = Some(Problem::new("PortUnavailable", message));
         }
-        if self.ports.len() >= MAX_PORTS && !self.ports.contains_key(&port) {
-            let message = format!("older listeners have the maximum of {MAX_PORTS} ports");
+        if self.used_ports.len() >= MAX_PORTS && !self.used_ports.contains(&port) {
+            let message = format!("listeners have had {MAX_PORTS} ports; restart the gateway");
             return listener.rejected = Some(Problem::new("PortUnavailable", message));
         }
         let clients = listener.tls.as_ref().and_then(|tls| tls.clients.clone());
@@ -119,6 +121,15 @@ impl<'s> Listeners<'s> {
         }
         let position =
             *self.positions.entry((port, listener.hostname())).or_insert(self.inputs.len());
+        // Merging would give the routes of another namespace the older listener's certificate.
+        let older = self.inputs.get(position).filter(|_| transport != Transport::Http);
+        if let Some(older) =
+            older.filter(|it| it.name.split('/').next() != Some(&gateway.namespace))
+        {
+            let message = format!("the listener {} has the same port and hostname", older.name);
+            return listener.conflict = Some(Problem::new("HostnameConflict", message));
+        }
+        self.used_ports.insert(port);
         listener.position = Some(position);
         if position < self.inputs.len() {
             return;

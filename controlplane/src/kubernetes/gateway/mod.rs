@@ -113,6 +113,8 @@ struct Settings {
     service: Option<Id>,
     /// The namespace of the ProxySettings.
     namespace: String,
+    /// All ports that have been served.
+    used_ports: HashSet<u16>,
 }
 
 /// What is known of the configuration in force.
@@ -140,7 +142,7 @@ impl Gateways {
         namespace: String,
         book: Arc<StatusBook>,
     ) -> Self {
-        let settings = Settings { options, service, namespace };
+        let settings = Settings { options, service, namespace, used_ports: HashSet::new() };
         Self { settings, book, served: None, is_behind: false, last_attempt: None }
     }
 
@@ -168,6 +170,7 @@ impl Gateways {
         let resolver = Resolver::new(store);
         let mut layout = Layout::new(&resolver, &self.settings);
         let backends = std::mem::take(&mut layout.backend_ports);
+        self.settings.used_ports = std::mem::take(&mut layout.listeners.used_ports);
         let endpoints = backends.endpoints(store, backends.services());
         let proxy = &self.settings.options.proxy;
         let outcome =

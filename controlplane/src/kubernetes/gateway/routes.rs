@@ -15,6 +15,9 @@ use crate::kubernetes::status::{Condition, Problem, Report, Status};
 use crate::kubernetes::store::Resolver;
 use crate::resources::model::{BackendRef, Id};
 
+/// One namespace's share of the routing table, so that it cannot displace the routes of others.
+const MAX_NAMESPACE_CANDIDATES: usize = MAX_CANDIDATES / 10;
+
 /// The routes of the proxy, oldest first.
 pub(super) struct Routes<'a, 's> {
     resolver: &'a Resolver<'s>,
@@ -29,6 +32,8 @@ pub(super) struct Routes<'a, 's> {
     claimed: HashMap<usize, Kind>,
     /// The rows of the routing table so far.
     candidates: usize,
+    /// The same for each namespace.
+    namespace_candidates: HashMap<&'s str, usize>,
 }
 
 impl<'a, 's> Routes<'a, 's> {
@@ -37,8 +42,18 @@ impl<'a, 's> Routes<'a, 's> {
         policies: &'a Policies<'s>,
         backends: Backends<'a, 's>,
     ) -> Self {
-        let (inputs, served, tcp_backends, claimed) = Default::default();
-        Self { resolver, policies, backends, inputs, served, tcp_backends, claimed, candidates: 0 }
+        let (inputs, served, tcp_backends, claimed, namespace_candidates) = Default::default();
+        Self {
+            resolver,
+            policies,
+            backends,
+            inputs,
+            served,
+            tcp_backends,
+            claimed,
+            namespace_candidates,
+            candidates: 0,
+        }
     }
 
     /// Adds a route to all its Gateways that are ours.
@@ -151,6 +166,13 @@ impl<'a, 's> Routes<'a, 's> {
                 format!("all routes together would have more than {MAX_CANDIDATES} matches");
             return Err(Problem::new("UnsupportedValue", message));
         }
+        let own = self.namespace_candidates.entry(&object.id.namespace).or_default();
+        if *own + input.candidates() > MAX_NAMESPACE_CANDIDATES {
+            let message =
+                format!("the namespace would have more than {MAX_NAMESPACE_CANDIDATES} matches");
+            return Err(Problem::new("UnsupportedValue", message));
+        }
+        *own += input.candidates();
         self.candidates = candidates;
         self.inputs.push(input);
         self.served.push(object);

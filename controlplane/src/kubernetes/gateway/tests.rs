@@ -84,7 +84,9 @@ impl Fixture {
         let count = self.created.len();
         let seconds = *self.created.entry((kind, name.into())).or_insert(count);
         object["metadata"]["creationTimestamp"] = format!("2026-01-01T00:00:{seconds:02}Z").into();
-        (object["metadata"]["name"], object["metadata"]["namespace"]) = (name.into(), "ns".into());
+        let (namespace, name) = name.split_once('/').unwrap_or(("ns", name));
+        (object["metadata"]["name"], object["metadata"]["namespace"]) =
+            (name.into(), namespace.into());
         let object = Object::read(kind, "v1", serde_json::from_value(object).unwrap());
         let mut changes = Changes::default();
         self.store.apply(Event::Applied(Box::new(object)), &mut changes);
@@ -258,4 +260,25 @@ fn the_older_object_wins_a_conflict() {
             assert_eq!(fixture.accepted(kind, name), [expected], "{kind:?}");
         }
     }
+}
+
+#[test]
+fn namespaces_share_neither_limits_nor_tcp_listeners() {
+    let mut fixture = Fixture::new();
+    let spec = json!({"limits": [{"name": "all", "rate": 1, "period": "1s"}]});
+    for name in ["one/first", "two/second"] {
+        fixture.apply(Kind::RateLimitPolicy, name, json!({"spec": spec}));
+        fixture.gateway(name, json!([{"name": "tcp", "port": 81, "protocol": "TCP"}]));
+    }
+    assert_eq!(fixture.config().limits(), 2);
+    assert_eq!(fixture.accepted(Kind::Gateway, "second"), ["HostnameConflict"]);
+}
+
+#[test]
+fn a_rule_with_a_custom_filter_keeps_its_requests_and_has_no_backend() {
+    let (mut fixture, mut custom) = (Fixture::new(), route());
+    custom["spec"]["rules"][0]["filters"] =
+        json!([{"type": "ExtensionRef", "extensionRef": {"name": "auth"}}]);
+    fixture.apply(Kind::HttpRoute, "shop", custom);
+    assert_eq!((fixture.config().rules(), fixture.config().backends()), (1, 0));
 }

@@ -140,8 +140,8 @@ async fn publish_bundle(server: &MeshServer, bundle: &str) -> Result<(), Authori
     let name = &server.service.name;
     let path =
         format!("/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/{name}");
-    let found = server.client.get(&path).await?;
-    let current = found.ok_or_else(|| AuthorityError::NoWebhook(name.clone()))?;
+    let configuration = server.client.get(&path).await?;
+    let current = configuration.ok_or_else(|| AuthorityError::NoWebhook(name.clone()))?;
     let mut webhooks = current["webhooks"].clone();
     for webhook in webhooks.as_array_mut().into_iter().flatten() {
         webhook["clientConfig"]["caBundle"] = STANDARD.encode(bundle).into();

@@ -20,6 +20,35 @@ use crate::mesh::{AppProtocol, Instance, PodPort, PodView, ServiceView, ViewDocu
 use crate::resources::Key;
 use crate::resources::model::Id;
 
+/// Ports of Services that sidecars serve.
+const MAX_PORTS: usize = 30_000;
+/// Matches of routes, each counted for every port of its Service.
+const MAX_MATCHES: usize = 500_000;
+
+/// A share of each sidecar's tables, which cannot be compiled if they overflow. One namespace gets at
+/// most a tenth.
+struct Budget {
+    limit: usize,
+    total: usize,
+    by_namespace: HashMap<String, usize>,
+}
+
+impl Budget {
+    fn new(limit: usize) -> Self {
+        Self { limit, total: 0, by_namespace: HashMap::new() }
+    }
+
+    fn take(&mut self, namespace: &str, amount: usize) -> bool {
+        let own = self.by_namespace.entry(namespace.into()).or_default();
+        let fits = *own + amount <= self.limit / 10 && self.total + amount <= self.limit;
+        if fits {
+            *own += amount;
+            self.total += amount;
+        }
+        fits
+    }
+}
+
 /// A part of a view with its checksum, which is the same on all replicas.
 #[derive(Default)]
 pub(super) struct Part<T> {
@@ -71,14 +100,17 @@ impl Catalog {
         let resolver = Resolver::new(store);
         let mut policies = Policies::resolve(&resolver);
         let mut routes: HashMap<Id, Vec<&Object>> = HashMap::new();
+        let mut matches = Budget::new(MAX_MATCHES);
         let all_routes = store.oldest_first(&Kind::ROUTES).into_iter();
         // A gateway computes the same status for policies, so both can write it.
         let mut reports = std::mem::take(&mut policies.reports);
-        reports.extend(all_routes.filter_map(|it| attach_route(&resolver, it, &mut routes)));
+        reports.extend(
+            all_routes.filter_map(|it| attach_route(&resolver, it, &mut routes, &mut matches)),
+        );
         let pods_by_ip = store.all(Kind::Pod).filter_map(|it| Some((as_pod(it)?.ip?, &**it)));
         let mut builder =
             Builder { store, pods_by_ip: pods_by_ip.collect(), exposures: HashMap::new() };
-        let mut catalog = Self::default();
+        let (mut catalog, mut ports) = (Self::default(), Budget::new(MAX_PORTS));
         for object in store.all(Kind::Service) {
             let Some((name, service)) = as_service(object) else { continue };
             catalog.namespaces.entry(object.id.namespace.clone()).or_default().push(object.clone());
@@ -86,7 +118,11 @@ impl Catalog {
             let traffic = attached.filter(|policy| policy.kind == Kind::TrafficPolicy);
             let routes = routes.remove(&object.id).unwrap_or_default();
             let own = documents([&**object].into_iter().chain(traffic).chain(routes));
-            let part = Part::new(builder.service_view(&name, service, own));
+            let mut view = builder.service_view(&name, service, own);
+            // Beyond the budget, sidecars pass the connections through to kube-proxy.
+            view.virtual_ip
+                .take_if(|_| !ports.take(&object.id.namespace, service.model.ports.len()));
+            let part = Part::new(view);
             catalog.services_checksum = catalog.services_checksum.wrapping_add(part.checksum);
             catalog.services.insert(name, part);
         }
@@ -197,7 +233,7 @@ impl PodEntry {
             attached.into_iter().map(|it| it.object).filter(|it| it.kind != Kind::TrafficPolicy);
         Self {
             service_account: pod.service_account.clone(),
-            ports: Part::new(PodView { ports }),
+            ports: Part::new(PodView { ip: pod.ip.filter(IpAddr::is_ipv4), ports }),
             policies: Part::new(documents(inbound)),
         }
     }
@@ -249,12 +285,24 @@ fn attach_route<'s>(
     resolver: &Resolver<'s>,
     object: &'s Object,
     by_service: &mut HashMap<Id, Vec<&'s Object>>,
+    matches: &mut Budget,
 ) -> Option<Report> {
     let Content::Route(route) = &object.content else { return None };
     let mut parents = Vec::new();
     for parent in route.parents.iter().filter(|parent| parent.is(Kind::Service)) {
         let service = parent.id(&object.id.namespace);
-        let rejected = check_parent(resolver, route, parent, &service).err();
+        let rejected = check_parent(resolver, route, parent, &service).err().or_else(|| {
+            let ports = resolver.service(&service).map_or(0, |it| it.model.ports.len());
+            let rows = match &route.rules {
+                RouteRules::Http(route) => {
+                    route.rules.iter().map(|it| it.matches.len().max(1)).sum()
+                }
+                _ => 1,
+            };
+            let message = "the routes of Services have too many matches";
+            (!matches.take(&object.id.namespace, ports * rows))
+                .then(|| Problem::new("UnsupportedValue", message))
+        });
         if rejected.is_none() {
             by_service.entry(service).or_default().push(object);
         }

@@ -41,6 +41,7 @@ pub(super) fn needs_sidecar(pod: &Value) -> bool {
 /// The sidecar of one pod.
 pub(super) struct Injection<'a> {
     pub(super) image: &'a str,
+    pub(super) resources: &'a Value,
     /// The value of `CORELANE_JOIN`.
     pub(super) join: String,
     /// The ports whose inbound connections are intercepted.
@@ -115,7 +116,7 @@ impl Injection<'_> {
             "args": args,
             // The image's own directory belongs to another user.
             "workingDir": "/",
-            "resources": {"requests": {"cpu": "10m", "memory": "32Mi"}},
+            "resources": self.resources,
             "securityContext": {
                 "runAsUser": user,
                 "runAsGroup": user,
@@ -133,8 +134,13 @@ mod tests {
     use super::*;
 
     fn patch(spec: &Value, port: u16) -> Result<Value, InjectError> {
-        Injection { image: "image", join: "join".into(), ports: [port].into() }
-            .patch(&json!({"spec": spec}))
+        Injection {
+            image: "image",
+            resources: &Value::Null,
+            join: "join".into(),
+            ports: [port].into(),
+        }
+        .patch(&json!({"spec": spec}))
     }
 
     #[test]

@@ -56,6 +56,8 @@ pub struct MeshOptions {
     pub webhook_listener: TcpListener,
     /// The container image of sidecars.
     pub image: String,
+    /// The `resources` of the injected containers.
+    pub resources: serde_json::Value,
     /// The SPIFFE trust domain.
     pub trust_domain: String,
 }
@@ -68,6 +70,7 @@ struct MeshServer {
     /// The `HOST:PORT` that sidecars connect to.
     address: String,
     image: String,
+    resources: serde_json::Value,
     trust_domain: String,
     /// `None` until the CA is read.
     certificates: watch::Sender<Option<Arc<Certificates>>>,
@@ -89,13 +92,15 @@ impl Mesh {
         client: &ApiClient,
         book: Arc<StatusBook>,
     ) -> io::Result<Self> {
-        let MeshOptions { sidecar_listener, webhook_listener, image, trust_domain } = options;
+        let MeshOptions { sidecar_listener, webhook_listener, image, resources, trust_domain } =
+            options;
         let port = sidecar_listener.local_addr()?.port();
         let server = Arc::new(MeshServer {
             client: client.clone(),
             address: format!("{}.{}.svc:{port}", service.name, service.namespace),
             service,
             image,
+            resources,
             trust_domain,
             certificates: watch::Sender::default(),
             catalog: watch::Sender::default(),

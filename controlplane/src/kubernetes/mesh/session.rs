@@ -26,6 +26,10 @@ const MAX_REQUEST_BYTES: u32 = 32 << 10;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of waiting for a call, and of sending a response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Age at which a connection is closed, so that the sidecar must show a valid token again.
+const MAX_SESSION_AGE: Duration = Duration::from_secs(3_600);
+/// Anyone can ask for a TokenReview, and that must not overload the API server.
+static REVIEWS: Semaphore = Semaphore::const_new(32);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The claim of a TokenReview that names the pod to which the token is bound.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
@@ -65,11 +69,13 @@ async fn serve(server: &MeshServer, socket: TcpStream) -> io::Result<()> {
     };
     let enrolment = Enrolment { token: hello.token, nodes: Vec::new() };
     respond(&mut stream, Ok(serde_json::to_vec(&enrolment)?)).await?;
-    loop {
+    let start = Instant::now();
+    while start.elapsed() < MAX_SESSION_AGE {
         let (call, body) = timeout(IDLE_TIMEOUT, stream.receive(MAX_REQUEST_BYTES)).await??;
         let response = session.dispatch(call, &body).await;
         respond(&mut stream, response).await?;
     }
+    Ok(())
 }
 
 async fn respond(
@@ -111,6 +117,9 @@ impl<'a> Session<'a> {
             .service_account_token
             .as_ref()
             .ok_or_else(|| rejected("it is of no service account"))?;
+        let _permit = timeout(HELLO_TIMEOUT, REVIEWS.acquire())
+            .await
+            .map_err(|_| LightError::Unavailable("too many tokens wait for a review".into()))?;
         let review = json!({"spec": {"token": token, "audiences": [TOKEN_AUDIENCE]}});
         let review =
             server.client.create("/apis/authentication.k8s.io/v1/tokenreviews", &review).await;

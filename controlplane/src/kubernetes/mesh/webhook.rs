@@ -79,7 +79,11 @@ fn patch(
     );
     let selected = catalog.exposures(namespace, &pod).into_iter().map(|(port, ..)| port);
     let ports: BTreeSet<_> = pod.ports.iter().map(|(_, port)| *port).chain(selected).collect();
-    let injection =
-        Injection { image: &server.image, join: format!("{token}@{}", server.address), ports };
+    let injection = Injection {
+        image: &server.image,
+        resources: &server.resources,
+        join: format!("{token}@{}", server.address),
+        ports,
+    };
     injection.patch(object).map(Some)
 }

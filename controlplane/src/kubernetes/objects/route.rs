@@ -44,6 +44,7 @@ impl Route {
             fields.insert("parentRefs".into(), json!(known.collect::<Vec<_>>()));
         }
         for rule in items_mut(&mut spec, "rules") {
+            reject_custom_filters(rule);
             items_mut(rule, "backendRefs").for_each(replace_unknown_backend);
             items_mut(rule, "filters")
                 .filter_map(|filter| filter.pointer_mut("/requestMirror/backendRef"))
@@ -85,6 +86,18 @@ impl Route {
 
 fn items_mut<'v>(object: &'v mut Value, field: &str) -> impl Iterator<Item = &'v mut Value> {
     object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+/// A rule with a custom filter, such as authentication, must respond with an error. If the whole route
+/// were left out, a less specific one could serve its requests without the filter.
+fn reject_custom_filters(rule: &mut Value) {
+    let is_custom =
+        |filter: &Value| matches!(text(&filter["type"]), "ExtensionRef" | "ExternalAuth");
+    let of_backends = items(&rule["backendRefs"]).flat_map(|backend| items(&backend["filters"]));
+    if items(&rule["filters"]).chain(of_backends).any(is_custom) {
+        rule["filters"] = json!([]);
+        rule["backendRefs"] = json!([{"name": UNKNOWN_BACKEND, "port": 1}]);
+    }
 }
 
 fn replace_unknown_backend(backend: &mut Value) {

@@ -17,6 +17,9 @@ use crate::kubernetes::lease::Lease;
 use crate::resources::model::Id;
 
 const MAX_CONCURRENT_WRITES: usize = 8;
+/// Attempts to write the same status, after which each one waits. Two controllers that disagree about
+/// an object would otherwise overwrite each other at full speed.
+const MAX_IMMEDIATE_ATTEMPTS: u32 = 3;
 /// Objects that are compared before the watches get their turn again.
 const MAX_COMPARISONS: usize = 64;
 /// How often a replica without the Lease looks whether it has become the holder.
@@ -40,6 +43,8 @@ struct Entry {
     observed: Observed,
     /// With the generation that it was computed for.
     desired: Option<(i64, Status)>,
+    /// Attempts to write `desired`.
+    attempts: u32,
 }
 
 #[derive(Default)]
@@ -47,6 +52,8 @@ struct Entries {
     all: HashMap<ObjectKey, Entry>,
     /// The objects whose two statuses may differ.
     dirty: BTreeSet<ObjectKey>,
+    /// The objects that become dirty after a pause, so that they cannot hold up the others.
+    deferred: Vec<ObjectKey>,
 }
 
 /// The observed and the desired status of all objects. Every replica keeps it current.
@@ -73,12 +80,13 @@ impl StatusBook {
 
     pub(in crate::kubernetes) fn observe(&self, kind: Kind, id: &Id, observed: Observed) {
         let (key, mut entries) = ((kind, id.clone()), self.entries());
-        let desired = entries.all.remove(&key).and_then(|entry| entry.desired);
+        let (desired, attempts) =
+            entries.all.remove(&key).map_or((None, 0), |it| (it.desired, it.attempts));
         if desired.is_some() {
             entries.dirty.insert(key.clone());
             self.changed.notify_one();
         }
-        entries.all.insert(key, Entry { observed, desired });
+        entries.all.insert(key, Entry { observed, desired, attempts });
     }
 
     pub(in crate::kubernetes) fn forget(&self, kind: Kind, id: &Id) {
@@ -91,11 +99,11 @@ impl StatusBook {
     pub(in crate::kubernetes) fn set_desired(&self, reports: Vec<Report>) {
         let mut reports: HashMap<_, _> =
             reports.into_iter().map(|it| ((it.kind, it.id), (it.generation, it.status))).collect();
-        let Entries { all, dirty } = &mut *self.entries();
+        let Entries { all, dirty, .. } = &mut *self.entries();
         for (key, entry) in all {
             let desired = reports.remove(key);
             if desired != entry.desired {
-                entry.desired = desired;
+                (entry.desired, entry.attempts) = (desired, 0);
                 dirty.insert(key.clone());
             }
         }
@@ -104,22 +112,34 @@ impl StatusBook {
 
     /// The next writes, or `None` if no object is dirty.
     fn take_writes(&self) -> Option<Vec<Write>> {
-        let mut entries = self.entries();
-        entries.dirty.first()?;
+        let Entries { all, dirty, deferred } = &mut *self.entries();
+        dirty.first()?;
         let now = format!("{:.0}", jiff::Timestamp::now());
-        let Entries { all, dirty } = &mut *entries;
         let keys = std::iter::from_fn(|| dirty.pop_first()).take(MAX_COMPARISONS);
         let writes = keys.filter_map(|key| {
-            let Entry { observed, desired } = all.get(&key)?;
+            let Entry { observed, desired, attempts } = all.get_mut(&key)?;
             let (generation, status) = desired.as_ref().filter(|it| it.0 == observed.generation)?;
             let (owner, namespace) = (&self.owner, key.1.namespace.as_str());
             let renderer = Renderer { owner, namespace, generation: *generation, now: &now };
             let status = renderer.patch(status, &serde_json::from_str(&observed.status).ok()?)?;
-            let patch =
-                json!({"metadata": {"resourceVersion": observed.resource_version}, "status": status});
+            *attempts = attempts.wrapping_add(1);
+            if *attempts > MAX_IMMEDIATE_ATTEMPTS && attempts.is_multiple_of(2) {
+                deferred.push(key);
+                return None;
+            }
+            let patch = json!({"metadata": {"resourceVersion": observed.resource_version}, "status": status});
             Some(Write { path: key.0.resource().status_path(observed.version, &key.1), key, patch })
         });
         Some(writes.take(MAX_CONCURRENT_WRITES).collect())
+    }
+
+    async fn retry_deferred(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            let Entries { dirty, deferred, .. } = &mut *self.entries();
+            dirty.extend(deferred.drain(..));
+            self.changed.notify_one();
+        }
     }
 }
 
@@ -129,17 +149,7 @@ pub(in crate::kubernetes) async fn write_changes(
     book: Arc<StatusBook>,
     lease: Arc<Lease>,
 ) {
-    let failed = Arc::new(Mutex::new(Vec::new()));
-    let (retried, retry_book) = (failed.clone(), book.clone());
-    // Failed writes wait apart from the others, so that they cannot hold those up.
-    tokio::spawn(async move {
-        loop {
-            tokio::time::sleep(RETRY_INTERVAL).await;
-            let keys = std::mem::take(&mut *retried.lock().unwrap_or_else(PoisonError::into_inner));
-            retry_book.entries().dirty.extend(keys);
-            retry_book.changed.notify_one();
-        }
-    });
+    tokio::spawn(book.clone().retry_deferred());
     loop {
         if !lease.is_held() {
             tokio::time::sleep(STANDBY_INTERVAL).await;
@@ -150,8 +160,8 @@ pub(in crate::kubernetes) async fn write_changes(
             continue;
         };
         let tasks: JoinSet<_> = writes.into_iter().map(|it| write(client.clone(), it)).collect();
-        let keys = tasks.join_all().await.into_iter().flatten();
-        failed.lock().unwrap_or_else(PoisonError::into_inner).extend(keys);
+        let failed = tasks.join_all().await;
+        book.entries().deferred.extend(failed.into_iter().flatten());
         tokio::task::yield_now().await;
     }
 }

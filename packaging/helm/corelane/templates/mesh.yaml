@@ -32,6 +32,7 @@ spec:
         - --mesh
         - --publish-service={{ .Release.Namespace }}/{{ $name }}
         - --sidecar-image={{ include "corelane.image" . }}
+        - {{ printf "--sidecar-resources=%s" (toJson $mesh.sidecarResources) | quote }}
         - --trust-domain={{ $mesh.trustDomain }}
         - --health=0.0.0.0:9903
         - --http=off
