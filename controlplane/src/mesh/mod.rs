@@ -18,6 +18,7 @@ mod plan;
 mod pod;
 mod protocol;
 mod spec;
+mod traffic;
 mod view;
 
 pub use admin::SidecarStatus;
@@ -32,6 +33,7 @@ pub use limit_link::{LimitCall, LimitLink};
 pub use plan::{Plan, PortKey};
 pub use pod::{PodPort, PodView, Probe};
 pub use spec::{FlagError, LocalPort, SidecarSpec, Upstream};
+pub use traffic::{LATENCY_BOUNDS_MS, MAX_CALLEES, Traffic, TrafficByCallee, TrafficWindow};
 pub use view::{
     AppProtocol, Common, Instance, POLL_TIME, Poll, RemoteView, ServiceView, Update, Version, View,
     ViewDocument, Wanted,

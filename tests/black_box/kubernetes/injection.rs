@@ -72,9 +72,10 @@ fn injected_sidecars_call_each_other_as_their_service_accounts() {
 
         let [server, client] = create_pods(&api);
         let _backends = (start_backends(), Program::start(&machines));
-        let _server = machines.on(SERVER, || start_sidecar(&api, &server));
-        machines.on(CLIENT, || refuses_the_token_of_another_audience(&api, &client));
-        let _client = machines.on(CLIENT, || start_sidecar(&api, &client));
+        let _server = start_sidecar(&api, &server, &machines, SERVER);
+        let impostor = sidecar(&api, &client, &json!("https://kubernetes.default.svc"));
+        machines.on(CLIENT, || refuses_the_token_of_another_audience(&api.run(&impostor)));
+        let _client = start_sidecar(&api, &client, &machines, CLIENT);
         let cart = cluster_address(&api, "shop/cart", 80);
         let from_client =
             |address, expected| machines.on(CLIENT, || await_outcome(address, "cart/", expected));
@@ -176,21 +177,23 @@ fn sidecar(api: &ApiServer, pod: &Value, audience: &Value) -> Container {
     container
 }
 
-/// Runs the two injected containers on the current machine.
-fn start_sidecar(api: &ApiServer, pod: &Value) -> Process {
-    shell(&format!("ip route add default via {}", machines::address(0)));
-    assert!(api.run(&Container::of(&pod["spec"], "corelane-intercept")).wait().success());
+/// Runs the two injected containers on a machine.
+fn start_sidecar(api: &ApiServer, pod: &Value, machines: &Machines, machine: usize) -> Process {
     let mut volumes = pod["spec"]["volumes"].as_array().expect("volumes").iter();
     let volume =
         volumes.find(|volume| volume["name"] == "corelane-token").expect("the token's volume");
-    let audience = &volume["projected"]["sources"][0]["serviceAccountToken"]["audience"];
-    let process = api.run(&sidecar(api, pod, audience)).started();
-    await_outcome(SocketAddr::from(([127, 0, 0, 1], SIDECAR_ADMIN_PORT)), "pod/readyz", "200");
-    process
+    let sidecar =
+        sidecar(api, pod, &volume["projected"]["sources"][0]["serviceAccountToken"]["audience"]);
+    machines.on(machine, || {
+        shell(&format!("ip route add default via {}", machines::address(0)));
+        assert!(api.run(&Container::of(&pod["spec"], "corelane-intercept")).wait().success());
+        let process = api.run(&sidecar).started();
+        await_outcome(SocketAddr::from(([127, 0, 0, 1], SIDECAR_ADMIN_PORT)), "pod/readyz", "200");
+        process
+    })
 }
 
-fn refuses_the_token_of_another_audience(api: &ApiServer, pod: &Value) {
-    let process = api.run(&sidecar(api, pod, &json!("https://kubernetes.default.svc")));
+fn refuses_the_token_of_another_audience(process: &Process) {
     eventually("the token is refused", LIMIT, || {
         process.output().contains("the token is not accepted")
     });
