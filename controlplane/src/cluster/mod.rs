@@ -72,6 +72,7 @@ pub(crate) use peer_port::advertised;
 pub use renewing_programs::ASK_INTERVAL;
 pub(crate) use replication::ReplicationPlan;
 pub(crate) use stats::{ByNode, NodeStats, SlowCommand, StatsSource, gateway_edges};
+pub(crate) use workload::authorities as authorities_pem;
 pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 
 /// The number of who has founded the cluster.

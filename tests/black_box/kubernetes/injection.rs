@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use serde_json::{Value, json};
+use support::http_server::Upstream;
 use support::kubernetes::{ApiServer, Container, LIMIT, Process, SYSTEM};
 use support::machines::{self, Machines};
 use support::{eventually, tools};
@@ -17,6 +18,24 @@ use super::{
 const SERVER: usize = 1;
 const CLIENT: usize = 2;
 const SIDECAR_ADMIN_PORT: u16 = 15_020;
+
+/// The program of the server's pod. It listens only on the pod's address.
+struct Program<'a>(&'a Machines, Option<Upstream>);
+
+impl<'a> Program<'a> {
+    fn start(machines: &'a Machines) -> Self {
+        let address = on_machine(SERVER, FIRST_BACKEND_PORT);
+        Self(machines, Some(machines.on(SERVER, || Upstream::with(address, super::echo))))
+    }
+}
+
+/// A backend ends by connecting to itself, which works only on its own machine.
+impl Drop for Program<'_> {
+    fn drop(&mut self) {
+        let backend = self.1.take();
+        self.0.on(SERVER, move || drop(backend));
+    }
+}
 
 fn shell(script: &str) {
     tools::must(
@@ -52,10 +71,11 @@ fn injected_sidecars_call_each_other_as_their_service_accounts() {
         await_outcome(on_machine(0, HEALTH_PORT), "pod/readyz", "200");
 
         let [server, client] = create_pods(&api);
-        let _backends = (start_backends(), machines.on(SERVER, start_backends));
-        let _server = machines.on(SERVER, || start_sidecar(&api, &server));
-        machines.on(CLIENT, || refuses_the_token_of_another_audience(&api, &client));
-        let _client = machines.on(CLIENT, || start_sidecar(&api, &client));
+        let _backends = (start_backends(), Program::start(&machines));
+        let _server = start_sidecar(&api, &server, &machines, SERVER);
+        let impostor = sidecar(&api, &client, &json!("https://kubernetes.default.svc"));
+        machines.on(CLIENT, || refuses_the_token_of_another_audience(&api.run(&impostor)));
+        let _client = start_sidecar(&api, &client, &machines, CLIENT);
         let cart = cluster_address(&api, "shop/cart", 80);
         let from_client =
             |address, expected| machines.on(CLIENT, || await_outcome(address, "cart/", expected));
@@ -68,6 +88,10 @@ fn injected_sidecars_call_each_other_as_their_service_accounts() {
         await_outcome(program, "pod/", "403");
         await_outcome(program, "pod/healthz", "a");
         await_outcome(program, "pod/healthz/below", "403");
+        assert_eq!(
+            super::outcome(&get(program, "pod/healthz", &["X-Forwarded-For:192.0.2.1"])),
+            "403"
+        );
         from_client(cart, "a");
         allow(&api, "other");
         from_client(cart, "403");
@@ -120,6 +144,7 @@ fn create_pods(api: &ApiServer) -> [Value; 2] {
     let ports = format!("ports: [{{name: web, containerPort: {FIRST_BACKEND_PORT}}}]");
     let probe = "readinessProbe: {httpGet: {port: web, path: /healthz}}";
     let server = create("shop/cart-1", "backend", "app: cart", &format!("{ports}, {probe}"));
+    api.set_status("Pod", "shop/cart-1", &json!({"podIP": machines::address(SERVER)}));
     assert_eq!(server["spec"]["initContainers"][1]["restartPolicy"], "Always");
     let ports = "ports: [{name: http, port: 80, targetPort: web, appProtocol: http}]";
     api.apply("Service", "shop/cart", &format!("spec: {{selector: {{app: cart}}, {ports}}}"));
@@ -152,21 +177,23 @@ fn sidecar(api: &ApiServer, pod: &Value, audience: &Value) -> Container {
     container
 }
 
-/// Runs the two injected containers on the current machine.
-fn start_sidecar(api: &ApiServer, pod: &Value) -> Process {
-    shell(&format!("ip route add default via {}", machines::address(0)));
-    assert!(api.run(&Container::of(&pod["spec"], "corelane-intercept")).wait().success());
+/// Runs the two injected containers on a machine.
+fn start_sidecar(api: &ApiServer, pod: &Value, machines: &Machines, machine: usize) -> Process {
     let mut volumes = pod["spec"]["volumes"].as_array().expect("volumes").iter();
     let volume =
         volumes.find(|volume| volume["name"] == "corelane-token").expect("the token's volume");
-    let audience = &volume["projected"]["sources"][0]["serviceAccountToken"]["audience"];
-    let process = api.run(&sidecar(api, pod, audience)).started();
-    await_outcome(SocketAddr::from(([127, 0, 0, 1], SIDECAR_ADMIN_PORT)), "pod/readyz", "200");
-    process
+    let sidecar =
+        sidecar(api, pod, &volume["projected"]["sources"][0]["serviceAccountToken"]["audience"]);
+    machines.on(machine, || {
+        shell(&format!("ip route add default via {}", machines::address(0)));
+        assert!(api.run(&Container::of(&pod["spec"], "corelane-intercept")).wait().success());
+        let process = api.run(&sidecar).started();
+        await_outcome(SocketAddr::from(([127, 0, 0, 1], SIDECAR_ADMIN_PORT)), "pod/readyz", "200");
+        process
+    })
 }
 
-fn refuses_the_token_of_another_audience(api: &ApiServer, pod: &Value) {
-    let process = api.run(&sidecar(api, pod, &json!("https://kubernetes.default.svc")));
+fn refuses_the_token_of_another_audience(process: &Process) {
     eventually("the token is refused", LIMIT, || {
         process.output().contains("the token is not accepted")
     });

@@ -12,7 +12,7 @@ use crate::http_node::Folder;
 use crate::{eventually, node};
 
 /// Lines of a process's output that a failing test shows.
-const SHOWN_LINES: usize = 25;
+const SHOWN_LINES: usize = 12;
 
 /// A child process. It is killed on drop.
 pub struct Process {
@@ -41,6 +41,10 @@ impl Process {
     /// Standard output and error so far.
     pub fn output(&self) -> String {
         fs::read_to_string(self.folder.path("output")).unwrap_or_default()
+    }
+
+    pub(super) fn has_ended(&mut self) -> bool {
+        self.child.try_wait().expect("wait").is_some()
     }
 
     pub fn pid(&self) -> u32 {
