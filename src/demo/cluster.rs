@@ -6,12 +6,14 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use controlplane::api::{CallError, Client, Invitation, ServerAddress, TOKEN_FILE, Written};
+use controlplane::api::{
+    CallError, Client, Invitation, ServerAddress, Status, TOKEN_FILE, Written,
+};
 use controlplane::jobs::{JobAnswer, JobRequest};
 use controlplane::light::Role;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::json;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 
@@ -21,9 +23,10 @@ use super::{DemoError, cache_traffic};
 
 /// The index of the node that becomes the primary. It is not the first one, so that the console
 /// stays reachable when the user kills the primary.
-pub(super) const FIRST_PRIMARY: usize = 1;
+const FIRST_PRIMARY: usize = 1;
 
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const START_ATTEMPTS: u32 = 4;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const ACCESS_FILE: &str = "admin-access";
@@ -32,6 +35,8 @@ const JOBS: &str = include_str!("jobs.yaml");
 const KEYSPACE: &str = include_str!("keyspace.yaml");
 
 pub(super) struct Node {
+    /// Its number in the cluster. A repeated join skips one.
+    pub(super) number: u64,
     pub(super) process: Process,
     pub(super) resp: SocketAddr,
     pub(super) http: SocketAddr,
@@ -40,6 +45,8 @@ pub(super) struct Node {
 
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
+    /// The number of the cache's first primary.
+    pub(super) primary: u64,
     sidecars: Vec<Process>,
 }
 
@@ -71,20 +78,26 @@ impl Node {
             let default = loopback(first_port + index);
             if !free_ports && TcpListener::bind(default).is_ok() { default } else { loopback(0) }
         };
-        let wanted = [6379, 8080, 9901].map(address);
-        let mut process = launcher.spawn(&name, arguments(wanted), join.map(str::to_owned))?;
-        let log = match process.wait_until_ready(launcher) {
-            // Another program may have taken a port since the probe.
-            Err(DemoError::Start { .. }) if !free_ports => {
-                drop(process);
-                return Self::start(launcher, index, join, true);
+        let mut wanted = [6379, 8080, 9901].map(address);
+        let mut attempt = 1;
+        let (mut process, log) = loop {
+            let mut process = launcher.spawn(&name, arguments(wanted), join.map(str::to_owned))?;
+            match process.wait_until_ready(launcher) {
+                // Another program may have taken a port since the probe, or the leader was too busy.
+                Err(DemoError::Start { .. }) if attempt < START_ATTEMPTS => {
+                    (wanted, attempt) = ([loopback(0); 3], attempt + 1);
+                }
+                log => break (process, log?),
             }
-            log => log?,
         };
         let [resp, http, admin] =
             [log.address("resp")?, log.address("http")?, log.address("admin")?];
         process.restart_with(arguments([resp, http, admin]));
-        Ok(Self { process, resp, http, admin })
+        let stats: Value =
+            Client::new(ServerAddress::Plain(admin), None, None)?.get("/api/v1/stats")?;
+        // The first node has no number until it founds the cluster.
+        let number = stats["node"].as_str().and_then(|name| name.parse().ok());
+        Ok(Self { number: number.unwrap_or(u64::from(index) + 1), process, resp, http, admin })
     }
 }
 
@@ -115,7 +128,7 @@ impl Cluster {
         for job in ["export-orders", "sync-rates"] {
             api.post::<JobAnswer>("/api/v1/jobs", &JobRequest::Run(job.into()))?;
         }
-        Ok(Self { nodes, sidecars })
+        Ok(Self { primary: api.wait_for_replicas(nodes.len())?, nodes, sidecars })
     }
 
     pub(super) fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
@@ -149,6 +162,21 @@ impl Api<'_> {
                 }
                 Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
                 result => return Ok(result?),
+            }
+        }
+        Err(DemoError::Interrupted)
+    }
+
+    /// Waits until the cache has its copies, so that it survives a kill. Returns the primary's number.
+    fn wait_for_replicas(&self, copies: usize) -> Result<u64, DemoError> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        while !self.launcher.is_interrupted() {
+            let Status { nodes, .. } = self.client.get("/api/v1/status").unwrap_or_default();
+            let mut caches = nodes.into_iter().filter_map(|node| node.cache);
+            match caches.find(|cache| cache.copies >= copies).and_then(|cache| cache.primary) {
+                Some(primary) => return Ok(primary),
+                None if Instant::now() > deadline => return Err(DemoError::Replication),
+                None => std::thread::sleep(RETRY_DELAY),
             }
         }
         Err(DemoError::Interrupted)

@@ -17,7 +17,7 @@ use std::time::Duration;
 use clap::Args;
 use controlplane::api::{CallError, TOKEN_FILE};
 
-use cluster::{Cluster, FIRST_PRIMARY};
+use cluster::Cluster;
 use process::Launcher;
 pub(crate) use process::{CHILD_COMMAND, ChildOptions, run_child};
 
@@ -43,6 +43,8 @@ enum DemoError {
     Documents(String),
     #[error("cannot write to the cache: {0}")]
     Cache(#[from] redis::RedisError),
+    #[error("the replicas of the cache have not come into sync")]
+    Replication,
     #[error("interrupted")]
     Interrupted,
     #[error(transparent)]
@@ -92,7 +94,8 @@ fn say(text: &str) {
 
 fn introduction(cluster: &Cluster, launcher: &Launcher) -> String {
     let mut table = format!("  {:6}{:9}{:17}{:17}ADMIN\n", "NODE", "PID", "REDIS", "HTTP");
-    for (node, number) in cluster.nodes.iter().zip(1..) {
+    for node in &cluster.nodes {
+        let number = node.number;
         let (pid, resp, http) = (node.process.id(), node.resp.to_string(), node.http.to_string());
         let _ = writeln!(table, "  {number:<6}{pid:<9}{resp:17}{http:17}{}", node.admin);
     }
@@ -103,7 +106,8 @@ fn introduction(cluster: &Cluster, launcher: &Launcher) -> String {
         true => token_file,
         false => format!("'{}'", token_file.replace('\'', r"'\''")),
     };
-    let primary = cluster.nodes[FIRST_PRIMARY].process.id();
+    let primary = cluster.nodes.iter().find(|node| node.number == cluster.primary);
+    let primary = primary.unwrap_or(first).process.id();
     format!(
         "
   Console: http://{admin}/ui/

@@ -55,6 +55,7 @@ function showSlowCommand(text) {
   return eventually(async () => {
     const [host, port] = demo.nodes[0].resp.split(":");
     const socket = connect(port, host).resume();
+    socket.setTimeout(ACTION.timeout, () => socket.destroy());
     socket.write(`${threshold(0)}GETDEL ${MARKUP}\r\n${threshold(-1)}QUIT\r\n`);
     await once(socket, "close");
     return card("Slow commands").getByText(text).first().isVisible();
@@ -130,6 +131,11 @@ async function rollsBack() {
   const { revisions } = await demo.call("revisions");
   const before = revisions.find(({ changes }) => changes.some(({ kind }) => kind === "Secret")).revision - 1;
   await eventually(async () => {
+    const body = JSON.stringify({ revision: before, expectedRevision: before });
+    const response = await fetch(`${demo.origin}/api/v1/rollback`, { method: "POST", body, headers: { Authorization: `Bearer ${demo.token}` } });
+    return response.status === 409 && (await response.text()).includes("since the preview");
+  });
+  await eventually(async () => {
     await open(`configuration/history?revision=${before}`);
     if ((await demo.call("documents/search?kind=Secret")).total === 0) return true;
     await button(`Roll back to revision ${before}`).click(ACTION);
@@ -175,7 +181,7 @@ async function rejectsOtherOrigins() {
 async function followsAFailover() {
   const primary = await eventually(async () => {
     const { nodes } = await demo.call("status");
-    return nodes.every((node) => node.cache?.inSync) && nodes.find((node) => node.cache.role === "primary");
+    return nodes.find(({ cache }) => cache?.role === "primary" && cache.copies === demo.nodes.length);
   });
   const survivor = demo.nodes.find((node) => node.name !== primary.name);
   await page.goto(`http://${survivor.admin}/ui/cache`);

@@ -106,7 +106,7 @@ pub(super) fn add_routes(routes: Routes) -> Routes {
     routes.describe::<(), User>(USER, "get", "The user of the request.", &[], Role::Read);
     let summary = "A page of this node's routing table.";
     routes.describe::<(), RoutePage>(ROUTES, "get", summary, &page, Role::Read);
-    let summary = "The slow Redis commands of all nodes. Their arguments need a token.";
+    let summary = "The slow Redis commands of all nodes. Their arguments need the role `write`.";
     routes.describe::<(), SlowCommands>(SLOW_COMMANDS, "get", summary, &[], Role::Read);
     let parameters = [TEXT, OFFSET, LIMIT, names];
     routes.describe::<(), JobPage>(JOB_SEARCH, "get", "A page of jobs.", &parameters, Role::Read);
@@ -125,7 +125,7 @@ pub(super) fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Rou
         answer(move || Ok(json_text(&source.search_routes(&search(&query)?))))
     };
     let slow_commands = move |Extension(visitor): Extension<Visitor>| {
-        answer(move || Ok(json_text(&control.slow_commands(visitor.role.is_some()))))
+        answer(move || Ok(json_text(&control.slow_commands(visitor.role >= Some(Role::Write)))))
     };
     Router::new()
         .route(USER, get(user))

@@ -100,7 +100,7 @@ pub struct Endpoint {
     /// Whether it gets requests.
     pub state: EndpointState,
     /// Requests that have failed since the last one that did not.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub failures: u32,
     /// How the last of them did, as in the access log.
     #[serde(skip_serializing_if = "Option::is_none")]

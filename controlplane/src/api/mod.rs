@@ -56,6 +56,9 @@ pub struct DeleteRequest {
 pub struct RollbackRequest {
     /// Where to go back to.
     pub revision: u64,
+    /// The `revision` in the response to a dry run. The rollback is rejected if there is a newer one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected_revision: Option<u64>,
     /// Only say what would change.
     #[serde(default)]
     pub dry_run: bool,

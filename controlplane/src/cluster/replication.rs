@@ -119,8 +119,9 @@ impl Member {
         call: u8,
         own: Option<A>,
     ) -> BTreeMap<NodeId, Option<A>> {
-        // A report waits for the shards.
-        let limit = if call == CACHE_REPORT { 4 * SHORT } else { SHORT };
+        // These calls wait for the shards.
+        let limit =
+            if matches!(call, CACHE_REPORT | super::stats::STATS) { 4 * SHORT } else { SHORT };
         let members = self.group.status().members;
         let others = members.iter().filter(|(node, _)| **node != self.id());
         let ask = async |(node, address): (&NodeId, &String)| {

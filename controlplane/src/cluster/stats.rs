@@ -125,7 +125,7 @@ pub struct SlowCommand {
     pub duration_us: u64,
     /// Its name.
     pub command: String,
-    /// Its arguments, shortened. They hold user data, so they are only sent to a known user.
+    /// Its arguments, shortened. They hold user data, so they need the role `write`.
     pub arguments: Option<Vec<String>>,
     /// The client's address, under the same condition.
     pub client: Option<String>,

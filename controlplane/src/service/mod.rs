@@ -210,6 +210,11 @@ impl ControlPlane {
     ) -> Result<Written, WriteError> {
         let what = format!("rollback {}", request.revision);
         self.write(writer, &what, request.dry_run, |state| {
+            if request.expected_revision.is_some_and(|expected| expected != state.revision()) {
+                let message =
+                    "the configuration has changed since the preview; preview the rollback again";
+                return Err(PlanError::Conflict(message.into()));
+            }
             plan_rollback(&self.compiler, state, request.revision)
         })
     }

@@ -324,7 +324,11 @@ pub(crate) fn history(options: &HistoryOptions) -> Result<(), String> {
 
 /// `corelane rollback`
 pub(crate) fn rollback(options: &RollbackOptions) -> Result<(), String> {
-    let request = RollbackRequest { revision: options.revision, dry_run: options.dry_run };
+    let request = RollbackRequest {
+        revision: options.revision,
+        expected_revision: None,
+        dry_run: options.dry_run,
+    };
     let written = options.server.client()?.post("/api/v1/rollback", &request).map_err(told)?;
     report(&written, options.dry_run)
 }

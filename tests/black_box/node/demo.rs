@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -14,6 +15,9 @@ use support::{eventually, http, root, tools};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
+/// A demo has ten busy processes, so only one runs at a time.
+static RUNNING: Mutex<()> = Mutex::new(());
+
 /// A running demo. Its children die with it.
 struct Demo {
     child: Child,
@@ -21,10 +25,12 @@ struct Demo {
     temporary: PathBuf,
     output: PathBuf,
     _folder: Folder,
+    _running: MutexGuard<'static, ()>,
 }
 
 impl Demo {
     fn start() -> Self {
+        let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
         let folder = Folder::new();
         let (temporary, output) = (folder.0.join("tmp"), folder.0.join("output"));
         fs::create_dir(&temporary).expect("create a directory");
@@ -33,7 +39,7 @@ impl Demo {
         command.args(["demo", "--free-ports"]).env("TMPDIR", &temporary);
         command.stdout(file.try_clone().expect("a descriptor")).stderr(file);
         let child = command.spawn().expect("start the demo");
-        let mut demo = Self { child, temporary, output, _folder: folder };
+        let mut demo = Self { child, temporary, output, _folder: folder, _running: running };
         eventually("the demo is ready", LIMIT, || {
             let status = demo.child.try_wait().expect("the demo's status");
             assert_eq!(status, None, "{}", demo.output());
@@ -115,7 +121,7 @@ fn the_console_in_a_browser() {
     let mut script = Command::new("node");
     script.arg(root().join("controlplane/console/tests/browser.js"));
     script.arg(demo.child.id().to_string()).arg(demo.output());
-    let output = tools::must(&mut script, LIMIT);
+    let output = tools::must(&mut script, 2 * LIMIT);
     assert!(output.ends_with("passed: reportsAnUnreachableNode\n"), "{output}");
     eventually("the children have died with the demo", LIMIT, || demo.children() == 0);
 }

@@ -157,6 +157,8 @@ export interface Job {
   next: string | null;
   active: number;
   last: Run | null;
+  /** For a job with items: the number of runs of the latest start in each state. */
+  lastItems?: Record<string, number>;
   reason: string | null;
 }
 

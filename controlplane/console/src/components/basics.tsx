@@ -160,7 +160,7 @@ export function Pager({ total, size = PAGE_SIZE }: { total: number; size?: numbe
   return (
     <footer class="pager">
       <span class="muted">
-        {count(Math.min(offset + 1, total))}–{count(Math.min(offset + size, total))} of {count(total)}
+        {offset < total ? `${count(offset + 1)}–${count(Math.min(offset + size, total))} of ${count(total)}` : "This page is past the end"}
       </span>
       <button type="button" disabled={offset === 0} onClick={() => go(Math.min(offset, total) - size)}>
         Previous

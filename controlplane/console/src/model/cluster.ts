@@ -11,8 +11,8 @@ export const HISTORY_MS = 5 * 60_000;
 const RATE_WINDOW_MS = 10_000;
 /** The first rates need two samples. */
 const SECOND_SAMPLE_DELAY_MS = 400;
-/** A node that takes longer counts as unreachable. It waits up to 3 s for frozen peers. */
-const TIMEOUT_MS = 8_000;
+/** A node that takes longer counts as unreachable. It waits up to 4 s for frozen peers. */
+const TIMEOUT_MS = 10_000;
 
 export interface Cluster {
   status: Status;

@@ -4,7 +4,7 @@ import type { InstanceList, Job, NodeStatus } from "../api/types";
 import { millis, nodeLabel, plural, relativeTime, shortName } from "../format";
 import { viewUrl } from "../router";
 import type { Cluster } from "./cluster";
-import { hasFailed } from "./runs";
+import { hasFailed, lastRun } from "./runs";
 
 const CERTIFICATE_WARNING_MS = 14 * 86_400_000;
 
@@ -29,7 +29,7 @@ export function isDown(node: NodeStatus, { stats }: Cluster): boolean {
 
 function* nodeProblems(node: NodeStatus, cluster: Cluster): Generator<Problem> {
   const subject = nodeLabel(node.name);
-  if (isDown(node, cluster)) yield { tone: "bad", subject, text: `does not respond (${node.silent})` };
+  if (isDown(node, cluster)) yield { tone: "bad", subject, text: cluster.status.stale ? "does not respond" : `does not respond (${node.silent})` };
   else if (!cluster.stats.nodes[node.name]) yield { tone: "warn", subject, text: "sends no statistics" };
   else if (node.silent && !cluster.status.stale) yield { tone: "warn", subject, text: node.silent };
   if (node.refused) {
@@ -75,7 +75,8 @@ function* instanceProblems(instances: InstanceList["items"]): Generator<Problem>
 }
 
 function* jobProblems(jobs: Job[]): Generator<Problem> {
-  for (const { name, last } of jobs) {
+  for (const job of jobs) {
+    const [name, last] = [job.name, lastRun(job)];
     if (!last || !hasFailed(last)) continue;
     const text = `its last run has failed: ${last.detail || last.state}`;
     yield { tone: "warn", subject: `Job ${name}`, text, link: viewUrl(`jobs/${name}`) };

@@ -1,10 +1,12 @@
 // The states of job runs.
 
-import type { Run } from "../api/types";
+import type { Job, Run } from "../api/types";
 import type { Tone } from "../components/basics";
 
+const FAILED_STATES = ["Failed", "TimedOut", "Unknown"];
+
 export const isActive = (run: Run) => run.ended === null;
-export const hasFailed = (run: Run) => ["Failed", "TimedOut", "Unknown"].includes(run.state);
+export const hasFailed = (run: Run) => FAILED_STATES.includes(run.state);
 export const canRetry = (run: Run) => hasFailed(run) || ["Cancelled", "UpstreamFailed"].includes(run.state);
 
 export function runTone(run: Run): Tone {
@@ -22,6 +24,14 @@ export function stateLabel({ state }: { state: string }): string {
 /** The run that stands for all items of a step: an active one, or else a failed one. */
 export function representative(runs: Run[]): Run | undefined {
   return runs.find(isActive) ?? runs.find(hasFailed) ?? runs[0];
+}
+
+/** The latest run of a job. With items it has the state of the worst one. */
+export function lastRun({ last, lastItems }: Job): Run | null {
+  if (!last || !lastItems) return last;
+  const state = [...FAILED_STATES, "Running", "Waiting", "Cancelled"].find((candidate) => lastItems[candidate]) ?? last.state;
+  const counts = Object.entries(lastItems).map(([name, number]) => `${number} ${name}`);
+  return { ...last, state, detail: `items: ${counts.join(", ")}` };
 }
 
 /** The duration of the latest attempt so far. */

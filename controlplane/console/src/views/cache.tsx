@@ -1,7 +1,7 @@
 // The cache: memory, hit rate, the copies on each node, and slow commands.
 
 import { useQuery } from "../api/poll";
-import type { CacheStatus, NodeStats, NodeStatus, SlowCommands } from "../api/types";
+import type { CacheStatus, NodeStats, NodeStatus, SlowCommands, User } from "../api/types";
 import { Badge, Card, Empty, Loaded, Meter, PageHeader, Stat, Table, Time } from "../components/basics";
 import { Chart, type ChartSpec } from "../components/chart";
 import { SignInButton } from "../components/sign-in";
@@ -74,10 +74,10 @@ function NodeRow({ node, stats }: { node: NodeStatus; stats?: NodeStats | null }
   );
 }
 
-function SlowLog({ isSignedIn }: { isSignedIn: boolean }) {
+function SlowLog({ role }: { role: User["role"] }) {
   const query = useQuery<SlowCommands>("cache/slow-commands", { intervalMs: 5_000 });
   return (
-    <Card title="Slow commands" aside={!isSignedIn && <SignInButton label="Sign in to see arguments" />}>
+    <Card title="Slow commands" aside={role ? role === "read" && "Arguments need the role write" : <SignInButton label="Sign in to see arguments" />}>
       <Loaded query={query}>
         {({ nodes }) => {
           const all = Object.entries(nodes).flatMap(([node, entries]) => (entries ?? []).map((entry) => ({ node, ...entry })));
@@ -137,7 +137,7 @@ export function Cache({ cluster }: { cluster: Cluster }) {
           ))}
         </Table>
       </Card>
-      <SlowLog isSignedIn={cluster.user.role !== null} />
+      <SlowLog role={cluster.user.role} />
     </>
   );
 }

@@ -19,9 +19,10 @@ function RollbackDialog({ revision, onClose }: { revision: number; onClose: () =
   const preview = useQuery<Written>("rollback", { body: { revision, dryRun: true }, intervalMs: 0 });
   const changes = preview.data?.documents.filter((change) => change.action !== "unchanged") ?? [];
   const submit = () => {
+    const expectedRevision = preview.data?.revision;
     onClose();
     void perform(async () => {
-      const written = await request<Written>("rollback", { body: { revision } });
+      const written = await request<Written>("rollback", { body: { revision, expectedRevision } });
       navigate(viewUrl("configuration/history"));
       return `Rolled back to revision ${revision}. The new revision is ${written.revision}.`;
     });

@@ -19,6 +19,8 @@ interface Log {
   text: string;
   isCut: boolean;
   isWhole: boolean;
+  /** More output is already stored than has been loaded. */
+  isBehind?: boolean;
   leftOut?: number;
   onlyTail?: string;
   error?: string;
@@ -31,15 +33,16 @@ function useLog(run: number, attempt: number): Log {
     return repeat(async () => {
       try {
         const part = await request<OutputPart>(withQuery("jobs/output", { run, attempt, from }));
+        // A long part is probably not the last one.
+        const isBehind = !part.isWhole && part.text.length > 4_096;
         from = part.next;
         setLog((old) => {
           const text = old.text + part.text;
           const isCut = old.isCut || text.length > MAX_LENGTH;
-          return { text: text.slice(-MAX_LENGTH), isCut, isWhole: part.isWhole, leftOut: part.leftOut, onlyTail: part.onlyTail };
+          return { text: text.slice(-MAX_LENGTH), isCut, isBehind, isWhole: part.isWhole, leftOut: part.leftOut, onlyTail: part.onlyTail };
         });
         if (part.isWhole) return undefined;
-        // A long part is probably not the last one.
-        return part.text.length > 4_096 ? 0 : FOLLOW_INTERVAL_MS;
+        return isBehind ? 0 : FOLLOW_INTERVAL_MS;
       } catch (error) {
         setLog((old) => ({ ...old, error: (error as ApiError).message }));
         return POLL_INTERVAL_MS;
@@ -63,7 +66,7 @@ function AttemptOutput({ run, attempt }: { run: number; attempt: number }) {
     <>
       {log.error && <Notice tone="warn">Cannot read the output: {log.error}</Notice>}
       {log.onlyTail && <Notice tone="warn">Only the end is available: {log.onlyTail}</Notice>}
-      {log.isCut && <Notice tone="neutral">This is the end of the output. corelane job logs {run} prints more.</Notice>}
+      {log.isCut && <Notice tone="neutral">{log.isBehind ? "Loading more output…" : `Only the end is shown. corelane job logs ${run} prints more.`}</Notice>}
       {log.leftOut !== undefined && <Notice tone="warn">The node has not stored {bytes(log.leftOut)} of the output.</Notice>}
       <pre class="code log" ref={element} role="log" tabIndex={0} onScroll={onScroll}>
         {log.text.replaceAll(COLOUR_CODES, "") || <span class="muted">{log.isWhole ? "No output." : "Waiting for output…"}</span>}
@@ -94,7 +97,7 @@ export function Output({ run }: { run: Run }) {
     </>
   );
   const parameters = Object.entries(run.parameters ?? {}).map(([name, value]) => `${name}=${value}`);
-  const facts = [run.detail, run.node && `worker ${run.node}`, run.scheduled.replace(/\.\d+/, ""), ...parameters];
+  const facts = [run.detail, run.node && `worker ${run.node}`, `scheduled ${run.scheduled.replace(/\.\d+/, "")}`, ...parameters];
   return (
     <Card title={`Output of run ${run.run}`} aside={aside}>
       {run.tries > 0 ? <AttemptOutput key={attempt} run={run.run} attempt={attempt} /> : <Empty title="The run has not started" />}

@@ -49,7 +49,7 @@ function History({ runs, selected }: { runs: Run[]; selected?: Run }) {
       <Table columns={["Run", "State", "Started", "#Duration", "#Actions"]}>
         {runs.slice(offset, offset + RUNS_PER_PAGE).map((run) => (
           <tr key={run.run} class={run === selected ? "selected" : undefined}>
-            <th scope="row" class="wrap">
+            <th scope="row" class="nowrap">
               <Link to={urlWith({ run: run.run })}>Run {run.run}</Link>
               <small class="muted">{[run.cause, run.item].filter(Boolean).join(" · ")}</small>
             </th>
@@ -57,7 +57,7 @@ function History({ runs, selected }: { runs: Run[]; selected?: Run }) {
               <RunState run={run} />
             </td>
             <td>
-              <Time at={run.started} />
+              <Time at={run.latestStarted ?? run.started} />
             </td>
             <td class="number">{orUnknown(runDurationMs(run), millis)}</td>
             <td class="number">

@@ -4,12 +4,13 @@ import { useQuery } from "../api/poll";
 import type { Job, JobPage } from "../api/types";
 import { Card, Empty, Loaded, Notice, PageHeader, Pager, SearchBox, Table, Time } from "../components/basics";
 import { plural, UNKNOWN } from "../format";
+import { lastRun } from "../model/runs";
 import { Link, useNumberParam, useParam, useSegments, viewUrl, withQuery } from "../router";
 import { JobDetails } from "./job";
 import { JobActions, JobState, RunState, triggerOf } from "./job-controls";
 
 function JobRow({ job }: { job: Job }) {
-  const { last } = job;
+  const last = lastRun(job);
   return (
     <tr>
       <th scope="row">

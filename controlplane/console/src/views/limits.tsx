@@ -2,7 +2,7 @@
 
 import { useQuery } from "../api/poll";
 import type { DocumentPage, Guarantee, RejectedBuckets } from "../api/types";
-import { Badge, Card, Empty, Loaded, Meter, PageHeader, Pager, SearchBox, Table } from "../components/basics";
+import { Badge, Card, Empty, Loaded, Meter, Notice, PageHeader, Pager, SearchBox, Table } from "../components/basics";
 import { Chart, type ChartSpec } from "../components/chart";
 import { SignInButton } from "../components/sign-in";
 import { count, nodeLabel, rate, shortName, sum, UNKNOWN } from "../format";
@@ -120,12 +120,14 @@ export function Limits({ cluster }: { cluster: Cluster }) {
   const page = useQuery<DocumentPage<Policy>>(path, { intervalMs: 10_000 });
   const selected = useParam("limit") || page.data?.items[0]?.document.spec.limits?.[0]?.name;
   const totals = Object.values(cluster.stats.nodes).flatMap((stats) => stats?.limits ?? []);
+  const missing = Object.keys(cluster.stats.nodes).filter((node) => !cluster.stats.nodes[node]);
   const [admitted, rejected] = [sum(totals, (node) => node.admitted), sum(totals, (node) => node.rejected)];
   return (
     <>
       <PageHeader title="Limits" subtitle={`${count(admitted)} requests admitted and ${count(rejected)} rejected since the nodes started.`}>
         <SearchBox label="Search policies" />
       </PageHeader>
+      {missing.length > 0 && <Notice tone="warn">The numbers are too low. No response from: {missing.map(nodeLabel).join(", ")}.</Notice>}
       <div class="grid">
         <Chart spec={DECISIONS} history={cluster.history} />
         <TopKeys cluster={cluster} />

@@ -112,7 +112,7 @@ function NodeRow({ node, cluster }: { node: NodeStatus; cluster: Cluster }) {
       <td>
         <ShardLoad loads={cluster.history.at(-1)?.rates?.shardLoad[node.name]} />
       </td>
-      <td class="number">{node.serves}</td>
+      <td class="number">{node.silent && node.serves === 0 ? UNKNOWN : node.serves}</td>
       <td class="number">{orUnknown(cluster.stats.nodes[node.name]?.uptimeMs, duration)}</td>
     </tr>
   );
