@@ -212,7 +212,7 @@ mod tests {
         };
         let mut text = job("s0", "schedule: '@yearly'") + &job("alone", "schedule: '@yearly'");
         text.extend((1..300).map(|n| job(&format!("s{n}"), &format!("dependsOn: [s{}]", n - 1))));
-        let links = neighbours(&load_text("a.yaml", &text, 1).expect("jobs").jobs.into());
+        let links = neighbours(&load_text("a.yaml", &text, 1).expect("jobs").jobs);
         assert_eq!(connected(&links, "alone".into()), ["alone"]);
         let chain = connected(&links, "s1".into());
         assert_eq!(
