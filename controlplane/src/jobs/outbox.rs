@@ -16,6 +16,10 @@ pub(super) const POLL_WAIT: Duration = Duration::from_secs(5);
 /// How long a light worker's poll waits. Thousands of them are idle at a time.
 pub(super) const LIGHT_POLL_WAIT: Duration = Duration::from_secs(20);
 const MAX_ORDERS_PER_POLL: usize = 1_000;
+/// A poll's response ends with the order that exceeds this size.
+const MAX_BYTES_PER_POLL: usize = 4 << 20;
+/// A light worker with more unacknowledged orders loses its channel.
+const MAX_LIGHT_BACKLOG: usize = 250_000;
 const MAX_PENDING_READS: usize = 64;
 
 struct Outbox {
@@ -59,17 +63,21 @@ impl Outboxes {
 
     /// Queues an order. Drops it if the worker is not connected.
     pub(super) fn push(&self, worker: WorkerId, order: Order) {
-        if let Some(outbox) = lock(&self.0).get_mut(&worker) {
+        let mut outboxes = lock(&self.0);
+        if let Some(outbox) = outboxes.get_mut(&worker) {
             // Nearly every run ends with a discard. It can travel with the next order.
             if !(worker.is_light() && matches!(order, Order::Discard(_))) {
                 outbox.waiter = None;
             }
             outbox.orders.push_back(order);
+            if worker.is_light() && outbox.orders.len() > MAX_LIGHT_BACKLOG {
+                outboxes.remove(&worker);
+            }
         }
     }
 
     /// Orders a light worker to send output. The receiver fails if the channel closes first.
-    pub(super) fn request_output(
+    pub(super) fn order_read(
         &self,
         worker: WorkerId,
         request: OutputRequest,
@@ -125,7 +133,13 @@ impl Outboxes {
         if outbox.orders.is_empty() && waiter.is_some() {
             outbox.waiter = waiter;
         }
-        Ok(outbox.orders.iter().take(MAX_ORDERS_PER_POLL).cloned().collect())
+        let mut bytes = 0;
+        let fits = |order: &&Order| {
+            let had_room = bytes < MAX_BYTES_PER_POLL;
+            bytes += order.size();
+            had_room
+        };
+        Ok(outbox.orders.iter().take(MAX_ORDERS_PER_POLL).take_while(fits).cloned().collect())
     }
 }
 
@@ -133,6 +147,7 @@ impl Outboxes {
 mod tests {
     use super::super::state::RunId;
     use super::*;
+    use crate::schedule::CommandSpec;
 
     fn numbers(orders: Result<Vec<Order>, ProtocolError>) -> Vec<u64> {
         let number = |order| match order {
@@ -140,6 +155,22 @@ mod tests {
             other => panic!("{other:?}"),
         };
         orders.expect("an open channel").into_iter().map(number).collect()
+    }
+
+    #[test]
+    fn large_orders_are_split_over_polls() {
+        let (outboxes, worker, channel) = (Outboxes::default(), WorkerId(3), Channel::default());
+        let command = CommandSpec { argv: vec!["x".repeat(3 << 20)], ..CommandSpec::default() };
+        let order = serde_json::json!({"begin": {
+            "job": "a", "run": 1, "attempt": 1, "token": 1, "scheduled": "2027-01-01T00:00:00Z",
+            "action": {"command": command},
+        }});
+        let order: Order = serde_json::from_value(order).unwrap();
+        outboxes.open(worker, 7, channel);
+        (0..3).for_each(|_| outboxes.push(worker, order.clone()));
+        let count =
+            |received| outboxes.pending(worker, Poll { channel, received }, None).unwrap().len();
+        assert_eq!([count(0), count(2)], [2, 1]);
     }
 
     #[test]

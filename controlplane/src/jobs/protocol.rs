@@ -83,7 +83,7 @@ pub(super) enum ProtocolError {
 pub(super) struct Channel {
     /// The scheduler's epoch.
     pub(super) epoch: u64,
-    /// Unique within the epoch.
+    /// Random, so that only the channel's worker can poll it.
     pub(super) number: u64,
 }
 
@@ -170,6 +170,25 @@ pub(super) enum Order {
     Discard(RunId),
     /// Asks for an [`OutputChunk`] with this ID. Only for light workers, which nobody can dial.
     ReadOutput(u64, OutputRequest),
+}
+
+impl Order {
+    /// The size of the order's texts, for the limits of responses.
+    pub(super) fn size(&self) -> usize {
+        let Self::Start(assignment) = self else { return 0 };
+        let action = match &assignment.action {
+            Action::Command(command) => {
+                let words = command.argv.iter().chain(&command.args);
+                words.map(String::len).sum::<usize>() + size_of_pairs(&command.env)
+            }
+            Action::Http(http) => http.body.len() + size_of_pairs(&http.headers),
+        };
+        action + assignment.secrets.size()
+    }
+}
+
+pub(super) fn size_of_pairs(pairs: &[(String, String)]) -> usize {
+    pairs.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 
 /// All that a worker needs to run one attempt.

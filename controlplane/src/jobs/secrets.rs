@@ -5,8 +5,11 @@ use std::fmt;
 use hyper::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 
+use super::protocol::size_of_pairs;
 use crate::job_context::{JobContext, SecretError};
 use crate::schedule::{Action, EnvSource, JobSpec, SecretKeyRef, SecretValue};
+
+const MAX_BYTES: usize = 1 << 20;
 
 /// The values that an attempt gets from Secrets. They are in no log, and workers keep them in memory.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +28,8 @@ pub(super) enum ResolveError {
     NotVariable(SecretKeyRef),
     #[error("key '{}' of Secret {} cannot be sent as a header", .0.key.escape_debug(), .0.name)]
     NotHeader(SecretKeyRef),
+    #[error("the values from Secrets have more than {MAX_BYTES} bytes")]
+    TooLarge,
 }
 
 impl SecretValues {
@@ -49,7 +54,11 @@ impl SecretValues {
                 }
             }
         }
-        Ok(values)
+        if values.size() > MAX_BYTES { Err(ResolveError::TooLarge) } else { Ok(values) }
+    }
+
+    pub(super) fn size(&self) -> usize {
+        size_of_pairs(&self.env) + size_of_pairs(&self.headers)
     }
 
     pub(super) fn is_empty(&self) -> bool {

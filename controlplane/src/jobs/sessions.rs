@@ -17,8 +17,8 @@ const LOG_TARGET: &str = "controlplane::jobs::conductor";
 /// A longer gap between two ticks means that this thread was stalled, which says nothing about workers.
 const MAX_TICK: Duration = Duration::from_millis(1_100);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Time in which the live workers connect to a new scheduler.
-const RECONNECT_TIME: Duration = Duration::from_secs(5);
+/// A new scheduler waits for workers for `--worker-timeout`, but at most this long: requests wait too.
+const MAX_RECONNECT_TIME: Duration = Duration::from_secs(15);
 /// Absence after which the cordon of a light worker is forgotten.
 const CORDON_EXPIRY: Duration = Duration::from_secs(7 * 86_400);
 const CORDON_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -29,7 +29,6 @@ const MAX_LOGGED: usize = 10;
 pub(super) struct Sessions {
     shared: Arc<JobState>,
     epoch: u64,
-    last_channel: u64,
     leases: HashMap<WorkerId, Lease>,
     instances: HashMap<WorkerId, InstanceGuard>,
     /// The time for which this scheduler has been responsive. Leases use this clock.
@@ -56,7 +55,6 @@ impl Sessions {
         Self {
             shared,
             epoch,
-            last_channel: 0,
             leases: scheduler.expected().map(|worker| (worker, lease)).collect(),
             instances: HashMap::new(),
             uptime: Duration::ZERO,
@@ -113,8 +111,7 @@ impl Sessions {
         heartbeat: &Heartbeat,
         now: Timestamp,
     ) -> Channel {
-        self.last_channel += 1;
-        let channel = Channel { epoch: self.epoch, number: self.last_channel };
+        let channel = Channel { epoch: self.epoch, number: crate::runtime::random() };
         self.shared.outboxes.open(worker, heartbeat.session, channel);
         let finished = heartbeat.results.iter().map(|result| result.token);
         let presence = Presence {
@@ -165,7 +162,7 @@ impl Sessions {
         }
         self.next_expiry = self.uptime + EXPIRY_INTERVAL;
         let uptime = self.uptime;
-        if uptime >= RECONNECT_TIME {
+        if uptime >= self.shared.options.worker_timeout.min(MAX_RECONNECT_TIME) {
             scheduler.set_awaiting_workers(false);
         }
         if uptime >= self.next_cordon_check {

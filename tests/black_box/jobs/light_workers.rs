@@ -89,7 +89,11 @@ fn a_run_survives_the_scheduler_and_moves_when_its_worker_dies() {
     let mut nodes = Vec::from(cluster(&folder, founder));
     let job = command("long", "nodeSelector: {light: 'yes'}", &until_go(&folder));
     apply_soon(nodes[0].admin, &job);
-    run(&nodes[0], "long");
+    // During an election a request can fail and still start a run.
+    eventually("a run exists", SOON, || {
+        !states(&nodes[0], "long").is_empty()
+            || run_with(nodes[0].admin, &["job", "run", "long"], "").good
+    });
     for node in &nodes {
         eventually("each node has the live output", SOON, || logs(node, "long") == "began\n");
     }
@@ -99,15 +103,19 @@ fn a_run_survives_the_scheduler_and_moves_when_its_worker_dies() {
     eventually("the worker has a new scheduler", SOON, || {
         workers(&nodes[0]).contains(&first.number()) && logs(&nodes[1], "long") == "began\n"
     });
-    let _second = LightWorker::start(&worker_token(&nodes[0], &["--label", "light=yes"]), &[]);
+    let starts = lines(&folder, "starts").len();
     first.signal(Signal::KILL);
+    let _second = LightWorker::start(&worker_token(&nodes[0], &["--label", "light=yes"]), &[]);
     eventually("the worker expires", SOON, || {
         let listed = run_with(nodes[0].admin, &["job", "workers"], "");
         listed.good && !listed.out.contains(&first.number().to_string())
     });
-    eventually("the run moves", SOON, || lines(&folder, "starts").len() >= 2);
+    eventually("the run moves", SOON, || lines(&folder, "starts").len() > starts);
     fs::write(folder.path("go"), "").expect("write");
-    eventually("the run ends", SOON, || states(&nodes[1], "long") == ["Succeeded"]);
+    eventually("the run ends", SOON, || {
+        let states = states(&nodes[1], "long");
+        !states.is_empty() && states.iter().all(|state| state == "Succeeded")
+    });
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use raft::now_ms;
@@ -13,7 +14,7 @@ use tokio::time::timeout;
 
 use super::catalog::Sent;
 use super::server::LightServer;
-use crate::jobs::WorkerToken;
+use crate::jobs::{WorkerId, WorkerToken};
 use crate::light::calls::{self, Hello};
 use crate::light::{Claims, Enrolment, LightError, Role, RoleToken, TokenError, WorkerScope};
 
@@ -33,6 +34,8 @@ pub(super) struct Session<'a> {
     pub(super) instance: u64,
     pub(super) from: IpAddr,
     pub(super) sent: Sent,
+    /// The number of a worker, after its first call.
+    worker: OnceLock<WorkerId>,
 }
 
 impl Session<'_> {
@@ -61,7 +64,8 @@ impl Session<'_> {
         let (member, workers) = (&self.server.member, &self.server.workers);
         let anchor = member.replicated.borrow().mesh.anchor.as_ref().map(|it| it.secret().to_vec());
         let anchor_key = &anchor.ok_or(TokenError::Invalid)?;
-        let token = WorkerToken { anchor_key, name: &self.claims.name, scope };
+        let token =
+            WorkerToken { anchor_key, name: &self.claims.name, scope, worker: &self.worker };
         if call == calls::WORKER_HEARTBEAT {
             let common = self.server.catalog.borrow().common().clone();
             return workers.heartbeat(token, body, &common.nodes).await;
@@ -120,7 +124,8 @@ fn admit<'a>(
     let claims = token.verify(anchor, now_ms())?.clone();
     mesh.check_revocation(&claims)?;
     let token = RoleToken::sign(anchor, Claims { expires: None, ..claims.clone() });
-    let session = Session { server, claims, instance, from, sent: Sent::default() };
+    let session =
+        Session { server, claims, instance, from, sent: Sent::default(), worker: OnceLock::new() };
     Ok((session, Enrolment { token, nodes: server.nodes() }))
 }
 

@@ -218,6 +218,12 @@ fn environment(name: &str, container: &Value, notes: &mut Vec<String>) -> Value 
         }
         sources.push(entry);
     }
+    let whole = items(&container["envFrom"]).iter().map(|source| &source["secretRef"]);
+    let keys = items(&container["env"]).iter().map(|it| &it["valueFrom"]["secretKeyRef"]);
+    for secret in whole.chain(keys).filter(|secret| secret["optional"] == true) {
+        let secret = secret["name"].as_str().unwrap_or_default();
+        notes.push(format!("{name}: Secret {secret} is not optional here: runs fail without it"));
+    }
     for variable in items(&container["env"]) {
         let (key, from) = (variable["name"].as_str().unwrap_or_default(), &variable["valueFrom"]);
         let secret = &from["secretKeyRef"];

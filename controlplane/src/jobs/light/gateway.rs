@@ -1,6 +1,6 @@
 //! A node's side of the calls of light workers: it identifies them and bounds what they send.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
@@ -21,6 +21,8 @@ use crate::light::{LightError, MemberName, WorkerScope};
 /// timeout, so that a slow scheduler does not make thousands of workers reconnect.
 pub(super) const BUSY_AFTER: Duration = Duration::from_millis(3_500);
 const MAX_DETAIL_BYTES: usize = 1 << 10;
+/// Each listed attempt or run can cost the scheduler an order.
+const MAX_LISTED: usize = 100_000;
 const MAX_OFFER_BYTES: usize = 8 << 10;
 
 /// The verified token of a calling worker.
@@ -29,11 +31,17 @@ pub(crate) struct WorkerToken<'a> {
     pub(crate) anchor_key: &'a [u8],
     pub(crate) name: &'a MemberName,
     pub(crate) scope: &'a WorkerScope,
+    /// The worker of this connection. It is fixed, so that trying other keys needs a handshake each.
+    pub(crate) worker: &'a OnceLock<WorkerId>,
 }
 
 impl WorkerToken<'_> {
-    /// The number of the worker with this key. No worker can choose the number of another one.
     fn worker(&self, key: u64) -> WorkerId {
+        *self.worker.get_or_init(|| self.number(key))
+    }
+
+    /// The number of the worker with this key. Workers cannot compute it.
+    fn number(&self, key: u64) -> WorkerId {
         let input = serde_json::to_vec(&("worker", self.name, self.scope, key)).unwrap_or_default();
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.anchor_key), &input);
         let hash = u64::from_le_bytes(std::array::from_fn(|n| tag.as_ref()[n]));
@@ -55,7 +63,8 @@ impl WorkerGateway {
         body: &[u8],
         nodes: &[String],
     ) -> Result<Vec<u8>, LightError> {
-        let Envelope { key, nodes: known, message: mut heartbeat } = serde_json::from_slice(body)?;
+        let Envelope { key, nodes_checksum, message: mut heartbeat } =
+            serde_json::from_slice(body)?;
         restrict(&mut heartbeat, token.scope)?;
         // The next scheduler knows only the nodes' timeout, so all must use it.
         heartbeat.timeout = Some(self.0.options.worker_timeout);
@@ -63,7 +72,8 @@ impl WorkerGateway {
         let request = Request::Heartbeat(Box::new(heartbeat));
         encode(match timeout(BUSY_AFTER, self.0.forward(worker, request)).await {
             Ok(Ok(Response::Channel(channel))) => {
-                let nodes = if checksum(nodes) == known { Vec::new() } else { nodes.to_vec() };
+                let nodes =
+                    if checksum(nodes) == nodes_checksum { Vec::new() } else { nodes.to_vec() };
                 let timeout = self.0.options.worker_timeout;
                 Ok(HeartbeatResponse { worker, channel, timeout, nodes })
             }
@@ -113,6 +123,10 @@ fn restrict(heartbeat: &mut Heartbeat, scope: &WorkerScope) -> Result<(), LightE
     if !scope.labels.is_empty() {
         offer.labels.clone_from(&scope.labels);
     }
+    if heartbeat.attempts.len() + heartbeat.results.len() > MAX_LISTED {
+        return Err(LightError::Failed(format!("a heartbeat may list {MAX_LISTED} attempts")));
+    }
+    heartbeat.stored_runs.truncate(MAX_LISTED);
     heartbeat.epoch.get_or_insert(0);
     for result in &mut heartbeat.results {
         truncate(&mut result.detail, MAX_DETAIL_BYTES);
@@ -153,7 +167,8 @@ mod tests {
     fn the_number_depends_on_key_and_token() {
         let name = "worker".parse().unwrap();
         let number = |scope: &WorkerScope, key| {
-            WorkerToken { anchor_key: b"anchor", name: &name, scope }.worker(key)
+            WorkerToken { anchor_key: b"anchor", name: &name, scope, worker: &OnceLock::new() }
+                .worker(key)
         };
         assert!(number(&scope(), 1).is_light());
         assert_eq!(number(&scope(), 1), number(&scope(), 1));

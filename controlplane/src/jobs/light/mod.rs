@@ -32,7 +32,7 @@ struct Envelope<T> {
     /// A random number that only this worker knows. It outlives a restart with a data directory.
     key: u64,
     /// The [`checksum`] of the nodes that the worker knows.
-    nodes: u32,
+    nodes_checksum: u32,
     message: T,
 }
 

@@ -72,7 +72,7 @@ impl JobState {
         &self,
         (worker, request): (WorkerId, OutputRequest),
     ) -> Result<String, OutputError> {
-        let chunk = self.outboxes.request_output(worker, request).map_err(|error| match error {
+        let chunk = self.outboxes.order_read(worker, request).map_err(|error| match error {
             ProtocolError::Busy => OutputError::Timeout,
             _ => OutputError::NotConnected,
         })?;

@@ -28,6 +28,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without a collect call after which the scheduler's node forgets a link.
 const LINK_EXPIRY: Duration = Duration::from_secs(30);
 const MAX_BATCH: usize = 1_000;
+const MAX_BATCH_BYTES: usize = 4 << 20;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -155,8 +156,17 @@ impl JobState {
             (link.sequence, link.used) = (sequence, Instant::now());
             link.receiver.take().ok_or(ProtocolError::ChannelClosed)?
         };
-        let mut batch = Vec::new();
-        let _ = timeout(COLLECT_WAIT, receiver.recv_many(&mut batch, MAX_BATCH)).await;
+        let mut next = timeout(COLLECT_WAIT, receiver.recv()).await.ok().flatten();
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some(completion) = next.take() {
+            if let (_, Ok(Response::Orders(orders))) = &completion {
+                bytes += orders.iter().map(Order::size).sum::<usize>();
+            }
+            batch.push(completion);
+            if batch.len() < MAX_BATCH && bytes < MAX_BATCH_BYTES {
+                next = receiver.try_recv().ok();
+            }
+        }
         if let Some(link) = lock(&self.relay.inbound).get_mut(&link) {
             link.receiver = Some(receiver);
         }

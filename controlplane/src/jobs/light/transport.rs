@@ -33,8 +33,7 @@ pub(super) struct LightTransport {
     backoff: Mutex<Backoff>,
     /// The highest epoch seen. It never decreases, so that a deposed scheduler opens no channel.
     epoch: Cell<u64>,
-    /// The checksum of the last list of nodes.
-    nodes: Cell<u32>,
+    nodes_checksum: Cell<u32>,
     timeout: Cell<Duration>,
     duplicate_since: Cell<Option<Instant>>,
     pub(super) is_draining: Cell<bool>,
@@ -51,7 +50,7 @@ impl LightTransport {
             heartbeats: Mutex::new(client),
             backoff: Mutex::default(),
             epoch: Cell::new(0),
-            nodes: Cell::new(0),
+            nodes_checksum: Cell::new(0),
             timeout: Cell::new(MIN_WORKER_TIMEOUT),
             duplicate_since: Cell::new(None),
             is_draining: Cell::new(false),
@@ -66,7 +65,8 @@ impl LightTransport {
         message: impl Serialize,
         limit: Duration,
     ) -> Result<R, ProtocolError> {
-        let request = Envelope { key: self.key, nodes: self.nodes.get(), message };
+        let request =
+            Envelope { key: self.key, nodes_checksum: self.nodes_checksum.get(), message };
         client.lock().await.call_json(call, &request, limit).await.unwrap_or_else(|error| {
             Err(match error {
                 LightError::Rejected(reason) => ProtocolError::Rejected(reason),
@@ -123,7 +123,7 @@ impl Transport for LightTransport {
             self.call(&self.heartbeats, calls::WORKER_HEARTBEAT, heartbeat, HEARTBEAT_TIMEOUT);
         let HeartbeatResponse { worker, channel, timeout, nodes } = response.await?;
         if !nodes.is_empty() {
-            self.nodes.set(checksum(&nodes));
+            self.nodes_checksum.set(checksum(&nodes));
             self.heartbeats.lock().await.set_nodes(nodes);
         }
         self.timeout.set(timeout);

@@ -5,7 +5,7 @@
 use jiff::Timestamp;
 
 use super::Scheduler;
-use super::workers::{Need, Target, kind};
+use super::workers::{Demand, Need, Target, kind};
 use crate::jobs::state::{Change, Ending, Part, Run, RunId, WorkerId};
 use crate::schedule::JobSpec;
 
@@ -21,6 +21,12 @@ impl Scheduler {
         let needs_more =
             |spec: &JobSpec| spec.placement.every_node || !self.workers.can(kind(spec));
         self.workers.is_incomplete && self.known(job).is_some_and(|known| needs_more(&known.spec))
+    }
+
+    /// The number of runs that one start of a job creates.
+    pub(super) fn runs_per_instant(&self, spec: &JobSpec) -> usize {
+        let workers = || self.workers.suitable(&Demand::of(spec), Target::Any).len();
+        if spec.placement.every_node { workers() } else { spec.items.len() }.max(1)
     }
 
     /// Splits a new run with `everyNode`, and returns whether it did. Without an open worker the run waits.

@@ -247,7 +247,7 @@ impl Fleet {
         let open: Vec<_> = suitable.iter().filter(|(_, worker)| !worker.is_closed).collect();
         if open.is_empty() {
             let names = list(suitable.iter().map(|(id, _)| id.to_string()));
-            return format!("{names} takes nothing more: it is drained or ends, or is cordoned");
+            return format!("{names} takes nothing more: it is cordoned, drained or shutting down");
         }
         if open.iter().all(|(_, it)| it.taken[demand.kind] >= it.slots(demand.kind)) {
             let others: u64 = open.iter().map(|(_, it)| u64::from(it.taken[demand.kind])).sum();

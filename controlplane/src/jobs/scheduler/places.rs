@@ -218,10 +218,15 @@ impl Scheduler {
         }
         self.workers.release_reservations();
         // Capacity only shrinks in this loop, so a need without a worker is not tried again.
-        let mut heads = self.queue.heads();
+        let (mut heads, lowest) = (self.queue.heads(), self.queue.lowest_priority());
+        let mut reserved = HashSet::new();
         while let Some(Reverse(((Reverse(priority), since, run), need))) = heads.pop() {
             if !self.has_place(run, since) || self.dispatch(run, &need, priority, now) {
                 heads.extend(self.queue.pop(&need).map(|next| Reverse((next, need))));
+            } else if Some(priority) > lowest && reserved.insert((need.demand.clone(), need.target))
+            {
+                // This reads all suitable workers, and only affects runs of lower priority.
+                self.workers.reserve(&need, priority, run);
             }
         }
     }
@@ -232,15 +237,11 @@ impl Scheduler {
             self.launch(run, (worker, need), now);
             return true;
         }
-        let has_left = match need.target {
+        match need.target {
             Target::Any => false,
             Target::Every => self.split_for_workers(run),
             Target::Only(worker) => self.end_if_stranded(run, (worker, need), now),
-        };
-        if !has_left {
-            self.workers.reserve(need, priority, run);
         }
-        has_left
     }
 
     /// Whether this is the place of a run: it may have got another one, or be between two tries.

@@ -38,6 +38,11 @@ impl Queue {
             .collect()
     }
 
+    /// The lowest priority of all queued runs.
+    pub(super) fn lowest_priority(&self) -> Option<i32> {
+        self.0.values().filter_map(|runs| Some(runs.last()?.0.0)).min()
+    }
+
     /// Removes the first run with this need, and returns the place of the next one.
     pub(super) fn pop(&mut self, need: &Need) -> Option<Place> {
         let runs = self.0.get_mut(need)?;

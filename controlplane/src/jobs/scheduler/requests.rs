@@ -106,7 +106,7 @@ impl Scheduler {
         let there = self.state.runs_of(&name).all().filter_map(|run| self.state.run(run));
         let there: HashSet<Timestamp> = there.map(|run| run.scheduled).collect();
         let done = self.state.job(&name).map(|job| job.done).unwrap_or_default();
-        let most = MOST_BACKFILLED / spec.items.len().max(1);
+        let most = MOST_BACKFILLED / self.runs_per_instant(spec);
         let mut last = from.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(Timestamp::MIN);
         let mut due = Vec::new();
         while let Some(at) = schedule.next(&spec.zone, last).filter(|at| *at <= to) {

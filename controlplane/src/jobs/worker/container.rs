@@ -60,17 +60,18 @@ impl<'a> Container<'a> {
         let mut command = engine_command(self.engine);
         let mut file = File::from(memfd_create("corelane-env", MemfdFlags::CLOEXEC)?);
         for (name, value) in env {
-            let is_plain = !name.contains(|c: char| c.is_whitespace() || c == '#');
-            if is_plain && !value.contains(['\n', '\r']) && value.len() < MAX_LINE_BYTES {
+            let fits_file = !value.contains(['\n', '\r']) && value.len() < MAX_LINE_BYTES;
+            if fits_file && !name.contains(|c: char| c.is_whitespace() || c == '#') {
                 writeln!(file, "{name}={value}")?;
-            } else if is_plain {
+            } else if is_ignored_by_engine(&name) {
                 // A name alone takes its value from the engine's environment.
                 writeln!(file, "{name}")?;
                 command.env(name, value);
             } else {
-                let name = name.escape_debug();
                 return Err(io::Error::other(format!(
-                    "a container cannot have the variable '{name}'"
+                    "the variable '{}' cannot be passed to a container with this value; rename it, \
+                     or remove its line breaks",
+                    name.escape_debug()
                 )));
             }
         }
@@ -121,6 +122,35 @@ fn engine_command(engine: &Path) -> Command {
     command
 }
 
+/// Whether a variable can be in the engine's own environment without configuring the engine.
+fn is_ignored_by_engine(name: &str) -> bool {
+    const PREFIXES: [&str; 16] = [
+        "_",
+        "BASH",
+        "BUILDAH",
+        "CONMON",
+        "CONTAINER",
+        "DBUS_",
+        "DOCKER",
+        "GCONV_",
+        "GLIBC_",
+        "LD_",
+        "PODMAN",
+        "REGISTR",
+        "SSH_",
+        "SSL_CERT_",
+        "STORAGE_",
+        "XDG_",
+    ];
+    const NAMES: [&str; 6] = ["ENV", "GODEBUG", "HOME", "LOCPATH", "PATH", "TMPDIR"];
+    let upper = name.to_ascii_uppercase();
+    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && std::env::var_os(name).is_none()
+        && !NAMES.contains(&upper.as_str())
+        && !upper.ends_with("_PROXY")
+        && !PREFIXES.iter().any(|prefix| upper.starts_with(prefix))
+}
+
 fn container_name(tree: &str) -> String {
     format!("corelane-{tree}")
 }
@@ -155,6 +185,20 @@ mod tests {
         let words = run_arguments(spec, "a-7", Path::new("/dev/shm/out")).join(" ".as_ref());
         let line = words.into_string().unwrap();
         line.split_once(":/corelane-output:z ").unwrap().1.to_owned()
+    }
+
+    #[test]
+    fn values_with_line_breaks_do_not_configure_the_engine() {
+        let mut container = Container::new(Path::new("podman"), String::new());
+        container.has_exited = true;
+        let accepts = |name: &str, value: &str| {
+            let env = [(name.into(), value.into())];
+            container.command(&CommandSpec::default(), env, Path::new("")).is_ok()
+        };
+        assert!(accepts("TLS_KEY", "a\nb") && accepts("LD_PRELOAD", "a"));
+        for name in ["LD_PRELOAD", "https_proxy", "DOCKER_HOST", "HOME", "A*"] {
+            assert!(!accepts(name, "a\n"), "{name}");
+        }
     }
 
     #[test]

@@ -38,14 +38,14 @@ impl Cluster {
         let killed = self.light_workers.remove(0);
         killed.signal(Signal::KILL);
         self.machines.cut(LIGHT);
-        eventually("the light workers expire", 2 * SOON, || {
+        eventually("the light workers expire", SOON, || {
             self.listed_light_workers().is_some_and(|listed| listed.is_empty())
         });
         history.more_writes(3);
         self.machines.heal(LIGHT);
         self.start_light_worker(0);
         let survivor = self.light_workers[0].number();
-        eventually("the light worker returns", 2 * SOON, || {
+        eventually("the light worker returns", SOON, || {
             self.listed_light_workers().is_some_and(|listed| listed.contains(&survivor))
         });
     }

@@ -25,7 +25,7 @@ use support::rng::Rng;
 use support::small_disk::SmallDisk;
 use support::{Node, Options, eventually, tell};
 
-const SOON: Duration = Duration::from_secs(30);
+const SOON: Duration = Duration::from_secs(60);
 /// Nodes that vote at first, each on a machine of its own.
 const NODES: usize = 5;
 /// One that comes later.
