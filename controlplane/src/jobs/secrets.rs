@@ -10,6 +10,7 @@ use crate::job_context::{JobContext, SecretError};
 use crate::schedule::{Action, EnvSource, JobSpec, SecretKeyRef, SecretValue};
 
 const MAX_BYTES: usize = 1 << 20;
+const SCHEMES: [&str; 4] = ["Bearer", "Basic", "Token", "ApiKey"];
 
 /// The values that an attempt gets from Secrets. They are in no log, and workers keep them in memory.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,10 +66,14 @@ impl SecretValues {
         self.env.is_empty() && self.headers.is_empty()
     }
 
-    /// The texts to mask. They include the credentials of a header without a scheme such as `Bearer`.
+    /// The texts to mask. They include credentials without their scheme, such as `Bearer`.
     pub(super) fn masked(&self) -> impl Iterator<Item = &str> {
-        let credentials = self.headers.iter().filter_map(|(_, it)| Some(it.split_once(' ')?.1));
-        self.env.iter().chain(&self.headers).map(|(_, value)| value.as_str()).chain(credentials)
+        let values = self.env.iter().chain(&self.headers).map(|(_, value)| value.as_str());
+        let credentials = values.clone().filter_map(|value| {
+            let (scheme, rest) = value.split_once(' ')?;
+            SCHEMES.iter().any(|known| scheme.eq_ignore_ascii_case(known)).then_some(rest)
+        });
+        values.chain(credentials)
     }
 }
 

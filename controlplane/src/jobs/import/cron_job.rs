@@ -76,6 +76,12 @@ fn job(name: &str, cron_job: &Value, notes: &mut Vec<String>) -> Result<Value, S
     if let Some(user) = user.as_u64() {
         spec["command"]["user"] = user.to_string().into();
     }
+    if [container, pod].iter().any(|it| it["securityContext"]["runAsGroup"].is_u64()) {
+        notes.push(format!("{name}: left out: runAsGroup"));
+    }
+    if container["imagePullPolicy"] == "Always" {
+        notes.push(format!("{name}: left out: imagePullPolicy; only a missing image is pulled"));
+    }
     attempts(name, job, &mut spec, notes);
     let mut document = document(name, spec);
     if let Some(namespace) = cron_job["metadata"]["namespace"].as_str() {

@@ -48,6 +48,7 @@ impl DataDir {
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
         let file = path.join(STATE_FILE);
+        let is_new = !file.exists();
         let state = match fs::read(&file) {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map_err(|source| LightWorkerError::DamagedState { path: file, source })?,
@@ -57,7 +58,11 @@ impl DataDir {
             Err(error) => return Err(failed(error)),
         };
         let directory = Self { path: path.clone(), is_temporary, state, _lock: lock };
-        fs::create_dir_all(directory.output()).and_then(|()| directory.save()).map_err(failed)?;
+        fs::create_dir_all(directory.output()).map_err(failed)?;
+        // A restart writes nothing, so that it works on a full disk.
+        if is_new {
+            directory.save().map_err(failed)?;
+        }
         Ok(directory)
     }
 

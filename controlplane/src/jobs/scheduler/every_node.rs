@@ -5,6 +5,7 @@
 use jiff::Timestamp;
 
 use super::Scheduler;
+use super::returning::is_given_up;
 use super::workers::{Demand, Need, Target, kind};
 use crate::jobs::state::{Change, Ending, Part, Run, RunId, WorkerId};
 use crate::schedule::JobSpec;
@@ -70,7 +71,9 @@ impl Scheduler {
         let (ending, detail) = match run.tries {
             _ if is_possible && !is_cordoned => return false,
             Some(_) if run.failures > 0 => (Ending::Failed, run.detail.clone()),
-            Some(_) => (Ending::Unknown, run.detail.clone()),
+            // With this detail the attempt still counts if its worker returns.
+            Some(_) if is_given_up(run) => (Ending::Unknown, run.detail.clone()),
+            Some(_) => (Ending::Unknown, format!("{worker} is not available to repeat the run")),
             None if is_cordoned => (Ending::Skipped, format!("{worker} is cordoned or drained")),
             None => (Ending::Failed, format!("{worker} was lost before the run began")),
         };

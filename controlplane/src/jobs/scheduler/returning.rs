@@ -38,7 +38,7 @@ impl GivenUp {
     }
 }
 
-fn is_given_up(run: &Run) -> bool {
+pub(super) fn is_given_up(run: &Run) -> bool {
     matches!(run.phase, Phase::Waiting(_) | Phase::Ended(Ending::Unknown, _))
         && run.detail == SILENT
 }
