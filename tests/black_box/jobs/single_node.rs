@@ -100,10 +100,14 @@ fn the_example_runs() {
     let node = site.start(&["--worker"]);
     let succeeded = || runs(&node).iter().filter(|run| *run == "note Succeeded").count();
     eventually("both run", LIMIT, || succeeded() >= 2 && server.requests() >= 2);
-    let output = job(&node, &["logs", "note"]);
-    assert!(output.starts_with("due at 20") && output.ends_with("Z\n"), "{output}");
+    // The newest run may not have written anything yet.
+    let logs = |name| support::commands::run_with(node.admin, &["job", "logs", name], "").out;
+    eventually("the command has output", LIMIT, || {
+        let output = logs("note");
+        output.starts_with("due at 20") && output.ends_with("Z\n")
+    });
     assert!(node.metric("corelane_job_started_total") >= 4.0);
-    assert!(job(&node, &["logs", "ping"]).starts_with("HTTP/1.1 200 OK\n"));
+    eventually("the request has output", LIMIT, || logs("ping").starts_with("HTTP/1.1 200 OK\n"));
     site.write(&command("other", "  schedule: \"@daily\"", "true"));
     node.signal(Signal::HUP);
     eventually("the old ones are gone", LIMIT, || job(&node, &["ls"]).contains("other"));
