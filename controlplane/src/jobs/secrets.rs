@@ -5,8 +5,12 @@ use std::fmt;
 use hyper::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 
+use super::protocol::size_of_pairs;
 use crate::job_context::{JobContext, SecretError};
 use crate::schedule::{Action, EnvSource, JobSpec, SecretKeyRef, SecretValue};
+
+const MAX_BYTES: usize = 1 << 20;
+const SCHEMES: [&str; 4] = ["Bearer", "Basic", "Token", "ApiKey"];
 
 /// The values that an attempt gets from Secrets. They are in no log, and workers keep them in memory.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +29,8 @@ pub(super) enum ResolveError {
     NotVariable(SecretKeyRef),
     #[error("key '{}' of Secret {} cannot be sent as a header", .0.key.escape_debug(), .0.name)]
     NotHeader(SecretKeyRef),
+    #[error("the values from Secrets have more than {MAX_BYTES} bytes")]
+    TooLarge,
 }
 
 impl SecretValues {
@@ -49,17 +55,25 @@ impl SecretValues {
                 }
             }
         }
-        Ok(values)
+        if values.size() > MAX_BYTES { Err(ResolveError::TooLarge) } else { Ok(values) }
+    }
+
+    pub(super) fn size(&self) -> usize {
+        size_of_pairs(&self.env) + size_of_pairs(&self.headers)
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.env.is_empty() && self.headers.is_empty()
     }
 
-    /// The texts to mask. They include the credentials of a header without a scheme such as `Bearer`.
+    /// The texts to mask. They include credentials without their scheme, such as `Bearer`.
     pub(super) fn masked(&self) -> impl Iterator<Item = &str> {
-        let credentials = self.headers.iter().filter_map(|(_, it)| Some(it.split_once(' ')?.1));
-        self.env.iter().chain(&self.headers).map(|(_, value)| value.as_str()).chain(credentials)
+        let values = self.env.iter().chain(&self.headers).map(|(_, value)| value.as_str());
+        let credentials = values.clone().filter_map(|value| {
+            let (scheme, rest) = value.split_once(' ')?;
+            SCHEMES.iter().any(|known| scheme.eq_ignore_ascii_case(known)).then_some(rest)
+        });
+        values.chain(credentials)
     }
 }
 

@@ -76,6 +76,12 @@ fn job(name: &str, cron_job: &Value, notes: &mut Vec<String>) -> Result<Value, S
     if let Some(user) = user.as_u64() {
         spec["command"]["user"] = user.to_string().into();
     }
+    if [container, pod].iter().any(|it| it["securityContext"]["runAsGroup"].is_u64()) {
+        notes.push(format!("{name}: left out: runAsGroup"));
+    }
+    if container["imagePullPolicy"] == "Always" {
+        notes.push(format!("{name}: left out: imagePullPolicy; only a missing image is pulled"));
+    }
     attempts(name, job, &mut spec, notes);
     let mut document = document(name, spec);
     if let Some(namespace) = cron_job["metadata"]["namespace"].as_str() {
@@ -217,6 +223,12 @@ fn environment(name: &str, container: &Value, notes: &mut Vec<String>) -> Value 
             entry["prefix"] = prefix.into();
         }
         sources.push(entry);
+    }
+    let whole = items(&container["envFrom"]).iter().map(|source| &source["secretRef"]);
+    let keys = items(&container["env"]).iter().map(|it| &it["valueFrom"]["secretKeyRef"]);
+    for secret in whole.chain(keys).filter(|secret| secret["optional"] == true) {
+        let secret = secret["name"].as_str().unwrap_or_default();
+        notes.push(format!("{name}: Secret {secret} is not optional here: runs fail without it"));
     }
     for variable in items(&container["env"]) {
         let (key, from) = (variable["name"].as_str().unwrap_or_default(), &variable["valueFrom"]);
