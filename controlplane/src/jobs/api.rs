@@ -71,7 +71,7 @@ pub struct OutputPart {
     pub next: u64,
     /// Whether that was all, and there will be no more.
     pub is_whole: bool,
-    /// With the last part: bytes that are missing, since the output was longer than what a node stores.
+    /// With the last part: the number of bytes that are missing before the end of the output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_out: Option<u64>,
     /// If the text is only the stored end of the output: why the whole output is not available.
@@ -218,8 +218,8 @@ pub(super) fn act(
             scheduler.watch(first, now);
             Ok(scheduler.runs_since(first))
         }
-        JobRequest::CancelAll(job) => scheduler.cancel_all(&job, false, now),
-        JobRequest::CancelBackfill(job) => scheduler.cancel_all(&job, true, now),
+        JobRequest::CancelAll(job) => Ok(scheduler.cancel_all(&job, false, now)?),
+        JobRequest::CancelBackfill(job) => Ok(scheduler.cancel_all(&job, true, now)?),
         JobRequest::Again(run) => {
             let run = scheduler.run_again(RunId(run), now)?;
             scheduler.watch(run, now);

@@ -284,9 +284,9 @@ pub(super) fn answer(scheduler: &mut Scheduler, question: Question, now: Timesta
         }
         Question::Workers => json(serde_json::to_value(scheduler.worker_list())),
         Question::Pools => json(serde_json::to_value(scheduler.pool_list())),
-        Question::RunPage(filter) => {
-            json(serde_json::to_value(scheduler.run_page(&filter).map_err(Refused::missing)?))
-        }
+        Question::RunPage(filter) => json(serde_json::to_value(
+            scheduler.run_page(&filter).map_err(|error| Refused::missing(error.into()))?,
+        )),
         Question::ActOnce(key, request) => {
             json(serde_json::to_value(super::api::act_once(scheduler, &key, request, now)?))
         }
@@ -316,6 +316,10 @@ fn tries(scheduler: &Scheduler, id: RunId) -> Result<Tries, Refused> {
     })?;
     let count = run.tries.map_or(0, |tries| tries.count);
     let workers = (1..=count).map(|attempt| (attempt, run.worker_of(attempt))).collect();
-    let output_tail = run.result.as_ref().map(|it| it.output.clone()).filter(|it| !it.is_empty());
+    let output_tail = run
+        .result
+        .as_ref()
+        .filter(|it| !it.output.is_empty())
+        .map(|it| (it.output.clone(), it.omitted));
     Ok(Tries { count, is_over: run.ending().is_some(), workers, output_tail })
 }

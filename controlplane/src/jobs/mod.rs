@@ -51,12 +51,12 @@ pub(crate) use replication::leave::take_jobs_along;
 pub use replication::log::{Log, LogError};
 pub use replication::log_file::{LogFile, LogFileError};
 pub use run_result::RunResult;
-pub use scheduler::PoolStatus;
 pub(crate) use scheduler::RunFilter;
 pub use scheduler::{
     Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler,
     UnknownWorker, WorkerStatus,
 };
+pub use scheduler::{PoolStatus, UnknownJob};
 pub use secrets::SecretValues;
 pub(crate) use service::Membership;
 pub use service::{JobService, ServiceOptions};

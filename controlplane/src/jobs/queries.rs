@@ -143,9 +143,19 @@ impl JobQueries {
             None => Ok(Vec::new()),
         };
         let stored = tries.output_tail.as_ref().filter(|_| attempt == tries.count && from == 0);
-        let only_tail = |text: &String, why: String| {
-            let (text, next) = (text.clone(), text.len() as u64);
-            OutputPart { attempt, text, next, is_whole: true, left_out: None, only_tail: Some(why) }
+        // A cut is marked as in a worker's file, so that no client takes the end for the whole.
+        let only_tail = |(tail, left_out): &(String, Option<u64>), why: String| {
+            let note =
+                left_out.map(|bytes| format!("[corelane: {bytes} bytes are left out here]\n"));
+            let (text, only_tail) = (note.unwrap_or_default() + tail, left_out.and(Some(why)));
+            OutputPart {
+                attempt,
+                next: text.len() as u64,
+                text,
+                is_whole: true,
+                left_out: *left_out,
+                only_tail,
+            }
         };
         let mut bytes = match (read(from).await, stored) {
             (Err(error), Some(tail)) => return Ok(only_tail(tail, error.message)),

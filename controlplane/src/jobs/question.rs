@@ -8,19 +8,19 @@ use super::api::JobRequest;
 use super::scheduler::{Restore, RunFilter};
 use super::state::{RunId, WorkerId};
 
-/// What is asked of who schedules.
+/// A query or request for the scheduler.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Question {
-    /// All jobs. Versions before [`Question::JobsAfter`] know this one alone.
+    /// All jobs, for releases that lack [`Question::JobsAfter`].
     Jobs,
-    /// At most so many jobs by name, after this one.
+    /// A page of jobs: the name after which it begins, and its size.
     JobsAfter(Option<String>, usize),
     Runs(Option<String>),
     RunPage(RunFilter),
     Workers,
     Pools,
-    /// Who has the output of a run.
+    /// The attempts of a run and their workers.
     Tries(RunId),
     Act(JobRequest),
     /// A request with its idempotency key. Unlike `Act`, it is safe to send again.
@@ -28,23 +28,23 @@ pub(super) enum Question {
     Restore(Restore),
 }
 
-/// What there is to say of a run's output.
+/// The attempts of a run, and where their output is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Tries {
     pub(super) count: u32,
     pub(super) is_over: bool,
-    /// By the number of the try.
+    /// The worker of each attempt, by its number.
     pub(super) workers: BTreeMap<u32, WorkerId>,
-    /// The stored end of the last attempt's output.
+    /// The stored end of the last attempt's output, and the number of bytes before it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) output_tail: Option<String>,
+    pub(super) output_tail: Option<(String, Option<u64>)>,
 }
 
-/// Why there is no answer.
+/// The error response to a [`Question`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Refused {
-    /// As HTTP has it.
+    /// The HTTP status for the admin port.
     pub(crate) status: u16,
     pub(crate) message: String,
 }
@@ -58,7 +58,7 @@ impl Refused {
         Self { status: 409, message }
     }
 
-    /// This version does not know the question.
+    /// The scheduler is of a release that does not know the request.
     pub(super) fn unknown(message: String) -> Self {
         Self { status: 501, message }
     }
@@ -68,5 +68,5 @@ impl Refused {
     }
 }
 
-/// An answer in JSON.
+/// The response to a [`Question`], as JSON.
 pub(super) type Reply = Result<serde_json::Value, Refused>;

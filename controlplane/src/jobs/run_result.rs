@@ -21,6 +21,9 @@ pub struct RunResult {
     /// The end of the output, with Secrets masked.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub output: String,
+    /// The number of bytes that the run wrote before `output`, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub omitted: Option<u64>,
 }
 
 /// The size of the stored output of each run.

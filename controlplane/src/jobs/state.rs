@@ -155,7 +155,7 @@ pub struct Run {
     /// not have.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "optional_instant")]
     pub after: Option<Timestamp>,
-    /// The parameters that the request has set.
+    /// The parameters that the request has set. Only the first run of a batch has them.
     #[serde(default, skip_serializing_if = "Variables::is_empty")]
     pub parameters: Variables,
     /// The values and the end of the output, once the run has ended.
@@ -609,7 +609,7 @@ impl State {
                 let values =
                     run.result.take().map(|result| result.values).filter(|it| !it.is_empty());
                 run.result =
-                    values.map(|values| RunResult { values, output: String::new() }.into());
+                    values.map(|values| RunResult { values, ..RunResult::default() }.into());
             });
         }
     }

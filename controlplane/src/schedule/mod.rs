@@ -33,6 +33,6 @@ pub use spec::{
 pub use spread::jitter;
 pub use text::ExpressionError;
 pub use trigger_rule::{Outcome, TriggerRule, Upstream, Verdict};
-pub use variables::{InvalidVariable, Variables, check_variable};
+pub use variables::{InvalidVariable, Variables, check_header_value, check_variable};
 pub use warnings::clock_warnings;
 pub use zone::{zone, zone_names};

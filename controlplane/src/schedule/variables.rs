@@ -23,6 +23,9 @@ pub enum InvalidVariable {
     /// The value is too long, or cannot be in an environment.
     #[error("{0}: expected a value of at most {MAX_VALUE_BYTES} bytes without NUL")]
     Value(String),
+    /// An HTTP job cannot send the value.
+    #[error("{0}: an HTTP job sends it as a header, which cannot have control characters")]
+    Header(String),
 }
 
 /// Checks the name and the value of a parameter.
@@ -42,4 +45,14 @@ pub fn check_variable(name: &str, value: &str) -> Result<(), InvalidVariable> {
     } else {
         Ok(())
     }
+}
+
+/// Checks that an HTTP job can send a parameter as a header.
+///
+/// # Errors
+/// If the value has a line break or another control character.
+pub fn check_header_value(name: &str, value: &str) -> Result<(), InvalidVariable> {
+    hyper::header::HeaderValue::try_from(value)
+        .map(drop)
+        .map_err(|_| InvalidVariable::Header(name.into()))
 }

@@ -34,6 +34,7 @@ fn a_graph_passes_on_only_declared_parameters() {
         Err("load has no parameter 'MODEE'; did you mean MODE?".into())
     );
     assert!(start(&[("DAY", "\0")]).is_err_and(|error| error.contains("without NUL")));
+    assert!(start(&[("DAY", "a\nb")]).is_err_and(|error| error.contains("as a header")));
     assert_eq!(start(&[("DAY", "$(date)"), ("TO", "ada")]), Ok(()));
     harness.fail_over();
     harness.after(0);
@@ -64,4 +65,21 @@ fn a_large_graph_runs_in_order_and_trims_its_history() {
         }
         assert_eq!(harness.scheduler.run_list(None).len(), STEPS);
     }
+}
+
+#[test]
+fn items_share_the_parameters_of_their_first_run() {
+    let fields = "parameters: {DAY: today}, withItems: [x, y], maxActiveRuns: 1, successfulJobsHistoryLimit: 0";
+    let mut harness = Harness::new(&[job("a", fields)]);
+    let parameters = [("DAY".into(), "monday".into())].into();
+    harness.scheduler.run_with("a", &parameters, harness.now).expect("two runs");
+    harness.after(0);
+    harness.end("a", Succeeded);
+    harness.fail_over();
+    harness.end("a", controlplane::jobs::Ending::Failed);
+    harness.scheduler.run_again(controlplane::jobs::RunId(2), harness.now).expect("a failed run");
+    harness.after(0);
+    assert_eq!(inputs(&harness), "DAY=monday");
+    harness.end("a", Succeeded);
+    assert!(harness.scheduler.run_list(None).is_empty());
 }

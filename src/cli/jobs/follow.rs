@@ -143,9 +143,12 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
         if is_closed && !awaits_end {
             return Ok(()); // who has closed it wants no more
         }
-        part.left_out.into_iter().for_each(|missing| tell_missing(run, missing));
-        if let Some(why) = &part.only_tail {
-            tell(&format!("this is only the stored end of the output of run {run}: {why}"));
+        match (&part.only_tail, part.left_out) {
+            (Some(why), _) => {
+                tell(&format!("this is only the stored end of the output of run {run}: {why}"))
+            }
+            (None, Some(missing)) => tell_missing(run, missing),
+            (None, None) => {}
         }
         let is_idle = part.next == from;
         let is_last = part.is_whole || is_idle && !follow;

@@ -60,7 +60,7 @@ fn a_notification_and_the_end_of_the_output_outlive_their_nodes() {
             "apiVersion: v1\nkind: Secret\nmetadata: {{name: chat}}\nstringData: {{url: 'http://{}/'}}\n",
             server.at
         );
-        secret + &command("dump", &fields, "echo disk full; exit $STATUS")
+        secret + &command("dump", &fields, "seq 1000; echo disk full; exit $STATUS")
     };
     let other = nodes[(leader + 1) % 3].admin;
     apply_soon(other, &documents(&format!("name: {}", ["a", "b", "c"][leader])));
@@ -70,14 +70,16 @@ fn a_notification_and_the_end_of_the_output_outlive_their_nodes() {
     webhook.is_up.store(true, Ordering::SeqCst);
     eventually("the next leader delivers", SOON, || webhook.event("Failed").is_some());
     let failed = webhook.event("Failed").expect("the event");
-    assert_eq!((&failed["job"], &failed["output"]), (&"dump".into(), &"disk full\n".into()));
+    let output = failed["output"].as_str().expect("the end of the output");
+    assert!(failed["job"] == "dump" && output.ends_with("1000\ndisk full\n"), "{failed}");
     assert!(
         failed["text"].as_str().is_some_and(|text| text.starts_with("Job dump failed")),
         "{failed}"
     );
     eventually("the stored end is shown", SOON, || {
         let logs = run_with(other, &["job", "logs", &failed["run"].to_string()], "");
-        logs.out == "disk full\n" && logs.err.contains("only the stored end")
+        logs.out == format!("[corelane: 1855 bytes are left out here]\n{output}")
+            && logs.err.contains("only the stored end")
     });
     apply_soon(other, &documents(""));
     eventually("the job recovers", SOON, || {

@@ -17,12 +17,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::payload::payload;
-use super::{Notification, Notifications};
+use super::{Notification, Notifications, WebhookKey};
 use crate::http_client::{Connection, HttpError, tls_builder};
 use crate::job_context::SecretError;
 use crate::jobs::conductor::Input;
 use crate::jobs::job_state::JobState;
-use crate::resources::split_name;
 use crate::runtime::start_runtime;
 use crate::schedule::{Target, Url, WebhookUrl};
 
@@ -62,7 +61,7 @@ impl DeliveryError {
 pub(in crate::jobs) struct Notifier {
     sender: Arc<Sender>,
     /// Queues by namespace and URL. The limit on pending notifications bounds them.
-    queues: HashMap<(String, WebhookUrl), UnboundedSender<Arc<Notification>>>,
+    queues: HashMap<WebhookKey, UnboundedSender<Arc<Notification>>>,
     tasks: JoinSet<()>,
     /// The ID of the newest notification that was queued.
     last_queued: u64,
@@ -102,13 +101,11 @@ impl Notifier {
         }
         for (id, notification) in committed.pending().range(self.last_queued + 1..) {
             let Some(runtime) = runtime() else { return };
-            let namespace = split_name(&notification.incident.job).0.to_owned();
-            let queue =
-                self.queues.entry((namespace, notification.url.clone())).or_insert_with(|| {
-                    let (queue, receiver) = unbounded_channel();
-                    self.tasks.spawn_on(self.sender.clone().serve(receiver), runtime);
-                    queue
-                });
+            let queue = self.queues.entry(notification.webhook()).or_insert_with(|| {
+                let (queue, receiver) = unbounded_channel();
+                self.tasks.spawn_on(self.sender.clone().serve(receiver), runtime);
+                queue
+            });
             _ = queue.send(notification.clone()); // the task lives as long as its queue
             self.last_queued = *id;
         }

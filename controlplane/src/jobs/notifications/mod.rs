@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::delivery::Notifier;
 use super::state::{Ending, RunId, instant};
+use crate::resources::split_name;
 use crate::schedule::{JobEvent, JobName, WebhookUrl};
 
 /// Undelivered notifications of all webhooks together.
@@ -54,6 +55,15 @@ pub struct Notification {
     pub incident: Incident,
 }
 
+/// Identifies a webhook by namespace and URL. The name of a Secret is unique only in its namespace.
+type WebhookKey = (String, WebhookUrl);
+
+impl Notification {
+    fn webhook(&self) -> WebhookKey {
+        (split_name(&self.incident.job).0.to_owned(), self.url.clone())
+    }
+}
+
 /// The events of a job that no success has followed yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alert {
@@ -80,7 +90,7 @@ pub enum NotificationChange {
 pub struct Notifications {
     pending: BTreeMap<u64, Arc<Notification>>,
     /// The number of pending notifications of each webhook.
-    backlogs: HashMap<WebhookUrl, usize>,
+    backlogs: HashMap<WebhookKey, usize>,
     alerts: BTreeMap<JobName, Alert>,
 }
 
@@ -91,10 +101,10 @@ impl Notifications {
         &self.pending
     }
 
-    /// Whether a further notification for a webhook exceeds the limits.
-    pub(super) fn is_full(&self, url: &WebhookUrl) -> bool {
+    /// Whether a new notification would exceed the limits.
+    pub(super) fn is_full(&self, new: &Notification) -> bool {
         self.pending.len() >= MAX_PENDING
-            || self.backlogs.get(url).is_some_and(|it| *it >= MAX_BACKLOG)
+            || self.backlogs.get(&new.webhook()).is_some_and(|it| *it >= MAX_BACKLOG)
     }
 
     pub(super) fn alert(&self, job: &str) -> Alert {
@@ -104,13 +114,13 @@ impl Notifications {
     pub(super) fn apply(&mut self, change: NotificationChange) {
         match change {
             NotificationChange::Add(new) => {
-                *self.backlogs.entry(new.url.clone()).or_default() += 1;
+                *self.backlogs.entry(new.webhook()).or_default() += 1;
                 self.pending.insert(new.id, new.into());
             }
             NotificationChange::Done(id) => {
                 let Some(done) = self.pending.remove(&id) else { return };
-                if let Some(backlog) = self.backlogs.remove(&done.url).filter(|it| *it > 1) {
-                    self.backlogs.insert(done.url.clone(), backlog - 1);
+                if let Some(backlog) = self.backlogs.remove(&done.webhook()).filter(|it| *it > 1) {
+                    self.backlogs.insert(done.webhook(), backlog - 1);
                 }
             }
             NotificationChange::Alert(job, alert) if alert == Alert::default() => self.clear(&job),

@@ -71,12 +71,14 @@ enum Comparison {
     Undecided,
 }
 
-/// Judges the own clock by its offsets from other voters.
-fn compare(mut offsets: Vec<SignedDuration>, voters: usize) -> Comparison {
+/// Judges the own clock by its offsets from other voters. After a `jump`, the own clock's earlier
+/// time votes against it, which decides the case in which a voter cannot be read.
+fn compare(mut offsets: Vec<SignedDuration>, jump: SignedDuration, voters: usize) -> Comparison {
     let majority = voters / 2 + 1;
     if 1 + offsets.iter().filter(|offset| offset.abs() <= MAX_SKEW).count() >= majority {
         return Comparison::Agreed;
     }
+    offsets.extend(Some(jump).filter(|jump| jump.abs() > MAX_SKEW));
     offsets.sort_unstable();
     // The median of all clocks is the last one of a majority, counted from the far end.
     let behind = offsets.get(majority - 1).filter(|offset| **offset < -MAX_SKEW);
@@ -129,7 +131,9 @@ impl Member {
         let now = own.0.saturating_add(own.1.elapsed()).unwrap_or(own.0);
         let (voters, readings) = (self.group.status().voters, lock(&self.clocks.readings));
         let of_voters = readings.iter().filter(|(node, _)| voters.contains(node));
-        compare(of_voters.map(|(_, reading)| reading.offset(now)).collect(), voters.len())
+        let offsets = of_voters.map(|(_, reading)| reading.offset(now)).collect();
+        let jump = lock(&self.clocks.checked).map(|before| before.offset(now));
+        compare(offsets, jump.unwrap_or_default(), voters.len())
     }
 
     /// Checks a time that was just read from the own clock. If it is wrong, another voter becomes the leader.
@@ -190,7 +194,18 @@ mod tests {
             (&[0, 0, 60, 60], 5, Comparison::Agreed),
         ] {
             let read = offsets.iter().map(|it| SignedDuration::from_secs(*it)).collect();
-            assert_eq!(compare(read, voters), expected, "{offsets:?} of {voters}");
+            assert_eq!(
+                compare(read, SignedDuration::ZERO, voters),
+                expected,
+                "{offsets:?} of {voters}"
+            );
         }
+        let hour = SignedDuration::from_hours(1);
+        assert_eq!(compare(vec![hour], hour, 3), skewed(3_600), "a jump away from the other voter");
+        assert_eq!(
+            compare(vec![SignedDuration::ZERO], hour, 3),
+            Comparison::Agreed,
+            "a correction"
+        );
     }
 }

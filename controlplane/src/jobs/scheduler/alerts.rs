@@ -98,17 +98,17 @@ impl Scheduler {
         for Webhook { url, .. } in
             webhooks.into_iter().filter(|it| it.events.contains(&incident.event))
         {
-            if self.state.notifications().is_full(&url) {
-                tracing::error!(
-                    "a notification for job {job} is dropped: too many are undelivered"
-                );
-                continue;
-            }
             let pending = self.state.notifications().pending();
             let newest =
                 pending.keys().next_back().copied().unwrap_or(0).max(self.last_notification);
             let id = (newest + 1).max(now.as_microsecond().unsigned_abs());
             let notification = Notification { id, url, incident: incident.clone() };
+            if self.state.notifications().is_full(&notification) {
+                tracing::error!(
+                    "a notification for job {job} is dropped: too many are undelivered"
+                );
+                continue;
+            }
             self.record(Change::Notification(NotificationChange::Add(notification.into())));
         }
     }

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 
 use super::Scheduler;
 use super::missed::is_new;
+use super::requests::UnknownJob;
 use crate::jobs::state::{Cause, Change, RunId};
 
 impl Scheduler {
@@ -18,7 +19,7 @@ impl Scheduler {
         job: &str,
         only_backfills: bool,
         now: Timestamp,
-    ) -> Result<Vec<RunId>, String> {
+    ) -> Result<Vec<RunId>, UnknownJob> {
         let job = self.name(job)?;
         let graph = self.graphs.get(&job).cloned();
         let steps = graph.as_ref().map_or(std::slice::from_ref(&job), |graph| &graph.jobs);

@@ -34,12 +34,13 @@ impl Scheduler {
         }
         let suitable = self.workers.suitable(&need.demand, Target::Any).into_iter();
         let workers: Vec<_> = suitable.filter(|(_, it)| !it.is_closed).map(|(id, _)| id).collect();
-        let whole = run.clone();
+        let mut whole = run.clone();
         for (index, worker) in (0..).zip(&workers) {
             let id = if index == 0 { first } else { self.state.next_run() };
             let part = Some(Part { first, index, item: worker.0.to_string() });
             let open = whole.open && id == first;
             self.record(Change::Run(id, Run { part, open, ..whole.clone() }));
+            whole.parameters.clear(); // only the first part stores them
             self.enqueue(id);
             if id != first {
                 self.watch_deadline(id);

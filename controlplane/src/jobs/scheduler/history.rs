@@ -29,7 +29,7 @@ impl Scheduler {
                 let Some(first) = self
                     .state
                     .run(id)
-                    .filter(|run| !self.is_needed(id, run))
+                    .filter(|run| !self.is_needed(id, run) && !self.holds_parameters(id, run))
                     .map(|run| run.graph(id))
                 else {
                     continue;

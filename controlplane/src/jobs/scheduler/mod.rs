@@ -52,6 +52,7 @@ pub use self::places::{Presence, UnknownWorker};
 use self::queue::{Queue, Turn};
 pub(super) use self::reasons::NO_WORKER;
 pub use self::reasons::{JobStatus, RunStatus, WorkerStatus};
+pub use self::requests::UnknownJob;
 use self::restore::PendingPauses;
 pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;

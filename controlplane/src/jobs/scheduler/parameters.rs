@@ -8,14 +8,21 @@ use jiff::Timestamp;
 
 use super::Scheduler;
 use crate::jobs::state::{Cause, Change, Run, RunId};
-use crate::schedule::{Action, InvalidVariable, JobName, JobSpec, Variables, check_variable};
+use crate::schedule::{
+    Action, InvalidVariable, JobName, JobSpec, Variables, check_header_value, check_variable,
+};
 use crate::suggest::hint;
+
+/// Size of the names and values in one request.
+const MAX_REQUEST_BYTES: usize = 16 << 10;
 
 /// Why the parameters of a request are refused.
 #[derive(Debug, thiserror::Error)]
 enum ParameterError {
     #[error("{job} has no parameter '{}'{hint}", name.escape_debug())]
     Unknown { job: JobName, name: String, hint: String },
+    #[error("the parameters have more than {MAX_REQUEST_BYTES} bytes")]
+    TooLarge,
     #[error("parameter {0}")]
     Invalid(#[from] InvalidVariable),
 }
@@ -33,8 +40,8 @@ impl Scheduler {
     ) -> Result<RunId, String> {
         self.check_parameters(&self.name(job)?, parameters).map_err(|error| error.to_string())?;
         let first = self.run(job, now)?;
-        for run in self.runs_since(first).into_iter().filter(|_| !parameters.is_empty()) {
-            self.record(Change::Parameters(run, parameters.clone()));
+        if !parameters.is_empty() {
+            self.record(Change::Parameters(first, parameters.clone()));
         }
         Ok(first)
     }
@@ -54,15 +61,45 @@ impl Scheduler {
                 return Err(ParameterError::Unknown { job: job.clone(), name: name.clone(), hint });
             }
             check_variable(name, value)?;
+            let is_inherited =
+                self.known(job).is_some_and(|it| it.spec.parameters.contains_key(name));
+            if let Err(error) = check_header_value(name, value)
+                && specs().any(|it| {
+                    matches!(it.spec.action, Action::Http(_))
+                        && (is_inherited || it.spec.parameters.contains_key(name))
+                })
+            {
+                return Err(error.into());
+            }
+        }
+        if parameters.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
+            > MAX_REQUEST_BYTES
+        {
+            return Err(ParameterError::TooLarge);
         }
         Ok(())
     }
 
+    /// The parameters that a request has set. Only the first run of a batch stores them.
+    pub(super) fn requested_parameters<'a>(&'a self, id: RunId, run: &'a Run) -> &'a Variables {
+        &self.state.run(run.batch(id)).unwrap_or(run).parameters
+    }
+
+    /// Whether a run stores the parameters of other runs in the history.
+    pub(super) fn holds_parameters(&self, id: RunId, run: &Run) -> bool {
+        let is_of_batch = |other: RunId| {
+            other != id && self.state.run(other).is_some_and(|it| it.batch(other) == id)
+        };
+        !run.parameters.is_empty()
+            && run.part.is_some()
+            && self.state.runs_of(&run.job).all().any(is_of_batch)
+    }
+
     /// The parameters of a run. Later sources override earlier ones: the job's defaults, the defaults of
     /// the graph's first job, the request, and the values of the jobs in `dependsOn`.
-    fn parameters_of(&self, run: &Run, spec: &JobSpec) -> Variables {
+    fn parameters_of(&self, id: RunId, run: &Run, spec: &JobSpec) -> Variables {
         let mut parameters = spec.parameters.clone();
-        let mut requested = &run.parameters;
+        let mut requested = self.requested_parameters(id, run);
         let mut passed = Vec::new();
         if let Cause::After(id) = run.cause
             && let Some(first) = self.state.run(id)
@@ -87,7 +124,7 @@ impl Scheduler {
     /// The job as a run executes it: with its parameters as environment variables or headers.
     pub(super) fn with_parameters(&self, id: RunId, spec: Arc<JobSpec>) -> Arc<JobSpec> {
         let mut parameters =
-            self.state.run(id).map(|run| self.parameters_of(run, &spec)).unwrap_or_default();
+            self.state.run(id).map(|run| self.parameters_of(id, run, &spec)).unwrap_or_default();
         if parameters.is_empty() {
             return spec;
         }

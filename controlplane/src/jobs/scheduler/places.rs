@@ -114,7 +114,11 @@ impl Scheduler {
         if self.tries.get(&result.token).is_none_or(|attempt| attempt.worker != worker) {
             return;
         }
-        let produced = RunResult { values: result.outputs, output: result.output_tail };
+        let produced = RunResult {
+            values: result.outputs,
+            output: result.output_tail,
+            omitted: Some(result.tail_offset).filter(|bytes| *bytes > 0),
+        };
         self.reported = Some((result.token, produced));
         self.report(result.token, result.ending, result.detail, now);
         self.reported = None;

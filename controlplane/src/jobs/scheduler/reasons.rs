@@ -350,7 +350,7 @@ impl Scheduler {
             detail,
             node: Some(run.worker().0).filter(|node| *node > 0),
             item: run.part.as_ref().map(|part| part.item.clone()),
-            parameters: masked_variables(&run.parameters),
+            parameters: masked_variables(self.requested_parameters(id, run)),
             values: run.result.as_ref().map(|it| masked_variables(&it.values)).unwrap_or_default(),
         }
     }

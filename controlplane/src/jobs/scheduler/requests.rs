@@ -18,6 +18,20 @@ const MOST_BACKFILLED: usize = 10_000;
 /// Names that a suggestion looks at.
 const MOST_COMPARED: usize = 100_000;
 
+/// A request names a job that does not exist.
+#[derive(Debug, thiserror::Error)]
+#[error("there is no job '{}'{hint}", name.escape_debug())]
+pub struct UnknownJob {
+    name: String,
+    hint: String,
+}
+
+impl From<UnknownJob> for String {
+    fn from(error: UnknownJob) -> Self {
+        error.to_string()
+    }
+}
+
 impl Scheduler {
     /// Starts a run now, whatever the schedule says; one for each item of the job. Returns the first.
     ///
@@ -201,17 +215,17 @@ impl Scheduler {
     /// # Errors
     /// When there is no such job.
     pub fn runs_of(&self, job: &str) -> Result<Vec<RunStatus>, String> {
-        self.name(job).map(|name| self.run_list(Some(&name)))
+        Ok(self.run_list(Some(&self.name(job)?)))
     }
 
     /// The name of a job that there is.
-    pub(super) fn name(&self, job: &str) -> Result<JobName, String> {
+    pub(super) fn name(&self, job: &str) -> Result<JobName, UnknownJob> {
         let job = job.strip_prefix("default/").unwrap_or(job);
         if self.jobs.contains(job) {
             return Ok(job.into());
         }
         let names = self.jobs.names().take(MOST_COMPARED);
-        Err(format!("there is no job '{}'{}", job.escape_debug(), hint(job, names)))
+        Err(UnknownJob { name: job.into(), hint: hint(job, names) })
     }
 
     fn ensure_place(&self, job: &JobName) -> Result<(), String> {

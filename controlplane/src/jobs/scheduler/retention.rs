@@ -1,6 +1,6 @@
 //! `keepRunsFor`, and the results that the state keeps of ended runs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
@@ -20,14 +20,30 @@ const SWEEP_PAUSE: SignedDuration = SignedDuration::from_millis(100);
 pub(super) struct Expiries {
     /// When the history of a job is to be trimmed again.
     timers: BTreeSet<(Timestamp, JobName)>,
+    /// The time of each job's only timer.
+    by_job: HashMap<JobName, Timestamp>,
     /// The run at which the search for missing timers continues. Reading all jobs at once would delay a takeover.
     sweep: Option<RunId>,
     last_step: Timestamp,
 }
 
 impl Expiries {
+    /// Sets the timer of a job, unless it has an earlier one. Trimming then sets the next.
     pub(super) fn insert(&mut self, at: Timestamp, job: &JobName) {
+        if self.by_job.get(job).is_some_and(|earlier| *earlier <= at) {
+            return;
+        }
+        if let Some(later) = self.by_job.insert(job.clone(), at) {
+            self.timers.remove(&(later, job.clone()));
+        }
         self.timers.insert((at, job.clone()));
+    }
+
+    fn pop_due(&mut self, now: Timestamp) -> Option<JobName> {
+        self.timers.first().filter(|(at, _)| *at <= now)?;
+        let (_, job) = self.timers.pop_first()?;
+        self.by_job.remove(&job);
+        Some(job)
     }
 
     pub(super) fn restart_sweep(&mut self) {
@@ -49,12 +65,14 @@ impl Scheduler {
         reported.map(|(_, result)| result).unwrap_or_default()
     }
 
-    /// The part of a result that is stored. A node without a cluster has the output in a file.
+    /// The part of a result that is stored. Values are of use only in a graph, and a node without a cluster
+    /// has the output in a file.
     pub(super) fn stored_result(&self, id: RunId, result: &RunResult) -> Option<Box<RunResult>> {
         let run = self.state.run(id)?;
-        let output = if run.worker().0 == 0 { "" } else { &result.output };
-        (!output.is_empty() || !result.values.is_empty())
-            .then(|| Box::new(RunResult { values: result.values.clone(), output: output.into() }))
+        let mut stored = if run.worker().0 == 0 { RunResult::default() } else { result.clone() };
+        let has_graph = self.state.run(run.graph(id)).is_some_and(|first| first.open);
+        stored.values = if has_graph { result.values.clone() } else { Default::default() };
+        (stored != RunResult::default()).then(|| stored.into())
     }
 
     /// The `keepRunsFor` of a job or of its namespace.
@@ -65,10 +83,7 @@ impl Scheduler {
     /// Drops the runs whose time has passed.
     pub(super) fn expire_history(&mut self, now: Timestamp) {
         self.sweep_history(now);
-        let mut jobs = BTreeSet::new();
-        while self.expiries.timers.first().is_some_and(|(at, _)| *at <= now) {
-            jobs.extend(self.expiries.timers.pop_first().map(|(_, job)| job));
-        }
+        let jobs: Vec<JobName> = std::iter::from_fn(|| self.expiries.pop_due(now)).collect();
         self.trim(&jobs);
     }
 
@@ -94,5 +109,18 @@ impl Scheduler {
         self.expiries.last_step = now;
         drop(runs);
         jobs.iter().for_each(|job| self.review_history(job));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_has_only_its_earliest_timer() {
+        let (mut expiries, job) = (Expiries::default(), JobName::from("a"));
+        let at = |second| Timestamp::from_second(second).unwrap();
+        [5, 6, 3, 4].into_iter().for_each(|second| expiries.insert(at(second), &job));
+        assert_eq!([2, 3, 9].map(|second| expiries.pop_due(at(second))), [None, Some(job), None]);
     }
 }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Scheduler;
 use super::reasons::state_name;
+use super::requests::UnknownJob;
 use crate::jobs::api::RunList;
 use crate::jobs::state::{Run, RunId};
 
@@ -26,7 +27,7 @@ pub(crate) struct RunFilter {
 
 impl Scheduler {
     /// The newest runs that match. `next` is set if older ones may match, too.
-    pub(in crate::jobs) fn run_page(&self, filter: &RunFilter) -> Result<RunList, String> {
+    pub(in crate::jobs) fn run_page(&self, filter: &RunFilter) -> Result<RunList, UnknownJob> {
         let job = filter.job.as_deref().map(|job| self.name(job)).transpose()?;
         let graph =
             filter.graph.map(RunId).map(|id| self.state.run(id).map_or(id, |run| run.graph(id)));

@@ -39,7 +39,7 @@ pub(super) async fn run(
         }
     };
     result.detail = masker.mask(&result.detail);
-    result.output_tail = output.finish();
+    (result.output_tail, result.tail_offset) = output.finish();
     result
 }
 

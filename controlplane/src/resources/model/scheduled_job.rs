@@ -15,7 +15,7 @@ use crate::schedule;
 use crate::schedule::{
     Action, ActiveLimits, Alerts, CommandSpec, ConcurrencyPolicy, Delivery, Expression,
     HistoryLimits, HttpSpec, Job, JobName, JobSpec, LaunchPolicy, Limits, MissedRuns, Placement,
-    Retries, Strategy, TriggerRule, Url, Variables, check_variable,
+    Retries, Strategy, TriggerRule, Url, Variables, check_header_value, check_variable,
 };
 
 /// What runs at which times.
@@ -162,10 +162,17 @@ fn parameters(node: &Node, reader: &mut Reader<'_>) -> Variables {
         reader.error(map.at, format!("spec.parameters: expected at most {MAX_PARAMETERS}"));
     }
     let env = node.get("command").and_then(|command| command.get("env"));
+    let (is_http, mut headers) = (node.get("http").is_some(), std::collections::HashSet::new());
     for entry in map.entries() {
-        let name = &entry.key;
-        if let Err(error) = check_variable(name, entry.value.text().unwrap_or_default()) {
+        let (name, value) = (&entry.key, entry.value.text().unwrap_or_default());
+        let as_header = |()| if is_http { check_header_value(name, value) } else { Ok(()) };
+        if let Err(error) = check_variable(name, value).and_then(as_header) {
             reader.error(entry.at, format!("spec.parameters: {error}"));
+        } else if is_http && !headers.insert(name.to_ascii_lowercase()) {
+            reader.error(
+                entry.at,
+                format!("spec.parameters: {name} is the same header as another name"),
+            );
         } else if env.is_some_and(|env| env.get(name).is_some()) {
             reader.error(entry.at, format!("spec.parameters: {name} is in command.env, too"));
         }
