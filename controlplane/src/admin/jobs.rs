@@ -113,6 +113,13 @@ fn page_size(limit: Option<usize>, min: usize) -> Result<usize, Refused> {
     )
 }
 
+fn is_run_state(word: &str) -> bool {
+    let endings = crate::jobs::Ending::ALL.map(|ending| format!("{ending:?}"));
+    let mut states =
+        ["Waiting", "Running", "Ending"].into_iter().chain(endings.iter().map(String::as_str));
+    states.any(|state| state.eq_ignore_ascii_case(word))
+}
+
 fn bad_request(message: String) -> Refused {
     Refused { status: StatusCode::BAD_REQUEST.as_u16(), message }
 }
@@ -151,6 +158,9 @@ async fn runs(State(api): State<Arc<Api>>, Query(query): Query<RunQuery>) -> Res
         }));
     }
     let page = async {
+        if let Some(state) = state.as_ref().filter(|state| !is_run_state(state)) {
+            return Err(bad_request(format!("state: no run can be '{}'", state.escape_debug())));
+        }
         api.jobs
             .run_page(RunFilter { job, run, graph, state, before, limit: page_size(limit, 1)? })
             .await

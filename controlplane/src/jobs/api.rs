@@ -91,7 +91,6 @@ pub enum JobRequest {
         /// The name of the job.
         job: String,
         /// Values for parameters of the job, or of the jobs that depend on it.
-        #[serde(default)]
         parameters: Variables,
     },
     /// Ends all active runs of a job, and the later steps of their graphs.

@@ -138,9 +138,9 @@ pub struct AttemptResult {
     /// The end of the attempt's output.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub output_tail: String,
-    /// The number of bytes of output before `output_tail`.
-    #[serde(default)]
-    pub tail_offset: u64,
+    /// The number of bytes of output before `output_tail`, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tail_offset: Option<u64>,
 }
 
 impl AttemptResult {
@@ -148,7 +148,7 @@ impl AttemptResult {
     #[must_use]
     pub fn new(token: FencingToken, ending: Ending, detail: impl Into<String>) -> Self {
         let (outputs, output_tail) = Default::default();
-        Self { token, ending, detail: detail.into(), outputs, output_tail, tail_offset: 0 }
+        Self { token, ending, detail: detail.into(), outputs, output_tail, tail_offset: None }
     }
 }
 

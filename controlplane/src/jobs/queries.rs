@@ -58,7 +58,10 @@ impl JobQueries {
     }
 
     pub(crate) async fn pools(&self) -> Result<Vec<PoolStatus>, Refused> {
-        self.ask(Question::Pools).await
+        self.ask(Question::Pools).await.map_err(|error| match error.status {
+            501 => Refused::unknown("pools need a newer version of Corelane on all nodes".into()),
+            _ => error,
+        })
     }
 
     pub(crate) async fn workers(&self) -> Result<Vec<WorkerStatus>, Refused> {

@@ -59,7 +59,7 @@ fn a_backfill_of_a_graph_obeys_its_limit_and_can_be_cancelled() {
     assert_eq!(cancelled.len(), 4);
     harness.end("report", Cancelled);
     assert_eq!(harness.end("load", Cancelled), "load", "only the manual run is left");
-    assert_eq!(backfill(&mut harness, "load"), 2, "the days that never started");
+    assert_eq!(backfill(&mut harness, "load"), 4, "all but the day that has succeeded");
 }
 
 /// Whatever ends in which order, no limit is exceeded, no slot stays unused, and all runs end.
@@ -92,5 +92,23 @@ fn limits_hold_in_random_histories() {
                 break;
             }
         }
+    }
+}
+
+#[test]
+fn deleting_a_running_step_frees_the_slot_of_its_graph() {
+    for steps_left in 0..2 {
+        let jobs = [
+            job("g", "maxActiveRuns: 1"),
+            job("kept", "dependsOn: [g]"),
+            job("gone", "dependsOn: [g]"),
+        ];
+        let mut harness = Harness::new(&jobs);
+        harness.run("g");
+        harness.run("g");
+        harness.end("g", Succeeded);
+        assert_eq!(harness.end("kept", Succeeded), "gone");
+        harness.apply(&jobs[..=steps_left]);
+        assert_eq!(harness.end("gone", Cancelled), "g");
     }
 }

@@ -8,8 +8,38 @@ use super::Scheduler;
 use super::missed::is_new;
 use super::requests::UnknownJob;
 use crate::jobs::state::{Cause, Change, RunId};
+use crate::schedule::JobName;
+
+/// The detail of a run that `backfill --cancel` has ended. It is stored, and lets the next backfill repeat the run.
+const BACKFILL_CANCELLED: &str = "its backfill was cancelled";
 
 impl Scheduler {
+    /// Drops the runs in a period that `backfill --cancel` has ended, so that their instants count as missing.
+    pub(super) fn forget_cancelled_backfills(
+        &mut self,
+        job: &JobName,
+        (from, to): (Timestamp, Timestamp),
+    ) {
+        let graph = self.graphs.get(job).cloned();
+        let steps = graph.as_ref().map_or(std::slice::from_ref(job), |graph| &graph.jobs);
+        let first_if_cancelled = |id: RunId| {
+            let run = self.state.run(id).filter(|run| (from..=to).contains(&run.scheduled))?;
+            (run.detail == BACKFILL_CANCELLED).then(|| run.graph(id))
+        };
+        let ended = steps.iter().flat_map(|step| &self.state.runs_of(step).ended).copied();
+        let firsts: BTreeSet<RunId> = ended.filter_map(first_if_cancelled).collect();
+        for first in firsts {
+            if let Some(graph) = &graph {
+                self.forget_graph_run(graph, first);
+                continue;
+            }
+            let runs = self.runs_in_graph(job, first);
+            if runs.iter().all(|id| self.state.runs_of(job).ended.contains(id)) {
+                runs.into_iter().for_each(|id| self.forget(id));
+            }
+        }
+    }
+
     /// Cancels the active runs of a job and the later steps of their graphs. Returns these runs.
     ///
     /// # Errors
@@ -41,7 +71,8 @@ impl Scheduler {
         firsts.into_iter().for_each(|first| self.record(Change::Open(first, false)));
         for (id, first) in &runs {
             if begun.contains(first) {
-                self.stop(*id, "cancelled on request".into(), now);
+                let why = if only_backfills { BACKFILL_CANCELLED } else { "cancelled on request" };
+                self.stop(*id, why.into(), now);
             } else {
                 // Without a trace in the history, the next backfill starts this instant again.
                 self.record(Change::Forget(*id));

@@ -72,6 +72,13 @@ pub(super) fn link(specs: &[Arc<JobSpec>]) -> HashMap<JobName, Arc<Graph>> {
 }
 
 impl Scheduler {
+    /// Continues the open graph runs once more. The step that one waits for may have been deleted.
+    pub(super) fn review_open_graphs(&mut self) {
+        for (first, _) in self.state.runs().filter(|(_, run)| run.open && run.ending().is_some()) {
+            self.graph_progress.ended.entry(first).or_default();
+        }
+    }
+
     /// Continues all graph runs in which a step has ended. Returns the jobs whose history is trimmed only at
     /// the end of their graph's run.
     pub(super) fn follow_graphs(&mut self, now: Timestamp) -> BTreeSet<JobName> {

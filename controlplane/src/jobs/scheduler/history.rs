@@ -99,7 +99,7 @@ impl Scheduler {
     }
 
     /// Drops all steps of a failed run of a graph, and marks its instant as missing.
-    fn forget_graph_run(&mut self, graph: &Graph, first: RunId) {
+    pub(super) fn forget_graph_run(&mut self, graph: &Graph, first: RunId) {
         let steps: Vec<RunId> =
             graph.jobs.iter().flat_map(|job| self.runs_in_graph(job, first)).collect();
         let is_needed = |id: &RunId| {

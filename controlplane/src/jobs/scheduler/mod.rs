@@ -642,6 +642,7 @@ impl Scheduler {
         (self.later, self.queue, self.turns) = Default::default();
         self.recount_slots();
         self.reset_deadlines();
+        self.review_open_graphs();
         let waiting = self.state.runs().filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
         let waiting: Vec<RunId> = waiting.map(|(id, _)| id).collect();
         waiting.into_iter().for_each(|run| self.enqueue(run));

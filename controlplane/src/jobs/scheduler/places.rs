@@ -117,7 +117,7 @@ impl Scheduler {
         let produced = RunResult {
             values: result.outputs,
             output: result.output_tail,
-            omitted: Some(result.tail_offset).filter(|bytes| *bytes > 0),
+            omitted: result.tail_offset,
         };
         self.reported = Some((result.token, produced));
         self.report(result.token, result.ending, result.detail, now);

@@ -117,6 +117,7 @@ impl Scheduler {
         if from > to {
             return Err(format!("expected a range that ends after it begins, not {from} to {to}"));
         }
+        self.forget_cancelled_backfills(&name, (from, to));
         let there = self.state.runs_of(&name).all().filter_map(|run| self.state.run(run));
         let there: HashSet<Timestamp> = there.map(|run| run.scheduled).collect();
         let done = self.state.job(&name).map(|job| job.done).unwrap_or_default();

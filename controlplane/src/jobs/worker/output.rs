@@ -53,13 +53,16 @@ impl Output {
     }
 
     /// Completes the file, and returns the end of the output and the number of bytes before it.
-    pub(super) fn finish(mut self) -> (String, u64) {
+    pub(super) fn finish(mut self) -> (String, Option<u64>) {
         let rest = self.masker.finish();
         self.append(&rest);
         let is_continuation = |byte: &u8| byte & 0xc0 == 0x80;
         let tail: Vec<u8> = self.tail.drain(..).skip_while(is_continuation).collect();
         let total = self.written + (self.left_out + self.end.len()) as u64;
-        (String::from_utf8_lossy(&tail).into_owned(), total.saturating_sub(tail.len() as u64))
+        (
+            String::from_utf8_lossy(&tail).into_owned(),
+            total.checked_sub(tail.len() as u64).filter(|bytes| *bytes > 0),
+        )
     }
 
     /// A full disk is like a lower limit, and the attempt continues.
