@@ -29,7 +29,7 @@ impl Scheduler {
                 let Some(first) = self
                     .state
                     .run(id)
-                    .filter(|run| !self.is_needed(id, run))
+                    .filter(|run| !self.is_needed(id, run) && !self.holds_parameters(id, run))
                     .map(|run| run.graph(id))
                 else {
                     continue;
@@ -99,7 +99,7 @@ impl Scheduler {
     }
 
     /// Drops all steps of a failed run of a graph, and marks its instant as missing.
-    fn forget_graph_run(&mut self, graph: &Graph, first: RunId) {
+    pub(super) fn forget_graph_run(&mut self, graph: &Graph, first: RunId) {
         let steps: Vec<RunId> =
             graph.jobs.iter().flat_map(|job| self.runs_in_graph(job, first)).collect();
         let is_needed = |id: &RunId| {
