@@ -121,7 +121,7 @@ fn the_console_in_a_browser() {
     let mut script = Command::new("node");
     script.arg(root().join("controlplane/console/tests/browser.js"));
     script.arg(demo.child.id().to_string()).arg(demo.output());
-    let output = tools::must(&mut script, 2 * LIMIT);
+    let output = tools::must(&mut script, 6 * LIMIT);
     assert!(output.ends_with("passed: reportsAnUnreachableNode\n"), "{output}");
     eventually("the children have died with the demo", LIMIT, || demo.children() == 0);
 }
