@@ -284,7 +284,7 @@ impl Url {
         let authority = uri.authority().ok_or_else(expected)?;
         if authority.as_str().contains('@') {
             return Err(
-                "credentials in a URL are not sent; use headers: {Authorization: ...}".into()
+                "credentials in a URL are not sent; an HTTP job takes headers: {Authorization: ...}".into()
             );
         }
         let (host, port) = (authority.host(), authority.port_u16());
