@@ -411,8 +411,8 @@ mod tests {
 
     #[test]
     fn formats() {
-        let long = "a".repeat(64);
-        check(&NAME, &["a", "a-1.b"], &["", "A", "-a", "a-", "a..b", "a_b", "ä", &long]);
+        let (longest, long) = ("a".repeat(253), "a".repeat(254));
+        check(&NAME, &["a", "a-1.b", &longest], &["", "A", "-a", "a-", "a..b", "a_b", "ä", &long]);
         check(
             &HOSTNAME,
             &["a.com", "*.a.com", "localhost"],
