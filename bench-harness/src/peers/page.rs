@@ -82,7 +82,8 @@ mod tests {
         let (_, part, _) = around(page);
         for section in part.split(SECTION).skip(1) {
             let (title, content) = section.split_once('\n').unwrap();
-            assert!(BENCHMARKS.iter().any(|benchmark| benchmark.title == title), "{title}");
+            let is_known = BENCHMARKS.iter().any(|benchmark| benchmark.title == title);
+            assert!(is_known || title == COMMANDS_TITLE, "{title}");
             assert_eq!(put(page, title, content), page);
         }
     }
