@@ -318,13 +318,14 @@ fn no_file_is_left(driver: &str) {
     drop(askers);
     assert_eq!(support::http::get(node.admin, "/healthz").0, 200, "the admin port goes on");
     // As many at a time as there is room for with a server's connection each, which then are idle.
-    let mut clients: Vec<HttpClient> = (0..52).map(|_| HttpClient::connect(node.http[0])).collect();
+    let pairs = (126 - files) / 2;
+    let mut clients: Vec<_> = (0..pairs).map(|_| HttpClient::connect(node.http[0])).collect();
     for web in &mut clients {
         web.send("GET /slow/1000/10 HTTP/1.1\r\nHost: a\r\n\r\n");
     }
     assert!(clients.iter_mut().all(|web| web.answer().status == 200));
     let idle = counter(&node, "corelane_http_idle_upstreams", &[]);
-    assert!(idle > 40, "{idle} connections to the server are idle");
+    assert!(idle as usize > pairs * 3 / 4, "{idle} of {pairs} backend connections are idle");
     let mut more: Vec<_> = (0..12).map(|_| node.client()).collect();
     for client in &mut more {
         assert_eq!(client.call("PING").text(), "PONG");
