@@ -128,6 +128,7 @@ impl CommandAttempt<'_> {
     ) -> Result<(Ending, String), StartError> {
         let (reader, writer) = io::pipe()?;
         let pipe = Receiver::from_owned_fd(reader.into())?;
+        let registration = self.context.reaper.register(self.tree(), engine);
         let child = command.process_group(0).stderr(writer.try_clone()?).stdout(writer).spawn();
         drop(command); // closes this process's writing ends of the pipe
         let mut child = child.map_err(|source| {
@@ -136,7 +137,7 @@ impl CommandAttempt<'_> {
             StartError::Spawn { program, source }
         })?;
         let group = Pid::from_child(&child);
-        let _registration = self.context.reaper.register(self.tree(), group, engine);
+        registration.announce(Some(group));
         let mut kill = KillOnAbort(Some(group));
         let result = attend(&mut child, pipe, self.assignment, self.context, stopped, output).await;
         kill.0 = None;

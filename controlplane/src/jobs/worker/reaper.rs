@@ -2,7 +2,7 @@
 //! them when the pipe closes. Without it they would outlive their timeout, and run beside their next attempt.
 //!
 //! ```text
-//! TREE GROUP [ENGINE]   a command has started: its mark, its process group, and its container engine
+//! TREE GROUP [ENGINE]   a command starts: its mark, its process group (0 until known), and its container engine
 //! TREE                  it has ended
 //! ```
 
@@ -39,22 +39,28 @@ struct Helper(Child);
 pub(super) struct Registration<'a> {
     reaper: &'a Reaper,
     tree: String,
+    /// The end of the command's line: empty, or a space and the container engine.
+    engine: String,
 }
 
 impl Reaper {
     /// Has the processes of a command killed if the node dies before the registration is dropped.
-    pub(super) fn register(
-        &self,
-        tree: String,
-        group: Pid,
-        engine: Option<&Path>,
-    ) -> Registration<'_> {
+    /// Call this before the command starts: the node may die right after that.
+    pub(super) fn register(&self, tree: String, engine: Option<&Path>) -> Registration<'_> {
         let engine = engine.map(|engine| format!(" {}", engine.display())).unwrap_or_default();
-        let line = format!("{tree} {}{engine}\n", group.as_raw_nonzero());
-        let mut registry = lock(&self.0);
-        registry.running.insert(tree.clone(), line.clone());
+        let registration = Registration { reaper: self, tree, engine };
+        registration.announce(None);
+        registration
+    }
+}
+
+impl Registration<'_> {
+    /// Tells the helper the command's process group. Without one, the helper finds it by its mark.
+    pub(super) fn announce(&self, group: Option<Pid>) {
+        let line = format!("{} {}{}\n", self.tree, Pid::as_raw(group), self.engine);
+        let mut registry = lock(&self.reaper.0);
+        registry.running.insert(self.tree.clone(), line.clone());
         registry.send(&line);
-        Registration { reaper: self, tree }
     }
 }
 
