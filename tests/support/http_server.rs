@@ -136,7 +136,7 @@ fn accept(listener: &TcpListener, seen: &Arc<Seen>, answerer: Answerer) {
     for number in 0.. {
         let Ok((stream, _)) = listener.accept() else { return };
         if seen.stopping.load(Ordering::SeqCst) {
-            return;
+            return crate::peer::stop_listening(listener);
         }
         seen.accepted.fetch_add(1, Ordering::SeqCst);
         seen.open.fetch_add(1, Ordering::SeqCst);

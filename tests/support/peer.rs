@@ -1,6 +1,6 @@
 //! Real servers to record from and compare with.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -101,6 +101,12 @@ pub fn free_address() -> SocketAddr {
     let ports = std::iter::repeat_with(|| first + NEXT.fetch_add(1, Ordering::Relaxed));
     let mut addresses = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     addresses.find(can_bind).expect("there are more")
+}
+
+/// Refuses connections from now on. Dropping is not enough while a child that another thread is
+/// starting holds a copy of the listener.
+pub fn stop_listening(listener: &TcpListener) {
+    let _ = net::shutdown(listener, net::Shutdown::Read);
 }
 
 /// Probes an address without listening on it. While another test thread starts a program, the child

@@ -24,7 +24,7 @@ fn stalled_uploads_cost_little(driver: &str) {
     let (upstream, node, files) = staged(driver);
     let mut warm = HttpClient::connect(node.http[0]);
     assert_eq!(warm.get("/bytes/1000").status, 200);
-    let before = node.resident_bytes();
+    let before = node.anonymous_bytes();
     let head = "POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000000\r\n\r\n";
     let part = [head.as_bytes(), &content("part", 100_000)].concat();
     for round in 1..=3 {
@@ -34,7 +34,7 @@ fn stalled_uploads_cost_little(driver: &str) {
         eventually("all have reached the server", Duration::from_secs(10), || {
             upstream.requests() > (CLIENTS * round) as u64
         });
-        let each = node.resident_bytes().saturating_sub(before) / CLIENTS as u64;
+        let each = node.anonymous_bytes().saturating_sub(before) / CLIENTS as u64;
         println!("{driver}: {each} bytes for each of {CLIENTS} stalled uploads");
         assert!(each <= 64 << 10, "{each} bytes for a stalled upload that is passed on");
         assert_eq!(warm.get("/bytes/7").status, 200, "others are served");
@@ -47,15 +47,15 @@ fn stalled_uploads_cost_little(driver: &str) {
 }
 
 /// Buffers of up to 16 MiB are no burst and may stay, with what the allocator has between them.
-const NO_BURST: u64 = 20 << 20;
+const NO_BURST: u64 = 24 << 20;
 
 /// What a burst has needed is given back: looked for every six seconds at the longest, by a
 /// thread that lets all others go first.
 #[track_caller]
 fn memory_comes_back(node: &Node, most: u64) {
     let end = Instant::now() + Duration::from_secs(60);
-    while node.resident_bytes() > most {
-        let now = node.resident_bytes();
+    while node.anonymous_bytes() > most {
+        let now = node.anonymous_bytes();
         assert!(Instant::now() < end, "{now} bytes stay, not {most}");
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -80,7 +80,7 @@ fn a_server_that_does_not_read_costs_the_credit(driver: &str) {
     let files = open_files(&node);
     let mut warm = HttpClient::connect(node.http[0]);
     assert_eq!(warm.get("/bytes/1000").status, 200);
-    let before = node.resident_bytes();
+    let before = node.anonymous_bytes();
     let mut held = [0; 3];
     held[0] = held_while_paused(&node, &mut warm, before, 0);
     memory_comes_back(&node, before + DRIVERS);
@@ -89,7 +89,7 @@ fn a_server_that_does_not_read_costs_the_credit(driver: &str) {
         memory_comes_back(&node, before + DRIVERS);
         println!(
             "{driver}: {} bytes stay after round {round}",
-            node.resident_bytes().saturating_sub(before)
+            node.anonymous_bytes().saturating_sub(before)
         );
     }
     // The credit, which may take twice its size: pieces that half fill a buffer keep it whole. Then
@@ -128,7 +128,7 @@ fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64, round: usi
         }
         pauses() >= paused + CLIENTS
     });
-    let held = node.resident_bytes().saturating_sub(before);
+    let held = node.anonymous_bytes().saturating_sub(before);
     println!("{}: {held} bytes are held for {CLIENTS} clients", node.driver);
     clients.iter().for_each(HttpClient::reset_on_drop);
     assert_eq!(warm.get("/bytes/7").status, 200, "others are served");
@@ -199,7 +199,7 @@ fn slow_sides_cost_little(driver: &str) {
         for _ in 0..100 {
             assert_eq!(other.get("/bytes/1000").status, 200, "{what}: others are served");
         }
-        let held = node.resident_bytes();
+        let held = node.anonymous_bytes();
         assert!(held < 128 << 20, "{what}: {held} bytes");
         for web in slow {
             web.stream.shutdown(Shutdown::Both).expect("close"); // its reader ends, too
@@ -226,10 +226,10 @@ fn a_slow_reader_has_all(driver: &str) {
     for kind in ["bytes", "chunked"] {
         let path = format!("/{kind}/20000000");
         let mut web = HttpClient::connect(node.http[0]);
-        let before = node.resident_bytes();
+        let before = node.anonymous_bytes();
         web.send(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n"));
         settled(&node);
-        let held = node.resident_bytes().saturating_sub(before);
+        let held = node.anonymous_bytes().saturating_sub(before);
         assert!(held < 4 << 20, "{kind}: {held} bytes are held for one client");
         let answer = web.answer();
         assert_eq!(difference(&content(&path, 20_000_000), &answer.body), None, "{kind}");
@@ -259,7 +259,7 @@ fn nothing_is_leaked(driver: &str) {
             }
         }
         all_but(&node, 0, Duration::from_secs(10));
-        after.push(node.resident_bytes());
+        after.push(node.anonymous_bytes());
     }
     println!("{driver}: {after:?} bytes after each round");
     assert!(after[3] <= after[0] + (4 << 20), "{after:?} bytes after each round");

@@ -187,7 +187,7 @@ impl Transport for Sockets {
     fn calls(&mut self, server: char, calls: Calls) {
         let found = self.servers.iter_mut().find(|(name, ..)| *name == server);
         let (_, at, place) = found.expect("a server of the case");
-        *place = None;
+        place.take().iter().for_each(crate::peer::stop_listening);
         match calls {
             Calls::Taken => *place = Some(listener(at)),
             Calls::Refused => {}
