@@ -47,7 +47,7 @@ fn stalled_uploads_cost_little(driver: &str) {
 }
 
 /// Buffers of up to 16 MiB are no burst and may stay, with what the allocator has between them.
-const NO_BURST: u64 = 24 << 20;
+const NO_BURST: u64 = 20 << 20;
 
 /// What a burst has needed is given back: looked for every six seconds at the longest, by a
 /// thread that lets all others go first.
