@@ -1,0 +1,151 @@
+//! The records of the job log. Their serialized form is a stored format (docs/storage-format.md).
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::run::{Cause, Destination, Ending, FencingToken, Part, Run, RunId, WorkerId};
+use super::{DroppedRun, JobRecord, instant};
+use crate::jobs::notifications::NotificationChange;
+use crate::jobs::run_result::RunResult;
+use crate::jobs::submissions::Submission;
+use crate::schedule::{JobName, Variables};
+
+/// A stored transition of the state.
+/// An update of a job or run that does not exist has no effect.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Change {
+    /// Adds a job, or records that its schedule has changed.
+    Schedule {
+        /// The job.
+        job: JobName,
+        /// Only instants after this time are due.
+        #[serde(with = "instant")]
+        since: Timestamp,
+        /// See [`JobRecord::expression`].
+        expression: u32,
+    },
+    /// Removes a job and its runs.
+    Remove(JobName),
+    /// Pauses the schedule of a job.
+    Pause(JobName),
+    /// Resumes the schedule of a job.
+    Resume(JobName),
+    /// Skips the due runs of a job up to an instant.
+    Drop(JobName, DroppedRun),
+    /// Creates a waiting run.
+    Create {
+        /// The run's ID, higher than all earlier ones.
+        run: RunId,
+        /// The job.
+        job: JobName,
+        /// See [`Run::scheduled`].
+        #[serde(with = "instant")]
+        scheduled: Timestamp,
+        /// See [`Run::cause`].
+        cause: Cause,
+        /// See [`Run::open`].
+        open: bool,
+        /// See [`Run::part`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        part: Option<Part>,
+        /// See [`Run::after`]. For [`Cause::Schedule`] the state derives the value.
+        #[serde(default, skip_serializing_if = "Option::is_none", with = "instant::optional")]
+        after: Option<Timestamp>,
+    },
+    /// Records the intent to start an attempt. The attempt may start only after this change is committed.
+    Launch {
+        /// The run.
+        run: RunId,
+        /// The attempt's token, higher than all earlier ones.
+        token: FencingToken,
+        /// The start time.
+        #[serde(with = "instant")]
+        at: Timestamp,
+        /// The worker that gets the attempt.
+        #[serde(default)]
+        to: Destination,
+    },
+    /// Makes a run wait for another attempt.
+    Retry {
+        /// The run.
+        run: RunId,
+        /// The earliest start of the next attempt.
+        #[serde(with = "instant")]
+        at: Timestamp,
+        /// The new value of [`Run::failures`].
+        failures: u32,
+        /// The reason for the retry.
+        detail: String,
+    },
+    /// Marks a run as cancelled, with the reason. `End` follows when its attempt has stopped.
+    Cancel(RunId, String),
+    /// Ends a run.
+    End {
+        /// The run.
+        run: RunId,
+        /// How the run ended.
+        ending: Ending,
+        /// The end time.
+        #[serde(with = "instant")]
+        at: Timestamp,
+        /// See [`Run::detail`].
+        detail: String,
+        /// See [`Run::result`]. Earlier releases ignore it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        result: Option<Box<RunResult>>,
+    },
+    /// Sets [`Run::parameters`]. Needs feature level 1.
+    Parameters(RunId, Variables),
+    /// Changes the notifications. Needs feature level 1.
+    Notification(NotificationChange),
+    /// Remembers an idempotency key. Needs feature level 1.
+    Submission(Submission),
+    /// Sets [`Run::open`].
+    Open(RunId, bool),
+    /// Removes a run from the history.
+    Forget(RunId),
+    /// Sets the revision of the configuration that the jobs come from.
+    Documents(u64),
+    /// Closes a worker for new attempts (true), or opens it again (false).
+    Drain(WorkerId, bool),
+    /// Closes a worker like `Drain`, but its attempts were left to finish. Needs feature level 1.
+    Cordon(WorkerId),
+    /// Sets the highest run ID and token so far. A snapshot begins with this change.
+    Counters(RunId, FencingToken),
+    /// Stores the whole record of a job, as in a snapshot.
+    Job(JobName, JobRecord),
+    /// Stores a whole run, as in a snapshot.
+    Run(RunId, Run),
+}
+
+impl Change {
+    /// The run that the change affects.
+    pub(in crate::jobs) fn run(&self) -> Option<RunId> {
+        match self {
+            Self::Create { run, .. }
+            | Self::Launch { run, .. }
+            | Self::Retry { run, .. }
+            | Self::End { run, .. }
+            | Self::Cancel(run, _)
+            | Self::Open(run, _)
+            | Self::Parameters(run, _)
+            | Self::Forget(run)
+            | Self::Run(run, _) => Some(*run),
+            _ => None,
+        }
+    }
+
+    /// The job that the change creates or updates, if the change names one.
+    pub(super) fn job(&self) -> Option<&JobName> {
+        match self {
+            Self::Schedule { job, .. }
+            | Self::Create { job, .. }
+            | Self::Pause(job)
+            | Self::Resume(job)
+            | Self::Drop(job, _)
+            | Self::Job(job, _) => Some(job),
+            _ => None,
+        }
+    }
+}
