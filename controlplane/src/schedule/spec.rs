@@ -302,7 +302,9 @@ impl Url {
             Err(_) if is_secured || direct => Target::Name(host.to_owned(), usual),
             Err(_) => Target::OwnPort(port),
         };
-        let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+        // Unlike `path_and_query`, `path` turns an empty path before a query into `/` (RFC 9112 section 3.2.1).
+        let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let path = format!("{}{query}", uri.path());
         Ok(Self { target, is_secured, authority: authority.to_string(), path })
     }
 
@@ -327,6 +329,7 @@ mod tests {
         let name = |text: &str, port| Target::Name(text.into(), port);
         for (url, expect) in [
             ("http://10.0.0.7", Some((address("10.0.0.7:80"), "/"))),
+            ("http://10.0.0.7:81?token=1", Some((address("10.0.0.7:81"), "/?token=1"))),
             ("http://[::1]:81/a?b=c#d", Some((address("[::1]:81"), "/a?b=c"))),
             ("http://localhost:9/x", Some((address("127.0.0.1:9"), "/x"))),
             ("http://shop.example.com/x", Some((Target::OwnPort(None), "/x"))),
