@@ -1,6 +1,6 @@
 //! Which notifications the scheduler creates.
 
-use controlplane::jobs::Ending::{Failed, Succeeded};
+use controlplane::jobs::Ending::{self, Failed, Succeeded};
 use controlplane::schedule::WebhookUrl;
 
 use super::harness::{Harness, document, job};
@@ -80,6 +80,64 @@ fn a_slow_graph_is_overdue_once_and_recovers_with_its_last_step() {
     assert_eq!(deliver(&mut harness), ["http://all/ Recovered first: all steps have ended|"]);
 }
 
+/// Runs the job `a` and its steps for so many seconds. Returns the events, without a change of the leader.
+fn events_of_run(harness: &mut Harness, seconds: i64, ending: Ending) -> String {
+    harness.run("a");
+    harness.after(seconds);
+    let mut running = harness.end("a", ending);
+    while !running.is_empty() {
+        running = harness.end(&running, Succeeded);
+    }
+    let pending = harness.scheduler.state().notifications().pending().clone();
+    pending.keys().for_each(|id| harness.scheduler.finish_notification(*id));
+    pending.values().map(|it| format!("{:?}", it.incident.event)).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn a_job_that_is_always_slow_stays_overdue() {
+    for steps in [String::new(), job("step", "dependsOn: [a]")] {
+        let documents = [defaults(), job("a", "overdueAfter: 10m"), steps];
+        let mut harness = Harness::new(&documents);
+        let history = [
+            (600, Succeeded, "Overdue Recovered"),
+            (599, Succeeded, ""),
+            (600, Succeeded, "Overdue Recovered"),
+            (600, Succeeded, "Overdue"),
+            (600, Succeeded, ""),
+            (600, Failed, "Failed"),
+            (600, Succeeded, "Recovered"),
+            (600, Succeeded, ""),
+            (599, Succeeded, "Recovered"),
+            (600, Succeeded, "Overdue Recovered"),
+        ];
+        for (index, (seconds, ending, expected)) in history.into_iter().enumerate() {
+            assert_eq!(events_of_run(&mut harness, seconds, ending), expected, "run {index}");
+            // An unrelated change of the documents must not restart the alternation.
+            let pool = document("JobPool", "db", &format!("slots: {}", index + 1));
+            harness.apply(&[documents.concat(), pool]);
+        }
+    }
+}
+
+#[test]
+fn a_job_that_always_starts_late_stays_overdue() {
+    let mut harness = Harness::new(&[
+        defaults(),
+        document("JobPool", "db", "slots: 1"),
+        job("a", "pool: db"),
+        job("other", "pool: db"),
+    ]);
+    for (delay, total) in [(60, 2), (60, 3), (60, 3), (59, 4)] {
+        harness.run("other");
+        harness.run("a");
+        harness.after(delay);
+        harness.end("other", Succeeded);
+        harness.after(600);
+        harness.end("a", Succeeded);
+        assert_eq!(harness.scheduler.state().notifications().pending().len(), total);
+    }
+}
+
 #[test]
 fn a_run_that_cannot_start_is_overdue_after_a_minute() {
     for (fields, commands, cause) in [
@@ -131,4 +189,21 @@ fn a_recovery_without_a_detail_has_a_cause() {
         harness.scheduler.report(token, ending, String::new(), harness.now);
     }
     assert_eq!(deliver(&mut harness)[1], "http://all/ Recovered a: Succeeded|");
+}
+
+#[test]
+fn equal_secret_names_in_two_namespaces_have_separate_backlogs() {
+    let notify = "notify: [{urlFrom: {secretKeyRef: {name: chat, key: url}}}]";
+    let noisy = job("noisy", &format!("withItems: [{}], {notify}", vec!["x"; 1_001].join(", ")));
+    let mut harness = Harness::new(&[noisy, job("other, namespace: shop", notify)]);
+    harness.offer.commands = 2_000;
+    harness.fail_over();
+    harness.run("noisy");
+    harness.run("shop/other");
+    for launch in std::mem::take(&mut harness.running) {
+        harness.scheduler.report(launch.token, Failed, String::new(), harness.now);
+    }
+    let pending = harness.scheduler.state().notifications().pending();
+    let last = pending.values().next_back().expect("notifications");
+    assert_eq!((pending.len(), &*last.incident.job), (1_001, "shop/other"));
 }

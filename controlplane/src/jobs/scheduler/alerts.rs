@@ -30,26 +30,36 @@ impl Scheduler {
     pub(super) fn alert_ending(&mut self, id: RunId, output: &str, now: Timestamp) {
         let Some(run) = self.state.run(id) else { return };
         let alert = self.state.notifications().alert(&run.job);
-        // An overdue graph recovers with its last step.
-        let overdue = alert.overdue && self.state.run(run.batch(id)).is_some_and(|it| it.open);
         let (event, next) = match run.ending() {
             Some(ending) if ending.is_failure() => {
                 (JobEvent::Failed, Alert { failed: true, ..alert })
             }
             Some(Ending::Succeeded)
-                if (alert.failed || alert.overdue && !overdue)
+                if (alert != Alert::default() || self.has_recovered_late(&run.job))
                     && self.has_batch_succeeded(id, run) =>
             {
-                (JobEvent::Recovered, Alert { failed: false, overdue })
+                // An overdue graph recovers with its last step.
+                let is_open = self.state.run(run.batch(id)).is_some_and(|it| it.open);
+                let overdue =
+                    if is_open { alert.overdue } else { self.is_overdue_after_success(id, now) };
+                let next = Alert { failed: false, overdue };
+                if next == alert {
+                    return;
+                }
+                (JobEvent::Recovered, next)
             }
             _ => return,
         };
+        let Some(run) = self.state.run(id) else { return };
         let incident = Incident { output: output.into(), ..incident(event, id, run) };
         self.raise(incident, next, now);
     }
 
     /// Ends the alert of an overdue graph whose run has just ended without a failure.
     pub(super) fn alert_graph_success(&mut self, first: RunId, now: Timestamp) {
+        if self.is_overdue_after_success(first, now) {
+            return;
+        }
         let Some(run) = self.state.run(first) else { return };
         if self.state.notifications().alert(&run.job).overdue {
             let cause = "all steps have ended".into();
@@ -58,7 +68,7 @@ impl Scheduler {
         }
     }
 
-    /// Reports an overdue run, unless the job has been overdue since its last success.
+    /// Reports an overdue run, unless the job is overdue already.
     pub(super) fn alert_overdue(
         &mut self,
         job: JobName,

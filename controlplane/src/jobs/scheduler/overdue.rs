@@ -2,13 +2,13 @@
 //!
 //! The deadlines are not stored. A new scheduler derives them from the active runs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
 
 use super::Scheduler;
 use super::timetable::Cursor;
-use crate::jobs::state::{Cause, DroppedRun, Phase, RunId};
+use crate::jobs::state::{Cause, DroppedRun, Phase, Run, RunId};
 use crate::schedule::{Dropped, JobEvent, JobName, JobSpec};
 
 /// Without `overdueAfter`, a run is overdue if it has not started after this time.
@@ -32,6 +32,8 @@ pub(super) struct Deadlines {
     live: usize,
     /// How far each timetable was scanned while no worker could run its jobs.
     scanned: [Cursor; 2],
+    /// Jobs that have recovered with a late run, and have had no punctual success since.
+    recovered_late: HashSet<JobName>,
 }
 
 fn deadline(spec: &JobSpec, scheduled: Timestamp) -> Timestamp {
@@ -64,10 +66,43 @@ impl Scheduler {
                     && !matches!(run.cause, Cause::After(_))
             }
         };
-        let is_backfill =
-            self.state.run(run.graph(id)).is_some_and(|it| it.cause == Cause::Backfill);
-        (can_miss && !is_backfill && self.wants_overdue(&run.job, Some(id)))
+        (can_miss && !self.is_of_backfill(id, run) && self.wants_overdue(&run.job, Some(id)))
             .then(|| deadline(spec, run.scheduled))
+    }
+
+    fn is_of_backfill(&self, id: RunId, run: &Run) -> bool {
+        self.state.run(run.graph(id)).is_some_and(|it| it.cause == Cause::Backfill)
+    }
+
+    /// Whether a run that ends at `now` has missed its deadline.
+    fn was_late(&self, id: RunId, run: &Run, now: Timestamp) -> bool {
+        let Some(known) = self.known(&run.job) else { return false };
+        let reached = match known.spec.alerts.overdue_after {
+            Some(_) => Some(now),
+            None if matches!(run.cause, Cause::After(_)) => None,
+            None => run.tries.map(|tries| tries.first),
+        };
+        reached.is_some_and(|at| at >= deadline(&known.spec, run.scheduled))
+            && !self.is_of_backfill(id, run)
+    }
+
+    /// Whether a job has recovered with a late run, and has had no punctual success since.
+    pub(super) fn has_recovered_late(&self, job: &JobName) -> bool {
+        self.deadlines.recovered_late.contains(job)
+    }
+
+    /// Records a successful run, and returns whether its job is still overdue.
+    ///
+    /// A late run ends the alert only once between two punctual runs. Otherwise a job that is always slow
+    /// would alternate between `Overdue` and `Recovered`.
+    pub(super) fn is_overdue_after_success(&mut self, id: RunId, now: Timestamp) -> bool {
+        let Some(run) = self.state.run(id) else { return false };
+        if !self.was_late(id, run, now) {
+            self.deadlines.recovered_late.remove(&run.job);
+            return false;
+        }
+        self.state.notifications().alert(&run.job).overdue
+            && !self.deadlines.recovered_late.insert(run.job.clone())
     }
 
     /// Sets the deadline of a job that is due, but whose run cannot be created yet.
@@ -98,7 +133,9 @@ impl Scheduler {
 
     /// Derives the deadlines anew, after a takeover or a change of the documents.
     pub(super) fn reset_deadlines(&mut self) {
-        self.deadlines = Deadlines::default();
+        let mut recovered_late = std::mem::take(&mut self.deadlines.recovered_late);
+        recovered_late.retain(|job| self.jobs.contains(job));
+        self.deadlines = Deadlines { recovered_late, ..Deadlines::default() };
         let active = self.state.runs().filter(|(_, run)| run.ending().is_none() || run.open);
         let active: Vec<RunId> = active.map(|(id, _)| id).collect();
         active.into_iter().for_each(|id| self.watch_deadline(id));
