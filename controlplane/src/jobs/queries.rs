@@ -169,12 +169,8 @@ impl JobQueries {
         };
         let is_last = (bytes.len() as u64) < OUTPUT_PART;
         let is_whole = is_last && is_over;
-        // A letter may have been cut in two.
-        if let Err(error) = std::str::from_utf8(&bytes)
-            && error.error_len().is_none()
-            && !is_whole
-        {
-            bytes.truncate(error.valid_up_to());
+        if !is_whole {
+            bytes.truncate(complete_length(&bytes));
         }
         let (next, text) = (from + bytes.len() as u64, String::from_utf8_lossy(&bytes));
         let left_out = match worker::note_place(next).filter(|_| is_whole) {
@@ -202,9 +198,33 @@ impl JobQueries {
     }
 }
 
+/// The length of output without an incomplete UTF-8 character at its end, which the next part reads again.
+/// Invalid bytes before the end count as complete.
+fn complete_length(bytes: &[u8]) -> usize {
+    let rest = bytes.utf8_chunks().last().map_or(&[][..], |chunk| chunk.invalid());
+    let is_incomplete = std::str::from_utf8(rest).is_err_and(|error| error.error_len().is_none());
+    bytes.len() - if is_incomplete { rest.len() } else { 0 }
+}
+
 /// A text between a name and all names before it: none has a letter after `z`.
 fn just_before(name: &str) -> String {
     let mut letters = name.chars();
     let last = letters.next_back().and_then(|last| char::from_u32(u32::from(last).wrapping_sub(1)));
     letters.chain(last).chain(['~']).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn characters_survive_any_split_of_the_output() {
+        let output = ["ä€".as_bytes(), b"\xff caf\xe9 ", "ö€😀".as_bytes(), b"\x80"].concat();
+        for written in 0..=output.len() {
+            let (first, second) = output.split_at(complete_length(&output[..written]));
+            let text = String::from_utf8_lossy(first) + String::from_utf8_lossy(second);
+            assert_eq!(text, String::from_utf8_lossy(&output), "after {written} bytes");
+        }
+        assert_eq!(complete_length(&output), output.len(), "invalid bytes are not held back");
+    }
 }

@@ -186,4 +186,29 @@ mod tests {
         output.write(&vec![b'x'; END]);
         assert_eq!((output.limit, output.written, output.left_out), (0, 0, 5));
     }
+
+    #[test]
+    fn a_secret_in_two_writes_never_reaches_the_file_or_the_tail() {
+        let path = std::env::temp_dir().join(format!("corelane-masked-{}", std::process::id()));
+        let (written, expected) = ("key pä€sword ok", "key *** ok");
+        for split in 0..written.len() {
+            let masker = Masker::new(["pä€sword"].into_iter());
+            let mut output = Output::create(&path, LIMIT as u64, masker).unwrap();
+            output.write(&written.as_bytes()[..split]);
+            assert!(expected.as_bytes().starts_with(&std::fs::read(&path).unwrap()), "{split}");
+            output.write(&written.as_bytes()[split..]);
+            assert_eq!(output.finish(), (expected.into(), None));
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), expected);
+        }
+        std::fs::remove_file(path).unwrap();
+    }
+
+    #[test]
+    fn the_tail_begins_with_a_whole_character_and_counts_what_precedes_it() {
+        let mut output = Output::create(Path::new("/dev/null"), 10, Masker::default()).unwrap();
+        let end = "x".repeat(MAX_TAIL_BYTES - 1);
+        output.write(&vec![b'a'; 2 * END]);
+        output.write(format!("€{end}").as_bytes());
+        assert_eq!(output.finish(), (end, Some(2 * END as u64 + 3)));
+    }
 }
