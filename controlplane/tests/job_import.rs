@@ -273,6 +273,22 @@ fn what_a_cron_job_loses_is_told() {
 }
 
 #[test]
+fn settings_of_a_container_that_change_their_meaning_are_noted() {
+    for (field, expected) in [
+        ("imagePullPolicy: Always", "left out: imagePullPolicy"),
+        ("securityContext: {runAsGroup: 7}", "left out: runAsGroup"),
+        (
+            "env: [{name: P, valueFrom: {secretKeyRef: {name: db, key: p, optional: true}}}]",
+            "Secret db is not optional",
+        ),
+    ] {
+        let text = CRON_JOB.replace("command: [a]", &format!("image: a, {field}"));
+        let notes = import(&text, &ImportOptions::default()).notes;
+        assert!(notes.iter().any(|note| note.contains(expected)), "{notes:?}");
+    }
+}
+
+#[test]
 fn a_cron_job_keeps_its_image_and_secrets() {
     let container = "image: 'report:1', args: [--all], \
         env: [{name: P, valueFrom: {secretKeyRef: {name: db, key: password}}}]";

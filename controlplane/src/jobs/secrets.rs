@@ -118,10 +118,12 @@ mod tests {
     use crate::load_text;
 
     fn resolve(action: &str) -> Result<SecretValues, String> {
+        let large = "x".repeat(MAX_BYTES / 4);
         let text = format!(
             "apiVersion: v1\nkind: Secret\nmetadata: {{name: db}}\n\
              stringData: {{USER: shop, TOKEN: \"Bearer abcd\\n\", PEM: \"a\\nb\"}}\n---\n\
              apiVersion: v1\nkind: Secret\nmetadata: {{name: raw}}\ndata: {{KEY: /wA=}}\n---\n\
+             apiVersion: v1\nkind: Secret\nmetadata: {{name: large}}\nstringData: {{A: {large}}}\n---\n\
              apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: a}}\nspec: {{{action}}}\n"
         );
         let jobs = load_text("a.yaml", &text, 1).expect("documents").jobs;
@@ -145,5 +147,22 @@ mod tests {
         };
         assert_eq!(header("TOKEN").unwrap().masked().collect::<Vec<_>>(), ["Bearer abcd", "abcd"]);
         assert_eq!(header("PEM").unwrap_err(), "key 'PEM' of Secret db cannot be sent as a header");
+    }
+
+    #[test]
+    fn credentials_in_variables_are_masked_without_their_scheme() {
+        let env = [("A", "bearer abcd"), ("B", "two words")].map(|(a, b)| (a.into(), b.into()));
+        let values = SecretValues { env: env.into(), headers: Vec::new() };
+        assert_eq!(values.masked().collect::<Vec<_>>(), ["bearer abcd", "two words", "abcd"]);
+    }
+
+    #[test]
+    fn the_values_of_one_attempt_are_limited() {
+        let resolve_copies = |copies: usize| {
+            let sources = vec!["{secretRef: {name: large}}"; copies].join(", ");
+            resolve(&format!("command: {{argv: [a], envFrom: [{sources}]}}")).map(drop)
+        };
+        assert_eq!(resolve_copies(3), Ok(()));
+        assert_eq!(resolve_copies(4), Err(ResolveError::TooLarge.to_string()));
     }
 }

@@ -112,3 +112,17 @@ fn deleting_a_running_step_frees_the_slot_of_its_graph() {
         assert_eq!(harness.end("gone", Cancelled), "g");
     }
 }
+
+#[test]
+fn only_a_cancelled_backfill_is_repeated_by_the_next() {
+    for (only_backfills, repeated) in [(true, 4), (false, 3)] {
+        let mut harness = Harness::new(&[job("load", "schedule: '@daily', maxActiveRuns: 1")]);
+        assert_eq!(backfill(&mut harness, "load"), 5);
+        harness.after(0);
+        harness.end("load", Succeeded);
+        harness.scheduler.cancel_all("load", only_backfills, harness.now).expect("the job");
+        harness.end("load", Cancelled);
+        harness.fail_over();
+        assert_eq!(backfill(&mut harness, "load"), repeated);
+    }
+}

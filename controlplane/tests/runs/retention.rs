@@ -46,3 +46,14 @@ fn stored_records_keep_their_form() {
     );
     assert_eq!(state.notifications().pending().keys().collect::<Vec<_>>(), [&6]);
 }
+
+#[test]
+fn values_are_stored_only_for_a_graph() {
+    let mut harness = Harness::new(&[job("alone", ""), job("a", ""), job("b", "dependsOn: [a]")]);
+    for (id, job, stored) in [(1, "alone", 0), (2, "a", 1)] {
+        harness.run(job);
+        harness.end_with(job, Succeeded, &[("ROWS", "7")]);
+        let result = harness.scheduler.state().run(RunId(id)).and_then(|run| run.result.as_ref());
+        assert_eq!(result.expect("a result").values.len(), stored, "{job}");
+    }
+}
