@@ -113,7 +113,9 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
     loop {
         let which = attempt.map_or_else(String::new, |attempt| format!("&attempt={attempt}"));
         let path = format!("/api/v1/jobs/output?run={run}&from={from}{which}");
-        let read = || match client::read(client, &path) {
+        let read_once = || client::read(client, &path);
+        let is_running = || has_ended(run, attempt, client) == Ok(false);
+        let read = || match read_once() {
             // The node that has the output may be lost, and the run has ended elsewhere.
             Err(why) if awaits_end && has_ended(run, attempt, client)? => {
                 tell(&format!("no more output: {why}"));
@@ -127,6 +129,7 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
                     only_tail: None,
                 })
             }
+            Err(why) if follow && !awaits_end => retry_while_running(&why, read_once, is_running),
             part => part,
         };
         let part: OutputPart = match (patiently(awaits_end, read), job) {
@@ -268,6 +271,26 @@ fn patiently<T>(is_patient: bool, ask: impl Fn() -> Result<T, String>) -> Result
     }
 }
 
+/// Repeats a failed read of output while its attempt is running, since the worker may be reconnecting.
+/// One more read follows the attempt's end, which the returning worker may just have reported.
+fn retry_while_running<T>(
+    error: &str,
+    read: impl Fn() -> Result<T, String>,
+    is_running: impl Fn() -> bool,
+) -> Result<T, String> {
+    if is_running() {
+        tell(&format!("waiting for the output: {error}"));
+        let deadline = Instant::now() + AWAY;
+        while Instant::now() < deadline && is_running() {
+            std::thread::sleep(PAUSE);
+            if let Ok(part) = read() {
+                return Ok(part);
+            }
+        }
+    }
+    read()
+}
+
 /// Whether nothing more comes of a run, or of this attempt.
 fn has_ended(run: u64, attempt: Option<u32>, client: &Client) -> Result<bool, String> {
     let is_over = |status: RunStatus| {
@@ -281,4 +304,25 @@ fn status_of(run: u64, client: &Client) -> Result<Option<RunStatus>, String> {
     let filtered = client::read::<RunList>(client, &format!("/api/v1/jobs/runs?run={run}"));
     let runs = filtered.map(|list| list.runs).or_else(|_| runs_of(None, client))?;
     Ok(runs.into_iter().find(|status| status.run == run))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn following_waits_for_a_worker_only_while_its_attempt_runs() {
+        // The worker returns at the third read. The attempt ends after `running` reads.
+        for (running, expected) in [(9, Ok(3)), (2, Ok(3)), (1, Err(2)), (0, Err(1))] {
+            let reads = Cell::new(0);
+            let read = || {
+                reads.set(reads.get() + 1);
+                if reads.get() < 3 { Err(reads.get().to_string()) } else { Ok(reads.get()) }
+            };
+            let result = retry_while_running("no response", read, || reads.get() < running);
+            assert_eq!(result, expected.map_err(|count: u32| count.to_string()));
+        }
+    }
 }
