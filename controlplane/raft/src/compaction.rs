@@ -1,12 +1,12 @@
 //! Keeps the log short in bytes, in memory and on the disk. openraft counts entries alone, and one may
 //! have megabytes.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 
 use super::log_store::LogStore;
+use super::machine::Machine;
 use super::network::Raft;
 
 /// Bytes of entries from which on a snapshot takes their place, unless that is larger itself: it would be
@@ -25,13 +25,13 @@ const REST: Duration = Duration::from_millis(50);
 /// How long it may take.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Cuts the log whenever it has become too long. `snapshot` is the file of the latest snapshot.
-pub(super) async fn keep_short(raft: Raft, log: LogStore, snapshot: PathBuf) {
+/// Cuts the log whenever it has become too long.
+pub(super) async fn keep_short(raft: Raft, log: LogStore, machine: Machine) {
     loop {
-        let written = std::fs::metadata(&snapshot).map_or(0, |file| file.len() as usize);
-        log.set_limit(written.max(MOST_BYTES));
+        log.set_limit(machine.snapshot_bytes().max(MOST_BYTES));
         wait(&log).await;
         let Some(last) = log.last_before(KEPT_BYTES) else { continue };
+        machine.allow_snapshot();
         if raft.trigger().snapshot().await.is_err() {
             return; // the group has ended
         }

@@ -15,7 +15,7 @@ use super::compaction::keep_short;
 use super::heartbeat::{self, Heard};
 use super::log_file::{self, FileJournal, Journal, Place};
 use super::log_store::LogStore;
-use super::machine::{self, Machine, StateMachine};
+use super::machine::{Machine, StateMachine};
 use super::network::{APPEND, Dialer, Raft, SNAPSHOT, answer};
 use super::types::{Command, NodeId, TypeConfig};
 use crate::peer::{CallRefusal, Caller, Endpoint, Service};
@@ -141,9 +141,9 @@ impl Group {
         };
         let config = config.validate().map_err(|error| error.to_string())?;
         let dialer = Dialer { endpoint, service, pools: Default::default() };
-        let raft = Raft::new(node, Arc::new(config), dialer, store, machine).await;
+        let raft = Raft::new(node, Arc::new(config), dialer, store, machine.clone()).await;
         let raft = raft.map_err(|error| error.to_string())?;
-        tokio::spawn(keep_short(raft.clone(), log, folder.join(machine::FILE)));
+        tokio::spawn(keep_short(raft.clone(), log, machine));
         let heard: Arc<Heard> = Arc::default();
         tokio::spawn(heartbeat::keep(raft.clone(), heard.clone()));
         Ok(Self { raft, heard, log_health, snapshot_health, is_removed: OnceLock::new(), files })

@@ -9,6 +9,7 @@ use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
+use super::compaction::MOST_BYTES;
 use super::types::{Answer, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire::Wire;
 use crate::storage_health::StorageHealth;
@@ -49,6 +50,8 @@ pub(super) struct Machine {
     /// builds and installs snapshots concurrently.
     saved: Arc<Mutex<Option<LogId>>>,
     is_closed: Arc<AtomicBool>,
+    /// See [`Self::allow_snapshot`].
+    is_snapshot_allowed: Arc<AtomicBool>,
     pub(super) health: StorageHealth,
 }
 
@@ -64,6 +67,7 @@ impl Machine {
             file: folder.join(FILE),
             saved: Arc::default(),
             is_closed: Arc::default(),
+            is_snapshot_allowed: Arc::default(),
             health: StorageHealth::default(),
         };
         if let Some(snapshot) = opened.load()? {
@@ -103,6 +107,16 @@ impl Machine {
             }
             Ok(())
         });
+    }
+
+    /// The size of the stored snapshot.
+    pub(super) fn snapshot_bytes(&self) -> usize {
+        std::fs::metadata(&self.file).map_or(0, |file| file.len() as usize)
+    }
+
+    /// Lets openraft build the next snapshot even if the state is large.
+    pub(super) fn allow_snapshot(&self) {
+        self.is_snapshot_allowed.store(true, Ordering::Release);
     }
 
     /// Waits for a snapshot that is being written, and writes no further one.
@@ -190,6 +204,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
             }
         }
         Ok(())
+    }
+
+    /// openraft counts entries, and would rewrite a large state after a few small ones.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
+        let is_allowed = self.is_snapshot_allowed.swap(false, Ordering::AcqRel);
+        (force || is_allowed || self.snapshot_bytes() <= MOST_BYTES).then(|| self.clone())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {

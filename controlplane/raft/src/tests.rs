@@ -195,3 +195,21 @@ fn an_older_snapshot_never_replaces_a_newer_one() {
     machine.save(&snapshot(5));
     assert!(machine.load().unwrap().unwrap().snapshot == snapshot(9).snapshot);
 }
+
+#[test]
+fn a_large_state_is_snapshotted_only_on_request() {
+    use futures_util::FutureExt;
+    use openraft::storage::RaftStateMachine;
+
+    let folder = Folder::new();
+    let machine = Machine::open(&folder.0, Box::new(Memory::default())).unwrap();
+    let builds = |force| {
+        machine.clone().try_create_snapshot_builder(force).now_or_never().unwrap().is_some()
+    };
+    assert!(builds(false));
+    let file = File::create(folder.0.join(super::machine::FILE)).unwrap();
+    file.set_len(super::compaction::MOST_BYTES as u64 + 1).unwrap();
+    assert_eq!([builds(false), builds(true)], [false, true]);
+    machine.allow_snapshot();
+    assert_eq!([builds(false), builds(false)], [true, false]);
+}
