@@ -49,7 +49,7 @@ pub(crate) struct Fault {
 impl Tidy {
     pub(crate) fn new(expression: &str) -> Self {
         let characters = expression.chars().count();
-        let mut read: Vec<(usize, char)> = Vec::new();
+        let mut read: Vec<(usize, char)> = Vec::with_capacity(characters);
         for (n, c) in expression.chars().enumerate() {
             if let Some(c) = meant(c) {
                 read.push((n + 1, c));
@@ -58,8 +58,10 @@ impl Tidy {
         // `\*` is how a star is written where stars mean something else.
         let escapes =
             |at: usize| read[at].1 == '\\' && read.get(at + 1).is_some_and(|n| n.1 == '*');
-        let kept: Vec<_> = (0..read.len()).filter(|at| !escapes(*at)).map(|at| read[at]).collect();
-        let (mut text, mut columns) = (String::new(), Vec::new());
+        let mut kept = Vec::with_capacity(read.len());
+        kept.extend((0..read.len()).filter(|at| !escapes(*at)).map(|at| read[at]));
+        let mut text = String::with_capacity(expression.len());
+        let mut columns = Vec::with_capacity(expression.len() + 1);
         for (column, c) in without_quotes(&kept) {
             text.push(*c);
             columns.resize(text.len(), *column);

@@ -270,7 +270,9 @@ fn command_of(node: &Node, reader: &mut Reader<'_>) -> Option<CommandSpec> {
             reader.error(entry.at, text);
         }
     }
-    if node.get("image").is_none() && !super::is_misspelt(node, "image") {
+    // The scheduler reads each job before its run, so a usual one skips the search for a misspelling.
+    let is_plain = node.get("argv").is_some() && node.get("args").is_none();
+    if !is_plain && node.get("image").is_none() && !super::is_misspelt(node, "image") {
         if let Some(args) = node.get("args") {
             reader.error(args.at, "spec.command.args needs image; did you mean argv?");
         } else if node.get("argv").is_none() && !super::is_misspelt(node, "argv") {
