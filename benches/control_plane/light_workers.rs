@@ -1,8 +1,8 @@
 //! Simulated light workers on real connections run a million jobs, and their scheduler is killed.
 //!
 //! `--workers`, `--jobs`, `--rate` (starts a second) and `--seconds` set other sizes.
+//! `--timeline` also prints the starts and their lateness over time.
 
-use std::collections::HashMap;
 use std::sync::mpsc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -18,9 +18,18 @@ use support::light_worker::{LightWorker, worker_token};
 use super::{Cluster, NODES, SOON, job, shown};
 
 const BATCH: usize = 50_000;
+const WARM_UP: Duration = Duration::from_secs(5);
+/// Length of the intervals of `--timeline`.
+const INTERVAL: SignedDuration = SignedDuration::from_secs(2);
 const LONG: Duration = Duration::from_secs(1_200);
 /// Time after the kill in which assignments of the old scheduler may still arrive.
 const IN_FLIGHT: SignedDuration = SignedDuration::from_millis(500);
+
+/// Each run that is due up to this time after the kill must arrive.
+const CHECKED: SignedDuration = SignedDuration::from_secs(20);
+/// The benchmark ends with the first run that is due this much later. It exceeds `--worker-timeout`.
+const MARGIN: SignedDuration = SignedDuration::from_secs(15);
+const RETRIED: &str = "corelane_job_retried_total";
 
 /// An assignment as a worker has received it.
 struct Start {
@@ -60,8 +69,9 @@ pub(super) fn measure() {
     let has_all = |n: &usize| metric(*n, "corelane_job_workers") >= (workers + NODES) as f64;
     eventually("all workers are connected", LONG, || (0..NODES).any(|n| has_all(&n)));
     apply_jobs(&cluster, jobs, period);
-    // A job is first due after one period, and its jitter is up to another one.
-    sleep(2 * period.unsigned_abs());
+    // A job's first run is scheduled one period after it was applied.
+    sleep(period.unsigned_abs() + WARM_UP);
+    println!("measuring for {duration:?}, then killing the scheduler");
 
     let (began, cpu) = (Timestamp::now(), cluster.cpu());
     sleep(duration);
@@ -70,13 +80,18 @@ pub(super) fn measure() {
     let scheduler = (0..NODES).find(|n| metric(*n, "corelane_jobs") > 0.0).expect("a scheduler");
     let killed = Timestamp::now();
     cluster.nodes[scheduler].signal(Signal::KILL);
-    sleep(duration.max(Duration::from_secs(30)));
+    let starts = collect_until(&received, period, killed + CHECKED + MARGIN);
+    let retried = (0..NODES).filter(|n| *n != scheduler).map(|n| metric(n, RETRIED)).sum::<f64>();
     stop.stop();
     simulation.join().expect("the simulation").expect("an event loop");
 
-    let starts: Vec<Start> = received.try_iter().collect();
     println!("{workers} simulated workers, {jobs} jobs that are due every {period:#}:");
-    report(&starts, period, began, killed);
+    report_times(&starts, period, began, killed);
+    report_delivery(&starts, jobs, period, killed + CHECKED);
+    println!("... the next scheduler repeated {retried} attempts that it had given up");
+    if std::env::args().any(|arg| arg == "--timeline") {
+        print_timeline(&starts, period, killed);
+    }
     println!("... cores that the nodes used: {cores:.2?}; node {} scheduled", scheduler + 1);
 }
 
@@ -106,8 +121,44 @@ fn apply_jobs(cluster: &Cluster, jobs: usize, period: SignedDuration) {
     println!("{jobs} jobs were applied in {:.1?}", began.elapsed());
 }
 
-fn report(starts: &[Start], period: SignedDuration, began: Timestamp, killed: Timestamp) {
-    let due = |job: usize, scheduled: Timestamp| scheduled + jitter(&format!("j{job}"), period);
+/// The time at which a run is due: its scheduled time plus the job's jitter.
+fn due_time(job: usize, scheduled: Timestamp, period: SignedDuration) -> Timestamp {
+    scheduled + jitter(&format!("j{job}"), period)
+}
+
+/// Collects the starts up to the first one that is due at `end`, however late that is.
+fn collect_until(
+    received: &mpsc::Receiver<Start>,
+    period: SignedDuration,
+    end: Timestamp,
+) -> Vec<Start> {
+    let mut starts = Vec::new();
+    eventually("the next scheduler has caught up", LONG, || {
+        // Rare looks leave the processors to the nodes.
+        sleep(Duration::from_secs(1));
+        starts.extend(received.try_iter());
+        starts.last().is_some_and(|last| due_time(last.job, last.scheduled, period) >= end)
+    });
+    starts
+}
+
+fn print_timeline(starts: &[Start], period: SignedDuration, killed: Timestamp) {
+    let interval = |start: &Start| {
+        start.received.duration_since(killed).as_millis().div_euclid(INTERVAL.as_millis())
+    };
+    for chunk in starts.chunk_by(|a, b| interval(a) == interval(b)) {
+        let late = |it: &Start| it.received.duration_since(due_time(it.job, it.scheduled, period));
+        println!(
+            "{:+} s from the kill: {} starts a second, up to {:.2} s late",
+            interval(&chunk[0]) * i128::from(INTERVAL.as_secs()),
+            chunk.len() as i64 / INTERVAL.as_secs(),
+            chunk.iter().map(late).max().unwrap_or_default().as_secs_f64()
+        );
+    }
+}
+
+fn report_times(starts: &[Start], period: SignedDuration, began: Timestamp, killed: Timestamp) {
+    let due = |job: usize, scheduled: Timestamp| due_time(job, scheduled, period);
     let measured = starts.iter().filter(|start| (began..killed).contains(&start.received));
     let late = measured.map(|it| it.received.duration_since(due(it.job, it.scheduled)));
     let mut lateness: Vec<_> = late.map(|it| it.max(SignedDuration::ZERO).unsigned_abs()).collect();
@@ -117,22 +168,27 @@ fn report(starts: &[Start], period: SignedDuration, began: Timestamp, killed: Ti
     let next = starts.iter().map(|start| start.received).find(|at| *at > killed + IN_FLIGHT);
     let next = next.expect("a start after the kill").duration_since(killed).unsigned_abs();
     println!("... scheduler killed, until a worker gets the next run: {next:.1?}");
+}
 
-    let mut by_job: HashMap<usize, Vec<Timestamp>> = HashMap::new();
-    starts.iter().for_each(|start| by_job.entry(start.job).or_default().push(start.scheduled));
-    // Runs that were due later may still have been on their way at the end.
-    let checked_until = killed + SignedDuration::from_secs(15);
-    let (mut missing, mut repeated) = (0, 0);
-    for (job, times) in &mut by_job {
-        times.sort_unstable();
-        repeated += times.windows(2).filter(|pair| pair[0] == pair[1]).count();
-        let all = std::iter::successors(times.first().copied(), |at| Some(*at + period));
-        let expected = all.take_while(|at| due(*job, *at) < checked_until);
-        missing += expected.filter(|at| times.binary_search(at).is_err()).count();
+/// Compares the starts with the runs that were due before `end`.
+fn report_delivery(starts: &[Start], jobs: usize, period: SignedDuration, end: Timestamp) {
+    let mut by_job = vec![Vec::new(); jobs];
+    starts.iter().for_each(|start| by_job[start.job].push(start.scheduled));
+    let (mut expected, mut missing, mut repeated) = (0, 0, 0);
+    for (batch, first_job) in by_job.chunks_mut(BATCH).zip((0..).step_by(BATCH)) {
+        // Jobs that were applied together have the same scheduled times.
+        let first = batch.iter().flatten().min().copied().expect("a start of each batch");
+        for (times, job) in batch.iter_mut().zip(first_job..) {
+            times.sort_unstable();
+            repeated += times.windows(2).filter(|pair| pair[0] == pair[1]).count();
+            let all = std::iter::successors(Some(first), |at| Some(*at + period));
+            for at in all.take_while(|at| due_time(job, *at, period) < end) {
+                expected += 1;
+                missing += usize::from(times.binary_search(&at).is_err());
+            }
+        }
     }
     println!(
-        "... of {} runs of {} jobs, {missing} were missing at the end and {repeated} came twice",
-        starts.len(),
-        by_job.len()
+        "... of {expected} runs that were due, {missing} never came and {repeated} came twice"
     );
 }
