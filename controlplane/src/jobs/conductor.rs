@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use jiff::{SignedDuration, Timestamp};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::api::JobRequest;
 use super::job_state::{Figures, JobState, lock};
@@ -26,6 +26,11 @@ const LONGEST_SLEEP: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(1);
 /// What is taken from the queue before it is committed together.
 const BATCH: usize = 10_000;
+/// See [`batch_interval`].
+const INTERVAL_PER_CHANGE: Duration = Duration::from_micros(100);
+const MAX_BATCH_INTERVAL: Duration = Duration::from_millis(10);
+/// The sleep on a node that is shutting down. Due jobs may stay due there, and would wake it at once.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// How long workers may take to be heard by a new scheduler before their absence is believed.
 const SETTLED: Duration = Duration::from_secs(3);
 
@@ -34,7 +39,12 @@ pub(super) enum Input {
     /// There are other documents.
     Jobs,
     /// A worker's heartbeat. The response follows the commit of its results.
-    Heartbeat(WorkerId, Heartbeat, oneshot::Sender<Result<Channel, ProtocolError>>),
+    Heartbeat {
+        worker: WorkerId,
+        heartbeat: Box<Heartbeat>,
+        reply: oneshot::Sender<Result<Channel, ProtocolError>>,
+        _permit: OwnedSemaphorePermit,
+    },
     /// Somebody wants to know something, or wants something done.
     Ask(Question, oneshot::Sender<Reply>),
     /// A notification was delivered or abandoned.
@@ -93,16 +103,16 @@ impl<L: Log> Conductor<L> {
 
     /// Goes on until it is closed, or another node takes over.
     pub(super) fn run(mut self, queue: &Receiver<Input>) -> End {
-        let mut is_done = false;
         loop {
             let Some(now) = self.checked_time() else { return End::Lost };
-            if !self.shared.is_ending() {
-                is_done = self.scheduler.advance(now);
-            } else if self.log.hand_over() {
+            let began = Instant::now();
+            let is_ending = self.shared.is_ending();
+            if is_ending && self.log.hand_over() {
                 return End::Lost;
             }
-            match self.commit() {
-                Ok(()) => {}
+            let is_done = self.advance(is_ending, now);
+            let changes = match self.commit() {
+                Ok(changes) => changes,
                 Err(LogError::Lost(why)) => {
                     tracing::info!("another node schedules jobs from here on: {why}");
                     return End::Lost;
@@ -112,12 +122,15 @@ impl<L: Log> Conductor<L> {
                     *lock(&self.shared.failure) = Some(format!("jobs are stopped: {error}"));
                     return stand_still(queue);
                 }
-            }
+            };
             self.answers.drain(..).for_each(|answer| answer());
             let listings = std::mem::take(&mut self.listings).into_iter();
             self.listings = listings.filter_map(|it| it.advance(&self.scheduler, now)).collect();
             let is_idle = is_done && self.listings.is_empty();
-            let wait = if is_idle { self.wait() } else { Duration::ZERO };
+            if is_idle {
+                std::thread::sleep(batch_interval(changes).saturating_sub(began.elapsed()));
+            }
+            let wait = if is_idle { self.wait(is_ending) } else { Duration::ZERO };
             let first = match queue.recv_timeout(wait) {
                 Ok(input) => Some(input),
                 Err(RecvTimeoutError::Timeout) => None,
@@ -140,6 +153,18 @@ impl<L: Log> Conductor<L> {
         }
     }
 
+    /// Starts the runs that are due, and returns whether that was all of them.
+    fn advance(&mut self, is_ending: bool, now: Timestamp) -> bool {
+        if is_ending {
+            if self.scheduler.heard() <= 1 {
+                return true;
+            }
+            // No other voter has taken over. The other workers keep getting runs while this node drains.
+            self.scheduler.drain_own_worker(self.shared.worker());
+        }
+        self.scheduler.advance(now)
+    }
+
     /// The time, unless this node's clock is far from those of the other voters.
     fn checked_time(&self) -> Option<Timestamp> {
         let now = Timestamp::now();
@@ -157,8 +182,8 @@ impl<L: Log> Conductor<L> {
                 lock(&self.shared.results).0.retain(|job, _| documents.jobs.contains(job));
                 self.scheduler.set_jobs(documents.jobs, documents.revision, now);
             }
-            Input::Heartbeat(worker, heartbeat, reply) => {
-                let channel = self.sessions.receive(&mut self.scheduler, worker, heartbeat, now);
+            Input::Heartbeat { worker, heartbeat, reply, .. } => {
+                let channel = self.sessions.receive(&mut self.scheduler, worker, *heartbeat, now);
                 self.answers.push(Box::new(move || _ = reply.send(channel)));
             }
             Input::Ask(question, reply) => self.early.push((question, reply)),
@@ -169,6 +194,8 @@ impl<L: Log> Conductor<L> {
 
     /// Answers questions, unless it may only seem so that nobody could run anything.
     fn answer_early(&mut self, now: Timestamp) {
+        // These clients have gone, or were told that the scheduler is stalled.
+        self.early.retain(|(_, reply)| !reply.is_closed());
         let is_early =
             || self.began.elapsed() < SETTLED && self.scheduler.heard() < self.shared.nodes();
         if !self.scheduler.has_workers() && is_early() {
@@ -189,7 +216,10 @@ impl<L: Log> Conductor<L> {
     }
 
     /// Until something is due.
-    fn wait(&self) -> Duration {
+    fn wait(&self, is_ending: bool) -> Duration {
+        if is_ending {
+            return DRAIN_INTERVAL;
+        }
         let until = |at: Timestamp| at.duration_since(Timestamp::now()).max(SignedDuration::ZERO);
         let wait = self.scheduler.next_wakeup().map(until);
         let wait = wait.and_then(|wait| Duration::try_from(wait).ok());
@@ -208,8 +238,8 @@ impl<L: Log> Conductor<L> {
         }
     }
 
-    /// Commits what has changed, and only then does what it calls for.
-    fn commit(&mut self) -> Result<(), LogError> {
+    /// Commits the changes, and only then sends their orders. Returns the number of changes.
+    fn commit(&mut self) -> Result<usize, LogError> {
         if self.log.is_superseded() {
             return Err(LogError::Lost("it has taken over".into()));
         }
@@ -245,7 +275,7 @@ impl<L: Log> Conductor<L> {
         self.shared.show(Figures { jobs, running, workers, counts: *self.scheduler.counts() });
         for effect in effects {
             let (worker, order) = match effect {
-                Effect::Launch(worker, launch) => (worker, Order::Start(Box::new(launch.into()))),
+                Effect::Launch(worker, launch) => (worker, Order::Start(Arc::new(launch.into()))),
                 Effect::Stop(worker, token) => (worker, Order::Stop(token)),
                 Effect::Discard(worker, run) => (worker, Order::Discard(run)),
             };
@@ -254,8 +284,16 @@ impl<L: Log> Conductor<L> {
         if let Err(error) = self.log.shorten(self.scheduler.state()) {
             tracing::warn!("the log of jobs stays long: {error}");
         }
-        Ok(())
+        Ok(changes.len())
     }
+}
+
+/// The time from one commit to the next. Each costs a disk sync on all voters, so a busy scheduler lets changes
+/// accumulate, while one with few changes commits them at once.
+fn batch_interval(changes: usize) -> Duration {
+    INTERVAL_PER_CHANGE
+        .saturating_mul(changes.try_into().unwrap_or(u32::MAX))
+        .min(MAX_BATCH_INTERVAL)
 }
 
 /// The job of which a request starts a run.

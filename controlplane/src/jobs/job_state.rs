@@ -12,7 +12,7 @@ use std::time::Duration;
 use raft::peer::Peer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::conductor::Input;
@@ -38,6 +38,8 @@ pub(super) const LONG: Duration = Duration::from_secs(20);
 pub(super) const UNKNOWN: &str = "the request does not decode";
 /// How long to rest before a scheduler is looked for again.
 pub(super) const REST: Duration = Duration::from_millis(50);
+/// Heartbeats in the scheduler's queue: two of its batches. Workers keep sending while it is stalled.
+const MAX_QUEUED_HEARTBEATS: usize = 20_000;
 
 /// What metrics show.
 #[derive(Clone, Copy, Debug, Default)]
@@ -65,6 +67,8 @@ pub(super) struct JobState {
     documents: Mutex<Option<Documents>>,
     /// To the thread that schedules, while there is one here.
     scheduler: Mutex<Option<Sender<Input>>>,
+    /// See [`MAX_QUEUED_HEARTBEATS`].
+    pub(super) heartbeat_permits: Arc<Semaphore>,
     pub(super) outboxes: Outboxes,
     pub(super) relay: Relay,
     /// Whether the node has found its jobs: it answers questions before that.
@@ -100,6 +104,7 @@ impl JobState {
             options,
             documents: Mutex::default(),
             scheduler: Mutex::default(),
+            heartbeat_permits: Arc::new(Semaphore::new(MAX_QUEUED_HEARTBEATS)),
             outboxes: Outboxes::default(),
             relay: Relay::default(),
             has_begun: AtomicBool::new(false),
@@ -227,7 +232,24 @@ impl JobState {
     async fn ask_here(&self, question: Question) -> Option<Result<Reply, ()>> {
         let (reply, answer) = oneshot::channel();
         self.tell(Input::Ask(question, reply)).then_some(())?;
-        Some(answer.await.map_err(|_| ()))
+        Some(tokio::select! {
+            answer = answer => answer.map_err(|_| ()),
+            cause = self.storage_failure() => Ok(Err(Refused::unavailable(format!(
+                "{cause}; a request to change something may still be carried out"
+            )))),
+        })
+    }
+
+    /// Returns the cause if this node cannot store the state of jobs, which can stall its scheduler. The first check
+    /// comes after a delay, since the other voters may commit without this node.
+    async fn storage_failure(&self) -> String {
+        loop {
+            sleep(PATIENCE).await;
+            let own = lock(&self.failure).clone();
+            if let Some(cause) = own.or_else(|| self.member.get()?.group.failure()) {
+                return cause;
+            }
+        }
     }
 
     /// What another node wants to know of the thread that schedules here.

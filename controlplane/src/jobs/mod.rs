@@ -72,3 +72,6 @@ pub use worker::{
     LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, find_container_engine,
     memory_limit, reap,
 };
+
+/// A hash map for tables that each run reads several times. The default hasher is slow for short keys.
+type FastMap<K, V> = std::collections::HashMap<K, V, rapidhash::fast::RandomState>;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::FastMap;
 use super::job_state::lock;
 use super::protocol::{Channel, Order, OutputChunk, OutputRequest, Poll, ProtocolError};
 use super::state::WorkerId;
@@ -36,7 +37,7 @@ struct Outbox {
 
 /// One outbox for each connected worker.
 #[derive(Default)]
-pub(super) struct Outboxes(Mutex<HashMap<WorkerId, Outbox>>);
+pub(super) struct Outboxes(Mutex<FastMap<WorkerId, Outbox>>);
 
 impl Outboxes {
     /// Creates an empty outbox, in place of that of an earlier session.
@@ -89,8 +90,8 @@ impl Outboxes {
             return Err(ProtocolError::Busy);
         }
         let (id, (sender, receiver)) = (crate::runtime::random(), oneshot::channel());
-        outbox.reads.insert(id, sender);
         outbox.orders.push_back(Order::ReadOutput(id, request));
+        outbox.reads.insert(id, sender);
         outbox.waiter = None;
         Ok(receiver)
     }
@@ -194,7 +195,7 @@ mod tests {
             assert_eq!(numbers(poll(2).await), [3]);
             assert_eq!(numbers(poll(1).await), [3], "acknowledged orders are gone");
             let (orders, ()) = tokio::join!(poll(3), async { outboxes.close_all() });
-            assert_eq!(orders.unwrap_err(), ProtocolError::ChannelClosed);
+            assert_eq!(orders.err(), Some(ProtocolError::ChannelClosed));
         });
     }
 }

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -166,7 +167,7 @@ pub(super) struct Poll {
 #[serde(rename_all = "camelCase")]
 pub(super) enum Order {
     #[serde(rename = "begin")]
-    Start(Box<Assignment>),
+    Start(Arc<Assignment>),
     /// Terminates an attempt.
     Stop(FencingToken),
     /// Deletes the output of a run.

@@ -311,11 +311,11 @@ fn schedule(shared: &Arc<JobState>, member: &Member, directory: &Path, ending: &
         if member.group.status().leader != Some(member.node) {
             let documents = shared.known_documents();
             let new = documents.filter(|documents| documents.revision != ready.revision);
-            let is_late = looked.elapsed() > LOOK;
-            if new.is_some() || is_late {
-                let (state, now) = (member.machine.state(), Timestamp::now());
-                new.into_iter().for_each(|new| ready.follow_documents(new, &state, now));
-                ready.follow_state(&state, now);
+            if let Some(new) = new {
+                ready.follow_documents(new, &member.machine.state(), Timestamp::now());
+            }
+            if looked.elapsed() > LOOK {
+                ready.follow_runs(|| member.machine.lock_state(), Timestamp::now());
                 looked = Instant::now();
             }
             std::thread::sleep(REST);

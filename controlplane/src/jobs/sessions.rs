@@ -1,11 +1,11 @@
 //! The scheduler's side of heartbeats: it opens channels, takes results, and expires silent workers.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 
+use super::FastMap;
 use super::job_state::JobState;
 use super::protocol::{Channel, Heartbeat, ProtocolError};
 use super::scheduler::{Presence, Scheduler};
@@ -29,14 +29,14 @@ const MAX_LOGGED: usize = 10;
 pub(super) struct Sessions {
     shared: Arc<JobState>,
     epoch: u64,
-    leases: HashMap<WorkerId, Lease>,
-    instances: HashMap<WorkerId, InstanceGuard>,
+    leases: FastMap<WorkerId, Lease>,
+    instances: FastMap<WorkerId, InstanceGuard>,
     /// The time for which this scheduler has been responsive. Leases use this clock.
     uptime: Duration,
     last_tick: Instant,
     next_expiry: Duration,
     /// Since when each closed light worker is known to be absent.
-    absent: HashMap<WorkerId, Duration>,
+    absent: FastMap<WorkerId, Duration>,
     next_cordon_check: Duration,
 }
 
@@ -56,11 +56,11 @@ impl Sessions {
             shared,
             epoch,
             leases: scheduler.expected().map(|worker| (worker, lease)).collect(),
-            instances: HashMap::new(),
+            instances: FastMap::default(),
             uptime: Duration::ZERO,
             last_tick: Instant::now(),
             next_expiry: Duration::ZERO,
-            absent: HashMap::new(),
+            absent: FastMap::default(),
             next_cordon_check: CORDON_CHECK_INTERVAL,
         }
     }

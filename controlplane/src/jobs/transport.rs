@@ -26,15 +26,17 @@ impl JobState {
     pub(super) async fn heartbeat(
         &self,
         worker: WorkerId,
-        mut heartbeat: Heartbeat,
+        mut heartbeat: Box<Heartbeat>,
     ) -> Result<Channel, ProtocolError> {
         // A response renews leases, which a leader without a majority must not do.
         if self.member.get().is_some_and(|member| member.group.leaderless_for() > MAX_UNCONFIRMED) {
             return Err(ProtocolError::NoQuorum);
         }
         heartbeat.output.drain(..).for_each(|chunk| self.outboxes.deliver_output(worker, chunk));
+        let permit = self.heartbeat_permits.clone().acquire_owned().await;
+        let permit = permit.map_err(|_| ProtocolError::SchedulerChanged)?;
         let (reply, response) = oneshot::channel();
-        if !self.tell(Input::Heartbeat(worker, heartbeat, reply)) {
+        if !self.tell(Input::Heartbeat { worker, heartbeat, reply, _permit: permit }) {
             return Err(ProtocolError::SchedulerChanged);
         }
         response.await.map_err(|_| ProtocolError::SchedulerChanged)?
@@ -121,7 +123,7 @@ impl Transport for NodeTransport {
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Channel, ProtocolError> {
         match &mut *self.heartbeats.lock().await {
             Some(peer) => call_leader(peer, HEARTBEAT, &heartbeat).await,
-            None => self.shared.heartbeat(self.shared.worker(), heartbeat).await,
+            None => self.shared.heartbeat(self.shared.worker(), heartbeat.into()).await,
         }
     }
 

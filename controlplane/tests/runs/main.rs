@@ -6,6 +6,7 @@ mod alerts;
 mod concurrency;
 mod crashes;
 mod decisions;
+mod draining;
 mod every_node;
 mod graphs;
 mod harness;

@@ -142,3 +142,24 @@ fn a_cordoned_worker_finishes_its_run_and_gets_no_part_of_every_node() {
     assert!(run_with(node.admin, &["job", "run", "--wait", "all"], "").good);
     assert_eq!(states(&node, "all"), ["Succeeded"; 5]);
 }
+
+#[test]
+fn workers_get_runs_while_the_only_voter_drains() {
+    let folder = Folder::new();
+    let flags = ["--worker", "--worker-label", "at=node", "--drain-timeout", "300"];
+    let mut node = start(&folder, "a", &flags);
+    let _worker = LightWorker::start(&worker_token(&node, &["--label", "at=worker"]), &[]);
+    let tick = format!("echo tick >> {}", folder.path("ticks").display());
+    let jobs = command("local", "nodeSelector: {at: node}", &until_go(&folder))
+        + &command("tick", "nodeSelector: {at: worker}\n  schedule: '@every 1s'", &tick);
+    apply(node.admin, &jobs);
+    run(&node, "local");
+    eventually("the node's run has begun", SOON, || !lines(&folder, "starts").is_empty());
+
+    node.signal(Signal::TERM);
+    eventually("the node drains", SOON, || node.errors_after(0).contains("waiting for them"));
+    let before = lines(&folder, "ticks").len();
+    eventually("the worker gets runs", SOON, || lines(&folder, "ticks").len() >= before + 3);
+    fs::write(folder.path("go"), "").expect("write");
+    node.wait(SOON);
+}

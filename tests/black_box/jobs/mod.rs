@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 mod containers;
+mod full_disk;
 mod light_workers;
 mod notifications;
 mod parameters;

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::gateway::BUSY_AFTER;
 use crate::jobs::job_state::{JobState, Lead, REST, call, lock};
 use crate::jobs::protocol::{
     Channel, Heartbeat, Order, Poll, ProtocolError, RELAY_COLLECT, RELAY_SUBMIT,
@@ -113,7 +114,11 @@ impl JobState {
 
     async fn serve_request(&self, worker: WorkerId, request: Request) -> Outcome {
         match request {
-            Request::Heartbeat(it) => self.heartbeat(worker, *it).await.map(Response::Channel),
+            Request::Heartbeat(heartbeat) => {
+                // Without a timeout, a relayed heartbeat would outlive its worker's request.
+                let response = timeout(BUSY_AFTER, self.heartbeat(worker, heartbeat)).await;
+                response.unwrap_or(Err(ProtocolError::Busy)).map(Response::Channel)
+            }
             Request::Poll(poll) => self.outboxes.poll(worker, poll).await.map(Response::Orders),
         }
     }

@@ -3,6 +3,7 @@
 //! Who schedules takes the lead of an epoch first. Changes of an earlier epoch have no effect, so that
 //! a node that was cut off cannot launch anything.
 
+use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,8 @@ use crate::jobs::state::{Change, State, WorkerId};
 const LOOK: Duration = Duration::from_millis(100);
 /// How long another node may take to take over.
 const HAND_OVER: Duration = Duration::from_secs(2);
+/// How often the table of jobs is shared. Afterwards, the first change of each part copies that part twice.
+const SHARE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// New jobs in one entry of the log.
 const MOST_NEW: usize = 10_000;
@@ -131,6 +134,21 @@ impl JobsMachine {
     pub(crate) fn state(&self) -> Arc<State> {
         self.agreed().state.clone()
     }
+
+    /// The state, for a brief read. While a result of [`Self::state`] exists, the next change copies all runs.
+    pub(crate) fn lock_state(&self) -> impl Deref<Target = State> {
+        LockedState(self.agreed())
+    }
+}
+
+struct LockedState<'a>(MutexGuard<'a, Agreed>);
+
+impl Deref for LockedState<'_> {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.0.state
+    }
 }
 
 impl Agreed {
@@ -185,6 +203,8 @@ pub(crate) struct GroupLog {
     ending: Arc<Ending>,
     epoch: u64,
     has_tried: bool,
+    /// When the group and the scheduler last shared their tables of jobs.
+    jobs_shared: Instant,
 }
 
 impl GroupLog {
@@ -197,10 +217,17 @@ impl GroupLog {
             .check_clock(jiff::Timestamp::now())
             .map_err(|skew| LogError::Lost(skew.to_string()))?;
         let Member { group, runtime, node, machine, .. } = member;
-        let (group, machine) = (group.clone(), machine.clone());
-        let (runtime, node, epoch) = (runtime.clone(), *node, 0);
-        let mut log = Self { group, machine, runtime, node, ending, epoch, has_tried: false };
-        match log.decide(&Command::Lead(node))? {
+        let mut log = Self {
+            group: group.clone(),
+            machine: machine.clone(),
+            runtime: runtime.clone(),
+            node: *node,
+            ending,
+            epoch: 0,
+            has_tried: false,
+            jobs_shared: Instant::now(),
+        };
+        match log.decide(&Command::Lead(*node))? {
             Answer::Epoch(epoch) => log.epoch = epoch,
             other => return Err(LogError::Lost(format!("unexpected answer {other:?}"))),
         }
@@ -241,7 +268,12 @@ impl Log for GroupLog {
         if agreed.epoch == self.epoch
             && let Some(own) = Arc::get_mut(&mut agreed.state)
         {
-            own.share(state, changes);
+            own.share_ended_runs(state, changes);
+            let has_new_jobs = changes.iter().any(|it| matches!(it, Change::Schedule { .. }));
+            if has_new_jobs || self.jobs_shared.elapsed() > SHARE_INTERVAL {
+                own.share_jobs(state);
+                self.jobs_shared = Instant::now();
+            }
         }
     }
 
@@ -330,9 +362,8 @@ mod tests {
     use crate::jobs::state::{Cause, Ending as RunEnding, RunId};
     use crate::schedule::JobName;
 
-    /// The scheduler's state and the group's are one as far as they are equal.
     #[test]
-    fn records_are_in_memory_once() {
+    fn ended_runs_are_in_memory_once() {
         let mut machine = JobsMachine::default();
         let (job, run, at): (JobName, _, _) = ("backup".into(), RunId(1), Timestamp::UNIX_EPOCH);
         let begin = vec![
@@ -355,16 +386,19 @@ mod tests {
             result: None,
         }];
         let mut scheduler = State::default();
-        for changes in [begin, end] {
+        for (changes, has_ended) in [(begin, false), (end, true)] {
             changes.iter().for_each(|change| scheduler.apply(change.clone()));
             let command = CommandRef::Change { epoch: 0, changes: &changes };
             let answer = machine.apply(&serde_json::to_vec(&command).expect("JSON"));
             assert_eq!(answer, b"\"done\"");
             let mut agreed = machine.agreed();
-            Arc::get_mut(&mut agreed.state).expect("nobody else's").share(&scheduler, &changes);
+            Arc::get_mut(&mut agreed.state)
+                .expect("nobody else's")
+                .share_ended_runs(&scheduler, &changes);
             assert_eq!(*agreed.state, scheduler);
-            assert!(std::ptr::eq(agreed.state.run(run).unwrap(), scheduler.run(run).unwrap()));
-            assert!(std::ptr::eq(agreed.state.runs_of(&job), scheduler.runs_of(&job)));
+            let runs = std::ptr::eq(agreed.state.run(run).unwrap(), scheduler.run(run).unwrap());
+            let lists = std::ptr::eq(agreed.state.runs_of(&job), scheduler.runs_of(&job));
+            assert_eq!([runs, lists], [has_ended; 2]);
         }
     }
 }

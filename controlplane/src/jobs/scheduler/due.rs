@@ -5,24 +5,25 @@ use std::collections::HashSet;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
+use super::workers::Demand;
 use super::{BUDGET, Scheduler, kind};
 use crate::jobs::finished_spans::FinishedSpans;
-use crate::jobs::state::{Change, JobRecord, State};
+use crate::jobs::state::{Change, JobRecord, WorkerId};
 use crate::roster::{Jobs, Outline};
 use crate::schedule::spread::spread;
-use crate::schedule::{Decision, Dropped, JobName, Launches};
+use crate::schedule::{ConcurrencyPolicy, Decision, Dropped, JobName, JobSpec, Launches};
 
 /// When to look at a job, and in which of the timetables: at once if nothing is known of it. None where it is
 /// never going to be due.
 pub(in crate::jobs) fn next_look(
     jobs: &Jobs,
-    state: &State,
     name: &str,
+    record: Option<&JobRecord>,
     now: Timestamp,
 ) -> Option<(usize, Timestamp)> {
     let outline = jobs.outline(name)?;
-    match state.job(name) {
-        Some(job) => next_of(&outline, name, &job),
+    match record {
+        Some(job) => next_of(&outline, name, job),
         None => Some((outline.kind, now)),
     }
 }
@@ -112,6 +113,21 @@ impl Scheduler {
         (decisions, left > 0)
     }
 
+    /// Closes the worker of this node, which is shutting down but has no successor as the scheduler yet.
+    pub fn drain_own_worker(&mut self, id: WorkerId) {
+        self.workers.set_closed(id, true);
+        self.workers.draining_node = Some(id);
+    }
+
+    /// Whether a job stays due for the next scheduler. Its run would leave out the draining node, or replace a
+    /// run that the node waits for.
+    fn awaits_restart(&self, spec: &JobSpec, active_runs: u32) -> bool {
+        let node = self.workers.draining_node.and_then(|id| self.workers.get(id));
+        let replaces = spec.policy.concurrency == ConcurrencyPolicy::Replace && active_runs > 0;
+        (spec.placement.every_node || replaces)
+            && node.is_some_and(|it| it.suits(&Demand::of(spec)))
+    }
+
     pub(super) fn decide(
         &mut self,
         name: JobName,
@@ -123,7 +139,7 @@ impl Scheduler {
         let Some(job) = self.state.job(&name).filter(|job| !job.paused) else { return };
         // Many may have been put in too early, and to read them all takes long.
         if !self.known.get_mut().has(&name)
-            && let Some((kind, at)) = next_look(&self.jobs, &self.state, &name, now)
+            && let Some((kind, at)) = next_look(&self.jobs, &name, Some(&job), now)
             && at > now
         {
             return self.timetables[kind].insert(at, &name);
@@ -137,11 +153,17 @@ impl Scheduler {
             return self.timetables[kind(spec)].insert(now, &name);
         }
         let active = self.state.runs_of(&name).active.len() as u32;
+        if self.awaits_restart(spec, active) {
+            return;
+        }
         let mut launches = Launches::resume(job.decided, active);
         let mut room = self.room_for_waiting(&name, spec.policy.missed);
         loop {
             match launches.decide(schedule, &spec.zone, &spec.policy, now) {
-                Decision::WaitUntil(at) => return self.timetables[own].insert(at, &name),
+                Decision::WaitUntil(at) => {
+                    known.set_next_due(at.duration_since(now));
+                    return self.timetables[own].insert(at, &name);
+                }
                 Decision::WaitForEnd => {
                     self.watch_due_job(&name, now);
                     self.held.insert(name);

@@ -6,6 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use super::ranking::Rankings;
 use super::workers::{Demand, Need, Offer, Reservation, Target, Worker};
+use crate::jobs::FastMap;
 use crate::jobs::state::{RunId, WorkerId};
 use crate::schedule::Strategy;
 
@@ -16,7 +17,7 @@ const MAX_NAMED: usize = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct Fleet {
-    workers: HashMap<WorkerId, Worker>,
+    workers: FastMap<WorkerId, Worker>,
     by_label: HashMap<(String, String), BTreeSet<WorkerId>>,
     /// The number of workers whose token names each namespace.
     namespaces: HashMap<String, usize>,
@@ -30,6 +31,8 @@ pub(super) struct Fleet {
     reasons: RefCell<HashMap<Demand, String>>,
     /// A new scheduler may not have heard from all workers yet.
     pub(super) is_incomplete: bool,
+    /// The worker of the scheduler's own node, once that node is shutting down.
+    pub(super) draining_node: Option<WorkerId>,
 }
 
 impl Fleet {

@@ -1,12 +1,13 @@
-//! Jobs that were read lately: who is due each second is not read each time.
+//! A cache of parsed job documents, so that a job with active or frequent runs is parsed once.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use jiff::{SignedDuration, Timestamp};
 
 use super::Scheduler;
+use crate::jobs::FastMap;
 use crate::schedule::{Expression, Job, JobName, JobSpec, Schedule};
 
 /// Those that were not asked for since the last two ends of this time are forgotten.
@@ -19,9 +20,20 @@ const MOST_BYTES: usize = if cfg!(test) { 1 << 20 } else { 128 << 20 };
 pub(super) struct KnownJob {
     pub(super) spec: Arc<JobSpec>,
     pub(super) schedule: Option<Schedule>,
+    /// The cache may drop the job before its next scheduled run.
+    is_infrequent: AtomicBool,
 }
 
 impl KnownJob {
+    fn new(spec: Arc<JobSpec>, schedule: Option<Schedule>) -> Self {
+        Self { spec, schedule, is_infrequent: AtomicBool::new(false) }
+    }
+
+    /// Notes the time until the job's next scheduled run, for [`KnownJobs::release`].
+    pub(super) fn set_next_due(&self, wait: SignedDuration) {
+        self.is_infrequent.store(wait > KEPT, Ordering::Relaxed);
+    }
+
     /// What it takes in memory, about.
     fn bytes(&self) -> usize {
         size_of::<Self>() + size_of::<(JobName, Arc<Self>)>() + self.spec.bytes()
@@ -31,10 +43,10 @@ impl KnownJob {
 /// See the module's text.
 #[derive(Default)]
 pub(super) struct KnownJobs {
-    recent: HashMap<JobName, Arc<KnownJob>>,
+    recent: FastMap<JobName, Arc<KnownJob>>,
     /// Of these.
     bytes: usize,
-    older: HashMap<JobName, Arc<KnownJob>>,
+    older: FastMap<JobName, Arc<KnownJob>>,
     since: Timestamp,
 }
 
@@ -73,6 +85,13 @@ impl KnownJobs {
         self.older.remove(name);
     }
 
+    /// Drops a job without active runs, unless it is due again soon. A small cache stays in the CPU's caches.
+    pub(super) fn release(&mut self, name: &str) {
+        if self.recent.get(name).is_some_and(|job| job.is_infrequent.load(Ordering::Relaxed)) {
+            self.forget(name);
+        }
+    }
+
     /// Forgets those that nobody has asked for.
     pub(super) fn age(&mut self, now: Timestamp) {
         if now.duration_since(self.since).abs() > KEPT {
@@ -100,7 +119,7 @@ impl Scheduler {
         let job = Job { name, zone: &spec.zone, since };
         let schedule = spec.schedule.as_ref().and_then(|text| Expression::parse(text, job).ok());
         let schedule = schedule.map(|read| read.schedule);
-        Some(KnownJob { spec, schedule })
+        Some(KnownJob::new(spec, schedule))
     }
 }
 
@@ -120,7 +139,18 @@ mod tests {
              spec: {{schedule: '@yearly', http: {{url: 'http://a/'}}, withItems: [{items}]}}\n"
         );
         let spec = load_text("a.yaml", &text, 1).expect("a job").jobs.get("a");
-        Arc::new(KnownJob { spec: spec.expect("it is there"), schedule: None })
+        Arc::new(KnownJob::new(spec.expect("it is there"), None))
+    }
+
+    #[test]
+    fn only_infrequent_jobs_are_released() {
+        let (job, mut known) = (large_job(), KnownJobs::default());
+        known.insert(&job);
+        for (wait, is_kept) in [(KEPT, true), (2 * KEPT, false)] {
+            job.set_next_due(wait);
+            known.release("a");
+            assert_eq!(known.has("a"), is_kept);
+        }
     }
 
     #[test]
@@ -128,7 +158,7 @@ mod tests {
         let (large, mut known) = (large_job(), KnownJobs::default());
         let copy = |n: usize| {
             let spec = JobSpec { name: n.to_string().into(), ..JobSpec::clone(&large.spec) };
-            Arc::new(KnownJob { spec: Arc::new(spec), schedule: None })
+            Arc::new(KnownJob::new(Arc::new(spec), None))
         };
         let most = MOST_BYTES / large.bytes();
         (0..3 * most).for_each(|n| known.insert(&copy(n)));

@@ -9,6 +9,7 @@
 //! ```
 
 mod alerts;
+mod attempts;
 mod cancellation;
 mod concurrency;
 mod due;
@@ -41,6 +42,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
+use self::attempts::Attempts;
 pub use self::concurrency::PoolStatus;
 use self::concurrency::Slots;
 pub(in crate::jobs) use self::due::next_look;
@@ -60,7 +62,8 @@ use self::returning::GivenUp;
 pub(crate) use self::run_pages::RunFilter;
 use self::watched::Watched;
 pub use self::workers::Offer;
-use self::workers::{Demand, kind};
+use self::workers::kind;
+use super::FastMap;
 use super::run_result::RunResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::timetable::Timetable;
@@ -166,13 +169,6 @@ impl Lateness {
     }
 }
 
-/// A try that is under way, and what it takes of its worker.
-struct Try {
-    run: RunId,
-    worker: WorkerId,
-    demand: Demand,
-}
-
 /// See the module's text.
 pub struct Scheduler {
     state: State,
@@ -192,12 +188,12 @@ pub struct Scheduler {
     /// Runs that wait for a place.
     queue: Queue,
     /// The places in both that count.
-    turns: HashMap<RunId, Turn>,
-    tries: HashMap<FencingToken, Try>,
+    turns: FastMap<RunId, Turn>,
+    attempts: Attempts,
     /// Runs that were running when this one took over, by workers that were not heard yet.
     unconfirmed: HashMap<WorkerId, Vec<RunId>>,
     /// Runs that are running, by their jobs and the first run of their batch.
-    running: HashMap<JobName, BTreeMap<RunId, usize>>,
+    running: FastMap<JobName, BTreeMap<RunId, usize>>,
     /// Jobs of which a run has ended, and what follows from that is still to be done. Once for
     /// all runs that have ended together: a job may have thousands.
     ended_jobs: BTreeSet<JobName>,
@@ -222,7 +218,7 @@ pub struct Scheduler {
 
 impl std::fmt::Debug for Scheduler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Scheduler({} jobs, {} tries)", self.jobs.len(), self.tries.len())
+        write!(f, "Scheduler({} jobs, {} attempts)", self.jobs.len(), self.attempts.len())
     }
 }
 
@@ -241,7 +237,7 @@ impl Scheduler {
 
     /// The same on a node that was ready for it, and need not look at each job.
     pub(super) fn take_over(state: State, ready: Standby, now: Timestamp) -> Self {
-        let Standby { jobs, revision, timetables } = ready;
+        let Standby { jobs, revision, timetables, .. } = ready;
         if revision == 0 || revision != state.documents() {
             return Self::new(state, jobs, revision, now);
         }
@@ -260,7 +256,7 @@ impl Scheduler {
 
     fn without_jobs(state: State, now: Timestamp) -> Self {
         let mut unconfirmed: HashMap<WorkerId, Vec<RunId>> = HashMap::new();
-        let mut running: HashMap<JobName, BTreeMap<RunId, usize>> = HashMap::new();
+        let mut running: FastMap<JobName, BTreeMap<RunId, usize>> = FastMap::default();
         for (id, run) in state.runs().filter(|(_, run)| run.phase == Phase::Running) {
             unconfirmed.entry(run.worker()).or_default().push(id);
             let batches: &mut BTreeMap<_, _> = running.entry(run.job.clone()).or_default();
@@ -277,8 +273,8 @@ impl Scheduler {
             given_up: GivenUp::default(),
             later: BTreeSet::new(),
             queue: Queue::default(),
-            turns: HashMap::new(),
-            tries: HashMap::new(),
+            turns: FastMap::default(),
+            attempts: Attempts::default(),
             unconfirmed,
             running,
             ended_jobs: BTreeSet::new(),
@@ -404,7 +400,7 @@ impl Scheduler {
     /// Tries that are under way.
     #[must_use]
     pub fn running(&self) -> usize {
-        self.tries.len()
+        self.attempts.len()
     }
 
     /// What has happened since the start.
@@ -605,7 +601,12 @@ impl Scheduler {
         let trimmed_later = self.follow_graphs(now);
         let jobs = std::mem::take(&mut self.ended_jobs);
         self.trim(jobs.difference(&trimmed_later));
-        jobs.iter().for_each(|job| self.give_turn(job));
+        for job in &jobs {
+            self.give_turn(job);
+            if self.state.runs_of(job).active.is_empty() {
+                self.known.get_mut().release(job);
+            }
+        }
     }
 
     /// Who waits for its turn has it now, with all of its batch.

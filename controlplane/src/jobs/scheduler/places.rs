@@ -8,8 +8,9 @@ use std::collections::HashSet;
 
 use jiff::{SignedDuration, Timestamp};
 
+use super::attempts::Attempt;
 use super::workers::{Demand, Need, Target};
-use super::{Effect, LATE, Launch, Offer, Scheduler, Try};
+use super::{Effect, LATE, Launch, Offer, Scheduler};
 use crate::jobs::protocol::AttemptResult;
 use crate::jobs::run_result::RunResult;
 use crate::jobs::secrets::SecretValues;
@@ -62,7 +63,7 @@ impl Scheduler {
             }
         }
         self.readopt(id, tries, now);
-        let stale = tries.iter().filter(|token| !self.tries.contains_key(token));
+        let stale = tries.iter().filter(|token| self.attempts.get(**token).is_none());
         self.effects.extend(stale.map(|token| Effect::Stop(id, *token)));
         let gone = presence.kept.iter().filter(|run| self.state.run(**run).is_none());
         self.effects.extend(gone.map(|run| Effect::Discard(id, *run)));
@@ -78,10 +79,7 @@ impl Scheduler {
     /// A worker is silent, or has ended: what ran there may start again elsewhere.
     pub fn lose(&mut self, id: WorkerId, why: &str, now: Timestamp) {
         self.workers.remove(id);
-        let tries = self.tries.iter().filter(|(_, it)| it.worker == id);
-        let tries: Vec<_> = tries.map(|(token, it)| (*token, it.run)).collect();
-        tries.iter().for_each(|(token, _)| _ = self.tries.remove(token));
-        let mut runs: Vec<RunId> = tries.into_iter().map(|(_, run)| run).collect();
+        let mut runs = self.attempts.remove_on(id);
         runs.extend(self.unconfirmed.remove(&id).unwrap_or_default());
         runs.sort_unstable();
         for run in runs {
@@ -111,7 +109,7 @@ impl Scheduler {
 
     /// Takes the result of an attempt from `worker`. Ignores those of attempts that it does not run.
     pub fn report_result(&mut self, worker: WorkerId, result: AttemptResult, now: Timestamp) {
-        if self.tries.get(&result.token).is_none_or(|attempt| attempt.worker != worker) {
+        if self.attempts.get(result.token).is_none_or(|attempt| attempt.worker != worker) {
             return;
         }
         let produced = RunResult {
@@ -126,8 +124,7 @@ impl Scheduler {
 
     /// Removes a worker that has reported all its attempts and exits. The others never reached it.
     pub fn leave(&mut self, worker: WorkerId, now: Timestamp) {
-        let attempts = self.tries.extract_if(|_, attempt| attempt.worker == worker);
-        let mut runs: Vec<RunId> = attempts.map(|(_, attempt)| attempt.run).collect();
+        let mut runs = self.attempts.remove_on(worker);
         runs.sort_unstable();
         runs.into_iter().for_each(|run| self.never_began(run, now));
         self.lose(worker, "its worker has left", now);
@@ -135,7 +132,7 @@ impl Scheduler {
 
     /// A try is over. [`Ending::Unknown`] is for one that nobody knows of any more.
     pub fn report(&mut self, token: FencingToken, ending: Ending, detail: String, now: Timestamp) {
-        let Some(Try { run, worker, demand }) = self.tries.remove(&token) else { return };
+        let Some(Attempt { run, worker, demand }) = self.attempts.remove(token) else { return };
         self.workers.give_back(worker, &demand);
         self.over(run, ending, detail, now);
     }
@@ -168,12 +165,12 @@ impl Scheduler {
             self.record(Change::Drain(id, is_drained));
         }
         self.workers.set_closed(id, is_drained);
-        let moves = |it: &&Try| {
-            let spec = self.state.run(it.run).and_then(|run| self.known(&run.job));
-            it.worker == id && spec.is_some_and(|it| it.spec.delivery == Delivery::AtLeastOnce)
+        let moves = |run: RunId| {
+            let known = self.state.run(run).and_then(|run| self.known(&run.job));
+            known.is_some_and(|it| it.spec.delivery == Delivery::AtLeastOnce)
         };
-        let tries = self.tries.iter().filter(|(_, it)| is_drained && moves(it));
-        let stops: Vec<_> = tries.map(|(token, _)| Effect::Stop(id, *token)).collect();
+        let moved = self.attempts.on(id).filter(|(_, run)| is_drained && moves(*run));
+        let stops: Vec<_> = moved.map(|(token, _)| Effect::Stop(id, token)).collect();
         self.effects.extend(stops);
         Ok(())
     }
@@ -194,7 +191,7 @@ impl Scheduler {
         if run.cancelled {
             self.effects.push(Effect::Stop(worker, token));
         }
-        self.tries.insert(token, Try { run: id, worker, demand });
+        self.attempts.insert(token, Attempt { run: id, worker, demand });
     }
 
     /// It was to be launched, and its worker has never heard of it: that was no try.
@@ -283,7 +280,7 @@ impl Scheduler {
         self.record(Change::Launch { run: id, token, at: now, to });
         let demand = Demand::of(&spec);
         self.workers.take(worker, &demand);
-        self.tries.insert(token, Try { run: id, worker, demand });
+        self.attempts.insert(token, Attempt { run: id, worker, demand });
         // Others may be due since it began to wait.
         self.has_changed(&spec.name);
         let spec = self.with_parameters(id, spec);

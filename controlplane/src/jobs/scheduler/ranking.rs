@@ -3,9 +3,10 @@
 //! Each distinct demand has a ranking of the workers with room for it. A ranking is updated when it
 //! is used, from a log of changed workers, so that an unused ranking costs nothing.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use super::workers::{Demand, Load, Worker};
+use crate::jobs::FastMap;
 use crate::jobs::state::WorkerId;
 
 /// Changes that are remembered beyond the number of workers. An older ranking is rebuilt.
@@ -17,7 +18,7 @@ const MAX_ENTRIES: usize = 2_000_000;
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
     pub(super) open: BTreeSet<(Load, WorkerId)>,
-    loads: HashMap<WorkerId, Load>,
+    loads: FastMap<WorkerId, Load>,
     /// The number of changes that are applied.
     version: u64,
 }
@@ -38,7 +39,7 @@ impl Ranking {
 /// All rankings, and the log that keeps them current.
 #[derive(Debug, Default)]
 pub(super) struct Rankings {
-    by_demand: HashMap<Demand, Ranking>,
+    by_demand: FastMap<Demand, Ranking>,
     /// The workers of the latest changes, the newest last.
     log: VecDeque<WorkerId>,
     /// The number of all changes so far.
@@ -54,7 +55,7 @@ impl Rankings {
     }
 
     /// The current ranking for a demand.
-    pub(super) fn get(&mut self, demand: &Demand, workers: &HashMap<WorkerId, Worker>) -> &Ranking {
+    pub(super) fn get(&mut self, demand: &Demand, workers: &FastMap<WorkerId, Worker>) -> &Ranking {
         let is_new = !self.by_demand.contains_key(demand);
         if is_new && self.by_demand.len() * (workers.len() + MIN_LOG_LENGTH) > MAX_ENTRIES {
             self.by_demand.clear();

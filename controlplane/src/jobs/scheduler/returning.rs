@@ -65,7 +65,7 @@ impl Scheduler {
         tokens: &HashSet<FencingToken>,
         now: Timestamp,
     ) {
-        let unknown = tokens.iter().filter(|token| !self.tries.contains_key(token));
+        let unknown = tokens.iter().filter(|token| self.attempts.get(**token).is_none());
         let ids: BTreeSet<RunId> =
             unknown.filter_map(|token| self.given_up.find(*token, &self.state)).collect();
         let runs = ids.into_iter().filter_map(|id| {

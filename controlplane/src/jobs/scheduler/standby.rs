@@ -2,6 +2,8 @@
 //!
 //! To find that out for a million jobs takes seconds, in which nothing would start.
 
+use std::ops::Deref;
+
 use jiff::{SignedDuration, Timestamp};
 
 use super::next_look;
@@ -14,8 +16,11 @@ use crate::schedule::JobName;
 
 /// How long who schedules may take to decide about a job that is due.
 const DECIDED: SignedDuration = SignedDuration::from_secs(2);
-/// Jobs that are looked at in one call.
-const MOST: usize = 2_000;
+/// Jobs that are read while the log's state is locked.
+const STEP: usize = 250;
+/// Credit of each round beyond the new runs. Paused jobs stay due, so unlimited rounds would read them all.
+const EXTRA_CREDIT: usize = 2_000;
+const MAX_CREDIT: usize = 200_000;
 
 /// See the module's text.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +30,10 @@ pub(crate) struct Standby {
     pub(crate) revision: u64,
     /// The same due times as in [`crate::jobs::Scheduler`]. An entry may be too early, but never too late.
     pub(crate) timetables: [Timetable; 2],
+    /// The number of the next run, as of the last round.
+    next_run: u64,
+    /// The number of due jobs that the next round may read.
+    credit: usize,
 }
 
 impl Standby {
@@ -34,7 +43,7 @@ impl Standby {
         let mut looks = [Vec::new(), Vec::new()];
         jobs.compare(&self.jobs, |name, difference| {
             let next = match difference {
-                JobDifference::Changed => next_look(&jobs, state, name, now),
+                JobDifference::Changed => next_look(&jobs, name, state.job(name).as_ref(), now),
                 JobDifference::Removed => None,
             };
             next.into_iter().for_each(|(kind, at)| looks[kind].push((at, name)));
@@ -44,17 +53,37 @@ impl Standby {
         (self.jobs, self.revision) = (jobs, revision);
     }
 
-    /// Follows what was decided about jobs that were due.
-    pub(crate) fn follow_state(&mut self, state: &State, now: Timestamp) {
+    /// Moves jobs that the scheduler has started to their next due times, at the scheduler's pace.
+    pub(crate) fn follow_runs<S: Deref<Target = State>>(
+        &mut self,
+        lock_state: impl Fn() -> S,
+        now: Timestamp,
+    ) {
+        let before = std::mem::replace(&mut self.next_run, lock_state().next_run().0);
+        let earned = self.next_run.saturating_sub(before) as usize + EXTRA_CREDIT;
+        self.credit = (self.credit + earned).min(MAX_CREDIT);
         let due = now.saturating_sub(DECIDED).unwrap_or(now);
         for kind in [0, 1] {
-            let due = std::iter::from_fn(|| self.timetables[kind].pop(due)).take(MOST);
-            for job in due.collect::<Vec<JobName>>() {
-                let next = next_look(&self.jobs, state, &job, now);
-                // Who is not decided about yet, or is paused, is due for the next scheduler.
-                next.into_iter()
-                    .for_each(|(kind, at)| self.timetables[kind].insert(at.max(now), &job));
+            let jobs = std::iter::from_fn(|| self.timetables[kind].pop(due)).take(self.credit);
+            let mut jobs: Vec<JobName> = jobs.collect();
+            self.credit -= jobs.len();
+            // Both tables of jobs are sorted by name, and reading them in order misses fewer caches.
+            jobs.sort_unstable();
+            let mut looks = [Vec::new(), Vec::new()];
+            for step in jobs.chunks(STEP) {
+                let state = lock_state();
+                let records: Vec<_> = step.iter().map(|job| state.job(job)).collect();
+                // The lock is not fair, so Raft gets it only while the documents are read.
+                drop(state);
+                for (job, record) in step.iter().zip(records) {
+                    // A job that is paused or not started yet is due for the next scheduler.
+                    if let Some((kind, at)) = next_look(&self.jobs, job, record.as_ref(), now) {
+                        looks[kind].push((at.max(now), &**job));
+                    }
+                }
             }
+            let tables = self.timetables.iter_mut().zip(looks);
+            tables.for_each(|(table, looks)| table.insert_all(looks));
         }
     }
 }
@@ -114,6 +143,24 @@ mod tests {
         all
     }
 
+    #[test]
+    fn a_burst_of_runs_is_followed_as_soon_as_it_is_decided() {
+        const JOBS: usize = 5 * EXTRA_CREDIT;
+        let start: Timestamp = "2027-01-01T00:00:00Z".parse().expect("an instant");
+        let text = (0..JOBS).map(|n| job(n, "@every 1h")).collect();
+        let documents = apply(&mut ConfigState::default(), text);
+        let mut leader = Scheduler::new(State::default(), documents.jobs.clone(), 1, start);
+        let mut standby = Standby::default();
+        standby.follow_documents(documents, leader.state(), start);
+        join(&mut leader, start);
+        let due = start + SignedDuration::from_hours(1);
+        while !leader.advance(due) {}
+        let now = due + DECIDED;
+        standby.follow_runs(|| leader.state(), due);
+        standby.follow_runs(|| leader.state(), now);
+        assert!(standby.timetables.iter().all(|table| table.first() > Some(now)));
+    }
+
     /// Who was ready goes on as one does that looks at all jobs.
     #[test]
     fn whoever_takes_over_decides_the_same() {
@@ -142,7 +189,7 @@ mod tests {
                 }
                 let changes = minute(&mut leader, now, rng);
                 changes.into_iter().for_each(|change| agreed.apply(change));
-                ready.follow_state(&agreed, now);
+                ready.follow_runs(|| &agreed, now);
             }
             let (jobs, revision) = (ready.jobs.clone(), ready.revision);
             let mut anew = Scheduler::new(agreed.clone(), jobs, revision, now);

@@ -183,7 +183,7 @@ impl State {
     }
 
     fn with_runs_of(&mut self, job: &JobName, change: impl FnOnce(&mut JobRuns)) {
-        if self.jobs.get(job).is_none() {
+        if !self.job_runs.contains_key(job) && self.jobs.get(job).is_none() {
             return;
         }
         let runs = self.job_runs.entry(job.clone()).or_default();
@@ -197,22 +197,27 @@ impl State {
         self.runs.get_mut(&run).map(Arc::make_mut).map(change);
     }
 
-    /// Replaces the records that `changes` have touched with references to those of `equal`, to save memory.
-    pub(in crate::jobs) fn share(&mut self, equal: &Self, changes: &[Change]) {
+    /// Shares the table of jobs with an equal state, to save memory.
+    pub(in crate::jobs) fn share_jobs(&mut self, equal: &Self) {
         self.jobs.share(&equal.jobs);
+    }
+
+    /// Shares the runs that `changes` end with an equal state. An active run would be copied by its next change.
+    pub(in crate::jobs) fn share_ended_runs(&mut self, equal: &Self, changes: &[Change]) {
         for change in changes {
-            let run = change.run().and_then(|id| self.runs.get_mut(&id).zip(equal.runs.get(&id)));
-            let mut job = change.job();
-            if let Some((own, theirs)) = run {
-                debug_assert_eq!(own, theirs, "both states have applied the same changes");
-                own.clone_from(theirs);
-                job = Some(&theirs.job);
+            if let Change::End { run, .. } = change {
+                self.share_run(equal, *run);
             }
-            let runs = job.and_then(|job| self.job_runs.get_mut(job).zip(equal.job_runs.get(job)));
-            if let Some((own, theirs)) = runs {
-                debug_assert_eq!(own, theirs, "both states have applied the same changes");
-                own.clone_from(theirs);
-            }
+        }
+    }
+
+    fn share_run(&mut self, equal: &Self, id: RunId) {
+        let Some((own, theirs)) = self.runs.get_mut(&id).zip(equal.runs.get(&id)) else { return };
+        debug_assert_eq!(own, theirs, "both states have applied the same changes");
+        own.clone_from(theirs);
+        let job = &theirs.job;
+        if let Some((own, theirs)) = self.job_runs.get_mut(job).zip(equal.job_runs.get(job)) {
+            own.clone_from(theirs);
         }
     }
 }

@@ -135,17 +135,4 @@ impl Change {
             _ => None,
         }
     }
-
-    /// The job that the change creates or updates, if the change names one.
-    pub(super) fn job(&self) -> Option<&JobName> {
-        match self {
-            Self::Schedule { job, .. }
-            | Self::Create { job, .. }
-            | Self::Pause(job)
-            | Self::Resume(job)
-            | Self::Drop(job, _)
-            | Self::Job(job, _) => Some(job),
-            _ => None,
-        }
-    }
 }

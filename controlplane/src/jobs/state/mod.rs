@@ -8,7 +8,7 @@ mod change;
 pub(super) mod instant;
 mod run;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ pub use self::change::Change;
 pub use self::run::{
     Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId, Tries, WorkerId,
 };
+use super::FastMap;
 pub use super::job_record::{DroppedRun, JobRecord, JobRuns};
 use super::notifications::Notifications;
 use super::run_result::OutputBudget;
@@ -29,7 +30,7 @@ pub struct State {
     /// Records of jobs by their names.
     jobs: PackedMap,
     /// The runs of jobs that have some.
-    job_runs: HashMap<JobName, Arc<JobRuns>>,
+    job_runs: FastMap<JobName, Arc<JobRuns>>,
     runs: BTreeMap<RunId, Arc<Run>>,
     last_run: RunId,
     last_token: FencingToken,
@@ -46,7 +47,7 @@ impl Default for State {
     fn default() -> Self {
         Self {
             jobs: PackedMap::default(),
-            job_runs: HashMap::new(),
+            job_runs: FastMap::default(),
             runs: BTreeMap::new(),
             last_run: RunId(0),
             last_token: FencingToken(0),

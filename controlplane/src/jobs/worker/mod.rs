@@ -176,7 +176,7 @@ impl<T: Transport> Worker<T> {
 
     fn execute(&self, order: Order) {
         match order {
-            Order::Start(assignment) => self.start(*assignment),
+            Order::Start(assignment) => self.start(Arc::unwrap_or_clone(assignment)),
             Order::Stop(token) => {
                 let mut attempts = self.attempts.borrow_mut();
                 drop(attempts.get_mut(&token).and_then(|attempt| attempt.stop.take()));

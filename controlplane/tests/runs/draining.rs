@@ -1,0 +1,24 @@
+//! A scheduler whose node is shutting down, and keeps scheduling for the other workers.
+
+use controlplane::jobs::{Presence, WorkerId};
+
+use super::harness::{Harness, WORKER, job};
+use super::offer;
+
+#[test]
+fn a_draining_node_misses_no_part_and_keeps_its_run() {
+    let every_minute = |name, fields| job(name, &format!("schedule: '* * * * *', {fields}"));
+    let replacing = every_minute("replacing", "concurrencyPolicy: Replace");
+    let mut harness = Harness::new(std::slice::from_ref(&replacing));
+    assert_eq!(harness.after(60), "replacing");
+    let all = every_minute("all", "everyNode: true");
+    harness.apply(&[replacing, all, every_minute("plain", "")]);
+    let presence = Presence { offer: offer(9), ..Presence::default() };
+    harness.scheduler.join(WorkerId(2), &presence, harness.now);
+
+    harness.scheduler.drain_own_worker(WORKER);
+    assert_eq!(harness.after(60), "replacing plain");
+    let runs = harness.scheduler.state().runs();
+    let runs: Vec<_> = runs.map(|(_, run)| (&*run.job, run.worker(), run.cancelled)).collect();
+    assert_eq!(runs, [("replacing", WORKER, false), ("plain", WorkerId(2), false)]);
+}
