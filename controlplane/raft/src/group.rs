@@ -307,6 +307,14 @@ impl Group {
         self.heard.silence()
     }
 
+    /// Whether a snapshot has replaced entries of the log.
+    #[cfg(test)]
+    pub(crate) fn has_purged(&self) -> bool {
+        openraft::async_runtime::WatchReceiver::borrow_watched(&self.raft.metrics())
+            .purged
+            .is_some()
+    }
+
     /// What this node knows just now.
     pub fn status(&self) -> GroupStatus {
         use openraft::async_runtime::WatchReceiver;

@@ -19,6 +19,7 @@ mod machine;
 mod network;
 pub mod peer;
 mod pool;
+mod snapshot;
 mod storage_health;
 pub mod stored_file;
 mod types;

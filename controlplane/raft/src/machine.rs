@@ -10,13 +10,12 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
 use super::compaction::MOST_BYTES;
-use super::types::{Answer, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use super::snapshot::{self, FILE, Snapshot, SnapshotData, SnapshotHandle, invalid};
+use super::types::{Answer, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire::Wire;
 use crate::storage_health::StorageHealth;
 use crate::stored_file;
 
-/// The snapshot's file in the group's folder.
-pub(super) const FILE: &str = "snapshot";
 /// Bytes of a command that is carried out on a thread of its own, so that heartbeats go on.
 const LONG_COMMAND: usize = 64 << 10;
 
@@ -46,9 +45,10 @@ struct State {
 pub(super) struct Machine {
     state: Arc<Mutex<State>>,
     file: PathBuf,
-    /// The last entry of the snapshot in `file`. Locked while the file is written, because openraft
-    /// builds and installs snapshots concurrently.
-    saved: Arc<Mutex<Option<LogId>>>,
+    /// Locked while `file` is written, because openraft builds and installs snapshots concurrently.
+    writing: Arc<Mutex<()>>,
+    /// The metadata of the snapshot in `file`.
+    saved: Arc<Mutex<Option<SnapshotMeta>>>,
     is_closed: Arc<AtomicBool>,
     /// See [`Self::allow_snapshot`].
     is_snapshot_allowed: Arc<AtomicBool>,
@@ -65,13 +65,15 @@ impl Machine {
         let opened = Self {
             state: Arc::new(Mutex::new(state)),
             file: folder.join(FILE),
+            writing: Arc::default(),
             saved: Arc::default(),
             is_closed: Arc::default(),
             is_snapshot_allowed: Arc::default(),
             health: StorageHealth::default(),
         };
-        if let Some(snapshot) = opened.load()? {
+        if let Some(snapshot) = snapshot::read(&opened.file)? {
             opened.restore(&snapshot)?;
+            *opened.saved() = Some(snapshot.meta);
         }
         Ok(opened)
     }
@@ -80,17 +82,12 @@ impl Machine {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn load(&self) -> io::Result<Option<Snapshot>> {
-        let read = stored_file::read_bytes(&self.file, FILE);
-        let Some(mut bytes) = read.map_err(|error| invalid(error.to_string()))? else {
-            return Ok(None);
-        };
-        let mut rest = &bytes[..];
-        let meta = SnapshotMeta::take(&mut rest);
-        let meta = meta.ok_or_else(|| invalid(format!("{}: no head", self.file.display())))?;
-        let head = bytes.len() - rest.len();
-        bytes.drain(..head);
-        Ok(Some(Snapshot { meta, snapshot: bytes }))
+    fn saved(&self) -> MutexGuard<'_, Option<SnapshotMeta>> {
+        self.saved.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn handle(&self, meta: SnapshotMeta) -> SnapshotHandle {
+        SnapshotHandle { meta, snapshot: SnapshotData::Stored(self.file.clone()) }
     }
 
     /// Stores a snapshot unless a newer one is stored. Blocks until the disk accepts it.
@@ -100,10 +97,11 @@ impl Machine {
             to.write_all(&snapshot.snapshot)
         };
         self.health.retry(&self.file.display().to_string(), || {
-            let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
-            if *saved <= snapshot.meta.last_log_id && !self.is_closed.load(Ordering::Acquire) {
+            let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+            let saved = self.saved().as_ref().and_then(|meta| meta.last_log_id);
+            if saved <= snapshot.meta.last_log_id && !self.is_closed.load(Ordering::Acquire) {
                 stored_file::prepare_with(&self.file, FILE, write)?.commit()?;
-                *saved = snapshot.meta.last_log_id;
+                *self.saved() = Some(snapshot.meta.clone());
             }
             Ok(())
         });
@@ -122,7 +120,7 @@ impl Machine {
     /// Waits for a snapshot that is being written, and writes no further one.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
-        drop(self.saved.lock());
+        drop(self.writing.lock());
     }
 
     /// Carries out what comes after the snapshot.
@@ -154,14 +152,10 @@ impl Machine {
     }
 }
 
-fn invalid(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
-}
-
 impl RaftSnapshotBuilder<TypeConfig> for Machine {
-    type SnapshotData = Vec<u8>;
+    type SnapshotData = SnapshotData;
 
-    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotHandle> {
         let (meta, write) = {
             let state = self.state();
             (state.meta.clone(), state.machine.snapshot())
@@ -171,14 +165,14 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
         let built = tokio::task::spawn_blocking(move || {
             let snapshot = Snapshot { meta, snapshot: write() };
             machine.save(&snapshot);
-            io::Result::Ok(snapshot)
+            machine.handle(snapshot.meta)
         });
-        built.await?
+        Ok(built.await?)
     }
 }
 
 impl RaftStateMachine<TypeConfig> for Machine {
-    type SnapshotData = Vec<u8>;
+    type SnapshotData = SnapshotData;
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
@@ -216,17 +210,22 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.clone()
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Vec<u8>) -> io::Result<()> {
-        let snapshot = Snapshot { meta: meta.clone(), snapshot: data };
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        data: SnapshotData,
+    ) -> io::Result<()> {
+        let handle = SnapshotHandle { meta: meta.clone(), snapshot: data };
         let machine = self.clone();
         let installed = tokio::task::spawn_blocking(move || {
+            let snapshot = snapshot::load(handle)?;
             machine.save(&snapshot);
             machine.restore(&snapshot)
         });
         installed.await?
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        self.load()
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotHandle>> {
+        Ok(self.saved().clone().map(|meta| self.handle(meta)))
     }
 }

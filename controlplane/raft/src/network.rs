@@ -10,11 +10,13 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{BasicNode, OptionalSend, RaftNetworkV2};
+use openraft::type_config::TypeConfigExt;
+use openraft::{BasicNode, OptionalSend, RaftNetworkV2, StorageError};
 
 use super::heartbeat::Heard;
 use super::machine::Machine;
-use super::types::{NodeId, Snapshot, SnapshotMeta, TypeConfig, Vote};
+use super::snapshot::{self, SnapshotData, SnapshotHandle, split_head};
+use super::types::{NodeId, TypeConfig, Vote};
 use super::wire::Wire;
 use crate::peer::Endpoint;
 use crate::pool::Pool;
@@ -72,7 +74,7 @@ impl Member {
 }
 
 impl RaftNetworkV2<TypeConfig> for Member {
-    type SnapshotData = Vec<u8>;
+    type SnapshotData = SnapshotData;
 
     async fn append_entries(
         &mut self,
@@ -102,18 +104,25 @@ impl RaftNetworkV2<TypeConfig> for Member {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot,
+        snapshot: SnapshotHandle,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let mut body = vote.to_bytes();
-        snapshot.meta.put(&mut body);
-        body.extend_from_slice(&snapshot.snapshot);
+        let unreachable = |error: io::Error| StreamingError::Unreachable(Unreachable::new(&error));
+        let send = async {
+            self.0.check_reachable().await.map_err(unreachable)?;
+            // Heartbeats go on meanwhile.
+            let encoded = tokio::task::spawn_blocking(move || encode_snapshot(vote, snapshot));
+            let body =
+                encoded.await.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
+                    StorageError::read_snapshot(None, TypeConfig::err_from_error(&error))
+                })?;
+            let response = self.0.call_within(SNAPSHOT, &body, option.soft_ttl()).await;
+            decode_response(response).map_err(unreachable)
+        };
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            answer = self.0.call_within(SNAPSHOT, &body, option.soft_ttl()) => {
-                decode_response(answer).map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))
-            }
+            response = send => response,
         }
     }
 
@@ -125,6 +134,17 @@ impl RaftNetworkV2<TypeConfig> for Member {
         let answer = self.0.call(TRANSFER, request.to_bytes()).await;
         answer.map(|_| Ok(())).map_err(|error| Unreachable::new(&error).into())
     }
+}
+
+fn encode_snapshot(vote: Vote, handle: SnapshotHandle) -> io::Result<Vec<u8>> {
+    let snapshot = snapshot::load(handle)?;
+    Ok([vote.to_bytes(), snapshot.meta.to_bytes(), snapshot.snapshot].concat())
+}
+
+fn decode_snapshot(body: Vec<u8>) -> Option<(Vote, SnapshotHandle)> {
+    let (vote, rest) = split_head(body)?;
+    let (meta, state) = split_head(rest)?;
+    Some((vote, SnapshotHandle { meta, snapshot: SnapshotData::Received(state) }))
 }
 
 /// Answers a call of another member. `heard` is told of those of the leader.
@@ -151,10 +171,9 @@ pub(super) async fn answer(
         VOTE => raft.vote(decoded(&body)?).await.map_err(text)?.to_bytes(),
         PRE_VOTE => raft.pre_vote(decoded(&body)?).await.map_err(text)?.to_bytes(),
         SNAPSHOT => {
-            let mut rest = &body[..];
-            let vote = Vote::take(&mut rest).ok_or("the request does not decode")?;
-            let meta = SnapshotMeta::take(&mut rest).ok_or("the request does not decode")?;
-            let snapshot = Snapshot { meta, snapshot: rest.to_vec() };
+            let decoded = tokio::task::spawn_blocking(move || decode_snapshot(body));
+            let (vote, snapshot) =
+                decoded.await.map_err(text)?.ok_or("the request does not decode")?;
             raft.install_full_snapshot(vote, snapshot).await.map_err(text)?.to_bytes()
         }
         TRANSFER => {

@@ -52,6 +52,12 @@ impl Pool {
         response
     }
 
+    /// Checks that the node accepts a new connection, before the work of a large call.
+    pub(crate) async fn check_reachable(&self) -> io::Result<()> {
+        let peer = Peer::new(self.endpoint.clone(), self.node, &self.address);
+        tokio::time::timeout(CALL_TIMEOUT, peer.connect()).await?.map(drop)
+    }
+
     fn idle(&self) -> MutexGuard<'_, Vec<Peer>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }

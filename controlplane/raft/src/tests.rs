@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
+mod catch_up;
+
 use super::log_file::{self, Kind, Record};
 use super::log_store::LogStore;
 use super::machine::{Machine, StateMachine};
@@ -176,7 +178,8 @@ fn a_failed_write_is_reported_and_retried() {
 fn an_older_snapshot_never_replaces_a_newer_one() {
     use openraft::vote::leader_id_std::CommittedLeaderId;
 
-    use super::types::{LogId, Snapshot, SnapshotMeta};
+    use super::snapshot::{FILE, Snapshot, read};
+    use super::types::{LogId, SnapshotMeta};
     let folder = Folder::new();
     let machine = Machine::open(&folder.0, Box::new(Memory::default())).unwrap();
     let snapshot = |index: u64| {
@@ -193,7 +196,7 @@ fn an_older_snapshot_never_replaces_a_newer_one() {
         }
     });
     machine.save(&snapshot(5));
-    assert!(machine.load().unwrap().unwrap().snapshot == snapshot(9).snapshot);
+    assert!(read(&folder.0.join(FILE)).unwrap().unwrap().snapshot == snapshot(9).snapshot);
 }
 
 #[test]
@@ -207,7 +210,7 @@ fn a_large_state_is_snapshotted_only_on_request() {
         machine.clone().try_create_snapshot_builder(force).now_or_never().unwrap().is_some()
     };
     assert!(builds(false));
-    let file = File::create(folder.0.join(super::machine::FILE)).unwrap();
+    let file = File::create(folder.0.join(super::snapshot::FILE)).unwrap();
     file.set_len(super::compaction::MOST_BYTES as u64 + 1).unwrap();
     assert_eq!([builds(false), builds(true)], [false, true]);
     machine.allow_snapshot();

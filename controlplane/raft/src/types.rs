@@ -35,5 +35,4 @@ pub(super) type LogId = alias::LogIdOf<TypeConfig>;
 pub(super) type Vote = alias::VoteOf<TypeConfig>;
 pub(super) type Entry = alias::EntryOf<TypeConfig>;
 pub(super) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
-pub(super) type Snapshot = alias::SnapshotOf<TypeConfig, Vec<u8>>;
 pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;

@@ -42,6 +42,12 @@ impl Peer {
         self.connection.is_some()
     }
 
+    pub(crate) async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
+        let client = self.endpoint.sides()?.client.clone();
+        let newer = self.endpoint.address_of(self.node).filter(|_| !self.is_fixed);
+        dial(newer.as_ref().unwrap_or(&self.address), client, Some(self.node)).await
+    }
+
     /// Asks a service of the node for something. `limit` is for a short request; a long one has
     /// more time.
     ///
@@ -68,10 +74,7 @@ impl Peer {
                 return io::Result::Ok((connection, answer));
             }
             // The node may have been started anew since.
-            let client = self.endpoint.sides()?.client.clone();
-            let newer = self.endpoint.address_of(self.node).filter(|_| !self.is_fixed);
-            let address = newer.as_ref().unwrap_or(&self.address);
-            let mut connection = dial(address, client, Some(self.node)).await?;
+            let mut connection = self.connect().await?;
             let answer = exchange(&mut connection, service, call, body).await?;
             Ok((connection, answer))
         };

@@ -31,6 +31,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// The longest message: a snapshot of a large configuration with its history fits.
 const LONGEST: u32 = 512 << 20;
+/// Bytes of a body that are copied to share a write with the header. Copying a whole snapshot would stall the thread.
+const MAX_COPIED_BYTES: usize = 64 << 10;
 
 /// Two bytes, and a body.
 struct Message<const HEAD: usize> {
@@ -45,11 +47,13 @@ async fn send<const HEAD: usize>(
 ) -> io::Result<()> {
     let length = u32::try_from(body.len()).ok().filter(|length| *length <= LONGEST);
     let length = length.ok_or(io::ErrorKind::InvalidInput)?;
-    let mut message = Vec::with_capacity(4 + HEAD + body.len());
+    let (first, rest) = body.split_at(body.len().min(MAX_COPIED_BYTES));
+    let mut message = Vec::with_capacity(4 + HEAD + first.len());
     message.extend_from_slice(&length.to_le_bytes());
     message.extend_from_slice(&head);
-    message.extend_from_slice(body);
+    message.extend_from_slice(first);
     stream.write_all(&message).await?;
+    stream.write_all(rest).await?;
     stream.flush().await
 }
 
@@ -73,4 +77,4 @@ async fn receive<const HEAD: usize>(
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

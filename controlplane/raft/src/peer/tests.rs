@@ -40,7 +40,7 @@ fn identity(authority: &Authority, node: u64) -> Identity {
     Identity { node, authorities, certificate, until_ms, key: key.to_der() }
 }
 
-fn endpoint(authority: &Authority, node: u64) -> Arc<Endpoint> {
+pub(crate) fn endpoint(authority: &Authority, node: u64) -> Arc<Endpoint> {
     let endpoint = Endpoint::default();
     endpoint.identify(&identity(authority, node)).unwrap();
     Arc::new(endpoint)

@@ -1,0 +1,60 @@
+//! Snapshots as openraft passes them around, and their file.
+//!
+//! A snapshot can have hundreds of megabytes, and openraft asks for it on each attempt to reach a member that is
+//! behind. It therefore gets only the path, and the file is read once the member is connected.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use openraft::type_config::alias::SnapshotOf;
+
+use crate::stored_file;
+use crate::types::TypeConfig;
+use crate::wire::Wire;
+
+/// The name of the snapshot's file in the group's folder, and its kind.
+pub(crate) const FILE: &str = "snapshot";
+
+/// A snapshot in memory.
+pub(crate) type Snapshot = SnapshotOf<TypeConfig, Vec<u8>>;
+/// A snapshot as openraft holds it.
+pub(crate) type SnapshotHandle = SnapshotOf<TypeConfig, SnapshotData>;
+
+#[derive(Clone)]
+pub(crate) enum SnapshotData {
+    /// The state that the leader has sent.
+    Received(Vec<u8>),
+    /// This node's file.
+    Stored(PathBuf),
+}
+
+/// Returns the content of a snapshot, and blocks meanwhile. A newer snapshot may have replaced a stored one.
+pub(crate) fn load(SnapshotHandle { meta, snapshot }: SnapshotHandle) -> io::Result<Snapshot> {
+    match snapshot {
+        SnapshotData::Received(snapshot) => Ok(Snapshot { meta, snapshot }),
+        SnapshotData::Stored(file) => {
+            read(&file)?.ok_or_else(|| invalid(format!("{} is missing", file.display())))
+        }
+    }
+}
+
+/// Reads a snapshot's file, if it exists.
+pub(crate) fn read(file: &Path) -> io::Result<Option<Snapshot>> {
+    let read = stored_file::read_bytes(file, FILE);
+    let Some(bytes) = read.map_err(|error| invalid(error.to_string()))? else { return Ok(None) };
+    let (meta, snapshot) =
+        split_head(bytes).ok_or_else(|| invalid(format!("{}: no head", file.display())))?;
+    Ok(Some(Snapshot { meta, snapshot }))
+}
+
+/// Decodes a value from the front of `bytes`, and returns the rest in the same allocation.
+pub(crate) fn split_head<T: Wire>(mut bytes: Vec<u8>) -> Option<(T, Vec<u8>)> {
+    let mut rest = &bytes[..];
+    let head = T::take(&mut rest)?;
+    bytes.drain(..bytes.len() - rest.len());
+    Some((head, bytes))
+}
+
+pub(crate) fn invalid(why: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why)
+}

@@ -1,0 +1,106 @@
+//! A member that needs the leader's snapshot.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use openraft::RaftSnapshotBuilder;
+use openraft::storage::RaftStateMachine;
+use tokio::net::TcpListener;
+
+use super::{Folder, Memory};
+use crate::compaction::MOST_BYTES;
+use crate::machine::Machine;
+use crate::peer::tests::endpoint;
+use crate::peer::{Authority, Service, Services, serve};
+use crate::snapshot::{FILE, load};
+use crate::{Group, NodeId, Settings, StateMachine};
+
+const SERVICE: u8 = 1;
+/// More than one write of a connection.
+const STATE_BYTES: usize = 200_000;
+
+/// A state of fixed size that reports the size of the last restored snapshot.
+struct Restored(Arc<AtomicUsize>);
+
+impl StateMachine for Restored {
+    fn apply(&mut self, _: &[u8]) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
+        Box::new(|| vec![7; STATE_BYTES])
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        self.0.store(snapshot.iter().filter(|byte| **byte == 7).count(), Ordering::Release);
+        Ok(())
+    }
+}
+
+struct Node {
+    group: Arc<Group>,
+    address: String,
+    restored: Arc<AtomicUsize>,
+    _folder: Folder,
+}
+
+async fn start(authority: &Authority, node: NodeId) -> Node {
+    let (folder, endpoint, restored) = (Folder::new(), endpoint(authority, node), Arc::default());
+    let settings =
+        Settings { node, folder: folder.0.clone(), service: SERVICE, directory: node, salt: 1 };
+    let machine = Box::new(Restored(Arc::clone(&restored)));
+    let group = Arc::new(Group::start(settings, endpoint.clone(), machine).await.unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let services = Services::from([(SERVICE, group.clone() as Arc<dyn Service>)]);
+    tokio::spawn(serve(listener, endpoint, Arc::new(services)));
+    Node { group, address, restored, _folder: folder }
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    while !condition() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+fn run(test: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let limited = async { tokio::time::timeout(Duration::from_secs(120), test).await };
+    runtime.block_on(limited).expect("the test finishes");
+}
+
+#[test]
+fn a_new_member_gets_the_snapshot_of_a_truncated_log() {
+    run(async {
+        let authority = Authority::create().unwrap();
+        let leader = start(&authority, 1).await;
+        leader.group.found(1, &leader.address).await.unwrap();
+        until(|| leader.group.status().leader == Some(1)).await;
+        for _ in 0..40 {
+            leader.group.propose(vec![0; MOST_BYTES / 32]).await.unwrap();
+        }
+        until(|| leader.group.has_purged()).await;
+
+        let member = start(&authority, 2).await;
+        leader.group.add(2, &member.address).await.unwrap();
+        until(|| member.restored.load(Ordering::Acquire) == STATE_BYTES).await;
+        until(|| leader.group.status().behind.get(&2) == Some(&0)).await;
+        tokio::join!(leader.group.stop(), member.group.stop());
+    });
+}
+
+/// openraft asks for the snapshot again and again while a member is down, on the thread of the heartbeats.
+#[test]
+fn the_file_is_read_only_when_the_snapshot_is_sent() {
+    run(async {
+        let folder = Folder::new();
+        let mut machine = Machine::open(&folder.0, Box::new(Memory::default())).unwrap();
+        let built = machine.build_snapshot().await.unwrap();
+        std::fs::write(folder.0.join(FILE), "damaged").unwrap();
+        let current = machine.get_current_snapshot().now_or_never().unwrap().unwrap().unwrap();
+        assert_eq!(current.meta, built.meta);
+        assert!(load(current).is_err());
+    });
+}
