@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use controlplane::Compiler;
 use controlplane::configuration::{Change, ConfigState, DocumentChange};
-use controlplane::jobs::{Effect, Ending, Offer, Presence, Scheduler, State, WorkerId};
+use controlplane::jobs::{Effect, Ending, Offer, Scheduler, State, WorkerHello, WorkerId};
 use controlplane::resources::Key;
 use jiff::{SignedDuration, Timestamp};
 use rustix::time::{ClockId, clock_gettime};
@@ -78,7 +78,7 @@ pub(crate) fn measure(jobs: usize) -> Cost {
     let bytes = (resident_bytes() - before) / jobs;
     let worker = WorkerId(1);
     let offer = Offer { commands: u32::MAX, requests: 1, ..Offer::default() };
-    scheduler.join(worker, &Presence { offer, ..Presence::default() }, since);
+    scheduler.join(worker, &WorkerHello { offer, ..WorkerHello::default() }, since);
     let mut starts = 0;
     for minute in 1..=24 * 60 {
         let now = since + SignedDuration::from_mins(minute);

@@ -244,7 +244,7 @@ fn without_runs(outcome: Result<(), super::UnknownWorker>) -> Result<Vec<RunId>,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::jobs::scheduler::{Offer, Presence};
+    use crate::jobs::scheduler::{Offer, WorkerHello};
     use crate::jobs::state::State;
     use crate::load_text;
 
@@ -255,7 +255,7 @@ mod tests {
         let (now, read) = (Timestamp::UNIX_EPOCH, load_text("a.yaml", text, 1).expect("a job"));
         let mut scheduler = Scheduler::new(State::default(), read.jobs.clone(), 1, now);
         let offer = Offer { requests: 9, ..Offer::default() };
-        scheduler.join(WorkerId(0), &Presence { offer, ..Presence::default() }, now);
+        scheduler.join(WorkerId(0), &WorkerHello { offer, ..WorkerHello::default() }, now);
         let runs = act(&mut scheduler, JobRequest::Run("a".into()), now);
         assert_eq!(runs, Ok([1, 2, 3].map(RunId).into()));
 

@@ -55,8 +55,8 @@ pub use replication::log_file::{LogFile, LogFileError};
 pub use run_result::RunResult;
 pub(crate) use scheduler::RunFilter;
 pub use scheduler::{
-    Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, Presence, RunStatus, Scheduler,
-    UnknownWorker, WorkerStatus,
+    Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, RunStatus, Scheduler,
+    UnknownWorker, WorkerHello, WorkerStatus,
 };
 pub use scheduler::{PoolStatus, UnknownJob};
 pub use secrets::SecretValues;

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use super::FastMap;
 use super::job_state::JobState;
 use super::protocol::{Channel, Heartbeat, ProtocolError};
-use super::scheduler::{Presence, Scheduler};
+use super::scheduler::{Scheduler, WorkerHello};
 use super::state::WorkerId;
 use crate::instance_guard::{InstanceGuard, Verdict};
 
@@ -114,14 +114,14 @@ impl Sessions {
         let channel = Channel { epoch: self.epoch, number: crate::runtime::random() };
         self.shared.outboxes.open(worker, heartbeat.session, channel);
         let finished = heartbeat.results.iter().map(|result| result.token);
-        let presence = Presence {
+        let hello = WorkerHello {
             session: heartbeat.session,
             offer: heartbeat.offer.clone(),
-            is_ending: heartbeat.is_draining,
-            tries: heartbeat.attempts.iter().copied().chain(finished).collect(),
-            kept: heartbeat.stored_runs.clone(),
+            is_draining: heartbeat.is_draining,
+            attempts: heartbeat.attempts.iter().copied().chain(finished).collect(),
+            stored_runs: heartbeat.stored_runs.clone(),
         };
-        scheduler.join(worker, &presence, now);
+        scheduler.join(worker, &hello, now);
         channel
     }
 

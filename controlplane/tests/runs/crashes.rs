@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use controlplane::jobs::{
-    Cause, Change, Effect, Ending, FencingToken, Launch, Presence, RunId, Scheduler, State,
+    Cause, Change, Effect, Ending, FencingToken, Launch, RunId, Scheduler, State, WorkerHello,
     WorkerId,
 };
 use controlplane::schedule::{
@@ -216,8 +216,8 @@ impl World {
         let ended = worker.ended.iter().map(|(token, _)| *token);
         let tries = worker.processes.keys().copied().chain(ended).collect();
         let (session, offer) = (worker.session, offer(10));
-        let presence = Presence { session, offer, tries, ..Presence::default() };
-        self.scheduler.join(id, &presence, self.now);
+        let hello = WorkerHello { session, offer, attempts: tries, ..WorkerHello::default() };
+        self.scheduler.join(id, &hello, self.now);
     }
 
     /// Nothing goes wrong any more, until nothing is left to do.

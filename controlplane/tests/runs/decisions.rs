@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use controlplane::jobs::{
-    Effect, Ending, FencingToken, Presence, RunId, Scheduler, State, WorkerId,
+    Effect, Ending, FencingToken, RunId, Scheduler, State, WorkerHello, WorkerId,
 };
 use controlplane::schedule::{
     ConcurrencyPolicy, Delivery, HistoryLimits, JobSpec, MissedRuns, TriggerRule,
@@ -33,8 +33,8 @@ impl Script {
 
     /// A worker with so many places for programs has started anew.
     fn join(&mut self, session: u64, places: u32) {
-        let presence = Presence { session, offer: offer(places), ..Presence::default() };
-        self.scheduler.join(WorkerId(0), &presence, self.now);
+        let hello = WorkerHello { session, offer: offer(places), ..WorkerHello::default() };
+        self.scheduler.join(WorkerId(0), &hello, self.now);
     }
 
     /// Seconds pass; what is to be done then, in words.

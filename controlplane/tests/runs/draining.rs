@@ -1,6 +1,6 @@
 //! A scheduler whose node is shutting down, and keeps scheduling for the other workers.
 
-use controlplane::jobs::{Presence, WorkerId};
+use controlplane::jobs::{WorkerHello, WorkerId};
 
 use super::harness::{Harness, WORKER, job};
 use super::offer;
@@ -13,8 +13,8 @@ fn a_draining_node_misses_no_part_and_keeps_its_run() {
     assert_eq!(harness.after(60), "replacing");
     let all = every_minute("all", "everyNode: true");
     harness.apply(&[replacing, all, every_minute("plain", "")]);
-    let presence = Presence { offer: offer(9), ..Presence::default() };
-    harness.scheduler.join(WorkerId(2), &presence, harness.now);
+    let hello = WorkerHello { offer: offer(9), ..WorkerHello::default() };
+    harness.scheduler.join(WorkerId(2), &hello, harness.now);
 
     harness.scheduler.drain_own_worker(WORKER);
     assert_eq!(harness.after(60), "replacing plain");

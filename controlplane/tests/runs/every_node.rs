@@ -1,6 +1,6 @@
 //! `everyNode`: limits, parameters, and parts whose worker is lost.
 
-use controlplane::jobs::{Ending, Presence, Run, RunId, WorkerId};
+use controlplane::jobs::{Ending, Run, RunId, WorkerHello, WorkerId};
 use controlplane::schedule::Action;
 
 use super::harness::{Harness, WORKER, job};
@@ -9,8 +9,8 @@ use super::{at, offer};
 /// A scheduler with two workers and the job `all`.
 fn two_workers(fields: &str) -> Harness {
     let mut harness = Harness::new(&[job("all", &format!("everyNode: true, {fields}"))]);
-    let presence = Presence { offer: offer(9), ..Presence::default() };
-    harness.scheduler.join(WorkerId(2), &presence, harness.now);
+    let hello = WorkerHello { offer: offer(9), ..WorkerHello::default() };
+    harness.scheduler.join(WorkerId(2), &hello, harness.now);
     harness
 }
 
@@ -60,8 +60,8 @@ fn the_result_of_a_part_counts_when_its_silent_worker_returns() {
     harness.after(0);
     assert_eq!(first_part(&harness).ending(), Some(Ending::Unknown));
     let tries = first_part(&harness).token.into_iter().collect();
-    let presence = Presence { offer: offer(9), tries, ..Presence::default() };
-    harness.scheduler.join(WORKER, &presence, harness.now);
+    let hello = WorkerHello { offer: offer(9), attempts: tries, ..WorkerHello::default() };
+    harness.scheduler.join(WORKER, &hello, harness.now);
     harness.end("all", Ending::Succeeded);
     assert_eq!(first_part(&harness).ending(), Some(Ending::Succeeded));
 }

@@ -1,7 +1,7 @@
 //! A scheduler with documents in YAML, one worker, and a copy of the state that takes the stored form.
 
 use controlplane::jobs::{
-    AttemptResult, Change, Effect, Ending, Jobs, Launch, Offer, Presence, Scheduler, State,
+    AttemptResult, Change, Effect, Ending, Jobs, Launch, Offer, Scheduler, State, WorkerHello,
     WorkerId,
 };
 use controlplane::load_text;
@@ -55,8 +55,9 @@ impl Harness {
         assert_eq!(state, self.stored);
         self.scheduler = Scheduler::new(state, self.jobs.clone(), 0, self.now);
         let tries = self.running.iter().map(|launch| launch.token).collect();
-        let presence = Presence { offer: self.offer.clone(), tries, ..Presence::default() };
-        self.scheduler.join(WORKER, &presence, self.now);
+        let hello =
+            WorkerHello { offer: self.offer.clone(), attempts: tries, ..WorkerHello::default() };
+        self.scheduler.join(WORKER, &hello, self.now);
     }
 
     fn commit(&mut self) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use controlplane::jobs::{Ending, Offer, Presence, RunId, WorkerId};
+use controlplane::jobs::{Ending, Offer, RunId, WorkerHello, WorkerId};
 use controlplane::schedule::{ConcurrencyPolicy, JobSpec, MissedRuns};
 use jiff::SignedDuration;
 
@@ -19,8 +19,8 @@ fn picky(name: &str, missed: MissedRuns) -> JobSpec {
 
 fn add_worker(script: &mut Script, places: u32) {
     let offer = Offer { labels: [("disk".to_owned(), "ssd".to_owned())].into(), ..offer(places) };
-    let presence = Presence { session: 1, offer, ..Presence::default() };
-    script.scheduler.join(WorkerId(7), &presence, script.now);
+    let hello = WorkerHello { session: 1, offer, ..WorkerHello::default() };
+    script.scheduler.join(WorkerId(7), &hello, script.now);
 }
 
 fn scheduled(script: &Script, run: u64) -> String {

@@ -1,7 +1,8 @@
 //! Where runs go, what happens when a worker is lost or drained, and jobs with several runs.
 
 use controlplane::jobs::{
-    AttemptResult, Effect, Ending, FencingToken, Offer, Presence, RunId, Scheduler, State, WorkerId,
+    AttemptResult, Effect, Ending, FencingToken, Offer, RunId, Scheduler, State, WorkerHello,
+    WorkerId,
 };
 use controlplane::schedule::{Action, ConcurrencyPolicy, Delivery, JobSpec, Strategy, TriggerRule};
 
@@ -9,8 +10,8 @@ use super::decisions::{Script, minutely};
 use super::{at, offer};
 
 fn worker(script: &mut Script, id: u64, offer: Offer) {
-    let presence = Presence { session: 1, offer, ..Presence::default() };
-    script.scheduler.join(WorkerId(id), &presence, script.now);
+    let hello = WorkerHello { session: 1, offer, ..WorkerHello::default() };
+    script.scheduler.join(WorkerId(id), &hello, script.now);
 }
 
 /// A job that runs when it is asked to, and takes so much.
@@ -195,10 +196,11 @@ fn another_scheduler_goes_on() {
     assert_eq!(script.scheduler.expected().count(), 2);
     // The first one has the first run alone, and the second one has started anew.
     let tries = [FencingToken(1)].into();
-    let presence = Presence { session: 1, offer: offer(9), tries, ..Presence::default() };
-    script.scheduler.join(WorkerId(1), &presence, script.now);
-    let presence = Presence { session: 2, offer: offer(9), ..Presence::default() };
-    script.scheduler.join(WorkerId(2), &presence, script.now);
+    let hello =
+        WorkerHello { session: 1, offer: offer(9), attempts: tries, ..WorkerHello::default() };
+    script.scheduler.join(WorkerId(1), &hello, script.now);
+    let hello = WorkerHello { session: 2, offer: offer(9), ..WorkerHello::default() };
+    script.scheduler.join(WorkerId(2), &hello, script.now);
     script.after(0, "once#3:4");
     script.runs("once#1:Running once#2:Unknown once#3:Running");
     script.report(1, Ending::Succeeded);

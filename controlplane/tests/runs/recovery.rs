@@ -1,6 +1,6 @@
 //! After failures: workers that return, retries on other nodes, and graphs that are repeated late.
 
-use controlplane::jobs::{Ending, FencingToken, Presence, RunId, WorkerId};
+use controlplane::jobs::{Ending, FencingToken, RunId, WorkerHello, WorkerId};
 use controlplane::schedule::{ConcurrencyPolicy, Delivery, HistoryLimits, JobSpec};
 
 use super::decisions::{Script, minutely};
@@ -10,8 +10,9 @@ use super::{at, offer};
 /// Worker 1 returns with these attempts.
 fn come_back(script: &mut Script, tokens: &[u64]) {
     let tries = tokens.iter().copied().map(FencingToken).collect();
-    let presence = Presence { session: 1, offer: offer(9), tries, ..Presence::default() };
-    script.scheduler.join(WorkerId(1), &presence, script.now);
+    let hello =
+        WorkerHello { session: 1, offer: offer(9), attempts: tries, ..WorkerHello::default() };
+    script.scheduler.join(WorkerId(1), &hello, script.now);
 }
 
 fn after(name: &str, upstream: &str) -> JobSpec {

@@ -50,7 +50,7 @@ use self::fleet::Fleet;
 use self::graphs::{Graph, GraphProgress};
 use self::known::SharedKnownJobs;
 use self::overdue::Deadlines;
-pub use self::places::{Presence, UnknownWorker};
+pub use self::places::{UnknownWorker, WorkerHello};
 use self::queue::{Queue, Turn};
 pub(super) use self::reasons::NO_WORKER;
 pub use self::reasons::{JobStatus, RunStatus, WorkerStatus};

@@ -19,19 +19,19 @@ use crate::jobs::state::{
 };
 use crate::schedule::Delivery;
 
-/// What a worker says of itself.
+/// The state that a worker reports when it opens a channel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Presence {
-    /// A number that it has drawn at its start.
+pub struct WorkerHello {
+    /// A random number of the worker's process.
     pub session: u64,
-    /// What it offers.
+    /// The worker's capacity and labels.
     pub offer: Offer,
-    /// It ends, and takes nothing more.
-    pub is_ending: bool,
-    /// What runs there, or has ended and was not reported yet.
-    pub tries: HashSet<FencingToken>,
-    /// Runs whose output it keeps.
-    pub kept: Vec<RunId>,
+    /// The worker is shutting down, and wants no further attempts.
+    pub is_draining: bool,
+    /// The attempts that run, or whose results are not acknowledged.
+    pub attempts: HashSet<FencingToken>,
+    /// The runs whose output the worker stores.
+    pub stored_runs: Vec<RunId>,
 }
 
 /// A request names a worker that the scheduler does not know.
@@ -41,18 +41,18 @@ pub struct UnknownWorker(WorkerId);
 
 impl Scheduler {
     /// A worker was heard for the first time, or after it was lost, or started anew.
-    pub fn join(&mut self, id: WorkerId, presence: &Presence, now: Timestamp) {
+    pub fn join(&mut self, id: WorkerId, hello: &WorkerHello, now: Timestamp) {
         if self.workers.get(id).is_some() {
             self.lose(id, "its node was started anew during the run", now);
         }
-        let Presence { session, tries, .. } = presence;
+        let WorkerHello { session, attempts, .. } = hello;
         self.workers.add(id, *session);
         for run in self.unconfirmed.remove(&id).unwrap_or_default() {
             let Some((token, same)) = self.running_on(run, id).map(|it| (it.0, it.1 == *session))
             else {
                 continue;
             };
-            match (tries.contains(&token), same) {
+            match (attempts.contains(&token), same) {
                 (true, _) => self.confirm(run, token, id),
                 // It would know of it if it had ever got it.
                 (false, true) => self.never_began(run, now),
@@ -62,17 +62,17 @@ impl Scheduler {
                 }
             }
         }
-        self.readopt(id, tries, now);
-        let stale = tries.iter().filter(|token| self.attempts.get(**token).is_none());
+        self.readopt(id, attempts, now);
+        let stale = attempts.iter().filter(|token| self.attempts.get(**token).is_none());
         self.effects.extend(stale.map(|token| Effect::Stop(id, *token)));
-        let gone = presence.kept.iter().filter(|run| self.state.run(**run).is_none());
+        let gone = hello.stored_runs.iter().filter(|run| self.state.run(**run).is_none());
         self.effects.extend(gone.map(|run| Effect::Discard(id, *run)));
-        self.update_offer(id, &presence.offer, presence.is_ending);
+        self.update_offer(id, &hello.offer, hello.is_draining);
     }
 
     /// What a worker offers now.
-    pub fn update_offer(&mut self, id: WorkerId, offer: &Offer, is_ending: bool) {
-        self.workers.set_closed(id, is_ending || self.state.drained().contains(&id));
+    pub fn update_offer(&mut self, id: WorkerId, offer: &Offer, is_draining: bool) {
+        self.workers.set_closed(id, is_draining || self.state.drained().contains(&id));
         self.workers.set_offer(id, offer);
     }
 

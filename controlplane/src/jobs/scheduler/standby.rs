@@ -93,7 +93,9 @@ mod tests {
     use super::*;
     use crate::Compiler;
     use crate::configuration::{Change, ConfigState};
-    use crate::jobs::{Change as JobChange, Effect, Ending, Offer, Presence, Scheduler, WorkerId};
+    use crate::jobs::{
+        Change as JobChange, Effect, Ending, Offer, Scheduler, WorkerHello, WorkerId,
+    };
     use crate::plan::plan_apply;
     use crate::resources::SourceText;
 
@@ -119,7 +121,7 @@ mod tests {
 
     fn join(scheduler: &mut Scheduler, now: Timestamp) {
         let offer = Offer { commands: 100, requests: 100, ..Offer::default() };
-        scheduler.join(WorkerId(1), &Presence { offer, ..Presence::default() }, now);
+        scheduler.join(WorkerId(1), &WorkerHello { offer, ..WorkerHello::default() }, now);
     }
 
     /// One minute of a scheduler whose runs succeed, or stay: the changes.
