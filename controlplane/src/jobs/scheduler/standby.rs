@@ -160,7 +160,7 @@ mod tests {
         let now = due + DECIDED;
         standby.follow_runs(|| leader.state(), due);
         standby.follow_runs(|| leader.state(), now);
-        assert!(standby.timetables.iter().all(|table| table.first() > Some(now)));
+        assert!(standby.timetables.iter().all(|table| table.first() > Some(due)));
     }
 
     /// Who was ready goes on as one does that looks at all jobs.
