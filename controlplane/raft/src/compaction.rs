@@ -38,6 +38,10 @@ pub(super) async fn keep_short(raft: Raft, log: LogStore, machine: Machine) {
         let covered = async {
             while snapshot_index(&raft) < Some(last) {
                 tokio::time::sleep(REST).await;
+                // openraft ignores a trigger while it is busy with an earlier one.
+                if machine.is_snapshot_allowed() {
+                    let _ = raft.trigger().snapshot().await;
+                }
             }
         };
         // Entries that are not agreed on stay: without a majority nothing new comes either.

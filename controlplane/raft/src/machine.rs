@@ -117,6 +117,11 @@ impl Machine {
         self.is_snapshot_allowed.store(true, Ordering::Release);
     }
 
+    /// Whether openraft has not used [`Self::allow_snapshot`] yet.
+    pub(super) fn is_snapshot_allowed(&self) -> bool {
+        self.is_snapshot_allowed.load(Ordering::Acquire)
+    }
+
     /// Waits for a snapshot that is being written, and writes no further one.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);

@@ -121,6 +121,8 @@ impl RaftNetworkV2<TypeConfig> for Member {
             decode_response(response).map_err(unreachable)
         };
         tokio::select! {
+            // A deposed leader must not send its successor's snapshot under its own vote.
+            biased;
             closed = cancel => Err(closed.into()),
             response = send => response,
         }

@@ -72,7 +72,7 @@ fn run(test: impl Future<Output = ()>) {
 }
 
 #[test]
-fn a_new_member_gets_the_snapshot_of_a_truncated_log() {
+fn a_new_member_gets_the_snapshot_of_a_purged_log() {
     run(async {
         let authority = Authority::create().unwrap();
         let leader = start(&authority, 1).await;
@@ -93,7 +93,7 @@ fn a_new_member_gets_the_snapshot_of_a_truncated_log() {
 
 /// openraft asks for the snapshot again and again while a member is down, on the thread of the heartbeats.
 #[test]
-fn the_file_is_read_only_when_the_snapshot_is_sent() {
+fn get_current_snapshot_does_not_read_the_file() {
     run(async {
         let folder = Folder::new();
         let mut machine = Machine::open(&folder.0, Box::new(Memory::default())).unwrap();
