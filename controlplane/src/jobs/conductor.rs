@@ -29,7 +29,7 @@ const BATCH: usize = 10_000;
 /// See [`batch_interval`].
 const INTERVAL_PER_CHANGE: Duration = Duration::from_micros(100);
 const MAX_BATCH_INTERVAL: Duration = Duration::from_millis(10);
-/// The sleep on a node that is shutting down. Due jobs may stay due there, and would wake it at once.
+/// The sleep on a node that is shutting down. Jobs can stay due there, and would wake this thread at once.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// How long workers may take to be heard by a new scheduler before their absence is believed.
 const SETTLED: Duration = Duration::from_secs(3);
@@ -105,7 +105,7 @@ impl<L: Log> Conductor<L> {
     pub(super) fn run(mut self, queue: &Receiver<Input>) -> End {
         loop {
             let Some(now) = self.checked_time() else { return End::Lost };
-            let began = Instant::now();
+            let round_start = Instant::now();
             let is_ending = self.shared.is_ending();
             if is_ending && self.log.hand_over() {
                 return End::Lost;
@@ -128,7 +128,7 @@ impl<L: Log> Conductor<L> {
             self.listings = listings.filter_map(|it| it.advance(&self.scheduler, now)).collect();
             let is_idle = is_done && self.listings.is_empty();
             if is_idle {
-                std::thread::sleep(batch_interval(changes).saturating_sub(began.elapsed()));
+                std::thread::sleep(batch_interval(changes).saturating_sub(round_start.elapsed()));
             }
             let wait = if is_idle { self.wait(is_ending) } else { Duration::ZERO };
             let first = match queue.recv_timeout(wait) {

@@ -18,9 +18,9 @@ use crate::schedule::JobName;
 const DECIDED: SignedDuration = SignedDuration::from_secs(2);
 /// Jobs that are read while the log's state is locked.
 const STEP: usize = 250;
-/// Credit of each round beyond the new runs. Paused jobs stay due, so unlimited rounds would read them all.
-const EXTRA_CREDIT: usize = 2_000;
-const MAX_CREDIT: usize = 200_000;
+/// Reads of each round beyond one for each new run. Paused jobs stay due, so unlimited rounds would read them all.
+const EXTRA_READS: usize = 2_000;
+const MAX_READS: usize = 200_000;
 
 /// See the module's text.
 #[derive(Clone, Debug, Default)]
@@ -32,8 +32,8 @@ pub(crate) struct Standby {
     pub(crate) timetables: [Timetable; 2],
     /// The number of the next run, as of the last round.
     next_run: u64,
-    /// The number of due jobs that the next round may read.
-    credit: usize,
+    /// The number of due jobs that the next round may read from each timetable.
+    read_budgets: [usize; 2],
 }
 
 impl Standby {
@@ -60,20 +60,20 @@ impl Standby {
         now: Timestamp,
     ) {
         let before = std::mem::replace(&mut self.next_run, lock_state().next_run().0);
-        let earned = self.next_run.saturating_sub(before) as usize + EXTRA_CREDIT;
-        self.credit = (self.credit + earned).min(MAX_CREDIT);
+        let earned = self.next_run.saturating_sub(before) as usize + EXTRA_READS;
         let due = now.saturating_sub(DECIDED).unwrap_or(now);
-        for kind in [0, 1] {
-            let jobs = std::iter::from_fn(|| self.timetables[kind].pop(due)).take(self.credit);
+        for (kind, budget) in self.read_budgets.iter_mut().enumerate() {
+            *budget = (*budget + earned).min(MAX_READS);
+            let jobs = std::iter::from_fn(|| self.timetables[kind].pop(due)).take(*budget);
             let mut jobs: Vec<JobName> = jobs.collect();
-            self.credit -= jobs.len();
+            *budget -= jobs.len();
             // Both tables of jobs are sorted by name, and reading them in order misses fewer caches.
             jobs.sort_unstable();
             let mut looks = [Vec::new(), Vec::new()];
             for step in jobs.chunks(STEP) {
                 let state = lock_state();
                 let records: Vec<_> = step.iter().map(|job| state.job(job)).collect();
-                // The lock is not fair, so Raft gets it only while the documents are read.
+                // Unlock during the lookups: the mutex is unfair, and Raft would starve.
                 drop(state);
                 for (job, record) in step.iter().zip(records) {
                     // A job that is paused or not started yet is due for the next scheduler.
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn a_burst_of_runs_is_followed_as_soon_as_it_is_decided() {
-        const JOBS: usize = 5 * EXTRA_CREDIT;
+        const JOBS: usize = 5 * EXTRA_READS;
         let start: Timestamp = "2027-01-01T00:00:00Z".parse().expect("an instant");
         let text = (0..JOBS).map(|n| job(n, "@every 1h")).collect();
         let documents = apply(&mut ConfigState::default(), text);
