@@ -18,8 +18,12 @@ const NO_SCHEDULER: &str = "no node schedules jobs just now";
 impl JobState {
     /// Why responses may be outdated, if they come from the local copy.
     pub(super) fn staleness(&self) -> Option<String> {
-        let member =
-            self.member.get().filter(|member| member.group.leaderless_for() > ELECTION_WAIT)?;
+        let member = self.member.get()?;
+        let group = &member.group;
+        let is_failing_alone = || group.failure().is_some() && group.status().voters.len() == 1;
+        if group.leaderless_for() <= ELECTION_WAIT && !is_failing_alone() {
+            return None;
+        }
         Some(format!(
             "{NO_SCHEDULER}; this is the state that node {} knows, and it may be old",
             member.node

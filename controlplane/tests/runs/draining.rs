@@ -18,7 +18,11 @@ fn a_draining_node_misses_no_part_and_keeps_its_run() {
 
     harness.scheduler.drain_own_worker(WORKER);
     assert_eq!(harness.after(60), "replacing plain");
-    let runs = harness.scheduler.state().runs();
+    assert_eq!(harness.run("all"), "replacing plain");
+    let runs = harness.scheduler.state().runs().filter(|(_, run)| run.token.is_some());
     let runs: Vec<_> = runs.map(|(_, run)| (&*run.job, run.worker(), run.cancelled)).collect();
     assert_eq!(runs, [("replacing", WORKER, false), ("plain", WorkerId(2), false)]);
+
+    harness.fail_over();
+    assert!(harness.after(0).contains("all"), "the next scheduler starts the waiting runs");
 }

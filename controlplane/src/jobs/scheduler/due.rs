@@ -119,13 +119,11 @@ impl Scheduler {
         self.workers.draining_node = Some(id);
     }
 
-    /// Whether a job stays due for the next scheduler. Its run would leave out the draining node, or replace a
-    /// run that the node waits for.
+    /// Whether a job stays due for the next scheduler, since it could replace a run that the draining node waits for.
     fn awaits_restart(&self, spec: &JobSpec, active_runs: u32) -> bool {
-        let node = self.workers.draining_node.and_then(|id| self.workers.get(id));
-        let replaces = spec.policy.concurrency == ConcurrencyPolicy::Replace && active_runs > 0;
-        (spec.placement.every_node || replaces)
-            && node.is_some_and(|it| it.suits(&Demand::of(spec)))
+        spec.policy.concurrency == ConcurrencyPolicy::Replace
+            && active_runs > 0
+            && self.workers.suits_draining_node(&Demand::of(spec))
     }
 
     pub(super) fn decide(

@@ -36,7 +36,7 @@ impl Scheduler {
         let known = self.known(&run.job).filter(|known| known.spec.placement.every_node);
         let need = known.map(|known| Need::of(&known.spec, run));
         let Some(need) = need.filter(|it| it.target == Target::Every) else { return false };
-        if self.workers.is_incomplete {
+        if self.workers.is_incomplete || self.workers.suits_draining_node(&need.demand) {
             return false;
         }
         let suitable = self.workers.suitable(&need.demand, Target::Any).into_iter();

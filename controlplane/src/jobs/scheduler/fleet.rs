@@ -112,6 +112,11 @@ impl Fleet {
         self.reasons.get_mut().clear();
     }
 
+    /// Whether the scheduler's own node is shutting down, and could take such an attempt after its restart.
+    pub(super) fn suits_draining_node(&self, demand: &Demand) -> bool {
+        self.draining_node.and_then(|id| self.get(id)).is_some_and(|node| node.suits(demand))
+    }
+
     /// Whether any worker takes attempts of this kind.
     pub(super) fn can(&self, kind: usize) -> bool {
         self.capable[kind] > 0
@@ -233,6 +238,9 @@ impl Fleet {
         Some(match need.target {
             Target::Every if self.is_incomplete => {
                 "the new scheduler waits for all workers to connect (everyNode)".into()
+            }
+            Target::Every if self.suits_draining_node(&need.demand) => {
+                "the scheduler's node is shutting down, and gets its part after its restart (everyNode)".into()
             }
             Target::Only(id) if self.get(id).is_none() => format!("{id} is not connected"),
             Target::Only(_) => explain(),
