@@ -135,6 +135,9 @@ impl Group {
             election_timeout_max: ELECTION_MS.1,
             install_snapshot_timeout: SNAPSHOT_MS,
             enable_pre_vote: Some(true),
+            // A leader sends entries before they are on its own disk. If it resumed its term after a crash, it
+            // could give the ID of such an entry to another one, and the members would diverge.
+            enable_leader_restore: Some(false),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
             max_in_snapshot_log_to_keep: KEPT_ENTRIES,
             ..Config::default()
@@ -307,12 +310,9 @@ impl Group {
         self.heard.silence()
     }
 
-    /// Whether a snapshot has replaced entries of the log.
     #[cfg(test)]
-    pub(crate) fn has_purged(&self) -> bool {
-        openraft::async_runtime::WatchReceiver::borrow_watched(&self.raft.metrics())
-            .purged
-            .is_some()
+    pub(crate) fn metrics(&self) -> openraft::RaftMetrics<TypeConfig> {
+        openraft::async_runtime::WatchReceiver::borrow_watched(&self.raft.metrics()).clone()
     }
 
     /// What this node knows just now.

@@ -1,4 +1,4 @@
-//! A member that needs the leader's snapshot.
+//! Groups on loopback: snapshots for new members, and restarts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -43,11 +43,11 @@ struct Node {
     group: Arc<Group>,
     address: String,
     restored: Arc<AtomicUsize>,
-    _folder: Folder,
+    folder: Folder,
 }
 
-async fn start(authority: &Authority, node: NodeId) -> Node {
-    let (folder, endpoint, restored) = (Folder::new(), endpoint(authority, node), Arc::default());
+async fn start(authority: &Authority, node: NodeId, folder: Folder) -> Node {
+    let (endpoint, restored) = (endpoint(authority, node), Arc::default());
     let settings =
         Settings { node, folder: folder.0.clone(), service: SERVICE, directory: node, salt: 1 };
     let machine = Box::new(Restored(Arc::clone(&restored)));
@@ -56,7 +56,14 @@ async fn start(authority: &Authority, node: NodeId) -> Node {
     let address = listener.local_addr().unwrap().to_string();
     let services = Services::from([(SERVICE, group.clone() as Arc<dyn Service>)]);
     tokio::spawn(serve(listener, endpoint, Arc::new(services)));
-    Node { group, address, restored, _folder: folder }
+    Node { group, address, restored, folder }
+}
+
+async fn start_leader(authority: &Authority) -> Node {
+    let leader = start(authority, 1, Folder::new()).await;
+    leader.group.found(1, &leader.address).await.unwrap();
+    until(|| leader.group.status().leader == Some(1)).await;
+    leader
 }
 
 async fn until(condition: impl Fn() -> bool) {
@@ -75,19 +82,33 @@ fn run(test: impl Future<Output = ()>) {
 fn a_new_member_gets_the_snapshot_of_a_purged_log() {
     run(async {
         let authority = Authority::create().unwrap();
-        let leader = start(&authority, 1).await;
-        leader.group.found(1, &leader.address).await.unwrap();
-        until(|| leader.group.status().leader == Some(1)).await;
+        let leader = start_leader(&authority).await;
         for _ in 0..40 {
             leader.group.propose(vec![0; MOST_BYTES / 32]).await.unwrap();
         }
-        until(|| leader.group.has_purged()).await;
+        until(|| leader.group.metrics().purged.is_some()).await;
 
-        let member = start(&authority, 2).await;
+        let member = start(&authority, 2, Folder::new()).await;
         leader.group.add(2, &member.address).await.unwrap();
         until(|| member.restored.load(Ordering::Acquire) == STATE_BYTES).await;
         until(|| leader.group.status().behind.get(&2) == Some(&0)).await;
         tokio::join!(leader.group.stop(), member.group.stop());
+    });
+}
+
+#[test]
+fn a_restarted_leader_does_not_resume_its_term() {
+    run(async {
+        let authority = Authority::create().unwrap();
+        let Node { group, folder, .. } = start_leader(&authority).await;
+        group.propose(Vec::new()).await.unwrap();
+        let term = group.metrics().current_term;
+        group.stop().await;
+
+        let restarted = start(&authority, 1, folder).await;
+        until(|| restarted.group.metrics().state.is_leader()).await;
+        assert!(restarted.group.metrics().current_term > term);
+        restarted.group.stop().await;
     });
 }
 
