@@ -24,5 +24,6 @@ fn a_draining_node_misses_no_part_and_keeps_its_run() {
     assert_eq!(runs, [("replacing", WORKER, false), ("plain", WorkerId(2), false)]);
 
     harness.fail_over();
+    harness.after(0); // splits the runs into parts
     assert!(harness.after(0).contains("all"), "the next scheduler starts the waiting runs");
 }
