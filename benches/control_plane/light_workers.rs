@@ -134,7 +134,7 @@ fn collect_until(
 ) -> Vec<Start> {
     let mut starts = Vec::new();
     eventually("the next scheduler has caught up", LONG, || {
-        // Rare looks leave the processors to the nodes.
+        // Polling once a second leaves the CPU to the nodes.
         sleep(Duration::from_secs(1));
         starts.extend(received.try_iter());
         starts.last().is_some_and(|last| due_time(last.job, last.scheduled, period) >= end)

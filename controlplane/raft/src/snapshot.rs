@@ -24,7 +24,7 @@ pub(crate) type SnapshotHandle = SnapshotOf<TypeConfig, SnapshotData>;
 pub(crate) enum SnapshotData {
     /// The state that the leader has sent.
     Received(Vec<u8>),
-    /// This node's file.
+    /// The path of this node's snapshot file.
     Stored(PathBuf),
 }
 

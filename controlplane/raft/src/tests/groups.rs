@@ -18,7 +18,7 @@ use crate::snapshot::{FILE, load};
 use crate::{Group, NodeId, Settings, StateMachine};
 
 const SERVICE: u8 = 1;
-/// More than one write of a connection.
+/// Size of the test snapshot. It is large enough to be sent in several writes.
 const STATE_BYTES: usize = 200_000;
 
 /// A state of fixed size that reports the size of the last restored snapshot.

@@ -14,7 +14,7 @@ pub(in crate::jobs) fn deserialize<'de, D: Deserializer<'de>>(
     text.parse().map_err(de::Error::custom)
 }
 
-/// The same format for `Option<Timestamp>`.
+/// Serializes an `Option<Timestamp>` as text or null.
 pub(super) mod optional {
     use jiff::Timestamp;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
