@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -149,7 +149,12 @@ impl Node {
         if let Some(password) = &self.password {
             assert_eq!(call(&["AUTH", password.as_str()])?, "OK");
         }
-        call(&["INFO", "server"])
+        let info = call(&["INFO", "server"]);
+        // Tests count clients, so the node must have closed this one before they start.
+        if client.stream.shutdown(Shutdown::Write).is_ok() {
+            client.until_closed();
+        }
+        info
     }
 
     /// Starts a node; what it wrote, and how it ended, when it does not get ready.
