@@ -168,7 +168,7 @@ async fn job_graph(
     answer(|| graph).await
 }
 
-fn job_error(error: jobs::Refused) -> Refused {
+fn job_error(error: jobs::JobError) -> Refused {
     refusal(StatusCode::from_u16(error.status).unwrap_or(StatusCode::CONFLICT), error.message)
 }
 

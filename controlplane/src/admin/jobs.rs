@@ -14,8 +14,8 @@ use super::routes::Routes;
 use super::{Role, Visitor};
 use crate::api::AdminToken;
 use crate::jobs::{
-    JobAnswer, JobList, JobQueries, JobRefusal, JobRequest, JobService, OutputPart, PoolList,
-    Refused, RunFilter, RunId, RunList, WorkerList,
+    JobAnswer, JobError, JobList, JobQueries, JobRefusal, JobRequest, JobService, OutputPart,
+    PoolList, RunFilter, RunId, RunList, WorkerList,
 };
 use crate::service::ControlPlane;
 
@@ -107,7 +107,7 @@ pub(super) fn describe(routes: &mut Routes) {
 }
 
 /// The size of a page, or the error for a `limit` outside `min..=MAX_PAGE_SIZE`.
-fn page_size(limit: Option<usize>, min: usize) -> Result<usize, Refused> {
+fn page_size(limit: Option<usize>, min: usize) -> Result<usize, JobError> {
     Some(limit.unwrap_or(MAX_PAGE_SIZE)).filter(|it| (min..=MAX_PAGE_SIZE).contains(it)).ok_or_else(
         || bad_request(format!("limit: expected a number from {min} to {MAX_PAGE_SIZE}")),
     )
@@ -120,8 +120,8 @@ fn is_run_state(word: &str) -> bool {
     states.any(|state| state.eq_ignore_ascii_case(word))
 }
 
-fn bad_request(message: String) -> Refused {
-    Refused { status: StatusCode::BAD_REQUEST.as_u16(), message }
+fn bad_request(message: String) -> JobError {
+    JobError { status: StatusCode::BAD_REQUEST.as_u16(), message }
 }
 
 async fn list(State(api): State<Arc<Api>>, Query(query): Query<JobQuery>) -> Response {
@@ -212,7 +212,7 @@ async fn write(
         if key.is_some() || request.needs_level_1() {
             let control = control.clone();
             let gate = tokio::task::spawn_blocking(move || control.require_job_options()).await;
-            gate.map_err(|error| Refused::unavailable(error.to_string()))??;
+            gate.map_err(|error| JobError::unavailable(error.to_string()))??;
         }
         let runs = api.jobs.act(request, key).await?;
         // It may wait for the disk, or for other nodes.
@@ -220,12 +220,12 @@ async fn write(
         let _ = tokio::task::spawn_blocking(record).await;
         Ok(runs)
     });
-    let runs = task.await.unwrap_or_else(|error| Err(Refused::unavailable(error.to_string())));
+    let runs = task.await.unwrap_or_else(|error| Err(JobError::unavailable(error.to_string())));
     let runs = runs.map(|runs| runs.into_iter().map(|run| run.0).collect());
     answered(runs.map(|runs| JobAnswer { runs, note: jobs.note(&asked) }))
 }
 
-fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Refused> {
+fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, JobError> {
     let Some(value) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
     let key = value.to_str().ok().filter(|key| (1..=MAX_KEY_BYTES).contains(&key.len()));
     key.map(|key| Some(key.to_owned())).ok_or_else(|| {
@@ -233,10 +233,10 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Refused> {
     })
 }
 
-fn answered(answer: Result<impl Serialize, Refused>) -> Response {
+fn answered(answer: Result<impl Serialize, JobError>) -> Response {
     match answer {
         Ok(value) => json(&value),
-        Err(Refused { status, message }) => {
+        Err(JobError { status, message }) => {
             refusal(StatusCode::from_u16(status).unwrap_or(StatusCode::CONFLICT), message)
         }
     }

@@ -5,9 +5,9 @@ use std::fmt;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::scheduler::{JobStatus, PoolStatus, RunStatus, Scheduler, WorkerStatus};
+use super::scheduler::{JobStatus, PoolStatus, RequestError, RunStatus, Scheduler, WorkerStatus};
 use super::state::{RunId, WorkerId};
-use super::{Refused, Submission};
+use super::{JobError, Submission};
 use crate::schedule::Variables;
 
 /// `GET /api/v1/jobs?job=NAME`
@@ -182,16 +182,16 @@ pub(super) fn act_once(
     key: &str,
     request: JobRequest,
     now: Timestamp,
-) -> Result<Vec<RunId>, Refused> {
+) -> Result<Vec<RunId>, JobError> {
     let checksum = crc32c::crc32c(&serde_json::to_vec(&request).unwrap_or_default());
     match scheduler.state().submission(key) {
         Some(earlier) if earlier.checksum == checksum => Ok(earlier.runs.clone()),
         Some(_) => {
             let message = format!("the Idempotency-Key '{key}' was used for another request");
-            Err(Refused { status: 422, message })
+            Err(JobError { status: 422, message })
         }
         None => {
-            let runs = act(scheduler, request, now).map_err(Refused::conflict)?;
+            let runs = act(scheduler, request, now).map_err(JobError::conflict)?;
             scheduler.remember(Submission {
                 key: key.into(),
                 checksum,
@@ -207,7 +207,7 @@ pub(super) fn act(
     scheduler: &mut Scheduler,
     request: JobRequest,
     now: Timestamp,
-) -> Result<Vec<RunId>, String> {
+) -> Result<Vec<RunId>, RequestError> {
     match request {
         JobRequest::Run(job) => {
             act(scheduler, JobRequest::Start { job, parameters: Variables::new() }, now)
@@ -237,8 +237,9 @@ pub(super) fn act(
     }
 }
 
-fn without_runs(outcome: Result<(), super::UnknownWorker>) -> Result<Vec<RunId>, String> {
-    outcome.map(|()| Vec::new()).map_err(|error| error.to_string())
+fn without_runs(outcome: Result<(), super::UnknownWorker>) -> Result<Vec<RunId>, RequestError> {
+    outcome?;
+    Ok(Vec::new())
 }
 
 #[cfg(test)]
@@ -257,7 +258,7 @@ mod tests {
         let offer = Offer { requests: 9, ..Offer::default() };
         scheduler.join(WorkerId(0), &WorkerHello { offer, ..WorkerHello::default() }, now);
         let runs = act(&mut scheduler, JobRequest::Run("a".into()), now);
-        assert_eq!(runs, Ok([1, 2, 3].map(RunId).into()));
+        assert_eq!(runs.unwrap(), [1, 2, 3].map(RunId));
 
         let first = act_once(&mut scheduler, "key", JobRequest::Run("a".into()), now);
         assert_eq!(first, Ok([4, 5, 6].map(RunId).into()));

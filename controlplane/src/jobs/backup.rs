@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use super::calls::{JobError, SchedulerCall};
 use super::job_state::{JobState, lock};
-use super::question::{Question, Refused};
 use super::scheduler::Restore;
 use super::service::JobService;
 use super::state::Change;
@@ -11,7 +11,7 @@ use crate::schedule::JobName;
 
 impl JobService {
     /// The paused jobs as this node knows them. It needs neither a quorum nor a working scheduler.
-    pub(crate) fn paused(&self) -> Result<BTreeSet<JobName>, Refused> {
+    pub(crate) fn paused(&self) -> Result<BTreeSet<JobName>, JobError> {
         block_on(self.shared.begun())?;
         Ok(match self.shared.member.get() {
             Some(member) => member.machine.state().paused(),
@@ -26,10 +26,10 @@ impl JobService {
         at_ms: u64,
         paused: BTreeSet<JobName>,
         is_applied: bool,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), JobError> {
         block_on(self.shared.begun())?;
-        self.start_scheduler().map_err(Refused::unavailable)?;
-        block_on(self.shared.ask(Question::Restore(Restore { at_ms, paused, is_applied })))
+        self.start_scheduler().map_err(JobError::unavailable)?;
+        block_on(self.shared.ask(SchedulerCall::Restore(Restore { at_ms, paused, is_applied })))
             .map(drop)
     }
 }
@@ -48,7 +48,7 @@ impl JobState {
     }
 }
 
-fn block_on<T>(future: impl Future<Output = Result<T, Refused>>) -> Result<T, Refused> {
+fn block_on<T>(future: impl Future<Output = Result<T, JobError>>) -> Result<T, JobError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| Refused::unavailable(error.to_string()))?.block_on(future)
+    runtime.map_err(|error| JobError::unavailable(error.to_string()))?.block_on(future)
 }

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::job_state::{JobState, lock};
-use super::{JobQueries, JobService, JobStatus, Jobs, Refused, RunFilter, RunStatus};
+use super::{JobError, JobQueries, JobService, JobStatus, Jobs, RunFilter, RunStatus};
 
 /// Steps in one graph. Those nearest to the job are kept.
 const MAX_STEPS: usize = 200;
@@ -70,8 +70,10 @@ impl JobService {
 
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Refused> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Refused::unavailable(error.to_string()))
+) -> Result<T, JobError> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| JobError::unavailable(error.to_string()))
 }
 
 impl JobBrowser {
@@ -86,7 +88,7 @@ impl JobBrowser {
         text: String,
         offset: usize,
         limit: usize,
-    ) -> Result<JobPage, Refused> {
+    ) -> Result<JobPage, JobError> {
         let jobs = self.state.documents().jobs;
         if text.is_empty() {
             // Consecutive jobs need only one query.
@@ -105,7 +107,7 @@ impl JobBrowser {
     }
 
     /// The jobs with these names, as far as they exist.
-    pub(crate) async fn by_names(&self, names: &[String]) -> Result<JobPage, Refused> {
+    pub(crate) async fn by_names(&self, names: &[String]) -> Result<JobPage, JobError> {
         let mut jobs = Vec::new();
         for names in names.chunks(PARALLEL_QUERIES) {
             for found in join_all(names.iter().map(|name| self.queries.one_job(name))).await {
@@ -120,7 +122,7 @@ impl JobBrowser {
         self: &Arc<Self>,
         job: &str,
         run: Option<u64>,
-    ) -> Result<JobGraph, Refused> {
+    ) -> Result<JobGraph, JobError> {
         let job = job.strip_prefix("default/").unwrap_or(job).to_owned();
         let own = RunFilter { job: Some(job.clone()), run, limit: 1, ..RunFilter::default() };
         let selected = self.queries.run_page(own).await?.runs.first().map(|run| run.run);
@@ -165,9 +167,9 @@ impl JobBrowser {
     }
 }
 
-fn empty_if_deleted<T>(found: Result<Vec<T>, Refused>) -> Result<Vec<T>, Refused> {
+fn empty_if_deleted<T>(found: Result<Vec<T>, JobError>) -> Result<Vec<T>, JobError> {
     match found {
-        Err(Refused { status: 404, .. }) => Ok(Vec::new()),
+        Err(JobError { status: 404, .. }) => Ok(Vec::new()),
         found => found,
     }
 }

@@ -10,13 +10,13 @@ use jiff::{SignedDuration, Timestamp};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::api::JobRequest;
+use super::calls::{AttemptList, JobError, Reply, SchedulerCall};
 use super::job_state::{Figures, JobState, lock};
 use super::notifications::Notifier;
 use super::protocol::{Channel, Heartbeat, Order, ProtocolError};
-use super::question::{Question, Refused, Reply, Tries};
 use super::replication::log::{Log, LogError};
 use super::scheduler::listing::Listing;
-use super::scheduler::{Effect, EndedRun, Scheduler};
+use super::scheduler::{Effect, EndedRun, RequestError, Scheduler};
 use super::sessions::Sessions;
 use super::state::{Ending, Phase, RunId, WorkerId};
 
@@ -46,7 +46,7 @@ pub(super) enum Input {
         _permit: OwnedSemaphorePermit,
     },
     /// Somebody wants to know something, or wants something done.
-    Ask(Question, oneshot::Sender<Reply>),
+    Ask(SchedulerCall, oneshot::Sender<Reply>),
     /// A notification was delivered or abandoned.
     Notified(u64),
     /// Come to an end.
@@ -74,8 +74,8 @@ pub(super) struct Conductor<L> {
     notifier: Notifier,
     began: Instant,
     answers: Vec<Answer>,
-    /// Questions that wait until workers were heard.
-    early: Vec<(Question, oneshot::Sender<Reply>)>,
+    /// Calls that wait for the first heartbeats of the workers.
+    early: Vec<(SchedulerCall, oneshot::Sender<Reply>)>,
     listings: Vec<Listing>,
 }
 
@@ -186,13 +186,13 @@ impl<L: Log> Conductor<L> {
                 let channel = self.sessions.receive(&mut self.scheduler, worker, *heartbeat, now);
                 self.answers.push(Box::new(move || _ = reply.send(channel)));
             }
-            Input::Ask(question, reply) => self.early.push((question, reply)),
+            Input::Ask(call, reply) => self.early.push((call, reply)),
             Input::Notified(id) => self.scheduler.finish_notification(id),
             Input::Close => {}
         }
     }
 
-    /// Answers questions, unless it may only seem so that nobody could run anything.
+    /// Answers the queued calls. A new scheduler first gives its workers time to report.
     fn answer_early(&mut self, now: Timestamp) {
         // These clients have gone, or were told that the scheduler is stalled.
         self.early.retain(|(_, reply)| !reply.is_closed());
@@ -201,16 +201,16 @@ impl<L: Log> Conductor<L> {
         if !self.scheduler.has_workers() && is_early() {
             return;
         }
-        for (question, reply) in std::mem::take(&mut self.early) {
-            if started_job(&question).is_some_and(|job| self.scheduler.awaits_workers(job)) {
-                self.early.push((question, reply));
+        for (call, reply) in std::mem::take(&mut self.early) {
+            if started_job(&call).is_some_and(|job| self.scheduler.awaits_workers(job)) {
+                self.early.push((call, reply));
                 continue;
             }
-            if matches!(question, Question::Jobs) {
+            if matches!(call, SchedulerCall::Jobs) {
                 self.listings.push(Listing::new(reply));
                 continue;
             }
-            let answered = answer(&mut self.scheduler, question, now);
+            let answered = answer(&mut self.scheduler, call, now);
             self.answers.push(Box::new(move || _ = reply.send(answered)));
         }
     }
@@ -297,8 +297,10 @@ fn batch_interval(changes: usize) -> Duration {
 }
 
 /// The job of which a request starts a run.
-fn started_job(question: &Question) -> Option<&str> {
-    let (Question::Act(request) | Question::ActOnce(_, request)) = question else { return None };
+fn started_job(call: &SchedulerCall) -> Option<&str> {
+    let (SchedulerCall::Act(request) | SchedulerCall::ActOnce(_, request)) = call else {
+        return None;
+    };
     match request {
         JobRequest::Run(job) | JobRequest::Start { job, .. } => Some(job),
         _ => None,
@@ -311,47 +313,46 @@ fn stand_still(queue: &Receiver<Input>) -> End {
     End::Closed
 }
 
-pub(super) fn answer(scheduler: &mut Scheduler, question: Question, now: Timestamp) -> Reply {
+pub(super) fn answer(scheduler: &mut Scheduler, call: SchedulerCall, now: Timestamp) -> Reply {
     let json = |value: serde_json::Result<_>| {
-        value.map_err(|error| Refused { status: 500, message: error.to_string() })
+        value.map_err(|error| JobError { status: 500, message: error.to_string() })
     };
-    match question {
-        Question::Jobs => unreachable!("`Listing` asks for parts"),
-        Question::JobsAfter(name, most) => {
+    match call {
+        SchedulerCall::Jobs => unreachable!("`Listing` asks for parts"),
+        SchedulerCall::JobsAfter(name, most) => {
             json(serde_json::to_value(scheduler.job_list(name.as_deref(), most, now)))
         }
-        Question::Workers => json(serde_json::to_value(scheduler.worker_list())),
-        Question::Pools => json(serde_json::to_value(scheduler.pool_list())),
-        Question::RunPage(filter) => json(serde_json::to_value(
-            scheduler.run_page(&filter).map_err(|error| Refused::missing(error.into()))?,
-        )),
-        Question::ActOnce(key, request) => {
+        SchedulerCall::Workers => json(serde_json::to_value(scheduler.worker_list())),
+        SchedulerCall::Pools => json(serde_json::to_value(scheduler.pool_list())),
+        SchedulerCall::RunPage(filter) => {
+            json(serde_json::to_value(scheduler.run_page(&filter).map_err(JobError::missing)?))
+        }
+        SchedulerCall::ActOnce(key, request) => {
             json(serde_json::to_value(super::api::act_once(scheduler, &key, request, now)?))
         }
-        Question::Runs(None) => json(serde_json::to_value(scheduler.run_list(None))),
-        Question::Runs(Some(job)) => {
-            let runs = scheduler.runs_of(&job).map_err(Refused::missing)?;
+        SchedulerCall::Runs(None) => json(serde_json::to_value(scheduler.run_list(None))),
+        SchedulerCall::Runs(Some(job)) => {
+            let runs = scheduler.runs_of(&job).map_err(JobError::missing)?;
             json(serde_json::to_value(runs))
         }
-        Question::Tries(run) => {
+        SchedulerCall::Attempts(run) => {
             scheduler.watch(run, now);
-            json(serde_json::to_value(tries(scheduler, run)?))
+            json(serde_json::to_value(attempt_list(scheduler, run)?))
         }
-        Question::Restore(restore) => {
+        SchedulerCall::Restore(restore) => {
             scheduler.restore(restore, now);
             Ok(serde_json::Value::Null)
         }
-        Question::Act(request) => {
-            let runs = super::api::act(scheduler, request, now).map_err(Refused::conflict)?;
+        SchedulerCall::Act(request) => {
+            let runs = super::api::act(scheduler, request, now).map_err(JobError::conflict)?;
             json(serde_json::to_value(runs))
         }
     }
 }
 
-fn tries(scheduler: &Scheduler, id: RunId) -> Result<Tries, Refused> {
-    let run = scheduler.state().run(id).ok_or_else(|| {
-        Refused::missing(format!("there is no run {}; `corelane job runs` lists them", id.0))
-    })?;
+fn attempt_list(scheduler: &Scheduler, id: RunId) -> Result<AttemptList, JobError> {
+    let run =
+        scheduler.state().run(id).ok_or_else(|| JobError::missing(RequestError::UnknownRun(id)))?;
     let count = run.tries.map_or(0, |tries| tries.count);
     let workers = (1..=count).map(|attempt| (attempt, run.worker_of(attempt))).collect();
     let output_tail = run
@@ -359,5 +360,5 @@ fn tries(scheduler: &Scheduler, id: RunId) -> Result<Tries, Refused> {
         .as_ref()
         .filter(|it| !it.output.is_empty())
         .map(|it| (it.output.clone(), it.omitted));
-    Ok(Tries { count, is_over: run.ending().is_some(), workers, output_tail })
+    Ok(AttemptList { count, is_over: run.ending().is_some(), workers, output_tail })
 }

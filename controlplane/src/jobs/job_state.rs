@@ -15,11 +15,11 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 
+use super::calls::{JobError, Reply, SchedulerCall};
 use super::conductor::Input;
 use super::light::Relay;
 use super::outbox::Outboxes;
 use super::protocol::{ASK, OUTPUT, OutputRequest};
-use super::question::{Question, Refused, Reply};
 use super::replication::member::Member;
 use super::results::JobResults;
 use super::scheduler::Counts;
@@ -34,7 +34,7 @@ use crate::schedule::JobName;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long another node may take to commit something.
 pub(super) const LONG: Duration = Duration::from_secs(20);
-/// What a node says to a question that its version does not have.
+/// What a node says to a call that its version does not have.
 pub(super) const UNKNOWN: &str = "the request does not decode";
 /// How long to rest before a scheduler is looked for again.
 pub(super) const REST: Duration = Duration::from_millis(50);
@@ -71,7 +71,7 @@ pub(super) struct JobState {
     pub(super) heartbeat_permits: Arc<Semaphore>,
     pub(super) outboxes: Outboxes,
     pub(super) relay: Relay,
-    /// Whether the node has found its jobs: it answers questions before that.
+    /// Whether the node has found its jobs: it answers calls before that.
     has_begun: AtomicBool,
     figures: Mutex<Figures>,
     pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
@@ -155,11 +155,11 @@ impl JobState {
     }
 
     /// Waits until the node has found its jobs.
-    pub(super) async fn begun(&self) -> Result<(), Refused> {
+    pub(super) async fn begun(&self) -> Result<(), JobError> {
         let end = Instant::now() + PATIENCE;
         while !self.has_begun.load(Ordering::Acquire) {
             if Instant::now() >= end {
-                return Err(Refused::unavailable("the node is still starting; ask again later"));
+                return Err(JobError::unavailable("the node is still starting; ask again later"));
             }
             sleep(REST).await;
         }
@@ -229,12 +229,12 @@ impl JobState {
 
     /// Asks the thread that schedules here. None when there is none; an error when it has ended
     /// meanwhile.
-    async fn ask_here(&self, question: Question) -> Option<Result<Reply, ()>> {
+    async fn ask_here(&self, call: SchedulerCall) -> Option<Result<Reply, ()>> {
         let (reply, answer) = oneshot::channel();
-        self.tell(Input::Ask(question, reply)).then_some(())?;
+        self.tell(Input::Ask(call, reply)).then_some(())?;
         Some(tokio::select! {
             answer = answer => answer.map_err(|_| ()),
-            cause = self.storage_failure() => Ok(Err(Refused::unavailable(format!(
+            cause = self.storage_failure() => Ok(Err(JobError::unavailable(format!(
                 "{cause}; a request to change something may still be carried out"
             )))),
         })
@@ -253,8 +253,8 @@ impl JobState {
     }
 
     /// What another node wants to know of the thread that schedules here.
-    pub(super) async fn answer_other(&self, question: Question) -> Result<Reply, String> {
-        match self.ask_here(question).await {
+    pub(super) async fn answer_other(&self, call: SchedulerCall) -> Result<Reply, String> {
+        match self.ask_here(call).await {
             None => Err("this node schedules no jobs".into()),
             Some(Ok(reply)) => Ok(reply),
             Some(Err(())) => Ok(Err(uncertain())),
@@ -262,58 +262,56 @@ impl JobState {
     }
 
     /// Asks whoever schedules, and waits for an election.
-    pub(super) async fn ask(self: &Arc<Self>, question: Question) -> Reply {
+    pub(super) async fn ask(self: &Arc<Self>, call: SchedulerCall) -> Reply {
         self.begun().await?;
         let end = Instant::now() + PATIENCE;
         while Instant::now() < end {
-            if let Some(reply) = self.read_local_copy(&question) {
+            if let Some(reply) = self.read_local_copy(&call) {
                 return reply;
             }
             // The scheduler of a single node answers nothing while it waits for its disk.
             if let Some(failure) =
                 lock(&self.failure).clone().filter(|_| self.member.get().is_none())
             {
-                return Err(Refused::unavailable(failure));
+                return Err(JobError::unavailable(failure));
             }
             match self.lead() {
-                Some(Lead::Here) => match self.ask_here(question.clone()).await {
+                Some(Lead::Here) => match self.ask_here(call.clone()).await {
                     None => {}
                     Some(Ok(reply)) => return reply,
                     Some(Err(())) if self.member.get().is_none() => {
-                        return Err(Refused::unavailable(
+                        return Err(JobError::unavailable(
                             "jobs are stopped; the log of the node has the reason",
                         ));
                     }
                     Some(Err(())) => return Err(uncertain()),
                 },
-                Some(lead) => match self.ask_there(&lead, &question).await {
+                Some(lead) => match self.ask_there(&lead, &call).await {
                     Ok(reply) => return reply,
                     Err(error) if error.to_string().contains(UNKNOWN) => {
-                        return Err(Refused::unknown(error.to_string()));
+                        return Err(JobError::unknown(error.to_string()));
                     }
                     // It has not heard of it, or leads no more.
                     Err(error) if is_untouched(&error) => {}
-                    Err(_) if !matches!(question, Question::Act(_)) => {}
+                    Err(_) if !matches!(call, SchedulerCall::Act(_)) => {}
                     Err(_) => return Err(uncertain()),
                 },
                 None if self.member.get().is_none() => {
-                    return Err(Refused::missing(
-                        "this node has no jobs: give it a ScheduledJob".into(),
-                    ));
+                    return Err(JobError::missing("this node has no jobs: give it a ScheduledJob"));
                 }
                 None => {}
             }
             sleep(REST).await;
         }
-        Err(Refused::unavailable(
+        Err(JobError::unavailable(
             "no node schedules jobs just now: a majority of the voters has to be there, as `corelane \
              status` shows",
         ))
     }
 
-    async fn ask_there(self: &Arc<Self>, lead: &Lead, question: &Question) -> io::Result<Reply> {
+    async fn ask_there(self: &Arc<Self>, lead: &Lead, body: &SchedulerCall) -> io::Result<Reply> {
         let mut peer = self.peer(lead).ok_or(io::ErrorKind::NotConnected)?;
-        call(&mut peer, ASK, question, LONG).await
+        call(&mut peer, ASK, body, LONG).await
     }
 
     /// A part of what a try has written that has run on that worker.
@@ -321,19 +319,19 @@ impl JobState {
         self: &Arc<Self>,
         worker: WorkerId,
         wanted: OutputRequest,
-    ) -> Result<Vec<u8>, Refused> {
+    ) -> Result<Vec<u8>, JobError> {
         if worker.is_light() {
             return self.light_output(worker, wanted).await;
         }
         let member = self.member.get().filter(|member| worker.0 != member.node && worker.0 != 0);
         let Some(member) = member else {
             let read = read_output(&self.output_folder(), wanted);
-            return read.map_err(|error| Refused::missing(error.to_string()));
+            return read.map_err(JobError::missing);
         };
         let away = |why: &str| {
             let text =
                 format!("what it has written is on {worker}, which cannot be reached: {why}");
-            Refused::unavailable(text)
+            JobError::unavailable(text)
         };
         let members = member.group.status().members;
         let address = members.get(&worker.0).ok_or_else(|| away("it has left the cluster"))?;
@@ -350,8 +348,8 @@ impl JobState {
 }
 
 /// Nobody knows whether what was asked for has been done.
-fn uncertain() -> Refused {
-    Refused::unavailable(
+fn uncertain() -> JobError {
+    JobError::unavailable(
         "the cluster has lost its leader or its majority meanwhile: `corelane job runs` says whether it was done",
     )
 }

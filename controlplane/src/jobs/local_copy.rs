@@ -1,13 +1,13 @@
-//! Answers questions about jobs from a member's own copy of the state while its cluster has no quorum.
+//! Answers calls about jobs from a member's own copy of the state while its cluster has no quorum.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::Value;
 
+use super::calls::{Reply, SchedulerCall};
 use super::conductor::answer;
 use super::job_state::JobState;
-use super::question::{Question, Reply};
 use super::scheduler::{NO_WORKER, Scheduler};
 use super::state::State;
 
@@ -30,23 +30,26 @@ impl JobState {
         ))
     }
 
-    /// Answers from the local copy, if there is no quorum and the question only reads replicated state.
-    pub(super) fn read_local_copy(&self, question: &Question) -> Option<Reply> {
+    /// Answers from the local copy, if there is no quorum and the call only reads replicated state.
+    pub(super) fn read_local_copy(&self, call: &SchedulerCall) -> Option<Reply> {
         let is_read = matches!(
-            question,
-            Question::JobsAfter(..) | Question::Runs(_) | Question::RunPage(_) | Question::Tries(_)
+            call,
+            SchedulerCall::JobsAfter(..)
+                | SchedulerCall::Runs(_)
+                | SchedulerCall::RunPage(_)
+                | SchedulerCall::Attempts(_)
         );
         let stale = self.staleness().filter(|_| is_read)?;
         let (state, now) = (State::clone(&self.member.get()?.machine.state()), Timestamp::now());
         let mut scheduler = Scheduler::for_reading(state, self.documents().jobs, now);
-        Some(match answer(&mut scheduler, question.clone(), now) {
+        Some(match answer(&mut scheduler, call.clone(), now) {
             Ok(mut value) => {
                 correct_reasons(&mut value);
                 Ok(value)
             }
             // The job or the run may be newer than this copy.
             Err(refused) => {
-                Err(super::Refused::unavailable(format!("{}; {stale}", refused.message)))
+                Err(super::JobError::unavailable(format!("{}; {stale}", refused.message)))
             }
         })
     }

@@ -10,6 +10,7 @@
 mod api;
 mod backup;
 mod browse;
+mod calls;
 mod conductor;
 mod finished_spans;
 mod import;
@@ -21,7 +22,6 @@ mod notifications;
 mod outbox;
 mod protocol;
 mod queries;
-mod question;
 mod replication;
 mod results;
 mod run_result;
@@ -39,6 +39,7 @@ pub use api::{
     JobAnswer, JobList, JobRefusal, JobRequest, OutputPart, PoolList, RunList, WorkerList,
 };
 pub(crate) use browse::{JobBrowser, JobGraph, JobPage};
+pub(crate) use calls::JobError;
 pub use finished_spans::FinishedSpans;
 pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
 pub use job_state::Figures;
@@ -47,7 +48,6 @@ pub(crate) use light::{WorkerGateway, WorkerToken};
 pub use notifications::{Alert, Incident, Notification, NotificationChange, Notifications};
 pub use protocol::AttemptResult;
 pub(crate) use queries::JobQueries;
-pub(crate) use question::Refused;
 pub use replication::leave::FOLDER;
 pub(crate) use replication::leave::take_jobs_along;
 pub use replication::log::{Log, LogError};
@@ -58,13 +58,13 @@ pub use scheduler::{
     Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, RunStatus, Scheduler,
     UnknownWorker, WorkerHello, WorkerStatus,
 };
-pub use scheduler::{PoolStatus, UnknownJob};
+pub use scheduler::{ParameterError, PoolStatus, RequestError, UnknownJob};
 pub use secrets::SecretValues;
 pub(crate) use service::Membership;
 pub use service::{JobService, ServiceOptions};
 pub use state::{
-    Cause, Change, Destination, DroppedRun, Ending, FencingToken, JobRecord, JobRuns, Part, Phase,
-    Run, RunId, State, Tries, WorkerId,
+    AttemptHistory, Cause, Change, Destination, DroppedRun, Ending, FencingToken, JobRecord,
+    JobRuns, Part, Phase, Run, RunId, State, WorkerId,
 };
 pub use submissions::Submission;
 pub(crate) use worker::refused_user;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 
 use super::api::{JobList, JobRequest, OutputPart, RunList};
+use super::calls::{AttemptList, JobError, SchedulerCall};
 use super::job_state::JobState;
 use super::protocol::OutputRequest;
-use super::question::{Question, Refused, Tries};
 use super::scheduler::{JobStatus, PoolStatus, RunFilter, RunStatus, WorkerStatus};
 use super::service::JobService;
 use super::state::RunId;
@@ -25,9 +25,9 @@ impl JobQueries {
         Self(jobs.shared.clone())
     }
 
-    async fn ask<T: DeserializeOwned>(&self, question: Question) -> Result<T, Refused> {
-        let value = self.0.ask(question).await?;
-        serde_json::from_value(value).map_err(|error| Refused::unavailable(error.to_string()))
+    async fn ask<T: DeserializeOwned>(&self, call: SchedulerCall) -> Result<T, JobError> {
+        let value = self.0.ask(call).await?;
+        serde_json::from_value(value).map_err(|error| JobError::unavailable(error.to_string()))
     }
 
     /// Why responses may be outdated.
@@ -35,12 +35,12 @@ impl JobQueries {
         self.0.staleness()
     }
 
-    pub(crate) async fn runs(&self, job: Option<String>) -> Result<Vec<RunStatus>, Refused> {
-        self.ask(Question::Runs(job)).await
+    pub(crate) async fn runs(&self, job: Option<String>) -> Result<Vec<RunStatus>, JobError> {
+        self.ask(SchedulerCall::Runs(job)).await
     }
 
-    pub(crate) async fn run_page(&self, filter: RunFilter) -> Result<RunList, Refused> {
-        let page: RunList = self.ask(Question::RunPage(filter)).await?;
+    pub(crate) async fn run_page(&self, filter: RunFilter) -> Result<RunList, JobError> {
+        let page: RunList = self.ask(SchedulerCall::RunPage(filter)).await?;
         Ok(RunList { stale: self.staleness(), ..page })
     }
 
@@ -49,23 +49,23 @@ impl JobQueries {
         &self,
         after: Option<String>,
         limit: usize,
-    ) -> Result<Vec<JobStatus>, Refused> {
+    ) -> Result<Vec<JobStatus>, JobError> {
         self.0.begun().await?;
         if limit == 0 || self.0.has_none() {
             return Ok(Vec::new());
         }
-        self.ask(Question::JobsAfter(after, limit)).await
+        self.ask(SchedulerCall::JobsAfter(after, limit)).await
     }
 
-    pub(crate) async fn pools(&self) -> Result<Vec<PoolStatus>, Refused> {
-        self.ask(Question::Pools).await.map_err(|error| match error.status {
-            501 => Refused::unknown("pools need a newer version of Corelane on all nodes".into()),
+    pub(crate) async fn pools(&self) -> Result<Vec<PoolStatus>, JobError> {
+        self.ask(SchedulerCall::Pools).await.map_err(|error| match error.status {
+            501 => JobError::unknown("pools need a newer version of Corelane on all nodes".into()),
             _ => error,
         })
     }
 
-    pub(crate) async fn workers(&self) -> Result<Vec<WorkerStatus>, Refused> {
-        self.ask(Question::Workers).await
+    pub(crate) async fn workers(&self) -> Result<Vec<WorkerStatus>, JobError> {
+        self.ask(SchedulerCall::Workers).await
     }
 
     /// Applies a request, and returns the runs that it affects.
@@ -73,33 +73,33 @@ impl JobQueries {
         &self,
         request: JobRequest,
         idempotency_key: Option<String>,
-    ) -> Result<Vec<RunId>, Refused> {
+    ) -> Result<Vec<RunId>, JobError> {
         match idempotency_key {
-            Some(key) => self.ask(Question::ActOnce(key, request)).await,
-            None => self.ask(Question::Act(request)).await,
+            Some(key) => self.ask(SchedulerCall::ActOnce(key, request)).await,
+            None => self.ask(SchedulerCall::Act(request)).await,
         }
     }
 
     /// A job, or a refusal that has the name which was probably meant.
-    pub(crate) async fn one_job(&self, name: &str) -> Result<Vec<JobStatus>, Refused> {
+    pub(crate) async fn one_job(&self, name: &str) -> Result<Vec<JobStatus>, JobError> {
         let name = name.strip_prefix("default/").unwrap_or(name);
         let mut jobs: Vec<JobStatus> =
-            match self.ask(Question::JobsAfter(Some(just_before(name)), 1)).await {
-                Err(Refused { status: 501, .. }) => self.ask(Question::Jobs).await,
+            match self.ask(SchedulerCall::JobsAfter(Some(just_before(name)), 1)).await {
+                Err(JobError { status: 501, .. }) => self.ask(SchedulerCall::Jobs).await,
                 jobs => jobs,
             }?;
         jobs.retain(|job| job.name == name);
         if jobs.is_empty() {
-            self.ask::<Vec<RunStatus>>(Question::Runs(Some(name.into()))).await?;
+            self.ask::<Vec<RunStatus>>(SchedulerCall::Runs(Some(name.into()))).await?;
         }
         Ok(jobs)
     }
 
     /// The list with all jobs, as JSON: a million of them take several times as much memory in any other form.
-    pub(crate) async fn all_jobs(&self, empty: &JobList) -> Result<String, Refused> {
+    pub(crate) async fn all_jobs(&self, empty: &JobList) -> Result<String, JobError> {
         const END: &str = "]}";
         self.0.begun().await?;
-        let written = |error: serde_json::Error| Refused::unavailable(error.to_string());
+        let written = |error: serde_json::Error| JobError::unavailable(error.to_string());
         let mut text = serde_json::to_string(empty).map_err(written)?;
         if self.0.has_none() {
             return Ok(text + "\n");
@@ -107,14 +107,15 @@ impl JobQueries {
         text.truncate(text.len() - END.len());
         let mut last: Option<String> = None;
         loop {
-            let page = self.ask::<Vec<JobStatus>>(Question::JobsAfter(last.clone(), PAGE)).await;
+            let page =
+                self.ask::<Vec<JobStatus>>(SchedulerCall::JobsAfter(last.clone(), PAGE)).await;
             let (is_last, page) = match page {
                 Ok(page) => (page.len() < PAGE, page),
                 // Later, some would be there twice.
-                Err(Refused { status: 501, .. }) if last.is_none() => {
-                    (true, self.ask(Question::Jobs).await?)
+                Err(JobError { status: 501, .. }) if last.is_none() => {
+                    (true, self.ask(SchedulerCall::Jobs).await?)
                 }
-                Err(refused) => return Err(refused),
+                Err(error) => return Err(error),
             };
             for job in &page {
                 text += if last.is_some() { "," } else { "" };
@@ -136,16 +137,17 @@ impl JobQueries {
         run: RunId,
         attempt: Option<u32>,
         from: u64,
-    ) -> Result<OutputPart, Refused> {
+    ) -> Result<OutputPart, JobError> {
         // Asked first: what is written before a run has ended is there then.
-        let tries: Tries = self.ask(Question::Tries(run)).await?;
-        let attempt = attempt.unwrap_or(tries.count);
-        let is_over = attempt < tries.count || tries.is_over;
-        let read = async |from| match tries.workers.get(&attempt) {
+        let attempts: AttemptList = self.ask(SchedulerCall::Attempts(run)).await?;
+        let attempt = attempt.unwrap_or(attempts.count);
+        let is_over = attempt < attempts.count || attempts.is_over;
+        let read = async |from| match attempts.workers.get(&attempt) {
             Some(worker) => self.0.output(*worker, OutputRequest { run, attempt, from }).await,
             None => Ok(Vec::new()),
         };
-        let stored = tries.output_tail.as_ref().filter(|_| attempt == tries.count && from == 0);
+        let stored =
+            attempts.output_tail.as_ref().filter(|_| attempt == attempts.count && from == 0);
         // A cut is marked as in a worker's file, so that no client takes the end for the whole.
         let only_tail = |(tail, left_out): &(String, Option<u64>), why: String| {
             let note =

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{ControlPlane, WriteError, now_ms};
 use crate::api::{Action, Outcome, Written};
 use crate::configuration::{AuditEntry, ConfigState, Writer};
-use crate::jobs::Refused;
+use crate::jobs::JobError;
 use crate::placement::{REPLICATION_DROPPED, without_replication};
 use crate::plan::{PlanError, plan_documents};
 use crate::resources::Key;
@@ -86,7 +86,7 @@ impl ControlPlane {
         let tell_scheduler =
             |paused, is_applied| self.jobs.restore(backup.at_ms, paused, is_applied);
         match tell_scheduler(backup.paused.clone(), false) {
-            Err(Refused { status: 501, .. }) => {
+            Err(JobError { status: 501, .. }) => {
                 let mut written = self.restore_unreplicated(writer, backup)?;
                 let text = "an older release schedules jobs, and restores neither pauses nor fencing tokens";
                 written.warnings.push(super::not_served(text.into()));
@@ -146,6 +146,6 @@ impl ControlPlane {
     }
 }
 
-fn unavailable(refused: Refused) -> WriteError {
-    WriteError::Unavailable(format!("jobs are unavailable: {}", refused.message))
+fn unavailable(error: JobError) -> WriteError {
+    WriteError::Unavailable(format!("jobs are unavailable: {}", error.message))
 }

@@ -2,16 +2,16 @@
 
 use super::ControlPlane;
 use crate::cluster::features::{FeatureError, JOB_OPTIONS};
-use crate::jobs::Refused;
+use crate::jobs::JobError;
 
 impl ControlPlane {
     /// Raises the cluster's feature level for a new request about jobs. This may block.
-    pub(crate) fn require_job_options(&self) -> Result<(), Refused> {
-        let cluster = self.cluster().map_err(|error| Refused::unavailable(error.to_string()))?;
+    pub(crate) fn require_job_options(&self) -> Result<(), JobError> {
+        let cluster = self.cluster().map_err(|error| JobError::unavailable(error.to_string()))?;
         let raised = cluster.map_or(Ok(()), |cluster| cluster.require_feature(JOB_OPTIONS, false));
         raised.map_err(|error| {
             let status = if matches!(error, FeatureError::Cluster(_)) { 503 } else { 409 };
-            Refused { status, message: error.to_string() }
+            JobError { status, message: error.to_string() }
         })
     }
 }

@@ -173,7 +173,12 @@ fn commands_wait_for_a_worker_and_pauses_end() {
     script.restart(0);
     script.after(90, "");
     assert!(script.reason(0).contains("--worker"));
-    assert!(script.scheduler.run("a", script.now).is_err_and(|why| why.contains("--worker")));
+    assert!(
+        script
+            .scheduler
+            .run("a", script.now)
+            .is_err_and(|why| why.to_string().contains("--worker"))
+    );
     script.restart(1);
     script.after(0, "a#1:1");
     assert_eq!(script.scheduler.pause("a", true), Ok(()));

@@ -8,9 +8,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::jobs::calls::JobError;
 use crate::jobs::job_state::{JobState, Lead, call};
 use crate::jobs::protocol::{LIGHT_OUTPUT, OutputRequest, ProtocolError};
-use crate::jobs::question::Refused;
 use crate::jobs::state::WorkerId;
 
 /// How long a connected worker may take to respond.
@@ -37,7 +37,7 @@ impl JobState {
         self: &Arc<Self>,
         worker: WorkerId,
         request: OutputRequest,
-    ) -> Result<Vec<u8>, Refused> {
+    ) -> Result<Vec<u8>, JobError> {
         let deadline = Instant::now() + RECONNECT_WAIT;
         let encoded = loop {
             match self.ask_scheduler_for_output((worker, request)).await {
@@ -48,7 +48,7 @@ impl JobState {
         };
         let decode = |text| STANDARD.decode(text).map_err(|it| OutputError::Failed(it.to_string()));
         encoded.and_then(decode).map_err(|error| {
-            Refused::unavailable(format!(
+            JobError::unavailable(format!(
                 "the output is on {worker}, which cannot be reached: {error}"
             ))
         })

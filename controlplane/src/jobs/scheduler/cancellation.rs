@@ -6,7 +6,7 @@ use jiff::Timestamp;
 
 use super::Scheduler;
 use super::missed::is_new;
-use super::requests::UnknownJob;
+use super::request_error::UnknownJob;
 use crate::jobs::state::{Cause, Change, RunId};
 use crate::schedule::JobName;
 

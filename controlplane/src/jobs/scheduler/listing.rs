@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 
 use super::Scheduler;
-use crate::jobs::question::{Refused, Reply};
+use crate::jobs::calls::{JobError, Reply};
 
 /// Jobs that are read at a time.
 const PART: usize = 1_000;
@@ -38,7 +38,7 @@ impl Listing {
                     "there are {jobs} jobs, and this node's release lists at most {MOST}; ask a node of \
                      a newer release"
                 );
-                _ = self.reply.send(Err(Refused::unavailable(message)));
+                _ = self.reply.send(Err(JobError::unavailable(message)));
                 return None;
             }
         };

@@ -26,6 +26,7 @@ mod places;
 mod queue;
 mod ranking;
 mod reasons;
+mod request_error;
 mod requests;
 mod restore;
 mod retention;
@@ -50,11 +51,12 @@ use self::fleet::Fleet;
 use self::graphs::{Graph, GraphProgress};
 use self::known::SharedKnownJobs;
 use self::overdue::Deadlines;
+pub use self::parameters::ParameterError;
 pub use self::places::{UnknownWorker, WorkerHello};
 use self::queue::{Queue, Turn};
 pub(super) use self::reasons::NO_WORKER;
 pub use self::reasons::{JobStatus, RunStatus, WorkerStatus};
-pub use self::requests::UnknownJob;
+pub use self::request_error::{RequestError, UnknownJob};
 use self::restore::PendingPauses;
 pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;
@@ -249,7 +251,7 @@ impl Scheduler {
         scheduler
     }
 
-    /// A scheduler that only answers questions about a copy of the state.
+    /// A scheduler that only answers calls about a copy of the state.
     pub(super) fn for_reading(state: State, jobs: Jobs, now: Timestamp) -> Self {
         Self { jobs, ..Self::without_jobs(state, now) }
     }

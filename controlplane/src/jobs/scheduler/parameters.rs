@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
-use super::Scheduler;
+use super::{RequestError, Scheduler};
 use crate::jobs::state::{Cause, Change, Run, RunId};
 use crate::schedule::{
     Action, InvalidVariable, JobName, JobSpec, Variables, check_header_value, check_variable,
@@ -18,7 +18,8 @@ const MAX_REQUEST_BYTES: usize = 16 << 10;
 
 /// Why the parameters of a request are refused.
 #[derive(Debug, thiserror::Error)]
-enum ParameterError {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ParameterError {
     #[error("{job} has no parameter '{}'{hint}", name.escape_debug())]
     Unknown { job: JobName, name: String, hint: String },
     #[error("the parameters have more than {MAX_REQUEST_BYTES} bytes")]
@@ -37,8 +38,8 @@ impl Scheduler {
         job: &str,
         parameters: &Variables,
         now: Timestamp,
-    ) -> Result<RunId, String> {
-        self.check_parameters(&self.name(job)?, parameters).map_err(|error| error.to_string())?;
+    ) -> Result<RunId, RequestError> {
+        self.check_parameters(&self.name(job)?, parameters)?;
         let first = self.run(job, now)?;
         if !parameters.is_empty() {
             self.record(Change::Parameters(first, parameters.clone()));

@@ -1,4 +1,4 @@
-//! What people ask of a scheduler. Refusals say what to do.
+//! Users' requests to start, repeat, backfill, pause and cancel runs.
 
 use std::collections::HashSet;
 
@@ -6,6 +6,7 @@ use jiff::civil::DateTime;
 use jiff::{SignedDuration, Timestamp};
 
 use super::graphs::Again;
+use super::request_error::{RequestError, UnknownJob};
 use super::workers::kind;
 use super::{RunStatus, Scheduler};
 use crate::jobs::state::{Cause, Change, Ending, RunId};
@@ -14,30 +15,16 @@ use crate::schedule::{ConcurrencyPolicy, JobName, JobSpec, Outcome, instant};
 use crate::suggest::hint;
 
 /// Runs that one backfill may ask for.
-const MOST_BACKFILLED: usize = 10_000;
+const MAX_BACKFILL_RUNS: usize = 10_000;
 /// Names that a suggestion looks at.
-const MOST_COMPARED: usize = 100_000;
-
-/// A request names a job that does not exist.
-#[derive(Debug, thiserror::Error)]
-#[error("there is no job '{}'{hint}", name.escape_debug())]
-pub struct UnknownJob {
-    name: String,
-    hint: String,
-}
-
-impl From<UnknownJob> for String {
-    fn from(error: UnknownJob) -> Self {
-        error.to_string()
-    }
-}
+const MAX_HINT_CANDIDATES: usize = 100_000;
 
 impl Scheduler {
     /// Starts a run now, whatever the schedule says; one for each item of the job. Returns the first.
     ///
     /// # Errors
-    /// Why not.
-    pub fn run(&mut self, job: &str, now: Timestamp) -> Result<RunId, String> {
+    /// When the job or its pool does not exist, or no worker can run it.
+    pub fn run(&mut self, job: &str, now: Timestamp) -> Result<RunId, RequestError> {
         let name = self.name(job)?;
         self.ensure_place(&name)?;
         let run = self.create(&name, now, None, Cause::Request, now);
@@ -48,11 +35,11 @@ impl Scheduler {
     /// Returns a run that starts, this one if it is among them.
     ///
     /// # Errors
-    /// Why not.
-    pub fn run_again(&mut self, id: RunId, now: Timestamp) -> Result<RunId, String> {
-        let run = self.state.run(id).ok_or_else(|| no_run(id))?;
+    /// When the run is unknown or active, or nothing has failed.
+    pub fn run_again(&mut self, id: RunId, now: Timestamp) -> Result<RunId, RequestError> {
+        let run = self.state.run(id).ok_or(RequestError::UnknownRun(id))?;
         let (first, job) = (run.graph(id), run.job.clone());
-        let ending = run.ending().ok_or_else(|| format!("run {} has not ended", id.0))?;
+        let ending = run.ending().ok_or(RequestError::StillActive(id))?;
         let Again { mut failed, mut later } = self.again(first);
         let is_alone = ending.outcome() == Outcome::Failed
             && !failed.iter().chain(&later).any(|other| *other == id);
@@ -61,11 +48,10 @@ impl Scheduler {
         }
         let same = failed.iter().find(|other| **other == id);
         let Some(start) = same.or(failed.first()).copied() else {
-            let what = match ending {
-                Ending::Succeeded => "has succeeded",
-                _ => "was left out, and no failed run of its graph is in the history",
-            };
-            return Err(format!("run {} {what}; `corelane job run {job}` starts another", id.0));
+            return Err(match ending {
+                Ending::Succeeded => RequestError::Succeeded { run: id, job },
+                _ => RequestError::NoFailedStep { run: id, job },
+            });
         };
         if !is_alone {
             self.record(Change::Open(first, true));
@@ -87,41 +73,39 @@ impl Scheduler {
     /// Starts the runs of a range that there are none of: `from` and `to` included.
     ///
     /// # Errors
-    /// Why not.
+    /// When the job cannot be backfilled, or the range is invalid or too long.
     pub fn backfill(
         &mut self,
         job: &str,
         (from, to): (Timestamp, Timestamp),
         now: Timestamp,
-    ) -> Result<Vec<RunId>, String> {
+    ) -> Result<Vec<RunId>, RequestError> {
         let name = self.name(job)?;
         self.ensure_place(&name)?;
-        let known = self.known(&name).ok_or_else(|| format!("there is no job {name}"))?;
+        let known = self
+            .known(&name)
+            .ok_or_else(|| UnknownJob { name: job.into(), hint: String::new() })?;
         let (spec, schedule) = (&known.spec, known.schedule);
         let schedule = schedule.ok_or_else(|| match spec.depends_on.is_empty() {
-            true => format!("{name} has no schedule; `corelane job run {name}` starts it"),
-            false => format!(
-                "{name} has no schedule: it follows others, and runs with the first of them"
-            ),
+            true => RequestError::NoSchedule(name.clone()),
+            false => RequestError::DependentJob(name.clone()),
         })?;
         // The range may be from before there was the job.
         let schedule = schedule.since_before(from);
         if spec.policy.concurrency == ConcurrencyPolicy::Replace {
-            return Err(format!(
-                "{name} has concurrencyPolicy: Replace: each run would end the last"
-            ));
+            return Err(RequestError::ReplacePolicy(name));
         }
         if to > now {
-            return Err(format!("expected a range in the past, not until {to}"));
+            return Err(RequestError::FutureRange(to));
         }
         if from > to {
-            return Err(format!("expected a range that ends after it begins, not {from} to {to}"));
+            return Err(RequestError::ReversedRange { from, to });
         }
         self.forget_cancelled_backfills(&name, (from, to));
         let there = self.state.runs_of(&name).all().filter_map(|run| self.state.run(run));
         let there: HashSet<Timestamp> = there.map(|run| run.scheduled).collect();
         let done = self.state.job(&name).map(|job| job.done).unwrap_or_default();
-        let most = MOST_BACKFILLED / self.runs_per_instant(spec);
+        let most = MAX_BACKFILL_RUNS / self.runs_per_instant(spec);
         let mut last = from.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(Timestamp::MIN);
         let mut due = Vec::new();
         while let Some(at) = schedule.next(&spec.zone, last).filter(|at| *at <= to) {
@@ -134,7 +118,7 @@ impl Scheduler {
                 due.push((last, at));
             }
             if due.len() > most {
-                return Err(format!("more than {MOST_BACKFILLED} runs: choose a shorter range"));
+                return Err(RequestError::TooManyRuns(MAX_BACKFILL_RUNS));
             }
             last = at;
         }
@@ -150,11 +134,11 @@ impl Scheduler {
         (first.0..self.state.next_run().0).map(RunId).collect()
     }
 
-    /// Has nothing of a job be due until it is resumed, or resumes it.
+    /// Pauses or resumes a job's schedule.
     ///
     /// # Errors
     /// When there is no such job.
-    pub fn pause(&mut self, job: &str, paused: bool) -> Result<(), String> {
+    pub fn pause(&mut self, job: &str, paused: bool) -> Result<(), RequestError> {
         let name = self.name(job)?;
         if self.state.job(&name).is_some_and(|job| job.paused != paused) {
             let change = if paused { Change::Pause } else { Change::Resume };
@@ -173,41 +157,45 @@ impl Scheduler {
     /// Ends a run.
     ///
     /// # Errors
-    /// Why not.
-    pub fn cancel(&mut self, id: RunId, now: Timestamp) -> Result<(), String> {
-        let run = self.state.run(id).ok_or_else(|| no_run(id))?;
+    /// When the run is unknown or has ended.
+    pub fn cancel(&mut self, id: RunId, now: Timestamp) -> Result<(), RequestError> {
+        let run = self.state.run(id).ok_or(RequestError::UnknownRun(id))?;
         if let Some(ending) = run.ending() {
-            return Err(format!("run {} has ended already: {ending:?}", id.0));
+            return Err(RequestError::AlreadyEnded { run: id, ending });
         }
         self.stop(id, "cancelled on request".into(), now);
         Ok(())
     }
 
-    /// An instant as somebody writes it for a job: a time without an offset is that of its zone.
+    /// Parses a time. A time without an offset is in the job's time zone.
     ///
     /// # Errors
-    /// What was expected.
-    pub fn instant(&self, job: &str, text: &str) -> Result<Timestamp, String> {
+    /// When the job does not exist, or the text is no time.
+    pub fn instant(&self, job: &str, text: &str) -> Result<Timestamp, RequestError> {
         let name = self.name(job)?;
         let known = self.known(&name);
-        known.and_then(|known| instant(text.trim(), &known.spec.zone)).ok_or_else(|| {
-            let shown = text.escape_debug();
-            format!("expected an instant, as in 2027-01-01T00:00:00Z, not '{shown}'")
-        })
+        known
+            .and_then(|known| instant(text.trim(), &known.spec.zone))
+            .ok_or_else(|| RequestError::InvalidInstant(text.into()))
     }
 
-    /// The end of a range: a day without a time is all of it, as far as it has come.
+    /// Parses the end of a range. A date without a time means the end of that day, but not later than `now`.
     ///
     /// # Errors
-    /// What was expected.
-    pub fn last_instant(&self, job: &str, text: &str, now: Timestamp) -> Result<Timestamp, String> {
+    /// When the job does not exist, or the text is no time.
+    pub fn last_instant(
+        &self,
+        job: &str,
+        text: &str,
+        now: Timestamp,
+    ) -> Result<Timestamp, RequestError> {
         let begin = self.instant(job, text)?;
         let is_day = text.trim().bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
         if begin > now || !is_day {
             return Ok(begin);
         }
-        let tomorrow = text.trim().parse::<DateTime>().and_then(|day| day.tomorrow());
-        let next = self.instant(job, &tomorrow.map_err(|error| error.to_string())?.to_string())?;
+        let tomorrow = text.trim().parse::<DateTime>()?.tomorrow()?;
+        let next = self.instant(job, &tomorrow.to_string())?;
         Ok(next.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(next).min(now))
     }
 
@@ -215,38 +203,32 @@ impl Scheduler {
     ///
     /// # Errors
     /// When there is no such job.
-    pub fn runs_of(&self, job: &str) -> Result<Vec<RunStatus>, String> {
+    pub fn runs_of(&self, job: &str) -> Result<Vec<RunStatus>, UnknownJob> {
         Ok(self.run_list(Some(&self.name(job)?)))
     }
 
-    /// The name of a job that there is.
+    /// The canonical name of an existing job.
     pub(super) fn name(&self, job: &str) -> Result<JobName, UnknownJob> {
         let job = job.strip_prefix("default/").unwrap_or(job);
         if self.jobs.contains(job) {
             return Ok(job.into());
         }
-        let names = self.jobs.names().take(MOST_COMPARED);
+        let names = self.jobs.names().take(MAX_HINT_CANDIDATES);
         Err(UnknownJob { name: job.into(), hint: hint(job, names) })
     }
 
-    fn ensure_place(&self, job: &JobName) -> Result<(), String> {
+    fn ensure_place(&self, job: &JobName) -> Result<(), RequestError> {
         let has_none = |spec: &JobSpec| !self.workers.can(kind(spec));
         let is_missing = |pool: &&JobName| !self.jobs.context().pools.contains_key(*pool);
         let known = self.known(job);
         if let Some(pool) =
             known.as_ref().and_then(|it| it.spec.active.pool.as_ref()).filter(is_missing)
         {
-            return Err(format!("{job} needs the JobPool {pool}, which does not exist"));
+            return Err(RequestError::MissingPool { job: job.clone(), pool: pool.clone() });
         }
         match known {
-            Some(known) if has_none(&known.spec) => {
-                Err(format!("{job} is a command, and {}", super::reasons::NO_WORKER))
-            }
+            Some(known) if has_none(&known.spec) => Err(RequestError::NoWorker(job.clone())),
             _ => Ok(()),
         }
     }
-}
-
-fn no_run(id: RunId) -> String {
-    format!("there is no run {}; `corelane job runs` lists them", id.0)
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Scheduler;
 use super::reasons::state_name;
-use super::requests::UnknownJob;
+use super::request_error::UnknownJob;
 use crate::jobs::api::RunList;
 use crate::jobs::state::{Run, RunId};
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
-use super::run::{Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId, Tries};
+use super::run::{
+    AttemptHistory, Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId,
+};
 use super::{Change, JobRecord, JobRuns, State};
 use crate::jobs::finished_spans::{FinishedSpans, Span};
 use crate::jobs::run_result::RunResult;
@@ -153,8 +155,8 @@ impl State {
     fn launch(&mut self, run: RunId, token: FencingToken, at: Timestamp, to: Destination) {
         self.last_token = self.last_token.max(token);
         self.with_run(run, |run| {
-            let before = run.tries.unwrap_or(Tries { count: 0, first: at, latest: at });
-            run.tries = Some(Tries { count: before.count + 1, latest: at, ..before });
+            let before = run.tries.unwrap_or(AttemptHistory { count: 0, first: at, latest: at });
+            run.tries = Some(AttemptHistory { count: before.count + 1, latest: at, ..before });
             run.token = Some(token);
             run.workers.push(to.worker);
             run.session = to.session;

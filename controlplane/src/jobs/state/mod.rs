@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 pub use self::change::Change;
 pub use self::run::{
-    Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId, Tries, WorkerId,
+    AttemptHistory, Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId, WorkerId,
 };
 use super::FastMap;
 pub use super::job_record::{DroppedRun, JobRecord, JobRuns};

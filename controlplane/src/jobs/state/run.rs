@@ -122,7 +122,7 @@ pub struct Run {
     /// The token of the latest attempt.
     pub token: Option<FencingToken>,
     /// The attempts so far; none before the first one.
-    pub tries: Option<Tries>,
+    pub tries: Option<AttemptHistory>,
     /// The number of failed attempts that count against the retry limit.
     pub failures: u32,
     /// Whether the run must stop without a retry.
@@ -155,7 +155,7 @@ pub struct Run {
 /// The number and the start times of a run's attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Tries {
+pub struct AttemptHistory {
     /// The number of attempts.
     pub count: u32,
     /// The start of the first attempt.

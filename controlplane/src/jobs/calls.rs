@@ -1,6 +1,7 @@
 //! Queries and requests that nodes send to the scheduler, and their responses.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use serde::{Deserialize, Serialize};
 
@@ -11,8 +12,8 @@ use super::state::{RunId, WorkerId};
 /// A query or request for the scheduler.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) enum Question {
-    /// All jobs, for releases that lack [`Question::JobsAfter`].
+pub(super) enum SchedulerCall {
+    /// All jobs, for releases that lack [`SchedulerCall::JobsAfter`].
     Jobs,
     /// A page of jobs: the name after which it begins, and its size.
     JobsAfter(Option<String>, usize),
@@ -21,7 +22,8 @@ pub(super) enum Question {
     Workers,
     Pools,
     /// The attempts of a run and their workers.
-    Tries(RunId),
+    #[serde(rename = "tries")]
+    Attempts(RunId),
     Act(JobRequest),
     /// A request with its idempotency key. Unlike `Act`, it is safe to send again.
     ActOnce(String, JobRequest),
@@ -31,7 +33,7 @@ pub(super) enum Question {
 /// The attempts of a run, and where their output is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Tries {
+pub(super) struct AttemptList {
     pub(super) count: u32,
     pub(super) is_over: bool,
     /// The worker of each attempt, by its number.
@@ -41,21 +43,21 @@ pub(super) struct Tries {
     pub(super) output_tail: Option<(String, Option<u64>)>,
 }
 
-/// The error response to a [`Question`].
+/// The error response to a [`SchedulerCall`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Refused {
+pub(crate) struct JobError {
     /// The HTTP status for the admin port.
     pub(crate) status: u16,
     pub(crate) message: String,
 }
 
-impl Refused {
-    pub(super) fn missing(message: String) -> Self {
-        Self { status: 404, message }
+impl JobError {
+    pub(super) fn missing(cause: impl Display) -> Self {
+        Self { status: 404, message: cause.to_string() }
     }
 
-    pub(super) fn conflict(message: String) -> Self {
-        Self { status: 409, message }
+    pub(super) fn conflict(cause: impl Display) -> Self {
+        Self { status: 409, message: cause.to_string() }
     }
 
     /// The scheduler is of a release that does not know the request.
@@ -68,5 +70,5 @@ impl Refused {
     }
 }
 
-/// The response to a [`Question`], as JSON.
-pub(super) type Reply = Result<serde_json::Value, Refused>;
+/// The response to a [`SchedulerCall`], as JSON.
+pub(super) type Reply = Result<serde_json::Value, JobError>;
