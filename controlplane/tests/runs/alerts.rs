@@ -139,6 +139,21 @@ fn a_job_that_always_starts_late_stays_overdue() {
 }
 
 #[test]
+fn a_job_that_always_leaves_out_runs_stays_overdue() {
+    let fields = "schedule: '* * * * *', concurrencyPolicy: Forbid, startingDeadlineSeconds: 10";
+    let mut harness = Harness::new(&[defaults(), job("a", fields)]);
+    assert_eq!(harness.after(60), "a");
+    for seconds in [90, 90, 90, 90, 90, 30, 30] {
+        harness.after(seconds);
+        harness.end("a", Succeeded);
+        assert_eq!(harness.after(30), "a");
+    }
+    let pending = harness.scheduler.state().notifications().pending().values();
+    let events: Vec<_> = pending.map(|it| format!("{:?}", it.incident.event)).collect();
+    assert_eq!(events, ["Overdue", "Recovered", "Overdue", "Recovered"]);
+}
+
+#[test]
 fn a_run_that_cannot_start_is_overdue_after_a_minute() {
     for (fields, commands, cause) in [
         ("nodeSelector: {disk: none}", 1, "the run waits"),

@@ -32,8 +32,16 @@ pub(super) struct Deadlines {
     live: usize,
     /// How far each timetable was scanned while no worker could run its jobs.
     scanned: [Cursor; 2],
+    late: LateJobs,
+}
+
+/// Recent delays, which decide whether a success ends an `Overdue` alert.
+#[derive(Debug, Default)]
+struct LateJobs {
     /// Jobs that have recovered with a late run, and have had no punctual success since.
-    recovered_late: HashSet<JobName>,
+    recovered: HashSet<JobName>,
+    /// Jobs that have left out a run since their last success.
+    left_out: HashSet<JobName>,
 }
 
 fn deadline(spec: &JobSpec, scheduled: Timestamp) -> Timestamp {
@@ -88,21 +96,22 @@ impl Scheduler {
 
     /// Whether a job has recovered with a late run, and has had no punctual success since.
     pub(super) fn has_recovered_late(&self, job: &JobName) -> bool {
-        self.deadlines.recovered_late.contains(job)
+        self.deadlines.late.recovered.contains(job)
     }
 
     /// Records a successful run, and returns whether its job is still overdue.
     ///
     /// A late run ends the alert only once between two punctual runs. Otherwise a job that is always slow
-    /// would alternate between `Overdue` and `Recovered`.
+    /// would alternate between `Overdue` and `Recovered`. The first success after a left-out run counts as late.
     pub(super) fn is_overdue_after_success(&mut self, id: RunId, now: Timestamp) -> bool {
         let Some(run) = self.state.run(id) else { return false };
-        if !self.was_late(id, run, now) {
-            self.deadlines.recovered_late.remove(&run.job);
+        let follows_gap = self.deadlines.late.left_out.remove(&run.job);
+        if !follows_gap && !self.was_late(id, run, now) {
+            self.deadlines.late.recovered.remove(&run.job);
             return false;
         }
         self.state.notifications().alert(&run.job).overdue
-            && !self.deadlines.recovered_late.insert(run.job.clone())
+            && !self.deadlines.late.recovered.insert(run.job.clone())
     }
 
     /// Sets the deadline of a job that is due, but whose run cannot be created yet.
@@ -125,6 +134,7 @@ impl Scheduler {
     /// Reports runs that were left out because it was too late for them.
     pub(super) fn alert_dropped(&mut self, job: &JobName, dropped: DroppedRun) {
         if dropped.why == Dropped::TooLate && self.wants_overdue(job, None) {
+            self.deadlines.late.left_out.insert(job.clone());
             let cause =
                 "a run was left out: it was too late for it (missedRuns, startingDeadlineSeconds)";
             self.alert_overdue(job.clone(), None, dropped.at, cause.into());
@@ -133,9 +143,10 @@ impl Scheduler {
 
     /// Derives the deadlines anew, after a takeover or a change of the documents.
     pub(super) fn reset_deadlines(&mut self) {
-        let mut recovered_late = std::mem::take(&mut self.deadlines.recovered_late);
-        recovered_late.retain(|job| self.jobs.contains(job));
-        self.deadlines = Deadlines { recovered_late, ..Deadlines::default() };
+        let mut late = std::mem::take(&mut self.deadlines.late);
+        late.recovered.retain(|job| self.jobs.contains(job));
+        late.left_out.retain(|job| self.jobs.contains(job));
+        self.deadlines = Deadlines { late, ..Deadlines::default() };
         let active = self.state.runs().filter(|(_, run)| run.ending().is_none() || run.open);
         let active: Vec<RunId> = active.map(|(id, _)| id).collect();
         active.into_iter().for_each(|id| self.watch_deadline(id));
