@@ -30,6 +30,25 @@ fn runs_stay_for_their_time_beyond_the_limits() {
     assert_eq!(kept_after(&mut harness, 100_000), [3]);
 }
 
+#[test]
+fn removing_the_retention_frees_runs_at_once() {
+    let limit = "successfulJobsHistoryLimit: 1";
+    let of_job = job("a", &format!("{limit}, keepRunsFor: 1d"));
+    let of_namespace = job("a", limit) + &document("JobDefaults", "default", "keepRunsFor: 1d");
+    for documents in [of_job, of_namespace] {
+        let mut harness = Harness::new(&[documents]);
+        for _ in 0..3 {
+            harness.run("a");
+            harness.end("a", Succeeded);
+        }
+        harness.after(1);
+        assert_eq!(harness.scheduler.state().runs().count(), 3);
+        harness.apply(&[job("a", limit)]);
+        harness.after(1);
+        assert_eq!(harness.scheduler.state().runs().count(), 1);
+    }
+}
+
 /// The file must never change: later releases have to read what this one has stored.
 #[test]
 fn stored_records_keep_their_form() {

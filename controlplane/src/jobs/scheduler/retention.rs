@@ -87,10 +87,12 @@ impl Scheduler {
         self.trim(&jobs);
     }
 
-    /// Trims the history of a job at the next opportunity, if it has a retention.
+    /// Trims the history of a job at the next opportunity, if it has a retention, or had one that
+    /// still keeps runs.
     pub(super) fn review_history(&mut self, job: &str) {
         if !self.state.runs_of(job).ended.is_empty()
-            && let Some(spec) = self.jobs.get(job).filter(|spec| self.retention(spec).is_some())
+            && let Some(spec) = self.jobs.get(job)
+            && (self.retention(&spec).is_some() || self.expiries.by_job.contains_key(job))
         {
             self.expiries.insert(self.clock, &spec.name);
         }
