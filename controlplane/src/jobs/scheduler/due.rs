@@ -120,7 +120,7 @@ impl Scheduler {
     }
 
     /// Whether a job stays due for the next scheduler, since it could replace a run that the draining node waits for.
-    fn awaits_restart(&self, spec: &JobSpec, active_runs: u32) -> bool {
+    pub(super) fn awaits_restart(&self, spec: &JobSpec, active_runs: u32) -> bool {
         spec.policy.concurrency == ConcurrencyPolicy::Replace
             && active_runs > 0
             && self.workers.suits_draining_node(&Demand::of(spec))

@@ -246,6 +246,10 @@ impl Scheduler {
             let why = "is active (concurrencyPolicy: Forbid)";
             return Some(format!("a run is due and waits: run {} {why}", active.0));
         }
+        if spec.schedule.is_some() && self.awaits_restart(spec, runs.active.len() as u32) {
+            let why = "the scheduling node is draining (concurrencyPolicy: Replace)";
+            return Some(format!("the active run is not replaced while {why}"));
+        }
         if spec.schedule.is_some() && job.decided.duration_since(self.clock) > SET_BACK {
             let at = whole_seconds(job.decided);
             return Some(format!(
