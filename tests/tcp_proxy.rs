@@ -41,9 +41,20 @@ fn connect(at: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Whether the other side ends a connection by a reset, or has done so before it could be used.
+/// Whether the other side ends a connection by a reset.
 fn is_reset(mut stream: TcpStream) -> bool {
     matches!(stream.read(&mut [0]), Err(error) if error.kind() == ErrorKind::ConnectionReset)
+}
+
+/// Whether a new connection is reset. The reset can arrive before `connect` returns.
+fn is_new_connection_reset(at: SocketAddr) -> bool {
+    match TcpStream::connect(at) {
+        Ok(stream) => {
+            stream.set_read_timeout(Some(TIMEOUT * BUSY)).expect("a timeout");
+            is_reset(stream)
+        }
+        Err(error) => error.kind() == ErrorKind::ConnectionReset,
+    }
 }
 
 /// Redis' own client and server, with values of all sizes both ways, and pipelines.
@@ -176,7 +187,7 @@ fn an_endpoint_that_refuses_is_passed_over(driver: &str) {
     }
     assert_eq!(counter(&node, "corelane_tcp_retries_total", &[]), tries, "it gets no connections");
     drop(redis);
-    assert!(is_reset(connect(at)));
+    assert!(is_new_connection_reset(at));
     let failed = ["cause=\"connect_failed\""];
     assert_eq!(counter(&node, "corelane_tcp_closed_connections_total", &failed), 1);
 }

@@ -155,19 +155,24 @@ fn connections_are_limited(driver: &str) {
     let folder = Folder::new();
     let file = folder.write("a.yaml", &text);
     let _node = Node::start_with(configured(Options::driver(driver), &file));
-    let connect = || TcpStream::connect(at).expect("connect");
     let is_reset_within = |limit: Duration, mut stream: &TcpStream| {
         stream.set_read_timeout(Some(limit)).expect("a limit");
         let error = stream.read(&mut [0]).expect_err("nobody sends anything");
         error.kind() == std::io::ErrorKind::ConnectionReset
     };
+    // The reset can arrive before `connect` returns.
+    let is_rejected_within = |limit: Duration| match TcpStream::connect(at) {
+        Ok(stream) => is_reset_within(limit, &stream),
+        Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => true,
+        Err(error) => panic!("connect: {error}"),
+    };
     const A_WHILE: Duration = Duration::from_millis(300);
-    let first = connect();
+    let first = TcpStream::connect(at).expect("connect");
     let accepted = server.accept().expect("a connection");
     assert!(!is_reset_within(A_WHILE, &first));
-    assert!(is_reset_within(SOON * BUSY, &connect()));
+    assert!(is_rejected_within(SOON * BUSY));
     drop((first, accepted));
-    eventually("there is room again", SOON, || !is_reset_within(A_WHILE, &connect()));
+    eventually("there is room again", SOON, || !is_rejected_within(A_WHILE));
 }
 
 on_each_driver!(

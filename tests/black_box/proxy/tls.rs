@@ -638,9 +638,12 @@ fn tcp_routes(driver: &str) {
 
     documents(&web, "", &policy("another.internal"));
     assert!(reload(&node), "{}", node.output());
-    let mut client = TcpStream::connect(at).expect("connect");
-    client.set_read_timeout(Some(LIMIT)).expect("a time-out");
-    assert!(client.read(&mut [0]).is_err(), "it is reset");
+    // The reset can arrive before `connect` returns.
+    let end = TcpStream::connect(at).and_then(|mut client| {
+        client.set_read_timeout(Some(LIMIT))?;
+        client.read_exact(&mut [0])
+    });
+    assert_eq!(end.map_err(|error| error.kind()), Err(std::io::ErrorKind::ConnectionReset));
     let refused = ["cause=\"upstream_tls\""];
     assert_eq!(counter(&node, "corelane_tcp_closed_connections_total", &refused), 1);
 }
