@@ -147,7 +147,9 @@ fn a_reset_is_passed_on(driver: &str) {
     stream.write_all(b"ab").expect("send");
     assert!(is_reset(stream), "the client learns that it was no end in order");
     let by_server = ["cause=\"upstream_reset\""];
-    assert_eq!(counter(&node, "corelane_tcp_closed_connections_total", &by_server), 1);
+    eventually("the connection is counted", TIMEOUT, || {
+        counter(&node, "corelane_tcp_closed_connections_total", &by_server) == 1
+    });
 }
 
 /// A server may answer before it has read everything, and close: the answer arrives all the same.
@@ -189,7 +191,9 @@ fn an_endpoint_that_refuses_is_passed_over(driver: &str) {
     drop(redis);
     assert!(is_new_connection_reset(at));
     let failed = ["cause=\"connect_failed\""];
-    assert_eq!(counter(&node, "corelane_tcp_closed_connections_total", &failed), 1);
+    eventually("the connection is counted", TIMEOUT, || {
+        counter(&node, "corelane_tcp_closed_connections_total", &failed) == 1
+    });
 }
 
 fn documents(port: u16, protocol: &str, server: SocketAddr) -> String {

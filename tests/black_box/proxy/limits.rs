@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use support::http_client::{Answer, HttpClient};
 use support::http_node::{Folder, configured, counter, errors, manifests};
 use support::http_server::Upstream;
-use support::{Node, Options, Value, connect_from};
+use support::{Node, Options, Value, connect_from, eventually};
 
 /// A node of so many shards whose only route has these limits.
 fn limited(driver: &str, shards: u16, upstream: &Upstream, limits: &str) -> (Node, Folder) {
@@ -199,7 +199,10 @@ fn keys_divide(driver: &str) {
         assert_eq!(ask("127.0.99.1", "/bytes/1"), 429, "the route has had its twenty");
         let by: Vec<&str> = refused_by.iter().map(|(_, by)| *by).collect();
         assert_eq!(by, ["one", "net", "route"]);
-        assert_eq!(counter(&node, "corelane_limit_buckets", &[]), 1 + 16 + 19);
+        // A scrape has the old gauge of a shard that does not respond in time.
+        eventually("each key has a bucket", Duration::from_secs(10), || {
+            counter(&node, "corelane_limit_buckets", &[]) == 1 + 16 + 19
+        });
     }
 }
 

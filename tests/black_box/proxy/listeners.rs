@@ -253,8 +253,11 @@ fn no_command_for_a_port_of_others() {
     let said = start().output();
     assert!(said.contains(&command), "{said}");
     let _other = TcpListener::bind(at).expect("the port is free");
-    let said = start().output();
-    assert!(said.contains("the port is in use") && !said.contains(&command), "{said}");
+    let node = start();
+    eventually("the conflict is logged", Duration::from_secs(10), || {
+        node.output().contains("the port is in use")
+    });
+    assert!(!node.output().contains(&command), "{}", node.output());
 }
 
 /// Runs something at the end of its scope, after a panic, too.

@@ -44,7 +44,9 @@ fn a_name_that_moves(driver: &str) {
     });
     let before = first.requests();
     assert_eq!((status(&node), first.requests()), (200, before), "the last answer stays");
-    assert!(node.output().contains("its last addresses stay in use"), "{}", node.output());
+    eventually("the failure is logged", SOON, || {
+        node.output().contains("its last addresses stay in use")
+    });
 }
 
 /// A name that is not known yet stops neither the node nor its other routes.

@@ -645,7 +645,9 @@ fn tcp_routes(driver: &str) {
     });
     assert_eq!(end.map_err(|error| error.kind()), Err(std::io::ErrorKind::ConnectionReset));
     let refused = ["cause=\"upstream_tls\""];
-    assert_eq!(counter(&node, "corelane_tcp_closed_connections_total", &refused), 1);
+    eventually("the connection is counted", LIMIT, || {
+        counter(&node, "corelane_tcp_closed_connections_total", &refused) == 1
+    });
 }
 
 on_each_driver!(

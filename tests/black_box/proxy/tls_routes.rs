@@ -182,7 +182,9 @@ fn a_changed_secret() {
     eventually("new clients get the new certificate", Duration::from_secs(10), || {
         subject(secure, "x") == "CN=second.test"
     });
-    assert!(node.output().contains("Secret default/own: new clients get the changed certificate"));
+    eventually("the change is logged", Duration::from_secs(10), || {
+        node.output().contains("Secret default/own: new clients get the changed certificate")
+    });
     let ask = || HttpClient::connect(SocketAddr::from(([127, 0, 0, 1], at))).get("/bytes/5").status;
     assert_eq!((ask(), first.requests(), second.requests()), (200, 1, 0), "the route is as it was");
 

@@ -89,7 +89,9 @@ fn headers_of_the_proxy_protocol(driver: &str) {
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
     assert!(client.try_answer(false).is_err());
     let refused = ["reason=\"proxy_header\""];
-    assert_eq!(counter(&node, "corelane_refused_connections_total", &refused), 1);
+    eventually("the connection is counted", SOON, || {
+        counter(&node, "corelane_refused_connections_total", &refused) == 1
+    });
 }
 
 /// A server of a TCP route learns who the client is.
