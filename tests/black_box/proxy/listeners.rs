@@ -10,7 +10,7 @@ use support::commands::apply;
 use support::http_client::HttpClient;
 use support::http_node::{Folder, configured, counter, flags, manifests, open_files, reload};
 use support::http_server::Upstream;
-use support::peer::free_address;
+use support::peer::{free_address, stop_listening};
 use support::refusal::{refused, serve};
 use support::{Node, Options, eventually, tools};
 
@@ -48,6 +48,8 @@ fn a_gateway_on_the_port_of_the_flag(driver: &str) {
         folder.write("config.yaml", first);
         assert!(reload(&node), "{}", node.output());
         assert_eq!(status(&node, 0), 200, "and back");
+        drop(node);
+        await_closed(port);
     }
 }
 
@@ -143,6 +145,8 @@ fn its_own_listener_in_a_file(driver: &str) {
         assert_eq!(status(&node, 1), 200, "what there was goes on");
     }
     drop(node);
+    await_closed(port);
+    await_closed(web);
     let Err(said) = Node::try_start(configured(options, &file)) else {
         panic!("it must not start")
     };
@@ -164,6 +168,14 @@ fn answered(at: SocketAddr) -> u16 {
 
 fn is_refused(at: SocketAddr) -> bool {
     matches!(TcpStream::connect(at), Err(error) if error.kind() == ErrorKind::ConnectionRefused)
+}
+
+/// Waits until a killed node has released a port. io_uring closes listeners after the process has
+/// exited, possibly later than the next node retries its bind.
+#[track_caller]
+pub(super) fn await_closed(port: u16) {
+    let at = SocketAddr::from(([127, 0, 0, 1], port));
+    eventually("the port is closed", Duration::from_secs(10), || is_refused(at));
 }
 
 /// SIGHUP opens a new Gateway's port and closes one that has gone; a port that cannot be had
@@ -225,6 +237,7 @@ fn gateways_come_and_go(driver: &str) {
                 !taken && said.contains("Gateway") && said.contains("stop the program"),
                 "{said}"
             );
+            stop_listening(&other);
             drop(other);
 
             let (taken, said) = serve_on(&[a, b]);
@@ -296,6 +309,7 @@ fn on_default_ports(driver: &str) {
     assert_eq!(status(&node, 0), 200);
 
     drop((node, taken));
+    await_closed(8_000);
 
     let backend = format!("http://{}:8000", tools::OWN_ADDRESS);
     for everywhere in ["0.0.0.0:8000", "[::]:8000"] {

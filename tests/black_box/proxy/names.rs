@@ -1,6 +1,6 @@
 //! Servers behind that are known by their names in DNS.
 
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use support::dns_server::{DnsServer, Record};
@@ -86,7 +86,8 @@ fn services_and_tcp_routes(driver: &str) {
 
 /// A server that listens on ::1 alone is found by `localhost`, too.
 fn localhost_has_two_addresses(driver: &str) {
-    let server = Upstream::with("[::1]:0".parse().expect("an address"), site);
+    // Another test may listen on 127.0.0.1 with a port that the kernel picks for ::1.
+    let server = Upstream::with((Ipv6Addr::LOCALHOST, free_address().port()).into(), site);
     let url = format!("http://localhost:{}", server.addr.port());
     let node = Node::start_with(Options::driver(driver).arg("--proxy").arg(url));
     for _ in 0..20 {

@@ -132,6 +132,7 @@ fn servers_are_told_who_the_client_is(driver: &str) {
     assert_eq!(bytes[12..16], [0x21, 0x11, 0, 12]);
     assert_eq!(bytes[24..26], client.port().to_be_bytes());
     let line = |port: u16| format!("PROXY TCP4 127.0.0.1 127.0.0.1 {port} {}\r\n", at.port());
+    super::listeners::await_closed(at.port());
     let (bytes, client) = heard("v1", line(50_000).len());
     assert_eq!(bytes, [line(client.port()).as_bytes(), b"hello"].concat());
 }
