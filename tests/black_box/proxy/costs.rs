@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use support::http_client::{HttpClient, content, difference};
 use support::http_load::Load;
 use support::http_node::{
-    allow_files, clear_stage, counter, errors, flags, open_files, proxy, stage,
+    allow_files, clear_stage, counter, errors, expect_files_back, flags, open_files, proxy, stage,
 };
 use support::http_server::{Upstream, resume};
 use support::{Node, Options, eventually};
@@ -313,10 +313,12 @@ fn no_file_is_left(driver: &str) {
     let (upstream, node, files) = with_few_files(driver);
     let askers: Vec<TcpStream> =
         (0..150).map(|_| TcpStream::connect(node.admin).expect("the kernel takes it")).collect();
+    eventually("the admin port accepts", Duration::from_secs(10), || open_files(&node) >= 100);
     let used = open_files(&node);
     assert!((100..140).contains(&used), "{used} are in use, which is all");
     drop(askers);
     assert_eq!(support::http::get(node.admin, "/healthz").0, 200, "the admin port goes on");
+    expect_files_back(&node, files);
     // As many at a time as there is room for with a server's connection each, which then are idle.
     let pairs = (126 - files) / 2;
     let mut clients: Vec<_> = (0..pairs).map(|_| HttpClient::connect(node.http[0])).collect();

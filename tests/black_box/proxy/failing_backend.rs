@@ -64,7 +64,7 @@ fn a_backend_that_answers_503() {
 fn a_backend_whose_health_checks_fail() {
     let server = Upstream::start();
     let policy = "apiVersion: corelane.dev/v1\nkind: TrafficPolicy\nmetadata: {name: test}\nspec:\n  \
-                  targetRefs: [{name: test}]\n  healthCheck: {path: /status/500, interval: 50ms}\n";
+                  targetRefs: [{name: test}]\n  healthCheck: {path: /status/500, interval: 50ms, timeout: 1m}\n";
     let folder = Folder::new();
     let file = folder.write("a.yaml", &manifests(&[server.addr], "", policy));
     let node = Node::start_with(configured(Options::driver("epoll"), &file));

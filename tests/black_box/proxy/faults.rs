@@ -44,7 +44,7 @@ fn a_hundred_reloads(driver: &str) {
     }
     folder.write("config.yaml", &texts[1]);
     assert!(reload(&node));
-    load.wait_for(100);
+    load.wait_for(450);
     let done = load.stop();
     done.expect_no_failures(500);
     assert!(done.servers["one"] > 20 && done.servers["two"] > 20, "{:?}", done.servers);
@@ -111,6 +111,13 @@ fn a_server_is_killed(driver: &str) {
         let paths = ["/bytes/100", "/chunked/3000", "/slow/5/1000"];
         let load = Load::start(node.http[0], 8, &paths, Duration::from_millis(1));
         load.wait_for(100);
+        // The other server can answer all of those requests while this one is descheduled.
+        let mut probes = Done::default();
+        eventually("the first server gets requests", Duration::from_secs(10), || {
+            let mut web = HttpClient::connect(node.http[0]);
+            asked(&mut web, "/bytes/10", &mut probes).expect("a response");
+            probes.servers.get("one").is_some_and(|count| *count > 10)
+        });
         one.kill();
         load.wait_for(300);
         one = http_peers::node("again", one.addr.port(), Duration::from_secs(5));
@@ -119,7 +126,7 @@ fn a_server_is_killed(driver: &str) {
         // What had begun to be answered cannot be asked again: it may be broken off.
         let broken = errors(&node, "truncated");
         assert!(done.failed <= broken, "{:?} beside {broken} broken off", done.told);
-        assert!(done.servers["one"] > 10 && done.servers["two"] > 100, "{:?}", done.servers);
+        assert!(done.servers["two"] > 100, "{:?}", done.servers);
         if shards == 2 {
             serves_again(&node, "again");
         }

@@ -69,10 +69,10 @@ fn who_answers_sooner_gets_more(driver: &str) {
     let any = || "127.0.0.1:0".parse().expect("an address");
     let servers = [Upstream::start(), Upstream::with(any(), slow)];
     let addresses = servers.each_ref().map(|server| server.addr);
-    let (node, _folder) = node(driver, &addresses, "peak-ewma", "");
-    let mut client = HttpClient::connect(node.http[0]);
-    // A stall of the machine passes for the server's own, until it has answered soon again.
+    // A node remembers a stall of the fast server for minutes, so each attempt has a new node.
     eventually("the slow one gets few", SOON, || {
+        let (node, _folder) = node(driver, &addresses, "peak-ewma", "");
+        let mut client = HttpClient::connect(node.http[0]);
         let before = requests(&servers);
         (0..100).for_each(|_| assert_eq!(client.get("/bytes/1").status, 200));
         requests(&servers)[1] - before[1] < 10
@@ -83,7 +83,7 @@ fn who_answers_sooner_gets_more(driver: &str) {
 /// A service that fails is left alone, and gets all again once a request succeeds.
 fn a_service_that_fails_is_left_alone(driver: &str) {
     let server = Upstream::start();
-    let breaker = policy("circuitBreaker: {errorPercent: 50, minRequests: 4, openFor: 1s}");
+    let breaker = policy("circuitBreaker: {errorPercent: 50, minRequests: 4, openFor: 4s}");
     let (node, _folder) = node(driver, &[server.addr], "round-robin", &breaker);
     let mut client = HttpClient::connect(node.http[0]);
     (0..4).for_each(|_| assert_eq!(client.get("/status/503").status, 503));
