@@ -144,6 +144,10 @@ fn the_unix_socket_serves_clients_and_is_replaced_after_a_crash(driver: &str) {
     let folder = Folder::new();
     let path = folder.path("resp.sock");
     drop(std::os::unix::net::UnixListener::bind(&path).expect("a stale socket"));
+    // A child that another test has forked holds the listener until its exec.
+    eventually("the socket is stale", Duration::from_secs(5), || {
+        UnixStream::connect(&path).is_err()
+    });
     let _node = Node::start_with(
         Options::driver(driver).arg("--resp-socket").arg(path.display().to_string()),
     );

@@ -48,6 +48,8 @@ fn slow_reader(node: &Node, bytes: usize, requests: usize) -> Client {
     assert_eq!(node.client().command(&["SET", "big", &value]), Value::ok());
     let mut reader = node.client();
     reader.send(&resp::request(&["GET", "big"]).repeat(requests));
+    // A draining node would reject a connection that it has not accepted yet.
+    assert_eq!(reader.stream.peek(&mut [0]).expect("the first reply begins"), 1);
     std::thread::sleep(Duration::from_millis(100)); // its replies now wait for it
     reader
 }

@@ -144,7 +144,10 @@ fn crash(driver: &str, durability: &str, how: &mut Crash<'_>, crashes: usize, ti
         let mut node = start(driver, &data, durability, [2, 1, 3, 2, 4][number % 5]);
         let mut client = node.client();
         if before.is_empty() {
+            // With `everysec`, the first crash could take the initial keys, too.
+            assert_eq!(client.call("CONFIG SET appendfsync always"), Value::ok());
             set_up(&mut client);
+            assert_eq!(client.command(&["CONFIG", "SET", "appendfsync", durability]), Value::ok());
             before.extend((0..CLIENTS).map(|_| Progress::default()));
         }
         let found: Vec<i64> = (0..CLIENTS).map(|n| look(&mut client, n)).collect();

@@ -184,6 +184,9 @@ fn single_commands_have_their_turn(driver: &str) {
             Value::Bulk(text) => String::from_utf8_lossy(text).parse::<i64>().expect("a count"),
             _ => 0,
         };
+        eventually("the holders are running", Duration::from_secs(10), || {
+            count(&others[0].call("GET hot")) > (HOLDERS * PIPELINED) as i64
+        });
         let waits = (0..100).map(|n| {
             let client = &mut others[n % 4];
             client.send(&script);

@@ -16,7 +16,7 @@ use support::cluster_client::ClusterClient;
 use support::commands::{Said, run_with};
 use support::http_node::{Folder, counter};
 use support::machines::Machines;
-use support::{Node, Options, eventually, http};
+use support::{Client, Node, Options, eventually, http};
 
 use crate::control::control_plane::{settled, token};
 
@@ -160,6 +160,8 @@ impl Cluster {
         let mut node = self.nodes[n].take().expect("the node runs");
         node.signal(Signal::KILL);
         node.wait(SOON);
+        // The kernel closes a ring's listener some time after its process has ended.
+        eventually("the port is free", SOON, || Client::try_connect(node.resp).is_err());
     }
 
     fn restart(&mut self, n: usize) {
