@@ -147,7 +147,10 @@ fn a_value_that_changes_during_its_send_arrives_intact(driver: &str) {
         reader.read_exact(&mut reply).expect("socket I/O");
         assert_eq!(difference(value.as_bytes(), &reply), None, "{change}");
     }
-    assert!(bytes_by(&node, "received", "direct") > BYTES as u64);
+    // The metrics page shows old byte counts for a shard that is slow to report.
+    eventually("values are received directly", LIMIT, || {
+        bytes_by(&node, "received", "direct") > BYTES as u64
+    });
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let version: Vec<u32> = release.split('.').map_while(|part| part.parse().ok()).collect();
     if driver != "uring" || version < vec![6, 2] {
@@ -156,10 +159,9 @@ fn a_value_that_changes_during_its_send_arrives_intact(driver: &str) {
         eventually("the kernel reports its copies", LIMIT, || {
             bytes_by(&node, "sent", "zero_copy_fallback") > 0
         });
-        assert!(
-            bytes_by(&node, "sent", "copy") > BYTES as u64,
-            "SEND_ZC is turned off on loopback"
-        );
+        eventually("SEND_ZC is turned off on loopback", LIMIT, || {
+            bytes_by(&node, "sent", "copy") > BYTES as u64
+        });
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use support::resp::{self, Value};
-use support::{Client, Node, Options};
+use support::{Client, Node, Options, eventually};
 
 /// Clients that hit one bucket, more than shards.
 const CLIENTS: usize = 8;
@@ -64,6 +64,14 @@ fn metric(node: &Node, name: &str) -> u64 {
     node.metric(name) as u64
 }
 
+/// Waits for the bucket gauge, which keeps its old value while a shard is slow to report.
+#[track_caller]
+fn expect_buckets(node: &Node, count: u64) {
+    eventually(&format!("{count} buckets"), Duration::from_secs(5), || {
+        metric(node, "corelane_limit_buckets") == count
+    });
+}
+
 /// Clients of all shards take from one bucket as fast as they can: no more is admitted than the
 /// burst and what the time refills, which does come back.
 fn one_bucket_is_one_bucket(driver: &str) {
@@ -88,7 +96,7 @@ fn hammered(driver: &str, shards: u16) {
     assert!(told.iter().all(|told| told.hits > 0), "everybody has had an answer");
     assert_eq!(metric(&node, "corelane_limit_admitted_total"), admitted);
     assert_eq!(metric(&node, "corelane_limit_refused_total"), hits - admitted);
-    assert_eq!(metric(&node, "corelane_limit_buckets"), 1, "one home");
+    expect_buckets(&node, 1);
 }
 
 /// In the cluster each bucket has the node of its slot, and others say where that is.
@@ -136,7 +144,7 @@ fn a_transaction_over_shards_takes_all_at_once(driver: &str) {
             assert_eq!(numbers[2], [1, 0, 0][round], "{numbers:?}");
         }
     }
-    assert_eq!(metric(&node, "corelane_limit_buckets"), 12);
+    expect_buckets(&node, 12);
 }
 
 /// Who comes when all places owe something is told so, and nobody else notices; what has been
@@ -159,7 +167,7 @@ fn a_full_table_says_so_and_keeps_what_owes(driver: &str) {
     }
     assert_eq!((taken.len(), full), (200, 800));
     assert_eq!(metric(&node, "corelane_limit_full_total"), 800);
-    assert_eq!(metric(&node, "corelane_limit_buckets"), 200);
+    expect_buckets(&node, 200);
     for (n, limited) in taken {
         assert_eq!(limited, 0);
         let again = client.call(&format!("CL.THROTTLE slow:{n} 0 1 1000"));
@@ -175,8 +183,10 @@ fn a_full_table_says_so_and_keeps_what_owes(driver: &str) {
         full += usize::from(matches!(reply, Value::Error(_)));
     }
     assert_eq!(full, 0);
+    eventually("reclaimed buckets are reported", Duration::from_secs(5), || {
+        metric(&node, "corelane_limit_reclaimed_total") >= 19_800
+    });
     assert!(metric(&node, "corelane_limit_buckets") <= 200);
-    assert!(metric(&node, "corelane_limit_reclaimed_total") >= 19_800);
 }
 
 on_each_driver!(
