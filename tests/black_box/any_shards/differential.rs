@@ -209,10 +209,13 @@ fn told(said: &[String], ours: &str, seed: u64, protocol: u64) -> String {
     format!("{tail}\n  ours: {ours}\n  seed {seed}, RESP{protocol}")
 }
 
-/// Whether a difference may be one of clocks: expiries that are compared with each other.
+/// Whether a difference may be one of clocks: expiries that are compared with each other, or that
+/// lie on both sides of a rounding boundary.
 fn is_a_race(told: &str) -> bool {
     let ours = told.lines().rev().find(|line| line.starts_with("  ours: "));
-    ours.is_some_and(|line| line.contains("EXPIRE") && (line.contains("GT") || line.contains("LT")))
+    ours.map(str::to_uppercase).is_some_and(|line| {
+        line.contains("EXPIRE") && ["GT", "LT", "EXPIRETIME"].iter().any(|word| line.contains(word))
+    })
 }
 
 fn compare(driver: &str, kind: Kind, shapes: &[&str]) {

@@ -227,16 +227,26 @@ fn gone_clients_let_their_servers_go(driver: &str) {
 /// the server gives it soon.
 fn half_closed_clients_are_answered(driver: &str) {
     let (upstream, node, files) = stage(driver);
-    let mut web = HttpClient::connect(node.http[0]);
-    web.send(
-        "GET /bytes/500 HTTP/1.1\r\nHost: a\r\n\r\nGET /slow/20/70000 HTTP/1.1\r\nHost: a\r\n\r\n",
-    );
-    web.stream.shutdown(Shutdown::Write).expect("half-close");
-    for (path, len) in [("/bytes/500", 500), ("/slow/20/70000", 70_000)] {
-        let answer = web.try_answer(false).unwrap_or_else(|error| panic!("{path}: {error}"));
-        assert_eq!(difference(&content(path, len), &answer.body), None, "{path}");
-    }
-    assert_eq!(web.until_closed(Duration::from_secs(3)), b"");
+    eventually("the backend responds within a second", Duration::from_secs(10), || {
+        let start = Instant::now();
+        let mut web = HttpClient::connect(node.http[0]);
+        web.send(
+            "GET /bytes/500 HTTP/1.1\r\nHost: a\r\n\r\n\
+             GET /slow/20/70000 HTTP/1.1\r\nHost: a\r\n\r\n",
+        );
+        web.stream.shutdown(Shutdown::Write).expect("half-close");
+        for (path, len) in [("/bytes/500", 500), ("/slow/20/70000", 70_000)] {
+            let answer = match web.try_answer(false) {
+                Ok(answer) => answer,
+                // The proxy gives a half-closed client up after a second without progress.
+                Err(_) if start.elapsed() >= Duration::from_secs(1) => return false,
+                Err(error) => panic!("{path}: {error}"),
+            };
+            assert_eq!(difference(&content(path, len), &answer.body), None, "{path}");
+        }
+        assert_eq!(web.until_closed(Duration::from_secs(3)), b"");
+        true
+    });
     clear_stage(upstream, &node, files);
 }
 

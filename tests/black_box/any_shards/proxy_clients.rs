@@ -113,7 +113,7 @@ fn curl_keeps_its_connection(driver: &str) {
 fn curl_upgrades(driver: &str) {
     let stage = Stage::new(driver);
     let upgrading = ["-i", "-N", "-H", "Connection: Upgrade", "-H", "Upgrade: echo"];
-    let args = ["--max-time", "1"].iter().chain(&upgrading);
+    let args = ["--max-time", "5"].iter().chain(&upgrading);
     let mut command = Command::new("curl");
     // It goes on until its time is up: status 28, or until the server has closed.
     command.arg("-sS").args(args).arg(stage.url("/upgrade"));

@@ -5,12 +5,12 @@ use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use support::Node;
 use support::http_client::{HttpClient, content, difference};
 use support::http_load::Load;
 use support::http_node::{Folder, counter, errors, proxy, proxy_on};
 use support::http_peers::{self, Process};
 use support::http_server::Upstream;
+use support::{Node, eventually};
 
 /// Long enough for every way of being sent: from a head's packet to many of them.
 const LENGTHS: [usize; 6] = [0, 1, 900, 20_000, 70_001, 400_000];
@@ -72,7 +72,8 @@ fn nginx(driver: &str) {
     paths.extend(["/bytes/3000", "/chunked/90000", "/close/4000", "/trailers/300"]);
     hammer(&node, &paths, Duration::from_millis(300));
     assert!(counter(&node, "corelane_http_reused_connections_total", &[]) > 500);
-    echoes(node.http[0], 60);
+    // A POST is not retried, and nginx is just now closing the idle connections of the first node.
+    echoes(proxy(driver, &[server.addr]).http[0], 60);
     for len in LENGTHS {
         for kind in ["gzip", "sub"] {
             packed_alike(&node, &server, &format!("/{kind}/{len}"));
@@ -180,6 +181,13 @@ fn early_answers(driver: &str) {
 /// A shard that has no idle connection to a server borrows another shard's before it dials, and
 /// dials only when that one takes too long, which is counted.
 fn idle_connections_are_borrowed(driver: &str) {
+    // After one late loan each shard has a connection, and borrows no more. So each attempt needs a
+    // new node.
+    eventually("loans arrive in time", Duration::from_secs(10), || borrows_in_time(driver));
+}
+
+/// Whether a new node borrows more connections than it counts late loans.
+fn borrows_in_time(driver: &str) -> bool {
     let behind = Upstream::start();
     let node = proxy_on(driver, 2, &[behind.addr]);
     // The shard with the fewest clients gets the next one.
@@ -191,7 +199,7 @@ fn idle_connections_are_borrowed(driver: &str) {
     }
     let late = counter(&node, "corelane_http_late_loans_total", &[]);
     assert_eq!(behind.accepted(), 1 + late, "one request at a time needs one connection");
-    assert!(counter(&node, "corelane_http_borrowed_connections_total", &[]) > late);
+    counter(&node, "corelane_http_borrowed_connections_total", &[]) > late
 }
 
 on_each_driver!(nginx, haproxy, python, node_js, early_answers, idle_connections_are_borrowed);

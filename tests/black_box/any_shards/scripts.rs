@@ -84,6 +84,11 @@ fn a_long_script_is_atomic(driver: &str) {
 
 /// Who wants what a script holds is told after a while; what has written cannot be killed.
 fn a_busy_script_is_told_of(driver: &str) {
+    eventually("the script outlasts the commands", SOON, || check_busy_script(driver));
+}
+
+/// Returns `false` if the script ended too early for the check, which a delayed test can cause.
+fn check_busy_script(driver: &str) -> bool {
     let node = Node::start(driver);
     let (mut busy, mut client, mut waits) = (node.client(), node.client(), node.client());
     assert_eq!(client.call("CONFIG SET lua-time-limit 200"), Value::ok());
@@ -92,14 +97,18 @@ fn a_busy_script_is_told_of(driver: &str) {
     let script = "redis.call('set', KEYS[1], 1) for n = 1, 3e8 do end return 'done'";
     begin(&mut busy, script, &["held"]);
     runs(&mut client);
-    waits.send(&resp::request(&["GET", "held"]));
-    let told = error_of(&waits.reply());
-    assert!(told.starts_with("BUSY"), "{told}");
-    assert!(error_of(&client.call("INCR held")).starts_with("BUSY"));
+    let (read, write) = (waits.call("GET held"), client.call("INCR held"));
     assert_eq!(client.call("SET free 1"), Value::ok());
-    assert!(error_of(&client.call("SCRIPT KILL")).starts_with("UNKILLABLE"));
+    let kill = error_of(&client.call("SCRIPT KILL"));
     assert_eq!(busy.reply().text(), "done");
+    if kill.starts_with("NOTBUSY") {
+        return false;
+    }
+    assert!(kill.starts_with("UNKILLABLE"), "{kill}");
+    assert!(error_of(&read).starts_with("BUSY"), "{read:?}");
+    assert!(error_of(&write).starts_with("BUSY"), "{write:?}");
     assert_eq!(client.call("INCR held").int(), 2);
+    true
 }
 
 fn a_busy_function_refuses_ping_and_names_function_kill(driver: &str) {

@@ -11,6 +11,7 @@ mod set_up;
 mod shared_keys;
 mod upgrade;
 
+use std::io::Write;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
@@ -50,7 +51,7 @@ fn isolated(test: impl FnOnce() + Send) {
 /// Sends one command on a new connection; `None` if its outcome is unknown.
 pub(super) fn try_call(address: SocketAddr, words: &str) -> Option<Value> {
     let mut client = Client::try_connect(address).ok()?;
-    client.send(&resp::request(&words.split(' ').collect::<Vec<_>>()));
+    client.stream.write_all(&resp::request(&words.split(' ').collect::<Vec<_>>())).ok()?;
     client.try_reply().ok()?.filter(|reply| !reply.is_error())
 }
 
