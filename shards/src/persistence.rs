@@ -6,20 +6,26 @@
 #![forbid(unsafe_code)]
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::time::UnixMs;
 
 pub use base::durability::Durability;
 
 /// No snapshot is asked for or being taken. Otherwise these are bits.
-const IDLE: u8 = 0;
-const ASKED: u8 = 1;
-const RUNNING: u8 = 2;
+const IDLE: u64 = 0;
+const ASKED: u64 = 1;
+const RUNNING: u64 = 2;
 /// It was asked for to truncate the journal.
-const TRUNCATES: u8 = 4;
+const TRUNCATES: u64 = 4;
 /// Another one that truncates the journal comes after it.
-const SCHEDULED: u8 = 8;
+const SCHEDULED: u64 = 8;
+/// The state is `ended * ONE_ENDED + flags`.
+const ONE_ENDED: u64 = 16;
+
+fn flags(state: u64) -> u64 {
+    state % ONE_ENDED
+}
 
 type Wake = Box<dyn Fn() + Send + Sync>;
 
@@ -37,11 +43,10 @@ pub enum Truncation {
 /// See the module's text.
 #[derive(Default)]
 pub struct Persistence {
-    /// Whether a snapshot is asked for or being taken.
-    state: AtomicU8,
-    /// Snapshots that have ended, well or not.
-    ended: AtomicU64,
-    /// Those that were stored.
+    /// The flags of the current snapshot, and the number of snapshots that have ended, stored or not.
+    /// They share a word so that a client whose SAVE has ended can start the next snapshot at once.
+    state: AtomicU64,
+    /// Snapshots that were stored.
     saves: AtomicU64,
     /// The number that the last stored one had when it began.
     stored: AtomicU64,
@@ -70,21 +75,20 @@ impl Persistence {
 
     /// Asks for a snapshot; its number among those that end. None while one is being taken.
     pub fn ask(&self) -> Option<u64> {
-        let free = self.state.compare_exchange(IDLE, ASKED, Ordering::AcqRel, Ordering::Acquire);
-        free.ok()?;
-        let number = self.ended.load(Ordering::Acquire) + 1;
+        let next = |state| (flags(state) == IDLE).then_some(state | ASKED);
+        let before = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).ok()?;
         self.wake();
-        Some(number)
+        Some(before / ONE_ENDED + 1)
     }
 
     /// Asks for a snapshot that truncates the journal, after the one under way if there is one.
     pub fn ask_to_truncate(&self) -> Truncation {
-        let next = |state| match state {
-            IDLE => Some(ASKED | TRUNCATES),
-            state if state & TRUNCATES != 0 => None,
-            state => Some(state | SCHEDULED),
+        let next = |state| match flags(state) {
+            IDLE => Some(state | ASKED | TRUNCATES),
+            flags if flags & TRUNCATES != 0 => None,
+            _ => Some(state | SCHEDULED),
         };
-        match self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next) {
+        match self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).map(flags) {
             Ok(IDLE) => {
                 self.wake();
                 Truncation::Started
@@ -111,15 +115,15 @@ impl Persistence {
 
     /// Whether one is being taken, or about to be.
     pub fn is_busy(&self) -> bool {
-        self.state.load(Ordering::Acquire) != IDLE
+        flags(self.state.load(Ordering::Acquire)) != IDLE
     }
 
     /// A snapshot begins.
     pub fn begin(&self, now: UnixMs) {
         self.began_ms.store(now.0, Ordering::Relaxed);
-        let running = |state| match state {
-            IDLE => Some(RUNNING | TRUNCATES), // nobody has asked: the journal has grown
-            state => Some(state & !ASKED | RUNNING),
+        let running = |state| match flags(state) {
+            IDLE => Some(state | RUNNING | TRUNCATES), // nobody has asked: the journal has grown
+            _ => Some(state & !ASKED | RUNNING),
         };
         // It changes the state whatever that is.
         let _ = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, running);
@@ -134,8 +138,10 @@ impl Persistence {
             self.stored.store(number, Ordering::Relaxed);
             self.saves.fetch_add(1, Ordering::Relaxed);
         }
-        self.ended.fetch_add(1, Ordering::AcqRel);
-        let next = |state| Some(if state & SCHEDULED == 0 { IDLE } else { ASKED | TRUNCATES });
+        let next = |state| {
+            let following = if state & SCHEDULED == 0 { IDLE } else { ASKED | TRUNCATES };
+            Some(state - flags(state) + ONE_ENDED + following)
+        };
         // As above.
         let before = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
         if before.is_ok_and(|state| state & SCHEDULED != 0) {
@@ -145,7 +151,7 @@ impl Persistence {
 
     /// Whether the snapshot of this number has ended.
     pub fn has_ended(&self, number: u64) -> bool {
-        self.ended.load(Ordering::Acquire) >= number
+        self.state.load(Ordering::Acquire) / ONE_ENDED >= number
     }
 
     /// Whether the last one could not be stored.
@@ -241,6 +247,22 @@ mod tests {
         node.end(None, UnixMs(7_000));
         assert_eq!((changes.unsaved(&node), node.last_save()), (2, Some(5)));
         assert!(node.has_failed() && node.has_ended(2) && !node.has_ended(3));
+    }
+
+    #[test]
+    fn the_next_snapshot_can_start_as_soon_as_one_has_ended() {
+        let node = Persistence::default();
+        for number in 1..=200 {
+            assert_eq!(node.ask(), Some(number));
+            node.begin(UnixMs(1));
+            std::thread::scope(|scope| {
+                scope.spawn(|| node.end(Some(number), UnixMs(2)));
+                while !node.has_ended(number) {
+                    std::thread::yield_now();
+                }
+                assert!(!node.is_busy());
+            });
+        }
     }
 
     #[test]
