@@ -27,10 +27,14 @@ fn blocks(page: &str, language: &str) -> Vec<String> {
 }
 
 /// Waits for a node. Who types takes as long as a node needs, and a script does not.
-const NODE: &str = "& until [ \"$(redis-cli exists x)\" = 0 ]; do sleep 0.1; done";
+/// A node serves keys before it prints `ready`, so its output goes through a file to keep the order.
+const NODE: &str = "> node.out & \
+    until grep -qsx ready node.out && [ \"$(redis-cli exists x)\" = 0 ]; do sleep 0.1; done; \
+    cat node.out; rm node.out";
 
-/// The same for a subscriber, whom the node knows later than its own start.
-const SUBSCRIBER: &str = "& until redis-cli pubsub channels | grep -q .; do sleep 0.1; done";
+/// Waits until a subscriber has printed the confirmation of its subscription.
+const SUBSCRIBER: &str =
+    "> subscriber.out & until grep -qsx 1 subscriber.out; do sleep 0.1; done; cat subscriber.out";
 
 /// The examples themselves wait for the backends that they start: those may take longer than a node.
 fn patient(example: &str) -> String {
@@ -38,7 +42,8 @@ fn patient(example: &str) -> String {
     let server = "python3 -m http.server";
     let example = example.replace(server, &format!("sleep 2 && exec {server}"));
     let example = example.replace("news & sleep 1\n", &format!("news {SUBSCRIBER}\n"));
-    example.replace("& sleep 1\n", &format!("{NODE}\n"))
+    let example = example.replace("kill -9 $!", "kill -9 $!; wait $!");
+    example.replace("& sleep 1", NODE)
 }
 
 /// Runs a script as somebody pastes it, in a folder with `corelane` in its path and in
@@ -115,7 +120,13 @@ fn commands_do_what_their_pages_say() {
             let file = rest.split('`').next().unwrap_or_default();
             script = format!("cat > {file} <<'END'\n{}END\n", blocks(rest, "yaml")[0]);
         }
-        blocks(&text, "sh").iter().for_each(|block| script += &patient(block));
+        for block in blocks(&text, "sh") {
+            // The node of the previous example holds the ports and the data directory until it exits.
+            if script.lines().last().is_some_and(|line| line.starts_with("kill $(jobs -p)")) {
+                script += "wait\n";
+            }
+            script += &patient(&block);
+        }
         // Where later examples need the node, the page says how to end it.
         if text.contains("`kill $(jobs -p)` ends it") {
             script += "kill $(jobs -p)\n";
