@@ -134,7 +134,9 @@ fn the_keys_of_another_user() {
     let address = resp.to_string();
     let flags = ["--resp", &address];
     let start = |user| Node::try_start(Options { user, ..in_folder(&folder, &flags) });
-    let node = start(None).expect("a first start as root");
+    // The node is killed below, and `everysec` may lose the last write.
+    let always = in_folder(&folder, &["--resp", &address, "--durability", "always"]);
+    let node = Node::try_start(always).expect("a first start as root");
     assert_eq!(node.client().call("SET greeting hello"), Value::ok());
     apply(
         node.admin,
