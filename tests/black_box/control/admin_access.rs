@@ -9,7 +9,7 @@ use serde_json::Value;
 use support::certificates::Authority;
 use support::http_node::{Folder, manifests};
 use support::node::binary;
-use support::{Node, Options, http, tools};
+use support::{Node, Options, eventually, http, tools};
 
 /// A node whose `--admin-tls` is open, and where that is.
 fn start(authority: &Authority, folder: &Folder, access: &str) -> (Node, String) {
@@ -46,6 +46,12 @@ fn expect(output: &Output, good: bool, text: &str) {
     let said = [&output.stdout[..], &output.stderr].concat();
     let said = String::from_utf8_lossy(&said);
     assert!(output.status.success() == good && said.contains(text), "{}: {said}", output.status);
+}
+
+/// Waits for a line of the log, which another thread writes after the response.
+#[track_caller]
+fn expect_logged(node: &Node, text: &str) {
+    eventually(text, Duration::from_secs(10), || node.output().contains(text));
 }
 
 fn sum(token: &str) -> String {
@@ -88,7 +94,7 @@ fn by_token_and_by_certificate_with_roles() {
     expect(&run(&authority, &server, &start, &["--token", "looks"]), false, "the role Read");
     folder.write("access", &format!("somebody reads\n{access}"));
     expect(&run(&authority, &server, &["status"], &["--token", "looks"]), true, "revision 1");
-    assert!(node.output().contains("line 1: expected NAME"), "{}", node.output());
+    expect_logged(&node, "line 1: expected NAME");
     let invite = ["cluster", "token"];
     expect(&run(&authority, &server, &invite, &["--token", "deploys"]), false, "the role Write");
 
@@ -108,7 +114,7 @@ fn by_token_and_by_certificate_with_roles() {
     assert!(by(1).starts_with("alice.test") && by(2).starts_with("deploy"), "{log}");
     assert_eq!(log["entries"][0]["what"], "cluster backup", "whoever has the secrets is known");
     assert_eq!(log["entries"][0]["from"], "127.0.0.1");
-    assert!(node.output().contains("Service a deleted"), "the log has it, too: {}", node.output());
+    expect_logged(&node, "Service a deleted");
     folder.write("access", "");
     expect(&run(&authority, &server, &["status"], &["--token", "looks"]), false, "--admin-access");
 
