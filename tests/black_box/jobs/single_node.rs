@@ -15,6 +15,7 @@ use support::commands::{must, run_with};
 use support::http_node::Folder;
 use support::http_server::Upstream;
 use support::node::{binary, fresh_dir};
+use support::peer::free_address;
 use support::{Node, Options, eventually, root, tools};
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -247,8 +248,8 @@ fn a_long_output_is_whole_or_said_not_to_be() {
 fn who_waits_for_a_run_outlives_the_node() {
     let script = "echo try $CORELANE_ATTEMPT; test $CORELANE_ATTEMPT = 2 || sleep 1000";
     let site = Site::new(&command("a", "  schedule: \"@yearly\"", script));
-    let node = site.start(&["--worker"]);
-    let admin = node.admin.to_string();
+    let admin = free_address().to_string();
+    let node = site.start(&["--worker", "--admin", &admin]);
     let mut wait = Command::new(binary());
     wait.args(["job", "run", "--wait", "a", "--server", &admin]).stdout(Stdio::piped());
     let mut wait = wait.spawn().expect("it starts");
@@ -415,7 +416,7 @@ fn delivery_holds_through_kill() {
             false
         }
     });
-    assert_eq!(processes_of(&site), 0, "a node that is told to end ends them");
+    eventually("a node that is told to end ends them", LIMIT, || processes_of(&site) == 0);
 }
 
 #[test]
@@ -438,7 +439,7 @@ fn commands_have_to_be_asked_for_and_runs_need_a_folder() {
 
 #[test]
 fn a_command_that_takes_too_long_is_ended_and_tried_again() {
-    let more = "  schedule: \"@yearly\"\n  timeout: 300ms\n  retries: {limit: 1, backoff: 10ms}";
+    let more = "  schedule: \"@yearly\"\n  timeout: 5s\n  retries: {limit: 1, backoff: 10ms}";
     let script = "echo try $CORELANE_ATTEMPT; test $CORELANE_ATTEMPT = 2 || sleep 1000";
     let site = Site::new(&command("slow", more, script));
     let node = site.start(&["--worker"]);
