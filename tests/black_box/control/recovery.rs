@@ -97,8 +97,10 @@ fn the_majority_is_lost() {
     settled(&first, 3);
     wait_for_job_voters(&third);
     assert_eq!(token_of_run(&third, "1"), 1);
-    kill(first);
     kill(second);
+    // The third node may lag. This commit needs its vote, so it has stored the run afterwards.
+    must_soon(third.admin, &["job", "pause", "note"]);
+    kill(first);
     let data = |name: &str| folder.path(name).display().to_string();
     let leave = |name: &str, more: &[&str]| {
         let directory = data(name);
@@ -417,7 +419,7 @@ fn a_port_of_another_program() {
     assert!(must(node.admin, &["get", "gateway", "default", "-o", "yaml"]).contains(&fault));
     drop(other);
     eventually("it listens as soon as it can", SOON, || server(at).as_deref() == Some("one"));
-    assert!(!must(node.admin, &["status"]).contains(&fault));
+    eventually("the fault is cleared", SOON, || !must(node.admin, &["status"]).contains(&fault));
 
     // A node starts with it, too.
     kill(node);

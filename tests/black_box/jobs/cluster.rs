@@ -62,6 +62,18 @@ pub(super) fn states(node: &Node, job: &str) -> Vec<String> {
     runs.map(|run| run["state"].as_str().expect("a state").to_owned()).collect()
 }
 
+/// Starts the first run of a job. During an election a request can fail and still start a run.
+#[track_caller]
+fn start_first_run(node: &Node, job: &str) {
+    eventually("the job has a run", SOON, || {
+        let listed = run_with(node.admin, &["job", "runs", job, "-o", "json"], "");
+        let runs = serde_json::from_str::<Vec<Value>>(&listed.out);
+        runs.is_ok_and(|runs| {
+            !runs.is_empty() || run_with(node.admin, &["job", "run", job], "").good
+        })
+    });
+}
+
 /// The node of the latest run of a job.
 pub(super) fn place(node: &Node, job: &str) -> u64 {
     known("the node of a run", || json(node, &["runs", job]).first()?["node"].as_u64())
@@ -218,7 +230,7 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
     );
     let [first, second, mut third] = cluster(&folder, first);
     for job in ["often", "once"] {
-        must(first.admin, &["job", "run", job]);
+        start_first_run(&first, job);
     }
     let begun = || (lines(&folder, "often").len(), lines(&folder, "once").len());
     eventually("both run", SOON, || begun() == (1, 1));
@@ -247,7 +259,10 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
     let tokens = lines(&folder, "often");
     let tokens: Vec<u64> = tokens.iter().map(|token| token.parse().expect("a number")).collect();
     assert!(tokens.is_sorted(), "{tokens:?}");
-    must(first.admin, &["job", "cancel", "1"]);
+    eventually("the cancellation is accepted", SOON, || {
+        let said = run_with(first.admin, &["job", "cancel", "1"], "");
+        said.good || said.err.contains("has ended already")
+    });
     eventually("it ends", SOON, || states(&first, "often") == ["Cancelled"]);
 }
 
@@ -262,7 +277,7 @@ fn a_removed_node_ends_its_runs() {
     let on = "schedule: \"@yearly\"\n  nodeSelector: {name: c}";
     apply(first.admin, &command("long", on, &script));
     let [first, second, third] = cluster(&folder, first);
-    must(first.admin, &["job", "run", "long"]);
+    start_first_run(&first, "long");
     eventually("it runs", SOON, || lines(&folder, "processes").len() == 1);
     apply_soon(first.admin, &command("long", "schedule: \"@yearly\"", &script));
     let node = place(&second, "long").to_string();

@@ -24,7 +24,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use support::commands::{apply, must, run_with};
+use support::commands::{apply, apply_soon, must, run_with};
 use support::http_client::HttpClient;
 use support::http_node::Folder;
 use support::resp::shown;
@@ -351,7 +351,7 @@ fn a_cluster_of_three(release: &str) {
     assert_eq!(third.client().call("GET name").text(), "c");
     let others = ["a", "b"].map(|name| start(&folder, name, &[]));
     crate::control::control_plane::settled(&third, 3);
-    apply(others[0].admin, "apiVersion: v1\nkind: Secret\nmetadata: {name: new}\n");
+    apply_soon(others[0].admin, "apiVersion: v1\nkind: Secret\nmetadata: {name: new}\n");
     crate::control::control_plane::settled(&third, 3);
     for (node, name) in others.iter().zip(["a", "b"]) {
         expect_documents(node);

@@ -1,8 +1,8 @@
 //! What clients have written and seen while faults happen, and whether that fits together.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use support::control_api::{ApiError, ControlApi};
@@ -31,8 +31,8 @@ pub(super) type Seen = BTreeMap<u64, Option<String>>;
 pub(super) struct History {
     /// Nobody writes any more.
     pub(super) is_written: AtomicBool,
-    /// Nobody watches any more, once the next change has come.
-    pub(super) is_over: AtomicBool,
+    /// Watchers end when they have seen this revision.
+    pub(super) last_revision: OnceLock<u64>,
     written: Mutex<Vec<Written>>,
     /// The nodes by their machines; none while one is not there.
     nodes: Mutex<Vec<Option<ControlApi>>>,
@@ -82,7 +82,7 @@ impl History {
     /// Follows the changes at a node until all are there.
     pub(super) fn watch(&self, n: usize) -> Seen {
         let (mut seen, mut after) = (Seen::new(), 0);
-        while !self.is_over.load(Ordering::Relaxed) {
+        while self.last_revision.get().is_none_or(|last| after < *last) {
             let path = format!("/api/v1/changes?after={after}");
             let answer = match self.node(n).map(|node| node.get(&path)) {
                 Some(Ok(answer)) => answer,

@@ -267,7 +267,11 @@ impl Cluster {
             std::fs::write(self.clock(n), step).expect("write");
         }
         let offset = |n: usize| self.described(n)?["clockOffsetMs"].as_i64();
-        eventually("the clocks differ", SOON, || offset(other).is_some_and(|ms| ms > 2_000_000));
+        // Offsets are relative to the current leader, and `other` may have won an election.
+        eventually("the clocks differ", SOON, || {
+            offset(other).is_some_and(|ms| ms > 2_000_000)
+                || offset(leader).is_some_and(|ms| ms < -2_000_000)
+        });
         history.more_writes(5);
         for n in [leader, other] {
             std::fs::write(self.clock(n), "+0\n").expect("write");
@@ -294,11 +298,14 @@ impl Cluster {
             std::fs::remove_dir_all(self.data(LATER)).expect("remove");
         }
         self.start(LATER, Some(&join));
-        let serves = |cluster: &Self| cluster.described(LATER).map(|node| node["serves"].as_u64());
-        eventually("it serves what all do", SOON, || serves(self).flatten() > Some(0));
+        // No node describes the members during an election, so this description is kept.
+        let mut member = Value::Null;
+        eventually("it serves what all do", SOON, || {
+            member = self.described(LATER).unwrap_or_default();
+            member["serves"].as_u64() > Some(0)
+        });
         history.more_writes(3);
-        let node = self.described(LATER).expect("it is a member")["name"].clone();
-        let node = node.as_str().expect("a number").to_owned();
+        let node = member["name"].as_str().expect("a number").to_owned();
         self.on(0, |first| must(first.admin, &["cluster", "remove", &node]));
         eventually("it is none any more", SOON, || self.described(LATER).is_none());
         self.nodes[LATER] = None;
@@ -346,7 +353,7 @@ fn play(faults: impl IntoIterator<Item = Fault>) {
         let newest = cluster.converge();
         cluster.check_runs(faults);
         // Watchers wait for a change: this one ends them.
-        history.is_over.store(true, Ordering::Relaxed);
+        history.last_revision.set(newest).expect("set once");
         let api = cluster.api(0);
         cluster.machines.on(0, || api.apply(&service("last", "last"))).expect("written");
         let seen: Vec<Seen> =
