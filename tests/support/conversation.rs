@@ -8,6 +8,9 @@ use super::format::{self, Exchange, File, Section, Step};
 use super::resp::{self, Value};
 use super::{Client, eventually};
 
+/// Attempts at a section in which only replies that depend on the clock differ.
+const MAX_ATTEMPTS: usize = 3;
+
 /// Plays a file in both protocols; one line for every reply that is another than written.
 pub fn check(file: &File, addr: SocketAddr) -> Vec<String> {
     let mut wrong = Vec::new();
@@ -15,23 +18,48 @@ pub fn check(file: &File, addr: SocketAddr) -> Vec<String> {
     for (section, protocol) in
         sections.flat_map(|section| protocols(section).map(move |p| (section, p)))
     {
-        play(section, protocol, addr, &mut |exchange, reply| {
-            let expected = &exchange.expected;
-            let third = expected.resp3.as_ref().filter(|_| protocol == 3);
-            let Some(wanted) = third.or(expected.resp2.as_ref()) else {
-                panic!("line {}: no reply written; record the file", exchange.line);
-            };
-            let same =
-                if expected.pattern { format::matches(wanted, reply) } else { wanted == reply };
-            if !same {
-                wrong.push(format!(
-                    "line {} (RESP{protocol}, {}): {}\n  expected {wanted}\n  got      {reply}",
-                    exchange.line, section.title, exchange.words
-                ));
+        for attempt in 1..=MAX_ATTEMPTS {
+            let found = mismatches(section, protocol, addr);
+            let may_retry = !found.is_empty() && found.iter().all(|it| it.reads_clock);
+            if !may_retry || attempt == MAX_ATTEMPTS {
+                wrong.extend(found.into_iter().map(|it| it.description));
+                break;
             }
-        });
+        }
     }
     wrong
+}
+
+/// A reply that differs from the recorded one.
+struct Mismatch {
+    description: String,
+    reads_clock: bool,
+}
+
+fn mismatches(section: &Section, protocol: u8, addr: SocketAddr) -> Vec<Mismatch> {
+    let mut found = Vec::new();
+    play(section, protocol, addr, &mut |exchange, reply| {
+        let expected = &exchange.expected;
+        let third = expected.resp3.as_ref().filter(|_| protocol == 3);
+        let Some(wanted) = third.or(expected.resp2.as_ref()) else {
+            panic!("line {}: no reply written; record the file", exchange.line);
+        };
+        let same = if expected.pattern { format::matches(wanted, reply) } else { wanted == reply };
+        if !same {
+            let description = format!(
+                "line {} (RESP{protocol}, {}): {}\n  expected {wanted}\n  got      {reply}",
+                exchange.line, section.title, exchange.words
+            );
+            found.push(Mismatch { description, reads_clock: reads_clock(exchange) });
+        }
+    });
+    found
+}
+
+/// Whether the reply changes with a short stall, or when the server's clock begins a new second.
+fn reads_clock(exchange: &Exchange) -> bool {
+    let commands = ["TTL ", "PTTL ", "HTTL ", "OBJECT IDLETIME ", "OBJECT FREQ "];
+    commands.iter().any(|command| exchange.words.starts_with(command))
 }
 
 /// Writes the server's replies into the file; what was written by hand stays.
@@ -76,7 +104,10 @@ fn play(section: &Section, protocol: u8, addr: SocketAddr, heard: &mut dyn FnMut
     for step in &section.steps {
         match step {
             Step::Text(_) => {}
-            Step::Wait { ms } => std::thread::sleep(Duration::from_millis(*ms)),
+            Step::Wait { ms } => {
+                std::thread::sleep(Duration::from_millis(*ms));
+                wait_for_all_shards(addr);
+            }
             Step::Exchange(exchange) => {
                 let client = connections.entry(&exchange.connection).or_insert_with(|| {
                     let mut client = Client::connect(addr);
@@ -89,6 +120,9 @@ fn play(section: &Section, protocol: u8, addr: SocketAddr, heard: &mut dyn FnMut
                     client.send(&resp::request(&exchange.args));
                 }
                 if exchange.silent {
+                    if is_blocking_pop(exchange) {
+                        wait_until_blocked(client, addr);
+                    }
                     client.expect_silence(Duration::from_millis(20));
                     continue;
                 }
@@ -100,5 +134,29 @@ fn play(section: &Section, protocol: u8, addr: SocketAddr, heard: &mut dyn FnMut
                 heard(exchange, &text);
             }
         }
+    }
+}
+
+fn is_blocking_pop(exchange: &Exchange) -> bool {
+    ["BL", "BR", "BZ"].iter().any(|prefix| exchange.words.starts_with(prefix))
+}
+
+fn wait_until_blocked(client: &Client, server: SocketAddr) {
+    let address = client.stream.local_addr().expect("the client's address");
+    let request = format!("CLIENT LIST ADDR {address} FLAGS b");
+    let mut observer = Client::connect(server);
+    eventually("the client is blocked", Duration::from_secs(5), || {
+        observer.call(&request).text().starts_with("id=")
+    });
+    // The flag is set before the key's shard has received the command.
+    wait_for_all_shards(server);
+}
+
+/// Waits until each shard has run twice: to finish its own work, and to handle the messages that the
+/// others have sent meanwhile. A sleep does not ensure that on a busy machine.
+fn wait_for_all_shards(server: SocketAddr) {
+    let mut observer = Client::connect(server);
+    for _ in 0..2 {
+        observer.call("CLIENT LIST");
     }
 }
