@@ -208,14 +208,22 @@ impl Transport for Sockets {
         let peer = &mut self.peers[conn];
         peer.turn();
         let Some(stream) = &peer.stream else { return };
+        // Dropping a stream sends nothing while a child that another thread is starting holds a copy.
         match action {
             // The proxy may have gone first.
             Action::HalfCloses => drop(stream.shutdown(std::net::Shutdown::Write)),
             Action::Resets => {
                 set_socket_linger(stream, Some(Duration::ZERO)).expect("linger");
+                let _ = rustix::net::connect_unspec(stream);
                 peer.stream = None;
             }
-            Action::Closes => peer.stream = None,
+            Action::Closes => {
+                // With unread bytes, closing must send a reset and no FIN.
+                if !peer.stalled {
+                    let _ = stream.shutdown(std::net::Shutdown::Both);
+                }
+                peer.stream = None;
+            }
             Action::Stalls => peer.stalled = true,
             Action::Reads => peer.stalled = false,
             other => panic!("{other:?} is nothing to do"),
