@@ -221,10 +221,10 @@ fn a_full_disk_takes_writes_again_when_there_is_room() {
     let mut recorder = Recorder::new(ShardId(0));
     disk.set_faults(Faults { capacity: Some(7 << 20), ..Faults::default() });
     let mut written = 0;
-    while port.state() == JournalState::Open {
+    // 7 MiB hold about 70 batches. The rest queue up until creating the next segment has failed.
+    while port.state() == JournalState::Open && written < 100 {
         put(&mut port, &mut recorder, 100_000);
         written += 1;
-        assert!(written < 1_000, "7 MiB hold no more than 70 of them");
     }
     wait_for("the full disk", || port.state() == JournalState::Full);
     disk.set_faults(Faults::default());
