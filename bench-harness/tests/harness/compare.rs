@@ -86,7 +86,8 @@ fn null_servers_answer_the_load() {
         let mut line = String::new();
         BufReader::new(floor.stdout.take().unwrap()).read_line(&mut line).unwrap();
         let url = format!("{scheme}://{}", line.trim().strip_prefix("listening on ").unwrap());
-        let closed = ["--closed", "-c", "4", "-d", "200ms", "--warmup", "0"];
+        // A closed loop sends nothing if its thread is descheduled for the whole duration.
+        let closed = ["--closed", "-c", "4", "-d", "1500ms", "--warmup", "0"];
         let (_, document) = run(&[&[url.as_str()], &closed[..], load].concat());
         floor.kill().unwrap();
         floor.wait().unwrap();

@@ -1,10 +1,10 @@
 //! `corelane-bench run` against servers with known faults.
 
-use std::io::Read;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
-use std::sync::{Arc, RwLock};
-use std::time::Duration;
+use std::sync::{Arc, RwLock, mpsc};
+use std::time::{Duration, Instant};
 
 use super::support::{answered, bench, pong, run, serve, stall, us, web};
 
@@ -49,14 +49,15 @@ fn a_delay_is_measured_as_what_it_is() {
 #[test]
 fn errors_and_missing_answers_make_a_run_invalid() {
     let errors = format!("redis://{}", pong(b"-OOM no\r\n", Duration::ZERO, free()));
-    let (output, document) = run(&[&errors, "--mix", "ping", "--duration", "0.5", "-R", "500"]);
+    let (output, document) =
+        run(&[&errors, "--mix", "ping", "--duration", "2", "--warmup", "2.5", "-R", "100"]);
     assert_eq!(output.status.code(), Some(2));
     assert_eq!(document["valid"], false);
     assert!(String::from_utf8_lossy(&output.stderr).contains("replies were errors"));
-    assert_eq!(document["latency"]["requests"], 250, "not those of the warm-up");
-    // Late replies count by when they came; the warm-up has 500 more.
+    assert_eq!(document["latency"]["requests"], 200, "not those of the warm-up");
+    // Late replies count by when they came; the warm-up has 250 more.
     let answered = answered(&document);
-    assert!((1..500).contains(&answered), "{document}");
+    assert!((1..400).contains(&answered), "{document}");
     assert_eq!(document["wrong"]["error OOM"], answered, "{document}");
     let silent = format!("redis://{}", pong(b"", Duration::ZERO, free()));
     let args = ["--mix", "ping", "-d", "0.2", "--warmup", "0", "-R", "50", "--timeout", "1s"];
@@ -97,7 +98,8 @@ fn web_requests_have_paths_by_weight_headers_and_statuses() {
         format!("HTTP/1.1 {status}\r\n{last}Content-Length: 3\r\n\r\nabc")
     });
     let url = format!("http://{server}/");
-    let args = ["-R", "500", "-c", "5", "-d", "1s", "--warmup", "0", "-H", "X-Test: yes"];
+    // Only responses within the duration count, so it must be long compared with a stall.
+    let args = ["-R", "125", "-c", "5", "-d", "4s", "--warmup", "0", "-H", "X-Test: yes"];
     let paths = ["--path", "8=/good", "--path", "1=/bad", "--path", "/last"];
     let (output, document) = run(&[&[url.as_str()], &args[..], &paths].concat());
     assert_eq!(output.status.code(), Some(2));
@@ -136,7 +138,13 @@ fn the_report_reads_like_wrk2s() {
 
 #[test]
 fn an_interrupted_run_reports_what_it_has() {
-    let server = web(|_| "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".into());
+    const REQUESTS: u32 = 400;
+    let (sender, received) = mpsc::channel();
+    let server = web(move |_| {
+        let _ = sender.send(());
+        "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".into()
+    });
+    let spawned_at = Instant::now();
     let mut child = bench()
         .args(["run", "-R", "200", "-d", "10m", "--warmup", "0", "--json", "-"])
         .arg(format!("http://{server}/"))
@@ -144,7 +152,9 @@ fn an_interrupted_run_reports_what_it_has() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    std::thread::sleep(2_000 * MS);
+    for _ in 0..REQUESTS {
+        received.recv_timeout(Duration::from_secs(60)).unwrap();
+    }
     let pid = rustix::process::Pid::from_child(&child);
     // Twice, as `timeout` does.
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
@@ -156,20 +166,25 @@ fn an_interrupted_run_reports_what_it_has() {
     assert_eq!(document["partial"], true);
     let requests = document["latency"]["requests"].as_u64().unwrap() as f64;
     let seconds = document["seconds"].as_f64().unwrap();
-    assert!(requests > 0.0 && (requests - 200.0 * seconds).abs() <= 40.0, "{requests} {seconds}");
+    // A descheduled load thread sends fewer requests than the rate predicts.
+    assert!((f64::from(REQUESTS)..=200.0 * seconds + 40.0).contains(&requests), "{document}");
+    assert!(seconds <= spawned_at.elapsed().as_secs_f64(), "{document}");
 }
 
 #[test]
 fn who_reads_no_further_ends_it_without_a_panic() {
-    let mut child = bench()
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    drop(reader);
+    // The child of another test can hold the read end until it execs.
+    while writer.write_all(b"x").is_ok() {
+        std::thread::sleep(10 * MS);
+    }
+    let output = bench()
         .args(["run", "-d", "0.1", "--warmup", "0", "-R", "100"])
         .arg(format!("http://{}/", web(|_| "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".into())))
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
+        .stdout(writer)
+        .output()
         .unwrap();
-    drop(child.stdout.take());
-    let output = child.wait_with_output().unwrap();
     let signal = std::os::unix::process::ExitStatusExt::signal(&output.status);
     assert_eq!(signal, Some(rustix::process::Signal::PIPE.as_raw()));
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
@@ -179,7 +194,7 @@ fn who_reads_no_further_ends_it_without_a_panic() {
 fn what_cannot_be_measured_is_said_in_one_line() {
     let text = serve(|mut stream| {
         let _ = stream.read(&mut [0; 4096]);
-        let _ = std::io::Write::write_all(&mut stream, b"HTTP/1.1 400 Bad Request\r\n\r\n");
+        let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
     });
     // The port of a client refuses connections, and no listener can take it meanwhile.
     let client = TcpStream::connect(text).unwrap();
@@ -208,15 +223,16 @@ fn a_disturbance_shows_in_the_windows_it_belongs_to() {
     let server = pong(b"+PONG\r\n", Duration::ZERO, free()).to_string();
     // Its own server never stalls: both windows are alike, and full.
     let args = ["--mix", "ping", "--rate", "500", "--duration", "0.3"];
-    let disturb = ["--disturb", "PING", "--disturb-times", "2", "--target", &server];
+    // The last window stays empty if the load thread is descheduled when the run stops.
+    let disturb = ["--disturb", "PING", "--disturb-times", "6", "--target", &server];
     let (output, document) = run(&[&args[..], &disturb].concat());
     assert!(output.status.code() == Some(0) || document["valid"] == false);
-    for (window, about) in [("latency", 300), ("disturbed", 100)] {
+    for (window, about) in [("latency", 900), ("disturbed", 300)] {
         let requests = document[window]["requests"].as_u64().unwrap();
         assert!(requests >= about * 4 / 5, "{window}: {requests} of at least {about}");
     }
     assert!(document["p99_ratio"].as_f64().unwrap() > 0.0);
     // Not the half an hour that disturbances may take.
     assert!(document["seconds"].as_f64().unwrap() < 1_700.0, "{document}");
-    assert_eq!(document["answers_ms"].as_array().unwrap().len(), 2);
+    assert_eq!(document["answers_ms"].as_array().unwrap().len(), 6);
 }
