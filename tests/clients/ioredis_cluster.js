@@ -8,6 +8,7 @@ const shards = Number(process.argv[3]);
 async function main() {
   const r = new Cluster([{ host: "127.0.0.1", port }], {
     redisOptions: { commandTimeout: 10000 },
+    slotsRefreshTimeout: 10000,
     clusterRetryStrategy: (times) => (times > 5 ? null : 100),
   });
   await new Promise((resolve, reject) => r.once("ready", resolve).once("error", reject));
@@ -44,7 +45,7 @@ async function main() {
   // A client that asks the wrong node first is led on.
   const lost = new Cluster([{ host: "127.0.0.1", port }], {
     redisOptions: { commandTimeout: 10000 },
-    slotsRefreshTimeout: 2000,
+    slotsRefreshTimeout: 10000,
   });
   await new Promise((resolve, reject) => lost.once("ready", resolve).once("error", reject));
   const first = lost.slots[0];

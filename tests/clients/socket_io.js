@@ -30,7 +30,7 @@ async function server() {
   });
   http.listen(0, "127.0.0.1");
   await once(http, "listening");
-  return { io, publisher, subscriber, url: `http://127.0.0.1:${http.address().port}` };
+  return { io, url: `http://127.0.0.1:${http.address().port}` };
 }
 
 async function user(url) {
@@ -79,11 +79,8 @@ async function main() {
   assert.equal(await heard(users[1], "disconnect"), "io server disconnect");
 
   users[0].close();
-  for (const { io, publisher, subscriber } of servers) {
-    await io.close();
-    publisher.destroy();
-    subscriber.destroy();
-  }
+  // The Redis clients stay open: destroying them rejects commands that the adapters do not await.
+  for (const { io } of servers) await io.close();
   console.log("ok");
 }
 
