@@ -258,7 +258,7 @@ mod tests {
         let offer = Offer { requests: 9, ..Offer::default() };
         scheduler.join(WorkerId(0), &WorkerHello { offer, ..WorkerHello::default() }, now);
         let runs = act(&mut scheduler, JobRequest::Run("a".into()), now);
-        assert_eq!(runs.unwrap(), [1, 2, 3].map(RunId));
+        assert_eq!(runs, Ok([1, 2, 3].map(RunId).into()));
 
         let first = act_once(&mut scheduler, "key", JobRequest::Run("a".into()), now);
         assert_eq!(first, Ok([4, 5, 6].map(RunId).into()));

@@ -37,7 +37,7 @@ fn jobs_share_a_pool_by_priority() {
     assert_eq!(harness.after(0), "a b a");
     harness.apply(&jobs(3)[1..]);
     let refused = harness.scheduler.run("a", harness.now);
-    assert_eq!(refused, Err("a needs the JobPool db, which does not exist".into()));
+    assert_eq!(refused.unwrap_err().to_string(), "a needs the JobPool db, which does not exist");
 }
 
 #[test]

@@ -164,7 +164,7 @@ fn a_cancelled_run_ends_and_does_not_come_back() {
     script.after(1, "");
     script.runs("a#1:Cancelled");
     let again = script.scheduler.cancel(RunId(1), script.now);
-    assert_eq!(again, Err("run 1 has ended already: Cancelled".into()));
+    assert_eq!(again.unwrap_err().to_string(), "run 1 has ended already: Cancelled");
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn commands_wait_for_a_worker_and_pauses_end() {
     script.report(1, Ending::Succeeded);
     script.after(0, "a#2:2");
     let unknown = script.scheduler.pause("aa", true);
-    assert_eq!(unknown, Err("there is no job 'aa'; did you mean a?".into()));
+    assert_eq!(unknown.unwrap_err().to_string(), "there is no job 'aa'; did you mean a?");
 }
 
 /// Each pause and each end of one has the scheduler look at the job again.
@@ -263,7 +263,10 @@ fn a_range_of_a_job_with_items_has_a_run_for_each() {
     assert_eq!(runs, Ok((1..=6).map(RunId).collect()));
     let year = (at("2026-06-01T00:00:00Z"), at("2027-01-01T00:00:00Z"));
     let refused = script.scheduler.backfill("a", year, script.now);
-    assert!(refused.is_err_and(|why| why.contains("10000")), "5,136 hours with three runs each");
+    assert!(
+        refused.is_err_and(|why| why.to_string().contains("10000")),
+        "5,136 hours with three runs each"
+    );
 }
 
 /// Jitter is meant, and times are told in whole seconds.
@@ -381,7 +384,7 @@ fn a_graph_goes_on_from_a_failed_step() {
     script.runs("load#1:Succeeded clean#2:Succeeded report#5:Succeeded alarm#6:Skipped");
     let again = script.scheduler.run_again(RunId(1), script.now);
     let why = "run 1 has succeeded; `corelane job run load` starts another";
-    assert_eq!(again, Err(why.into()));
+    assert_eq!(again.unwrap_err().to_string(), why);
 }
 
 /// one <- two <- three, whatever becomes of two, <- four.

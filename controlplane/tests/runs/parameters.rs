@@ -27,7 +27,11 @@ fn a_graph_passes_on_only_declared_parameters() {
     assert_eq!(harness.after(100_000), "", "nothing is scheduled");
     let mut start = |pairs: &[(&str, &str)]| {
         let parameters = pairs.iter().map(|(name, it)| ((*name).into(), (*it).into())).collect();
-        harness.scheduler.run_with("load", &parameters, harness.now).map(drop)
+        harness
+            .scheduler
+            .run_with("load", &parameters, harness.now)
+            .map(drop)
+            .map_err(|error| error.to_string())
     };
     assert_eq!(
         start(&[("MODEE", "x")]),

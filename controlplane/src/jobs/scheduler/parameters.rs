@@ -17,7 +17,7 @@ use crate::suggest::hint;
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 
 /// Why the parameters of a request are refused.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ParameterError {
     #[error("{job} has no parameter '{}'{hint}", name.escape_debug())]

@@ -9,7 +9,7 @@ use crate::jobs::state::{Ending, RunId};
 use crate::schedule::JobName;
 
 /// A request names a job that does not exist.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("there is no job '{}'{hint}", name.escape_debug())]
 pub struct UnknownJob {
     pub(super) name: String,
@@ -17,7 +17,7 @@ pub struct UnknownJob {
 }
 
 /// Why a request to start, cancel, backfill or pause runs has no effect.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum RequestError {
     #[error(transparent)]
@@ -54,8 +54,6 @@ pub enum RequestError {
     ReplacePolicy(JobName),
     #[error("expected an instant, as in 2027-01-01T00:00:00Z, not '{}'", .0.escape_debug())]
     InvalidInstant(String),
-    #[error(transparent)]
-    InvalidDay(#[from] jiff::Error),
     #[error("expected a range in the past, not until {0}")]
     FutureRange(Timestamp),
     #[error("expected a range that ends after it begins, not {from} to {to}")]

@@ -194,7 +194,8 @@ impl Scheduler {
         if begin > now || !is_day {
             return Ok(begin);
         }
-        let tomorrow = text.trim().parse::<DateTime>()?.tomorrow()?;
+        let tomorrow = text.trim().parse::<DateTime>().and_then(|day| day.tomorrow());
+        let tomorrow = tomorrow.map_err(|_| RequestError::InvalidInstant(text.into()))?;
         let next = self.instant(job, &tomorrow.to_string())?;
         Ok(next.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(next).min(now))
     }
