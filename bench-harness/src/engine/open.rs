@@ -31,13 +31,17 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         self.ready_since = start;
         let mut times = times.peekable();
         let end = start.after(span);
-        let (mut events, mut give_up, mut sent_until) = (Vec::new(), None, start);
+        let (mut events, mut give_up, mut due_until) = (Vec::new(), None, start);
         loop {
             let now = clock::monotonic();
-            let over = self.stopped() || now > end.after(GRACE);
+            let stopped = self.stopped();
+            let over = stopped || now > end.after(GRACE);
             if !over {
                 self.send_due(&mut times, now)?;
-                sent_until = now;
+            }
+            // Also after the grace period: this thread may have been descheduled throughout it.
+            if !stopped {
+                due_until = now;
             }
             let next = times.peek().filter(|_| !over).map(|at| start.after(*at));
             let wait = match next {
@@ -54,9 +58,9 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         }
         // What was due and not sent has waited until now. What was due after an early end is not missing.
         let now = self.since_start(clock::monotonic());
-        let sent_until =
-            if self.client.is_stopped() { Nanos(0) } else { self.since_start(sent_until) };
-        for due in times.take_while(|due| *due < sent_until) {
+        let due_until =
+            if self.client.is_stopped() { Nanos(0) } else { self.since_start(due_until) };
+        for due in times.take_while(|due| *due < due_until) {
             self.record.counts.unsent += 1;
             self.record.note_latency(due, now.since(due));
         }

@@ -172,6 +172,31 @@ fn an_interrupted_run_reports_what_it_has() {
 }
 
 #[test]
+fn requests_count_although_the_harness_is_paused_past_the_end() {
+    let (sender, received) = mpsc::channel();
+    let server = web(move |_| {
+        let _ = sender.send(());
+        "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".into()
+    });
+    let child = bench()
+        .args(["run", "-R", "50", "-c", "2", "-d", "2s", "--warmup", "0", "--json", "-"])
+        .arg(format!("http://{server}/"))
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    // A busy machine may cause the pause by itself, before five requests were sent.
+    let _ = (0..5).try_for_each(|_| received.recv_timeout(Duration::from_secs(20)));
+    let pid = rustix::process::Pid::from_child(&child);
+    rustix::process::kill_process(pid, rustix::process::Signal::STOP).unwrap();
+    std::thread::sleep(3_200 * MS);
+    rustix::process::kill_process(pid, rustix::process::Signal::CONT).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let document: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(document["latency"]["requests"], 100, "{document}");
+}
+
+#[test]
 fn who_reads_no_further_ends_it_without_a_panic() {
     let (reader, mut writer) = std::io::pipe().unwrap();
     drop(reader);
