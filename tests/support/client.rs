@@ -1,7 +1,7 @@
 //! A blocking RESP client with a time limit on everything.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -142,6 +142,14 @@ impl Client {
                 Err(error) if error.kind() == ErrorKind::ConnectionReset => return all,
                 Err(error) => panic!("the server does not close: {error}"),
             }
+        }
+    }
+
+    /// Closes the connection, and waits until the server no longer counts it as a client.
+    #[track_caller]
+    pub fn close(mut self) {
+        if self.stream.shutdown(Shutdown::Write).is_ok() {
+            self.until_closed();
         }
     }
 

@@ -100,7 +100,7 @@ fn play(section: &Section, protocol: u8, addr: SocketAddr, heard: &mut dyn FnMut
         || matches!(first.call("CLIENT LIST"), Value::Bulk(list) if list.split(|b| *b == b'\n').count() == 2),
     );
     assert_eq!(first.call("FLUSHALL"), Value::ok());
-    drop(first);
+    first.close();
     for step in &section.steps {
         match step {
             Step::Text(_) => {}
@@ -148,6 +148,7 @@ fn wait_until_blocked(client: &Client, server: SocketAddr) {
     eventually("the client is blocked", Duration::from_secs(5), || {
         observer.call(&request).text().starts_with("id=")
     });
+    observer.close();
     // The flag is set before the key's shard has received the command.
     wait_for_all_shards(server);
 }
@@ -159,4 +160,5 @@ fn wait_for_all_shards(server: SocketAddr) {
     for _ in 0..2 {
         observer.call("CLIENT LIST");
     }
+    observer.close();
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::net::{Shutdown, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -151,9 +151,7 @@ impl Node {
         }
         let info = call(&["INFO", "server"]);
         // Tests count clients, so the node must have closed this one before they start.
-        if client.stream.shutdown(Shutdown::Write).is_ok() {
-            client.until_closed();
-        }
+        client.close();
         info
     }
 
