@@ -120,7 +120,7 @@ fn play(section: &Section, protocol: u8, addr: SocketAddr, heard: &mut dyn FnMut
                     client.send(&resp::request(&exchange.args));
                 }
                 if exchange.silent {
-                    if is_blocking_pop(exchange) {
+                    if is_blocking_command(exchange) {
                         wait_until_blocked(client, addr);
                     }
                     client.expect_silence(Duration::from_millis(20));
@@ -137,8 +137,8 @@ fn play(section: &Section, protocol: u8, addr: SocketAddr, heard: &mut dyn FnMut
     }
 }
 
-fn is_blocking_pop(exchange: &Exchange) -> bool {
-    ["BL", "BR", "BZ"].iter().any(|prefix| exchange.words.starts_with(prefix))
+fn is_blocking_command(exchange: &Exchange) -> bool {
+    ["BL", "BR", "BZ", "XREAD"].iter().any(|prefix| exchange.words.starts_with(prefix))
 }
 
 fn wait_until_blocked(client: &Client, server: SocketAddr) {
@@ -154,7 +154,8 @@ fn wait_until_blocked(client: &Client, server: SocketAddr) {
 }
 
 /// Waits until each shard has run twice: to finish its own work, and to handle the messages that the
-/// others have sent meanwhile. A sleep does not ensure that on a busy machine.
+/// others have sent meanwhile. A sleep does not ensure that on a busy machine. During
+/// `CLIENT PAUSE ALL`, this waits until the pause ends.
 fn wait_for_all_shards(server: SocketAddr) {
     let mut observer = Client::connect(server);
     for _ in 0..2 {

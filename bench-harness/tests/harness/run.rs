@@ -194,6 +194,11 @@ fn requests_count_although_the_harness_is_paused_past_the_end() {
     let output = child.wait_with_output().unwrap();
     let document: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(document["latency"]["requests"], 100, "{document}");
+    // All requests arrive only if this thread was too late to pause the run.
+    if received.try_iter().count() < 90 {
+        assert_eq!(output.status.code(), Some(2), "{document}");
+        assert_eq!(document["valid"], false);
+    }
 }
 
 #[test]

@@ -22,8 +22,9 @@ fn a_draining_node_misses_no_part_and_keeps_its_run() {
     let runs = harness.scheduler.state().runs().filter(|(_, run)| run.token.is_some());
     let runs: Vec<_> = runs.map(|(_, run)| (&*run.job, run.worker(), run.cancelled)).collect();
     assert_eq!(runs, [("replacing", WORKER, false), ("plain", WorkerId(2), false)]);
-    let status = harness.scheduler.job_list(Some("plain"), 1, harness.now).remove(0);
-    assert!(status.reason.is_some_and(|why| why.contains("draining")), "{}", status.name);
+    let mut jobs = harness.scheduler.job_list(None, 3, harness.now).into_iter();
+    let reason = jobs.find(|job| job.name == "replacing").and_then(|job| job.reason);
+    assert!(reason.as_ref().is_some_and(|why| why.contains("draining")), "{reason:?}");
 
     harness.fail_over();
     harness.after(0); // splits the runs into parts

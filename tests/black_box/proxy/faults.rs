@@ -44,7 +44,7 @@ fn a_hundred_reloads(driver: &str) {
     }
     folder.write("config.yaml", &texts[1]);
     assert!(reload(&node));
-    load.wait_for(450);
+    load.wait_for(450); // with the first 50, the 500 that are expected below
     let done = load.stop();
     done.expect_no_failures(500);
     assert!(done.servers["one"] > 20 && done.servers["two"] > 20, "{:?}", done.servers);
