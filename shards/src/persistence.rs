@@ -20,11 +20,16 @@ const RUNNING: u64 = 2;
 const TRUNCATES: u64 = 4;
 /// Another one that truncates the journal comes after it.
 const SCHEDULED: u64 = 8;
-/// The state is `ended * ONE_ENDED + flags`.
-const ONE_ENDED: u64 = 16;
+/// The low bits of the state are the flags above. The other bits count the snapshots that have ended.
+const FLAG_BITS: u32 = 4;
+const _: () = assert!(SCHEDULED >> FLAG_BITS == 0);
 
 fn flags(state: u64) -> u64 {
-    state % ONE_ENDED
+    state & ((1 << FLAG_BITS) - 1)
+}
+
+fn ended(state: u64) -> u64 {
+    state >> FLAG_BITS
 }
 
 type Wake = Box<dyn Fn() + Send + Sync>;
@@ -78,7 +83,7 @@ impl Persistence {
         let next = |state| (flags(state) == IDLE).then_some(state | ASKED);
         let before = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).ok()?;
         self.wake();
-        Some(before / ONE_ENDED + 1)
+        Some(ended(before) + 1)
     }
 
     /// Asks for a snapshot that truncates the journal, after the one under way if there is one.
@@ -140,7 +145,7 @@ impl Persistence {
         }
         let next = |state| {
             let following = if state & SCHEDULED == 0 { IDLE } else { ASKED | TRUNCATES };
-            Some(state - flags(state) + ONE_ENDED + following)
+            Some(((ended(state) + 1) << FLAG_BITS) | following)
         };
         // As above.
         let before = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
@@ -151,7 +156,7 @@ impl Persistence {
 
     /// Whether the snapshot of this number has ended.
     pub fn has_ended(&self, number: u64) -> bool {
-        self.state.load(Ordering::Acquire) / ONE_ENDED >= number
+        ended(self.state.load(Ordering::Acquire)) >= number
     }
 
     /// Whether the last one could not be stored.

@@ -55,10 +55,9 @@ pub use replication::log_file::{LogFile, LogFileError};
 pub use run_result::RunResult;
 pub(crate) use scheduler::RunFilter;
 pub use scheduler::{
-    Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, RunStatus, Scheduler,
-    UnknownWorker, WorkerHello, WorkerStatus,
+    Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, ParameterError, PoolStatus,
+    RequestError, RunStatus, Scheduler, UnknownJob, UnknownWorker, WorkerHello, WorkerStatus,
 };
-pub use scheduler::{ParameterError, PoolStatus, RequestError, UnknownJob};
 pub use secrets::SecretValues;
 pub(crate) use service::Membership;
 pub use service::{JobService, ServiceOptions};

@@ -105,8 +105,8 @@ impl Scheduler {
     /// would alternate between `Overdue` and `Recovered`. The first success after a left-out run counts as late.
     pub(super) fn is_overdue_after_success(&mut self, id: RunId, now: Timestamp) -> bool {
         let Some(run) = self.state.run(id) else { return false };
-        let follows_gap = self.deadlines.late.left_out.remove(&run.job);
-        if !follows_gap && !self.was_late(id, run, now) {
+        let has_left_out_run = self.deadlines.late.left_out.remove(&run.job);
+        if !has_left_out_run && !self.was_late(id, run, now) {
             self.deadlines.late.recovered.remove(&run.job);
             return false;
         }

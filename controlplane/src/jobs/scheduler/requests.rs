@@ -84,7 +84,7 @@ impl Scheduler {
         self.ensure_place(&name)?;
         let known = self
             .known(&name)
-            .ok_or_else(|| UnknownJob { name: job.into(), hint: String::new() })?;
+            .ok_or_else(|| UnknownJob { name: name.to_string(), hint: String::new() })?;
         let (spec, schedule) = (&known.spec, known.schedule);
         let schedule = schedule.ok_or_else(|| match spec.depends_on.is_empty() {
             true => RequestError::NoSchedule(name.clone()),
