@@ -28,6 +28,8 @@ const LOG_TARGET: &str = "controlplane::raft::log_file";
 
 /// The size of a segment, unless one write needs more.
 const SEGMENT_BYTES: usize = 8 << 20;
+/// The smallest segment with which a node starts on a nearly full disk.
+const MIN_SEGMENT_BYTES: usize = 64 << 10;
 /// Bytes that are joined into one write.
 const WRITE_BYTES: usize = 1 << 20;
 /// The most that one frame carries.
@@ -173,9 +175,12 @@ struct Segments {
 impl Segments {
     fn open(place: Place) -> io::Result<(Self, Vec<Record>)> {
         let found = read(&place)?;
+        for &(number, length) in &found.oversized {
+            trim(&place, number, length);
+        }
         // Each start begins a segment: nothing is written behind a torn end.
         let number = found.closed.back().map_or(1, |last| last.number + 1);
-        let file = create(&place, number, (found.frame, found.position), SEGMENT_BYTES)?;
+        let (file, length) = create_fitting(&place, number, (found.frame, found.position))?;
         let mut latest = BTreeMap::new();
         for record in found.records.iter().filter(|record| record.kind.is_latest_only()) {
             latest.insert(record.kind, record.clone());
@@ -185,7 +190,7 @@ impl Segments {
             number,
             file,
             at: BLOCK_BYTES,
-            length: SEGMENT_BYTES,
+            length,
             frame: found.frame,
             position: found.position,
             highest: 0,
@@ -305,6 +310,8 @@ fn written_bytes((bytes, _): &(Vec<u8>, Vec<usize>)) -> usize {
 struct Found {
     records: Vec<Record>,
     closed: VecDeque<Closed>,
+    /// The segments with unused space, and the length of their valid part.
+    oversized: Vec<(u64, usize)>,
     /// The next frame and batch.
     frame: u64,
     position: Position,
@@ -326,8 +333,8 @@ fn read(place: &Place) -> io::Result<Found> {
         }
         segments.push((number, header, bytes));
     }
-    let mut found =
-        Found { records: Vec::new(), closed: VecDeque::new(), frame: 1, position: Position(1) };
+    let (records, closed, oversized) = Default::default();
+    let mut found = Found { records, closed, oversized, frame: 1, position: Position(1) };
     // Segments that were removed count, too.
     if let Some((_, first, _)) = segments.first() {
         (found.frame, found.position) = (first.first_frame, first.first_position);
@@ -337,7 +344,11 @@ fn read(place: &Place) -> io::Result<Found> {
         let frames = bytes.get(BLOCK_BYTES..).unwrap_or_default();
         let before = found.records.len();
         let mut scan = Scan::new(frames, Salt::new(header.salt), header.first_frame, end);
-        read_segment(&mut scan, &mut found).map_err(|why| invalid(place, *number, why))?;
+        let used =
+            read_segment(&mut scan, &mut found).map_err(|why| invalid(place, *number, why))?;
+        if used < frames.len() {
+            found.oversized.push((*number, BLOCK_BYTES + used));
+        }
         let entries = found.records[before..].iter().filter(|record| record.kind == Kind::Entry);
         let highest = entries.map(|record| record.index).max().unwrap_or_default();
         found.closed.push_back(Closed { number: *number, highest });
@@ -345,7 +356,8 @@ fn read(place: &Place) -> io::Result<Found> {
     Ok(found)
 }
 
-fn read_segment(scan: &mut Scan<'_>, found: &mut Found) -> Result<(), &'static str> {
+/// Adds the records of a segment to `found`, and returns the length of its valid frames.
+fn read_segment(scan: &mut Scan<'_>, found: &mut Found) -> Result<usize, &'static str> {
     let mut open: Vec<u8> = Vec::new();
     loop {
         match scan.step() {
@@ -364,11 +376,11 @@ fn read_segment(scan: &mut Scan<'_>, found: &mut Found) -> Result<(), &'static s
                 open.drain(..read);
                 found.frame = scan.next_frame();
             }
-            Scanned::End(ScanEnd::End { torn, .. }) => {
+            Scanned::End(ScanEnd::End { at, torn }) => {
                 if torn {
                     tracing::warn!(target: LOG_TARGET, "Raft's log had a torn end, which was never acknowledged");
                 }
-                return Ok(());
+                return Ok(at);
             }
             Scanned::End(ScanEnd::Damaged { .. }) => {
                 return Err("is damaged, and this node may have forgotten what it has \
@@ -399,6 +411,34 @@ fn invalid(place: &Place, number: u64, why: &str) -> io::Error {
 
 fn path(place: &Place, number: u64) -> PathBuf {
     place.folder.join(format!("{number:010}"))
+}
+
+/// Frees the unused end of a closed segment. Each start begins a segment, and an idle node would keep
+/// them all until its next snapshot.
+fn trim(place: &Place, number: u64, length: usize) {
+    let path = path(place, number);
+    let file = OpenOptions::new().write(true).open(&path);
+    if let Err(error) = file.and_then(|file| file.set_len(length as u64)) {
+        tracing::warn!(target: LOG_TARGET, "cannot shorten {}: {error}", path.display());
+    }
+}
+
+/// Creates the first segment of a start, and returns its length. It is shorter if the disk is nearly full,
+/// since a node that serves with a full disk must survive an upgrade.
+fn create_fitting(place: &Place, number: u64, first: (u64, Position)) -> io::Result<(File, usize)> {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    let mut length = SEGMENT_BYTES;
+    loop {
+        match create(place, number, first, length) {
+            Err(error)
+                if matches!(error.kind(), StorageFull | QuotaExceeded)
+                    && length > MIN_SEGMENT_BYTES =>
+            {
+                length /= 2;
+            }
+            file => return Ok((file?, length)),
+        }
+    }
 }
 
 /// A segment under its name has its header and all its zeros: appending to a file would cost more at

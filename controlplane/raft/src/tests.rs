@@ -152,6 +152,16 @@ fn old_segments_go_and_the_newest_vote_stays() {
 }
 
 #[test]
+fn restarts_do_not_accumulate_unused_space() {
+    let folder = Folder::new();
+    (1..=5).for_each(|index| append(&folder.0, vec![entry(index)]));
+    let files = std::fs::read_dir(&folder.0).unwrap();
+    let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
+    assert!(bytes < 9 << 20, "{bytes} bytes are more than one whole segment");
+    assert_eq!(read(&folder.0).unwrap(), (1..=5).map(entry).collect::<Vec<_>>());
+}
+
+#[test]
 fn a_failed_write_is_reported_and_retried() {
     let folder = Folder::new();
     let (journal, _, thread) = log_file::open(place(&folder.0)).unwrap();

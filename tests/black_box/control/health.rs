@@ -6,6 +6,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use support::commands::{apply, apply_soon, must, must_soon, run_with};
 use support::http_node::Folder;
+use support::peer::free_address;
 use support::small_disk::SmallDisk;
 use support::{Node, Options, eventually, http, tools};
 
@@ -82,6 +83,28 @@ fn a_voter_reports_a_full_disk_and_catches_up() {
     });
     eventually("all are ready", SOON, || {
         run_with(first.admin, &["status", "--exit-code"], "").good
+    });
+}
+
+#[test]
+fn a_member_restarts_on_a_full_disk() {
+    let folder = Folder::new();
+    let disk = SmallDisk::new(&folder.path("a"), 64);
+    let peer = free_address().to_string();
+    let mut node = start(&folder, "a", &peer, &[]);
+    must(node.admin, &["cluster", "token"]);
+    for name in ["first", "second", "third"] {
+        apply_soon(node.admin, &job(name, "http: {url: 'http://127.0.0.1:9/'}"));
+        if name == "first" {
+            disk.fill();
+        }
+        node.signal(Signal::TERM);
+        assert!(node.wait(SOON).success(), "{}", node.output());
+        node = start(&folder, "a", &peer, &[]);
+    }
+    eventually("all jobs are listed", SOON, || {
+        let listed = run_with(node.admin, &["job", "ls"], "").out;
+        ["first", "second", "third"].iter().all(|name| listed.contains(name))
     });
 }
 
