@@ -264,7 +264,7 @@ impl JobState {
     /// Asks whoever schedules, and waits for an election.
     pub(super) async fn ask(self: &Arc<Self>, call: SchedulerCall) -> Reply {
         self.begun().await?;
-        let end = Instant::now() + PATIENCE;
+        let mut end = Instant::now() + PATIENCE;
         while Instant::now() < end {
             if let Some(reply) = self.read_local_copy(&call) {
                 return reply;
@@ -287,7 +287,8 @@ impl JobState {
                     Some(Err(())) => return Err(uncertain()),
                 },
                 Some(lead) => match self.ask_there(&lead, &call).await {
-                    Ok(reply) => return reply,
+                    Ok(Some(reply)) => return reply,
+                    Ok(None) => end = Instant::now() + PATIENCE,
                     Err(error) if error.to_string().contains(UNKNOWN) => {
                         return Err(JobError::unknown(error.to_string()));
                     }
@@ -309,9 +310,25 @@ impl JobState {
         ))
     }
 
-    async fn ask_there(self: &Arc<Self>, lead: &Lead, body: &SchedulerCall) -> io::Result<Reply> {
+    /// Sends a request to the scheduler on another node. Returns `None` if the request is safe to repeat, and
+    /// another node has taken over before the response came.
+    async fn ask_there(&self, lead: &Lead, request: &SchedulerCall) -> io::Result<Option<Reply>> {
         let mut peer = self.peer(lead).ok_or(io::ErrorKind::NotConnected)?;
-        call(&mut peer, ASK, body, LONG).await
+        let can_repeat = !matches!(request, SchedulerCall::Act(_) | SchedulerCall::Restore(_));
+        // A frozen node keeps its connections open, so only the timeout would end the call.
+        let replaced = async {
+            loop {
+                sleep(REST).await;
+                let local = self.read_local_copy(request);
+                if local.is_some() || self.lead().is_some_and(|current| current != *lead) {
+                    return local;
+                }
+            }
+        };
+        tokio::select! {
+            reply = call(&mut peer, ASK, request, LONG) => reply.map(Some),
+            local = replaced, if can_repeat => Ok(local),
+        }
     }
 
     /// A part of what a try has written that has run on that worker.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -125,6 +125,21 @@ impl Drop for Cleanup<'_> {
 pub(super) fn kill(node: &mut Node) {
     node.signal(Signal::KILL);
     node.wait(SOON);
+}
+
+#[test]
+fn a_read_does_not_wait_for_a_frozen_scheduler() {
+    let folder = Folder::new();
+    let first = start(&folder, "a", &["--worker"]);
+    apply(first.admin, &command("rare", "schedule: \"@yearly\"", "true"));
+    let nodes = cluster(&folder, first);
+    let frozen = scheduler(&nodes);
+    nodes[frozen].signal(Signal::STOP);
+    let start = Instant::now();
+    let said = run_with(nodes[(frozen + 1) % 3].admin, &["job", "ls"], "");
+    // A slow election may fail the read, but not the 20 s timeout of the call to the frozen node.
+    let failed_early = !said.good && start.elapsed() < Duration::from_secs(20);
+    assert!(said.out.contains("rare") || failed_early, "{}", said.err);
 }
 
 #[test]
