@@ -153,7 +153,7 @@ fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>, health: &
 #[derive(Debug)]
 struct Closed {
     number: u64,
-    highest: u64,
+    highest: Option<u64>,
 }
 
 /// The files, and where the next frame goes.
@@ -165,7 +165,7 @@ struct Segments {
     length: usize,
     frame: u64,
     position: Position,
-    highest: u64,
+    highest: Option<u64>,
     /// Whether a write to this segment has failed, so that its end is unknown.
     is_torn: bool,
     closed: VecDeque<Closed>,
@@ -193,7 +193,7 @@ impl Segments {
             length,
             frame: found.frame,
             position: found.position,
-            highest: 0,
+            highest: None,
             is_torn: false,
             closed: found.closed,
             latest,
@@ -225,7 +225,7 @@ impl Segments {
         }
         self.at += frames.len();
         let entries = records.iter().filter(|record| record.kind == Kind::Entry);
-        self.highest = entries.map(|record| record.index).fold(self.highest, u64::max);
+        self.highest = entries.map(|record| record.index).max().max(self.highest);
         if records.iter().any(|record| record.kind == Kind::Purge) {
             self.remove_purged();
         }
@@ -242,7 +242,7 @@ impl Segments {
             self.closed.push_back(Closed { number: self.number, highest: self.highest });
         }
         (self.number, self.at, self.length) = (number, BLOCK_BYTES, length);
-        (self.highest, self.is_torn) = (0, false);
+        (self.highest, self.is_torn) = (None, false);
         Ok(())
     }
 
@@ -291,7 +291,8 @@ impl Segments {
 
     /// Removes old segments whose entries are all in a snapshot, from the front on.
     fn remove_purged(&mut self) {
-        let purged = self.latest.get(&Kind::Purge).map_or(0, |record| record.index);
+        // `None` orders before `Some(0)`: the first entry has index 0, and stays until it is purged.
+        let purged = self.latest.get(&Kind::Purge).map(|record| record.index);
         while let Some(oldest) = self.closed.front()
             && oldest.highest <= purged
             && std::fs::remove_file(path(&self.place, oldest.number)).is_ok()
@@ -350,7 +351,7 @@ fn read(place: &Place) -> io::Result<Found> {
             found.oversized.push((*number, BLOCK_BYTES + used));
         }
         let entries = found.records[before..].iter().filter(|record| record.kind == Kind::Entry);
-        let highest = entries.map(|record| record.index).max().unwrap_or_default();
+        let highest = entries.map(|record| record.index).max();
         found.closed.push_back(Closed { number: *number, highest });
     }
     Ok(found)

@@ -152,6 +152,14 @@ fn old_segments_go_and_the_newest_vote_stays() {
 }
 
 #[test]
+fn the_first_entry_survives_restarts() {
+    let folder = Folder::new();
+    append(&folder.0, vec![entry(0)]);
+    append(&folder.0, vec![entry(1)]);
+    assert_eq!(read(&folder.0).unwrap(), [entry(0), entry(1)]);
+}
+
+#[test]
 fn restarts_do_not_accumulate_unused_space() {
     let folder = Folder::new();
     (1..=5).for_each(|index| append(&folder.0, vec![entry(index)]));
