@@ -364,6 +364,10 @@ fn take_over(
     let scheduler = Scheduler::take_over(state, std::mem::take(ready), now);
     tracing::info!("this node schedules the jobs of the cluster");
     shared.set_scheduler(Some(inputs));
+    // `close` may have looked for the queue just before it was set.
+    if ending.is_soon() {
+        shared.tell(Input::Close);
+    }
     if shared.documents().revision != revision {
         shared.tell(Input::Jobs); // others have come between
     }
