@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
@@ -26,9 +26,9 @@ use crate::storage_health::StorageHealth;
 
 const LOG_TARGET: &str = "controlplane::raft::log_file";
 
-/// The size of a segment, unless one write needs more.
+/// The size of a segment, unless one write needs more or the disk is nearly full.
 const SEGMENT_BYTES: usize = 8 << 20;
-/// The smallest segment with which a node starts on a nearly full disk.
+/// The smallest segment: 15 small writes, enough for an election and the first entries after a start.
 const MIN_SEGMENT_BYTES: usize = 64 << 10;
 /// Bytes that are joined into one write.
 const WRITE_BYTES: usize = 1 << 20;
@@ -154,6 +154,8 @@ fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>, health: &
 struct Closed {
     number: u64,
     highest: Option<u64>,
+    /// The length of its header and its valid frames.
+    valid_bytes: usize,
 }
 
 /// The files, and where the next frame goes.
@@ -175,12 +177,19 @@ struct Segments {
 impl Segments {
     fn open(place: Place) -> io::Result<(Self, Vec<Record>)> {
         let found = read(&place)?;
-        for &(number, length) in &found.oversized {
-            trim(&place, number, length);
+        // A killed process may have left frames in the page cache, and the new segment counts on them.
+        if let Some(last) = found.closed.back() {
+            File::open(path(&place, last.number))?.sync_data()?;
+        }
+        for segment in &found.closed {
+            if let Err(error) = trim(&place, segment) {
+                let path = path(&place, segment.number);
+                tracing::warn!(target: LOG_TARGET, "cannot shorten {}: {error}", path.display());
+            }
         }
         // Each start begins a segment: nothing is written behind a torn end.
         let number = found.closed.back().map_or(1, |last| last.number + 1);
-        let (file, length) = create_fitting(&place, number, (found.frame, found.position))?;
+        let (file, length) = create_fitting(&place, number, (found.frame, found.position), 0)?;
         let mut latest = BTreeMap::new();
         for record in found.records.iter().filter(|record| record.kind.is_latest_only()) {
             latest.insert(record.kind, record.clone());
@@ -236,10 +245,12 @@ impl Segments {
     fn rotate(&mut self, bytes: usize) -> io::Result<()> {
         let is_empty = self.at == BLOCK_BYTES;
         let number = self.number + u64::from(!is_empty);
-        let length = SEGMENT_BYTES.max(BLOCK_BYTES + bytes);
-        self.file = create(&self.place, number, (self.frame, self.position), length)?;
+        let first = (self.frame, self.position);
+        let (file, length) = create_fitting(&self.place, number, first, BLOCK_BYTES + bytes)?;
+        self.file = file;
         if !is_empty {
-            self.closed.push_back(Closed { number: self.number, highest: self.highest });
+            let (highest, valid_bytes) = (self.highest, self.at);
+            self.closed.push_back(Closed { number: self.number, highest, valid_bytes });
         }
         (self.number, self.at, self.length) = (number, BLOCK_BYTES, length);
         (self.highest, self.is_torn) = (None, false);
@@ -311,8 +322,6 @@ fn written_bytes((bytes, _): &(Vec<u8>, Vec<usize>)) -> usize {
 struct Found {
     records: Vec<Record>,
     closed: VecDeque<Closed>,
-    /// The segments with unused space, and the length of their valid part.
-    oversized: Vec<(u64, usize)>,
     /// The next frame and batch.
     frame: u64,
     position: Position,
@@ -334,8 +343,8 @@ fn read(place: &Place) -> io::Result<Found> {
         }
         segments.push((number, header, bytes));
     }
-    let (records, closed, oversized) = Default::default();
-    let mut found = Found { records, closed, oversized, frame: 1, position: Position(1) };
+    let mut found =
+        Found { records: Vec::new(), closed: VecDeque::new(), frame: 1, position: Position(1) };
     // Segments that were removed count, too.
     if let Some((_, first, _)) = segments.first() {
         (found.frame, found.position) = (first.first_frame, first.first_position);
@@ -347,12 +356,13 @@ fn read(place: &Place) -> io::Result<Found> {
         let mut scan = Scan::new(frames, Salt::new(header.salt), header.first_frame, end);
         let used =
             read_segment(&mut scan, &mut found).map_err(|why| invalid(place, *number, why))?;
-        if used < frames.len() {
-            found.oversized.push((*number, BLOCK_BYTES + used));
-        }
         let entries = found.records[before..].iter().filter(|record| record.kind == Kind::Entry);
         let highest = entries.map(|record| record.index).max();
-        found.closed.push_back(Closed { number: *number, highest });
+        found.closed.push_back(Closed {
+            number: *number,
+            highest,
+            valid_bytes: BLOCK_BYTES + used,
+        });
     }
     Ok(found)
 }
@@ -416,28 +426,32 @@ fn path(place: &Place, number: u64) -> PathBuf {
 
 /// Frees the unused end of a closed segment. Each start begins a segment, and an idle node would keep
 /// them all until its next snapshot.
-fn trim(place: &Place, number: u64, length: usize) {
-    let path = path(place, number);
-    let file = OpenOptions::new().write(true).open(&path);
-    if let Err(error) = file.and_then(|file| file.set_len(length as u64)) {
-        tracing::warn!(target: LOG_TARGET, "cannot shorten {}: {error}", path.display());
+fn trim(place: &Place, segment: &Closed) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).open(path(place, segment.number))?;
+    let metadata = file.metadata()?;
+    // Through another hard link, a node may still be writing to the file.
+    if metadata.len() > segment.valid_bytes as u64 && metadata.nlink() == 1 {
+        file.set_len(segment.valid_bytes as u64)?;
     }
+    Ok(())
 }
 
-/// Creates the first segment of a start, and returns its length. It is shorter if the disk is nearly full,
-/// since a node that serves with a full disk must survive an upgrade.
-fn create_fitting(place: &Place, number: u64, first: (u64, Position)) -> io::Result<(File, usize)> {
-    use io::ErrorKind::{QuotaExceeded, StorageFull};
-    let mut length = SEGMENT_BYTES;
+/// Creates a segment of at least `needed` bytes, and returns its length. It is shorter than usual if the
+/// disk is nearly full.
+fn create_fitting(
+    place: &Place,
+    number: u64,
+    first: (u64, Position),
+    needed: usize,
+) -> io::Result<(File, usize)> {
+    let is_full = |error: &io::Error| {
+        matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    };
+    let (min, mut length) = (MIN_SEGMENT_BYTES.max(needed), SEGMENT_BYTES.max(needed));
     loop {
         match create(place, number, first, length) {
-            Err(error)
-                if matches!(error.kind(), StorageFull | QuotaExceeded)
-                    && length > MIN_SEGMENT_BYTES =>
-            {
-                length /= 2;
-            }
-            file => return Ok((file?, length)),
+            Err(error) if is_full(&error) && length > min => length = min.max(length / 2),
+            created => return Ok((created?, length)),
         }
     }
 }
