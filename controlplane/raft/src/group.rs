@@ -160,7 +160,12 @@ impl Group {
     /// Why this node cannot take its full part: the group has stopped, or a write is being retried.
     pub fn failure(&self) -> Option<String> {
         let stopped = self.status().failed.map(|why| format!("{why}; restart the node"));
-        stopped.or_else(|| self.log_health.error()).or_else(|| self.snapshot_health.error())
+        stopped.or_else(|| self.write_error())
+    }
+
+    /// The error of a write that is being retried. [`Self::stop`] would wait for that write.
+    pub fn write_error(&self) -> Option<String> {
+        self.log_health.error().or_else(|| self.snapshot_health.error())
     }
 
     /// How long ago this node last knew of a working leader: on the leader since a majority responded,

@@ -62,6 +62,13 @@ impl ControlPlane {
         all.map(|(task, failure)| (task, failure.is_some()))
     }
 
+    /// The error of a write that one of the Raft groups is retrying, as on a full disk.
+    #[must_use]
+    pub fn raft_write_error(&self) -> Option<String> {
+        let config = self.cluster.get().and_then(|cluster| cluster.config_group().1.write_error());
+        config.or_else(|| self.jobs.group()?.write_error())
+    }
+
     /// Both Raft groups by their metric labels.
     pub(crate) fn groups(&self) -> [(&'static str, GroupHealth); 2] {
         let (own, config) = self.cluster.get().map(Cluster::config_group).unzip();

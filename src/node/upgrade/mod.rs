@@ -46,6 +46,8 @@ pub(crate) enum UpgradeError {
     ShuttingDown,
     #[error("the node was not upgraded, since keys would be lost: {0}")]
     KeysAtRisk(&'static str),
+    #[error("the node was not upgraded, since it {0}")]
+    RaftWrite(String),
     #[error("{} cannot start, and the node runs unchanged: {cause}", program.display())]
     Rejected { program: PathBuf, cause: StartError },
     #[error(

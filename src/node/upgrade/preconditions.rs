@@ -15,6 +15,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl RunningNode {
     pub(super) fn check_preconditions(&self) -> Result<(), UpgradeError> {
+        if let Some(error) = self.plane.raft_write_error() {
+            return Err(UpgradeError::RaftWrite(error));
+        }
         let has_only_copy = self.replication.status().is_some_and(|status| {
             self.journal.is_none() && status.progress.role == Role::Primary && status.in_sync < 2
         });

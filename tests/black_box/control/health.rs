@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use support::commands::{apply, apply_soon, must, must_soon, run_with};
+use support::commands::{apply, apply_soon, must, must_soon, refused, run_with};
 use support::http_node::Folder;
 use support::peer::free_address;
 use support::small_disk::SmallDisk;
@@ -77,6 +77,8 @@ fn a_voter_reports_a_full_disk_and_catches_up() {
         status(&third).contains("failing: cannot write the Raft log")
     });
     assert!(!run_with(third.admin, &["status", "--exit-code"], "").good);
+    let refusal = refused(third.admin, &["upgrade"]);
+    assert!(refusal.contains("not upgraded, since it cannot write"), "{refusal}");
     disk.free();
     eventually("it catches up", SOON, || {
         failed(0) && has_metric(&third, "corelane_config_revision 10")
