@@ -30,6 +30,24 @@ pub(super) enum SchedulerCall {
     Restore(Restore),
 }
 
+impl SchedulerCall {
+    /// Whether the call may be sent again if its outcome is unknown.
+    pub(super) fn is_idempotent(&self) -> bool {
+        match self {
+            Self::Act(_) => false,
+            Self::Jobs
+            | Self::JobsAfter(..)
+            | Self::Runs(_)
+            | Self::RunPage(_)
+            | Self::Workers
+            | Self::Pools
+            | Self::Attempts(_)
+            | Self::ActOnce(..)
+            | Self::Restore(_) => true,
+        }
+    }
+}
+
 /// The attempts of a run, and where their output is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

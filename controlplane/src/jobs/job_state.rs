@@ -265,6 +265,7 @@ impl JobState {
     pub(super) async fn ask(self: &Arc<Self>, call: SchedulerCall) -> Reply {
         self.begun().await?;
         let mut end = Instant::now() + PATIENCE;
+        let latest_end = end + LONG;
         while Instant::now() < end {
             if let Some(reply) = self.read_local_copy(&call) {
                 return reply;
@@ -288,13 +289,14 @@ impl JobState {
                 },
                 Some(lead) => match self.ask_there(&lead, &call).await {
                     Ok(Some(reply)) => return reply,
-                    Ok(None) => end = Instant::now() + PATIENCE,
+                    // The new scheduler needs a moment to start.
+                    Ok(None) => end = latest_end.min(Instant::now() + PATIENCE),
                     Err(error) if error.to_string().contains(UNKNOWN) => {
                         return Err(JobError::unknown(error.to_string()));
                     }
                     // It has not heard of it, or leads no more.
                     Err(error) if is_untouched(&error) => {}
-                    Err(_) if !matches!(call, SchedulerCall::Act(_)) => {}
+                    Err(_) if call.is_idempotent() => {}
                     Err(_) => return Err(uncertain()),
                 },
                 None if self.member.get().is_none() => {
@@ -310,13 +312,12 @@ impl JobState {
         ))
     }
 
-    /// Sends a request to the scheduler on another node. Returns `None` if the request is safe to repeat, and
-    /// another node has taken over before the response came.
+    /// Sends a request to the scheduler on another node. A request that is safe to repeat stops waiting when the
+    /// local copy can answer it, or with `None` when another node has taken over.
     async fn ask_there(&self, lead: &Lead, request: &SchedulerCall) -> io::Result<Option<Reply>> {
         let mut peer = self.peer(lead).ok_or(io::ErrorKind::NotConnected)?;
-        let can_repeat = !matches!(request, SchedulerCall::Act(_) | SchedulerCall::Restore(_));
         // A frozen node keeps its connections open, so only the timeout would end the call.
-        let replaced = async {
+        let fallback = async {
             loop {
                 sleep(REST).await;
                 let local = self.read_local_copy(request);
@@ -327,7 +328,7 @@ impl JobState {
         };
         tokio::select! {
             reply = call(&mut peer, ASK, request, LONG) => reply.map(Some),
-            local = replaced, if can_repeat => Ok(local),
+            local = fallback, if request.is_idempotent() => Ok(local),
         }
     }
 

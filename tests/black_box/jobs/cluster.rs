@@ -135,10 +135,11 @@ fn a_read_does_not_wait_for_a_frozen_scheduler() {
     let nodes = cluster(&folder, first);
     let frozen = scheduler(&nodes);
     nodes[frozen].signal(Signal::STOP);
-    let start = Instant::now();
+    let sent_at = Instant::now();
     let said = run_with(nodes[(frozen + 1) % 3].admin, &["job", "ls"], "");
     // A slow election may fail the read, but not the 20 s timeout of the call to the frozen node.
-    let failed_early = !said.good && start.elapsed() < Duration::from_secs(20);
+    let failed_early =
+        said.err.contains("no node schedules") && sent_at.elapsed() < Duration::from_secs(20);
     assert!(said.out.contains("rare") || failed_early, "{}", said.err);
 }
 
