@@ -34,7 +34,7 @@ use crate::schedule::JobName;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long another node may take to commit something.
 pub(super) const LONG: Duration = Duration::from_secs(20);
-/// What a node says to a call that its version does not have.
+/// The error text with which an older node rejects an unknown request.
 pub(super) const UNKNOWN: &str = "the request does not decode";
 /// How long to rest before a scheduler is looked for again.
 pub(super) const REST: Duration = Duration::from_millis(50);
@@ -252,7 +252,7 @@ impl JobState {
         }
     }
 
-    /// What another node wants to know of the thread that schedules here.
+    /// Passes a request from another node to the local scheduler. The error text is sent to that node.
     pub(super) async fn answer_other(&self, call: SchedulerCall) -> Result<Reply, String> {
         match self.ask_here(call).await {
             None => Err("this node schedules no jobs".into()),
