@@ -1,11 +1,11 @@
-//! The table `server`, or `redis`: how scripts call commands, and how values become replies.
+//! The Lua table `server` (alias `redis`), and the other C functions that scripts call often.
 //!
-//! Owns both conversions, which follow Valkey's (script_lua.c), and the error that names a script and
-//! its line. Everything that a script does often is here, on Lua's own stack.
+//! Errors follow Valkey's (script_lua.c) and name the script and its line. For speed, these
+//! functions work directly on Lua's stack.
 //!
-//! Unsafe because that is a C interface. Lua raises errors by jumping over the functions between, so
-//! that no function here keeps a value that has to be dropped while it calls Lua: buffers belong to the
-//! [`Exchange`](super::engine::Exchange). Each function expects a running script ([`current`]).
+//! Unsafe because that is a C interface. Lua raises errors with `longjmp`, so no function here
+//! holds a value that needs `Drop` while it calls Lua: buffers belong to the
+//! [`Exchange`](super::engine::Exchange). Every function requires a running script ([`current`]).
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_int};
@@ -19,38 +19,38 @@ use crate::command::lookup;
 use crate::number;
 use crate::reply::Protocol;
 
-/// Instructions after which a script lets others run: about 50 us.
+/// Lua instructions between two pauses of a script: about 50 us.
 const INSTRUCTIONS: c_int = 10_000;
 
-/// Puts bytes on the stack as a string.
+/// Pushes `bytes` as a Lua string.
 ///
 /// # Safety
-/// As the module says.
+/// A script must be running on `lua`, and the caller must hold nothing that needs `Drop`.
 pub(super) unsafe fn push_bytes(lua: *mut lua_State, bytes: &[u8]) {
-    // SAFETY: Lua copies them.
+    // SAFETY: Lua copies the bytes.
     unsafe { ffi::lua_pushlstring(lua, bytes.as_ptr().cast(), bytes.len()) };
 }
 
-/// The bytes of a string on the stack; of a number, which becomes one, too.
+/// Returns the string at `index`. A number is converted in place.
 ///
 /// # Safety
-/// As the module says; the string has to stay on the stack.
+/// As for [`push_bytes`]. The string must stay on the stack for `'a`.
 pub(super) unsafe fn bytes_at<'a>(lua: *mut lua_State, index: c_int) -> Option<&'a [u8]> {
     let mut len = 0;
-    // SAFETY: Lua keeps a string where it is for as long as somebody refers to it.
+    // SAFETY: Lua does not move or free a string while it is referenced.
     unsafe {
         let start = ffi::lua_tolstring(lua, index, &mut len);
         (!start.is_null()).then(|| std::slice::from_raw_parts(start.cast(), len))
     }
 }
 
-/// Puts an error on the stack as scripts know it: a table with its text. What begins with `-` has a
-/// code of its own.
+/// Pushes the error table `{err = text}`. Text that starts with `-` carries its own error code;
+/// other text gets `ERR`.
 ///
 /// # Safety
-/// As the module says.
+/// As for [`push_bytes`].
 pub(super) unsafe fn push_error(lua: *mut lua_State, text: &[u8]) {
-    // SAFETY: the scratch is the exchange's.
+    // SAFETY: the scratch buffer belongs to the exchange.
     unsafe {
         let scratch = &mut (*current()).scratch;
         scratch.clear();
@@ -105,7 +105,7 @@ unsafe fn take_arguments(lua: *mut lua_State) -> bool {
 }
 
 unsafe fn command(lua: *mut lua_State, raises: bool) -> c_int {
-    // SAFETY: the exchange is used up to where the script stops, and again once it goes on.
+    // SAFETY: no reference into the exchange is held across `suspend`.
     unsafe {
         let fault = if ffi::lua_gettop(lua) == 0 {
             "Please specify at least one argument for this call"
@@ -142,7 +142,7 @@ unsafe extern "C-unwind" fn pcall(lua: *mut lua_State) -> c_int {
     unsafe { command(lua, false) }
 }
 
-/// The one argument, if it is a string.
+/// Returns the only argument, if it is a string.
 unsafe fn only_string<'a>(lua: *mut lua_State) -> Option<&'a [u8]> {
     // SAFETY: the argument stays on the stack.
     unsafe {
@@ -156,7 +156,7 @@ unsafe extern "C-unwind" fn error_reply(lua: *mut lua_State) -> c_int {
     unsafe {
         match only_string(lua) {
             Some(text) if text.starts_with(b"-") => push_error(lua, text),
-            // Without a code the first word is one.
+            // The first word is the error code.
             Some(text) if text.contains(&b' ') => {
                 ffi::lua_createtable(lua, 0, 1);
                 ffi::lua_pushvalue(lua, 1);
@@ -197,7 +197,7 @@ unsafe extern "C-unwind" fn sha1hex(lua: *mut lua_State) -> c_int {
 
 /// Longest line that a script may write into the log.
 const LOG_BYTES: usize = 1_024;
-/// Lines that one script may write there before others run.
+/// Log lines that a script may write between two pauses.
 const LOG_LINES: usize = 100;
 
 unsafe extern "C-unwind" fn log(lua: *mut lua_State) -> c_int {
@@ -246,7 +246,7 @@ unsafe extern "C-unwind" fn setresp(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// All changes are written down, whatever a script says of replicas.
+/// Validates and ignores the flags: every change is journaled and replicated.
 unsafe extern "C-unwind" fn set_repl(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {
@@ -281,7 +281,7 @@ unsafe extern "C-unwind" fn acl_check_cmd(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// The table that scripts know as `server` and `redis`.
+/// Builds the table that scripts see as `server` and `redis`.
 pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let all: [(&str, mlua::lua_CFunction); 9] = [
@@ -296,7 +296,7 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
         ("acl_check_cmd", acl_check_cmd),
     ];
     for (name, function) in all {
-        // SAFETY: they keep to what Lua asks of C functions.
+        // SAFETY: the functions follow Lua's calling convention for C functions.
         table.raw_set(name, unsafe { lua.create_c_function(function) }?)?;
     }
     let numbers = [
@@ -318,7 +318,7 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// `string.gsub`: by its second upvalue where there is a function or a table to look matches up.
+/// `string.gsub`. Delegates to its second upvalue if the replacement is a function or a table.
 unsafe extern "C-unwind" fn gsub(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {
@@ -345,9 +345,10 @@ unsafe extern "C-unwind" fn replacing(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// `tonumber`: most scripts give it whole numbers, for which C's `strtod` takes ten times as long.
-/// Lua's own, its upvalue, reads other bases than ten. What that complains of is found here, so that
-/// errors name the function.
+/// `tonumber` with a fast path for integers, on which `strtod` is ten times slower.
+///
+/// Bases other than ten go to Lua's own function, the upvalue. Its arguments are checked here, so
+/// that errors name `tonumber`.
 unsafe extern "C-unwind" fn to_number(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {
@@ -386,7 +387,8 @@ unsafe extern "C-unwind" fn converting(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// Calls a function written in Rust, which returns why it has failed, or nil, and then its results.
+/// Calls a Rust function that returns an error message or nil before its results, and raises the
+/// error.
 unsafe extern "C-unwind" fn call_checked(lua: *mut lua_State) -> c_int {
     // SAFETY: as above; the function is its first upvalue.
     unsafe {
@@ -404,8 +406,8 @@ unsafe extern "C-unwind" fn call_checked(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// Calls a function of Lua that writes into its first argument past all metamethods, unless that is a
-/// table which scripts may not change.
+/// Calls a Lua builtin that writes to its first argument bypassing metamethods, unless that
+/// argument is a read-only table.
 unsafe extern "C-unwind" fn call_guarded(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {
@@ -443,13 +445,13 @@ unsafe extern "C-unwind" fn guarded(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// `pcall`, but that an error of a command is its text.
+/// `pcall`, except that a command's error table is returned as its message.
 unsafe extern "C-unwind" fn protected_call(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {
         ffi::luaL_checkany(lua, 1);
         let failed = ffi::lua_pcall(lua, ffi::lua_gettop(lua) - 1, ffi::LUA_MULTRET, 0) != 0;
-        // Results may have taken all the room that there was.
+        // The results may have filled the stack.
         if ffi::lua_checkstack(lua, 3) == 0 {
             ffi::lua_settop(lua, 0);
             ffi::lua_pushboolean(lua, 0);
@@ -471,7 +473,7 @@ unsafe extern "C-unwind" fn protected_call(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// Lua's own, which counts in 32 bits (CVE-2025-46817).
+/// Replaces Lua's `unpack`, whose 32-bit count overflows (CVE-2025-46817).
 unsafe extern "C-unwind" fn unpack(lua: *mut lua_State) -> c_int {
     const MOST: i64 = 7_999;
     // SAFETY: as above.
@@ -497,7 +499,7 @@ unsafe extern "C-unwind" fn unpack(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// What the prelude needs besides libraries.
+/// Adds the C helper functions of the prelude to `natives`.
 pub(super) fn add_helpers(lua: &Lua, natives: &Table) -> mlua::Result<()> {
     let all: [(&str, mlua::lua_CFunction); 6] = [
         ("checked", checked),
@@ -514,19 +516,19 @@ pub(super) fn add_helpers(lua: &Lua, natives: &Table) -> mlua::Result<()> {
     Ok(())
 }
 
-/// Ends a script that may not go on, or lets others run.
+/// Instruction count hook: pauses the script, and raises an error if it was killed.
 unsafe extern "C-unwind" fn on_count(lua: *mut lua_State, _: *mut ffi::lua_Debug) {
     if let Err(why) = pause() {
         // SAFETY: as above.
         unsafe {
-            // From here on at every instruction, so that catching the error is no way out.
+            // Fire at every instruction from now on, so that `pcall` cannot swallow the kill.
             ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, 1);
             raise(lua, why);
         }
     }
 }
 
-/// Puts some of the script's arguments on the stack as a list.
+/// Pushes the script's arguments `from..to` as a Lua array.
 unsafe fn push_list(lua: *mut lua_State, from: usize, to: usize) {
     // SAFETY: the arguments stay where they are while the script runs.
     unsafe {
@@ -539,7 +541,7 @@ unsafe fn push_list(lua: *mut lua_State, from: usize, to: usize) {
     }
 }
 
-/// Runs the function that is its argument as a script; its reply is in the exchange then.
+/// Runs its argument as a script and leaves the reply in the exchange.
 pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {
@@ -590,11 +592,11 @@ pub(super) unsafe extern "C-unwind" fn interruptible(lua: *mut lua_State) -> c_i
     }
 }
 
-/// Adds to an error which line has raised it, as far as it is one of the script.
+/// Message handler that adds the script's source name and line to an error.
 pub(super) unsafe extern "C-unwind" fn describe(lua: *mut lua_State) -> c_int {
-    /// Calls between the line and the error: functions of libraries.
+    /// Stack levels to search for the script's frame, past those of library functions.
     const LEVELS: c_int = 16;
-    // SAFETY: as above; Lua fills what it is given.
+    // SAFETY: as above; `lua_getinfo` fills the zeroed record.
     unsafe {
         if ffi::lua_type(lua, 1) != ffi::LUA_TTABLE {
             let text = match ffi::lua_type(lua, 1) {
@@ -633,7 +635,7 @@ pub(super) unsafe extern "C-unwind" fn describe(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// Answers with the error on the stack.
+/// Encodes the error on top of the stack as the script's reply.
 unsafe fn write_error(lua: *mut lua_State) {
     // SAFETY: as above.
     unsafe {

@@ -1,18 +1,18 @@
-//! Arguments of functions that scripts call, and the words in which Lua refuses wrong ones.
+//! Argument checks for Lua functions written in Rust, with Lua's own error messages.
 //!
-//! Every function written in Rust returns why it has failed, or nil, and then its results
-//! (`prelude.lua`): errors are raised there, so that they name the script's line and can be caught.
+//! Each such function returns an error message or nil, followed by its results. The prelude
+//! (`prelude.lua`) raises the error, so that it names the script's line and can be caught.
 
 #![forbid(unsafe_code)]
 
 use mlua::{IntoLuaMulti, Lua, LuaString, MultiValue, Value};
 
-/// Why a function has failed.
+/// Error of a Lua function written in Rust.
 #[derive(Debug)]
 pub(super) enum Failed {
-    /// The script's fault; its author reads it.
+    /// A mistake in the script, with the message for its author.
     Said(String),
-    /// Lua's own: there is no memory.
+    /// An error of the Lua runtime: out of memory.
     Lua(mlua::Error),
 }
 
@@ -34,7 +34,7 @@ impl From<String> for Failed {
     }
 }
 
-/// What a function returns to the prelude.
+/// Converts a result to the prelude's convention: an error message, or nil and the results.
 pub(super) fn finish(
     lua: &Lua,
     done: Result<impl IntoLuaMulti, Failed>,
@@ -57,7 +57,7 @@ pub(super) struct Arguments<'a> {
     values: Vec<Value>,
 }
 
-/// What Lua calls the type of a value.
+/// Returns the Lua name of a value's type.
 pub(super) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Nil => "nil",
@@ -80,17 +80,17 @@ impl<'a> Arguments<'a> {
         self.values.len()
     }
 
-    /// An argument; the first is 1, as in Lua's messages.
+    /// Returns an argument by its 1-based number, as in Lua's messages.
     pub(super) fn get(&self, number: usize) -> Value {
         self.values.get(number - 1).cloned().unwrap_or(Value::Nil)
     }
 
-    /// A string to return.
+    /// Creates a Lua string.
     pub(super) fn string(&self, text: &str) -> Result<Value, Failed> {
         Ok(Value::String(self.lua.create_string(text)?))
     }
 
-    /// An error about an argument.
+    /// Builds a `bad argument` error.
     pub(super) fn wrong(&self, number: usize, why: &str) -> Failed {
         Failed::Said(format!("bad argument #{number} to '{}' ({why})", self.function))
     }
@@ -100,7 +100,7 @@ impl<'a> Arguments<'a> {
         self.wrong(number, &format!("{what} expected, got {got}"))
     }
 
-    /// A string, or a number as one.
+    /// Returns a string argument, coercing a number.
     pub(super) fn text(&self, number: usize) -> Result<LuaString, Failed> {
         let value = self.get(number);
         if !matches!(value, Value::String(_) | Value::Integer(_) | Value::Number(_)) {
@@ -109,7 +109,7 @@ impl<'a> Arguments<'a> {
         self.lua.coerce_string(value)?.ok_or_else(|| self.expected(number, "string"))
     }
 
-    /// A number, or a string as one.
+    /// Returns a number argument, coercing a string.
     pub(super) fn number(&self, number: usize) -> Result<f64, Failed> {
         match self.get(number) {
             Value::Integer(n) => Ok(n as f64),
@@ -121,7 +121,7 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// The same without its fraction, or what stands for none.
+    /// Returns a number argument truncated to an integer, or `none` if it is nil.
     pub(super) fn integer_or(&self, number: usize, none: i64) -> Result<i64, Failed> {
         match self.get(number) {
             Value::Nil => Ok(none),

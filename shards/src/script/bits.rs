@@ -1,4 +1,4 @@
-//! The library `bit`: operations on 32 bits, as Lua BitOp has them (<https://bitop.luajit.org>).
+//! The `bit` library: 32-bit operations compatible with Lua BitOp (<https://bitop.luajit.org>).
 
 #![forbid(unsafe_code)]
 
@@ -6,7 +6,7 @@ use mlua::{Lua, MultiValue, Table, Value};
 
 use super::arguments::{Arguments, Failed, finish};
 
-/// An argument modulo 2^32, rounded to the nearest, halves to the even one.
+/// Returns an argument modulo 2^32, rounded half to even.
 fn bits(arguments: &Arguments<'_>, number: usize) -> Result<u32, Failed> {
     const ROUNDS: f64 = 6_755_399_441_055_744.0; // 2^52 + 2^51: leaves the integer in the low bits
     Ok((arguments.number(number)? + ROUNDS).to_bits() as u32)
@@ -22,7 +22,7 @@ fn hexadecimal(arguments: &Arguments<'_>) -> Result<String, Failed> {
 
 type Operation = fn(&Arguments<'_>) -> Result<u32, Failed>;
 
-/// All arguments, one after the other.
+/// Combines all arguments with `join`, from left to right.
 fn fold(arguments: &Arguments<'_>, join: fn(u32, u32) -> u32) -> Result<u32, Failed> {
     let first = bits(arguments, 1)?;
     (2..=arguments.len()).try_fold(first, |sum, number| Ok(join(sum, bits(arguments, number)?)))
@@ -32,7 +32,7 @@ fn shift(arguments: &Arguments<'_>, by: fn(u32, u32) -> u32) -> Result<u32, Fail
     Ok(by(bits(arguments, 1)?, bits(arguments, 2)? & 31))
 }
 
-/// The library's functions.
+/// Builds the `bit` table.
 pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let all: [(&'static str, Operation); 11] = [
         ("tobit", |a| bits(a, 1)),

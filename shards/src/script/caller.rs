@@ -23,7 +23,7 @@ pub struct Caller {
     pub is_monitored: bool,
 }
 
-/// Something that a script has done and its shard has to report.
+/// An action of a script that its shard must report to tracking, MONITOR or the ACL log.
 #[derive(Debug)]
 pub(crate) enum ScriptEvent {
     /// The script of this connection has read a key.
@@ -53,7 +53,7 @@ impl Caller {
         ))
     }
 
-    /// Notes a command that is about to run.
+    /// Records the MONITOR and tracking events of a command that is about to run.
     pub(super) fn observe(
         &self,
         spec: &CommandSpec,

@@ -1,6 +1,6 @@
-//! Replies of commands as Lua's values, and what a script returns as a reply.
+//! Converts command replies to Lua values, and a script's return value to a reply.
 //!
-//! Owns the rules of both, which are Valkey's. Unsafe for the reasons of [`super::api`].
+//! Both follow Valkey's rules. Unsafe for the same reasons as [`super::api`].
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_int};
@@ -12,13 +12,13 @@ use super::engine::current;
 use crate::number;
 use crate::reply::{Protocol, Reply};
 
-/// The line at the beginning of some bytes, and what follows it.
+/// Splits off the first CRLF-terminated line.
 fn line(bytes: &[u8]) -> (&[u8], &[u8]) {
     let end = bytes.iter().position(|byte| *byte == b'\r').unwrap_or(bytes.len());
     (&bytes[..end], bytes.get(end + 2..).unwrap_or_default())
 }
 
-/// Puts a reply on the stack, which our own encoder has written; returns what follows it.
+/// Pushes one RESP reply from our own encoder as a Lua value, and returns the remaining bytes.
 ///
 /// # Safety
 /// As in [`super::api`].
@@ -42,7 +42,7 @@ pub(super) unsafe fn push_reply(lua: *mut lua_State, bytes: &[u8]) -> &[u8] {
             }
             b'+' => push_field(lua, c"ok", |lua| push_bytes(lua, head)),
             b'-' => {
-                // Its first byte says that it has a code.
+                // The leading `-` tells `push_error` that the text has an error code.
                 push_error(lua, &bytes[..head.len() + 1]);
                 ffi::lua_pushboolean(lua, 1);
                 ffi::lua_setfield(lua, -2, c"ignore_error_stats_update".as_ptr());
@@ -72,7 +72,7 @@ pub(super) unsafe fn push_reply(lua: *mut lua_State, bytes: &[u8]) -> &[u8] {
 }
 
 unsafe fn push_field(lua: *mut lua_State, name: &CStr, push: impl FnOnce(*mut lua_State)) {
-    // SAFETY: as above; what `push` captures has not to be dropped.
+    // SAFETY: as above; `push` captures nothing that needs `Drop`.
     unsafe {
         ffi::lua_createtable(lua, 0, 1);
         push(lua);
@@ -92,7 +92,7 @@ unsafe fn push_array(lua: *mut lua_State, mut rest: &[u8], len: i64) -> &[u8] {
     }
 }
 
-/// A map, or a set, whose members are keys of a table.
+/// Pushes a RESP3 map or set. The members of a set become table keys.
 unsafe fn push_pairs<'a>(
     lua: *mut lua_State,
     mut rest: &'a [u8],
@@ -117,7 +117,7 @@ unsafe fn push_pairs<'a>(
     }
 }
 
-/// A number without its fraction; one that is too large is what the processor makes of it.
+/// Truncates to an integer. Out-of-range values become `i64::MIN`, like a C cast on x86.
 fn whole(value: f64) -> i64 {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
     if value.abs() < LIMIT { value as i64 } else { i64::MIN }
@@ -127,7 +127,7 @@ fn null(reply: &mut Reply) {
     reply.null();
 }
 
-/// Encodes a line of that kind, without line ends in it.
+/// Encodes a one-line reply with the type byte `kind`, replacing CR and LF with spaces.
 fn put_line(reply: &mut Reply, kind: u8, text: &[u8]) {
     reply.bytes.push(kind);
     let clean = text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte });
@@ -147,10 +147,10 @@ fn put_verbatim(reply: &mut Reply, format: &[u8], text: &[u8]) {
     reply.bytes.extend_from_slice(b"\r\n");
 }
 
-/// Tables within tables that a reply may have.
+/// Maximum nesting depth of tables in a reply.
 const LEVELS: c_int = 2_000;
 
-/// Encodes the value on top of the stack as the script's reply, and takes it from there.
+/// Pops the top value and encodes it as the script's reply.
 ///
 /// # Safety
 /// As in [`super::api`].
@@ -182,7 +182,7 @@ pub(super) unsafe fn write_value(lua: *mut lua_State) {
     }
 }
 
-/// Looks a field up without its table's metamethods; it is on the stack then, if it has that type.
+/// Pushes a field of the top table if it has the type `kind`. Bypasses metamethods.
 unsafe fn has_field(lua: *mut lua_State, name: &CStr, kind: c_int) -> bool {
     // SAFETY: as above.
     unsafe {
@@ -196,10 +196,10 @@ unsafe fn has_field(lua: *mut lua_State, name: &CStr, kind: c_int) -> bool {
     }
 }
 
-/// Notes an error for INFO, unless the command that it is from has counted it.
+/// Records an error for `INFO errorstats`, unless the failed command has already counted it.
 ///
 /// # Safety
-/// As in [`super::api`]; the error's table is at that place.
+/// As in [`super::api`]; `table` is the stack index of the error table.
 pub(super) unsafe fn count_error(lua: *mut lua_State, table: c_int, text: &[u8]) {
     // SAFETY: as above.
     unsafe {
@@ -237,7 +237,7 @@ unsafe fn write_table(lua: *mut lua_State) {
         } else if has_field(lua, c"verbatim_string", ffi::LUA_TTABLE)
             && has_field(lua, c"format", ffi::LUA_TSTRING)
             && {
-                ffi::lua_insert(lua, -2); // the table of the two on top again
+                ffi::lua_insert(lua, -2); // move the table back to the top
                 has_field(lua, c"string", ffi::LUA_TSTRING)
             }
         {
@@ -257,7 +257,7 @@ unsafe fn write_table(lua: *mut lua_State) {
     }
 }
 
-/// Encodes the keys of the table on top of the stack, or its pairs.
+/// Encodes the top table as a map, or its keys as a set.
 unsafe fn write_pairs(lua: *mut lua_State, with_values: bool) {
     // SAFETY: as above.
     unsafe {
@@ -282,7 +282,7 @@ unsafe fn write_pairs(lua: *mut lua_State, with_values: bool) {
     }
 }
 
-/// Encodes what the table on top of the stack has up to its first gap.
+/// Encodes the top table as an array, up to its first nil.
 unsafe fn write_array(lua: *mut lua_State) {
     // SAFETY: as above.
     unsafe {

@@ -1,19 +1,20 @@
-//! A Lua state on a stack of its own, so that a script can stop anywhere and go on later.
+//! A Lua state on its own coroutine stack, so that a script can be suspended anywhere.
 //!
-//! Owns the stack, the state, and the [`Exchange`] through which the script and its host talk. Both run
-//! on one thread and never at the same time:
+//! The script and its host communicate through an [`Exchange`]. Both run on one thread and never at
+//! the same time:
 //!
 //! ```text
-//! host   begin ------> answer -------> resume -------> the reply
+//! host   begin ------> reply --------> resume -------> final reply
 //!          |      ^      |        ^      |        ^
 //! script   +-> Call      +-> Pause       +-> Idle
 //! ```
 //!
-//! A state runs one script at a time: two that have stopped in the middle would share what Lua's
-//! binding keeps of a call.
+//! A state runs one script at a time, because two suspended scripts would share mlua's per-call
+//! state.
 //!
-//! Unsafe because script and host reach the exchange by a pointer: each while the other stands still,
-//! and neither keeps a reference beyond that. Its box is freed once the script's stack has ended.
+//! Unsafe because script and host access the exchange through a raw pointer. Each does so only
+//! while the other is suspended, and neither keeps a reference across a switch. The exchange is
+//! freed after the coroutine has finished.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -34,28 +35,28 @@ use crate::reply::{Protocol, Reply};
 pub const DEFAULT_MEMORY_LIMIT: usize = 128 << 20;
 /// Longest string that a library function builds outside of Lua's memory.
 pub(super) const MAX_RESULT_BYTES: usize = 128 << 20;
-/// Addresses of a stack; memory is taken as it is used. Lua calls C up to 200 levels deep, and tables
-/// within tables are written one level of calls each.
+/// Virtual size of a coroutine stack; pages are committed on use. Lua nests up to 200 C calls, and
+/// encoding a table recurses once per level.
 const STACK_BYTES: usize = 16 << 20;
 
 /// Pauses after which the code of a library must have ended: about half a second. Counting them
 /// gives the same result on every shard.
 const MAX_LOAD_PAUSES: u32 = 10_000;
 
-/// Why a script has stopped.
+/// The reason why a script has yielded to its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
-    /// It calls a command and wants its reply.
+    /// The script calls a command and waits for the reply.
     Call,
-    /// It asks whether its user may run a command.
+    /// The script asks whether its user may run a command.
     Check,
-    /// It has run for long and may go on.
+    /// The script has used up its time slice and can be resumed.
     Pause,
-    /// It has ended.
+    /// The script has finished.
     Idle,
 }
 
-/// What a state is to do next.
+/// The next task of the coroutine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Request {
     Load,
@@ -64,37 +65,37 @@ enum Request {
     End,
 }
 
-/// What host and script tell each other.
+/// State shared by a script and its host.
 pub(super) struct Exchange {
     yielder: *const Yielder<(), Event>,
     request: Request,
     /// The script that runs.
     pub(super) script: Option<Arc<Script>>,
-    /// Its keys, and its other arguments behind them.
+    /// The script's `KEYS`, followed by its `ARGV`.
     pub(super) args: OwnedArgs,
-    /// How many of them are keys.
+    /// Number of keys in `args`.
     pub(super) keys: usize,
     /// Bytes that the script may allocate.
     pub(super) max_memory: usize,
-    /// The command that it calls.
+    /// The command that the script is calling.
     pub(super) call: OwnedArgs,
-    /// That command's reply; in the end, the script's own.
+    /// The reply to `call`, and finally the script's own reply.
     pub(super) reply: Reply,
-    /// In which protocol it wants replies (`redis.setresp`).
+    /// Protocol of the replies that the script receives (`redis.setresp`).
     pub(super) protocol: Protocol,
-    /// In which its client does.
+    /// Protocol of the script's reply to its client.
     pub(super) client_protocol: Protocol,
-    /// Why it has to end, if it has to.
+    /// The error with which to abort the script, once it has been killed.
     pub(super) killed: Option<Failure>,
-    /// Why a text could not be loaded.
+    /// The error from compiling a script or loading a library.
     pub(super) refused: Option<String>,
-    /// What it has to say to the operator: levels and texts.
+    /// Level and message of each pending `redis.log` line.
     pub(super) log: Vec<(u8, Vec<u8>)>,
-    /// Errors that INFO is to count, as their clients or scripts see them.
+    /// Error replies to count in `INFO errorstats`.
     pub(super) errors: Vec<Vec<u8>>,
-    /// Bytes on their way into Lua.
+    /// Buffer for building strings that are passed to Lua.
     pub(super) scratch: Vec<u8>,
-    /// Of `math.random`: 48 bits.
+    /// The 48-bit state of `math.random`.
     pub(super) random: u64,
     pub(super) registered: Registered,
     /// The answer to [`Event::Check`].
@@ -103,11 +104,11 @@ pub(super) struct Exchange {
     registrations: Vec<Registration>,
 }
 
-/// Errors of commands that are counted for one script: it may call in vain for minutes.
+/// Maximum command errors recorded per script, which may loop on a failing call for minutes.
 const MOST_ERRORS: usize = 10_000;
 
 impl Exchange {
-    /// Notes the error of a command.
+    /// Records a command's error for `INFO errorstats`.
     pub(super) fn note_error(&mut self, text: Vec<u8>) {
         if self.errors.len() < MOST_ERRORS {
             self.errors.push(text);
@@ -136,10 +137,10 @@ pub(super) unsafe fn suspend(event: Event) {
     unsafe { (*(*current()).yielder).suspend(event) };
 }
 
-/// Lets others run, since the script has been busy for long.
+/// Yields to the host so that other clients can run.
 ///
 /// # Errors
-/// Why the script has to end.
+/// Returns the kill reason if the script must abort.
 pub(super) fn pause() -> Result<(), Failure> {
     let exchange = current();
     if exchange.is_null() {
@@ -154,11 +155,11 @@ pub(super) fn pause() -> Result<(), Failure> {
     }
 }
 
-/// See the module's text.
+/// A Lua state and the coroutine on which it runs.
 pub(super) struct Engine {
     stack: Coroutine<(), Event, (), DefaultStack>,
     exchange: *mut Exchange,
-    /// Whether no script is in the middle.
+    /// False while a script is in progress.
     idle: bool,
 }
 
@@ -171,7 +172,7 @@ impl std::fmt::Debug for Engine {
 const NO_MEMORY: CommandError = CommandError::Text("OOM there is no memory to run a script");
 
 impl Engine {
-    /// A new state; `seed` is that of its random numbers.
+    /// Creates a Lua state. `seed` seeds `math.random`.
     pub(super) fn new(seed: u64) -> Result<Self, CommandError> {
         let stack = DefaultStack::new(STACK_BYTES).map_err(|_| NO_MEMORY)?;
         let exchange = Box::into_raw(Box::new(Exchange {
@@ -201,13 +202,13 @@ impl Engine {
         if new.stack.done() { Err(NO_MEMORY) } else { Ok(new) }
     }
 
-    /// What the script has said, and where it finds answers.
+    /// The state shared with the script.
     pub(super) fn exchange(&mut self) -> &mut Exchange {
-        // SAFETY: the script stands still while its host runs.
+        // SAFETY: the script is suspended while its host runs.
         unsafe { &mut *self.exchange }
     }
 
-    /// Lets it run until it has something to say.
+    /// Runs the coroutine until it yields.
     pub(super) fn resume(&mut self) -> Event {
         let before = CURRENT.replace(self.exchange);
         let result = self.stack.resume(());
@@ -220,12 +221,11 @@ impl Engine {
         event
     }
 
-    /// Whether no script is in the middle.
     pub(super) fn is_idle(&self) -> bool {
         self.idle
     }
 
-    /// Makes sure that a text is Lua.
+    /// Compiles a script to check its syntax.
     pub(super) fn load(&mut self, script: &Arc<Script>) -> Result<(), CommandError> {
         let exchange = self.exchange();
         (exchange.request, exchange.refused) = (Request::Load, None);
@@ -254,7 +254,7 @@ impl Engine {
         exchange.refused.take().map_or(Ok(registrations), |why| Err(CommandError::Other(why)))
     }
 
-    /// Begins a script with these arguments, of which the first are its keys.
+    /// Prepares a run. The script's arguments start at `args[first]`, and `keys` of them are keys.
     pub(super) fn begin(
         &mut self,
         script: Arc<Script>,
@@ -287,9 +287,9 @@ impl Drop for Engine {
     }
 }
 
-/// What runs on the stack, for as long as the engine lives.
+/// Body of the coroutine: serves the host's requests until the engine is dropped.
 fn serve(yielder: &Yielder<(), Event>, exchange: *mut Exchange) {
-    // SAFETY: the host stands still while this runs, and the yielder outlives it.
+    // SAFETY: the host is suspended while this runs, and the yielder outlives it.
     unsafe { (*exchange).yielder = yielder };
     let Ok((mut state, registered)) = State::new() else { return };
     // SAFETY: as above.

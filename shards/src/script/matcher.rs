@@ -1,35 +1,34 @@
-//! Lua's patterns (Lua 5.1 manual, section 5.4.1), with an end.
+//! An interruptible matcher for Lua patterns (Lua 5.1 manual, section 5.4.1).
 //!
-//! Lua's own code for them cannot be interrupted, and a short pattern can keep it busy for years. This
-//! one counts what it does, and asks from time to time whether it may go on. Knows nothing of Lua's
-//! values.
+//! Lua's own matcher cannot be interrupted, and a short pattern can backtrack for years. This one
+//! counts its steps and calls a pause hook periodically. It works on bytes, not Lua values.
 
 #![forbid(unsafe_code)]
 
 use std::ops::Range;
 
-/// Captures of one pattern, as in Lua.
+/// Maximum captures per pattern, as in Lua.
 const CAPTURES_MAX: usize = 32;
-/// Calls of a pattern's parts within each other. Lua 5.1 has no limit, and can run out of stack.
+/// Maximum recursion depth. Lua 5.1 has no limit and can overflow the stack.
 const DEPTH_MAX: usize = 200;
-/// Steps after which it asks whether it may go on: about 100 us.
+/// Matching steps between two calls of the pause hook: about 100 us.
 const STEPS: u32 = 20_000;
 
-/// Why there is no answer; for a script's author.
+/// An error message for the script's author.
 pub(super) type Failure = &'static str;
 
-/// What a part of a pattern has caught.
+/// A pattern capture, as offsets into the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Capture {
-    /// Its end has not been reached.
+    /// A capture whose closing parenthesis has not been reached.
     Open(usize),
-    /// These bytes.
+    /// Start and end of the captured bytes.
     Bytes(usize, usize),
-    /// A place.
+    /// A position capture, `()`.
     Position(usize),
 }
 
-/// See the module's text.
+/// Backtracking matcher for one pattern and one text.
 pub(super) struct Matcher<'a> {
     text: &'a [u8],
     pattern: &'a [u8],
@@ -37,7 +36,7 @@ pub(super) struct Matcher<'a> {
     count: usize,
     depth: usize,
     steps: u32,
-    /// Says why a script may not go on, if so.
+    /// Pauses the script. Returns an error if it was killed.
     pause: &'a mut dyn FnMut() -> Result<(), Failure>,
 }
 
@@ -45,7 +44,7 @@ fn is_punctuation(byte: u8) -> bool {
     byte.is_ascii_punctuation()
 }
 
-/// Whether a byte is of the class that a letter names; another byte stands for itself.
+/// Whether `byte` matches `%class`. A byte that names no class matches itself.
 fn is_of_class(byte: u8, class: u8) -> bool {
     let is = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
@@ -64,7 +63,7 @@ fn is_of_class(byte: u8, class: u8) -> bool {
 }
 
 impl<'a> Matcher<'a> {
-    /// Of a pattern without the `^` that may begin it.
+    /// Creates a matcher. The caller strips a leading `^` from `pattern`.
     pub(super) fn new(
         text: &'a [u8],
         pattern: &'a [u8],
@@ -74,13 +73,13 @@ impl<'a> Matcher<'a> {
         Self { text, pattern, captures, count: 0, depth: 0, steps: STEPS, pause }
     }
 
-    /// Where the pattern ends that begins at a place of the text, if it fits there.
+    /// Matches at offset `start`, and returns the end of the match.
     pub(super) fn at(&mut self, start: usize) -> Result<Option<usize>, Failure> {
         (self.count, self.depth) = (0, 0);
         self.part(start, 0)
     }
 
-    /// What was caught; of a pattern that catches nothing, all that it fits.
+    /// Returns the captures, or the whole match if the pattern has none.
     pub(super) fn captures(&self, whole: Range<usize>) -> Result<Vec<Capture>, Failure> {
         if self.count == 0 {
             return Ok(vec![Capture::Bytes(whole.start, whole.end)]);
@@ -92,7 +91,7 @@ impl<'a> Matcher<'a> {
         Ok(caught.to_vec())
     }
 
-    /// Whether the pattern catches anything.
+    /// Whether the last match has captures.
     pub(super) fn catches(&self) -> bool {
         self.count > 0
     }
@@ -110,7 +109,7 @@ impl<'a> Matcher<'a> {
         Ok(())
     }
 
-    /// Where the item of the pattern ends that begins here.
+    /// Returns the end of the single-character pattern item at `from`.
     fn item_end(&self, from: usize) -> Result<usize, Failure> {
         match self.byte(from) {
             Some(b'%') if self.byte(from + 1).is_none() => Err("malformed pattern (ends with '%')"),
@@ -132,7 +131,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Whether a byte is in a set, which begins and ends with these places.
+    /// Whether `byte` is in the set whose brackets are at `open` and `close`.
     fn is_in_set(&self, byte: u8, open: usize, close: usize) -> bool {
         let negated = self.pattern[open + 1] == b'^';
         let mut at = open + 1 + usize::from(negated);
@@ -155,7 +154,7 @@ impl<'a> Matcher<'a> {
         negated
     }
 
-    /// Whether one byte of the text fits an item.
+    /// Whether the text byte at `at` matches the pattern item `item..end`.
     fn fits(&self, at: usize, item: usize, end: usize) -> bool {
         let Some(byte) = self.text.get(at).copied() else { return false };
         match self.pattern[item] {
@@ -229,7 +228,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// As many as fit, and fewer while what follows does not.
+    /// Greedy repetition (`*`, `+`): backtracks until the rest of the pattern matches.
     fn most(&mut self, at: usize, item: usize, end: usize) -> Result<Option<usize>, Failure> {
         let mut count = 0;
         while self.fits(at + count, item, end) {
@@ -247,7 +246,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// As few as let the rest fit.
+    /// Lazy repetition (`-`): extends until the rest of the pattern matches.
     fn fewest(&mut self, mut at: usize, item: usize, end: usize) -> Result<Option<usize>, Failure> {
         loop {
             if let Some(found) = self.part(at, end + 1)? {
@@ -288,7 +287,7 @@ impl<'a> Matcher<'a> {
         Ok(end)
     }
 
-    /// `%bxy`: from an `x` to the `y` that belongs to it.
+    /// `%bxy`: matches from an `x` to its balancing `y`.
     fn balanced(&mut self, at: usize, pair: usize) -> Result<Option<usize>, Failure> {
         let (Some(open), Some(close)) = (self.byte(pair), self.byte(pair + 1)) else {
             return Err("unbalanced pattern");
@@ -323,7 +322,7 @@ impl<'a> Matcher<'a> {
         Ok(between.then_some(end))
     }
 
-    /// `%1`: the same as was caught before.
+    /// `%1` to `%9`: matches the text of an earlier capture.
     fn repeated(&self, at: usize, digit: u8) -> Result<Option<usize>, Failure> {
         let number = usize::from(digit).checked_sub(usize::from(b'1'));
         let caught = number.and_then(|number| self.captures[..self.count].get(number));
@@ -365,7 +364,7 @@ mod tests {
         assert_eq!(found, expect, "{text} {pattern}");
     }
 
-    /// What Lua 5.1.5 finds.
+    /// The expected results are those of Lua 5.1.5.
     #[test]
     fn patterns() {
         check("hello world", "o w", Some((4, 7)));
@@ -387,12 +386,12 @@ mod tests {
     }
 
     #[test]
-    fn malformed_and_too_much() {
+    fn malformed_and_expensive_patterns_fail() {
         for pattern in ["%", "[a", "(a", "a)", "%b", "%f", "%1"] {
             assert!(find("aaaa", pattern).is_err(), "{pattern}");
         }
         assert_eq!(find(&"a".repeat(300), &"a?".repeat(300)), Err("pattern too complex"));
-        // It would take longer than the universe is old.
+        // Exponential backtracking: only the pause hook can end this match.
         let mut pauses = 0;
         let mut pause = || {
             pauses += 1;

@@ -1,12 +1,12 @@
-//! Lua scripts, as Redis has them.
+//! Redis-compatible Lua scripting.
 //!
-//! Owns the texts that a shard knows, the Lua states that run them, and the rules for what a script may
-//! call. Runs no command: a script stops where it calls one ([`ScriptRun::next`]), and whoever has the
-//! keys answers it. So the same code runs a script at the home of its keys, and one whose keys are at
-//! home on many shards (`crate::multi_shard`).
+//! Holds a shard's script cache, the Lua states, and the rules for which commands a script may
+//! call. This module executes no command: a script is suspended at each call
+//! ([`ScriptRun::advance`]), and the caller supplies the reply. The same code therefore runs
+//! scripts on one shard and across shards (`crate::multi_shard`).
 //!
 //! ```text
-//! text -> Script (name, flags, reach) -> ScriptRun: next -> Command -> answer -> next ... -> Done
+//! source -> Script (SHA, flags, keys) -> ScriptRun: advance -> Command -> reply -> ... -> Done
 //! ```
 
 #![deny(unsafe_code)]
@@ -53,27 +53,27 @@ use crate::time::Nanos;
 use engine::Engine;
 use unknown_commands::UnknownCommands;
 
-/// Scripts that EVAL has brought and that are kept; those of SCRIPT LOAD stay until they are flushed.
+/// Maximum cached EVAL scripts. Scripts from SCRIPT LOAD are not counted and stay until flushed.
 pub const EVALUATED_MAX: usize = 500;
-/// States that are kept for the next script. More run only while scripts wait for others.
+/// Maximum idle Lua states kept for reuse. More exist only while scripts are suspended.
 const IDLE_MAX: usize = 4;
 
-/// A script, and what this shard knows about its use.
+/// An entry of the script cache.
 #[derive(Debug)]
 struct Known {
     script: Arc<Script>,
-    /// Whether SCRIPT LOAD has brought it.
+    /// Set by SCRIPT LOAD, which exempts the script from eviction.
     stays: bool,
-    /// When it was used last, as a count of uses.
+    /// Value of `Scripts::uses` at the last use, for LRU eviction.
     used: u64,
 }
 
-/// What scripts of a shard share: idle states, and those that run.
+/// State shared by a shard's scripts: idle Lua states, running scripts and pending reports.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     idle: RefCell<Vec<Engine>>,
     running: RefCell<Vec<Rc<RunControl>>>,
-    /// Errors that nobody has counted yet.
+    /// Error replies not yet counted in `INFO errorstats`.
     errors: RefCell<Vec<Vec<u8>>>,
     events: RefCell<Vec<ScriptEvent>>,
     unknown_commands: RefCell<UnknownCommands>,
@@ -97,7 +97,7 @@ impl Pool {
     }
 }
 
-/// A name is a hash already: its first bytes do.
+/// Hasher for SHA-1 digests: their first eight bytes are already uniform.
 #[derive(Default)]
 struct FirstBytes(u64);
 
@@ -108,7 +108,7 @@ impl Hasher for FirstBytes {
         }
     }
 
-    fn write_usize(&mut self, _: usize) {} // all names are of one length
+    fn write_usize(&mut self, _: usize) {} // all digests have the same length
 
     fn finish(&self) -> u64 {
         self.0
@@ -119,7 +119,8 @@ impl Hasher for FirstBytes {
 #[derive(Debug, Default)]
 pub struct Scripts {
     known: HashMap<Sha, Known, BuildHasherDefault<FirstBytes>>,
-    /// Names by a hash of the text, so that a script that comes whole is not digested each time.
+    /// Maps a fast hash of the source to its SHA-1, so that EVAL need not compute the digest each
+    /// time.
     by_text: HashMap<u64, Sha>,
     uses: u64,
     evaluated: usize,
@@ -132,40 +133,40 @@ fn text_hash(text: &[u8]) -> u64 {
 }
 
 impl Scripts {
-    /// None yet; `seed` is that of their random numbers.
+    /// Creates an empty cache. `seed` seeds `math.random`.
     pub fn new(seed: u64) -> Self {
         let scripts = Self::default();
         scripts.pool.seed.set(seed);
         scripts
     }
 
-    /// How many there are.
+    /// Number of cached scripts.
     pub fn len(&self) -> usize {
         self.known.len()
     }
 
-    /// Whether there is none.
+    /// Whether no script is cached.
     pub fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
-    /// Bytes of their texts.
+    /// Total size of the cached sources.
     pub fn text_bytes(&self) -> usize {
         self.known.values().map(|known| known.script.text.len()).sum()
     }
 
-    /// A script by its name.
+    /// Looks up a script by its SHA-1.
     pub fn get(&self, sha: &Sha) -> Option<&Arc<Script>> {
         self.known.get(sha).map(|known| &known.script)
     }
 
-    /// A script by its text.
+    /// Looks up a script by its source.
     pub fn by_text(&self, text: &[u8]) -> Option<&Arc<Script>> {
         let script = self.get(self.by_text.get(&text_hash(text))?)?;
         (*script.text == *text).then_some(script)
     }
 
-    /// Notes that a script is used.
+    /// Marks a script as recently used.
     pub(crate) fn touch(&mut self, sha: &Sha) {
         self.uses += 1;
         if let Some(known) = self.known.get_mut(sha) {
@@ -173,11 +174,11 @@ impl Scripts {
         }
     }
 
-    /// Learns a text, unless it is known; `stays` for SCRIPT LOAD. Says whether it is new, so that the
-    /// other shards are to learn it, too.
+    /// Compiles and caches a script; `stays` pins it, for SCRIPT LOAD. Also returns whether it is
+    /// new, in which case the other shards need it too.
     ///
     /// # Errors
-    /// When it is no Lua.
+    /// Fails if the source does not compile.
     pub fn learn(&mut self, text: &[u8], stays: bool) -> Result<(Arc<Script>, bool), CommandError> {
         if let Some(script) = self.by_text(text).cloned() {
             self.keep(&script.sha, stays);
@@ -201,7 +202,7 @@ impl Scripts {
         }
     }
 
-    /// Adds a script that another shard has learnt.
+    /// Caches a script that another shard has compiled.
     pub fn add(&mut self, script: Arc<Script>, stays: bool) {
         if self.known.contains_key(&script.sha) {
             return self.keep(&script.sha, stays);
@@ -226,7 +227,7 @@ impl Scripts {
         }
     }
 
-    /// Forgets all of them (SCRIPT FLUSH).
+    /// Empties the cache (SCRIPT FLUSH).
     pub fn flush(&mut self) {
         self.known.clear();
         self.by_text.clear();
@@ -234,10 +235,10 @@ impl Scripts {
         self.pool.idle.borrow_mut().clear();
     }
 
-    /// Begins a script for a client: `args` are those of EVAL or EVALSHA.
+    /// Starts a script. `args` are the arguments of EVAL or EVALSHA.
     ///
     /// # Errors
-    /// When its number of keys is none, or the script may not run as it says itself.
+    /// Fails if the key count is invalid, or the script's flags forbid running it now.
     pub fn begin(
         &self,
         script: Arc<Script>,
@@ -248,7 +249,7 @@ impl Scripts {
         ScriptRun::new(&self.pool, script, args, limits, now)
     }
 
-    /// What scripts with a [`Caller`] have done since the last call.
+    /// Takes the events of scripts that have a [`Caller`].
     pub(crate) fn take_events(&self) -> Vec<ScriptEvent> {
         self.pool.events.take()
     }
@@ -263,8 +264,8 @@ impl Scripts {
         self.pool.running.borrow().iter().find(|control| control.function.is_some()).cloned()
     }
 
-    /// Errors of scripts that have ended, as far as no command has counted them: of calls that were
-    /// refused, and those that scripts have replied with.
+    /// Takes the errors of finished scripts that no command has counted: rejected calls, and the
+    /// scripts' own error replies.
     pub(crate) fn take_errors(&self) -> Vec<Vec<u8>> {
         self.pool.errors.take()
     }
@@ -274,8 +275,8 @@ impl Scripts {
         self.pool.unknown_commands.borrow_mut().next_unreported()
     }
 
-    /// Ends a script that runs and has written nothing (SCRIPT KILL); `None` when none runs, `false`
-    /// when it has written.
+    /// Kills the running scripts that have not written (SCRIPT KILL, FUNCTION KILL). Returns `None`
+    /// if none is running, and `Some(false)` if all have written.
     pub fn kill(&self, of_functions: bool) -> Option<bool> {
         let mut running = self.pool.running.borrow().clone();
         running.retain(|control| control.function.is_some() == of_functions);

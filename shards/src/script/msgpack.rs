@@ -1,5 +1,5 @@
-//! The library `cmsgpack`: MessagePack (<https://github.com/msgpack/msgpack/blob/master/spec.md>), as
-//! lua-cmsgpack writes and reads it. Binary strings and extensions are not among what it knows.
+//! The `cmsgpack` library: MessagePack (<https://github.com/msgpack/msgpack/blob/master/spec.md>),
+//! compatible with lua-cmsgpack. The `bin` and `ext` types are not supported.
 
 #![forbid(unsafe_code)]
 
@@ -11,9 +11,9 @@ use super::arguments::{Arguments, Failed, finish};
 use super::engine::MAX_RESULT_BYTES;
 use super::stack::{self, Builder, Item, TableRef};
 
-/// Tables within tables that are written; deeper ones are null.
+/// Maximum nesting when encoding. Deeper tables become nil.
 const DEPTH_WRITTEN: u32 = 16;
-/// Arrays and maps within each other that are read: the stack has an end.
+/// Maximum nesting when decoding, to prevent a stack overflow.
 const DEPTH_READ: u32 = 1_000;
 
 fn head(out: &mut Vec<u8>, short: (u8, usize), codes: [u8; 2], len: usize) {
@@ -201,7 +201,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// At most so many values from a place on, and with a limit where the next begins (-1: nowhere).
+/// Decodes up to `limit` values from `offset`. With a limit, the first result is the next offset,
+/// or -1 at the end.
 fn unpack(
     lua: &Lua,
     arguments: &Arguments<'_>,
@@ -222,7 +223,7 @@ fn unpack(
         rest.ok_or_else(|| format!("Start offset {offset} greater than input length {len}."))?;
     let mut reader = Reader { rest, depth: 0 };
     let mut found = Vec::new();
-    // Neither a limit nor a place is all of it, as in the original.
+    // As in lua-cmsgpack, a zero limit with a zero offset decodes everything.
     let all = limit.is_none_or(|limit| limit == 0 && offset == 0);
     while !reader.rest.is_empty() && (all || (found.len() as i64) < limit.unwrap_or(0)) {
         if found.len() > 7_000 {
@@ -238,7 +239,7 @@ fn unpack(
     Ok(MultiValue::from_vec(found))
 }
 
-/// The library's functions.
+/// Builds the `cmsgpack` table.
 pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let pack = lua.create_function(|lua, values: MultiValue| {

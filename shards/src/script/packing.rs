@@ -1,8 +1,8 @@
-//! The library `struct`: numbers and strings as bytes in a row (Roberto Ierusalimschy's lstruct, with
-//! the limits that Redis has given it).
+//! The `struct` library: binary packing compatible with Roberto Ierusalimschy's lstruct, with the
+//! limits that Redis adds.
 //!
 //! ```text
-//! > <     big, little end first              b/B h/H l/L T i[n]/I[n]   integers
+//! > <     big, little endian                 b/B h/H l/L T i[n]/I[n]   integers
 //! ![n]    alignment                          f d   numbers    s c[n]   strings    x   a zero byte
 //! ```
 
@@ -12,20 +12,20 @@ use mlua::{Lua, MultiValue, Table, Value};
 
 use super::arguments::{Arguments, Failed, finish};
 
-/// Bytes of the longest integer.
+/// Maximum size of an integer item, in bytes.
 const LONGEST_INTEGER: usize = 32;
 const NATIVE_ALIGNMENT: usize = 8;
 
-/// Reads a format.
+/// Parser of a format string.
 struct Format<'a> {
     rest: &'a [u8],
     big: bool,
     align: usize,
-    /// Who reads it, for errors.
+    /// Name of the calling Lua function, for error messages.
     function: &'static str,
 }
 
-/// One item of a format: its letter and how many bytes it says.
+/// One item of a format string: its letter and its size in bytes.
 struct Item {
     letter: u8,
     size: usize,
@@ -33,7 +33,7 @@ struct Item {
 
 impl<'a> Format<'a> {
     fn new(text: &'a [u8], function: &'static str) -> Self {
-        // It ends where a C string does.
+        // The format ends at the first NUL, like a C string.
         let end = text.iter().position(|byte| *byte == 0).unwrap_or(text.len());
         Self { rest: &text[..end], big: false, align: 1, function }
     }
@@ -49,7 +49,7 @@ impl<'a> Format<'a> {
         Ok(number.ok_or("integral size overflow")? as usize)
     }
 
-    /// The next item; what only changes how others are read is none.
+    /// Returns the next data item, applying any endianness and alignment options before it.
     fn next(&mut self) -> Result<Option<Item>, Failed> {
         while let Some((letter, rest)) = self.rest.split_first() {
             self.rest = rest;
@@ -100,7 +100,7 @@ impl<'a> Format<'a> {
         Ok(())
     }
 
-    /// Bytes before an item that begins there.
+    /// Alignment padding before an item at offset `at`.
     fn padding(&self, at: usize, item: &Item) -> usize {
         if item.size == 0 || item.letter == b'c' {
             return 0;
@@ -163,7 +163,7 @@ fn pack(arguments: &Arguments<'_>) -> Result<Vec<u8>, Failed> {
     Ok(out)
 }
 
-/// The integer that some bytes are, of which the last eight count.
+/// Decodes an integer, keeping its low 64 bits.
 fn integer(bytes: &[u8], big: bool, signed: bool) -> f64 {
     let join = |value: u64, byte: &u8| value << 8 | u64::from(*byte);
     let value = if big { bytes.iter().fold(0, join) } else { bytes.iter().rev().fold(0, join) };
@@ -242,7 +242,7 @@ fn size(arguments: &Arguments<'_>) -> Result<Value, Failed> {
     Ok(Value::Integer(at as i64))
 }
 
-/// The library's functions.
+/// Builds the `struct` table.
 pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let pack = lua.create_function(|lua, values: MultiValue| {

@@ -1,6 +1,7 @@
-//! `string.find`, `match`, `gmatch` and `gsub`, over patterns that can be interrupted
-//! ([`super::matcher`]). Replacements by functions and tables are the prelude's, since Lua alone passes
-//! their errors on as they are.
+//! `string.find`, `match`, `gmatch` and `gsub` on the interruptible [`super::matcher`].
+//!
+//! The prelude implements `gsub` with a function or table, because only Lua code propagates their
+//! errors unchanged.
 
 #![forbid(unsafe_code)]
 
@@ -12,7 +13,7 @@ use super::matcher::{Capture, Matcher};
 
 type Done = Result<MultiValue, Failed>;
 
-/// What is returned for captures.
+/// Converts captures to Lua values.
 fn values(lua: &Lua, text: &[u8], captures: Vec<Capture>) -> Result<Vec<Value>, Failed> {
     let value = |capture| -> Result<Value, Failed> {
         Ok(match capture {
@@ -23,7 +24,7 @@ fn values(lua: &Lua, text: &[u8], captures: Vec<Capture>) -> Result<Vec<Value>, 
     captures.into_iter().map(value).collect()
 }
 
-/// A pattern without the sign that it fits at the beginning only, and whether it had that.
+/// Strips a leading `^` anchor, and returns whether there was one.
 fn anchored(pattern: &[u8]) -> (&[u8], bool) {
     match pattern.strip_prefix(b"^") {
         Some(rest) => (rest, true),
@@ -31,7 +32,7 @@ fn anchored(pattern: &[u8]) -> (&[u8], bool) {
     }
 }
 
-/// Where a search begins that is told to begin there; places count from 1, or back from the end.
+/// Converts Lua's `init` argument (1-based, or negative from the end) to an offset.
 fn start(place: i64, len: usize) -> usize {
     let len = len as i64;
     let place = if place < 0 { (len + place + 1).max(0) } else { place };
@@ -75,7 +76,7 @@ fn search(lua: &Lua, arguments: &Arguments<'_>, finds: bool) -> Done {
     Ok(MultiValue::from_vec(vec![Value::Nil]))
 }
 
-/// Bytes that are compared before the script is asked to pause.
+/// Bytes that a plain search compares between two pauses.
 const PLAIN_BYTES: usize = 1 << 20;
 
 fn find_plain(text: &[u8], wanted: &[u8]) -> Result<Option<usize>, Failed> {
@@ -96,8 +97,9 @@ fn find_plain(text: &[u8], wanted: &[u8]) -> Result<Option<usize>, Failed> {
     Ok(None)
 }
 
-/// The next match from a place on: where it begins and ends, and what was caught; nothing at the end.
-/// `anchors`: a `^` before the pattern means the beginning, which it does not for `gmatch`.
+/// Finds the next match from an offset. Returns its start, end and captures, or nothing.
+///
+/// The fourth argument says whether `^` anchors the pattern, which it does not in `gmatch`.
 fn match_from(lua: &Lua, arguments: &Arguments<'_>) -> Done {
     let (text, pattern) = (arguments.text(1)?, arguments.text(2)?);
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
@@ -149,7 +151,7 @@ fn put_template(
     Ok(())
 }
 
-/// The longest text that a script can make this way.
+/// Maximum size of the result of `gsub`.
 const LONGEST: usize = super::engine::MAX_RESULT_BYTES;
 
 fn replace(lua: &Lua, arguments: &Arguments<'_>) -> Done {
@@ -192,7 +194,8 @@ fn replace(lua: &Lua, arguments: &Arguments<'_>) -> Done {
     Ok(MultiValue::from_vec(vec![new, Value::Integer(count)]))
 }
 
-/// The functions of the string library, and the one that finds a match after the other.
+/// Builds the pattern functions of `string`, and the step function with which the prelude iterates
+/// over matches.
 pub(super) fn functions(lua: &Lua) -> mlua::Result<(Table, mlua::Function)> {
     let table = lua.create_table()?;
     type Run = fn(&Lua, &Arguments<'_>) -> Done;

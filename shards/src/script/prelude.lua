@@ -1,8 +1,8 @@
--- What a script finds: Redis' libraries, and globals that it cannot change.
+-- Builds the sandbox of scripts: the libraries of Redis, and read-only globals.
 --
--- Runs once for each Lua state. Gets what is written in Rust, and returns the environment of scripts,
--- the table behind it, and the loader of libraries. Everything here is a local, since
--- scripts may look at the environment of any function.
+-- Runs once per Lua state. Receives the Rust functions, and returns the environment of scripts,
+-- its backing table, and the library loader. Everything here is a local, because
+-- scripts can inspect the environment of any function.
 
 local native = ...
 local error, type, tostring, rawget, rawset, next = error, type, tostring, rawget, rawset, next
@@ -14,7 +14,7 @@ local original = getfenv(0)
 
 local READONLY = 'Attempt to modify a readonly table'
 
--- Tables that are shown in place of others, so that nobody can write to those.
+-- Read-only proxies, which scripts see in place of the real tables.
 local shown = setmetatable({}, {__mode = 'k'})
 
 local function refuse()
@@ -33,7 +33,7 @@ local seal = protect({})
 local globals = {}
 local environment = protect(globals, seal)
 
--- Functions written in Rust return why they have failed, or nil, and then their results.
+-- Functions written in Rust return an error message or nil, followed by their results.
 local function checked_all(functions, more)
     local library = more or {}
     for name, f in rawpairs(functions) do
@@ -57,7 +57,7 @@ end
 globals.tonumber = native.converting(original.tonumber)
 globals._G = environment
 
--- As before Redis 7, a script that catches an error of a command gets its text.
+-- As before Redis 7, a script that catches the error of a command gets a string.
 globals.pcall = native.pcall
 
 function globals.setmetatable(t, metatable)
@@ -107,7 +107,7 @@ function globals.collectgarbage(what, ...)
     return 0
 end
 
--- The table behind the environment, and that of Lua itself, are nobody's.
+-- Scripts must reach neither the backing table of their environment nor the real globals.
 function globals.getfenv(f)
     if type(f) == 'number' and f > 0 then
         f = f + 1
@@ -180,7 +180,7 @@ function strings.gmatch(text, pattern)
     end
 end
 
--- string.gsub where each match is looked up.
+-- string.gsub with a function or a table as the replacement.
 local cut = string.sub
 local function replace(text, pattern, replacement, most)
     text = tostring(text)

@@ -1,6 +1,6 @@
-//! One run of a script: what it asks, and whether it may.
+//! One execution of a script, and the checks on the commands that it calls.
 //!
-//! Owns the rules for the commands of scripts, in Valkey's words (script.c). Knows neither keys nor
+//! The rules and error messages follow Valkey's (script.c). This module knows nothing of keys or
 //! shards.
 
 #![forbid(unsafe_code)]
@@ -21,44 +21,44 @@ use crate::reply::{Protocol, Reply};
 use crate::session::ServerMode;
 use crate::time::Nanos;
 
-/// What holds for a script that its text does not say.
+/// The client and server state that constrains a script run.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The protocol of its client.
+    /// The client's protocol version.
     pub protocol: Protocol,
-    /// The database that its client has selected.
+    /// The client's selected database.
     pub db: DbId,
-    /// As what the node answers its client.
+    /// The server mode that the client sees: standalone or cluster.
     pub mode: ServerMode,
-    /// Whether it may write nothing (EVAL_RO).
+    /// Whether writes are forbidden (EVAL_RO).
     pub read_only: bool,
-    /// Whether memory is used up.
+    /// Whether used memory exceeds `maxmemory`.
     pub no_room: bool,
-    /// Why nothing may be written, if so.
+    /// The error reply for writes, while the node rejects them.
     pub no_writes: Option<&'static str>,
     /// Bytes that the script may allocate.
     pub max_memory: usize,
 }
 
-/// What others may see and do of a script that runs.
+/// State of a running script that SCRIPT KILL and FUNCTION STATS access.
 #[derive(Debug, Default)]
 pub struct RunControl {
-    /// Whether it has written, so that it cannot be ended any more.
+    /// Set at the script's first write, after which it cannot be killed.
     pub has_written: Cell<bool>,
-    /// Whether it is to end.
+    /// Set to abort the script when it next resumes.
     pub killed: Cell<bool>,
-    /// For a function: the call of FCALL, and when it began.
+    /// For a function: the FCALL command and its start time.
     pub function: Option<(OwnedArgs, Nanos)>,
 }
 
-/// What a script asks.
+/// A request from a running script to its host.
 #[derive(Clone, Copy, Debug)]
 pub enum Asked {
-    /// To run [`ScriptRun::command`] and find its reply in [`ScriptRun::answer`].
+    /// Execute [`ScriptRun::command`], and write the reply to the buffer that it returns.
     Command(&'static CommandSpec),
-    /// To let others run: it goes on when it is asked again.
+    /// Let other clients run, then call [`ScriptRun::advance`] again.
     Pause,
-    /// Nothing more: [`ScriptRun::finish`].
+    /// The script has ended; call [`ScriptRun::finish`].
     Done,
 }
 
@@ -72,21 +72,21 @@ impl PartialEq for Asked {
     }
 }
 
-/// See the module's text.
+/// A running script, driven by [`ScriptRun::advance`].
 #[derive(Debug)]
 pub struct ScriptRun {
-    /// In which a state is while it runs.
+    /// The Lua state. Returned to the pool on drop.
     engine: Option<Engine>,
     pool: Rc<Pool>,
     control: Rc<RunControl>,
     flags: ScriptFlags,
     limits: Limits,
     sha: Sha,
-    /// The database that it has selected.
+    /// The database that the script has selected.
     pub db: DbId,
-    /// Whether it has called a command and not gone on since.
+    /// Whether the script has called a command and has not been resumed since.
     has_called: bool,
-    /// Whether nobody counts the errors of commands where they run.
+    /// Whether this run counts command errors, because the executing shard does not.
     pub(crate) counts_errors: bool,
     /// The client, if its commands are checked or observed.
     pub(crate) caller: Option<Caller>,
@@ -95,10 +95,10 @@ pub struct ScriptRun {
 const KILLED: &str = "Script killed by user with SCRIPT KILL.";
 const FUNCTION_KILLED: &str = "Script killed by user with FUNCTION KILL.";
 
-/// How many keys EVAL has been given; all of them are there.
+/// Parses and validates the `numkeys` argument of EVAL.
 ///
 /// # Errors
-/// When the number is none, or there are fewer.
+/// Fails if it is not an integer, is negative, or exceeds the number of arguments.
 pub fn check_key_count(args: &Args<'_>) -> Result<usize, CommandError> {
     let count = number::integer(args.at(2)).ok_or(CommandError::NotInteger)?;
     if count > args.len() as i64 - 3 {
@@ -107,13 +107,13 @@ pub fn check_key_count(args: &Args<'_>) -> Result<usize, CommandError> {
     usize::try_from(count).map_err(|_| CommandError::Text("ERR Number of keys can't be negative"))
 }
 
-/// The same for FCALL.
+/// Parses and validates the `numkeys` argument of FCALL.
 pub(crate) fn check_function_key_count(args: &Args<'_>) -> Result<usize, CommandError> {
     number::integer(args.at(2)).ok_or(CommandError::Text("ERR Bad number of keys provided"))?;
     check_key_count(args)
 }
 
-/// Why a script may not begin, as it says itself.
+/// Checks that the script's declared flags allow it to start.
 fn check(flags: ScriptFlags, limits: &Limits) -> Result<(), CommandError> {
     if !flags.declared {
         return Ok(());
@@ -178,29 +178,28 @@ impl ScriptRun {
         })
     }
 
-    /// Its script's name.
+    /// The script's SHA-1.
     pub fn sha(&self) -> &Sha {
         &self.sha
     }
 
-    /// Whether it may write nothing.
     fn is_read_only(&self) -> bool {
         self.limits.read_only || self.flags.no_writes
     }
 
-    /// Whether it has written.
+    /// Whether the script has called a write command.
     pub fn has_written(&self) -> bool {
         self.control.has_written.get()
     }
 
-    /// Ends it the next time that it runs, whatever it has done.
+    /// Aborts the script when it next resumes, even if it has written.
     pub fn abort(&mut self, why: &'static str) {
         if let Some(engine) = &mut self.engine {
             engine.exchange().killed = Some(why);
         }
     }
 
-    /// Lets it run up to what it asks next. What it may not do it is told itself.
+    /// Runs the script until its next request. A forbidden command gets its error reply here.
     pub fn advance(&mut self) -> Asked {
         if std::mem::take(&mut self.has_called)
             && self.counts_errors
@@ -258,7 +257,7 @@ impl ScriptRun {
         }
     }
 
-    /// The command that it calls, if it may.
+    /// Looks up the command that the script calls, and checks that it is allowed.
     fn permitted(&mut self) -> Result<&'static CommandSpec, String> {
         let read_only = self.is_read_only();
         let limits = self.limits;
@@ -290,7 +289,7 @@ impl ScriptRun {
         if read_only && (writes || spec.name == "publish" || spec.name == "spublish") {
             return Err("ERR Write commands are not allowed from read-only scripts.".into());
         }
-        // What has begun to write is not stopped in the middle.
+        // A script that has already written is not stopped halfway.
         if !self.control.has_written.get() {
             if let Some(why) = limits.no_writes.filter(|_| writes) {
                 return Err(why.into());
@@ -306,23 +305,23 @@ impl ScriptRun {
         Ok(spec)
     }
 
-    /// The command that it calls, and where its reply goes.
+    /// The command that the script is calling, and the buffer for its reply.
     pub fn command(&mut self) -> (&OwnedArgs, &mut Reply) {
         let exchange = self.engine.as_mut().expect("it runs").exchange();
         (&exchange.call, &mut exchange.reply)
     }
 
-    /// Where the reply goes that it waits for.
+    /// The buffer for the reply to the pending command.
     pub fn answer(&mut self) -> &mut Reply {
         self.command().1
     }
 
-    /// The protocol in which it wants replies.
+    /// The protocol in which the script expects replies (`redis.setresp`).
     pub fn protocol(&mut self) -> Protocol {
         self.engine.as_mut().map_or(Protocol::Resp2, |engine| engine.exchange().protocol)
     }
 
-    /// What it has to say to the operator since the last time.
+    /// Takes the pending `redis.log` lines, as level and message.
     pub fn take_log(&mut self) -> Vec<(u8, Vec<u8>)> {
         self.engine
             .as_mut()
@@ -330,7 +329,7 @@ impl ScriptRun {
             .unwrap_or_default()
     }
 
-    /// Its reply, once it is done.
+    /// Appends the finished script's reply to `reply`.
     pub fn finish(mut self, reply: &mut Reply) {
         if let Some(engine) = &mut self.engine {
             let exchange = engine.exchange();
@@ -346,7 +345,7 @@ impl Drop for ScriptRun {
         running.retain(|control| !Rc::ptr_eq(control, &self.control));
         drop(running);
         if let Some(mut engine) = self.engine.take() {
-            // One that is dropped in the middle comes to its end first.
+            // Unwind an unfinished script before its Lua state is reused.
             engine.exchange().killed = Some("the script was given up");
             while !engine.is_idle() {
                 engine.resume();

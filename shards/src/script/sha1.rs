@@ -1,20 +1,20 @@
-//! SHA-1 (FIPS 180-4), by which clients name scripts. It protects nothing here.
+//! SHA-1 (FIPS 180-4), with which clients identify scripts. Not used for security.
 
 #![forbid(unsafe_code)]
 
 use crate::swar::ONES;
 
-/// A script's name: the digest of its text.
+/// The SHA-1 digest of a script's source.
 pub type Sha = [u8; 20];
 
-/// The digest of some bytes.
+/// Computes the SHA-1 digest of `bytes`.
 pub(super) fn digest(bytes: &[u8]) -> Sha {
     let mut state = [0x6745_2301, 0xEFCD_AB89, 0x98BA_DCFE, 0x1032_5476, 0xC3D2_E1F0];
     let mut blocks = bytes.chunks_exact(64);
     for block in &mut blocks {
         compress(&mut state, block);
     }
-    // What is left, a one bit, zeroes, and the length in bits.
+    // Padding: the remaining bytes, a one bit, zeroes, and the length in bits.
     let rest = blocks.remainder();
     let mut last = [0; 128];
     last[..rest.len()].copy_from_slice(rest);
@@ -54,7 +54,7 @@ fn compress(state: &mut [u32; 5], block: &[u8]) {
     }
 }
 
-/// Forty hexadecimal digits.
+/// Formats a digest as 40 lower-case hexadecimal digits.
 pub fn hex(sha: &Sha) -> [u8; 40] {
     let digit = |half: u8| b"0123456789abcdef"[usize::from(half)];
     let mut text = [0; 40];
@@ -64,10 +64,10 @@ pub fn hex(sha: &Sha) -> [u8; 40] {
     text
 }
 
-/// Reads them, in any case, eight a step.
+/// Parses 40 hexadecimal digits of either case, eight at a time.
 pub fn from_hex(text: &[u8]) -> Option<Sha> {
     let text: &[u8; 40] = text.try_into().ok()?;
-    // Without a way out in the middle, so that the compiler takes many at a time.
+    // No early exit, so that the compiler can vectorize the check.
     if !text.iter().fold(true, |all, byte| all & byte.is_ascii_hexdigit()) {
         return None;
     }
@@ -98,7 +98,8 @@ mod tests {
         }
     }
 
-    /// The first two from FIPS 180-4's examples; the others end around the edge of a block.
+    /// The first two inputs are from FIPS 180-4; the others end at the padding boundaries of a
+    /// block.
     #[test]
     fn digests() {
         check(b"abc", "a9993e364706816aba3e25717850c26c9cd0d89d");

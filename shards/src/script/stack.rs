@@ -62,7 +62,7 @@ impl Item<'_> {
         (whole != i64::MAX && (whole as f64).to_bits() == number.to_bits()).then_some(whole)
     }
 
-    /// The name of its type in Lua.
+    /// The Lua name of the value's type.
     pub(super) fn type_name(self) -> &'static str {
         match self {
             Self::Nil => "nil",

@@ -1,6 +1,7 @@
-//! What a Lua state has: libraries, a sandbox, and the scripts that it has compiled.
+//! A sandboxed Lua state with its libraries and compiled scripts.
 //!
-//! Unsafe because the functions that scripts call most work on Lua's own stack ([`super::api`]).
+//! Unsafe because the functions that scripts call most work directly on Lua's stack
+//! ([`super::api`]).
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -18,26 +19,26 @@ use super::sha1::Sha;
 use super::text::Script;
 use super::{FirstBytes, api, bits, json, msgpack, packing, patterns};
 
-/// Scripts that a state keeps compiled; beyond that it begins anew.
+/// Maximum compiled scripts per state. The cache is cleared when it is full.
 const COMPILED_MAX: usize = 512;
-/// Bytes that may stay in use between two scripts.
+/// Lua heap size above which a full garbage collection runs after a script.
 const KEPT_BYTES: usize = 8 << 20;
 
-/// What running scripts find in Lua's registry, by its numbers.
+/// Lua registry references that running scripts need.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Registered {
     /// The table of globals.
     pub(super) globals: i32,
-    /// What adds to errors where they are from.
+    /// The message handler that adds the source location to errors.
     pub(super) describe: i32,
 }
 
-/// See the module's text.
+/// A sandboxed Lua state and its cache of compiled scripts.
 pub(super) struct State {
     lua: Lua,
-    /// Runs the function that it is given as a script.
+    /// Runs its argument as a script.
     runner: Function,
-    /// What scripts see as their globals.
+    /// The global environment that scripts see.
     environment: Table,
     compiled: HashMap<Sha, Function, BuildHasherDefault<FirstBytes>>,
     json: Rc<Cell<json::Options>>,
@@ -50,7 +51,7 @@ pub(super) struct State {
 }
 
 impl State {
-    /// A state, and what its scripts need of Lua's registry.
+    /// Creates a state, and returns it with its registry references.
     pub(super) fn new() -> mlua::Result<(Self, Registered)> {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
         let lua = Lua::new_with(libraries, LuaOptions::new().catch_rust_panics(true))?;
@@ -135,7 +136,7 @@ impl State {
         callback.map_err(|error| format!("ERR the function could not be run: {}", said(&error)))
     }
 
-    /// A script as a function; or why it is none.
+    /// Returns the compiled function of a script, or the error reply.
     pub(super) fn function(&mut self, script: &Script) -> Result<Function, String> {
         if let Some(source) = &script.library {
             return self.callback(source, &script.text);
@@ -160,7 +161,7 @@ impl State {
             self.lua.set_memory_limit(max_memory).and_then(|_| self.runner.call::<()>(function));
 
         if self.lua.used_memory() > KEPT_BYTES {
-            // It cannot fail: no script defines what happens when a value goes.
+            // Cannot fail: scripts cannot define finalizers.
             let _ = self.lua.gc_collect();
         }
         let done = done.and(self.lua.set_memory_limit(DEFAULT_MEMORY_LIMIT).map(drop));
@@ -168,7 +169,7 @@ impl State {
     }
 }
 
-/// What Lua says of an error, in one line.
+/// Extracts the message of a Lua error.
 fn said(error: &mlua::Error) -> String {
     match error {
         mlua::Error::SyntaxError { message, .. } | mlua::Error::RuntimeError(message) => {
@@ -179,8 +180,8 @@ fn said(error: &mlua::Error) -> String {
     }
 }
 
-/// Compiles text, never what a compiler has made of it. Nothing is collected meanwhile: Lua 5.1 may
-/// lose the name of what it compiles (CVE-2025-49844).
+/// Compiles source text; bytecode is rejected. The garbage collector is stopped meanwhile, because
+/// Lua 5.1 may free the chunk name while parsing (CVE-2025-49844).
 fn compile(lua: &Lua, code: &[u8], name: &str, environment: &Table) -> Result<Function, String> {
     lua.gc_stop();
     let chunk = lua.load(code).set_name(name).set_mode(ChunkMode::Text);
@@ -189,20 +190,20 @@ fn compile(lua: &Lua, code: &[u8], name: &str, environment: &Table) -> Result<Fu
     function.map_err(|error| said(&error))
 }
 
-/// The next number of a sequence that is the same everywhere: that of POSIX's `lrand48`.
+/// Returns the next number in `[0, 1)`, from the portable generator of POSIX `lrand48`.
 fn random() -> f64 {
     const MOST: u64 = (1 << 31) - 1;
     let exchange = current();
     if exchange.is_null() {
         return 0.0;
     }
-    // SAFETY: a script runs, and its host stands still.
+    // SAFETY: a script is running, and its host is suspended.
     let state = unsafe { &mut (*exchange).random };
     *state = (state.wrapping_mul(0x5_DEEC_E66D) + 0xB) & ((1 << 48) - 1);
     ((*state >> 17) % MOST) as f64 / MOST as f64
 }
 
-/// `math.random`, as Lua has it.
+/// Implements `math.random`.
 fn random_number(arguments: &Arguments<'_>) -> Result<Value, Failed> {
     let (low, high, last) = match arguments.len() {
         0 => return Ok(Value::Number(random())),
@@ -227,7 +228,7 @@ fn seed(arguments: &Arguments<'_>) -> Result<(), Failed> {
     Ok(())
 }
 
-/// All that the prelude gets from Rust.
+/// Builds the table of Rust functions that is passed to the prelude.
 fn natives(lua: &Lua, options: &Rc<Cell<json::Options>>) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
     let (patterns, match_from) = patterns::functions(lua)?;
@@ -249,7 +250,7 @@ fn natives(lua: &Lua, options: &Rc<Cell<json::Options>>) -> mlua::Result<Table> 
     })?;
     natives.raw_set("randomseed", seed)?;
     let load = lua.create_function(|lua, text: mlua::LuaString| {
-        // Its environment is the prelude's to set.
+        // The prelude sets the chunk's environment.
         match compile(lua, &text.as_bytes(), "@user_script", &lua.globals()) {
             Ok(function) => Ok((Value::Function(function), Value::Nil)),
             Err(why) => Ok((Value::Nil, Value::String(lua.create_string(why)?))),

@@ -1,4 +1,4 @@
-//! Scripts without a store: what they ask, how they are stopped, and what they cannot take.
+//! Tests of scripts without a store: command calls, killing, resource limits and isolation.
 
 use super::*;
 use crate::command::OwnedArgs;
@@ -41,13 +41,13 @@ fn run(scripts: &mut Scripts, text: &str) -> String {
 }
 
 #[test]
-fn a_script_stops_where_it_calls() {
+fn script_is_suspended_at_a_command_call() {
     let mut scripts = Scripts::new(1);
     let mut run = begin(&mut scripts, "return {redis.call('get', KEYS[1]), ARGV[1]}");
     let Asked::Command(spec) = run.advance() else { panic!("it calls a command") };
     assert_eq!(spec.name, "get");
     assert_eq!(run.command().0.as_args().at(1), b"key");
-    // Another one runs meanwhile, in a state of its own.
+    // A second script runs meanwhile, in its own Lua state.
     assert_eq!(super::tests::run(&mut scripts, "return 1"), ":1");
     run.answer().bulk(b"value");
     assert_eq!(run.advance(), Asked::Done);
@@ -55,7 +55,7 @@ fn a_script_stops_where_it_calls() {
 }
 
 #[test]
-fn tonumber_is_that_of_lua() {
+fn tonumber_matches_lua() {
     let mut scripts = Scripts::new(1);
     let mut check = |call: &str, expect: &str| {
         let reply = run(&mut scripts, &format!("return tostring({call})"));
@@ -82,7 +82,7 @@ fn tonumber_is_that_of_lua() {
 }
 
 #[test]
-fn what_runs_for_long_pauses_and_can_be_ended() {
+fn long_running_script_pauses_and_can_be_killed() {
     for text in [
         "while true do end",
         "while true do pcall(function() while true do end end) end",
@@ -111,7 +111,7 @@ fn what_runs_for_long_pauses_and_can_be_ended() {
 }
 
 #[test]
-fn what_has_written_is_not_killed() {
+fn script_that_has_written_cannot_be_killed() {
     let mut scripts = Scripts::new(1);
     let mut run = begin(&mut scripts, "redis.call('set', KEYS[1], 1) while true do end");
     assert!(matches!(run.advance(), Asked::Command(_)));
@@ -119,12 +119,12 @@ fn what_has_written_is_not_killed() {
     assert_eq!(run.advance(), Asked::Pause);
     assert_eq!(scripts.kill(false), Some(false));
     assert_eq!(run.advance(), Asked::Pause);
-    drop(run); // ends it whatever it does
+    drop(run); // aborts the script although it has written
     assert_eq!(super::tests::run(&mut scripts, "return 1"), ":1");
 }
 
 #[test]
-fn memory_has_an_end() {
+fn memory_is_limited() {
     let mut scripts = Scripts::new(1);
     for text in [
         "local t = {} while true do t[#t + 1] = string.rep('x', 1000000) .. #t end",
@@ -139,7 +139,7 @@ fn memory_has_an_end() {
 }
 
 #[test]
-fn depth_has_an_end() {
+fn deep_recursion_does_not_break_the_state() {
     let mut scripts = Scripts::new(1);
     for text in [
         "local function f() return f() + 1 end return f()",
@@ -158,7 +158,7 @@ fn depth_has_an_end() {
     }
 }
 
-/// What one script does is nothing to the next.
+/// A script cannot change the environment of the next one.
 #[test]
 fn scripts_leave_nothing_behind() {
     let mut scripts = Scripts::new(1);
@@ -189,7 +189,7 @@ fn scripts_leave_nothing_behind() {
 }
 
 #[test]
-fn few_evaluated_scripts_are_kept() {
+fn eval_scripts_are_evicted_in_lru_order() {
     let mut scripts = Scripts::new(1);
     let (loaded, _) = scripts.learn(b"return 'loaded'", true).unwrap();
     let (first, _) = scripts.learn(b"return 'first'", false).unwrap();
@@ -201,19 +201,19 @@ fn few_evaluated_scripts_are_kept() {
     assert_eq!(scripts.len(), EVALUATED_MAX + 1);
     scripts.learn(b"return 'one more'", false).unwrap();
     assert_eq!(scripts.len(), EVALUATED_MAX + 1);
-    assert!(scripts.get(&second.sha).is_none(), "the one that was used longest ago goes");
+    assert!(scripts.get(&second.sha).is_none(), "the least recently used script is evicted");
     assert!(scripts.get(&first.sha).is_some() && scripts.get(&loaded.sha).is_some());
     scripts.flush();
     assert!(scripts.is_empty() && scripts.by_text(b"return 'first'").is_none());
 }
 
 #[test]
-fn what_is_no_lua_is_refused() {
+fn invalid_source_and_bytecode_are_rejected() {
     let mut scripts = Scripts::new(1);
     let refused = scripts.learn(b"a b", false).unwrap_err().text();
     let expect = "ERR Error compiling script (new function): user_script:1: '=' expected near 'b'";
     assert_eq!(refused, expect);
     assert!(scripts.is_empty());
     let compiled = scripts.learn(b"\x1bLuaQ\0\x01\x04\x08\x04\x08\0", false);
-    assert!(compiled.is_err(), "what a compiler has made is no text");
+    assert!(compiled.is_err(), "bytecode is rejected");
 }

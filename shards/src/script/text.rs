@@ -1,6 +1,6 @@
-//! A script's text: its name, and what its first line says (`#!lua flags=no-writes`).
+//! A script's source, its SHA-1 and its shebang line (`#!lua flags=no-writes`).
 //!
-//! Owns the flags and the words in which a wrong first line is refused, both Valkey's (eval.c).
+//! The flags and the errors for an invalid shebang follow Valkey's (eval.c).
 
 #![forbid(unsafe_code)]
 
@@ -10,43 +10,43 @@ use super::reach::Reach;
 use super::sha1::{Sha, digest};
 use crate::command::CommandError;
 
-/// What a script says of itself.
+/// The flags that a script declares in its shebang line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScriptFlags {
-    /// Whether it says anything: scripts without a first line of that kind have older rules.
+    /// Whether the script has a shebang. Scripts without one follow the older, laxer rules.
     pub declared: bool,
-    /// It writes nothing.
+    /// `no-writes`: the script is read-only.
     pub no_writes: bool,
-    /// It may run where there is no memory.
+    /// `allow-oom`: the script may run while used memory exceeds `maxmemory`.
     pub allow_oom: bool,
-    /// It does not run on a cluster.
+    /// `no-cluster`: the script must not run in cluster mode.
     pub no_cluster: bool,
-    /// On a cluster it may touch keys of several slots.
+    /// `allow-cross-slot-keys`: in cluster mode, the script may access keys of several slots.
     pub allow_cross_slot: bool,
 }
 
-/// A script as all shards know it.
+/// An immutable script, shared by all shards.
 #[derive(Debug)]
 pub struct Script {
-    /// Its name.
+    /// SHA-1 of the source.
     pub sha: Sha,
-    /// What the client has sent.
+    /// The source as the client sent it.
     pub text: Box<[u8]>,
-    /// Bytes of the first line that are not Lua.
+    /// Length of the shebang line, or 0.
     pub shebang: usize,
-    /// What it says of itself.
+    /// Flags declared in the shebang.
     pub flags: ScriptFlags,
-    /// Which keys it can touch.
+    /// The keys that the script can access.
     pub reach: Reach,
     /// For a function: the code of its library. `text` is then the function's name.
     pub library: Option<Arc<Script>>,
 }
 
 impl Script {
-    /// Reads a text.
+    /// Parses the shebang, and hashes and analyzes the source.
     ///
     /// # Errors
-    /// When its first line begins with `#!` and is none that is known.
+    /// Fails if the shebang line is invalid.
     pub fn read(text: &[u8]) -> Result<Self, CommandError> {
         let (shebang, flags) = read_shebang(text)?;
         Ok(Self {
@@ -59,7 +59,7 @@ impl Script {
         })
     }
 
-    /// The Lua in it. The end of the first line stays, so that lines keep their numbers.
+    /// The Lua code after the shebang. The newline is kept, so that line numbers stay correct.
     pub fn code(&self) -> &[u8] {
         &self.text[self.shebang..]
     }
@@ -97,7 +97,7 @@ fn read_shebang(text: &[u8]) -> Result<(usize, ScriptFlags), CommandError> {
                 "allow-oom" => flags.allow_oom = true,
                 "no-cluster" => flags.no_cluster = true,
                 "allow-cross-slot-keys" => flags.allow_cross_slot = true,
-                "allow-stale" => {} // no node is a replica
+                "allow-stale" => {} // accepted and ignored
                 _ => return Err(refused("Unexpected flag in script shebang: ", name)),
             }
         }
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_lines() {
+    fn parses_shebang_flags() {
         let read = |text: &str| Script::read(text.as_bytes()).map(|script| script.flags);
         let none = ScriptFlags::default();
         let declared = ScriptFlags { declared: true, ..none };

@@ -1,4 +1,4 @@
-//! From JSON to Lua's values.
+//! Decodes JSON into Lua values.
 
 #![forbid(unsafe_code)]
 
@@ -8,7 +8,7 @@ use super::{DEPTH_MAX, Options};
 use crate::script::arguments::Failed;
 use crate::script::stack::{self, Builder};
 
-/// Reads a text that is one value.
+/// Parses `text`, which must hold exactly one JSON value.
 pub(super) fn decode(lua: &Lua, text: &[u8], options: Options) -> Result<Value, Failed> {
     if text.len() >= 2 && text[..2].contains(&0) {
         return Err("JSON parser does not support UTF-16 or UTF-32".into());
@@ -27,7 +27,7 @@ pub(super) fn decode(lua: &Lua, text: &[u8], options: Options) -> Result<Value, 
 #[derive(Clone, Copy)]
 enum Token {
     Symbol(u8),
-    /// Its content is in [`Reader::string`] until the next token is read.
+    /// A string, whose bytes are in [`Reader::string`] until the next token is read.
     String,
     Number(f64),
     Boolean(bool),
@@ -36,7 +36,7 @@ enum Token {
     Error(&'static str),
 }
 
-/// A word, and where it begins.
+/// A token and its byte offset.
 type Placed = (Token, usize);
 
 fn unexpected(expected: &str, (token, at): &Placed) -> Failed {
@@ -138,7 +138,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// A byte; beyond the end, the zero with which C's strings end.
+    /// Returns the byte at `at`, or 0 past the end like a C string.
     fn byte(&self, at: usize) -> u8 {
         self.text.get(at).copied().unwrap_or(0)
     }
@@ -187,7 +187,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A string that begins here; what is wrong with it is told with the place.
+    /// Reads the string at `start`. An error token carries the offset of the bad byte.
     fn string(&mut self, start: usize) -> Placed {
         self.at += 1;
         self.string.clear();
@@ -226,7 +226,7 @@ impl Reader<'_> {
         (Token::String, start)
     }
 
-    /// `\uXXXX`, or two of them for one character beyond 16 bits.
+    /// Reads a `\uXXXX` escape, or a surrogate pair of two.
     fn unicode(&mut self) -> Option<char> {
         let unit = |at: usize| -> Option<u32> {
             let digits = self.text.get(at + 2..at + 6)?;
@@ -248,7 +248,7 @@ impl Reader<'_> {
     }
 }
 
-/// Whether C reads it as a number and JSON does not.
+/// Whether `text` starts with a number that `strtod` accepts but JSON does not.
 fn is_invalid_number(text: &[u8]) -> bool {
     if text.starts_with(b"+") {
         return true;
@@ -261,7 +261,7 @@ fn is_invalid_number(text: &[u8]) -> bool {
     }
 }
 
-/// The number that a text begins with, and its length, as C's `strtod` has it.
+/// Parses a leading number like `strtod`, and returns it with its length.
 fn read_number(text: &[u8]) -> Option<(f64, usize)> {
     let sign = usize::from(matches!(text.first(), Some(b'-' | b'+')));
     let negative = text.first() == Some(&b'-');

@@ -1,4 +1,4 @@
-//! From Lua's values to JSON.
+//! Encodes Lua values as JSON.
 
 #![forbid(unsafe_code)]
 
@@ -13,7 +13,7 @@ use crate::script::arguments::Failed;
 use crate::script::engine::MAX_RESULT_BYTES;
 use crate::script::stack::{self, Item, TableRef};
 
-/// Writes a value.
+/// Serializes a Lua value as JSON.
 pub(super) fn encode(lua: &Lua, value: &Value, options: Options) -> Result<Vec<u8>, Failed> {
     let mut writer = Writer { out: Vec::with_capacity(256), options };
     stack::read(lua, value, |value| writer.value(value, 0))?;

@@ -1,6 +1,7 @@
-//! The library `cjson`, as Lua CJSON 2.1 has it (<https://github.com/mpx/lua-cjson>), which Redis ships.
+//! The `cjson` library, compatible with the Lua CJSON 2.1 that Redis ships
+//! (<https://github.com/mpx/lua-cjson>).
 //!
-//! Owns its options, which hold for the script that sets them.
+//! Options apply only to the script that sets them.
 
 #![forbid(unsafe_code)]
 
@@ -14,10 +15,10 @@ use mlua::{Lua, MultiValue, Table, Value};
 
 use super::arguments::{Arguments, Failed, finish};
 
-/// Tables within tables, whatever a script sets: the stack has an end.
+/// Hard limit on nesting, whatever a script configures, to prevent a stack overflow.
 const DEPTH_MAX: u32 = 1_000;
 
-/// What is done with numbers that JSON does not have.
+/// Encoding of NaN and infinity, which JSON cannot represent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum InvalidNumbers {
     Refused,
@@ -25,7 +26,7 @@ enum InvalidNumbers {
     Null,
 }
 
-/// See the module's text.
+/// The `cjson` settings of the running script.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Options {
     sparse_convert: bool,
@@ -55,7 +56,7 @@ impl Default for Options {
     }
 }
 
-/// A whole number between two others; nothing is changed where there is none.
+/// Sets `option` from an integer argument within `range`. A nil argument leaves it unchanged.
 fn whole(
     arguments: &Arguments<'_>,
     number: usize,
@@ -155,7 +156,7 @@ fn one_argument(arguments: &Arguments<'_>) -> Result<Value, Failed> {
     }
 }
 
-/// The library's functions, over these options.
+/// Builds the `cjson` table, whose functions share `options`.
 pub(super) fn functions(lua: &Lua, options: &Rc<Cell<Options>>) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     for (name, most, set) in SETTERS {

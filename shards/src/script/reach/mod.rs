@@ -1,10 +1,10 @@
-//! Which keys a script can touch, as far as its text says.
+//! Static analysis of the keys that a script can access.
 //!
-//! On a node of several shards a script locks what it may touch before it begins. Owns the proof that
-//! this is no more than the keys that its caller has declared. The proof is a simple one, and what it
-//! does not understand may touch anything: every call names its command, and each of its keys is
-//! `KEYS[...]`, or a name that never stands for anything else. Most locks, rate limits and queues are
-//! written so.
+//! On a node with several shards, a script locks its keys before it starts. This module tries to
+//! prove that it accesses only its declared keys: every call names its command literally, and every
+//! key argument is `KEYS[...]` or a variable that never holds anything else. Most locks, rate
+//! limiters and queues are written that way. The analysis is conservative: a script that it does
+//! not understand may access any key.
 
 #![forbid(unsafe_code)]
 
@@ -16,26 +16,26 @@ use crate::command::{CommandSpec, Flags, OwnedArgs, RequestPolicy, lookup, resol
 use crate::number;
 use tokens::{Token, tokens};
 
-/// See the module's text.
+/// The keys and channels that a script can access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// Its declared keys and nothing else.
+    /// Only the declared keys.
     Keys,
-    /// Its declared keys, and channels, which may be at home anywhere.
+    /// The declared keys, and pub/sub channels on any shard.
     KeysAndChannels,
-    /// Whatever it likes.
+    /// Any key.
     Anything,
 }
 
 impl Reach {
-    /// Of a Lua text.
+    /// Analyzes Lua source code.
     pub fn of(code: &[u8]) -> Self {
         let script = tokens(code).map(|tokens| Reader { tokens, names: HashMap::new() });
         script.and_then(Reader::reach).unwrap_or(Self::Anything)
     }
 }
 
-/// What a name stands for, everywhere in the script.
+/// The kind of value that a variable holds throughout the script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Meaning {
     /// A declared key.
@@ -48,9 +48,9 @@ enum Meaning {
 /// An argument of a call.
 struct Argument<'a> {
     is_key: bool,
-    /// What it is, where it stands there.
+    /// The argument's value, if it is a literal.
     literal: Option<&'a [u8]>,
-    /// Whether it may be several.
+    /// Whether the argument may expand to several values.
     is_several: bool,
 }
 
@@ -59,7 +59,7 @@ struct Reader<'a> {
     names: HashMap<&'a [u8], Meaning>,
 }
 
-/// By these a script could reach its keys under another name.
+/// Globals through which a script could bypass the analysis.
 const OBSCURE: [&str; 6] = ["getfenv", "setfenv", "loadstring", "load", "_G", "rawset"];
 const KEYWORDS: [&str; 18] = [
     "and", "break", "do", "else", "elseif", "end", "for", "function", "if", "in", "local", "not",
@@ -68,7 +68,7 @@ const KEYWORDS: [&str; 18] = [
 const BINARY: [&str; 15] =
     ["+", "-", "*", "/", "%", "^", "..", "==", "~=", "<", ">", "<=", ">=", "and", "or"];
 
-/// Every `None` is something that is not understood.
+/// Methods return `None` for code that the analysis does not understand.
 impl<'a> Reader<'a> {
     fn reach(mut self) -> Option<Reach> {
         self.find_meanings()?;
@@ -94,7 +94,7 @@ impl<'a> Reader<'a> {
                     None => continue,
                 },
                 _ if self.names.get(name) != Some(&Meaning::Call) => continue,
-                _ if self.is(at + 1, "=") => continue, // where it gets its meaning
+                _ if self.is(at + 1, "=") => continue, // the definition of the alias
                 _ => at + 1,
             };
             if self.call(called)? == Reach::KeysAndChannels {
@@ -112,7 +112,7 @@ impl<'a> Reader<'a> {
         texts.iter().any(|text| self.is(at, text))
     }
 
-    /// The closing bracket to an opening one.
+    /// Finds the bracket that closes the one at `open`.
     fn closing(&self, open: usize) -> Option<usize> {
         let mut depth = 0;
         for at in open..self.tokens.len() {
@@ -128,7 +128,7 @@ impl<'a> Reader<'a> {
         None
     }
 
-    /// Where a function ends that begins here.
+    /// Returns the index after the `end` of the function that starts at `from`.
     fn function_end(&self, from: usize) -> Option<usize> {
         let mut depth = 0;
         for at in from..self.tokens.len() {
@@ -144,7 +144,7 @@ impl<'a> Reader<'a> {
         None
     }
 
-    /// Where an expression ends that begins here.
+    /// Returns the index after the expression that starts at `at`.
     fn expression_end(&self, mut at: usize) -> Option<usize> {
         loop {
             while self.is_any(at, &["-", "#", "not"]) {
@@ -179,7 +179,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Behind the fields, indexes and calls that follow a name.
+    /// Skips the field accesses, indexes and calls that follow a name.
     fn suffixes_end(&self, mut at: usize) -> Option<usize> {
         loop {
             at = match self.tokens.get(at) {
@@ -191,7 +191,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// What an expression stands for, from its words alone.
+    /// Classifies the expression `from..end` by its tokens alone.
     fn meaning(&self, from: usize, end: usize) -> Meaning {
         let is_key = self.is(from, "KEYS") && self.is(from + 1, "[");
         if is_key && self.closing(from + 1) == Some(end - 1) {
@@ -202,7 +202,7 @@ impl<'a> Reader<'a> {
         if calls { Meaning::Call } else { Meaning::Other }
     }
 
-    /// A name stands for something; if that is something else elsewhere, nothing is known of it.
+    /// Records an assignment. A variable with conflicting assignments becomes `Meaning::Other`.
     fn bind(&mut self, name: &'a [u8], meaning: Meaning) -> Option<()> {
         let known = *self.names.entry(name).or_insert(meaning);
         if known != meaning {
@@ -214,7 +214,7 @@ impl<'a> Reader<'a> {
         Some(())
     }
 
-    /// Names with commas between them, and where they end.
+    /// Parses comma-separated names, and returns them with the index after the list.
     fn name_list(&self, mut at: usize) -> (Vec<&'a [u8]>, usize) {
         let mut names = Vec::new();
         while let Some(Token::Name(name)) = self.tokens.get(at) {
@@ -295,10 +295,9 @@ impl<'a> Reader<'a> {
         Some(end + 1)
     }
 
-    /// What stands before an equals sign that belongs to no `local`: names that are assigned to, or a
-    /// field of a table.
+    /// Records the targets of a non-`local` assignment: variables or a table field.
     fn bind_assigned(&mut self, equals: usize) -> Option<()> {
-        let mut end = equals; // of what is assigned to
+        let mut end = equals; // end of the current target
         loop {
             let last = end.checked_sub(1)?;
             let is_field = last > 0 && self.is(last - 1, ".");
@@ -308,7 +307,7 @@ impl<'a> Reader<'a> {
                     last
                 }
                 _ => {
-                    // `a.b = ` changes no name; the names before it in a list are not looked for.
+                    // `a.b = ` rebinds no variable. Give up if other targets precede it.
                     let start = self.place_start(last)?;
                     let is_in_table = self.is(last, "]") && self.is(start, "[");
                     if is_in_table {
@@ -323,14 +322,15 @@ impl<'a> Reader<'a> {
                 return Some(());
             }
             end = before - 1;
-            // In a table `{f(), a = 1}` something else stands before the comma.
+            // In a table constructor, `{f(), a = 1}`, the token before the comma is no target.
             if !matches!(self.tokens.get(end.checked_sub(1)?), Some(Token::Name(_))) {
                 return if self.is(end - 1, "]") { None } else { Some(()) };
             }
         }
     }
 
-    /// The first word of `a.b[c].d`, which ends with this one; of `[a]`, the bracket.
+    /// Returns the first token of the target `a.b[c].d` that ends at `last`, or the bracket of
+    /// `[a]`.
     fn place_start(&self, last: usize) -> Option<usize> {
         let mut at = last;
         loop {
@@ -356,7 +356,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// KEYS is read, and is passed to nobody who could change it.
+    /// Checks that this use of `KEYS` only reads the table and does not let it escape.
     fn check_keys(&self, at: usize) -> Option<()> {
         let before = |n: usize, text: &str| at >= n && self.is(at - n, text);
         let reads =
@@ -364,7 +364,7 @@ impl<'a> Reader<'a> {
         (self.is(at + 1, "[") || before(1, "#") || reads).then_some(())
     }
 
-    /// Where the arguments begin, if `redis` calls a command here.
+    /// Returns the index of the opening parenthesis, if `redis` calls a command at `at`.
     fn api_call(&self, at: usize) -> Option<Option<usize>> {
         if !self.is(at + 1, ".") {
             return None;
@@ -375,7 +375,7 @@ impl<'a> Reader<'a> {
         if self.is(at + 3, "(") {
             return Some(Some(at + 3));
         }
-        // `local call = redis.call`, which has been understood if the name has that meaning.
+        // `local call = redis.call` is safe if `call` is tracked as an alias.
         let Some(Token::Name(name)) = at.checked_sub(2).and_then(|name| self.tokens.get(name))
         else {
             return None;
@@ -384,7 +384,7 @@ impl<'a> Reader<'a> {
         named.then_some(None)
     }
 
-    /// What a call can touch whose arguments begin with this bracket.
+    /// Analyzes the command call whose arguments start at the parenthesis `open`.
     fn call(&self, open: usize) -> Option<Reach> {
         if !self.is(open, "(") {
             return None;
@@ -403,7 +403,7 @@ impl<'a> Reader<'a> {
             at = end + 1;
         }
         let Some(spec) = lookup(arguments[0].literal?) else {
-            return Some(Reach::Keys); // refused, whatever its arguments
+            return Some(Reach::Keys); // an unknown command fails without accessing keys
         };
         let words: Vec<&[u8]> =
             arguments.iter().map(|argument| argument.literal.unwrap_or(b"?")).collect();
@@ -457,7 +457,7 @@ fn reach_of(
     }
     let args = OwnedArgs::of(words);
     let declared = spec.keys.of(&args.as_args()).all(|n| arguments[n].is_key);
-    // Behind the last argument there may be more of the same, and some of them may be keys.
+    // The last argument may expand to several values, and some of them may be keys.
     let several = arguments.last().is_some_and(|last| last.is_several);
     let open = spec.keys.last < 0 || counted > 0;
     let first = usize::try_from(spec.keys.first).ok().filter(|first| *first > 0);

@@ -1,4 +1,4 @@
-//! Scripts whose keys are plain to see, and others.
+//! Tests of the static key analysis.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn check(reach: Reach, scripts: &[&str]) {
     }
 }
 
-/// The lock of redis-py and the like.
+/// The lock release script of redis-py and similar clients.
 const RELEASE: &str = "
     local token = redis.call('get', KEYS[1])
     if not token or token ~= ARGV[1] then
@@ -20,7 +20,7 @@ const RELEASE: &str = "
 ";
 
 #[test]
-fn declared_keys_alone() {
+fn recognizes_scripts_that_use_only_declared_keys() {
     check(
         Reach::Keys,
         &[
@@ -43,7 +43,7 @@ fn declared_keys_alone() {
 }
 
 #[test]
-fn what_is_not_plain_may_touch_anything() {
+fn unrecognized_code_may_access_any_key() {
     check(
         Reach::Anything,
         &[

@@ -1,30 +1,30 @@
-//! Lua's words (Lua 5.1 manual, section 2.1), as far as it takes to see what a script calls.
+//! A Lua tokenizer (Lua 5.1 manual, section 2.1), just precise enough for the key analysis.
 
 #![forbid(unsafe_code)]
 
-/// One word.
+/// A Lua token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Token<'a> {
     /// A name or a keyword.
     Name(&'a [u8]),
-    /// What stands between quotes, where that is what it means.
+    /// The contents of a quoted string without escapes.
     Text(&'a [u8]),
-    /// A string that means something else than what stands there.
+    /// A string with escapes or long brackets, whose value is not decoded.
     OtherText,
-    /// A number as it stands there.
+    /// The source text of a number.
     Number(&'a [u8]),
     /// An operator or a bracket.
     Symbol(&'a [u8]),
 }
 
 impl Token<'_> {
-    /// Whether it is that name, keyword or symbol.
+    /// Whether the token is the name, keyword or symbol `text`.
     pub(super) fn is(&self, text: &str) -> bool {
         matches!(self, Self::Name(word) | Self::Symbol(word) if *word == text.as_bytes())
     }
 }
 
-/// The words of a text; none where something is no word, or has no end.
+/// Tokenizes Lua source. Returns `None` for an invalid or unterminated token.
 pub(super) fn tokens(text: &[u8]) -> Option<Vec<Token<'_>>> {
     let mut tokens = Vec::new();
     let mut at = 0;
@@ -91,7 +91,7 @@ fn quoted(text: &[u8]) -> Option<usize> {
     }
 }
 
-/// How many equals signs a long bracket has that begins here.
+/// Returns the level (number of `=`) of the long bracket at the start of `text`.
 fn long_bracket(text: &[u8]) -> Option<usize> {
     let level = run(&text[1..], |byte| byte == b'=');
     (text.get(level + 1) == Some(&b'[')).then_some(level)
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words() {
+    fn tokenizes_lua() {
         let text = b"local a = 1e-3 -- x\n --[[ y\n]] ..'b\\n' [==[ ]] ]==] ~= \"c\"";
         let expect = [
             Token::Name(b"local"),
