@@ -17,7 +17,7 @@ use crate::schedule::Variables;
 pub struct JobList {
     /// Where writers on the same machine find their token.
     pub token_file: Option<String>,
-    /// Why there may be newer data elsewhere.
+    /// Why this response may be outdated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stale: Option<String>,
     /// With `limit`: the value of `after` for the next page, if there may be one.
@@ -32,7 +32,7 @@ pub struct JobList {
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
 pub struct RunList {
-    /// Why there may be newer data elsewhere.
+    /// Why this response may be outdated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stale: Option<String>,
     /// The value of `before` for the next page, if there may be one.
@@ -47,7 +47,7 @@ pub struct RunList {
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
 pub struct WorkerList {
-    /// By the numbers of their nodes.
+    /// All workers by number.
     pub workers: Vec<WorkerStatus>,
 }
 
@@ -69,7 +69,7 @@ pub struct OutputPart {
     pub text: String,
     /// Where the next part begins.
     pub next: u64,
-    /// Whether that was all, and there will be no more.
+    /// Whether this is the last part of the output.
     pub is_whole: bool,
     /// With the last part: the number of bytes that are missing before the end of the output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -95,9 +95,9 @@ pub enum JobRequest {
     },
     /// Ends all active runs of a job, and the later steps of their graphs.
     CancelAll(String),
-    /// The same, but only for the runs of backfills.
+    /// Ends the active backfill runs of a job.
     CancelBackfill(String),
-    /// Starts a run that has failed once more, and in a graph all that have.
+    /// Repeats a failed run, or all failed steps of its graph.
     Again(u64),
     /// Ends a run.
     Cancel(u64),
@@ -111,19 +111,19 @@ pub enum JobRequest {
         job: String,
         /// The first instant; without an offset, the time of the job's zone.
         from: String,
-        /// The last one; a day without a time is all of it.
+        /// The last instant; a date without a time includes the whole day.
         to: String,
     },
-    /// Has nothing more begin on a node, and what may run twice run elsewhere.
+    /// Starts nothing more on a worker, and moves its `atLeastOnce` runs elsewhere.
     Drain(u64),
-    /// Takes that back.
+    /// Reopens a drained or cordoned worker.
     Undrain(u64),
     /// Starts nothing more on a worker, and lets its runs finish. `undrain` takes that back.
     Cordon(u64),
 }
 
 impl JobRequest {
-    /// Whether nodes of feature level 0 do not know the request or its records.
+    /// Whether the request or its log records are unknown to nodes of feature level 0.
     pub(crate) fn needs_level_1(&self) -> bool {
         matches!(
             self,
@@ -132,7 +132,7 @@ impl JobRequest {
     }
 }
 
-/// As on the command line.
+/// Formats the request as the equivalent command line.
 impl fmt::Display for JobRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("job ")?;
@@ -157,22 +157,22 @@ impl fmt::Display for JobRequest {
     }
 }
 
-/// What a request has done.
+/// The result of a job request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
 pub struct JobAnswer {
     /// The numbers of the affected runs.
     pub runs: Vec<u64>,
-    /// Why it does not have the effect that was probably meant, and what to change.
+    /// Why the request will not have the intended effect, and what to change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
 
-/// Why a request has no effect.
+/// The error body of a rejected job request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct JobRefusal {
-    /// In words.
+    /// The reason for the rejection.
     pub message: String,
 }
 

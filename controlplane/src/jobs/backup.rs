@@ -1,4 +1,4 @@
-//! The part of jobs in `cluster backup` and `cluster restore`. These calls block.
+//! Job state in `cluster backup` and `cluster restore`. These calls block.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +19,8 @@ impl JobService {
         })
     }
 
-    /// Raises the fencing tokens and pauses jobs. Call it before the documents are restored, so that no run starts
-    /// without it, and again afterwards with `is_applied`.
+    /// Raises the fencing tokens and pauses jobs. Call this before the documents are restored, so
+    /// that no run starts with an old token, and again afterwards with `is_applied`.
     pub(crate) fn restore(
         &self,
         at_ms: u64,

@@ -14,13 +14,13 @@ use super::{JobError, JobQueries, JobService, JobStatus, Jobs, RunFilter, RunSta
 const MAX_STEPS: usize = 200;
 /// Runs of one step in a graph. A job with items has several.
 const MAX_STEP_RUNS: usize = 100;
-/// Each query to another node's scheduler takes a connection.
+/// Concurrent queries to a remote scheduler. Each takes a connection.
 const PARALLEL_QUERIES: usize = 10;
 
 /// `GET /api/v1/jobs/search`
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct JobPage {
-    /// Why there may be newer data elsewhere.
+    /// Why this response may be outdated.
     #[serde(skip_serializing_if = "Option::is_none")]
     stale: Option<String>,
     /// The number of jobs that match.
@@ -106,7 +106,7 @@ impl JobBrowser {
         Ok(JobPage { total, ..self.by_names(&names).await? })
     }
 
-    /// The jobs with these names, as far as they exist.
+    /// The jobs with these names. Unknown names are skipped.
     pub(crate) async fn by_names(&self, names: &[String]) -> Result<JobPage, JobError> {
         let mut jobs = Vec::new();
         for names in names.chunks(PARALLEL_QUERIES) {

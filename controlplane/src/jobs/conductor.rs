@@ -1,6 +1,6 @@
-//! The thread that schedules: it asks the clock, commits changes, and gives workers their orders.
+//! The scheduler thread: reads the clock, commits changes, and sends orders to workers.
 //!
-//! It runs on a node that is alone, and in a cluster on the one that leads the group of jobs.
+//! It runs on a standalone node, or on the leader of the jobs Raft group.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -20,23 +20,23 @@ use super::scheduler::{Effect, EndedRun, RequestError, Scheduler};
 use super::sessions::Sessions;
 use super::state::{Ending, Phase, RunId, WorkerId};
 
-/// The longest sleep: a clock that is set is noticed within it, and a node that ends.
+/// Maximum sleep, which bounds how late a clock step or a shutdown is noticed.
 const LONGEST_SLEEP: Duration = Duration::from_secs(1);
-/// Until a disk that was full is tried again.
+/// Delay before a commit is retried on a full disk.
 const PAUSE: Duration = Duration::from_secs(1);
-/// What is taken from the queue before it is committed together.
+/// Maximum number of inputs per commit.
 const BATCH: usize = 10_000;
-/// See [`batch_interval`].
+/// Commit delay per change in the previous batch. See [`batch_interval`].
 const INTERVAL_PER_CHANGE: Duration = Duration::from_micros(100);
 const MAX_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// The sleep on a node that is shutting down. Jobs can stay due there, and would wake this thread at once.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
-/// How long workers may take to be heard by a new scheduler before their absence is believed.
+/// How long a new scheduler waits for heartbeats before it treats workers as absent.
 const SETTLED: Duration = Duration::from_secs(3);
 
-/// What the thread is asked for.
+/// A message to the scheduler thread.
 pub(super) enum Input {
-    /// There are other documents.
+    /// The job documents have changed.
     Jobs,
     /// A worker's heartbeat. The response follows the commit of its results.
     Heartbeat {
@@ -45,27 +45,27 @@ pub(super) enum Input {
         reply: oneshot::Sender<Result<Channel, ProtocolError>>,
         _permit: OwnedSemaphorePermit,
     },
-    /// Somebody wants to know something, or wants something done.
+    /// A query or request, with the channel for its response.
     Ask(SchedulerCall, oneshot::Sender<Reply>),
     /// A notification was delivered or abandoned.
     Notified(u64),
-    /// Come to an end.
+    /// Stops the thread.
     Close,
 }
 
-/// Why it has ended.
+/// Why the scheduler thread exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// It was asked to.
+    /// The thread received [`Input::Close`].
     Closed,
-    /// Another node goes on.
+    /// This node lost the leadership.
     Lost,
 }
 
-/// Says that what was asked for is committed, by being called.
+/// Sends a response. Called once the request's changes are committed.
 type Answer = Box<dyn FnOnce() + Send>;
 
-/// What the thread has.
+/// State of the scheduler thread.
 pub(super) struct Conductor<L> {
     pub(super) scheduler: Scheduler,
     log: L,
@@ -101,7 +101,7 @@ impl<L: Log> Conductor<L> {
         }
     }
 
-    /// Goes on until it is closed, or another node takes over.
+    /// Runs until the thread is closed or another node takes over.
     pub(super) fn run(mut self, queue: &Receiver<Input>) -> End {
         loop {
             let Some(now) = self.checked_time() else { return End::Lost };
@@ -140,7 +140,7 @@ impl<L: Log> Conductor<L> {
             self.sessions.tick();
             for input in first.into_iter().chain(queue.try_iter()).take(BATCH) {
                 if matches!(input, Input::Close) {
-                    // What was reported last is not to be done again.
+                    // Commit the latest results, so that those attempts are not repeated.
                     if let Err(error) = self.commit() {
                         tracing::error!("the latest ends of jobs are not stored: {error}");
                     }
@@ -165,7 +165,7 @@ impl<L: Log> Conductor<L> {
         self.scheduler.advance(now)
     }
 
-    /// The time, unless this node's clock is far from those of the other voters.
+    /// The current time, or `None` if this node's clock is far from those of the other voters.
     fn checked_time(&self) -> Option<Timestamp> {
         let now = Timestamp::now();
         let checked = self.shared.member.get().map_or(Ok(()), |member| member.check_clock(now));
@@ -194,7 +194,7 @@ impl<L: Log> Conductor<L> {
 
     /// Answers the queued calls. A new scheduler first gives its workers time to report.
     fn answer_early(&mut self, now: Timestamp) {
-        // These clients have gone, or were told that the scheduler is stalled.
+        // These clients have gone, or got an error because the scheduler is stalled.
         self.early.retain(|(_, reply)| !reply.is_closed());
         let is_early =
             || self.began.elapsed() < SETTLED && self.scheduler.heard() < self.shared.nodes();
@@ -215,7 +215,7 @@ impl<L: Log> Conductor<L> {
         }
     }
 
-    /// Until something is due.
+    /// The time until the next deadline.
     fn wait(&self, is_ending: bool) -> Duration {
         if is_ending {
             return DRAIN_INTERVAL;
@@ -223,7 +223,7 @@ impl<L: Log> Conductor<L> {
         let until = |at: Timestamp| at.duration_since(Timestamp::now()).max(SignedDuration::ZERO);
         let wait = self.scheduler.next_wakeup().map(until);
         let wait = wait.and_then(|wait| Duration::try_from(wait).ok());
-        // It is in ticks of a millisecond, and to come too early costs another round.
+        // Timers have millisecond resolution, and waking early costs another round.
         wait.map_or(LONGEST_SLEEP, |wait| wait + Duration::from_micros(100)).min(LONGEST_SLEEP)
     }
 
@@ -296,7 +296,7 @@ fn batch_interval(changes: usize) -> Duration {
         .min(MAX_BATCH_INTERVAL)
 }
 
-/// The job of which a request starts a run.
+/// The name of the job that the request starts, if any.
 fn started_job(call: &SchedulerCall) -> Option<&str> {
     let (SchedulerCall::Act(request) | SchedulerCall::ActOnce(_, request)) = call else {
         return None;
@@ -307,7 +307,7 @@ fn started_job(call: &SchedulerCall) -> Option<&str> {
     }
 }
 
-/// Nothing can be committed any more: what runs goes on, and nothing begins.
+/// Discards inputs after a fatal log error. Running attempts continue, and no new ones start.
 fn stand_still(queue: &Receiver<Input>) -> End {
     while !matches!(queue.recv(), Ok(Input::Close) | Err(_)) {}
     End::Closed

@@ -1,40 +1,40 @@
-//! Which instants of a job have had their run, after the runs themselves are forgotten.
+//! Remembers which scheduled instants of a job have run, after the runs have left the history.
 //!
-//! Owns spans of time, so that many instants in a row take a few bytes. Knows no schedule: who adds an instant
-//! says since when there was no other.
+//! Consecutive instants merge into one time span, which takes a few bytes. This module does not
+//! know the schedule: the caller supplies the gap before each instant.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::state::instant;
 
-/// Spans that are remembered, the latest ones: a job that fails now and then has one between two failures.
+/// Maximum number of spans; the latest are kept. Each failed run splits a span.
 const MOST: usize = 32;
 
-/// See the module's text. In their order, and none touches the next.
+/// Time spans whose scheduled runs have finished. Sorted, and never adjacent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishedSpans(pub(super) Vec<Span>);
 
-/// Some time in which each instant of the schedule has had its run.
+/// A time span in which every scheduled instant has run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Span {
-    /// Before its first instant.
+    /// Exclusive start.
     #[serde(with = "instant")]
     pub(super) after: Timestamp,
-    /// Its last instant.
+    /// Inclusive end.
     #[serde(with = "instant")]
     pub(super) until: Timestamp,
 }
 
 impl FinishedSpans {
-    /// Whether there is nothing to remember.
+    /// Whether there are no spans.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The time around an instant that has had its run.
+    /// The span that contains `at`.
     pub(super) fn around(&self, at: Timestamp) -> Option<Span> {
         self.0.iter().copied().find(|span| span.after < at && at <= span.until)
     }

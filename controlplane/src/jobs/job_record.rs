@@ -1,4 +1,4 @@
-//! What is known of a job beside its document, and the few bytes that this takes in memory.
+//! The scheduling state of a job, and its compact encoding in memory.
 
 use std::collections::BTreeSet;
 
@@ -10,19 +10,19 @@ use super::state::{RunId, instant};
 use crate::packed_map::{put_number, take_number};
 use crate::schedule::Dropped;
 
-/// What is known of a job beside its document.
+/// The persistent scheduling state of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct JobRecord {
-    /// Its schedule holds from this instant on.
+    /// When the current schedule took effect.
     #[serde(with = "instant")]
     pub since: Timestamp,
     /// Runs up to this instant were created or dropped.
     #[serde(with = "instant")]
     pub decided: Timestamp,
-    /// A number that another schedule would not have.
+    /// Checksum of the schedule, to detect edits.
     pub expression: u32,
-    /// Whether somebody has paused it.
+    /// Whether the job was paused with `job pause`.
     pub paused: bool,
     /// The latest run that never started, and why.
     pub dropped: Option<DroppedRun>,
@@ -35,46 +35,46 @@ pub struct JobRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DroppedRun {
-    /// When it was due, or a little later.
+    /// The scheduled time of the run, or slightly later.
     #[serde(with = "instant")]
     pub at: Timestamp,
-    /// Why.
+    /// Why the run was dropped.
     pub why: Dropped,
 }
 
 /// The runs of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobRuns {
-    /// Those that have not ended, the oldest first.
+    /// Active runs, oldest first.
     pub active: BTreeSet<RunId>,
-    /// Those that have, in the same order.
+    /// Ended runs, oldest first.
     pub ended: BTreeSet<RunId>,
 }
 
 impl JobRuns {
-    /// One without runs.
+    /// The empty set of runs.
     pub(super) const NONE: &'static Self =
         &Self { active: BTreeSet::new(), ended: BTreeSet::new() };
 
-    /// All of them.
+    /// The active runs, then the ended ones.
     pub(super) fn all(&self) -> impl Iterator<Item = RunId> {
         self.active.iter().chain(&self.ended).copied()
     }
 
-    /// Those that have ended, or the others.
+    /// The ended runs if `is_over`, otherwise the active ones.
     pub(super) fn list(&mut self, is_over: bool) -> &mut BTreeSet<RunId> {
         if is_over { &mut self.ended } else { &mut self.active }
     }
 }
 
-/// What the first byte says.
+/// Flag in the first byte of a packed record: the job is paused.
 const PAUSED: u8 = 1;
-/// Runs were decided since its schedule holds.
+/// Flag: `decided` differs from `since` and is stored.
 const DECIDED: u8 = 2;
 const DROPPED: u8 = 4;
-/// An instant has a part of a millisecond.
+/// Flag: instants are stored with nanosecond precision.
 const EXACT: u8 = 8;
-/// Spans of [`FinishedSpans`] follow, up to the end.
+/// Flag: the rest of the record holds [`FinishedSpans`].
 const DONE: u8 = 16;
 
 const REASONS: [Dropped; 3] = [Dropped::TooLate, Dropped::Superseded, Dropped::StillActive];
@@ -111,7 +111,7 @@ impl JobRecord {
         out
     }
 
-    /// The record that was packed; none for anything else.
+    /// Decodes the output of [`Self::pack`]. Returns `None` for malformed input.
     pub(super) fn unpack(packed: &[u8]) -> Option<Self> {
         let (head, mut rest) = packed.split_first_chunk::<5>()?;
         let [flags, expression @ ..] = *head;
@@ -137,9 +137,10 @@ impl JobRecord {
     }
 }
 
-/// In milliseconds, or in seconds and nanoseconds, which take nearly twice the bytes.
+/// Encodes an instant as milliseconds or, if `is_exact`, as seconds and nanoseconds (nearly twice
+/// the bytes).
 fn put_instant(at: Timestamp, is_exact: bool, out: &mut Vec<u8>) {
-    // Small numbers of either sign are short.
+    // Zigzag encoding keeps small negative numbers short.
     let mut put = |number: i64| put_number((number << 1 ^ number >> 63) as u64, out);
     match is_exact {
         true => [at.as_second(), at.subsec_nanosecond().into()].into_iter().for_each(put),
@@ -164,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_come_back_as_they_were() {
+    fn records_round_trip() {
         let at = |text: &str| text.parse::<Timestamp>().expect("an instant");
         let since = at("2027-01-01T00:00:00.123456789Z");
         let whole_since = at("2027-01-01T00:00:00.123Z");

@@ -1,5 +1,5 @@
-//! What a node's scheduler, its worker and its API have in common: the documents, orders for workers,
-//! and the way to whoever schedules.
+//! State shared by a node's scheduler, worker and API: the job documents, the orders for workers,
+//! and the route to the current scheduler.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -30,27 +30,27 @@ use crate::peer_services::JOB_CALLS;
 use crate::roster::Jobs;
 use crate::schedule::JobName;
 
-/// How long somebody who asks waits for a scheduler: an election takes about a second.
+/// How long a request waits for a scheduler. An election takes about a second.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How long another node may take to commit something.
+/// Timeout of a call to another node that has to commit.
 pub(super) const LONG: Duration = Duration::from_secs(20);
 /// The error text with which an older node rejects an unknown request.
 pub(super) const UNKNOWN: &str = "the request does not decode";
-/// How long to rest before a scheduler is looked for again.
+/// Delay between attempts to find the scheduler.
 pub(super) const REST: Duration = Duration::from_millis(50);
 /// Heartbeats in the scheduler's queue: two of its batches. Workers keep sending while it is stalled.
 const MAX_QUEUED_HEARTBEATS: usize = 20_000;
 
-/// What metrics show.
+/// Scheduler statistics for the metrics endpoint.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Figures {
-    /// Jobs that there are.
+    /// The number of jobs.
     pub jobs: usize,
-    /// Tries that are under way.
+    /// The number of running attempts.
     pub running: usize,
-    /// Nodes that take tries.
+    /// The number of live workers.
     pub workers: usize,
-    /// See [`Counts`].
+    /// Cumulative event counters.
     pub counts: Counts,
 }
 
@@ -61,17 +61,17 @@ pub(super) struct Documents {
     pub(super) revision: u64,
 }
 
-/// See the module's text.
+/// State shared by a node's scheduler thread, worker and API handlers.
 pub(super) struct JobState {
     pub(super) options: ServiceOptions,
     documents: Mutex<Option<Documents>>,
-    /// To the thread that schedules, while there is one here.
+    /// The queue of the scheduler thread, while this node schedules.
     scheduler: Mutex<Option<Sender<Input>>>,
-    /// See [`MAX_QUEUED_HEARTBEATS`].
+    /// Bounds the queued heartbeats to [`MAX_QUEUED_HEARTBEATS`].
     pub(super) heartbeat_permits: Arc<Semaphore>,
     pub(super) outboxes: Outboxes,
     pub(super) relay: Relay,
-    /// Whether the node has found its jobs: it answers calls before that.
+    /// Whether the job documents are loaded. Calls can arrive earlier.
     has_begun: AtomicBool,
     figures: Mutex<Figures>,
     pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
@@ -80,21 +80,21 @@ pub(super) struct JobState {
     pub(super) results: Mutex<JobResults>,
     /// Why the scheduler on this node cannot commit changes.
     pub(super) failure: Mutex<Option<String>>,
-    /// In a cluster.
+    /// Set once this node is a cluster member.
     pub(super) member: OnceLock<Arc<Member>>,
 }
 
-/// Who schedules.
+/// The location of the current scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Lead {
     /// This node.
     Here,
-    /// Another one, and its address.
+    /// Another node, with its ID and address.
     There(u64, String),
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // What is in it is replaced whole.
+    // Poisoning is harmless: the guarded values are replaced as a whole.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -117,12 +117,12 @@ impl JobState {
         }
     }
 
-    /// Whether the node is ending, and begins nothing new.
+    /// Whether the node is shutting down and starts no new attempts.
     pub(super) fn is_ending(&self) -> bool {
         (self.options.is_ending)()
     }
 
-    /// The jobs that there are; none before anybody has said so.
+    /// The job documents, or `None` before they are loaded.
     pub(super) fn known_documents(&self) -> Option<Documents> {
         lock(&self.documents).clone()
     }
@@ -131,7 +131,7 @@ impl JobState {
         self.known_documents().unwrap_or_default()
     }
 
-    /// These are all jobs from here on, unless newer ones are known.
+    /// Replaces the job documents, unless a newer revision is already set.
     pub(super) fn set_documents(&self, new: Documents) {
         {
             let mut documents = lock(&self.documents);
@@ -144,17 +144,17 @@ impl JobState {
         self.tell(Input::Jobs);
     }
 
-    /// These are all jobs, unless anybody has said so already.
+    /// Sets the initial job documents, unless some are already set.
     pub(super) fn set_first_documents(&self, first: Documents) {
         lock(&self.documents).get_or_insert(first);
     }
 
-    /// The node has found its jobs, and schedules them if it is alone.
+    /// Marks the documents as loaded. A standalone node is scheduling by now.
     pub(super) fn set_begun(&self) {
         self.has_begun.store(true, Ordering::Release);
     }
 
-    /// Waits until the node has found its jobs.
+    /// Waits until the job documents are loaded.
     pub(super) async fn begun(&self) -> Result<(), JobError> {
         let end = Instant::now() + PATIENCE;
         while !self.has_begun.load(Ordering::Acquire) {
@@ -166,12 +166,12 @@ impl JobState {
         Ok(())
     }
 
-    /// Whether there is no job, and never was one.
+    /// Whether this is a standalone node that has never had a job.
     pub(super) fn has_none(&self) -> bool {
         self.member.get().is_none() && lock(&self.scheduler).is_none()
     }
 
-    /// The thread that schedules begins here, or has ended.
+    /// Registers the queue of the scheduler thread, or `None` once the thread has exited.
     pub(super) fn set_scheduler(&self, scheduler: Option<Sender<Input>>) {
         let is_gone = scheduler.is_none();
         *lock(&self.scheduler) = scheduler;
@@ -183,7 +183,7 @@ impl JobState {
         }
     }
 
-    /// Tells the thread that schedules, if it is here.
+    /// Sends a message to the local scheduler thread. Returns false if there is none.
     pub(super) fn tell(&self, input: Input) -> bool {
         lock(&self.scheduler).as_ref().is_some_and(|scheduler| scheduler.send(input).is_ok())
     }
@@ -196,12 +196,12 @@ impl JobState {
         *lock(&self.figures)
     }
 
-    /// The own number as a worker.
+    /// This node's worker ID.
     pub(super) fn worker(&self) -> WorkerId {
         WorkerId(self.member.get().map_or(0, |member| member.node))
     }
 
-    /// How many nodes there are.
+    /// The number of cluster members, or 1 on a standalone node.
     pub(super) fn nodes(&self) -> usize {
         self.member.get().map_or(1, |member| member.group.status().members.len().max(1))
     }
@@ -211,7 +211,7 @@ impl JobState {
         lock(&self.scheduler).is_some()
     }
 
-    /// Who schedules, if anybody does.
+    /// The current scheduler, if there is one.
     pub(super) fn lead(&self) -> Option<Lead> {
         if lock(&self.scheduler).is_some() {
             return Some(Lead::Here);
@@ -227,8 +227,8 @@ impl JobState {
         Some(Peer::new(member.endpoint.clone(), *node, address))
     }
 
-    /// Asks the thread that schedules here. None when there is none; an error when it has ended
-    /// meanwhile.
+    /// Calls the local scheduler thread. Returns `None` if there is none, and an error if it exits
+    /// before it responds.
     async fn ask_here(&self, call: SchedulerCall) -> Option<Result<Reply, ()>> {
         let (reply, answer) = oneshot::channel();
         self.tell(Input::Ask(call, reply)).then_some(())?;
@@ -261,7 +261,7 @@ impl JobState {
         }
     }
 
-    /// Asks whoever schedules, and waits for an election.
+    /// Calls the scheduler, wherever it runs. Waits for an election if necessary.
     pub(super) async fn ask(self: &Arc<Self>, call: SchedulerCall) -> Reply {
         self.begun().await?;
         let mut end = Instant::now() + PATIENCE;
@@ -294,7 +294,7 @@ impl JobState {
                     Err(error) if error.to_string().contains(UNKNOWN) => {
                         return Err(JobError::unknown(error.to_string()));
                     }
-                    // It has not heard of it, or leads no more.
+                    // The request did not arrive, or the node is no longer the leader.
                     Err(error) if is_untouched(&error) => {}
                     Err(_) if call.is_idempotent() => {}
                     Err(_) => return Err(uncertain()),
@@ -332,7 +332,7 @@ impl JobState {
         }
     }
 
-    /// A part of what a try has written that has run on that worker.
+    /// Reads a chunk of an attempt's output from the worker that ran it.
     pub(super) async fn output(
         self: &Arc<Self>,
         worker: WorkerId,
@@ -359,20 +359,20 @@ impl JobState {
         answer.map_err(|error| away(&error.to_string()))
     }
 
-    /// Where the output of tries is.
+    /// The directory for the output of attempts.
     pub(super) fn output_folder(&self) -> PathBuf {
         self.options.directory.clone().unwrap_or_default().join("output")
     }
 }
 
-/// Nobody knows whether what was asked for has been done.
+/// The error for a request whose outcome is unknown.
 fn uncertain() -> JobError {
     JobError::unavailable(
         "the cluster has lost its leader or its majority meanwhile: `corelane job runs` says whether it was done",
     )
 }
 
-/// Whether the other node has certainly not done it.
+/// Whether the error proves that the other node did not apply the request.
 fn is_untouched(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::Other | io::ErrorKind::ConnectionRefused)
 }

@@ -1,7 +1,7 @@
-//! Jobs: when they are due, which runs start, and what follows from how they end.
+//! The job scheduler: when jobs are due, which runs start, and what follows when they end.
 //!
-//! All decisions are free of clocks, threads, sockets and randomness: `conductor` says what time it is,
-//! `replication` commits changes, and `worker` runs what is to be run.
+//! Decisions use no clock, thread, socket or randomness. The scheduler thread supplies the time,
+//! `replication` commits the changes, and `worker` executes the attempts.
 //!
 //! ```text
 //! documents --> scheduler --changes--> log --committed--> outbox --> worker --reports--> scheduler

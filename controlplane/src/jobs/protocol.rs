@@ -172,7 +172,8 @@ pub(super) enum Order {
     Stop(FencingToken),
     /// Deletes the output of a run.
     Discard(RunId),
-    /// Asks for an [`OutputChunk`] with this ID. Only for light workers, which nobody can dial.
+    /// Requests an [`OutputChunk`] with this ID. Only for light workers, which accept no
+    /// connections.
     ReadOutput(u64, OutputRequest),
 }
 

@@ -13,7 +13,7 @@ use super::service::JobService;
 use super::state::RunId;
 use super::worker::{self, OUTPUT_PART};
 
-/// Jobs that are asked for at a time: who schedules does nothing else meanwhile.
+/// Jobs per query. The scheduler does nothing else while it builds a page.
 const PAGE: usize = 1_000;
 
 /// The admin port's handle on the jobs of a node.
@@ -80,7 +80,7 @@ impl JobQueries {
         }
     }
 
-    /// A job, or a refusal that has the name which was probably meant.
+    /// The job with this name, or an error that suggests a similar name.
     pub(crate) async fn one_job(&self, name: &str) -> Result<Vec<JobStatus>, JobError> {
         let name = name.strip_prefix("default/").unwrap_or(name);
         let mut jobs: Vec<JobStatus> =
@@ -95,7 +95,8 @@ impl JobQueries {
         Ok(jobs)
     }
 
-    /// The list with all jobs, as JSON: a million of them take several times as much memory in any other form.
+    /// All jobs, serialized as JSON page by page. A million jobs take several times more memory in
+    /// any other form.
     pub(crate) async fn all_jobs(&self, empty: &JobList) -> Result<String, JobError> {
         const END: &str = "]}";
         self.0.begun().await?;
@@ -111,7 +112,7 @@ impl JobQueries {
                 self.ask::<Vec<JobStatus>>(SchedulerCall::JobsAfter(last.clone(), PAGE)).await;
             let (is_last, page) = match page {
                 Ok(page) => (page.len() < PAGE, page),
-                // Later, some would be there twice.
+                // After the first page, the fallback would list some jobs twice.
                 Err(JobError { status: 501, .. }) if last.is_none() => {
                     (true, self.ask(SchedulerCall::Jobs).await?)
                 }
@@ -138,7 +139,7 @@ impl JobQueries {
         attempt: Option<u32>,
         from: u64,
     ) -> Result<OutputPart, JobError> {
-        // Asked first: what is written before a run has ended is there then.
+        // Query the state first: if the run has ended, the read below sees all its output.
         let attempts: AttemptList = self.ask(SchedulerCall::Attempts(run)).await?;
         let attempt = attempt.unwrap_or(attempts.count);
         let is_over = attempt < attempts.count || attempts.is_over;
@@ -208,7 +209,7 @@ fn complete_length(bytes: &[u8]) -> usize {
     bytes.len() - if is_incomplete { rest.len() } else { 0 }
 }
 
-/// A text between a name and all names before it: none has a letter after `z`.
+/// A string that sorts directly before `name`. Job names have no character after `z`.
 fn just_before(name: &str) -> String {
     let mut letters = name.chars();
     let last = letters.next_back().and_then(|last| char::from_u32(u32::from(last).wrapping_sub(1)));

@@ -21,7 +21,7 @@ pub(crate) struct JobResult {
 pub(super) struct JobResults(pub(super) BTreeMap<JobName, JobResult>);
 
 impl Ending {
-    /// Whether an operator should hear of it. A cancelled run was ended on purpose.
+    /// Whether the run counts as failed. A cancelled run was ended on purpose.
     pub(super) fn is_failure(self) -> bool {
         matches!(self, Self::Failed | Self::TimedOut | Self::Unknown)
     }

@@ -12,7 +12,7 @@ const MAX_OUTPUT_BYTES: usize = 64 << 20;
 /// The memory of an entry in addition to its text.
 const ENTRY_BYTES: usize = 128;
 
-/// What the last attempt of a run has produced.
+/// The output and the values of a run's last attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunResult {
     /// Values for the jobs that depend on the run.

@@ -1,10 +1,11 @@
-//! The jobs of a node: its worker, and the thread that schedules where that is here.
+//! The job service of a node: its worker, and the scheduler thread if this node schedules.
 //!
 //! ```text
-//! alone       documents --> conductor --> log file --> own worker
-//! in cluster  documents --> conductor of the leader --> group --> workers of all nodes
+//! standalone  documents --> scheduler --> log file --> own worker
+//! cluster     documents --> leader's scheduler --> Raft group --> workers of all nodes
 //! ```
-//! A node that is alone starts no thread until there is a job. The data path never waits for any.
+//! A standalone node starts no thread until it has a job. The data path never waits for these
+//! threads.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -34,48 +35,49 @@ use crate::roster::Jobs;
 use crate::runtime::start_runtime;
 use crate::schedule::JobName;
 
-/// How long a node that leads may lack documents that the one before it had.
+/// How long a new leader waits for the configuration revision that its predecessor had.
 const DOCUMENTS: Duration = Duration::from_secs(5);
 
-/// How often a node that does not schedule looks at what was decided.
+/// How often a follower updates its standby from the committed runs.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// How long what was reported last may take to be committed when the node ends.
+/// Timeout for committing the last results at shutdown.
 const LAST_WORDS: Duration = Duration::from_secs(3);
 
-/// What the scheduler needs to know of its node.
+/// The node's settings for the job service.
 pub struct ServiceOptions {
-    /// Where it keeps what outlives it; none where the node keeps nothing.
+    /// The directory for the job log and output. `None` on a node without a data directory.
     pub directory: Option<PathBuf>,
-    /// What runs here.
+    /// The capacity and labels of this node's worker.
     pub offer: Offer,
     /// Silence after which the scheduler gives up this node's attempts.
     pub worker_timeout: Duration,
-    /// Whom requests with TLS trust.
+    /// The CAs for HTTPS requests.
     pub trusted: Trusted,
-    /// Runs succeed without anything being started: to try schedules, and for measurements.
+    /// Dry run: attempts succeed without starting anything. For trying schedules and for
+    /// benchmarks.
     pub starts_nothing: bool,
-    /// Bytes that are kept of the beginning of what each attempt writes.
+    /// Bytes stored from the start of each attempt's output.
     pub output_limit: u64,
-    /// Names the log, if there is none yet.
+    /// The ID for the job log, if a new one is created.
     pub random: u64,
-    /// Whether the node is ending, and begins nothing new.
+    /// Whether the node is shutting down.
     pub is_ending: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
-/// See the module's text.
+/// Runs a node's job scheduler and worker.
 pub struct JobService {
     pub(super) shared: Arc<JobState>,
     threads: Mutex<Threads>,
     ending: Arc<Ending>,
 }
 
-/// How urgently the thread that schedules is to end.
+/// The shutdown stages of the scheduler thread.
 #[derive(Debug, Default)]
 pub(super) struct Ending {
-    /// It begins nothing new.
+    /// Start no new work.
     soon: AtomicBool,
-    /// It waits for no other node any more.
+    /// Stop waiting for other nodes.
     now: AtomicBool,
 }
 
@@ -97,15 +99,15 @@ struct Threads {
     worker: Option<WorkerThread>,
 }
 
-/// The cluster as jobs need it.
+/// The cluster resources that the job service needs.
 pub(crate) struct Membership {
-    /// This node's part in the group of jobs.
+    /// This node's settings for the Raft group `jobs`.
     pub(crate) settings: Settings,
-    /// Who belongs to the cluster.
+    /// The configuration group, which defines the cluster's members.
     pub(crate) config: Arc<Group>,
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) is_removed: raft::IsRemoved,
-    /// Whether this node is the one that founds the group, if there is none.
+    /// Whether this node bootstraps the group if it does not exist.
     pub(crate) is_founder: Box<dyn Fn() -> bool + Send>,
 }
 
@@ -116,14 +118,14 @@ impl std::fmt::Debug for JobService {
 }
 
 impl JobService {
-    /// One without jobs, which costs nothing.
+    /// Creates an idle service without jobs or threads.
     #[must_use]
     pub fn new(options: ServiceOptions) -> Self {
         let shared = Arc::new(JobState::new(options));
         Self { shared, threads: Mutex::default(), ending: Arc::default() }
     }
 
-    /// Begins with the jobs that the node has found at its start, unless others were set since.
+    /// Starts with the jobs loaded at startup, unless newer ones were set since.
     ///
     /// # Errors
     /// As for [`Self::set_jobs`].
@@ -135,24 +137,24 @@ impl JobService {
         Ok(())
     }
 
-    /// These are all jobs from here on, those of a revision of the configuration.
+    /// Replaces all jobs with those of a configuration revision.
     ///
     /// # Errors
-    /// When there are some for the first time, and what is known of their runs cannot be read.
+    /// If these are the first jobs, and the job log cannot be opened.
     pub fn set_jobs(&self, jobs: Jobs, revision: u64) -> Result<(), String> {
         self.shared.set_documents(Documents { jobs, revision });
         self.start_if_needed()
     }
 
-    /// Starts to schedule on a node that is alone, once there is a job.
+    /// Starts the scheduler of a standalone node once there is a job.
     fn start_if_needed(&self) -> Result<(), String> {
         if self.shared.documents().jobs.is_empty() { Ok(()) } else { self.start_scheduler() }
     }
 
-    /// Starts to schedule on a node that is alone, unless it does already.
+    /// Starts the scheduler of a standalone node, unless it is running.
     pub(super) fn start_scheduler(&self) -> Result<(), String> {
         let mut threads = lock(&self.threads);
-        // Before the node has begun, nobody knows whether it belongs to a cluster.
+        // Cluster membership is unknown before `begin`.
         let is_alone = threads.has_begun && self.shared.member.get().is_none();
         if is_alone && threads.scheduler.is_none() {
             self.start_alone(&mut threads)?;
@@ -165,7 +167,7 @@ impl JobService {
         *lock(&self.shared.own_listeners) = listeners;
     }
 
-    /// What metrics show.
+    /// Scheduler statistics for the metrics endpoint.
     #[must_use]
     pub fn figures(&self) -> Figures {
         self.shared.figures()
@@ -186,7 +188,7 @@ impl JobService {
         lock(&self.shared.failure).clone()
     }
 
-    /// Waits for runs that are under way here as long as `may_wait` says, and ends the others.
+    /// Shuts down. Waits for running attempts while `may_wait` returns true, and kills the rest.
     pub fn close(&self, may_wait: impl Fn() -> bool) {
         let Threads { scheduler, worker, .. } = std::mem::take(&mut *lock(&self.threads));
         if let Some(worker) = worker {
@@ -199,7 +201,7 @@ impl JobService {
             while worker.running() > 0 && may_wait() {
                 std::thread::sleep(Duration::from_millis(20));
             }
-            // It tells who schedules, so that what it has ended goes on elsewhere.
+            // The worker reports its killed attempts, so that they restart elsewhere.
             drop(worker);
         }
         self.ending.soon.store(true, Ordering::Release);
@@ -259,11 +261,10 @@ impl JobService {
         Ok(())
     }
 
-    /// Belongs to a cluster from here on: its nodes agree on jobs, and run them. What other nodes may
-    /// ask of this one.
+    /// Joins the cluster's Raft group `jobs`. Returns the services to offer on the peer port.
     ///
     /// # Errors
-    /// In words, when the disk holds what cannot be read.
+    /// If the stored state cannot be read.
     pub(crate) fn belong(&self, membership: Membership) -> Result<Services, String> {
         let Membership { settings, config, endpoint, is_removed, is_founder } = membership;
         let directory = self.directory()?.to_owned();
@@ -273,7 +274,7 @@ impl JobService {
         let group = Arc::new(runtime.block_on(group)?);
         group.reject_removed(is_removed);
         let mut threads = lock(&self.threads);
-        // What the node has decided alone is committed before the cluster decides.
+        // Let the standalone scheduler commit its last changes before the cluster takes over.
         self.shared.tell(Input::Close);
         if threads.scheduler.take().is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the thread that schedules jobs has failed");
@@ -334,7 +335,7 @@ fn schedule(shared: &Arc<JobState>, member: &Member, directory: &Path, ending: &
     }
 }
 
-/// Schedules until another node leads, or this one ends.
+/// Schedules until another node leads or this one shuts down.
 fn take_over(
     shared: &Arc<JobState>,
     member: &Member,
@@ -353,7 +354,7 @@ fn take_over(
     }
     let (mut log, state) = GroupLog::lead(member, ending.clone()).map_err(text)?;
     let Some(documents) = documents(shared, &state, ending) else {
-        // Another one may be able to serve them.
+        // Another voter may have that revision.
         super::replication::log::Log::hand_over(&mut log);
         let revision = state.documents();
         return Err(format!("it does not serve revision {revision} of the configuration"));
@@ -369,15 +370,15 @@ fn take_over(
         shared.tell(Input::Close);
     }
     if shared.documents().revision != revision {
-        shared.tell(Input::Jobs); // others have come between
+        shared.tell(Input::Jobs); // the documents changed during the takeover
     }
     Conductor::new(scheduler, log, shared.clone(), epoch).run(&queue);
     shared.set_scheduler(None);
     Ok(())
 }
 
-/// The documents of this node, once they are as new as those that the scheduler before it had: what
-/// is missing in older ones would be taken for deleted.
+/// Waits until this node's documents are as new as the previous scheduler's. Jobs missing from
+/// older ones would be treated as deleted.
 fn documents(shared: &JobState, state: &State, ending: &Ending) -> Option<Documents> {
     let end = Instant::now() + DOCUMENTS;
     while Instant::now() < end && !ending.is_soon() {
@@ -403,7 +404,7 @@ mod tests {
         load_text("a.yaml", &text, 1).expect("a job").jobs
     }
 
-    /// Both have revision 0, as with files.
+    /// Both sets of jobs have revision 0, as when they come from files.
     #[test]
     fn a_reload_before_the_node_is_ready_counts() {
         let directory =

@@ -14,7 +14,8 @@ use crate::instance_guard::{InstanceGuard, Verdict};
 
 const LOG_TARGET: &str = "controlplane::jobs::conductor";
 
-/// A longer gap between two ticks means that this thread was stalled, which says nothing about workers.
+/// A longer gap between two ticks means that this thread was stalled. It does not count against the
+/// workers.
 const MAX_TICK: Duration = Duration::from_millis(1_100);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A new scheduler waits for workers for `--worker-timeout`, but at most this long: requests wait too.
@@ -183,7 +184,8 @@ impl Sessions {
         }
     }
 
-    /// Most light workers never return, and their cordons would pile up in the state.
+    /// Forgets the cordons of light workers that stay absent, which would otherwise pile up in the
+    /// state.
     fn expire_cordons(&mut self, scheduler: &mut Scheduler) {
         self.next_cordon_check = self.uptime + CORDON_CHECK_INTERVAL;
         let closed = scheduler.state().drained().iter();

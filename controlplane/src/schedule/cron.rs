@@ -1,14 +1,13 @@
-//! A cron schedule as sets of bits, and the next time of a clock that is in them.
+//! A cron schedule as bit sets, and the search for its next matching time.
 //!
-//! Owns the calendar: the days and times that a schedule means on a clock that nobody sets. Knows
-//! neither time zones (`schedule`) nor text (`cron_parser`).
+//! Works in civil time. Time zones are in `recurrence`, and parsing is in `cron_parser`.
 
 use jiff::civil::{Date, DateTime, Time};
 
-/// What the fields of an expression stand for, in 48 bytes. Made by `cron_parser`.
+/// A parsed cron expression, in 48 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cron {
-    /// Bit n: in second n. As minutes and hours, it has at least one.
+    /// Bit n is set for second n. Never zero, like `minutes` and `hours`.
     pub(crate) seconds: u64,
     /// Bit n: in minute n.
     pub(crate) minutes: u64,
@@ -24,21 +23,21 @@ pub struct Cron {
     pub(crate) months: u16,
     /// Bit n: on weekday n; Sunday is 0.
     pub(crate) weekdays: u8,
-    /// The same, but on the first to the fifth of the month, and on the last.
+    /// Weekday masks for the first to fifth occurrence in the month, and for the last.
     pub(crate) nth_weekdays: [u8; 6],
-    /// Whether day of month or weekday is enough; else both must be right.
+    /// Whether a match of either day of month or weekday suffices. Otherwise both must match.
     pub(crate) either_day: bool,
-    /// Whether minute or hour is `*`: such a schedule does what the clock does when it is set.
+    /// Whether minute or hour is `*`. Such a schedule follows the wall clock through DST changes.
     pub(crate) follows_clock: bool,
 }
 
 const _: () = assert!(size_of::<Cron>() == 48, "a million schedules are small");
 
-/// Place of the last weekday of a month in `nth_weekdays`.
+/// Index of the month's last occurrence in `nth_weekdays`.
 pub(crate) const LAST: usize = 5;
 
 impl Cron {
-    /// The first time that is in the schedule, from `from` on and before `end`.
+    /// The first matching time in `from..end`.
     pub(crate) fn first_between(&self, from: DateTime, end: DateTime) -> Option<DateTime> {
         let (mut year, mut month) = (from.year(), from.month());
         let mut days = self.days_of(year, month) & (u32::MAX << from.day());
@@ -59,9 +58,9 @@ impl Cron {
         Some(date.to_datetime(self.first_time(0, 0, 0)?)).filter(|at| *at < end)
     }
 
-    /// Whether there is any date that the schedule means.
+    /// Whether any date matches the schedule.
     pub(crate) fn has_days(&self) -> bool {
-        // These have every sort of year: with a 29 February or not, beginning on any weekday.
+        // These 28 years include leap and common years that start on every weekday.
         (2001..2029).any(|year| (1..=12).any(|month| self.days_of(year, month) != 0))
     }
 
@@ -97,7 +96,7 @@ impl Cron {
 
     fn days_by_weekday(&self, starts_on: u32, length: u32) -> u32 {
         const EACH_WEEK: u64 = 1 | 1 << 7 | 1 << 14 | 1 << 21 | 1 << 28;
-        // Seven days from one that is weekday `from`: bit 0 is that day.
+        // Rotates a weekday mask so that bit 0 is weekday `from`.
         let week = |weekdays: u8, from: u32| {
             let twice = u64::from(weekdays) | u64::from(weekdays) << 7;
             twice >> (from % 7) & 0x7f
@@ -110,7 +109,7 @@ impl Cron {
         days as u32 // days beyond the 31st do not count
     }
 
-    /// The first time of a day that is in the schedule, from this one on.
+    /// The first matching time of day at or after the given one.
     fn first_time(&self, hour: i8, minute: i8, second: i8) -> Option<Time> {
         let (hours, minutes) = (u64::from(self.hours), self.minutes);
         let time = |hour, minute, second| Time::new(hour, minute, second, 0).ok();
@@ -128,13 +127,13 @@ impl Cron {
     }
 }
 
-/// The first bit that is set, from bit `from` (at most 60) on.
+/// The lowest set bit at or above `from`, which is at most 60.
 fn next_bit(bits: u64, from: i8) -> Option<i8> {
     let ahead = bits >> from << from;
     (ahead != 0).then_some(ahead.trailing_zeros() as i8)
 }
 
-/// Numbers of the bits that are set.
+/// The indexes of the set bits.
 fn bits(mut bits: u32) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
         let bit = (bits != 0).then(|| bits.trailing_zeros())?;

@@ -1,19 +1,19 @@
-//! What the fields of a cron expression may have.
+//! The ranges and names of the fields of a cron expression.
 
-/// What one field may have.
+/// The valid values of one cron field.
 pub(crate) struct Field {
     pub(crate) name: &'static str,
     pub(crate) expect: &'static str,
     pub(crate) least: u8,
-    /// 7 for weekdays, which is Sunday again.
+    /// The highest value. For weekdays it is 7, a second number for Sunday.
     pub(crate) most: u8,
-    /// How many values there are: a range that passes the end goes on at the beginning.
+    /// The number of distinct values. Ranges wrap around at this modulus.
     pub(crate) around: u8,
-    /// Where `*` begins anew.
+    /// The unit after which `*` restarts, for warnings.
     pub(crate) each: &'static str,
-    /// From `least` on.
+    /// Names of the values, starting at `least`.
     pub(crate) names: &'static [&'static str],
-    /// The highest value that `H` stands for: every month has it.
+    /// The highest value that `H` may choose. For days it is one that every month has.
     pub(crate) most_hashed: u8,
 }
 

@@ -1,6 +1,6 @@
-//! Reads the five or six fields of a cron expression.
+//! Parses the five or six fields of a cron expression.
 //!
-//! Owns their grammar. Nicknames such as `@daily` are `expression`'s.
+//! Nicknames such as `@daily` are handled in `expression`.
 
 use super::cron::{Cron, LAST};
 use super::cron_fields::{DAY, Field, HOUR, MINUTE, MONTH, SECOND, WEEKDAY};
@@ -11,16 +11,16 @@ use super::warnings;
 const FIELDS: &str = "expected 5 fields (minute, hour, day of month, month, day of week), or 6 with \
                       the seconds first";
 
-/// Fields being read, for a job of this name.
+/// Parser state for the cron fields of one job.
 pub(crate) struct Reader<'a> {
     pub(crate) job: &'a str,
-    /// Whether the name decided something.
+    /// Whether an `H` made the schedule depend on the job's name.
     pub(crate) uses_name: bool,
     pub(crate) warnings: Vec<String>,
 }
 
 impl Reader<'_> {
-    /// The schedule that the words of an expression stand for.
+    /// Parses the words of an expression.
     pub(crate) fn cron(&mut self, words: &[Piece<'_>], whole: Piece<'_>) -> Result<Cron, Fault> {
         let (seconds, [minute, hour, day, month, weekday]) = match words {
             [minute, hour, day, month, weekday] => (None, [minute, hour, day, month, weekday]),
@@ -49,7 +49,7 @@ impl Reader<'_> {
             months: self.values(&MONTH, *month)? as u16,
             weekdays: 0,
             nth_weekdays: [0; 6],
-            // As cron has it: `*/2` is a star, too.
+            // As in cron, `*/2` also counts as a star.
             either_day: !is_star(*day) && !is_star(*weekday),
             follows_clock: [minute, hour]
                 .iter()
@@ -108,8 +108,8 @@ impl Reader<'_> {
         Ok(values.fold(0, |values, value| values | 1 << bit(value)))
     }
 
-    /// `H`, `H(0-29)`, and both with a step: a value that the job's name decides, so that many
-    /// jobs are spread.
+    /// Resolves `H` or `H(0-29)`, with an optional step. The value comes from a hash of the job's
+    /// name, which spreads jobs over time.
     fn hashed(
         &mut self,
         field: &Field,
@@ -171,7 +171,7 @@ fn weekday_item(item: Piece<'_>, cron: &mut Cron) -> Result<bool, Fault> {
     Ok(true)
 }
 
-/// Bits of weekdays, with Sunday once.
+/// Folds weekday 7 into 0, since both mean Sunday.
 fn weekdays(values: u64) -> u8 {
     ((values | values >> 7) & 0x7f) as u8
 }
@@ -180,12 +180,12 @@ fn is_star(text: Piece<'_>) -> bool {
     text.text.starts_with(['*', '?'])
 }
 
-/// `H/15`, which is `*/15` that begins elsewhere.
+/// Whether the field is like `H/15`: `*/15` with a hashed offset.
 fn is_hashed_step(text: Piece<'_>) -> bool {
     text.strip_start("H/").is_some()
 }
 
-/// What follows an `H` that is no part of a name.
+/// The text after a leading `H`, unless that letter begins a name.
 fn after_h(text: Piece<'_>) -> Option<Piece<'_>> {
     text.strip_start("H").filter(|rest| rest.text.is_empty() || rest.text.starts_with('('))
 }
@@ -199,7 +199,7 @@ fn value(field: &Field, text: Piece<'_>) -> Result<u8, Fault> {
         .ok_or_else(|| text.expected(field.expect))
 }
 
-/// A number in digits alone; what is too large for any field is 255.
+/// Parses decimal digits. Saturates at 255, which no field accepts.
 fn number(text: Piece<'_>) -> Option<u8> {
     let digits = !text.text.is_empty() && text.text.bytes().all(|byte| byte.is_ascii_digit());
     digits.then(|| text.text.parse().unwrap_or(u8::MAX))

@@ -1,7 +1,6 @@
-//! Jobs that depend on each other, and a run of them all.
+//! The dependency graph of jobs, and the progress of one run through it.
 //!
-//! Owns the order: which job may run once others have ended. Cycles are refused with their path.
-//! Starts nothing.
+//! Decides which jobs may run once others have ended, and rejects cycles. Starts nothing itself.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -9,48 +8,48 @@ use std::fmt;
 use super::trigger_rule::{Outcome, TriggerRule, Upstream, Verdict};
 use crate::suggest::nearest;
 
-/// A job as its document tells of it.
+/// A job and its dependencies, as declared in its document.
 #[derive(Clone, Copy, Debug)]
 pub struct Node<'a> {
-    /// Its name.
+    /// The job's name.
     pub name: &'a str,
-    /// Names of the jobs that it waits for.
+    /// Names of the jobs that this one depends on.
     pub depends_on: &'a [&'a str],
-    /// What it takes of their outcomes.
+    /// The outcomes of its dependencies that let the job run.
     pub rule: TriggerRule,
 }
 
-/// A job of a graph, by its place in the list that the graph was made of.
+/// The index of a job in the list from which its graph was built.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u32);
 
-/// Jobs in which none waits for itself.
+/// An acyclic dependency graph of jobs.
 #[derive(Debug)]
 pub struct Dag {
     rules: Vec<TriggerRule>,
-    /// How many jobs each waits for.
+    /// The number of dependencies of each job.
     upstream: Vec<u32>,
-    /// The jobs that each waits for.
+    /// The dependencies of each job.
     dependencies: Vec<Vec<NodeId>>,
-    /// Which jobs wait for each.
+    /// The direct dependents of each job.
     downstream: Vec<Vec<NodeId>>,
 }
 
-/// Why jobs are no graph that can run. Who wrote them is to blame.
+/// Why the declared dependencies do not form a valid graph.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DagError {
     /// Two jobs have this name.
     Duplicate(String),
-    /// A job depends on one that there is not.
+    /// A job depends on one that does not exist.
     Unknown {
         /// The job.
         job: String,
-        /// What it depends on.
+        /// The missing dependency.
         depends_on: String,
-        /// What was probably meant.
+        /// A similar name to suggest.
         meant: Option<String>,
     },
-    /// Each of these waits for the next, and the last is the first again.
+    /// A dependency cycle. Each job depends on the next, and the last equals the first.
     Cycle(Vec<String>),
 }
 
@@ -75,7 +74,7 @@ impl Dag {
     /// The graph of these jobs. A dependency that is named twice counts once.
     ///
     /// # Errors
-    /// The first name that is wrong, or a cycle.
+    /// For the first duplicate or unknown name, or for a cycle.
     pub fn new(nodes: &[Node<'_>]) -> Result<Self, DagError> {
         let mut ids = HashMap::with_capacity(nodes.len());
         for (id, node) in (0..).map(NodeId).zip(nodes) {
@@ -121,7 +120,7 @@ impl Dag {
         &self.downstream[job.0 as usize]
     }
 
-    /// What the trigger rule of a waiting job says, given the progress of each of its dependencies.
+    /// Evaluates the trigger rule of a waiting job, given the progress of its dependencies.
     pub fn verdict(&self, job: NodeId, step: impl Fn(NodeId) -> Step) -> Verdict {
         let at = job.0 as usize;
         let mut upstream = Upstream::waiting(self.upstream[at]);
@@ -135,7 +134,7 @@ impl Dag {
         self.rules[at].decide(upstream)
     }
 
-    /// Whether each job waits for one of these, or for one that does.
+    /// For each job, whether it depends on one of `jobs`, directly or transitively.
     #[must_use]
     pub fn after(&self, jobs: &[NodeId]) -> Vec<bool> {
         let (mut is_after, mut open) = (vec![false; self.rules.len()], jobs.to_vec());
@@ -149,8 +148,8 @@ impl Dag {
         is_after
     }
 
-    /// Takes away jobs that wait for none that is left (Kahn). What stays are cycles and what
-    /// waits for them, so that walking against the arrows from there ends in a cycle.
+    /// Finds a cycle. Kahn's algorithm leaves only cycles and their dependents, so following
+    /// dependencies from any remaining job ends in a cycle.
     fn cycle(&self) -> Option<Vec<NodeId>> {
         let mut waits_for = self.upstream.clone();
         let mut free: Vec<usize> = (0..waits_for.len()).filter(|id| waits_for[*id] == 0).collect();
@@ -163,7 +162,7 @@ impl Dag {
                 }
             }
         }
-        // One job that each of the rest waits for.
+        // One remaining dependency of each remaining job.
         let mut waited_for: Vec<Option<NodeId>> = vec![None; waits_for.len()];
         for (id, downstream) in (0..).map(NodeId).zip(&self.downstream) {
             if waits_for[id.0 as usize] > 0 {
@@ -192,16 +191,16 @@ pub struct DagRun<'a> {
     unfinished: usize,
 }
 
-/// How far a job of a run is.
+/// The progress of one job in a graph run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// It waits for others.
+    /// The job waits for its dependencies.
     Waiting,
-    /// It has been started.
+    /// The job has started.
     Running,
-    /// It has an outcome.
+    /// The job has ended.
     Ended(Outcome),
-    /// It has several runs, and these outcomes so far; each counts for the jobs that wait for it.
+    /// The job has several runs, with these outcomes so far. Each counts for its dependents.
     Several(Upstream),
 }
 
@@ -212,7 +211,7 @@ impl<'a> DagRun<'a> {
         Self::resume(dag, vec![Step::Waiting; dag.rules.len()])
     }
 
-    /// A run that is so far, with a step for each job of the graph, and the jobs that start now.
+    /// Resumes a run from the progress of each job. Also returns the jobs that start now.
     #[must_use]
     pub fn resume(dag: &'a Dag, steps: Vec<Step>) -> (Self, Vec<NodeId>) {
         assert_eq!(steps.len(), dag.rules.len(), "a step for each job");
@@ -238,8 +237,8 @@ impl<'a> DagRun<'a> {
         (run, starts)
     }
 
-    /// A job that was running has ended; returns those that start now. Others may have got an
-    /// outcome without having run. A job that was not running changes nothing.
+    /// Records the end of a running job, and returns the jobs that start now. Other jobs may be
+    /// skipped as a result. Does nothing if the job was not running.
     pub fn end(&mut self, job: NodeId, outcome: Outcome) -> Vec<NodeId> {
         if self.states.get(job.0 as usize) != Some(&Step::Running) {
             return Vec::new();
@@ -263,7 +262,8 @@ impl<'a> DagRun<'a> {
         self.unfinished == 0
     }
 
-    /// Asks the rules of waiting jobs, and those of what waits for jobs that ended by that.
+    /// Evaluates the trigger rules of waiting jobs, and of the dependents of those that are
+    /// skipped.
     fn settle(&mut self, mut concerned: Vec<NodeId>) -> Vec<NodeId> {
         let mut starts = Vec::new();
         while let Some(job) = concerned.pop() {
@@ -284,7 +284,7 @@ impl<'a> DagRun<'a> {
         starts
     }
 
-    /// Notes an outcome; returns the jobs that wait for it.
+    /// Records an outcome, and returns the job's dependents.
     fn record(&mut self, job: NodeId, outcome: Outcome) -> Vec<NodeId> {
         self.states[job.0 as usize] = Step::Ended(outcome);
         self.unfinished -= 1;

@@ -1,4 +1,4 @@
-//! From the text of a schedule to the schedule: cron's fields, nicknames, `@every` and `@at`.
+//! Parses a schedule: cron fields, nicknames, `@every` and `@at`.
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -9,25 +9,25 @@ use super::recurrence::{Interval, Schedule};
 use super::text::{ExpressionError, Fault, Piece, Tidy};
 use crate::suggest::nearest;
 
-/// What a schedule's text is read for.
+/// The job properties that parsing a schedule depends on.
 #[derive(Clone, Copy, Debug)]
 pub struct Job<'a> {
-    /// Its name, which decides what `H` is.
+    /// The job's name, which is hashed for `H`.
     pub name: &'a str,
-    /// Its time zone, for an instant without an offset.
+    /// The time zone for instants without an offset.
     pub zone: &'a TimeZone,
-    /// When `@every` begins.
+    /// The origin of an `@every` interval.
     pub since: Timestamp,
 }
 
-/// A schedule that has been read.
+/// A parsed schedule with its warnings.
 #[derive(Debug)]
 pub struct Expression {
     /// When the job is due.
     pub schedule: Schedule,
-    /// Whether it has an `H`, which the job's name decides.
+    /// Whether the schedule has an `H`, and so depends on the job's name.
     pub uses_name: bool,
-    /// What is right and often not meant, a sentence each.
+    /// Valid but probably unintended parts, one sentence each.
     pub warnings: Vec<String>,
 }
 
@@ -49,10 +49,10 @@ const AT: &str = "an instant, as in @at 2027-01-01T00:00:00Z";
 const LONGEST: u64 = 36_525 * 86_400;
 
 impl Expression {
-    /// Reads a schedule as it was pasted.
+    /// Parses a schedule, tolerating the artefacts of copy and paste.
     ///
     /// # Errors
-    /// With its place, the first thing that cannot be read.
+    /// The first syntax error, with its position.
     pub fn parse(text: &str, job: Job<'_>) -> Result<Self, ExpressionError> {
         let tidy = Tidy::new(text);
         let mut reader = Reader { job: job.name, uses_name: false, warnings: Vec::new() };
@@ -108,13 +108,14 @@ fn cron(words: &[Piece<'_>], whole: Piece<'_>, reader: &mut Reader<'_>) -> Resul
     Ok(Schedule::Never)
 }
 
-/// An RFC 3339 instant, or a time of the zone's clock: the first of two, and what follows a gap.
+/// Parses an RFC 3339 instant, or a local time in `zone`. An ambiguous time means the earlier one,
+/// and a time in a gap moves forward.
 pub fn instant(text: &str, zone: &TimeZone) -> Option<Timestamp> {
     let with_offset = text.parse::<Timestamp>().ok();
     with_offset.or_else(|| zone.to_timestamp(text.parse::<DateTime>().ok()?).ok())
 }
 
-/// `1h30m`: numbers with their units.
+/// Parses a duration such as `1h30m` into seconds.
 fn seconds(text: Piece<'_>) -> Option<u64> {
     let (mut rest, mut total) = (text.text, 0u64);
     while !rest.is_empty() {

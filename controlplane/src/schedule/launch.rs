@@ -1,7 +1,7 @@
-//! Which of a job's due runs start, and which never do.
+//! Decides which of a job's due runs start and which are dropped.
 //!
-//! Owns start deadlines, missed runs, overlap and jitter as one state machine. It is asked with the
-//! time of the wall clock, which may jump; no run starts twice by that.
+//! One state machine covers start deadlines, missed runs, overlap and jitter. Its input is the wall
+//! clock, which may jump; no run starts twice because of that.
 //!
 //! ```text
 //!            decided                       now
@@ -15,15 +15,16 @@ use serde::{Deserialize, Serialize};
 
 use super::recurrence::Schedule;
 
-/// What becomes of a run that comes due while another of its job is active; CronJob's words.
+/// How to treat a run that comes due while another run of its job is active, as in a Kubernetes
+/// CronJob.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ConcurrencyPolicy {
-    /// Both run.
+    /// The runs may overlap.
     #[default]
     Allow,
-    /// It waits until the other has ended, as long as [`MissedRuns`] and the deadline let it.
+    /// The new run waits for the active one, as long as [`MissedRuns`] and the deadline allow.
     Forbid,
-    /// The other is ended first.
+    /// The active run is cancelled first.
     Replace,
 }
 
@@ -32,30 +33,30 @@ pub enum ConcurrencyPolicy {
 pub enum MissedRuns {
     /// None: a run starts within a minute, or never.
     Skip,
-    /// The latest.
+    /// Only the latest missed run.
     #[default]
     Latest,
-    /// All, the oldest first.
+    /// All missed runs, oldest first.
     All,
 }
 
-/// How late a run is that was not missed: as long as a change of leader may take, and more.
+/// The delay up to which a run does not count as missed. It exceeds a leader change.
 pub(crate) const ON_TIME: SignedDuration = SignedDuration::from_secs(60);
 
-/// What a job asks for.
+/// A job's rules for starting its scheduled runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LaunchPolicy {
-    /// For runs that overlap.
+    /// How overlapping runs are treated.
     pub concurrency: ConcurrencyPolicy,
-    /// For runs that are late.
+    /// Which missed runs start late.
     pub missed: MissedRuns,
-    /// How late a run may start at all; `startingDeadlineSeconds`.
+    /// The maximum start delay (`startingDeadlineSeconds`).
     pub deadline: Option<SignedDuration>,
     /// How long after its instant each run starts; see [`jitter`].
     pub delay: SignedDuration,
 }
 
-/// What has become of a job's runs.
+/// A job's position in its schedule, and its number of active runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Launches {
     /// Runs up to this instant have been started or dropped.
@@ -63,26 +64,26 @@ pub struct Launches {
     active: u32,
 }
 
-/// What to do now.
+/// The next action for a job, from [`Launches::decide`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// Start the run of this instant.
     Start {
-        /// The instant that names the run.
+        /// The scheduled time of the run.
         scheduled: Timestamp,
         /// End the active runs first.
         replace: bool,
     },
-    /// Runs that were due never start: those not decided before, up to this instant.
+    /// Drop all undecided runs up to an instant.
     Drop {
-        /// The last of them, or later.
+        /// The time of the last dropped run, or later.
         until: Timestamp,
-        /// In a word.
+        /// Why the runs are dropped.
         why: Dropped,
     },
-    /// Ask again at this instant.
+    /// Decide again at this instant.
     WaitUntil(Timestamp),
-    /// Ask again when a run has ended.
+    /// Decide again when a run has ended.
     WaitForEnd,
     /// There will be no more runs.
     Finished,
@@ -91,16 +92,16 @@ pub enum Decision {
 /// Why a run never starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Dropped {
-    /// Its time is too long ago.
+    /// The run's start deadline has passed.
     TooLate,
-    /// A later one is due, too.
+    /// A later run is also due.
     Superseded,
-    /// Another was active.
+    /// Another run of the job was active.
     StillActive,
 }
 
 impl LaunchPolicy {
-    /// How late a run may start, if that has an end.
+    /// The maximum start delay, if there is one.
     pub(crate) fn longest_wait(&self) -> Option<SignedDuration> {
         match self.missed {
             MissedRuns::Skip => Some(self.deadline.unwrap_or(ON_TIME)),
@@ -110,31 +111,31 @@ impl LaunchPolicy {
 }
 
 impl Launches {
-    /// Of a job whose runs after this instant count.
+    /// The state of a new job, whose runs are due after `since`.
     #[must_use]
     pub fn after(since: Timestamp) -> Self {
         Self { decided: since, active: 0 }
     }
 
-    /// Of a job whose runs up to an instant are decided, with so many active ones.
+    /// The state of a job whose runs up to `decided` are decided, with `active` active runs.
     #[must_use]
     pub fn resume(decided: Timestamp, active: u32) -> Self {
         Self { decided, active }
     }
 
-    /// One of the active runs has ended.
+    /// Records that an active run has ended.
     pub fn end(&mut self) {
         debug_assert!(self.active > 0, "each ends once");
         self.active = self.active.saturating_sub(1);
     }
 
-    /// Runs that are active.
+    /// The number of active runs.
     #[must_use]
     pub fn active(&self) -> u32 {
         self.active
     }
 
-    /// The next thing to do; to be asked until it says to wait.
+    /// The next action. Call this repeatedly until it returns a wait or `Finished`.
     pub fn decide(
         &mut self,
         schedule: &Schedule,
@@ -183,8 +184,8 @@ fn just_before(at: Timestamp) -> Timestamp {
     at.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(Timestamp::MIN)
 }
 
-/// The last run until `due`, given an earlier one or itself. Halves the time that is left, since
-/// a schedule only looks ahead: thirty steps for an outage of years.
+/// The last instant of the schedule in `first..=due`. Bisects, since a schedule can only be
+/// searched forward: thirty steps cover an outage of years.
 fn latest(schedule: &Schedule, zone: &TimeZone, first: Timestamp, due: Timestamp) -> Timestamp {
     const RESOLUTION: SignedDuration = SignedDuration::from_secs(2);
     let next = |after| schedule.next(zone, after).filter(|run| *run <= due);

@@ -1,15 +1,12 @@
-//! When a job is due next.
+//! Computes when a schedule is next due in a time zone. Reads no clock.
 //!
-//! Owns what a schedule means in a time zone. Reads no clock: the caller says after which instant.
-//!
-//! A zone's clock runs evenly between two changes of its offset, and `cron` knows such a clock.
-//! At a change of less than three hours, Debian cron's rule holds:
+//! Between two offset changes, `cron` searches in civil time. At a change of less than three hours,
+//! Debian cron's rule applies:
 //!
 //! ```text
-//! the clock    01:00 -------- 02:00|03:00 -------- 04:00     |01:59:59|01:00 ------ 02:00 -------
-//! with a *     follows it:         |no 02:30                          |01:30 again
-//! fixed time   goes on where it    |02:30 comes at 03:00              |nothing until 02:00
-//!              stood:              |
+//! wall clock   01:00 -------- 02:00|03:00 -------- 04:00     |01:59:59|01:00 ------ 02:00 -------
+//! with a *     follows the clock:  |no 02:30                          |01:30 again
+//! fixed time   runs exactly once:  |02:30 comes at 03:00              |nothing until 02:00
 //! ```
 
 use jiff::civil::DateTime;
@@ -18,22 +15,22 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::cron::Cron;
 
-/// When a job is due; 48 bytes, and the zone is shared.
+/// When a job is due. The time zone is stored separately, to keep this at 48 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Schedule {
-    /// By the calendar and the clock of the zone.
+    /// A cron expression in the job's time zone.
     Cron(Cron),
-    /// At even distances, whatever the clocks do.
+    /// A fixed interval, independent of clock changes.
     Every(Interval),
-    /// Once.
+    /// A single instant.
     At(Timestamp),
-    /// On a date that does not exist.
+    /// A cron expression for a date that does not exist.
     Never,
 }
 
 const _: () = assert!(size_of::<Schedule>() == 48, "no larger than its largest kind");
 
-/// `@every`
+/// The period and the origin of an `@every` schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interval {
     /// Seconds between two runs; at least 1.
@@ -42,7 +39,7 @@ pub struct Interval {
     pub(crate) since: i64,
 }
 
-/// Changes of a clock from here on are moves to another time, and not daylight saving.
+/// Offset changes of this size or more are treated as a change of zone, not as DST.
 pub(crate) const MOVE: SignedDuration = SignedDuration::from_hours(3);
 
 const SECOND: SignedDuration = SignedDuration::from_secs(1);
@@ -59,7 +56,8 @@ impl Schedule {
         }
     }
 
-    /// The same, as if it had begun before this instant: even distances go on into the past.
+    /// The schedule with the origin of an interval moved before `at`, so that it extends into the
+    /// past.
     #[must_use]
     pub fn since_before(self, at: Timestamp) -> Self {
         match self {
@@ -94,7 +92,7 @@ impl Interval {
     }
 }
 
-/// Seconds since 1970 that have passed.
+/// Seconds since 1970, rounded down.
 fn whole_seconds(at: Timestamp) -> i64 {
     at.as_second() - i64::from(at.subsec_nanosecond() < 0)
 }
@@ -130,9 +128,9 @@ pub(crate) fn shift(before: Offset, after: Offset) -> SignedDuration {
     SignedDuration::from_secs(i64::from(after.seconds() - before.seconds()))
 }
 
-/// Until when the clock shows times that it has shown before, if it does at this instant.
+/// The end of the repeated local times, if `now` falls into a period that the clock repeats.
 fn repeated_until(zone: &TimeZone, now: Timestamp, offset: Offset) -> Option<DateTime> {
-    // Nearly always there has been no change lately, and this is the cheap way to know.
+    // Fast path: the offset has not changed recently.
     if zone.to_offset(now.checked_sub(MOVE).ok()?) == offset {
         return None;
     }

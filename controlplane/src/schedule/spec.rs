@@ -1,4 +1,4 @@
-//! What a job asks for, as plain values: a ScheduledJob that has been read.
+//! The parsed form of a ScheduledJob document.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -16,39 +16,39 @@ use super::spread::spread;
 use super::trigger_rule::TriggerRule;
 use super::variables::Variables;
 
-/// A job as people call it: `backup`, or `ops/backup` in another namespace than `default`.
+/// A job's qualified name: `backup` in the namespace `default`, `ops/backup` in any other.
 pub type JobName = Arc<str>;
 
-/// What a job asks for.
+/// A validated ScheduledJob.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobSpec {
-    /// Who it is.
+    /// The job's qualified name.
     pub name: JobName,
-    /// When it is due; none where it follows other jobs, or runs only on request.
+    /// The schedule expression. `None` for a dependent job, or one that runs only on request.
     pub schedule: Option<String>,
-    /// Whose clock counts.
+    /// The time zone of the schedule.
     pub zone: TimeZone,
-    /// Which of its runs start.
+    /// The rules for overlapping, missed and delayed runs.
     pub policy: LaunchPolicy,
-    /// Whether nothing is due for now.
+    /// Whether the document sets `suspend: true`.
     pub suspended: bool,
-    /// What a run does.
+    /// The command or HTTP request to execute.
     pub action: Action,
-    /// What holds when a node dies during a run.
+    /// Whether a run is repeated if its worker is lost.
     pub delivery: Delivery,
-    /// How long one try may take.
+    /// The timeout of one attempt.
     pub timeout: Option<Duration>,
-    /// What happens after a failure.
+    /// The retry policy for failed attempts.
     pub retries: Retries,
-    /// Jobs that it follows.
+    /// The jobs in `dependsOn`.
     pub depends_on: Vec<JobName>,
-    /// How those must have ended.
+    /// The outcomes of the dependencies that let this job run.
     pub rule: TriggerRule,
-    /// Runs that are remembered.
+    /// How many ended runs are kept.
     pub history: HistoryLimits,
-    /// One run for each of them, where there are some.
+    /// The entries of `withItems`. Each gets its own run.
     pub items: Vec<String>,
-    /// Where and when its tries get a place.
+    /// How a worker is chosen for each attempt.
     pub placement: Placement,
     /// The parameters of a run, with their defaults.
     pub parameters: Variables,
@@ -69,14 +69,14 @@ pub struct ActiveLimits {
     pub pool: Option<Arc<str>>,
 }
 
-/// Where and when tries get a place.
+/// How a worker is chosen for an attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
     /// Labels that a worker must have.
     pub labels: Vec<(String, String)>,
     /// How one of several workers is chosen.
     pub strategy: Strategy,
-    /// Who has more comes first where there is no place for all.
+    /// Runs with a higher priority start first when capacity is scarce.
     pub priority: i32,
     /// Whether each instant has one run on every matching worker.
     pub every_node: bool,
@@ -85,36 +85,36 @@ pub struct Placement {
 /// How one of several workers is chosen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Strategy {
-    /// The one with the most room, so that the loss of one harms few.
+    /// The least loaded worker, so that losing one affects few runs.
     #[default]
     Spread,
-    /// The one with the least room that is enough, so that large jobs find a place, too.
+    /// The most loaded worker that has room, which keeps others free for large jobs.
     Fit,
 }
 
-/// What a run does.
+/// The work that a run performs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Action {
     /// Runs a program.
     Command(CommandSpec),
-    /// Sends a request.
+    /// Sends an HTTP request.
     Http(HttpSpec),
 }
 
-/// A program.
+/// The command that a job runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CommandSpec {
     /// The program and its arguments. Empty only with an image, whose entrypoint runs then.
     pub argv: Vec<String>,
-    /// Added to its environment.
+    /// Additional environment variables.
     pub env: Vec<(String, String)>,
-    /// Where it starts.
+    /// The working directory.
     pub directory: Option<String>,
-    /// As whom it runs.
+    /// The user to run as.
     pub user: Option<String>,
-    /// What it may use, with all that it starts.
+    /// Resource limits for the command and all its children.
     pub limits: Limits,
     /// Environment variables from Secrets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -127,29 +127,29 @@ pub struct CommandSpec {
     pub args: Vec<String>,
 }
 
-/// What a program may use.
+/// Resource limits of a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Limits {
-    /// Thousandths of a processor.
+    /// CPU in thousandths of a processor.
     pub cpu: Option<u32>,
-    /// Bytes.
+    /// Memory in bytes.
     pub memory: Option<u64>,
     /// Processes and threads at a time.
     pub processes: Option<u32>,
 }
 
-/// A request.
+/// The HTTP request that a job sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HttpSpec {
     /// The method.
     pub method: String,
-    /// Where it goes.
+    /// The request URL.
     pub url: Url,
-    /// Header fields beside Host and Content-Length.
+    /// Headers other than Host and Content-Length.
     pub headers: Vec<(String, String)>,
-    /// The content.
+    /// The request body.
     pub body: String,
     /// Headers from Secrets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -160,62 +160,62 @@ pub struct HttpSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Url {
-    /// Whom to connect to.
+    /// The server to connect to.
     pub target: Target,
-    /// Whether it speaks TLS.
+    /// Whether the connection uses TLS.
     pub is_secured: bool,
-    /// For the field Host.
+    /// The value of the Host header.
     pub authority: String,
     /// Path and query.
     pub path: String,
 }
 
-/// Whom to connect to.
+/// The server that an HTTP job connects to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Target {
-    /// A server.
+    /// An IP address and port.
     Address(SocketAddr),
-    /// A server whose address the system finds by its name.
+    /// A host name for the system resolver, and a port.
     Name(String, u16),
     /// This node's own HTTP port, or one of its Gateways'.
     OwnPort(Option<u16>),
 }
 
-/// What holds when a node dies during a run.
+/// Whether a run is repeated if its worker is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Delivery {
-    /// It runs again.
+    /// The run is repeated.
     #[default]
     AtLeastOnce,
-    /// It does not, and nobody knows how it ended.
+    /// The run is not repeated, and ends as `Unknown`.
     AtMostOnce,
 }
 
-/// What happens after a failure.
+/// The retry policy of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retries {
-    /// How often it is tried again.
+    /// The maximum number of retries.
     pub limit: u32,
-    /// The first wait.
+    /// The delay before the first retry. It doubles each time.
     pub backoff: Duration,
-    /// The longest.
+    /// The maximum delay between attempts.
     pub max_backoff: Duration,
 }
 
 /// How many ended runs are remembered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// Of those that have succeeded.
+    /// The limit for successful runs.
     pub succeeded: usize,
-    /// Of all others.
+    /// The limit for all other runs.
     pub failed: usize,
 }
 
 impl JobSpec {
-    /// What it takes in memory, about.
+    /// The approximate memory use.
     pub(crate) fn bytes(&self) -> usize {
-        /// Of a text without its letters, and of what the allocator adds.
+        /// Overhead of a `String` and its allocation.
         const TEXT: usize = size_of::<String>() + 16;
         let texts = |all: &[String]| all.iter().map(|text| TEXT + text.len()).sum::<usize>();
         let pairs = |all: &[(String, String)]| -> usize {
@@ -253,8 +253,8 @@ impl Default for HistoryLimits {
 }
 
 impl Retries {
-    /// How long a run waits after its first, second and further failure. `salt` spreads many that
-    /// fail together.
+    /// The delay after the given number of failures. `salt` adds up to 10 % of jitter, which
+    /// spreads runs that fail together.
     #[must_use]
     pub fn wait_after(&self, failures: u32, salt: &str) -> Duration {
         let doubled = 1u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX);
@@ -265,11 +265,11 @@ impl Retries {
 }
 
 impl Url {
-    /// Reads a URL. A name after `http://` is one of this node's own routes, unless it is to be
-    /// called directly.
+    /// Parses a URL. A host name after `http://` refers to this node's own routes, unless `direct`
+    /// is set.
     ///
     /// # Errors
-    /// What was expected instead.
+    /// A message that describes the expected form.
     pub fn parse(text: &str, direct: bool) -> Result<Self, String> {
         let expected = || {
             let shown = text.escape_debug();
@@ -308,7 +308,7 @@ impl Url {
         Ok(Self { target, is_secured, authority: authority.to_string(), path })
     }
 
-    /// The host as a certificate names it.
+    /// The host without port and brackets, for certificate verification.
     #[must_use]
     pub fn host(&self) -> &str {
         let host = match self.authority.rsplit_once(':') {

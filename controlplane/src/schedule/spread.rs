@@ -1,11 +1,11 @@
-//! Spreads jobs by their names.
+//! Spreads jobs over time by a hash of their names.
 //!
-//! Owns one choice that is the same in each version, on each node: what it says may never change.
+//! The hash must give the same result on every node and in every release.
 
 use jiff::SignedDuration;
 
-/// How long a job's runs start after their instants: less than `window`, and always the same for a
-/// name, so that many jobs of one minute are spread and each keeps its distances.
+/// The start delay of a job's runs, below `window`. It is constant for a name, so jobs of the same
+/// minute are spread and each keeps its interval.
 #[must_use]
 pub fn jitter(job: &str, window: SignedDuration) -> SignedDuration {
     let window = u64::try_from(window.as_millis()).unwrap_or(0);
@@ -13,9 +13,9 @@ pub fn jitter(job: &str, window: SignedDuration) -> SignedDuration {
     SignedDuration::from_millis(share as i64)
 }
 
-/// One of so many choices, by the job's name: the same in each version, on each node.
+/// A stable hash of the job's name and `what`, in `0..choices`.
 pub(crate) fn spread(job: &str, what: &str, choices: u64) -> u64 {
-    // FNV-1a, and the last steps of MurmurHash3, since FNV's upper bits tell little of short names.
+    // FNV-1a plus MurmurHash3's finalizer, since FNV mixes short names poorly.
     let bytes = job.bytes().chain([0]).chain(what.bytes());
     let mut hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)

@@ -1,17 +1,17 @@
-//! An expression as people paste it: what is meant is read, and each character keeps its place.
+//! Normalizes a pasted schedule expression, and tracks each character's column for errors.
 //!
-//! Owns blanks, quotes and look-alikes of ASCII characters. What the words mean is for others.
+//! Handles whitespace, quotes and Unicode look-alikes of ASCII characters.
 
 use std::fmt;
 
-/// Why an expression cannot be read. Who wrote it is to blame, and the text says what was expected.
+/// A syntax error in a schedule expression, with its position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpressionError {
-    /// The first character that is wrong, counted from 1.
+    /// The column of the first wrong character, counted from 1.
     pub column: usize,
     /// How many characters are wrong; at least 1.
     pub width: usize,
-    /// What was expected there.
+    /// The error message.
     pub text: String,
 }
 
@@ -23,7 +23,7 @@ impl fmt::Display for ExpressionError {
 
 impl std::error::Error for ExpressionError {}
 
-/// An expression in ASCII as far as that was meant.
+/// An expression normalized to ASCII, with the original column of each byte.
 #[derive(Debug)]
 pub(crate) struct Tidy {
     text: String,
@@ -31,14 +31,14 @@ pub(crate) struct Tidy {
     columns: Vec<usize>,
 }
 
-/// A part of a tidy text that knows where it stands.
+/// A slice of a normalized expression, with its offset.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Piece<'a> {
     pub(crate) text: &'a str,
     at: usize,
 }
 
-/// What is wrong with a piece.
+/// A syntax error at an offset of the normalized expression.
 #[derive(Debug)]
 pub(crate) struct Fault {
     at: usize,
@@ -55,7 +55,7 @@ impl Tidy {
                 read.push((n + 1, c));
             }
         }
-        // `\*` is how a star is written where stars mean something else.
+        // Accept `\*`, as copied from a shell or from Markdown.
         let escapes =
             |at: usize| read[at].1 == '\\' && read.get(at + 1).is_some_and(|n| n.1 == '*');
         let mut kept = Vec::with_capacity(read.len());
@@ -74,12 +74,12 @@ impl Tidy {
         Piece { text: &self.text, at: 0 }
     }
 
-    /// The fault, with its place in what was pasted.
+    /// Maps an error to its columns in the original text.
     pub(crate) fn locate(&self, fault: Fault) -> ExpressionError {
         let column = self.columns[fault.at.min(self.text.len())];
         let last = fault.at + fault.len.max(1) - 1;
         let width = self.columns[last.min(self.text.len())].saturating_sub(column) + 1;
-        // What was pasted may hold anything; the message stays one line that can be printed.
+        // Escape control characters, so that the message stays one printable line.
         let shown = |c: char| match c.is_control() {
             true => c.escape_default().to_string(),
             false => c.to_string(),
@@ -108,7 +108,7 @@ impl<'a> Piece<'a> {
         Some((Piece { text: before, at: self.at }, Piece { text: after, at: next }))
     }
 
-    /// What follows a word, without the blanks around it.
+    /// The trimmed text after `word`.
     pub(crate) fn after(self, word: Piece<'_>) -> Piece<'a> {
         let from = word.at + word.text.len() - self.at;
         let rest = &self.text[from..];
@@ -116,14 +116,14 @@ impl<'a> Piece<'a> {
         Piece { text: rest.trim(), at: self.at + from + blanks }
     }
 
-    /// Without this at its end, whatever its case.
+    /// Strips a suffix, ignoring ASCII case.
     pub(crate) fn strip_end(self, end: &str) -> Option<Piece<'a>> {
         let cut = self.text.len().checked_sub(end.len())?;
         let (text, tail) = self.text.split_at_checked(cut)?;
         tail.eq_ignore_ascii_case(end).then_some(Piece { text, at: self.at })
     }
 
-    /// Without this at its beginning, whatever its case.
+    /// Strips a prefix, ignoring ASCII case.
     pub(crate) fn strip_start(self, start: &str) -> Option<Piece<'a>> {
         let (head, text) = self.text.split_at_checked(start.len())?;
         head.eq_ignore_ascii_case(start).then_some(Piece { text, at: self.at + start.len() })
@@ -137,7 +137,7 @@ impl<'a> Piece<'a> {
         Fault { at: self.at, len: self.text.len(), text: text.into() }
     }
 
-    /// `expected this, not 'that'`.
+    /// An error of the form `expected WHAT, not 'TEXT'`.
     pub(crate) fn expected(self, what: &str) -> Fault {
         match self.text {
             "" => self.fault(format!("expected {what}")),
@@ -146,20 +146,20 @@ impl<'a> Piece<'a> {
     }
 }
 
-/// The ASCII character that somebody meant, or none where nothing can be seen.
+/// Maps a look-alike to its ASCII character. Returns `None` for an invisible one.
 fn meant(c: char) -> Option<char> {
     match c {
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => None,
         _ if c.is_whitespace() => Some(' '),
         '\u{2010}'..='\u{2015}' | '\u{2212}' => Some('-'),
         '\u{2217}' | '\u{204e}' | '\u{22c6}' => Some('*'),
-        // The full-width forms stand in the order of ASCII.
+        // The full-width forms are in ASCII order.
         '\u{ff01}'..='\u{ff5e}' => char::from_u32(u32::from(c) - 0xfee0),
         _ => Some(c),
     }
 }
 
-/// Without blanks at the ends and the quotes around the whole.
+/// Trims whitespace and enclosing quotes.
 fn without_quotes(mut read: &[(usize, char)]) -> &[(usize, char)] {
     const QUOTES: &str = "\"'`\u{2018}\u{2019}\u{201a}\u{201c}\u{201d}\u{201e}\u{ab}\u{bb}";
     loop {

@@ -1,91 +1,90 @@
-//! Whether a job that depends on others runs, by the outcomes of those others.
+//! Trigger rules: whether a dependent job runs, given the outcomes of its dependencies.
 //!
-//! Owns Airflow's trigger rules, under their names and with their meaning. A rule decides as early
-//! as it can; what has been decided is not taken back. `all_done_setup_success` is left out: there
-//! are no setup jobs.
+//! Names and meanings follow Airflow. A rule decides as early as it can, and the decision is final.
+//! `all_done_setup_success` is omitted, since there are no setup jobs.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::suggest::nearest;
 
-/// When a job runs that depends on others.
+/// The condition on its dependencies under which a job runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TriggerRule {
-    /// All have succeeded.
+    /// All dependencies have succeeded.
     #[default]
     AllSuccess,
-    /// All have failed, themselves or by their own dependencies.
+    /// All dependencies have failed, directly or upstream.
     AllFailed,
-    /// All are done, however.
+    /// All dependencies have ended, with any outcome.
     AllDone,
-    /// All are done, none was skipped, and one has succeeded.
+    /// All dependencies have ended, none was skipped, and one has succeeded.
     AllDoneMinOneSuccess,
-    /// All were skipped.
+    /// All dependencies were skipped.
     AllSkipped,
-    /// One has failed; the others may still run.
+    /// One dependency has failed. The others may still be running.
     OneFailed,
-    /// One has succeeded; the others may still run.
+    /// One dependency has succeeded. The others may still be running.
     OneSuccess,
-    /// One has succeeded or failed; the others may still run.
+    /// One dependency has succeeded or failed. The others may still be running.
     OneDone,
-    /// All have succeeded or were skipped.
+    /// All dependencies have succeeded or were skipped.
     NoneFailed,
-    /// The same, and one has succeeded.
+    /// Like `NoneFailed`, and one dependency has succeeded.
     NoneFailedMinOneSuccess,
-    /// All are done, and none was skipped.
+    /// All dependencies have ended, and none was skipped.
     NoneSkipped,
-    /// At once.
+    /// The job runs without waiting.
     Always,
 }
 
 /// How a job of a graph ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It ran and succeeded.
+    /// The job ran and succeeded.
     Success,
-    /// It ran and failed.
+    /// The job ran and failed.
     Failed,
-    /// It never ran, since what it depends on failed.
+    /// The job never ran, because a dependency failed.
     UpstreamFailed,
-    /// It was not to run.
+    /// The job's trigger rule skipped it.
     Skipped,
 }
 
-/// How many of the jobs that one depends on have ended in which way.
+/// The number of a job's dependencies with each outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Upstream {
-    /// Those that have no outcome yet.
+    /// Dependencies without an outcome yet.
     pub unfinished: u32,
-    /// By [`Outcome::Success`].
+    /// Dependencies with [`Outcome::Success`].
     pub success: u32,
-    /// By [`Outcome::Failed`].
+    /// Dependencies with [`Outcome::Failed`].
     pub failed: u32,
-    /// By [`Outcome::UpstreamFailed`].
+    /// Dependencies with [`Outcome::UpstreamFailed`].
     pub upstream_failed: u32,
-    /// By [`Outcome::Skipped`].
+    /// Dependencies with [`Outcome::Skipped`].
     pub skipped: u32,
 }
 
-/// What a rule says.
+/// The result of evaluating a trigger rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It depends on those that are unfinished.
+    /// The result depends on unfinished dependencies.
     Wait,
     /// The job runs.
     Run,
-    /// It does not, and has this outcome.
+    /// The job does not run, and gets this outcome.
     End(Outcome),
 }
 
 impl Upstream {
-    /// So many jobs without an outcome.
+    /// The counts for `jobs` unfinished dependencies.
     #[must_use]
     pub fn waiting(jobs: u32) -> Self {
         Self { unfinished: jobs, ..Self::default() }
     }
 
-    /// One of the unfinished has several runs, of which each counts.
+    /// Replaces one unfinished dependency with the counts of its several runs.
     pub fn split(&mut self, runs: Self) {
         debug_assert!(self.unfinished > 0, "each ends once");
         self.unfinished = self.unfinished.saturating_sub(1) + runs.unfinished;
@@ -95,7 +94,7 @@ impl Upstream {
         self.skipped += runs.skipped;
     }
 
-    /// One of the unfinished has ended.
+    /// Records the outcome of one unfinished dependency.
     pub fn end(&mut self, outcome: Outcome) {
         debug_assert!(self.unfinished > 0, "each ends once");
         self.unfinished = self.unfinished.saturating_sub(1);
@@ -129,7 +128,7 @@ impl TriggerRule {
         Self::NAMES.into_iter().map(|(_, rule)| rule)
     }
 
-    /// What the rule says to these outcomes. Without dependencies a job runs.
+    /// Evaluates the rule. A job without dependencies always runs.
     #[must_use]
     pub fn decide(self, upstream: Upstream) -> Verdict {
         let Upstream { unfinished, success, failed, upstream_failed, skipped } = upstream;

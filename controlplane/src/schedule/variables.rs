@@ -17,7 +17,7 @@ pub enum InvalidVariable {
         .0.escape_debug()
     )]
     Name(String),
-    /// The name belongs to the node.
+    /// The name has the reserved prefix `CORELANE_`.
     #[error("{0}: names with CORELANE_ are the node's own")]
     Reserved(String),
     /// The value is too long, or cannot be in an environment.

@@ -1,4 +1,4 @@
-//! What is right in a schedule and often not meant, in words.
+//! Warnings about schedules that are valid but probably unintended.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -9,17 +9,17 @@ use super::cron_fields::{Field, MONTH};
 use super::recurrence::{MOVE, Schedule, shift};
 use super::text::Piece;
 
-/// How far ahead changes of the clock are looked for.
+/// How far ahead to search for DST changes.
 const AHEAD: SignedDuration = SignedDuration::from_hours(366 * 24);
 
 const ALL_HOURS: u32 = (1 << 24) - 1;
 
-/// The first run in the next year that the clock skips, and the first that it repeats.
+/// Warns of the first run in the next year that DST skips, and the first that it repeats.
 #[must_use]
 pub fn clock_warnings(schedule: &Schedule, zone: &TimeZone, after: Timestamp) -> Vec<String> {
     let Schedule::Cron(cron) = schedule else { return Vec::new() };
     if cron.follows_clock && cron.hours == ALL_HOURS {
-        return Vec::new(); // it goes on as before, which is what `*` is for
+        return Vec::new(); // an hourly schedule is unaffected
     }
     let (mut skipped, mut repeated) = (None, None);
     let end = after.saturating_add(AHEAD).unwrap_or(Timestamp::MAX);
@@ -56,13 +56,13 @@ fn repeats(cron: &Cron, run: DateTime, from: DateTime, to: DateTime) -> String {
     format!("on {day} the clock shows {} to {} twice: {outcome}", clock(from), clock(to))
 }
 
-/// `02:30`, or with seconds where there are some.
+/// Formats a time as `02:30`, with seconds if they are not zero.
 fn clock(at: DateTime) -> String {
     let format = if at.second() == 0 { "%H:%M" } else { "%H:%M:%S" };
     at.strftime(format).to_string()
 }
 
-/// `*/45` is not every 45 minutes.
+/// Warns of a step that does not divide its range: `*/45` is not every 45 minutes.
 pub(crate) fn uneven(field: &Field, item: Piece<'_>, by: u8) -> String {
     let Field { name, each, around, least, .. } = field;
     let count = around.div_ceil(by);
@@ -76,7 +76,7 @@ pub(crate) fn uneven(field: &Field, item: Piece<'_>, by: u8) -> String {
     }
 }
 
-/// Fields that are often not what was meant.
+/// Warns of field combinations that are often mistakes.
 pub(crate) fn fields(cron: &Cron, day: Piece<'_>, weekday: Piece<'_>, warnings: &mut Vec<String>) {
     const ALL_60: u64 = (1 << 60) - 1;
     let is_any = |text: Piece<'_>| matches!(text.text, "*" | "?");
@@ -119,7 +119,7 @@ fn warn_of_short_months(cron: &Cron, warnings: &mut Vec<String>) {
     let (long, short): (Vec<_>, Vec<_>) = given.partition(|(month, _)| days_of(*month) >= day);
     let names: Vec<&str> = short.iter().map(|(_, name)| **name).collect();
     if long.is_empty() {
-        return; // it never runs, which `expression` says
+        return; // the caller warns that it never runs
     }
     if !names.is_empty() {
         let text =

@@ -1,4 +1,4 @@
-//! Time zones by name, from the database that the binary carries: the same on every node.
+//! Looks up time zones in the bundled database, which is the same on every node.
 
 use std::sync::OnceLock;
 
@@ -6,7 +6,7 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 use crate::suggest::nearest;
 
-/// Abbreviations that people take for zones.
+/// Abbreviations that are mistaken for zone names, with suggestions.
 const ABBREVIATIONS: [(&str, &str); 16] = [
     ("AEDT", "Australia/Sydney"),
     ("AEST", "Australia/Sydney"),
@@ -34,7 +34,7 @@ fn database() -> &'static TimeZoneDatabase {
 /// A time zone by its IANA name, whatever its case.
 ///
 /// # Errors
-/// What was expected, with the name that was probably meant.
+/// A message with a suggestion, if the name is unknown.
 pub fn zone(name: &str) -> Result<TimeZone, String> {
     let name = name.trim();
     database().get(name).map_err(|_| {
@@ -44,7 +44,7 @@ pub fn zone(name: &str) -> Result<TimeZone, String> {
     })
 }
 
-/// All names, in their order.
+/// All zone names, sorted.
 pub fn zone_names() -> Vec<String> {
     let mut names: Vec<_> = database().available().map(|name| name.to_string()).collect();
     names.sort_unstable();
@@ -58,7 +58,7 @@ fn meant(name: &str) -> Option<String> {
         return Some((*zone).into());
     }
     let (name, names) = (name.replace(' ', "_"), zone_names());
-    // A city without its continent is not close to the whole name.
+    // Edit distance would not match a city without its region.
     let city =
         |zone: &str| zone.rsplit('/').next().is_some_and(|city| city.eq_ignore_ascii_case(&name));
     let by_city = names.iter().find(|zone| city(zone)).cloned();

@@ -1,5 +1,5 @@
-//! In a sidecar, a node decides the limits with `scope: cluster`. Operations without an answer from
-//! the node are decided locally.
+//! Delegation of `scope: cluster` limits from a sidecar to a node. Operations that get no response
+//! are decided locally.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
 
@@ -18,7 +18,7 @@ const MAX_WAITING: usize = 4_096;
 pub struct Delegated {
     /// The bucket's name.
     pub bucket: Box<[u8]>,
-    /// The operation, and who waits for it.
+    /// The operation and its waiter.
     pub caller: Caller,
     /// The node's decision, if there is one.
     pub outcome: Option<Outcome>,

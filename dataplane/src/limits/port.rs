@@ -12,10 +12,10 @@ use crate::shard::Context;
 /// Batches that a shard takes from the service in one turn.
 const BATCHES_PER_TURN: usize = 8;
 
-/// What a shard sends to the service at the end of a turn.
+/// The batch that a shard sends to the service at the end of a turn.
 pub(super) struct Requests {
     pub(super) batch: Batch<Caller>,
-    /// Whether the service has to look at the configuration first.
+    /// Whether the service must reload the configuration before this batch.
     pub(super) is_config_new: bool,
     pub(super) shard: Waker,
 }

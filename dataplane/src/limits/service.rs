@@ -26,7 +26,7 @@ const RING_CAPACITY: usize = 1_024;
 const WAITING_LINKS: usize = 256;
 const DETACH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// What the service needs to start.
+/// The settings of the limit service.
 pub struct LimitServiceSetup {
     /// The number of shards.
     pub shards: usize,
@@ -45,7 +45,7 @@ pub struct LimitServiceSetup {
 #[derive(Default)]
 struct Shared {
     is_closing: AtomicBool,
-    /// Told when the thread has carried out [`LimitService::detach`].
+    /// Signalled when the thread has carried out [`LimitService::detach`].
     detach: Mutex<Option<mpsc::Sender<()>>>,
     round_trip_ns: AtomicU64,
     delegation: Arc<Delegation>,
@@ -196,7 +196,7 @@ impl Worker {
             }
             let wait = self.turn(self.links.now());
             if let Err(error) = self.links.poll(wait, self.directory.get()) {
-                // Requests wait for this thread, so it goes on and decides without other nodes.
+                // Requests wait for this thread, so it continues without other nodes.
                 tracing::error!(%error, "the limit service cannot poll its links");
                 std::thread::sleep(std::time::Duration::from_millis(10));
             }

@@ -1,20 +1,17 @@
-//! One bucket, exact to the nanosecond.
+//! One token bucket, exact to the nanosecond.
 //!
-//! Owns its state and the decision on a hit: no clock (the caller passes `now`), no table, no
-//! wire format. This is GCRA (ITU-T I.371 Annex A): what is kept is its theoretical arrival time,
-//! when the bucket will be full again. A bucket's *debt* is that time minus now, so that time pays
-//! it back without a calculation.
+//! This is GCRA (ITU-T I.371 Annex A). The state is the theoretical arrival time, at which the
+//! bucket is full again. The *debt* is that time minus now, so it shrinks without any update. The
+//! caller supplies the clock.
 //!
 //! ```text
-//!          owed (a time)                  what a full bucket may owe
+//!          debt (a duration)                capacity
 //! 0 ------#------------------------------------|
-//!         ^ pays back a nanosecond each ns     ^ a hit that would pass this is refused
+//!         ^ shrinks by 1 ns per ns             ^ a hit that would exceed this is rejected
 //! ```
 //!
-//! When a bucket meets another rate it is as empty as it was: what is owed keeps its share of
-//! what may be owed, rounded up to a nanosecond, from the first hit under the new rate on. So an
-//! empty one stays empty and a full one full; no more than the new burst is ever admitted at
-//! once, and nothing owed is forgotten.
+//! When the rate changes, the next hit scales the debt to the same share of the new capacity,
+//! rounded up. An empty bucket stays empty, and a full one stays full.
 
 #![forbid(unsafe_code)]
 
@@ -22,52 +19,52 @@ use super::table::BucketHandle;
 use crate::time::Nanos;
 use base::rate::{Debt, Rate, Tokens};
 
-/// See the module's text. `Default` is a full one. Clocks stay below 2^63 ns, so that adding a
-/// debt to them cannot overflow.
+/// The GCRA state of a token bucket. `Default` is a full bucket. Clocks stay below 2^63 ns, so
+/// adding a debt cannot overflow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bucket {
-    /// When nothing is owed any more, but for `parts`.
+    /// When the bucket is full again, in whole nanoseconds.
     full_at: u64,
-    /// Of a nanosecond more, as the rate counts them.
+    /// The fraction of a nanosecond after `full_at`, in units of `1 / parts_each`.
     parts: u64,
-    /// How many of them make one; 0 in a bucket that owes nothing yet.
+    /// The denominator of `parts`. 0 in a bucket that was never hit.
     parts_each: u64,
-    /// What may be owed, rounded up.
+    /// The maximum debt in nanoseconds, rounded up.
     capacity: u64,
 }
 
 const _: () = assert!(size_of::<Bucket>() == 32, "half a cache line");
 
-/// What a bucket says to one hit.
+/// A bucket's decision on one hit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Taken.
+    /// The tokens were taken.
     Admit,
-    /// Nothing taken. The same hit is admitted this much later and not one nanosecond earlier,
-    /// if nobody else takes tokens meanwhile.
+    /// No tokens were taken. The same hit is admitted exactly `retry_after` later, unless others
+    /// take tokens meanwhile.
     Refuse {
-        /// How much later.
+        /// Time until the hit would be admitted.
         retry_after: Nanos,
     },
-    /// Dearer than a full bucket: waiting will never help.
+    /// The cost exceeds the burst, so waiting cannot help.
     ExceedsBurst,
-    /// Nothing taken: there is no room to remember it in.
+    /// No tokens were taken, because the table has no room for a new bucket.
     TableFull,
 }
 
-/// A verdict, and what the bucket is like after it.
+/// A verdict, and the bucket's state after it.
 #[derive(Clone, Copy, Debug)]
 pub struct Decision<'r> {
     /// The verdict.
     pub verdict: Verdict,
-    /// Where the bucket is, unless it is full.
+    /// The bucket's handle. `None` if it is full and therefore not stored.
     pub place: Option<BucketHandle>,
     pub(super) rate: &'r Rate,
     pub(super) owed: Debt,
 }
 
 impl Decision<'_> {
-    /// The most that may be taken at once.
+    /// The burst: the most tokens that one hit may take.
     pub fn limit(&self) -> Tokens {
         self.rate.burst()
     }
@@ -77,7 +74,7 @@ impl Decision<'_> {
         self.rate.remaining(self.owed)
     }
 
-    /// Whole tokens left, and in what time there is one more; zero where the bucket is full.
+    /// Whole tokens left, and the time until the next one. The time is zero for a full bucket.
     pub fn left(&self) -> (Tokens, Nanos) {
         let (left, rate) = (self.remaining(), self.rate);
         if left >= rate.burst() {
@@ -87,16 +84,16 @@ impl Decision<'_> {
         (left, Nanos(rate.difference(needed, rate.capacity()).rounded_up()))
     }
 
-    /// In what time the bucket is full, if nobody takes tokens meanwhile.
+    /// Time until the bucket is full, if no more tokens are taken.
     pub fn reset_after(&self) -> Nanos {
         Nanos(self.owed.rounded_up())
     }
 }
 
 impl Bucket {
-    /// Takes `cost` tokens at `now`, or says when they can be had.
+    /// Takes `cost` tokens at `now`, or reports when they will be available.
     ///
-    /// A clock that steps back hands out no token twice: what is owed only grows by it.
+    /// A clock that steps back only increases the debt, so no token is issued twice.
     #[inline]
     pub fn hit<'r>(&mut self, rate: &'r Rate, now: Nanos, cost: Tokens) -> Decision<'r> {
         let decide = |verdict, owed| Decision { verdict, place: None, rate, owed };
@@ -116,7 +113,7 @@ impl Bucket {
         decide(Verdict::Admit, after)
     }
 
-    /// What is owed, as another rate counts it; changes nothing.
+    /// The debt in terms of `rate`, without changing the bucket.
     pub(super) fn look(mut self, rate: &Rate, now: Nanos) -> Debt {
         if !self.counts_as(rate) {
             self.convert(rate, now);
@@ -124,7 +121,7 @@ impl Bucket {
         self.owed(now)
     }
 
-    /// Whether nothing is owed: such a one is as good as none.
+    /// Whether the bucket has no debt, which makes it equivalent to a missing one.
     #[inline]
     pub fn is_full(&self, now: Nanos) -> bool {
         self.owed(now) == Debt::ZERO
@@ -148,13 +145,13 @@ impl Bucket {
         self.parts_each == rate.parts() && self.capacity == rate.capacity().rounded_up()
     }
 
-    /// What is owed keeps its share of what may be owed.
+    /// Scales the debt to the same share of a new rate's capacity.
     #[cold]
     fn convert(&mut self, rate: &Rate, now: Nanos) {
         let owed = u128::from(self.owed(now).rounded_up());
         let (old, new) = (u128::from(self.capacity), rate.capacity().rounded_up());
         let share = if owed == 0 { 0 } else { (owed * u128::from(new)).div_ceil(old) };
-        // At most what may be owed, which a clock that stepped back or the rounding may pass.
+        // Clamp, since a backward clock step or the rounding may exceed the capacity.
         let ns = u64::try_from(share).unwrap_or(u64::MAX);
         let debt = Debt { ns, parts: 0 }.min(rate.capacity());
         *self = Self { parts_each: rate.parts(), capacity: new, ..*self };

@@ -1,12 +1,11 @@
-//! From a bucket's hash to its place.
+//! The hash index from a bucket's name hash to its position in the table.
 //!
-//! Owns entries of eight bytes in segments that grow by themselves, so that the index is never
-//! larger than a few times what is in it, and none of its growth takes long: with a million
-//! buckets the longest rehash moves a thousand entries. Knows no names: which of the places with
-//! the same hash is meant, the caller says.
+//! Entries take eight bytes, in segments that grow independently: with a million buckets, one
+//! rehash moves about a thousand entries. The index stores no names, so the caller resolves
+//! collisions.
 //!
 //! ```text
-//! entry     [hash 39 | place + 1: 24]       0 is free
+//! entry     [hash 39 | position + 1: 24]    0 is free
 //! segment   open addressing, a power of two, at most three quarters full
 //! ```
 
@@ -15,18 +14,18 @@
 use crate::store::KeyHash;
 use crate::store::slab::prefetch;
 
-/// Bits of a place's number plus one.
+/// Bits of an entry that hold the position plus one.
 pub(super) const PLACE_BITS: u32 = 24;
 
-/// Segments, by the upper bits of the spread hash.
+/// Upper bits of the mixed hash that select the segment.
 const SEGMENT_BITS: u32 = 10;
 
-/// Entries of a segment's first memory: a cache line.
+/// Initial entries of a segment: one cache line.
 const SMALLEST: usize = 8;
 
 const _: () = assert!(KeyHash::SHORT_BITS + PLACE_BITS <= 64, "an entry is a word");
 
-/// See the module's text.
+/// A segmented open-addressing index from name hashes to table positions.
 #[derive(Debug)]
 pub(super) struct Index {
     segments: Box<[Segment]>,
@@ -38,8 +37,8 @@ struct Segment {
     taken: usize,
 }
 
-/// Where the search for a hash begins: a segment, and bits to choose an entry by. Fibonacci
-/// hashing: the upper bits of the product depend on all bits of the hash.
+/// The segment and the start of the probe sequence for a hash. With Fibonacci hashing, the upper
+/// bits of the product depend on all bits of the hash.
 #[inline]
 fn spread(hash: u64) -> (usize, usize) {
     let bits = hash.wrapping_mul(0x9E37_79B9_7F4A_7C15);
@@ -69,7 +68,7 @@ impl Index {
         entries * size_of::<u64>() + self.segments.len() * size_of::<Segment>()
     }
 
-    /// Asks for the memory in which a search begins.
+    /// Prefetches the first entry of a hash's probe sequence.
     #[inline]
     pub(super) fn prefetch(&self, hash: u64) {
         let (segment, at) = spread(hash);
@@ -79,7 +78,7 @@ impl Index {
         }
     }
 
-    /// The place of that hash that `is_it`, if there is one.
+    /// The position with this hash that satisfies `is_it`, if any.
     #[inline]
     pub(super) fn find(&self, hash: u64, is_it: impl Fn(u32) -> bool) -> Option<u32> {
         let (segment, mut at) = spread(hash);
@@ -97,7 +96,7 @@ impl Index {
         }
     }
 
-    /// Adds a place that is not in it.
+    /// Adds a position that is not in the index.
     pub(super) fn insert(&mut self, hash: u64, place: u32) {
         let segment = &mut self.segments[spread(hash).0];
         if (segment.taken + 1) * 4 > segment.entries.len() * 3 {
@@ -107,7 +106,7 @@ impl Index {
         segment.taken += 1;
     }
 
-    /// Removes a place that is in it.
+    /// Removes a position that is in the index.
     pub(super) fn remove(&mut self, hash: u64, place: u32) {
         let (segment, mut at) = spread(hash);
         let segment = &mut self.segments[segment];
@@ -139,7 +138,7 @@ impl Segment {
         self.entries[at] = entry;
     }
 
-    /// Empties an entry and moves those up that were behind it for want of room.
+    /// Backward-shift deletion: empties an entry, and moves displaced entries into the gap.
     fn close_gap(&mut self, mut gap: usize) {
         let mask = self.entries.len() - 1;
         let mut at = gap;
@@ -150,7 +149,7 @@ impl Segment {
                 self.entries[gap] = 0;
                 return;
             }
-            // It may move up when its home is not between the gap and itself.
+            // An entry may move unless its home slot lies between the gap and itself.
             let from_home = at.wrapping_sub(spread(hash_of(entry)).1) & mask;
             if from_home >= at.wrapping_sub(gap) & mask {
                 self.entries[gap] = entry;
@@ -169,9 +168,9 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// As a map from place to hash, with hashes that collide and share segments.
+        /// Compares the index with a map, using hashes that collide and share segments.
         #[test]
-        fn it_is_a_map(steps in prop::collection::vec((0..300u32, 0..4u64, any::<bool>()), 1..600)) {
+        fn behaves_like_a_map(steps in prop::collection::vec((0..300u32, 0..4u64, any::<bool>()), 1..600)) {
             let mut index = Index::new();
             let mut model: HashMap<u32, u64> = HashMap::new();
             for (place, kind, adds) in steps {

@@ -1,9 +1,8 @@
-//! Rate limits of one shard.
+//! The rate limits of one shard.
 //!
-//! Owns its buckets and the decision on every hit. A bucket is decided at its home, the shard
-//! of its name's slot, and nowhere else, so that a limit is exact whatever the number of shards.
-//! Knows no clock, no wire and no route: `now` comes in, a [`Decision`] goes out, and what is
-//! done about one that has no room is its caller's affair.
+//! A plain token bucket is decided only by the shard that owns its name's slot, so a limit is exact
+//! for any number of shards. The caller supplies the time, and decides what to do if the table is
+//! full.
 
 #![forbid(unsafe_code)]
 
@@ -33,43 +32,44 @@ use managed::{ManagedLimits, Operation, Outcome};
 use sketch::RejectionSketch;
 use table::Table;
 
-/// Buckets of a node that are not full at a time, divided among its shards: 64 MiB of entries and
-/// 16 MiB of index when all of them are in use.
+/// The default number of buckets per node, divided among its shards. In full use they take 64 MiB
+/// of entries and 16 MiB of index.
 pub const DEFAULT_BUCKETS: u32 = 1 << 20;
 
-/// Places that a sweep looks at: about 2 us.
+/// Table entries that one sweep visits: about 2 us.
 const SWEEP_PLACES: usize = 256;
 
-/// Time between two sweeps, so that they take about 0.2 % of a core; a million places are seen
-/// in four seconds.
+/// Time between sweeps. They take about 0.2 % of a core, and visit a million entries in four
+/// seconds.
 const SWEEP_PAUSE: Nanos = Nanos::MILLISECOND;
 
-/// How long a sweep leaves a bucket that is full again: a client that comes back meanwhile finds it by its
-/// handle, which takes an eighth of the time by name.
+/// How long a refilled bucket stays in the table. A client that returns meanwhile finds it by
+/// handle, eight times faster than by name.
 const FULL_KEPT: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 
-/// See the module's text.
+/// The token buckets of one shard, and its cache for managed limits.
 #[derive(Debug)]
 pub struct Limiter {
     table: Table,
     policies: Arc<Policies>,
     stats: Arc<ShardStats>,
     next_sweep: Nanos,
-    /// The numbers that were asked for last, and their rate: most clients name the same ones.
+    /// The last CL.THROTTLE parameters and their rate. Most clients repeat the same ones.
     recent: Option<([u64; 3], Rate)>,
     managed: ManagedLimits,
     rejections: RejectionSketch,
 }
 
 impl Limiter {
-    /// A limiter with room for so many buckets, 1 to [`MOST_BUCKETS`], whose names `hasher` hashes.
+    /// Creates a limiter for `buckets` buckets, at most [`MOST_BUCKETS`], whose names `hasher`
+    /// hashes.
     pub fn new(buckets: u32, hasher: Hasher, stats: Arc<ShardStats>) -> Self {
         let (table, policies) = (Table::new(buckets, hasher), Arc::default());
         let (managed, rejections) = Default::default();
         Self { table, policies, stats, next_sweep: Nanos(0), recent: None, managed, rejections }
     }
 
-    /// What is published holds from here on; see [`Bucket`] for what becomes of debts.
+    /// Applies new policies. See [`Bucket`] for the effect on existing debts.
     pub fn set_policies(&mut self, policies: Arc<Policies>) {
         self.table.shares.set_limits(policies.plain_limits());
         self.policies = policies;
@@ -80,31 +80,31 @@ impl Limiter {
         self.policies.rate_of(name.bytes()).copied()
     }
 
-    /// The rate that these numbers made, if they were the last noted.
+    /// The cached rate for these parameters, if they were the last ones used.
     #[inline]
     pub fn recent_rate(&self, numbers: [u64; 3]) -> Option<Rate> {
         self.recent.filter(|(noted, _)| *noted == numbers).map(|(_, rate)| rate)
     }
 
-    /// Notes the rate that numbers make, and returns it.
+    /// Caches the rate for these parameters, and returns it.
     pub fn note_rate(&mut self, numbers: [u64; 3], rate: Rate) -> Rate {
         self.recent = Some((numbers, rate));
         rate
     }
 
-    /// Asks for what finding a bucket looks at first.
+    /// Prefetches a bucket's index entry.
     #[inline]
     pub fn prefetch_entry(&self, at: KeyHash) {
         self.table.prefetch_entry(at);
     }
 
-    /// Asks for the bucket itself, a little later.
+    /// Prefetches the bucket itself. Call this a little after [`Self::prefetch_entry`].
     #[inline]
     pub fn prefetch_bucket(&self, at: KeyHash) {
         self.table.prefetch_place(at);
     }
 
-    /// Takes tokens from a bucket by name; with a cost of 0 it looks and takes none.
+    /// Takes tokens from a bucket by name. A cost of 0 only reads.
     #[inline]
     pub fn hit<'r>(
         &mut self,
@@ -132,8 +132,8 @@ impl Limiter {
         decision
     }
 
-    /// Takes tokens from a bucket whose place is known; `None` when it has been forgotten, since
-    /// it was full: then it is to be asked for by name.
+    /// Takes tokens from a bucket by handle. Returns `None` if the bucket was full and has been
+    /// removed; use [`Self::hit`] then.
     #[inline]
     pub fn hit_at<'r>(
         &mut self,
@@ -206,7 +206,7 @@ impl Limiter {
         counter.add(1);
     }
 
-    /// Forgets some buckets that have been full for a while, if it is time to.
+    /// Removes some buckets that have been full for a while, if a sweep is due.
     #[inline]
     pub fn tick(&mut self, now: Nanos) {
         if self.table.len() > 0 && now >= self.next_sweep {
@@ -215,22 +215,22 @@ impl Limiter {
         }
     }
 
-    /// Buckets that are remembered.
+    /// The number of stored buckets.
     pub fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// Whether none is.
+    /// Whether no bucket is stored.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Buckets that can be.
+    /// The maximum number of buckets.
     pub fn capacity(&self) -> u32 {
         self.table.capacity()
     }
 
-    /// Brings the gauges up to date.
+    /// Updates the gauges.
     pub fn report(&self) {
         self.stats.limit_buckets.set(self.table.len() as u64);
         self.stats.limit_memory_bytes.set(self.table.memory() as u64);

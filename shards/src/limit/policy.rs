@@ -1,7 +1,7 @@
-//! Which buckets have a rate of their own, whatever their callers say.
+//! The configured rate limits, which override any rate that a caller supplies.
 //!
-//! Owns the limits' names and rates as published together: immutable, replaced as a whole. A
-//! bucket belongs to a limit when it is called by its name, or by NAME:VALUE[:VALUE].
+//! They are immutable and replaced as a whole. A bucket belongs to a limit if its name is NAME or
+//! NAME:VALUE[:VALUE].
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use super::{LONGEST_NAME, LimitRule, Scope};
 use base::rate::Rate;
 
-/// See the module's text. `Default` has none.
+/// The rates and rules of all configured limits. `Default` has none.
 #[derive(Clone, Debug, Default)]
 pub struct Policies {
     /// Sorted by name.
@@ -28,7 +28,7 @@ pub(super) fn limit_name(bucket: &[u8]) -> &[u8] {
     &bucket[..bucket.iter().position(|byte| *byte == b':').unwrap_or(bucket.len())]
 }
 
-/// Why limits do not go together. The configuration is to blame; the name says where.
+/// A configuration error in the names of limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PolicyError {
     /// A name is empty, longer than [`LONGEST_NAME`], or has a colon in it.
@@ -38,7 +38,7 @@ pub enum PolicyError {
 }
 
 impl Policies {
-    /// Limits by name, in any order.
+    /// Creates policies from names and rates, in any order.
     ///
     /// # Errors
     /// See [`PolicyError`].
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_mean_nothing_or_two_things_are_errors() {
+    fn invalid_and_duplicate_names_are_errors() {
         assert!(matches!(named(&["a", ""]), Err(PolicyError::Name(_))));
         assert!(matches!(named(&["a:b"]), Err(PolicyError::Name(_))));
         assert!(matches!(named(&[&"x".repeat(LONGEST_NAME + 1)]), Err(PolicyError::Name(_))));

@@ -38,7 +38,7 @@ pub enum Scope {
     Eventual,
 }
 
-/// The numbers of one bucket.
+/// The rate and the burst of one bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quota {
     /// Tokens per period.
@@ -60,7 +60,7 @@ impl Calendar {
         Some(Self { zone: TimeZoneDatabase::bundled().get(zone).ok()?, is_monthly })
     }
 
-    /// For people: `day in Europe/Berlin`.
+    /// A description such as `day in Europe/Berlin`.
     pub fn describe(&self) -> String {
         let unit = if self.is_monthly { "month" } else { "day" };
         format!("{unit} in {}", self.zone.iana_name().unwrap_or("UTC"))
@@ -76,16 +76,16 @@ impl Calendar {
     }
 }
 
-/// Everything that a policy says about one limit, except how requests map to buckets.
+/// The settings of one limit, except how requests map to buckets.
 #[derive(Clone, Debug, Default)]
 pub struct LimitRule {
     /// The first part of its buckets' names.
     pub name: String,
-    /// How it counts.
+    /// The counting algorithm.
     pub algorithm: Algorithm,
-    /// Which nodes share its buckets.
+    /// Which nodes share the limit's buckets.
     pub scope: Scope,
-    /// The numbers of buckets without an override.
+    /// The quota of buckets without an override.
     pub quota: Quota,
     /// With a calendar, the usual length of a day or month.
     pub period: Nanos,
@@ -97,7 +97,7 @@ pub struct LimitRule {
     pub is_dry_run: bool,
     /// Whether tokens are returned if a later limit rejects the request.
     pub is_all_or_nothing: bool,
-    /// Other numbers by bucket name; `None` exempts the bucket.
+    /// Quotas by bucket name. `None` exempts the bucket.
     pub overrides: BTreeMap<Box<[u8]>, Option<Quota>>,
 }
 
@@ -111,7 +111,7 @@ impl LimitRule {
             || !self.overrides.is_empty()
     }
 
-    /// Whether its buckets survive a restart and the loss of a node.
+    /// Whether the limit's buckets survive a restart and the loss of a node.
     pub fn is_durable(&self) -> bool {
         self.is_managed()
             && self.period >= DURABLE_PERIOD
@@ -123,7 +123,7 @@ impl LimitRule {
         self.is_all_or_nothing || self.algorithm == Algorithm::Concurrency
     }
 
-    /// The numbers of one bucket; `None` if it is exempt.
+    /// The quota of one bucket. `None` if it is exempt.
     pub fn quota_of(&self, bucket: &[u8]) -> Option<Quota> {
         self.overrides.get(bucket).copied().unwrap_or(Some(self.quota))
     }

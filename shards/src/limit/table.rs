@@ -18,7 +18,7 @@ use crate::store::slab::prefetch;
 use crate::store::{Hasher, KeyHash};
 use crate::time::Nanos;
 
-/// Most buckets of one shard: what the index can tell apart.
+/// Maximum buckets per shard, limited by the position bits of the index.
 pub const MOST_BUCKETS: u32 = (1 << PLACE_BITS) - 1;
 
 /// The longest name that is stored in its entry: `per-client:` and any IPv4 address fit.
@@ -30,13 +30,13 @@ const FREE: u16 = u16::MAX;
 /// Set in an entry's length if the bucket belonged to a named limit when it was inserted.
 const OF_LIMIT: u16 = 1 << 14;
 
-/// Places looked at for a new bucket when none is free: about 2 us.
+/// Entries searched for a reclaimable bucket when the table is full: about 2 us.
 const SEARCH: usize = 256;
 
-/// Places looked at for each new bucket once seven eighths are taken.
+/// Entries searched on each insertion once the table is seven eighths full.
 const SEARCH_EARLY: usize = 8;
 
-/// A name that is not too long, and where it is at home.
+/// A bucket name of valid length, with its hash.
 #[derive(Clone, Copy, Debug)]
 pub struct BucketName<'a> {
     bytes: &'a [u8],
@@ -56,8 +56,8 @@ impl<'a> BucketName<'a> {
     }
 }
 
-/// Where a bucket is, until it is forgotten. A place has to be given away 2^32 times before an
-/// old handle is taken for a new one.
+/// The position of a bucket, valid until the bucket is removed. A stale handle matches again only
+/// after 2^32 reuses of its entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketHandle {
     place: u32,
@@ -153,7 +153,7 @@ pub(super) struct Table {
     /// The entry that was freed last, plus one; 0 for none.
     free: u32,
     live: usize,
-    /// Where the search for full buckets goes on.
+    /// The clock hand: the next entry that the sweep visits.
     hand: usize,
     long_names: LongNames,
     pub(super) shares: Shares,
@@ -192,13 +192,13 @@ impl Table {
         self.index.memory() + size_of_val(&*self.places) + self.long_names.memory()
     }
 
-    /// Asks for the index's entry of a name with that hash.
+    /// Prefetches the index entry for a hash.
     #[inline]
     pub(super) fn prefetch_entry(&self, at: KeyHash) {
         self.index.prefetch(at.short());
     }
 
-    /// Asks for the bucket, once the entry has come.
+    /// Prefetches the bucket for a hash, once its index entry is cached.
     #[inline]
     pub(super) fn prefetch_place(&self, at: KeyHash) {
         if let Some(place) = self.index.find(at.short(), |_| true) {
@@ -206,7 +206,7 @@ impl Table {
         }
     }
 
-    /// Where the bucket of that name is.
+    /// The handle of the bucket with this name.
     #[inline]
     pub(super) fn find(&self, name: BucketName<'_>) -> Option<BucketHandle> {
         let is_it =
@@ -215,7 +215,7 @@ impl Table {
         Some(BucketHandle { place, generation: self.places[place as usize].generation })
     }
 
-    /// The bucket at a place, if it is still the one that the handle means.
+    /// The bucket of a handle, unless the handle is stale.
     #[inline]
     pub(super) fn at(&mut self, handle: BucketHandle) -> Option<&mut Bucket> {
         let place = self.places.get_mut(handle.place as usize)?;
@@ -227,7 +227,7 @@ impl Table {
         self.places[handle.place as usize].name(&self.long_names)
     }
 
-    /// Adds a bucket whose name is not there; `None` when there is no room.
+    /// Inserts a new bucket. Returns `None` if there is no room.
     pub(super) fn insert(
         &mut self,
         name: BucketName<'_>,
@@ -254,14 +254,14 @@ impl Table {
         Some(BucketHandle { place, generation })
     }
 
-    /// Looks at so many places and forgets the full buckets among them.
+    /// Visits up to `places` entries, and removes the full buckets among them.
     pub(super) fn sweep(&mut self, now: Nanos, places: usize) {
         for _ in 0..places.min(self.places.len()) {
             self.look_at_next(now);
         }
     }
 
-    /// Gives places of full buckets away once room is scarce.
+    /// Reclaims the entries of full buckets when room is scarce.
     fn make_room(&mut self, now: Nanos) {
         let capacity = self.capacity as usize;
         if self.live < capacity - capacity / 8 {
@@ -277,7 +277,7 @@ impl Table {
         }
     }
 
-    /// Forgets the bucket under the hand if it is full, and moves on.
+    /// Removes the bucket under the clock hand if it is full, and advances the hand.
     fn look_at_next(&mut self, now: Nanos) {
         if self.hand >= self.places.len() {
             self.hand = 0;
@@ -305,7 +305,7 @@ impl Table {
         self.reclaimed += 1;
     }
 
-    /// An entry without a bucket.
+    /// Allocates a free entry.
     fn take_place(&mut self) -> Option<u32> {
         if let Some(number) = self.free.checked_sub(1) {
             self.free = self.places[number as usize].link();

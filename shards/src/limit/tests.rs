@@ -1,4 +1,4 @@
-//! Many buckets in little room: what is forgotten never admits more than what is remembered.
+//! Tests of many buckets in a small table: reclaiming buckets never admits extra requests.
 
 use std::collections::HashMap;
 
@@ -15,7 +15,7 @@ fn name<'a>(hasher: &Hasher, bytes: &'a [u8]) -> BucketName<'a> {
     BucketName::new(bytes, hasher.hash(bytes)).unwrap()
 }
 
-/// What a decision tells.
+/// The observable fields of a decision.
 fn told(decision: &Decision<'_>) -> (Verdict, Tokens, Nanos) {
     (decision.verdict, decision.remaining(), decision.reset_after())
 }
@@ -71,7 +71,7 @@ proptest! {
         }
     }
 
-    /// Without room is only who finds every place taken by one that owes.
+    /// A hit gets `TableFull` only if every stored bucket has a debt.
     #[test]
     fn there_is_no_room_only_when_all_owe(
         capacity in 1..9u32, steps in prop::collection::vec((0..30u8, 0..40u64), 1..200),
@@ -99,7 +99,7 @@ proptest! {
 }
 
 #[test]
-fn looks_and_refusals_for_good_take_no_room() {
+fn reads_and_oversized_hits_store_no_bucket() {
     let rate = Rate::new(1, Nanos::SECOND, Tokens(3)).unwrap();
     let hasher = Hasher::new(1);
     let mut limiter = limiter(4);

@@ -65,7 +65,7 @@ pub(crate) fn runs(job: Option<&str>, show: Show) -> Result<(), String> {
         return say(&json(&runs)?);
     }
     let mut rows = vec![row(["RUN", "JOB", "SCHEDULED", "STATE", "TRIES", "TOOK", "DETAIL"])];
-    // Who has one node alone, and no items, sees nothing of them.
+    // Show the NODE and ITEM columns only if some run has a value.
     let has_nodes = runs.iter().any(|run| run.node.is_some());
     let has_items = runs.iter().any(|run| run.item.is_some());
     let more = |node: String, item: String| {
@@ -74,7 +74,7 @@ pub(crate) fn runs(job: Option<&str>, show: Show) -> Result<(), String> {
     rows[0].splice(3..3, more("NODE".into(), "ITEM".into()));
     rows.extend(runs.iter().map(|run| {
         let RunStatus { job, scheduled, state, tries, started, ended, detail, .. } = run;
-        // Of the latest attempt: days may be between two.
+        // The duration of the latest attempt: days may pass between two attempts.
         let started = run.latest_started.as_ref().or(started.as_ref());
         let took = started.zip(ended.as_ref()).and_then(|(from, to)| {
             let (from, to): (Timestamp, Timestamp) = (from.parse().ok()?, to.parse().ok()?);
@@ -185,7 +185,7 @@ fn warn_if_stale(stale: Option<String>) {
     }
 }
 
-/// The run that is meant by its number, or by the name of a job of which only one is active.
+/// Resolves a run number, or the name of a job with exactly one active run.
 pub(super) fn active_run(what: &str, server: &Server) -> Result<u64, String> {
     if let Ok(run) = what.parse() {
         return Ok(run);
@@ -203,8 +203,8 @@ pub(super) fn active_run(what: &str, server: &Server) -> Result<u64, String> {
     }
 }
 
-/// The run that is to be repeated. A job has several that have failed, of which nobody can know which one is
-/// meant.
+/// Parses the number of the run to repeat. A job name is ambiguous, so its error suggests the
+/// latest failed run.
 pub(super) fn failed_run(what: &str, server: &Server) -> Result<u64, String> {
     if let Ok(run) = what.parse() {
         return Ok(run);
@@ -257,7 +257,7 @@ fn until(at: &str) -> String {
     )
 }
 
-/// A length of time as people tell it.
+/// Formats a duration in one coarse unit, such as `90s` or `3h`.
 fn length(time: SignedDuration) -> String {
     match time.as_secs().max(0) {
         0 => format!("{}ms", time.as_millis().max(0)),

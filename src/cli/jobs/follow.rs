@@ -1,6 +1,6 @@
-//! The output of runs while they write it: `corelane job logs`, and `corelane job run --wait`.
+//! Streams the output of runs: `corelane job logs` and `corelane job run --wait`.
 //!
-//! Standard output gets nothing else. What there is to say of a run goes to standard error.
+//! Standard output gets only the run's output. Messages go to standard error.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -13,26 +13,26 @@ use super::commands::{jobs_of, runs_of};
 use super::streams::{self, tell};
 use crate::cli::client::Server;
 
-/// How often a run that is followed is asked for more.
+/// Polling interval for new output.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Once in so many pauses, a run that is followed and says nothing is asked why.
+/// The status of a run without new output is fetched once in this many polls.
 const ASK_WHY: u32 = 10;
 
-/// How long a node may be away before nobody waits for it any more: runs may keep it from ending, and keys from
-/// starting again.
+/// How long to wait for an unreachable node. Running jobs may delay its shutdown, and loading keys
+/// its restart.
 const AWAY: Duration = Duration::from_secs(120);
 
-/// What somebody wants to see of a run.
+/// Which output of a run to show.
 struct FollowOptions<'a> {
-    /// Whose latest run it is, if it was asked for like that.
+    /// The job, if its latest run was requested by name.
     job: Option<&'a str>,
     /// The first attempt; by default the latest.
     attempt: Option<u32>,
-    /// No other attempt.
+    /// Show only that attempt.
     is_alone: bool,
-    /// What is still to come, too.
+    /// Keep waiting for new output.
     follow: bool,
-    /// Whoever asks waits for the end, even if nobody reads the output any more, and tells of it.
+    /// The caller waits for the result and reports it, even if standard output is closed.
     awaits_end: bool,
 }
 
@@ -72,8 +72,8 @@ pub(crate) fn run_to_end(asked: &JobRequest, server: &Server) -> Result<(), Fail
     Failure::all(failures)
 }
 
-/// Starts runs. Each has the number of its first new attempt: what a run that is repeated has written before is
-/// not shown again.
+/// Starts runs, and returns each with the number of its first new attempt. Earlier output of a
+/// repeated run is not shown again.
 fn start(asked: &JobRequest, server: &Server) -> Result<(Client, Vec<(u64, u32)>), String> {
     let client = server.client()?;
     let before = match asked {
@@ -87,7 +87,7 @@ fn start(asked: &JobRequest, server: &Server) -> Result<(Client, Vec<(u64, u32)>
     Ok((client, runs))
 }
 
-/// Shows the output of a run until it ends, and says why it has not succeeded.
+/// Shows a run's output until it ends. Returns the failure, if it did not succeed.
 fn wait_for(run: u64, attempt: u32, client: &Client) -> Result<Option<Failure>, String> {
     let attempt = Some(attempt);
     let wanted =
@@ -133,7 +133,7 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
             part => part,
         };
         let part: OutputPart = match (patiently(awaits_end, read), job) {
-            // A later run may have taken its place before it has started.
+            // A later run may have superseded this one before it started.
             (Err(_), Some(job))
                 if follow && (attempt, from) == (first, 0) && status_of(run, client)?.is_none() =>
             {
@@ -144,7 +144,7 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
         };
         is_closed = is_closed || streams::write(&part.text).is_err();
         if is_closed && !awaits_end {
-            return Ok(()); // who has closed it wants no more
+            return Ok(()); // the reader has closed the pipe
         }
         match (&part.only_tail, part.left_out) {
             (Some(why), _) => {
@@ -188,7 +188,7 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
     }
 }
 
-/// Who passes the output on to a program must not take it for all of it.
+/// Warns of truncated output, so that a pipeline does not take it for complete.
 fn tell_missing(run: u64, bytes: u64) {
     tell(&format!(
         "the output of run {run} is not complete: {bytes} bytes before its end are missing. The flag \
@@ -196,7 +196,7 @@ fn tell_missing(run: u64, bytes: u64) {
     ));
 }
 
-/// The latest run of a job after this one. With `waits`, it may still have to come.
+/// The latest run of a job with a number above `after`. With `waits`, blocks until there is one.
 fn latest_run(job: &str, after: u64, waits: bool, client: &Client) -> Result<u64, String> {
     let (mut idle, mut told) = (0, String::new());
     loop {
@@ -241,7 +241,7 @@ fn why_no_run(job: &JobStatus) -> String {
     format!("waiting for a run of {name}: {why}")
 }
 
-/// Why nothing comes of a run, if there is something to say: it waits, or it has failed without a word.
+/// Explains a lack of output: the run is waiting, or has failed without writing any.
 fn why_silent(status: &RunStatus, is_empty: bool) -> Option<String> {
     let RunStatus { run, state, tries, detail, .. } = status;
     match &state[..] {
@@ -252,7 +252,7 @@ fn why_silent(status: &RunStatus, is_empty: bool) -> Option<String> {
     }
 }
 
-/// Asks again while a node restarts, or another one takes over.
+/// Retries a request while a node restarts or another one takes over.
 fn patiently<T>(is_patient: bool, ask: impl Fn() -> Result<T, String>) -> Result<T, String> {
     let mut since = None;
     loop {
@@ -291,7 +291,7 @@ fn retry_while_running<T>(
     read()
 }
 
-/// Whether nothing more comes of a run, or of this attempt.
+/// Whether the run, or the given attempt, has ended.
 fn has_ended(run: u64, attempt: Option<u32>, client: &Client) -> Result<bool, String> {
     let is_over = |status: RunStatus| {
         status.ended.is_some() || attempt.is_some_and(|attempt| attempt < status.tries)

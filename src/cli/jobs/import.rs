@@ -1,4 +1,4 @@
-//! `corelane job import`: documents go to standard output, and what there is to say to standard error.
+//! `corelane job import`. Documents go to standard output, and notes to standard error.
 
 use std::fs;
 use std::path::{Path, PathBuf};

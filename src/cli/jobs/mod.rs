@@ -15,7 +15,7 @@ use controlplane::schedule::Variables;
 use crate::cli::args::JobCommand;
 use crate::cli::client::Server;
 
-/// Why `corelane job` fails.
+/// A failure of `corelane job`, with its exit status.
 struct Failure {
     message: String,
     /// The exit status.
@@ -23,13 +23,13 @@ struct Failure {
 }
 
 impl Failure {
-    /// The result of a run is not known. The status is that of `docker run` and `timeout` where they fail
-    /// themselves.
+    /// The result of a run is unknown. Exits with 125, as `docker run` and `timeout` do for their
+    /// own failures.
     fn without_result(message: String) -> Self {
         Self { message, status: 125 }
     }
 
-    /// All of them together: a run that has failed decides.
+    /// Combines failures. A failed run takes precedence over an unknown result.
     fn all(failures: Vec<Self>) -> Result<(), Self> {
         let Some(status) = failures.iter().map(|failure| failure.status).min() else {
             return Ok(());
@@ -39,7 +39,7 @@ impl Failure {
     }
 }
 
-/// As other commands fail.
+/// An ordinary error, with exit status 1.
 impl From<String> for Failure {
     fn from(message: String) -> Self {
         Self { message, status: 1 }

@@ -58,7 +58,7 @@ fn warnings(
     warnings
 }
 
-/// The error, and below it the expression with a mark where it is wrong.
+/// Formats the error, followed by the expression with the wrong part marked.
 fn pointed(expression: &str, error: &ExpressionError) -> String {
     if expression.trim().is_empty() || expression.chars().any(char::is_control) {
         return error.to_string(); // there are no columns to point at

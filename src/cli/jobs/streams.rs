@@ -1,6 +1,6 @@
-//! What runs write, on standard output, and what there is to say of them, on standard error.
+//! Writes the output of runs to standard output, and messages to standard error.
 //!
-//! Owns that a message begins on a line of its own where both streams end at the same place.
+//! If both streams go to the same file or terminal, a message starts on a new line.
 
 use std::io::{self, Write};
 use std::os::fd::AsFd;
@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::fstat;
 
-/// Whether the last output ended amid a line. The streams are the process's, and so is this.
+/// Whether the last output ended in the middle of a line.
 static IS_MID_LINE: AtomicBool = AtomicBool::new(false);
 
 /// Writes output as it is.
 ///
 /// # Errors
-/// When its reader has gone.
+/// If the reader has closed the pipe.
 pub(super) fn write(text: &str) -> io::Result<()> {
     if let Some(last) = text.bytes().last() {
         IS_MID_LINE.store(last != b'\n', Ordering::Relaxed);
@@ -24,7 +24,7 @@ pub(super) fn write(text: &str) -> io::Result<()> {
     out.flush()
 }
 
-/// Says something, whether or not anybody reads it: `eprintln!` would end the program.
+/// Prints a message to standard error. Unlike `eprintln!`, does not panic if that is closed.
 pub(super) fn tell(text: &str) {
     end_line();
     let _ = writeln!(io::stderr(), "corelane: {text}");

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{Imported, document, fault};
 use crate::resources::{PlainDocuments, bytes, processors};
 
-/// Fields that mean the same.
+/// CronJob fields that are copied unchanged.
 const ALIKE: [&str; 7] = [
     "schedule",
     "timeZone",
@@ -16,14 +16,14 @@ const ALIKE: [&str; 7] = [
     "failedJobsHistoryLimit",
 ];
 
-/// Fields that change what a job does, and have no equal: of the container, its pod and the job.
+/// Unsupported fields that affect behaviour: of the container, the pod and the job, in this order.
 const LEFT_OUT: [&[&str]; 3] = [
     &["volumeMounts", "lifecycle"],
     &["initContainers", "affinity"],
     &["completions", "parallelism", "podFailurePolicy"],
 ];
 
-/// Tries of a CronJob that does not say.
+/// The default `backoffLimit` of Kubernetes.
 const BACKOFF_LIMIT: u64 = 6;
 
 pub(super) fn import(documents: &PlainDocuments) -> Imported {
@@ -90,7 +90,7 @@ fn job(name: &str, cron_job: &Value, notes: &mut Vec<String>) -> Result<Value, S
     Ok(document)
 }
 
-/// When it is due, and what else is called the same.
+/// Converts the schedule and the fields that are copied unchanged.
 fn schedule(of: &Value) -> Result<Value, String> {
     let mut spec = json!({});
     for field in ALIKE {
@@ -100,7 +100,7 @@ fn schedule(of: &Value) -> Result<Value, String> {
         }
     }
     let schedule = spec["schedule"].as_str().ok_or("there is no schedule")?;
-    // As it was written before there was `timeZone`.
+    // The syntax that predates the field `timeZone`.
     let zone = schedule.strip_prefix("CRON_TZ=").or_else(|| schedule.strip_prefix("TZ="));
     let zone = zone.and_then(|rest| rest.split_once(' '));
     let zone = zone.map(|(zone, schedule)| (zone.to_owned(), schedule.trim().to_owned()));
@@ -134,7 +134,7 @@ fn with_kubernetes_days(schedule: &str) -> String {
     )
 }
 
-/// How often it is tried, and how long that may take.
+/// Converts the retry limit and the deadline.
 fn attempts(name: &str, job: &Value, spec: &mut Value, notes: &mut Vec<String>) {
     let pod = &job["template"]["spec"];
     let tries = match pod["restartPolicy"].as_str() {
@@ -159,7 +159,8 @@ fn attempts(name: &str, job: &Value, spec: &mut Value, notes: &mut Vec<String>) 
     }
 }
 
-/// Whether a value asks for something. One completion is what a job here has.
+/// Whether a field differs from its default. The value 1 is the default of `completions` and
+/// `parallelism`.
 fn is_set(value: &Value) -> bool {
     match value {
         Value::Null => false,
@@ -254,13 +255,13 @@ fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// What a container may use, as far as a command has such a limit.
+/// Converts the container's CPU and memory limits.
 fn limits(name: &str, of: &Value, notes: &mut Vec<String>) -> Option<Value> {
     let mut limits = json!({});
     for (resource, quantity) in of.as_object()? {
         let text = quantity.as_str().map_or_else(|| quantity.to_string(), str::to_owned);
         let amount = amount(&text);
-        // As it was written, where that means the same here.
+        // Keep the original spelling if it has the same meaning here.
         let limit = match resource.as_str() {
             "cpu" if processors(&text).is_some() => Some(text.as_str().into()),
             "cpu" => {
@@ -282,7 +283,7 @@ fn limits(name: &str, of: &Value, notes: &mut Vec<String>) -> Option<Value> {
     limits.as_object().is_some_and(|limits| !limits.is_empty()).then_some(limits)
 }
 
-/// A quantity as Kubernetes writes it: `1.5`, `500m`, `128Mi`, `1e3`.
+/// Parses a Kubernetes quantity: `1.5`, `500m`, `128Mi`, `1e3`.
 fn amount(text: &str) -> Option<f64> {
     const UNITS: [(&str, f64); 11] = [
         ("Ki", 1024.0),
@@ -302,8 +303,7 @@ fn amount(text: &str) -> Option<f64> {
     number.parse::<f64>().ok().map(|number| number * one).filter(|amount| amount.is_finite())
 }
 
-/// A word of a command with the variables that Kubernetes puts in: `$(NAME)`. `$$` is one dollar, and what is
-/// not known stays.
+/// Expands `$(NAME)` as Kubernetes does. `$$` is a literal dollar sign, and unknown variables stay.
 fn expanded(word: &str, env: &Value) -> String {
     let (mut text, mut rest) = (String::new(), word);
     while let Some(at) = rest.find('$') {

@@ -1,18 +1,18 @@
-//! Crontabs, as crontab(5) of Debian and cronie tells of them.
+//! Converts crontabs, in the format of crontab(5) of Debian and cronie.
 
 use serde_json::{Map, Value, json};
 
 use super::naming::{INTERPRETERS, STARTERS, name};
 use super::{ImportOptions, Imported, document, fault};
 
-/// The zone of a job that does not say.
+/// Names of the default time zone.
 const UTC: [&str; 2] = ["UTC", "Etc/UTC"];
 
-/// Variables that mean something to cron.
+/// The crontab variables in effect at a line.
 struct Settings {
     shell: String,
     time_zone: Option<String>,
-    /// Minutes that each run may be late, in cronie.
+    /// cronie's `RANDOM_DELAY`, in minutes.
     delay: Option<u16>,
     env: Map<String, Value>,
 }
@@ -65,7 +65,7 @@ pub(super) fn import(text: &str, options: &ImportOptions) -> Imported {
     imported
 }
 
-/// Whether each command has a user before it, as in /etc/crontab: some of these are no commands.
+/// Guesses whether the crontab has a user field, as /etc/crontab does.
 fn names_users(text: &str) -> bool {
     const USERS: [&str; 3] = ["root", "www-data", "nobody"];
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
@@ -154,7 +154,7 @@ fn has_background(command: &str) -> bool {
     false
 }
 
-/// Whether the first word of a command is rather a further field of the schedule.
+/// Whether the first word of a command looks like a sixth schedule field.
 fn is_field(word: &str) -> bool {
     const DAYS: [&str; 7] = ["MON", "TUE", "WED", "THU", "FRI", "SAT", "SUN"];
     let rest = DAYS.iter().fold(word.to_ascii_uppercase(), |word, day| word.replace(day, "0"));
@@ -162,12 +162,13 @@ fn is_field(word: &str) -> bool {
         && rest.chars().all(|c| c.is_ascii_digit() || "*?/,-#L".contains(c))
 }
 
-/// Words before the command.
+/// The number of schedule fields in a line.
 fn fields(line: &str) -> usize {
     if line.starts_with('@') { 1 } else { 5 }
 }
 
-/// Cron runs commands on its own machine, as the owner of the crontab.
+/// A note on where and as which user the jobs run. Cron uses its own machine and the crontab's
+/// owner.
 fn note_of_place(has_users: bool) -> &'static str {
     match has_users {
         true => {
@@ -181,7 +182,7 @@ fn note_of_place(has_users: bool) -> &'static str {
     }
 }
 
-/// `NAME = value`, with quotes around either.
+/// Parses `NAME = value`. Both sides may be quoted.
 fn variable(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.split_once('=')?;
     let bare = |text: &'static [char; 2], part: &str| -> (usize, usize) {
@@ -200,7 +201,7 @@ fn variable(line: &str) -> Option<(&str, &str)> {
     (is_name && !name.is_empty()).then_some((name, value))
 }
 
-/// What the shell of a job gets.
+/// The script that the job passes to its shell.
 fn argument(job: &Value) -> &str {
     job["spec"]["command"]["argv"][2].as_str().unwrap_or_default()
 }
@@ -248,7 +249,7 @@ fn job(line: &str, settings: &Settings, has_user: bool) -> Result<Value, String>
     Ok(document(&name(user, command), spec))
 }
 
-/// So many words, and what follows them.
+/// Splits `text` after its first `words` words.
 fn split(text: &str, words: usize) -> Option<(&str, &str)> {
     let mut rest = text;
     for _ in 0..words {
@@ -259,8 +260,8 @@ fn split(text: &str, words: usize) -> Option<(&str, &str)> {
     Some((words, rest.trim())).filter(|(_, rest)| !rest.is_empty())
 }
 
-/// The command for a shell: what follows its first `%` is its input, where each further one ends a
-/// line; `\%` is a percent sign.
+/// Converts a cron command to a shell script. Text after the first `%` is standard input, where
+/// each further `%` is a newline. `\%` is a literal percent sign.
 fn script(command: &str) -> String {
     let (mut parts, mut letters) = (vec![String::new()], command.chars().peekable());
     while let Some(letter) = letters.next() {
@@ -272,7 +273,7 @@ fn script(command: &str) -> String {
         }
     }
     if has_background(&parts[0]) {
-        // A job kills what its command leaves behind, and cron does not.
+        // A job kills leftover background processes, and cron does not.
         parts[0].insert_str(0, "trap wait EXIT; ");
     }
     match &parts[..] {

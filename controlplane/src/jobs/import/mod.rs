@@ -1,6 +1,6 @@
-//! ScheduledJobs out of what others have: a crontab, or CronJobs of Kubernetes.
+//! Converts crontabs and Kubernetes CronJobs to ScheduledJobs.
 //!
-//! What cannot be carried over is told, never left out in silence.
+//! Everything that cannot be converted is reported as a note or an error.
 
 mod cron_job;
 mod crontab;
@@ -14,45 +14,45 @@ use serde_json::{Value, json};
 
 use crate::schedule::expression::{Expression, Job};
 
-/// A text, and how it is read.
+/// One input file of an import.
 #[derive(Clone, Debug)]
 pub struct ImportSource {
-    /// Its file, for what there is to say of one among several.
+    /// The file name, used in messages if there are several files.
     pub name: String,
-    /// All of it.
+    /// The contents of the file.
     pub text: String,
-    /// See [`ImportOptions`].
+    /// How to interpret the file.
     pub options: ImportOptions,
 }
 
-/// How a text is read.
+/// Options for importing a crontab.
 #[derive(Clone, Debug, Default)]
 pub struct ImportOptions {
-    /// A crontab has users before its commands, as /etc/crontab.
+    /// Whether lines have a user field, as in /etc/crontab.
     pub has_users: bool,
-    /// Whose clock a crontab follows, if it does not say; UTC without it.
+    /// The time zone of a crontab without `CRON_TZ`. Defaults to UTC.
     pub time_zone: Option<String>,
 }
 
-/// What has become of a text.
+/// The result of an import.
 #[derive(Debug, Default)]
 pub struct Imported {
-    /// Documents.
+    /// The ScheduledJob documents.
     pub jobs: Vec<Value>,
-    /// What behaves otherwise, with its place.
+    /// Differences in behaviour, each with its location.
     pub notes: Vec<String>,
-    /// What could not be carried over, with its place.
+    /// Entries that could not be converted, each with its location.
     pub errors: Vec<String>,
-    /// What holds for all jobs, and is noted once.
+    /// Notes that apply to all jobs and are printed once.
     hints: Vec<&'static str>,
 }
 
 impl Imported {
-    /// The documents as a file has them.
+    /// The documents as one YAML stream.
     #[must_use]
     pub fn yaml(&self) -> String {
         let document = |job: &Value| {
-            // YAML has JSON in it, so that what cannot be written nicely is written all the same.
+            // JSON is valid YAML, so it serves as the fallback.
             let text = serde_saphyr::to_string(job).unwrap_or_else(|_| job.to_string());
             text.trim_end().to_owned() + "\n"
         };
@@ -60,13 +60,13 @@ impl Imported {
     }
 }
 
-/// Reads a text.
+/// Converts one crontab or CronJob manifest.
 #[must_use]
 pub fn import(text: &str, options: &ImportOptions) -> Imported {
     finish(read(text, options))
 }
 
-/// Reads several texts, so that no two of their jobs have the same name.
+/// Converts several files, and gives their jobs unique names.
 #[must_use]
 pub fn import_all(sources: &[ImportSource]) -> Imported {
     if let [one] = sources {
@@ -120,7 +120,7 @@ fn name_of(job: &Value) -> String {
     job["metadata"]["name"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Why a schedule cannot be read, if so.
+/// The parse error of a schedule, if it is invalid.
 fn fault(schedule: &str) -> Option<String> {
     let job = Job { name: "", zone: &TimeZone::UTC, since: Timestamp::UNIX_EPOCH };
     Expression::parse(schedule, job).err().map(|error| error.to_string())

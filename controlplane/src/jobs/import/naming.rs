@@ -11,7 +11,7 @@ pub(super) const INTERPRETERS: [&str; 8] =
 /// Words of the shell that precede a command.
 const KEYWORDS: [&str; 4] = ["do", "else", "then", "!"];
 
-/// The program that a simple command starts, if need be by others as in `nice -n 10 backup`.
+/// The program that a simple command runs, skipping wrappers as in `nice -n 10 backup`.
 fn first_program(command: &str) -> Option<&str> {
     let mut words =
         command.split_whitespace().filter(|word| !word.contains('=') && !KEYWORDS.contains(word));
@@ -22,15 +22,15 @@ fn first_program(command: &str) -> Option<&str> {
             return Some(program);
         }
         let mut rest = words.by_ref().filter(|word| !word.starts_with('-') && !is_digit(word));
-        // Its first word is a file.
+        // The first argument of `flock` is the lock file.
         let Some(next) = rest.nth(usize::from(name == "flock")) else { return Some(program) };
         program = next;
     }
 }
 
-/// The first program that a command for a shell is about.
+/// The main program of a shell command.
 fn program(command: &str) -> &str {
-    /// They prepare something, or ask for it.
+    /// Commands that only prepare the environment or test a condition.
     const BEFORE: [&str; 15] = [
         ".", "[", "[[", "cd", "command", "env", "exec", "export", "if", "set", "sleep", "source",
         "sudo", "test", "umask",

@@ -13,7 +13,7 @@ use crate::light::{Enrolment, RoleToken};
 const STATE_FILE: &str = "worker.json";
 const LOCK_FILE: &str = "lock";
 
-/// The content of [`STATE_FILE`].
+/// The contents of [`STATE_FILE`].
 #[derive(Serialize, Deserialize)]
 struct SavedState {
     /// See [`super::Envelope::key`].

@@ -68,7 +68,7 @@ pub enum LightWorkerError {
         /// The cause.
         source: serde_json::Error,
     },
-    /// The system refuses the event loop.
+    /// The async runtime could not be created.
     #[error("cannot start the worker: {0}")]
     Runtime(#[source] io::Error),
 }

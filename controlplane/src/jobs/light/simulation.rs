@@ -22,7 +22,7 @@ const RAMP: Duration = Duration::from_millis(2);
 /// time of each assignment.
 ///
 /// # Errors
-/// If the system refuses the event loop.
+/// If the async runtime cannot be created.
 pub fn simulate_workers(
     tokens: impl Iterator<Item = LightJoin>,
     offer: &Offer,

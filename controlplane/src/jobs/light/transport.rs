@@ -20,7 +20,7 @@ use crate::light::{Backoff, LightClient, LightError, calls};
 
 /// A node responds within [`BUSY_AFTER`], so a longer silence means that the node has failed.
 const HEARTBEAT_TIMEOUT: Duration = BUSY_AFTER.saturating_add(Duration::from_secs(1));
-/// The shortest `--worker-timeout`. It holds until a node has told its own.
+/// The minimum `--worker-timeout`, used until a node reports the configured one.
 const MIN_WORKER_TIMEOUT: Duration = Duration::from_secs(6);
 /// After a restart, the scheduler takes a few seconds to accept the new process.
 const DUPLICATE_WARNING_AFTER: Duration = Duration::from_secs(10);

@@ -22,7 +22,7 @@ const MAX_PENDING: usize = 10_000;
 /// Undelivered notifications of one webhook, so that a dead one leaves room for the others.
 const MAX_BACKLOG: usize = 1_000;
 
-/// Something that happened to a job.
+/// A job event that webhooks are notified of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incident {
     /// The kind of incident.
@@ -38,7 +38,7 @@ pub struct Incident {
     pub scheduled: Timestamp,
     /// How the run ended, if it has.
     pub ending: Option<Ending>,
-    /// The cause in words.
+    /// A human-readable cause.
     pub cause: String,
     /// The end of the run's output.
     pub output: String,
@@ -51,7 +51,7 @@ pub struct Notification {
     pub id: u64,
     /// The receiver.
     pub url: WebhookUrl,
-    /// The content.
+    /// The event to deliver.
     pub incident: Incident,
 }
 

@@ -104,7 +104,7 @@ impl Member {
         }
     }
 
-    /// Reads the clocks of the other voters, until all have responded or `is_enough` says so.
+    /// Reads the clocks of the other voters, until all have responded or `is_enough` returns true.
     async fn read_clocks(&self, is_enough: impl Fn() -> bool) {
         let status = self.group.status();
         let mut calls = FuturesUnordered::new();

@@ -1,7 +1,7 @@
-//! The group `jobs`: several nodes that agree on what happens to jobs and their runs.
+//! The Raft group `jobs`, which replicates the state of jobs and runs.
 //!
-//! Who schedules takes the lead of an epoch first. Changes of an earlier epoch have no effect, so that
-//! a node that was cut off cannot launch anything.
+//! A scheduler first starts a new epoch. Changes from an earlier epoch have no effect, so a
+//! partitioned node cannot launch anything.
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,30 +16,30 @@ use super::member::Member;
 use crate::jobs::service::Ending;
 use crate::jobs::state::{Change, State, WorkerId};
 
-/// How often a change that is not agreed on yet looks whether this node still leads.
+/// How often a pending proposal checks that this node is still the leader.
 const LOOK: Duration = Duration::from_millis(100);
-/// How long another node may take to take over.
+/// Timeout of a leadership transfer.
 const HAND_OVER: Duration = Duration::from_secs(2);
 /// How often the table of jobs is shared. Afterwards, the first change of each part copies that part twice.
 const SHARE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// New jobs in one entry of the log.
+/// Maximum number of new jobs in one log entry.
 const MOST_NEW: usize = 10_000;
 
-/// What is proposed, as JSON.
+/// A Raft log entry, encoded as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Command {
-    /// This node schedules from here on.
+    /// Makes this node the scheduler, and starts a new epoch.
     Lead(NodeId),
-    /// What has become of jobs and runs.
+    /// Changes to jobs and runs.
     Change {
-        /// As [`Answer::Epoch`] had it.
+        /// The proposer's epoch, from [`Answer::Epoch`].
         epoch: u64,
-        /// In their order.
+        /// The changes, in the order in which they apply.
         changes: Vec<Change>,
     },
-    /// The jobs of the first node, from before there was a cluster.
+    /// Imports the state that the first node had before the cluster existed.
     Adopt(Vec<Change>),
 }
 
@@ -50,28 +50,28 @@ enum CommandRef<'a> {
     Change { epoch: u64, changes: &'a [Change] },
 }
 
-/// What the others say to it, as JSON.
+/// The state machine's response to a [`Command`], encoded as JSON.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Answer {
     /// The number of the new epoch.
     Epoch(u64),
-    /// It has happened.
+    /// The command was applied.
     Done,
     /// Another node schedules.
     Stale,
-    /// The command is none of this version's.
+    /// This version cannot decode the command.
     Unknown,
 }
 
-/// What was agreed on.
+/// The committed state.
 #[derive(Clone, Debug, Default)]
 struct Agreed {
     epoch: u64,
     state: Arc<State>,
 }
 
-/// The same, as snapshots have it.
+/// The snapshot format of the committed state.
 #[derive(Debug, Serialize, Deserialize)]
 struct Written {
     epoch: u64,
@@ -79,7 +79,8 @@ struct Written {
     state: Arc<State>,
 }
 
-/// The changes that make a state, one after the other: all of them together take many times its memory.
+/// Serializes a state as a stream of changes. Collecting them first would take many times the
+/// state's memory.
 mod as_changes {
     use std::fmt;
     use std::sync::Arc;
@@ -116,7 +117,7 @@ mod as_changes {
     }
 }
 
-/// See the module's text.
+/// The state machine of the Raft group `jobs`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JobsMachine(Arc<Mutex<Agreed>>);
 
@@ -125,12 +126,12 @@ impl JobsMachine {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How often a node has taken the lead, as far as this one knows.
+    /// The latest scheduler epoch that this node has applied.
     pub(crate) fn epoch(&self) -> u64 {
         self.agreed().epoch
     }
 
-    /// What this node knows.
+    /// This node's copy of the committed state.
     pub(crate) fn state(&self) -> Arc<State> {
         self.agreed().state.clone()
     }
@@ -160,7 +161,7 @@ impl Agreed {
             }
             Command::Change { epoch, .. } if epoch != self.epoch => return Answer::Stale,
             Command::Change { changes, .. } => changes,
-            // Once: whoever founds the group may be interrupted, and does it again.
+            // Adopt only once: an interrupted bootstrap proposes it again.
             Command::Adopt(_) if self.epoch > 0 || *self.state != State::default() => {
                 return Answer::Stale;
             }
@@ -194,7 +195,7 @@ impl StateMachine for JobsMachine {
     }
 }
 
-/// The group as the log of the node that schedules.
+/// The scheduler's [`Log`] in a cluster, backed by the Raft group.
 pub(crate) struct GroupLog {
     group: Arc<Group>,
     machine: JobsMachine,
@@ -208,7 +209,7 @@ pub(crate) struct GroupLog {
 }
 
 impl GroupLog {
-    /// Takes the lead; the state from which to go on.
+    /// Starts a new epoch, and returns the log with the state to continue from.
     ///
     /// # Errors
     /// When another node leads.
@@ -231,7 +232,7 @@ impl GroupLog {
             Answer::Epoch(epoch) => log.epoch = epoch,
             other => return Err(LogError::Lost(format!("unexpected answer {other:?}"))),
         }
-        // Nobody but this one changes it from here on.
+        // From here on, only this scheduler changes the state.
         let state = State::clone(&log.machine.state());
         Ok((log, state))
     }
@@ -248,7 +249,7 @@ impl GroupLog {
 
 impl Log for GroupLog {
     fn propose(&mut self, changes: &[Change]) -> Result<(), LogError> {
-        // New jobs are right one by one, and a million of them are no message for others.
+        // New jobs need no atomic commit, and a million of them are too large for one message.
         let is_new = |change: &&Change| matches!(change, Change::Schedule { .. });
         let (new, others) = changes.split_at(changes.iter().take_while(is_new).count());
         for changes in new.chunks(MOST_NEW).chain([others]).filter(|changes| !changes.is_empty()) {
@@ -264,7 +265,7 @@ impl Log for GroupLog {
 
     fn share(&mut self, state: &State, changes: &[Change]) {
         let mut agreed = self.machine.agreed();
-        // Whoever writes a snapshot just now has the old one.
+        // A snapshot in progress holds the state; skip the sharing then.
         if agreed.epoch == self.epoch
             && let Some(own) = Arc::get_mut(&mut agreed.state)
         {
@@ -306,7 +307,7 @@ impl Log for GroupLog {
     }
 }
 
-/// Has a command carried out, as long as this node leads.
+/// Proposes a command, and waits for its result while this node is the leader.
 async fn decide(
     group: &Group,
     node: NodeId,
@@ -325,14 +326,15 @@ async fn decide(
             }
             () = tokio::time::sleep(LOOK) => {
                 if group.status().leader != Some(node) || gives_up() {
-                    return Err(lost("this node leads no more".into()));
+                    return Err(lost("this node is no longer the leader".into()));
                 }
             }
         }
     }
 }
 
-/// Hands the jobs of a node that was alone over to the group; whether that has none yet.
+/// Imports the jobs of a formerly standalone node into the group. Returns false if the group
+/// already has state.
 ///
 /// # Errors
 /// When this node does not lead.

@@ -1,4 +1,4 @@
-//! The jobs of a stopped node that leaves its cluster and goes on alone.
+//! Converts the replicated job state of a stopped node into the log of a standalone node.
 
 use std::io;
 use std::path::Path;
@@ -11,14 +11,14 @@ use crate::jobs::scheduler::token_floor;
 use crate::jobs::state::{Change, State, WorkerId};
 use crate::runtime::random;
 
-/// The folder of jobs in the data directory.
+/// The subdirectory for jobs in the data directory.
 pub const FOLDER: &str = "jobs";
 
-/// Writes what a node knows of its cluster's jobs for itself: runs, and the numbers that must not come again.
-/// `log` is the folder of the group.
+/// Writes the node's copy of the cluster's job state to its standalone log: the runs, and the IDs
+/// and tokens that must not be reused. `log` is the directory of the Raft group.
 ///
 /// # Errors
-/// In words, when the log is damaged, or the system refuses.
+/// If the Raft log is corrupt, or on an I/O error.
 pub(crate) fn take_jobs_along(
     data: &Path,
     log: &Path,
@@ -35,7 +35,7 @@ pub(crate) fn take_jobs_along(
     old.replace(&state).map_err(text)
 }
 
-/// Other nodes get other numbers when they come back.
+/// The state for a standalone node. Drains are dropped, since other nodes rejoin with new IDs.
 fn alone(state: &State, own: WorkerId) -> State {
     let mut alone = State::default();
     for change in state.snapshot() {

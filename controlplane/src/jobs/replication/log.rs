@@ -1,26 +1,25 @@
-//! Where changes are committed before anything is done about them.
+//! The log to which the scheduler commits changes before it acts on them.
 
 use std::{fmt, io};
 
 use crate::jobs::state::{Change, State};
 
-/// A log of changes: one file of a node that is alone, or a group of nodes.
+/// A durable log of changes: a file on a standalone node, or a Raft group.
 pub trait Log: Send {
-    /// Commits changes, all or none: once this returns, they outlive a crash, in the order of the
-    /// calls.
+    /// Commits changes atomically. Once this returns they survive a crash, in call order.
     ///
     /// # Errors
     /// See [`LogError`].
     fn propose(&mut self, changes: &[Change]) -> Result<(), LogError>;
 
-    /// May forget how the state came to be. Called after each commit.
+    /// Compacts the log if it has grown enough. Called after each commit.
     ///
     /// # Errors
-    /// See [`LogError`]; the state is safe still.
+    /// See [`LogError`]. The committed state is unaffected.
     fn shorten(&mut self, state: &State) -> Result<(), LogError>;
 
-    /// These changes are committed, and this is the state with them: a log that has one, too, may share
-    /// what is in it.
+    /// Lets a log that keeps its own copy of the state share memory with `state`, which includes
+    /// the committed `changes`.
     fn share(&mut self, _state: &State, _changes: &[Change]) {}
 
     /// Whether another scheduler has taken over. An idle one would not notice otherwise.
@@ -28,7 +27,7 @@ pub trait Log: Send {
         false
     }
 
-    /// This node ends: has another one go on, if there is one.
+    /// Transfers the leadership at shutdown. Returns whether another node has taken over.
     fn hand_over(&mut self) -> bool {
         false
     }
@@ -37,11 +36,11 @@ pub trait Log: Send {
 /// Why changes were not committed.
 #[derive(Debug)]
 pub enum LogError {
-    /// Nothing was written, and it may work later: the disk is full.
+    /// Nothing was written, and a retry may succeed, for example on a full disk.
     Later(io::Error),
-    /// Nobody knows what was written. Nothing more will be.
+    /// The outcome of a write is unknown. The log accepts no further writes.
     Broken(io::Error),
-    /// Another node goes on. It knows whether these changes were committed.
+    /// Another node has taken over. The changes may or may not be committed.
     Lost(String),
 }
 

@@ -1,11 +1,11 @@
-//! The log of a node that is alone: one file in its data directory.
+//! The job log of a standalone node: one file in its data directory.
 //!
 //! ```text
-//! corelane jobs 1 5f0c...\n        what it is, its version, a random number of this file's own
-//! length u32 | checksum u32 | [{"create":{...}},{"launch":{...}}]        one record a commit
+//! corelane jobs 1 5f0c...        header line: magic, version, random ID
+//! length u32 | checksum u32 | [{"create":{...}},{"launch":{...}}]        one record per commit
 //! ```
-//! Numbers are little-endian; the checksum is CRC32C of the content. A crash may leave half a record
-//! at the end, which is cut off: it was never acknowledged. Damage before that is an error.
+//! Numbers are little-endian, and the checksum is the CRC32C of the payload. A torn record at the
+//! end was never acknowledged, and is truncated. Corruption before the end is an error.
 
 use std::fmt;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -20,19 +20,19 @@ const LOG_TARGET: &str = "controlplane::jobs::log_file";
 
 const NAME: &str = "log";
 const MAGIC: &str = "corelane jobs 1 ";
-/// Before a record's content.
+/// Size of a record's header: length and checksum.
 const HEAD: usize = 8;
-/// Changes in one record of a log that is made shorter.
+/// Changes per record in a compacted log.
 const PART: usize = 1_000;
-/// Bytes that may be added before it is made shorter, beside as many as it had then.
+/// The log is compacted once it has this many bytes more than twice its last compacted size.
 const GROWTH: u64 = 16 << 20;
 
-/// Why there is no log.
+/// Why the job log cannot be opened.
 #[derive(Debug)]
 pub enum LogFileError {
-    /// The system refuses.
+    /// An I/O error on this path.
     Io(PathBuf, io::Error),
-    /// It is not what was written.
+    /// The file is corrupt, for the given reason.
     Damaged(PathBuf, String),
 }
 
@@ -51,24 +51,24 @@ impl fmt::Display for LogFileError {
 
 impl std::error::Error for LogFileError {}
 
-/// See the module's text.
+/// The append-only job log of a standalone node.
 #[derive(Debug)]
 pub struct LogFile {
     directory: PathBuf,
     file: File,
     length: u64,
-    /// As long as it was when it was made shorter last.
+    /// The length after the last compaction.
     base: u64,
     identity: String,
     is_broken: bool,
 }
 
 impl LogFile {
-    /// Opens the log of a directory, or makes both; with the state that it leads to. `random` names
-    /// a new one.
+    /// Opens or creates the log in `directory`, and replays it into a state. `random` becomes the
+    /// ID of a new log.
     ///
     /// # Errors
-    /// When it is damaged, or the system refuses.
+    /// If the log is corrupt, or on an I/O error.
     pub fn open(directory: &Path, random: u64) -> Result<(Self, State), LogFileError> {
         let path = directory.join(NAME);
         let io = |error| LogFileError::Io(path.clone(), error);
@@ -92,7 +92,7 @@ impl LogFile {
             changes.into_iter().for_each(|change| state.apply(change));
             at = end;
         }
-        // Only the last one may be half there.
+        // Only the last record may be torn.
         if (at + 1..bytes.len()).any(|later| record(&bytes, later).is_some()) {
             return Err(damaged(format!("damaged at byte {at}")));
         }
@@ -107,29 +107,29 @@ impl LogFile {
         Ok((log, state))
     }
 
-    /// Begins anew with no jobs: they are elsewhere. It is called as before.
+    /// Empties the log after its jobs have moved to a cluster. The ID stays.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// On an I/O error.
     pub fn forget(self) -> io::Result<()> {
         self.replace(&State::default())
     }
 
-    /// Begins anew with another state. It is called as before.
+    /// Replaces the log's contents with `state`. The ID stays.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// On an I/O error.
     pub(crate) fn replace(self, state: &State) -> io::Result<()> {
         Self::write(&self.directory, &self.identity, state).map(drop)
     }
 
-    /// What no other log is called.
+    /// The unique ID of this log.
     #[must_use]
     pub fn identity(&self) -> &str {
         &self.identity
     }
 
-    /// A log that begins with a state, in place of the one that there may be.
+    /// Atomically replaces the log file with a snapshot of `state`.
     fn write(directory: &Path, identity: &str, state: &State) -> io::Result<Self> {
         let new = directory.join("log.new");
         let mut options = OpenOptions::new();
@@ -166,13 +166,13 @@ impl Log for LogFile {
         }
         let record = encode(changes).map_err(LogError::Later)?;
         if let Err(error) = self.file.write_all_at(&record, self.length) {
-            // Half of it may be there.
+            // Remove a partial record.
             self.is_broken = self.file.set_len(self.length).is_err();
             let kind = if self.is_broken { LogError::Broken } else { LogError::Later };
             return Err(kind(error));
         }
         if let Err(error) = self.file.sync_data() {
-            // The kernel may have dropped what it could not write: asking again proves nothing.
+            // The kernel may have dropped the dirty pages, so a second sync proves nothing.
             self.is_broken = true;
             return Err(LogError::Broken(error));
         }
@@ -200,14 +200,14 @@ fn encode(changes: &[Change]) -> io::Result<Vec<u8>> {
     Ok(record)
 }
 
-/// The number of a log and where its records begin.
+/// Parses the header line. Returns the log's ID and the offset of the first record.
 fn header(bytes: &[u8]) -> Option<(String, usize)> {
     let end = bytes.iter().take(64).position(|byte| *byte == b'\n')?;
     let identity = std::str::from_utf8(&bytes[..end]).ok()?.strip_prefix(MAGIC)?;
     Some((identity.to_owned(), end + 1))
 }
 
-/// The content of the record that begins there and where it ends, if a whole one does.
+/// The payload and the end offset of the record at `at`, if it is complete and valid.
 fn record(bytes: &[u8], at: usize) -> Option<(&[u8], usize)> {
     let (head, rest) = bytes.get(at..)?.split_at_checked(HEAD)?;
     let number =
@@ -243,7 +243,7 @@ mod tests {
         ]
     }
 
-    /// The states after no, one, two and three of the batches.
+    /// The states after zero, one, two and three batches.
     fn states() -> Vec<State> {
         let mut states = vec![State::default()];
         for batch in batches() {
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_log_becomes_its_state() {
+    fn compaction_preserves_the_state() {
         let folder = folder("log-long");
         let (mut log, mut state) = LogFile::open(&folder, 1).unwrap();
         let text = "x".repeat(1 << 20);

@@ -1,6 +1,6 @@
-//! The node's part in the group `jobs`: who belongs to it, and what other nodes ask about jobs.
+//! A node's membership in the Raft group `jobs`, and the handler for calls from other nodes.
 //!
-//! The group has the members and the voters of the cluster's other group. Its leader sees to that.
+//! The group's leader keeps its members and voters equal to those of the configuration group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,52 +27,52 @@ use crate::peer_services::JOB_CALLS;
 
 const LOG_TARGET: &str = "controlplane::jobs::member";
 
-/// How often members are compared.
+/// How often the two groups' members are compared.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Entries that a new voter may lack: it would hold up the others.
+/// Maximum lag of a new voter, in entries. A slower one would delay commits.
 const BEHIND: u64 = 100;
 
-/// See the module's text.
+/// This node as a member of the Raft group `jobs`.
 pub(crate) struct Member {
     pub(crate) node: NodeId,
-    /// The group of jobs.
+    /// The Raft group `jobs`.
     pub(crate) group: Arc<Group>,
-    /// Its thread.
+    /// The runtime of the group's thread.
     pub(crate) runtime: Handle,
     pub(crate) machine: JobsMachine,
-    /// Who belongs to the cluster.
+    /// The configuration group, which defines the cluster's members.
     pub(crate) config: Arc<Group>,
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) clocks: VoterClocks,
 }
 
 impl Member {
-    /// Who leads the group.
+    /// The group's leader, if that is another node.
     pub(crate) fn leader(&self) -> Option<Lead> {
         let GroupStatus { leader, members, .. } = self.group.status();
         let leader = leader.filter(|leader| *leader != self.node)?;
         Some(Lead::There(leader, members.get(&leader)?.clone()))
     }
 
-    /// Founds the group, if that is this node's part, and keeps its members as they should be.
+    /// Bootstraps the group on the founding node, and keeps its members in line with the cluster's.
     pub(crate) async fn look_after(self: Arc<Self>, is_founder: impl Fn() -> bool + Send) {
         tokio::spawn(self.clone().watch_clocks());
         loop {
             let (own, cluster) = (self.group.status(), self.config.status());
             if let Some(why) = &own.failed {
-                tracing::error!(target: LOG_TARGET, "this node knows nothing new of jobs any more: {why}");
+                tracing::error!(target: LOG_TARGET, "job replication has stopped on this node: {why}");
                 return;
             }
             let done = match own.leader {
                 _ if own.members.is_empty() && is_founder() => self.found(&cluster).await,
-                // The jobs of the first node come first.
+                // Add no members before the first node's jobs are adopted.
                 Some(leader) if leader == self.node && self.machine.epoch() == 0 => Ok(()),
                 Some(leader) if leader == self.node => self.match_members(&own, &cluster).await,
                 Some(leader) => self.replace(leader, &own, &cluster).await,
                 None => Ok(()),
             };
             if let Err(why) = &done {
-                tracing::debug!(target: LOG_TARGET, "the members of the group of jobs stay as they are: {why}");
+                tracing::debug!(target: LOG_TARGET, "cannot update the members of the jobs group: {why}");
             }
             let is_settled = done.is_ok() && own.members.len() == cluster.members.len();
             tokio::time::sleep(if is_settled { INTERVAL } else { INTERVAL / 10 }).await;
@@ -87,7 +87,7 @@ impl Member {
     async fn match_members(&self, own: &GroupStatus, all: &GroupStatus) -> Result<(), String> {
         let text = |error: ProposeError| error.to_string();
         if !all.members.contains_key(&self.node) {
-            return Ok(()); // it was removed, and others see to it
+            return Ok(()); // this node was removed; the next leader takes over
         }
         for (node, address) in &all.members {
             match own.members.get(node) {
@@ -105,7 +105,7 @@ impl Member {
         if own.voters != all.voters && all.voters.iter().all(is_ready) {
             self.group.set_voters(all.voters.clone()).await.map_err(text)?;
         } else {
-            // Who has left must not count, whoever is late.
+            // Drop removed nodes from the voters, even while a new voter is catching up.
             let left: BTreeSet<NodeId> =
                 own.voters.iter().filter(|node| all.members.contains_key(node)).copied().collect();
             if left != own.voters && !left.is_empty() {
@@ -120,7 +120,8 @@ impl Member {
         Ok(())
     }
 
-    /// A leader that has left the cluster does not know it: it is asked to let this node lead.
+    /// Asks a leader that was removed from the cluster, and does not know it, to transfer the
+    /// leadership here.
     async fn replace(
         &self,
         leader: NodeId,
@@ -148,7 +149,7 @@ impl JobState {
         let node = caller.node.ok_or("only members of the cluster may ask for this")?;
         let member = self.member.get().ok_or("this node is in no cluster")?;
         if !member.config.status().members.contains_key(&node) {
-            // It ends its runs, which go on elsewhere.
+            // The removed node then stops its attempts, which are restarted elsewhere.
             return Err(CallRefusal::Removed(format!("node {node} is no member of the cluster")));
         }
         Ok(self.answer_member(member, node, call, body).await?)

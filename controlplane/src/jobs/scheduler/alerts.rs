@@ -1,4 +1,4 @@
-//! Decides which webhooks hear that a job has failed, is overdue or has recovered.
+//! Decides which webhooks are notified when a job fails, is overdue or recovers.
 
 use jiff::Timestamp;
 

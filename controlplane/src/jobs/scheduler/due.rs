@@ -1,4 +1,4 @@
-//! When jobs are due, and what happens then.
+//! Finds the jobs that are due, and decides whether their runs start or are dropped.
 
 use std::collections::HashSet;
 
@@ -13,8 +13,8 @@ use crate::roster::{Jobs, Outline};
 use crate::schedule::spread::spread;
 use crate::schedule::{ConcurrencyPolicy, Decision, Dropped, JobName, JobSpec, Launches};
 
-/// When to look at a job, and in which of the timetables: at once if nothing is known of it. None where it is
-/// never going to be due.
+/// The timetable index and the time of a job's next check: `now` if it has no record, `None` if it
+/// will never be due.
 pub(in crate::jobs) fn next_look(
     jobs: &Jobs,
     name: &str,
@@ -28,7 +28,7 @@ pub(in crate::jobs) fn next_look(
     }
 }
 
-/// Whether the job is paused is for who looks at it.
+/// The timetable index and the next due time of a job. The caller checks whether it is paused.
 fn next_of(outline: &Outline<'_>, name: &str, job: &JobRecord) -> Option<(usize, Timestamp)> {
     let schedule = outline.read(name, job.since).filter(|_| !outline.is_suspended)?;
     let next = schedule.next(&outline.zone, job.decided)?;
@@ -36,7 +36,7 @@ fn next_of(outline: &Outline<'_>, name: &str, job: &JobRecord) -> Option<(usize,
 }
 
 impl Scheduler {
-    /// A job is new, or is to be another one than before; when to look at it, and in which of the timetables.
+    /// Registers a new or edited job. Returns its timetable index and the time of its next check.
     pub(super) fn set_job(&mut self, name: &str, now: Timestamp) -> Option<(usize, Timestamp)> {
         self.known.get_mut().forget(name);
         let Some(outline) = self.jobs.outline(name) else {
@@ -45,7 +45,7 @@ impl Scheduler {
         };
         let expression = fingerprint(&outline.zone, outline.schedule.as_deref());
         let job = self.state.job(name).filter(|job| job.expression == expression);
-        // Smaller units take more memory, and decide nothing.
+        // Sub-millisecond precision takes more memory and affects no decision.
         let since = Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now);
         let new = Change::Schedule { job: name.into(), since, expression };
         let next = match &job {
@@ -62,33 +62,33 @@ impl Scheduler {
         next
     }
 
-    /// Another version has stored the document of a job.
+    /// Logs an error for a job whose document was stored by another version and cannot be parsed.
     fn complain(&self, name: &str) {
         if self.jobs.contains(name) {
             tracing::error!("job {name} does not run: this version cannot read its document");
         }
     }
 
-    /// Looks at a job with the next [`Scheduler::advance`].
+    /// Checks a job in the next [`Scheduler::advance`].
     pub(super) fn look_at(&mut self, name: &str) {
         let Some(kind) = self.known(name).map(|known| kind(&known.spec)) else { return };
         self.timetables[kind].insert(self.clock, name);
     }
 
-    /// The number of active runs of a job is another one.
+    /// Rechecks a held job after the number of its active runs has changed.
     pub(super) fn has_changed(&mut self, job: &JobName) {
         if self.held.remove(job) {
             self.look_at(job);
         }
     }
 
-    /// When a job is to be looked at next. Those that nobody can run are not due.
+    /// The time of the next job check, ignoring jobs that no worker can run.
     pub(super) fn next_look(&self) -> Option<Timestamp> {
         let open = (0..).zip(&self.timetables).filter(|(kind, _)| self.workers.can(*kind));
         open.filter_map(|(_, timetable)| timetable.first()).min()
     }
 
-    /// What to do about jobs that are due, at most [`BUDGET`] things; and whether that is all.
+    /// Decides on the due jobs, within [`BUDGET`]. Also returns whether all of them were handled.
     pub(super) fn due(&mut self, now: Timestamp) -> (Vec<(JobName, Decision)>, bool) {
         let (mut decisions, mut left) = (Vec::new(), BUDGET);
         // A job may be in a timetable more than once, and its runs are created after all decisions.
@@ -104,7 +104,7 @@ impl Scheduler {
                 let count = decisions.len();
                 self.decide(job.clone(), kind, now, &mut left, &mut decisions);
                 if count == decisions.len() {
-                    left -= 1; // to look at a job takes its time, too
+                    left -= 1; // a check without a decision also takes time
                 } else {
                     decided.insert(job);
                 }
@@ -135,7 +135,7 @@ impl Scheduler {
         decisions: &mut Vec<(JobName, Decision)>,
     ) {
         let Some(job) = self.state.job(&name).filter(|job| !job.paused) else { return };
-        // Many may have been put in too early, and to read them all takes long.
+        // Timetable entries may be early. Check that before the expensive parse of the document.
         if !self.known.get_mut().has(&name)
             && let Some((kind, at)) = next_look(&self.jobs, &name, Some(&job), now)
             && at > now
@@ -168,7 +168,8 @@ impl Scheduler {
                     return;
                 }
                 Decision::Finished => return,
-                // Until one of those that wait has started: it may turn out to be too late for that.
+                // Hold the job until a waiting run has started, since this instant may be too late
+                // by then.
                 Decision::Start { .. } | Decision::Drop { why: Dropped::StillActive, .. }
                     if room == 0 =>
                 {
@@ -188,7 +189,7 @@ impl Scheduler {
     }
 }
 
-/// A number that a job with another schedule would not have.
+/// A checksum of the schedule and time zone, to detect edits.
 fn fingerprint(zone: &TimeZone, schedule: Option<&str>) -> u32 {
     let zone = zone.iana_name().unwrap_or_default();
     let text = format!("{zone} {}", schedule.unwrap_or_default());

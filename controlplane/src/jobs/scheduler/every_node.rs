@@ -11,7 +11,8 @@ use crate::jobs::state::{Change, Ending, Part, Run, RunId, WorkerId};
 use crate::schedule::JobSpec;
 
 impl Scheduler {
-    /// Says whether workers of the last scheduler may still be connecting. Runs are not split until then.
+    /// Sets whether workers of the previous scheduler may still be connecting. Runs are not split
+    /// meanwhile.
     pub fn set_awaiting_workers(&mut self, is_awaiting: bool) {
         self.workers.is_incomplete = is_awaiting;
     }

@@ -29,7 +29,7 @@ pub(super) struct Fleet {
     largest: RefCell<HashMap<Demand, (u32, u64)>>,
     /// Explanations of [`Self::why_full`]. Cleared with each change, since they read all workers.
     reasons: RefCell<HashMap<Demand, String>>,
-    /// A new scheduler may not have heard from all workers yet.
+    /// Whether some workers may not have connected to this new scheduler yet.
     pub(super) is_incomplete: bool,
     /// The worker of the scheduler's own node, once that node is shutting down.
     pub(super) draining_node: Option<WorkerId>,
@@ -330,7 +330,7 @@ mod tests {
         }
     }
 
-    /// The choice after a look at all workers.
+    /// The reference choice, found by scanning all workers.
     fn scan(fleet: &Fleet, need: &Need) -> Option<WorkerId> {
         let suitable = || fleet.workers.iter().filter(|(_, worker)| worker.suits(&need.demand));
         let largest = suitable().map(|(_, worker)| worker.offer.cpu).max()?;

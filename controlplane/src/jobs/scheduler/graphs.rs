@@ -1,4 +1,4 @@
-//! Jobs that follow others: which run once a run has ended.
+//! Dependency graphs: starts or skips the dependents of a run that has ended.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::schedule::{
 /// Above this number of steps, a graph's history is trimmed once per run. Trimming reads all steps.
 const LARGE_GRAPH: usize = 100;
 
-/// A job with a schedule, and all that follow it.
+/// A scheduled job and all its transitive dependents.
 #[derive(Debug)]
 pub(super) struct Graph {
-    /// By their places in the graph; the one with the schedule is the first.
+    /// The jobs by node index. The scheduled job comes first.
     pub(super) jobs: Vec<JobName>,
     nodes: HashMap<JobName, NodeId>,
     dag: Dag,
@@ -32,14 +32,15 @@ pub(super) struct GraphProgress {
     pub(super) followed: HashSet<RunId>,
 }
 
-/// See [`Scheduler::again`].
+/// The runs of a graph to repeat. See [`Scheduler::again`].
 #[derive(Debug, Default)]
 pub(super) struct Again {
     pub(super) failed: Vec<RunId>,
     pub(super) later: Vec<RunId>,
 }
 
-/// The graphs of these jobs, by the names of their first ones. A job that none follows has none.
+/// Builds the graphs of these jobs, keyed by their first job. A job without dependents has no
+/// graph.
 pub(super) fn link(specs: &[Arc<JobSpec>]) -> HashMap<JobName, Arc<Graph>> {
     let mut followers: HashMap<&JobName, Vec<&Arc<JobSpec>>> = HashMap::new();
     for spec in specs {
@@ -132,7 +133,7 @@ impl Scheduler {
         !is_complete
     }
 
-    /// A run has ended: those that follow it in its graph start, or never will.
+    /// Starts or skips the dependents of a run that has ended.
     pub(super) fn follow(&mut self, id: RunId, now: Timestamp) {
         let Some(first) = self.state.run(id).map(|run| run.graph(id)) else { return };
         let Some(run) = self.state.run(first).filter(|run| run.open) else { return };
@@ -187,7 +188,7 @@ impl Scheduler {
         let ending = |id: &RunId| self.state.run(*id).and_then(Run::ending);
         let endings = |on: &JobName| {
             let at = graph.nodes.get(on)?.0 as usize;
-            // One that is left out at the same time may have no run yet.
+            // A dependency that is skipped in the same pass may have no run yet.
             let own = progress.outcome(NodeId(at as u32)).filter(|_| runs[at].is_empty());
             let own = own.map(|outcome| match outcome {
                 Outcome::Skipped => Ending::Skipped,
@@ -209,8 +210,8 @@ impl Scheduler {
         format!("{} (triggerRule: {})", told.unwrap_or_default().join(", "), known.spec.rule)
     }
 
-    /// Runs of a graph that start once more after failures: those that have failed, and those that are made anew
-    /// by what follows from them.
+    /// The runs to repeat in a failed graph run: the failed steps, and the steps downstream of
+    /// them, which are recreated.
     pub(super) fn again(&self, first: RunId) -> Again {
         let graph = self.state.run(first).and_then(|run| self.graphs.get(&run.job));
         let Some(graph) = graph else { return Again::default() };
@@ -232,7 +233,7 @@ impl Scheduler {
         again
     }
 
-    /// How far a job of a graph is, by its runs there.
+    /// The progress of a graph step, derived from its runs.
     fn step(&self, runs: &[RunId]) -> Step {
         let ending = |id: &RunId| self.state.run(*id).and_then(Run::ending).map(Ending::outcome);
         match runs {
@@ -246,7 +247,7 @@ impl Scheduler {
         }
     }
 
-    /// The runs of a job in the graph of this first run: several where it has items.
+    /// The runs of a job in the graph run that begins with `first`. A job with items has several.
     pub(super) fn runs_in_graph(&self, job: &JobName, first: RunId) -> Vec<RunId> {
         let runs = self.state.runs_of(job);
         let runs = runs.active.range(first..).chain(runs.ended.range(first..)).copied();

@@ -10,12 +10,12 @@ use super::Scheduler;
 use crate::jobs::FastMap;
 use crate::schedule::{Expression, Job, JobName, JobSpec, Schedule};
 
-/// Those that were not asked for since the last two ends of this time are forgotten.
+/// Interval between generation swaps. An entry that is unused for two of them is evicted.
 const KEPT: SignedDuration = SignedDuration::from_secs(30);
-/// The same holds once those that were asked for take so much memory: about 100,000 usual jobs.
+/// Size of the recent generation that forces an early swap: about 100,000 typical jobs.
 const MOST_BYTES: usize = if cfg!(test) { 1 << 20 } else { 128 << 20 };
 
-/// A job with its document.
+/// A parsed job document and its schedule.
 #[derive(Debug)]
 pub(super) struct KnownJob {
     pub(super) spec: Arc<JobSpec>,
@@ -34,17 +34,17 @@ impl KnownJob {
         self.is_infrequent.store(wait > KEPT, Ordering::Relaxed);
     }
 
-    /// What it takes in memory, about.
+    /// The approximate memory use.
     fn bytes(&self) -> usize {
         size_of::<Self>() + size_of::<(JobName, Arc<Self>)>() + self.spec.bytes()
     }
 }
 
-/// See the module's text.
+/// A cache of parsed jobs, with two generations.
 #[derive(Default)]
 pub(super) struct KnownJobs {
     recent: FastMap<JobName, Arc<KnownJob>>,
-    /// Of these.
+    /// The memory use of `recent`.
     bytes: usize,
     older: FastMap<JobName, Arc<KnownJob>>,
     since: Timestamp,
@@ -60,7 +60,7 @@ impl KnownJobs {
         Some(job)
     }
 
-    /// Whether a job need not be read.
+    /// Whether the job is cached.
     pub(super) fn has(&self, name: &str) -> bool {
         self.recent.contains_key(name) || self.older.contains_key(name)
     }
@@ -78,7 +78,7 @@ impl KnownJobs {
         self.bytes = 0;
     }
 
-    /// A job is another one from here on, or none.
+    /// Evicts a job that was edited or deleted.
     pub(super) fn forget(&mut self, name: &str) {
         let gone = self.recent.remove(name);
         self.bytes -= gone.map_or(0, |job| job.bytes());
@@ -92,7 +92,7 @@ impl KnownJobs {
         }
     }
 
-    /// Forgets those that nobody has asked for.
+    /// Swaps the generations when that is due, which evicts unused entries.
     pub(super) fn age(&mut self, now: Timestamp) {
         if now.duration_since(self.since).abs() > KEPT {
             self.turn();
@@ -102,7 +102,7 @@ impl KnownJobs {
 }
 
 impl Scheduler {
-    /// A job with its document.
+    /// The parsed job, from the cache if possible.
     pub(super) fn known(&self, name: &str) -> Option<Arc<KnownJob>> {
         if let Some(job) = self.known.borrow_mut().get(name) {
             return Some(job);
@@ -112,7 +112,7 @@ impl Scheduler {
         Some(job)
     }
 
-    /// The same for who asks about all jobs.
+    /// Parses a job without caching it, for scans of all jobs.
     pub(super) fn read(&self, name: &str) -> Option<KnownJob> {
         let spec = self.jobs.get(name)?;
         let since = self.state.job(name).map_or(self.clock, |job| job.since);
@@ -123,7 +123,7 @@ impl Scheduler {
     }
 }
 
-/// It is used by one thread at a time, and never while it is borrowed.
+/// The job cache, which `&self` methods fill. No borrow is held across calls.
 pub(super) type SharedKnownJobs = RefCell<KnownJobs>;
 
 #[cfg(test)]
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
     use crate::load_text;
 
-    /// One with many items.
+    /// A job with many items.
     fn large_job() -> Arc<KnownJob> {
         let items = vec!["x"; 1_000].join(",");
         let text = format!(

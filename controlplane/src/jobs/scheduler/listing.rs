@@ -1,6 +1,6 @@
-//! All jobs for a node of an older release, which cannot ask for a part of them.
+//! Lists all jobs for a node of an older release, which cannot request pages.
 //!
-//! Owns how the list is made: some jobs at a time, since whoever schedules does nothing else meanwhile.
+//! The list is built in chunks, since the scheduler does nothing else during each one.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -9,12 +9,12 @@ use tokio::sync::oneshot;
 use super::Scheduler;
 use crate::jobs::calls::{JobError, Reply};
 
-/// Jobs that are read at a time.
+/// Jobs per chunk.
 const PART: usize = 1_000;
-/// Jobs that are listed at most: each takes about a kilobyte until all are there.
+/// Maximum number of listed jobs. Each takes about a kilobyte until the list is sent.
 const MOST: usize = 100_000;
 
-/// See the module's text.
+/// A list of all jobs that is being built, and the channel for the response.
 pub(crate) struct Listing {
     jobs: Vec<Value>,
     last: Option<String>,
@@ -26,7 +26,7 @@ impl Listing {
         Self { jobs: Vec::new(), last: None, reply }
     }
 
-    /// Goes on with the list. Once it is whole, or nobody waits for it, it is gone.
+    /// Adds the next chunk. Returns `None` once the list is sent or the client has gone.
     pub(crate) fn advance(mut self, scheduler: &Scheduler, now: Timestamp) -> Option<Self> {
         if self.reply.is_closed() {
             return None;
@@ -59,7 +59,7 @@ mod tests {
     use crate::jobs::State;
     use crate::load_text;
 
-    /// The steps that a list takes, and its answer.
+    /// Lists `jobs` jobs. Returns the number of steps and the response.
     fn list(jobs: usize) -> (usize, Reply) {
         let job = |n| {
             format!(
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_it_any_more() {
+    fn a_listing_stops_when_its_client_has_gone() {
         let scheduler = Scheduler::new(State::default(), Vec::new(), 1, Timestamp::UNIX_EPOCH);
         let listing = Listing::new(oneshot::channel().0);
         assert!(listing.advance(&scheduler, Timestamp::UNIX_EPOCH).is_none());

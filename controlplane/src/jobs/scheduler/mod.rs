@@ -1,8 +1,7 @@
-//! Decides what happens to jobs and their runs: the one node that does so at a time has this.
+//! The scheduler's state machine, which is active on one node at a time.
 //!
-//! Owns the order in which runs start and what follows from how they end. Reads no clock and does
-//! nothing itself: whoever calls writes the changes to the disk first, and then does what they call
-//! for.
+//! It decides the order in which runs start and what follows when they end. It reads no clock and
+//! does no I/O: the caller commits the changes, and then carries out the effects.
 //!
 //! ```text
 //! time, documents, reports, requests --> Scheduler --take--> changes --committed--> effects
@@ -77,38 +76,38 @@ use crate::resources::JobDifference;
 use crate::roster::Jobs;
 use crate::schedule::{ConcurrencyPolicy, Decision, Delivery, JobName, JobSpec};
 
-/// Decisions of one call, so that others get their turn.
+/// Maximum number of decisions per call, so that requests and heartbeats are not starved.
 const BUDGET: usize = 10_000;
-/// Who begins later than this after its time is counted as late.
+/// The start delay above which a run counts as late.
 const LATE: SignedDuration = SignedDuration::from_secs(10);
-/// A clock that goes back further makes runs that wait for it look again.
+/// A backward clock step above this size requeues all waiting runs.
 const BACK: SignedDuration = SignedDuration::from_secs(1);
 
-/// What is to be done once the changes are committed.
+/// An order for a worker, to be sent once the changes are committed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Begin a try.
+    /// Starts an attempt.
     Launch(WorkerId, Launch),
-    /// End a try, with all that it has started.
+    /// Terminates an attempt and its child processes.
     Stop(WorkerId, FencingToken),
-    /// Forget what a run has written.
+    /// Deletes the stored output of a run.
     Discard(WorkerId, RunId),
 }
 
-/// A try of a run.
+/// An attempt that a worker is to start.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Launch {
-    /// Which run.
+    /// The run that the attempt belongs to.
     pub run: RunId,
-    /// Which try of it, from 1.
+    /// The attempt's number, starting at 1.
     pub attempt: u32,
-    /// What it shows to others.
+    /// The attempt's fencing token.
     pub token: FencingToken,
-    /// The instant that names the run.
+    /// The scheduled time of the run.
     pub scheduled: Timestamp,
-    /// Which of several runs it is.
+    /// The run's item, if it is part of a batch.
     pub part: Option<Part>,
-    /// What to do.
+    /// The job, with the run's parameters applied.
     pub spec: Arc<JobSpec>,
     /// The values of the job's Secrets.
     pub secrets: SecretValues,
@@ -127,38 +126,38 @@ pub struct EndedRun {
     pub detail: String,
 }
 
-/// What has happened since the start.
+/// Event counters since this scheduler started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Runs that were due by a schedule.
     pub due: u64,
-    /// Of those, runs that never started.
+    /// Due runs that were dropped without starting.
     pub dropped: u64,
-    /// Tries that were begun.
+    /// Attempts that were started.
     pub started: u64,
     /// Runs that began late.
     pub late: u64,
-    /// Tries that failed and were followed by another.
+    /// Failed attempts that were retried.
     pub retried: u64,
     /// Runs by how they ended, in the order of [`Ending::ALL`].
     pub ended: [u64; Ending::ALL.len()],
-    /// How late runs of schedules began.
+    /// The start delays of scheduled runs.
     pub lateness: Lateness,
 }
 
-/// How much later than their time runs began.
+/// A histogram of the start delays of runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lateness {
-    /// Runs up to each of [`Lateness::BOUNDS_MS`].
+    /// Cumulative counts for the buckets in [`Lateness::BOUNDS_MS`].
     pub within: [u64; Self::BOUNDS_MS.len()],
-    /// All runs.
+    /// The number of observed runs.
     pub count: u64,
-    /// Of all together.
+    /// The sum of all delays, in milliseconds.
     pub sum_ms: u64,
 }
 
 impl Lateness {
-    /// Milliseconds.
+    /// Upper bounds of the buckets, in milliseconds.
     pub const BOUNDS_MS: [u64; 8] = [10, 100, 1_000, 5_000, 10_000, 60_000, 600_000, 3_600_000];
 
     fn add(&mut self, late: SignedDuration) {
@@ -171,33 +170,33 @@ impl Lateness {
     }
 }
 
-/// See the module's text.
+/// The job scheduler: a deterministic state machine that produces changes and effects.
 pub struct Scheduler {
     state: State,
     jobs: Jobs,
     known: SharedKnownJobs,
-    /// Jobs that others follow, by their names.
+    /// Dependency graphs, keyed by their first job.
     graphs: HashMap<JobName, Arc<Graph>>,
-    /// When to look at jobs that run programs, and at those that send requests: nobody may be there for one
-    /// of both.
+    /// Next check times of command jobs and of HTTP jobs. They are separate because one kind may
+    /// have no worker.
     timetables: [Timetable; 2],
     /// Jobs that are due and wait for the end of a run.
     held: HashSet<JobName>,
     workers: Fleet,
     given_up: GivenUp,
-    /// Runs that wait for an instant.
+    /// Runs that wait for a point in time, such as a retry.
     later: BTreeSet<(Timestamp, RunId)>,
-    /// Runs that wait for a place.
+    /// Runs that wait for a worker with capacity.
     queue: Queue,
-    /// The places in both that count.
+    /// The current position of each waiting run. Other entries in `later` and `queue` are stale.
     turns: FastMap<RunId, Turn>,
     attempts: Attempts,
-    /// Runs that were running when this one took over, by workers that were not heard yet.
+    /// Runs that were running at the takeover, on workers that have not connected yet.
     unconfirmed: HashMap<WorkerId, Vec<RunId>>,
-    /// Runs that are running, by their jobs and the first run of their batch.
+    /// The number of running attempts, by job and by the first run of the batch.
     running: FastMap<JobName, BTreeMap<RunId, usize>>,
-    /// Jobs of which a run has ended, and what follows from that is still to be done. Once for
-    /// all runs that have ended together: a job may have thousands.
+    /// Jobs with ended runs that still need follow-up. It is done once per job, since thousands of
+    /// runs may end together.
     ended_jobs: BTreeSet<JobName>,
     graph_progress: GraphProgress,
     slots: Slots,
@@ -225,8 +224,8 @@ impl std::fmt::Debug for Scheduler {
 }
 
 impl Scheduler {
-    /// Goes on with a state. `jobs` are those that there are, by this revision of the configuration.
-    /// Whether that still runs which was running is for workers to say.
+    /// Resumes from `state`, with the `jobs` of this configuration revision. Runs that were running
+    /// stay unconfirmed until their workers connect.
     #[must_use]
     pub fn new(state: State, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) -> Self {
         let (mut scheduler, jobs) = (Self::without_jobs(state, now), jobs.into());
@@ -237,7 +236,7 @@ impl Scheduler {
         scheduler
     }
 
-    /// The same on a node that was ready for it, and need not look at each job.
+    /// Like [`Self::new`], but reuses a standby's timetables instead of reading every job.
     pub(super) fn take_over(state: State, ready: Standby, now: Timestamp) -> Self {
         let Standby { jobs, revision, timetables, .. } = ready;
         if revision == 0 || revision != state.documents() {
@@ -296,7 +295,7 @@ impl Scheduler {
         }
     }
 
-    /// These are all jobs from here on. Runs of others are ended and forgotten.
+    /// Replaces the set of jobs. Runs of deleted jobs are stopped and dropped.
     pub fn set_jobs(&mut self, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) {
         let jobs = jobs.into();
         let before = std::mem::replace(&mut self.jobs, jobs.clone());
@@ -321,11 +320,12 @@ impl Scheduler {
         let tables = self.timetables.iter_mut().zip(looks);
         tables.for_each(|(table, looks)| table.insert_all(looks));
         self.apply_pending_pauses(now);
-        // Last: who goes on from here knows all of these jobs.
+        // Recorded last, so that a successor that sees this revision also has records of all its
+        // jobs.
         if self.state.documents() != revision {
             self.record(Change::Documents(revision));
         }
-        // Most changes of a configuration are about something else.
+        // Most configuration changes do not affect jobs.
         if has_changed {
             self.graphs = graphs::link(&self.jobs.in_graphs());
             self.graph_progress.followed.clear();
@@ -333,7 +333,7 @@ impl Scheduler {
         }
     }
 
-    /// Does what is due; `false` when there is more of it.
+    /// Processes everything that is due. Returns false if work remains.
     pub fn advance(&mut self, now: Timestamp) -> bool {
         let is_back = now.saturating_add(BACK).is_ok_and(|later| later < self.clock);
         let before = std::mem::replace(&mut self.clock, now);
@@ -344,7 +344,7 @@ impl Scheduler {
         self.unwatch(before, now);
         self.known.get_mut().age(now);
         let (mut decisions, all) = self.due(now);
-        // What is due together is numbered by name, on whichever node.
+        // Runs that are due together get their IDs in name order, on every node alike.
         decisions.sort_by(|(a, _), (b, _)| a.cmp(b));
         for (job, decision) in decisions {
             self.carry_out(job, decision, now);
@@ -356,7 +356,7 @@ impl Scheduler {
         all
     }
 
-    /// Does what was decided about a job that is due; the run that there is by that.
+    /// Applies a decision about a due job. Returns the run that it creates, if any.
     fn carry_out(&mut self, job: JobName, decision: Decision, now: Timestamp) -> Option<RunId> {
         match decision {
             Decision::Start { scheduled, .. } => {
@@ -373,7 +373,7 @@ impl Scheduler {
         None
     }
 
-    /// What has changed since the last call, and what to do once that is on the disk.
+    /// Takes the changes since the last call, and the effects to carry out once they are committed.
     pub fn take(&mut self) -> (Vec<Change>, Vec<Effect>) {
         self.settle(self.clock);
         self.ended_runs.1 = std::mem::take(&mut self.ended_runs.0);
@@ -386,26 +386,26 @@ impl Scheduler {
         &self.ended_runs.1
     }
 
-    /// When to come back, if nothing else happens; it may be too early.
+    /// When to call [`Self::advance`] next. The time may be early.
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let waiting = self.later.first().map(|(at, _)| *at);
         waiting.into_iter().chain(self.next_look()).min()
     }
 
-    /// Everything that is known, the changes that were not taken yet included.
+    /// The current state, including changes that were not taken yet.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Tries that are under way.
+    /// The number of running attempts.
     #[must_use]
     pub fn running(&self) -> usize {
         self.attempts.len()
     }
 
-    /// What has happened since the start.
+    /// Event counters since this scheduler started.
     #[must_use]
     pub fn counts(&self) -> &Counts {
         &self.counts
@@ -480,7 +480,8 @@ impl Scheduler {
         }
     }
 
-    /// A run for an instant, or one for each item of the job; the first of them. `after`: see [`Run::after`].
+    /// Creates the run for an instant, or one per item, and returns the first. For `after`, see
+    /// [`Run::after`].
     fn create(
         &mut self,
         job: &JobName,
@@ -523,7 +524,7 @@ impl Scheduler {
         first
     }
 
-    /// Ends a run that has not ended.
+    /// Cancels an active run.
     fn stop(&mut self, id: RunId, why: String, now: Timestamp) {
         let Some(run) = self.state.run(id) else { return };
         match (run.phase, run.token) {
@@ -537,7 +538,7 @@ impl Scheduler {
         }
     }
 
-    /// Has all workers forget what a run has written that have tried it.
+    /// Orders every worker that attempted the run to delete its output.
     fn discard(&mut self, id: RunId) {
         let Some(run) = self.state.run(id) else { return };
         let mut workers = run.workers.clone();
@@ -546,13 +547,13 @@ impl Scheduler {
         self.effects.extend(workers.into_iter().map(|worker| Effect::Discard(worker, id)));
     }
 
-    /// A try is over: what becomes of the run.
+    /// Retries or ends a run whose attempt has ended.
     fn over(&mut self, id: RunId, ending: Ending, detail: String, now: Timestamp) {
-        // The wait for the next try begins now, and not at the last look at what is due.
+        // The retry delay counts from now, not from the last `advance`.
         self.clock = self.clock.max(now);
         let Some(run) = self.state.run(id) else { return };
         let failures = run.failures + 1;
-        // Nobody has asked for its end but who moves it elsewhere.
+        // The run was not cancelled, so a drain has stopped this attempt.
         let ending = match ending {
             Ending::Cancelled if !run.cancelled => Ending::Unknown,
             ending => ending,
@@ -598,7 +599,7 @@ impl Scheduler {
         self.ended_jobs.insert(job);
     }
 
-    /// Does what follows from the ends of runs.
+    /// Follows up on ended runs: continues graphs, trims histories and queues the next runs.
     fn settle(&mut self, now: Timestamp) {
         let trimmed_later = self.follow_graphs(now);
         let jobs = std::mem::take(&mut self.ended_jobs);
@@ -611,7 +612,7 @@ impl Scheduler {
         }
     }
 
-    /// Who waits for its turn has it now, with all of its batch.
+    /// Queues the job's oldest active batch, unless its runs may overlap anyway.
     fn give_turn(&mut self, job: &JobName) {
         let policy = self.known(job).map(|known| known.spec.policy.concurrency);
         if policy == Some(ConcurrencyPolicy::Allow) {
@@ -640,7 +641,7 @@ impl Scheduler {
         self.alert_ending(run, &reported.output, at);
     }
 
-    /// Looks at all runs that wait, as if they had just been created.
+    /// Rebuilds the queues, slots and deadlines of all waiting runs.
     fn look_again(&mut self) {
         (self.later, self.queue, self.turns) = Default::default();
         self.recount_slots();
@@ -651,7 +652,7 @@ impl Scheduler {
         waiting.into_iter().for_each(|run| self.enqueue(run));
     }
 
-    /// Has a run start when it may, if nothing but time or a place is missing.
+    /// Queues a waiting run, if it lacks only its start time or a worker.
     fn enqueue(&mut self, id: RunId) {
         let Some(run) = self.state.run(id) else { return };
         let (Phase::Waiting(at), Some(job)) = (run.phase, self.state.job(&run.job)) else { return };
@@ -659,7 +660,7 @@ impl Scheduler {
         let (spec, has_turn) = (&known.spec, self.has_turn(id, run));
         let is_held = matches!(run.cause, Cause::After(_)) && (job.paused || spec.suspended);
         if has_turn && !is_held {
-            // A clock that was set back must not hold it longer than was meant.
+            // A clock that was set back must not extend the delay.
             let longest = match run.failures {
                 0 => Duration::ZERO,
                 failures => spec.retries.wait_after(failures, &salt(&spec.name, id)),
@@ -671,7 +672,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether no other run of its job is in the way: others than those for the same reason.
+    /// Whether the concurrency policy lets the run start. Runs of the same batch do not block it.
     fn has_turn(&self, id: RunId, run: &Run) -> bool {
         let Some(known) = self.known(&run.job) else { return false };
         if known.spec.policy.concurrency == ConcurrencyPolicy::Allow {

@@ -141,7 +141,7 @@ impl Scheduler {
         }
     }
 
-    /// Derives the deadlines anew, after a takeover or a change of the documents.
+    /// Recomputes the deadlines after a takeover or a change of the documents.
     pub(super) fn reset_deadlines(&mut self) {
         let mut late = std::mem::take(&mut self.deadlines.late);
         late.recovered.retain(|job| self.jobs.contains(job));

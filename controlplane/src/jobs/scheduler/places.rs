@@ -1,7 +1,7 @@
-//! Workers come and go, and tries get places with them.
+//! Handles workers that join and leave, and assigns attempts to them.
 //!
-//! What was committed as running is running until its worker says otherwise, or is lost. `delivery`
-//! decides then.
+//! An attempt that is committed as running stays so until its worker reports it or is lost. Then
+//! the job's `delivery` decides whether it is repeated.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -40,10 +40,10 @@ pub struct WorkerHello {
 pub struct UnknownWorker(WorkerId);
 
 impl Scheduler {
-    /// A worker was heard for the first time, or after it was lost, or started anew.
+    /// Registers a worker that is new, has returned or has restarted.
     pub fn join(&mut self, id: WorkerId, hello: &WorkerHello, now: Timestamp) {
         if self.workers.get(id).is_some() {
-            self.lose(id, "its node was started anew during the run", now);
+            self.lose(id, "its node restarted during the run", now);
         }
         let WorkerHello { session, attempts, .. } = hello;
         self.workers.add(id, *session);
@@ -54,7 +54,7 @@ impl Scheduler {
             };
             match (attempts.contains(&token), same) {
                 (true, _) => self.confirm(run, token, id),
-                // It would know of it if it had ever got it.
+                // The same process would know the attempt if it had received the order.
                 (false, true) => self.never_began(run, now),
                 (false, false) => {
                     let why = "its node ended during the run".into();
@@ -70,13 +70,13 @@ impl Scheduler {
         self.update_offer(id, &hello.offer, hello.is_draining);
     }
 
-    /// What a worker offers now.
+    /// Updates a worker's capacity, labels and draining flag.
     pub fn update_offer(&mut self, id: WorkerId, offer: &Offer, is_draining: bool) {
         self.workers.set_closed(id, is_draining || self.state.drained().contains(&id));
         self.workers.set_offer(id, offer);
     }
 
-    /// A worker is silent, or has ended: what ran there may start again elsewhere.
+    /// Gives up a worker that is silent or has exited. Its runs may restart elsewhere.
     pub fn lose(&mut self, id: WorkerId, why: &str, now: Timestamp) {
         self.workers.remove(id);
         let mut runs = self.attempts.remove_on(id);
@@ -90,18 +90,18 @@ impl Scheduler {
         }
     }
 
-    /// Workers that have something to say of runs, and were not heard yet.
+    /// Workers with unconfirmed runs that have not connected yet.
     pub fn expected(&self) -> impl Iterator<Item = WorkerId> {
         self.unconfirmed.keys().copied()
     }
 
-    /// How many workers there are, as far as they were heard.
+    /// The number of connected workers.
     #[must_use]
     pub fn heard(&self) -> usize {
         self.workers.ids().len()
     }
 
-    /// Whether anybody runs programs, and sends requests.
+    /// Whether there are workers for both commands and HTTP requests.
     #[must_use]
     pub fn has_workers(&self) -> bool {
         self.workers.can(0) && self.workers.can(1)
@@ -130,7 +130,7 @@ impl Scheduler {
         self.lose(worker, "its worker has left", now);
     }
 
-    /// A try is over. [`Ending::Unknown`] is for one that nobody knows of any more.
+    /// Records the end of an attempt. [`Ending::Unknown`] means that its outcome is lost.
     pub fn report(&mut self, token: FencingToken, ending: Ending, detail: String, now: Timestamp) {
         let Some(Attempt { run, worker, demand }) = self.attempts.remove(token) else { return };
         self.workers.give_back(worker, &demand);
@@ -175,14 +175,14 @@ impl Scheduler {
         Ok(())
     }
 
-    /// The token and the session of a run that was sent there and has not ended.
+    /// The token and the worker session of `run`, if it is running on `worker`.
     fn running_on(&self, run: RunId, worker: WorkerId) -> Option<(FencingToken, u64)> {
         let run = self.state.run(run)?;
         let is_there = run.phase == Phase::Running && run.worker() == worker;
         run.token.filter(|_| is_there).map(|token| (token, run.session))
     }
 
-    /// It runs there, as was known.
+    /// Tracks an attempt that its worker has confirmed as running.
     pub(super) fn confirm(&mut self, id: RunId, token: FencingToken, worker: WorkerId) {
         let Some(run) = self.state.run(id) else { return };
         let Some(known) = self.known(&run.job) else { return };
@@ -194,7 +194,7 @@ impl Scheduler {
         self.attempts.insert(token, Attempt { run: id, worker, demand });
     }
 
-    /// It was to be launched, and its worker has never heard of it: that was no try.
+    /// Requeues a run whose order never reached its worker. This is not a failure.
     fn never_began(&mut self, id: RunId, now: Timestamp) {
         let Some(run) = self.state.run(id) else { return };
         if run.cancelled {
@@ -207,7 +207,7 @@ impl Scheduler {
         self.enqueue(id);
     }
 
-    /// Starts what has a place.
+    /// Starts the queued runs for which a worker has capacity.
     pub(super) fn launch_ready(&mut self, now: Timestamp) {
         while let Some((at, id)) = self.later.first().copied().filter(|(at, _)| *at <= now) {
             self.later.pop_first();
@@ -245,12 +245,12 @@ impl Scheduler {
         }
     }
 
-    /// Whether this is the place of a run: it may have got another one, or be between two tries.
+    /// Whether the queue entry at `at` is the run's current one.
     fn has_place(&self, id: RunId, at: Timestamp) -> bool {
         self.turns.get(&id).is_some_and(|turn| turn.place == at)
     }
 
-    /// It may have been cancelled meanwhile, or an older one been asked for once more.
+    /// Whether a queued run may still start. It may have been cancelled, or an older run repeated.
     pub(super) fn may_start(&self, id: RunId) -> bool {
         let waits = |run: &&Run| matches!(run.phase, Phase::Waiting(_));
         self.state.run(id).filter(waits).is_some_and(|run| self.has_turn(id, run))
@@ -258,7 +258,7 @@ impl Scheduler {
 
     fn launch(&mut self, id: RunId, (worker, need): (WorkerId, &Need), now: Timestamp) {
         if !self.may_start(id) || self.park_without_slot(id) {
-            // It waits for another run from here on.
+            // The run now waits for another run to end.
             self.turns.remove(&id);
             return;
         }
@@ -281,7 +281,7 @@ impl Scheduler {
         let demand = Demand::of(&spec);
         self.workers.take(worker, &demand);
         self.attempts.insert(token, Attempt { run: id, worker, demand });
-        // Others may be due since it began to wait.
+        // Further instants may have come due while this run waited.
         self.has_changed(&spec.name);
         let spec = self.with_parameters(id, spec);
         match SecretValues::resolve(&spec, self.jobs.context()) {

@@ -1,6 +1,7 @@
-//! Runs that wait for a place: those with the highest priority first, and of those the oldest.
+//! Runs that wait for a worker, by priority and then by age.
 //!
-//! Runs that need the same are in one queue, so that what has no place now is asked about once.
+//! Runs with the same requirements share a queue, so that unsatisfiable requirements are checked
+//! once per pass.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap};
@@ -12,16 +13,16 @@ use crate::jobs::state::RunId;
 
 type Place = (Reverse<i32>, Timestamp, RunId);
 
-/// Where a run stands among those that wait. Its other places do not count.
+/// A waiting run's current queue position.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Turn {
-    /// It waits as if it were due then.
+    /// The time by which the run is ordered in the queue.
     pub(super) place: Timestamp,
-    /// Since when it has waited for nothing but a worker.
+    /// Since when the run has waited only for a worker.
     pub(super) since: Timestamp,
 }
 
-/// See the module's text.
+/// The runs that wait for a worker, grouped by their requirements.
 #[derive(Debug, Default)]
 pub(super) struct Queue(HashMap<Need, BTreeSet<Place>>);
 

@@ -1,4 +1,5 @@
-//! What people see of jobs and runs; in words, why a run has not started.
+//! The status of jobs, runs and workers for the API, and the explanations of why a run has not
+//! started.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,10 +14,10 @@ use crate::jobs::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
 use crate::resources::listed::masked_variables;
 use crate::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Variables};
 
-/// A clock that goes back further is told of.
+/// A backward clock step above this size is reported in a job's status.
 const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
 
-/// Why commands do not run.
+/// The reason given when no worker can run commands.
 pub(in crate::jobs) const NO_WORKER: &str = "no node runs commands: start one with --worker (`corelane serve --worker`), or add a `corelane worker`";
 
 /// The status of a job.
@@ -43,7 +44,7 @@ pub struct JobStatus {
     /// For a job with items: how many runs of the latest start are in each state.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub last_items: BTreeMap<String, usize>,
-    /// Why a run has not started, if there is something to say.
+    /// Why a run has not started, if known.
     pub reason: Option<String>,
     /// The parameters with their defaults. Values whose names look like secrets are masked.
     #[serde(default, skip_serializing_if = "Variables::is_empty")]
@@ -70,18 +71,18 @@ pub struct RunStatus {
     pub tries: u32,
     /// The start of the first attempt.
     pub started: Option<String>,
-    /// When its latest try began, if that was not the first.
+    /// The start of the latest attempt, if there were several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_started: Option<String>,
     /// The end of the run.
     pub ended: Option<String>,
-    /// How long after its instant, and the jitter of its job, it began, in milliseconds.
+    /// The start delay beyond the jitter of the job, in milliseconds.
     pub late_ms: Option<i64>,
-    /// The token of its latest try.
+    /// The fencing token of the latest attempt.
     pub fencing_token: Option<u64>,
-    /// How its latest try ended, or why it has not started.
+    /// How the latest attempt ended, or why the run has not started.
     pub detail: String,
-    /// The node that has, or had, its latest try; none where a node is alone.
+    /// The worker of the latest attempt; absent on a standalone node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<u64>,
     /// The item, for a job with `withItems`.
@@ -95,27 +96,27 @@ pub struct RunStatus {
     pub values: Variables,
 }
 
-/// A worker as people and programs see it.
+/// The status of a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
 pub struct WorkerStatus {
-    /// Its node; 0 for one that is alone.
+    /// The number of the worker; 0 for a standalone node.
     pub node: u64,
     /// `Ready`, `Cordoned`, `Drained`, `Ending` or `Silent`.
     pub state: String,
-    /// Tries that it has.
+    /// The number of running attempts.
     pub running: u32,
-    /// Thousandths of a processor that these may use.
+    /// CPU reserved by the running attempts, in thousandths of a processor.
     pub cpu: u32,
-    /// Bytes that these may use.
+    /// Memory reserved by the running attempts, in bytes.
     pub memory: u64,
-    /// What it offers.
+    /// The capacity and labels of the worker.
     pub offer: Offer,
 }
 
 impl Ending {
-    /// All, in their order.
+    /// All outcomes, in declaration order.
     pub const ALL: [Self; 7] = [
         Self::Succeeded,
         Self::Failed,
@@ -128,7 +129,7 @@ impl Ending {
 }
 
 impl Scheduler {
-    /// At most so many jobs by name, after one of them.
+    /// Up to `most` jobs in name order, starting after the job `after`.
     #[must_use]
     pub fn job_list(&self, after: Option<&str>, most: usize, now: Timestamp) -> Vec<JobStatus> {
         let names = self.jobs.names_after(after.unwrap_or_default());
@@ -216,7 +217,7 @@ impl Scheduler {
         })
     }
 
-    /// Why runs of a job do not start, or the latest one never did.
+    /// Explains why the job's runs do not start, or why the latest one was dropped.
     pub(super) fn reason(&self, spec: &JobSpec, job: &JobRecord) -> Option<String> {
         let (name, runs) = (&spec.name, self.state.runs_of(&spec.name));
         if !self.workers.can(kind(spec)) {
@@ -370,7 +371,7 @@ pub(super) fn state_name(run: &Run) -> String {
     }
 }
 
-/// An instant as people are told it: the next whole second, before which all is that was before it.
+/// Rounds up to a whole second, so that "before this time" stays true in messages.
 fn whole_seconds(at: Timestamp) -> Timestamp {
     let second = at.as_second() + i64::from(at.subsec_nanosecond() > 0);
     Timestamp::from_second(second).unwrap_or(at)

@@ -14,13 +14,13 @@ use crate::jobs::submissions::Submission;
 use crate::schedule::{ConcurrencyPolicy, JobName, JobSpec, Outcome, instant};
 use crate::suggest::hint;
 
-/// Runs that one backfill may ask for.
+/// Maximum number of runs that one backfill may create.
 const MAX_BACKFILL_RUNS: usize = 10_000;
-/// Names that a suggestion looks at.
+/// Maximum number of names searched for a spelling suggestion.
 const MAX_HINT_CANDIDATES: usize = 100_000;
 
 impl Scheduler {
-    /// Starts a run now, whatever the schedule says; one for each item of the job. Returns the first.
+    /// Starts a run now, regardless of the schedule, or one per item of the job. Returns the first.
     ///
     /// # Errors
     /// When the job or its pool does not exist, or no worker can run it.
@@ -31,8 +31,8 @@ impl Scheduler {
         Ok(run)
     }
 
-    /// Starts a run that has failed once more. In a graph: all steps that have failed, and then those after them.
-    /// Returns a run that starts, this one if it is among them.
+    /// Repeats a failed run. In a graph, repeats all failed steps and then their dependents.
+    /// Returns a restarted run, `id` itself if possible.
     ///
     /// # Errors
     /// When the run is unknown or active, or nothing has failed.
@@ -70,7 +70,7 @@ impl Scheduler {
         Ok(start)
     }
 
-    /// Starts the runs of a range that there are none of: `from` and `to` included.
+    /// Starts the missing runs between `from` and `to`, inclusive.
     ///
     /// # Errors
     /// When the job cannot be backfilled, or the range is invalid or too long.
@@ -90,7 +90,7 @@ impl Scheduler {
             true => RequestError::NoSchedule(name.clone()),
             false => RequestError::DependentJob(name.clone()),
         })?;
-        // The range may be from before there was the job.
+        // The range may predate the job.
         let schedule = schedule.since_before(from);
         if spec.policy.concurrency == ConcurrencyPolicy::Replace {
             return Err(RequestError::ReplacePolicy(name));
@@ -109,7 +109,7 @@ impl Scheduler {
         let mut last = from.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(Timestamp::MIN);
         let mut due = Vec::new();
         while let Some(at) = schedule.next(&spec.zone, last).filter(|at| *at <= to) {
-            // All at once: there may be millions.
+            // Skip the whole span, which may hold millions of instants.
             if let Some(span) = done.around(at) {
                 last = span.until;
                 continue;
@@ -129,7 +129,7 @@ impl Scheduler {
         Ok(self.runs_since(first))
     }
 
-    /// All runs from this number on: those that a request has made.
+    /// The IDs from `first` to the newest: the runs that the current request has created.
     pub(in crate::jobs) fn runs_since(&self, first: RunId) -> Vec<RunId> {
         (first.0..self.state.next_run().0).map(RunId).collect()
     }
@@ -154,7 +154,7 @@ impl Scheduler {
         self.record(Change::Submission(submission));
     }
 
-    /// Ends a run.
+    /// Cancels a run.
     ///
     /// # Errors
     /// When the run is unknown or has ended.

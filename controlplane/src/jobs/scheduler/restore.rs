@@ -1,4 +1,5 @@
-//! What a restored backup means for jobs: fencing tokens stay ascending, and paused jobs stay paused.
+//! The scheduler's part of restoring a backup: fencing tokens stay ascending, and paused jobs stay
+//! paused.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
-//! What a node has ready in case it schedules next: when each job is due.
+//! The due times that a follower precomputes in case it becomes the scheduler.
 //!
-//! To find that out for a million jobs takes seconds, in which nothing would start.
+//! Computing them for a million jobs takes seconds, during which no run would start.
 
 use std::ops::Deref;
 
@@ -14,7 +14,7 @@ use crate::resources::JobDifference;
 use crate::roster::Jobs;
 use crate::schedule::JobName;
 
-/// How long who schedules may take to decide about a job that is due.
+/// Time allowed for the scheduler to decide on a due job.
 const DECIDED: SignedDuration = SignedDuration::from_secs(2);
 /// Jobs that are read while the log's state is locked.
 const STEP: usize = 250;
@@ -22,7 +22,7 @@ const STEP: usize = 250;
 const EXTRA_READS: usize = 2_000;
 const MAX_READS: usize = 200_000;
 
-/// See the module's text.
+/// A follower's copy of the jobs and their due times, ready for a takeover.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Standby {
     pub(crate) jobs: Jobs,
@@ -37,7 +37,7 @@ pub(crate) struct Standby {
 }
 
 impl Standby {
-    /// Follows the documents.
+    /// Updates the timetables for new and edited jobs.
     pub(crate) fn follow_documents(&mut self, new: Documents, state: &State, now: Timestamp) {
         let Documents { jobs, revision } = new;
         let mut looks = [Vec::new(), Vec::new()];
@@ -124,7 +124,8 @@ mod tests {
         scheduler.join(WorkerId(1), &WorkerHello { offer, ..WorkerHello::default() }, now);
     }
 
-    /// One minute of a scheduler whose runs succeed, or stay: the changes.
+    /// Advances the scheduler to `now`, and completes nine in ten of the new attempts. Returns the
+    /// changes.
     fn minute(
         scheduler: &mut Scheduler,
         now: Timestamp,
@@ -163,9 +164,9 @@ mod tests {
         assert!(standby.timetables.iter().all(|table| table.first() > Some(due)));
     }
 
-    /// Who was ready goes on as one does that looks at all jobs.
+    /// A takeover from a standby behaves like a scheduler that reads all jobs.
     #[test]
-    fn whoever_takes_over_decides_the_same() {
+    fn a_standby_takeover_makes_the_same_decisions() {
         let schedules = ["* * * * *", "*/7 * * * *", "H H * * *", "@every 90s", "0 0 30 2 *"];
         for seed in 0..6 {
             let rng = &mut fastrand::Rng::with_seed(seed);

@@ -1,18 +1,18 @@
-//! When each job is to be looked at again.
+//! Job names ordered by the time of their next check.
 //!
-//! Owns an order of names by time, in a few bytes each: a million jobs may wait for their days, or for one
-//! minute. Knows no schedule: whoever calls decides what a job does, and when to look at it next. Looking too
-//! early, or twice, is no fault, so that nothing is ever taken out.
+//! An entry takes a few bytes, since there may be a million. The caller knows the schedules and
+//! chooses the times. An early or duplicate check is harmless, so entries are never removed before
+//! they are due.
 
 use jiff::{SignedDuration, Timestamp};
 
 use crate::packed_map::PackedMap;
 use crate::schedule::JobName;
 
-/// Characters of a time in front of a name, seven bits each: enough for 17,000 years.
+/// Length of the time prefix of an entry. Seven bits per character cover 17,000 years.
 const DIGITS: usize = 7;
 
-/// See the module's text.
+/// A compact priority queue of job names by check time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timetable(PackedMap);
 
@@ -32,12 +32,12 @@ impl Timetable {
         due.into_iter().filter_map(|entry| entry.get(DIGITS..)).map(Into::into).collect()
     }
 
-    /// Looks at a job at this instant, or as soon as possible after it.
+    /// Schedules a check of `job` at `at` or soon after.
     pub(crate) fn insert(&mut self, at: Timestamp, job: &str) {
         self.0.insert(&entry(ms_after(at), job), &[]);
     }
 
-    /// The same for many, which takes less time in their order.
+    /// Schedules many checks. Sorted insertion is faster.
     pub(crate) fn insert_all(&mut self, mut jobs: Vec<(Timestamp, &str)>) {
         jobs.sort_unstable();
         jobs.into_iter().for_each(|(at, job)| self.insert(at, job));
@@ -49,13 +49,13 @@ impl Timetable {
         Some((digits.bytes().fold(0, |ms, digit| ms << 7 | u64::from(digit)), job))
     }
 
-    /// When the next job is to be looked at.
+    /// The time of the next check.
     pub(crate) fn first(&self) -> Option<Timestamp> {
         let (at_ms, _) = self.first_entry()?;
         Some(Timestamp::from_millisecond(at_ms as i64).unwrap_or(Timestamp::MAX))
     }
 
-    /// The next job that is to be looked at by now.
+    /// Removes and returns the next job whose check is due.
     pub(crate) fn pop(&mut self, now: Timestamp) -> Option<JobName> {
         let (at_ms, job) = self.first_entry().filter(|(at_ms, _)| *at_ms <= ms(now))?;
         let job: JobName = job.into();
@@ -64,7 +64,7 @@ impl Timetable {
     }
 }
 
-/// Texts that have the order of times, and then of names.
+/// Encodes a key that sorts by time and then by name.
 fn entry(at_ms: u64, job: &str) -> String {
     let mut entry = String::with_capacity(DIGITS + job.len());
     entry.extend((0..DIGITS).rev().map(|digit| char::from((at_ms >> (7 * digit)) as u8 & 0x7f)));
@@ -76,7 +76,7 @@ fn ms(at: Timestamp) -> u64 {
     u64::try_from(at.as_millisecond()).unwrap_or(0)
 }
 
-/// The same, but not before `at`.
+/// Milliseconds since 1970, rounded up.
 fn ms_after(at: Timestamp) -> u64 {
     ms(at.saturating_add(SignedDuration::from_nanos(999_999)).unwrap_or(Timestamp::MAX))
 }
@@ -87,7 +87,7 @@ mod tests {
 
     use super::*;
 
-    /// Nobody is looked at early, or forgotten, whatever the clock does.
+    /// No job is checked early or lost, however the clock moves.
     #[test]
     fn jobs_come_in_order_and_never_early() {
         let mut rng = fastrand::Rng::with_seed(5);

@@ -1,6 +1,7 @@
-//! Runs whose end somebody waits for: the history keeps them until it was seen, whatever its limits are.
+//! Runs that a client waits for. They stay in the history, beyond its limits, until the client has
+//! seen their end.
 //!
-//! No part of the state. Another node that takes over begins without it, and is asked again.
+//! This is not replicated. After a takeover, the client's next poll registers the run again.
 
 use std::collections::HashMap;
 
@@ -10,11 +11,11 @@ use super::Scheduler;
 use crate::jobs::state::RunId;
 use crate::schedule::JobName;
 
-/// How long after somebody has asked last.
+/// How long a run stays watched after the last poll.
 const KEPT: SignedDuration = SignedDuration::from_secs(10);
 
-/// When somebody has asked last, and for a run of which job, by the first run of a batch: who waits for several
-/// runs looks at them one after the other.
+/// The job and the time of the last poll, by the first run of a batch. A client polls the runs of a
+/// batch one after the other.
 #[derive(Debug, Default)]
 pub(super) struct Watched(HashMap<RunId, (JobName, Timestamp)>);
 
@@ -25,18 +26,18 @@ impl Watched {
 }
 
 impl Scheduler {
-    /// Somebody wants to know how a run ends.
+    /// Records that a client is waiting for the run's result.
     pub(in crate::jobs) fn watch(&mut self, id: RunId, now: Timestamp) {
         if let Some(run) = self.state.run(id) {
             self.watched.0.insert(run.batch(id), (run.job.clone(), now));
         }
     }
 
-    /// Forgets what was kept for somebody who does not ask any more. `before`: when that was done last.
+    /// Releases the runs that no client polls any more. `before` is the time of the previous call.
     pub(super) fn unwatch(&mut self, before: Timestamp, now: Timestamp) {
         let was_set = !(SignedDuration::ZERO..=KEPT).contains(&now.duration_since(before));
         if was_set {
-            // Who asks is not to blame for the clock.
+            // A clock step must not expire the watches.
             self.watched.0.values_mut().for_each(|(_, at)| *at = now);
         }
         let is_old = |at: Timestamp| now.duration_since(at) > KEPT;

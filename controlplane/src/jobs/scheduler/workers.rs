@@ -53,7 +53,7 @@ pub(super) struct Demand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Target {
     Any,
-    /// All of them: a run with `everyNode` that has not been split yet.
+    /// All workers: a run with `everyNode` that has not been split yet.
     Every,
     /// One part of a run with `everyNode`.
     Only(WorkerId),

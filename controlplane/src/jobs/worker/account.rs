@@ -1,10 +1,10 @@
-//! Users of the system, as /etc/passwd and /etc/group have them.
+//! Looks up system users and groups in /etc/passwd and /etc/group.
 
 use std::fs;
 
 use rustix::process::getuid;
 
-/// A user.
+/// An entry of /etc/passwd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Account {
     pub(super) name: String,
@@ -15,7 +15,7 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// The one of that name or number; without one, the node's.
+    /// Finds a user by name or UID. Defaults to the node's own user.
     pub(super) fn find(user: Option<&str>) -> Result<Self, String> {
         let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let own = getuid().as_raw().to_string();
@@ -43,21 +43,21 @@ impl Account {
         })
     }
 
-    /// Whether the node itself is this user.
+    /// Whether the node runs as this user.
     pub(super) fn is_own(&self) -> bool {
         self.uid == getuid().as_raw()
     }
 
-    /// Its groups, the first one included.
+    /// The user's GIDs, the primary group first.
     pub(super) fn groups(&self) -> Vec<u32> {
         let groups = fs::read_to_string("/etc/group").unwrap_or_default();
         groups_of(&groups, &self.name, self.gid)
     }
 }
 
-/// Why this node cannot run the command of a stored job, if that is for want of a user's rights.
+/// Why this node lacks the privilege to run a stored job's command as its `user`, if it does.
 pub(crate) fn refused_user(job: &str) -> Option<String> {
-    // Most jobs have none, and there may be very many.
+    // Avoid parsing: most jobs set no user, and there may be very many.
     if !job.contains("\"user\":") {
         return None;
     }
@@ -65,7 +65,8 @@ pub(crate) fn refused_user(job: &str) -> Option<String> {
     Account::find(Some(job["spec"]["command"]["user"].as_str()?)).ok()?.refusal()
 }
 
-/// Root has that right, but for some containers; others may have it without being root.
+/// Whether this process has CAP_SETUID. Root lacks it in some containers, and other users may have
+/// it.
 fn may_change_user() -> bool {
     const SETUID: u32 = 7;
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -74,7 +75,7 @@ fn may_change_user() -> bool {
     rights.map_or(getuid().is_root(), |rights| rights >> SETUID & 1 == 1)
 }
 
-/// `name:password:uid:gid:comment:home:shell`
+/// Finds a user among lines of `name:password:uid:gid:comment:home:shell`.
 fn find(users: &str, user: &str) -> Option<Account> {
     let accounts = users.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split(':').collect();
@@ -96,7 +97,7 @@ fn find(users: &str, user: &str) -> Option<Account> {
     accounts.find(|account| account.name == user || number == Some(account.uid))
 }
 
-/// `name:password:gid:member,member`
+/// Collects a user's groups from lines of `name:password:gid:member,member`.
 fn groups_of(groups: &str, user: &str, first: u32) -> Vec<u32> {
     let further = groups.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split(':').collect();

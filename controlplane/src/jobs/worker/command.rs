@@ -26,13 +26,13 @@ use crate::jobs::protocol::Assignment;
 use crate::jobs::state::Ending;
 use crate::schedule::{CommandSpec, Limits};
 
-/// Between asking a command to end and ending it.
+/// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
-/// How long output may still come once the command has ended.
+/// How long to keep reading output after the command has exited.
 const LAST_WORDS: Duration = Duration::from_secs(1);
-/// How often it is looked at where the system does not tell of its end.
+/// Polling interval for exits that no pidfd reports.
 const LOOK: Duration = Duration::from_millis(20);
-/// As login gives it.
+/// The default `PATH`, as login(1) sets it.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Why a command does not start.
@@ -214,7 +214,7 @@ impl Drop for KillOnAbort {
     }
 }
 
-/// Reads what a command writes, until it ends or has to.
+/// Stores a command's output until it exits, times out or is stopped.
 async fn attend(
     child: &mut Child,
     mut pipe: Receiver,
@@ -259,7 +259,7 @@ async fn attend(
         }
     };
     if early.is_some() {
-        // A shell ends at once, and what it has started may still be putting things in order.
+        // A shell exits at once on SIGTERM, while its children may still be cleaning up.
         let others = async {
             while process_tree::is_left(group) {
                 sleep(LOOK).await;
@@ -278,13 +278,13 @@ async fn attend(
     } else {
         process_tree::kill_group(group);
     }
-    // Who has left the group may hold it open for ever.
+    // A process that left the group may keep the pipe open forever.
     let _ = timeout(LAST_WORDS, read_rest(&mut pipe, output)).await;
     process_tree::reap(group);
     early.unwrap_or_else(|| match status {
         Ok(status) if status.success() => (Ending::Succeeded, String::new()),
         Ok(status) => (Ending::Failed, described(status)),
-        Err(error) => (Ending::Failed, format!("nobody knows how it ended: {error}")),
+        Err(error) => (Ending::Failed, format!("its exit status is unknown: {error}")),
     })
 }
 
@@ -303,7 +303,7 @@ fn described(status: ExitStatus) -> String {
     }
 }
 
-/// What becomes readable when a process ends, if the system has that.
+/// A pidfd that becomes readable when the process exits, if the kernel supports it.
 #[expect(
     deprecated,
     reason = "its successor is unsafe for descriptors that change; this one is owned"
@@ -312,7 +312,7 @@ fn watch(process: Pid) -> Option<AsyncFd<OwnedFd>> {
     AsyncFd::new(pidfd_open(process, PidfdFlags::NONBLOCK).ok()?).ok()
 }
 
-/// Waits for the end. It may be asked and left again at any time.
+/// Waits for the child to exit. Cancel safe.
 async fn ended(child: &mut Child, told: Option<&AsyncFd<OwnedFd>>) -> io::Result<ExitStatus> {
     loop {
         if let Some(status) = child.try_wait()? {
@@ -331,7 +331,7 @@ async fn ended(child: &mut Child, told: Option<&AsyncFd<OwnedFd>>) -> io::Result
     }
 }
 
-/// The program, by way of this one: see `launcher`.
+/// A command that starts `program` through this binary's `launcher`.
 fn prepared(account: &Account, enter: &[PathBuf], program: &str) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg(LAUNCH);

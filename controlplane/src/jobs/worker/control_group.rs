@@ -1,7 +1,6 @@
-//! Limits of a command, by control groups: version 2 where the system has its controllers there, else
-//! version 1.
+//! Resource limits of commands, with cgroup v2 if its controllers are available, otherwise v1.
 //!
-//! A command enters its groups before it becomes its program, so that all it starts is in them.
+//! A command enters its cgroups before `exec`, so that all its children are in them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,30 +8,30 @@ use std::{fs, io};
 
 use crate::schedule::spec::Limits;
 
-/// What a share of processor time is measured in, in microseconds.
+/// The CPU quota period, in microseconds.
 const PERIOD: u64 = 100_000;
-/// How often a group is tried to be removed: its processes may still be ending.
+/// Attempts to remove a cgroup, whose processes may still be exiting.
 const ROUNDS: u32 = 50;
-/// How often the node's processes are moved: they may start others meanwhile.
+/// Attempts to move the node's processes, which may fork meanwhile.
 const MOVES: u32 = 10;
-/// The group of version 2 that the node moves to, if it has to make room for others.
+/// The v2 leaf cgroup that the node moves into, so that its parent can have child cgroups.
 const NODE: &str = "corelane-node";
 
-/// A controller, and the files that set its limit: of version 2 and of version 1.
+/// A controller, with the file and value that set its limit in v2 (`unified`) and v1 (`separate`).
 struct Setting {
     controller: &'static str,
     unified: (&'static str, String),
     separate: (&'static str, String),
 }
 
-/// The groups of one try. Dropped, they are removed.
+/// The cgroups of one attempt. They are removed on drop.
 #[derive(Debug)]
 pub(super) struct ControlGroup {
     pub(super) folders: Vec<PathBuf>,
 }
 
 impl ControlGroup {
-    /// Makes groups of that name with these limits.
+    /// Creates cgroups with this name and these limits.
     pub(super) fn create(name: &str, limits: &Limits) -> Result<Self, String> {
         let settings = settings(limits);
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -62,7 +61,7 @@ impl ControlGroup {
         }
     }
 
-    /// Whether a process was ended since the group had no memory left.
+    /// Whether the OOM killer has killed a process in the cgroup.
     pub(super) fn was_out_of_memory(&self) -> bool {
         let files = self.folders.iter().flat_map(|folder| {
             ["memory.events", "memory.oom_control"].map(|file| folder.join(file))
@@ -95,7 +94,7 @@ fn remove(folder: &Path, rounds: u32) {
     }
 }
 
-/// Removes groups of tries with that mark, which a node that was killed has left behind.
+/// Removes the cgroups with this mark that a killed node has left behind.
 pub(super) fn remove_left_over(mark: &str) {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
@@ -105,7 +104,7 @@ pub(super) fn remove_left_over(mark: &str) {
     for parent in unified_parents(&own, &mounts).into_iter().chain(separate) {
         for group in fs::read_dir(parent).into_iter().flatten().flatten() {
             if group.file_name().to_str().is_some_and(|name| name.starts_with(&begin)) {
-                // What was in it was killed just now.
+                // Its processes were just killed, and may take a while to exit.
                 remove(&group.path(), 20 * ROUNDS);
             }
         }
@@ -132,14 +131,14 @@ fn lowest_memory_limit(own: &str, mounts: &str) -> Option<u64> {
         .min()
 }
 
-/// The name of a try's groups.
+/// The name of an attempt's cgroups.
 pub(super) fn name_of(tree: &str) -> String {
     format!("corelane-{tree}")
 }
 
-/// Enters a group.
+/// Moves this process into a cgroup.
 pub(super) fn enter(folder: &Path) -> io::Result<()> {
-    // 0 is whoever writes it.
+    // PID 0 means the writing process.
     fs::write(folder.join("cgroup.procs"), "0")
 }
 
@@ -172,7 +171,8 @@ fn settings(limits: &Limits) -> Vec<Setting> {
     settings
 }
 
-/// A group of version 2, in the nearest place that takes one; or why the nearest does not.
+/// Creates a v2 cgroup under the nearest ancestor that allows it. On failure, returns the nearest
+/// one's error.
 fn unified(
     name: &str,
     settings: &[Setting],
@@ -193,7 +193,7 @@ fn unified_in(parent: &Path, name: &str, settings: &[Setting]) -> io::Result<Con
     enable(parent, settings)?;
     let folder = parent.join(name);
     fs::create_dir(&folder)?;
-    // It is removed if a limit cannot be set.
+    // Dropping the group removes it if a limit cannot be set.
     let group = ControlGroup { folders: vec![folder.clone()] };
     for Setting { unified: (file, value), .. } in settings {
         fs::write(folder.join(file), value)?;
@@ -201,8 +201,8 @@ fn unified_in(parent: &Path, name: &str, settings: &[Setting]) -> io::Result<Con
     Ok(group)
 }
 
-/// Lets groups within this one have limits. A group with processes of its own cannot have such groups, so
-/// that the node's processes move into one of their own.
+/// Enables the controllers for child cgroups. A cgroup with processes cannot do that, so the node's
+/// processes move into a leaf first.
 fn enable(parent: &Path, settings: &[Setting]) -> io::Result<()> {
     let file = parent.join("cgroup.subtree_control");
     let there = fs::read_to_string(&file)?;
@@ -228,8 +228,7 @@ fn processes(group: &Path) -> Vec<u32> {
     text.lines().filter_map(|line| line.parse().ok()).collect()
 }
 
-/// Whether a group has no processes but the node and those that it has started, as systemd and
-/// containers make them.
+/// Whether a cgroup holds only the node and its descendants, as under systemd or in a container.
 fn is_own(group: &Path) -> bool {
     let parent = |process: u32| -> Option<u32> {
         let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
@@ -244,13 +243,13 @@ fn is_own(group: &Path) -> bool {
     ancestors.all(|is_own| is_own)
 }
 
-/// Puts the processes of a group into one within it.
+/// Moves the processes of a cgroup into its child [`NODE`].
 fn move_processes(group: &Path) -> io::Result<()> {
     let own = group.join(NODE);
     fs::create_dir_all(&own)?;
     for process in processes(group) {
         match fs::write(own.join("cgroup.procs"), process.to_string()) {
-            // It has ended.
+            // The process has exited.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error()) => {}
             done => done?,
         }
@@ -258,7 +257,7 @@ fn move_processes(group: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Groups of version 1, one for each controller.
+/// Creates one v1 cgroup per controller.
 fn separate(
     name: &str,
     settings: &[Setting],
@@ -277,26 +276,26 @@ fn separate(
     Ok(group)
 }
 
-/// Where version 2 is.
+/// The mount point of cgroup v2.
 fn unified_mount(mounts: &str) -> Option<PathBuf> {
     let mounts = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
     let mut mounts = mounts.filter(|words| words.get(2) == Some(&"cgroup2"));
     mounts.next().map(|words| words[1].into())
 }
 
-/// Where groups of version 2 may go: the nearest place first.
+/// The candidate parents of a new v2 cgroup, the nearest first.
 fn unified_parents(own: &str, mounts: &str) -> Vec<PathBuf> {
     let path = own.lines().find_map(|line| line.strip_prefix("0::/"));
     let Some((mount, path)) = unified_mount(mounts).zip(path) else { return Vec::new() };
     let path = Path::new(path);
-    // The node may have moved there.
+    // The node may already have moved into its leaf.
     let path = if path.ends_with(NODE) { path.parent().unwrap_or(path) } else { path };
     let own = mount.join(path);
     let parents = own.ancestors().take_while(|parent| parent.starts_with(&mount));
     parents.filter(|parent| parent.is_dir()).map(Path::to_owned).collect()
 }
 
-/// Where groups of a controller of version 1 go: below the node's own.
+/// The parent of new v1 cgroups of a controller: the node's own cgroup.
 fn separate_parent(controller: &str, own: &str, mounts: &str) -> Option<PathBuf> {
     let has = |list: &str| list.split(',').any(|it| it == controller);
     let mount =
@@ -338,7 +337,7 @@ mod tests {
         }
     }
 
-    /// Files as the system has them for a node that was started by systemd.
+    /// Uses the file layout of a node that systemd has started.
     #[test]
     fn groups_of_version_2() {
         let name = format!("corelane-groups-{}", crate::runtime::random());
@@ -359,7 +358,7 @@ mod tests {
                 ("1048576".into(), "50000 100000".into())
             );
             assert_eq!(fs::read_to_string(&control).unwrap(), "+cpu", "the other one is there");
-            std::mem::forget(group); // its files are no system's, and do not go with the folder
+            std::mem::forget(group); // plain files would make its rmdir fail
             fs::remove_dir_all(service.join("one")).unwrap();
         }
         fs::write(service.join("cgroup.procs"), format!("{}\n", std::process::id())).unwrap();

@@ -1,7 +1,7 @@
-//! The first moment of a command that has limits or runs as another user.
+//! The launcher for commands that have limits or run as another user.
 //!
-//! The node starts itself anew for that: a large process that forks stops for long, and one that
-//! only runs a program does not. What is here runs in that new process.
+//! The node executes its own binary for this setup, since forking a large process stalls it for
+//! long. This module runs in that new process.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -13,21 +13,21 @@ use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
 use super::control_group;
 
-/// The hidden command of the binary.
+/// The hidden subcommand that runs [`become_command`].
 pub const LAUNCH: &str = "launch-command";
 
-/// What is to be done before the program runs.
+/// The setup to perform before a command's `exec`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Preparation {
     /// Control groups to enter.
     pub enter: Vec<PathBuf>,
-    /// The user to become.
+    /// The UID to switch to.
     pub user: Option<u32>,
-    /// That user's groups, the first one first.
+    /// The user's GIDs, the primary group first.
     pub groups: Vec<u32>,
 }
 
-/// Prepares this process and becomes the program. Returns only when that fails.
+/// Applies the setup and executes the program. Returns only on failure.
 #[must_use]
 pub fn become_command(preparation: &Preparation, argv: &[String]) -> io::Error {
     for folder in &preparation.enter {

@@ -1,4 +1,4 @@
-//! What a try writes, kept in a file: its beginning and its end.
+//! Stores the head and the tail of an attempt's output in a file.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -10,22 +10,22 @@ use super::mask::Masker;
 use super::output_path;
 use crate::jobs::protocol::{MAX_TAIL_BYTES, OutputRequest};
 
-/// Bytes of output in one answer.
+/// Maximum bytes of output per response.
 pub(in crate::jobs) const PART: u64 = 256 << 10;
-/// Bytes that are kept of the end, if there are more than the limit of the beginning.
+/// Bytes kept from the end of an output that exceeds its limit.
 const END: usize = 64 << 10;
-/// What stands between beginning and end if something is missing there: a number is between these.
+/// The marker between head and tail. The number of omitted bytes goes between its two parts.
 const NOTE: [&str; 2] = ["\n[corelane: ", " bytes are left out here]\n"];
-/// The most digits of that number.
+/// Maximum digits of the number in [`NOTE`].
 const DIGITS: usize = 20;
 
-/// See the module's text.
+/// The output file of an attempt. Masks Secrets and bounds the size.
 #[derive(Debug)]
 pub(super) struct Output {
     file: File,
-    /// Bytes that the beginning has.
+    /// Bytes of the head written so far.
     written: u64,
-    /// Those that it may have.
+    /// Maximum size of the head.
     limit: u64,
     end: VecDeque<u8>,
     left_out: usize,
@@ -35,10 +35,10 @@ pub(super) struct Output {
 }
 
 impl Output {
-    /// An empty one that keeps so many bytes of its beginning.
+    /// Creates an empty file that keeps the first `limit` bytes.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// On an I/O error.
     pub(super) fn create(path: &Path, limit: u64, masker: Masker) -> io::Result<Self> {
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
@@ -74,7 +74,7 @@ impl Output {
         if self.store(now) {
             self.written += now.len() as u64;
         } else {
-            // Some of it may be there.
+            // Remove a partial write.
             let _ = self.file.set_len(self.written);
             let _ = self.file.seek(SeekFrom::Start(self.written));
             (self.limit, later) = (self.written, bytes);
@@ -85,7 +85,7 @@ impl Output {
         self.left_out += surplus;
     }
 
-    /// Whether the disk has taken it.
+    /// Writes to the file, and returns whether that succeeded.
     fn store(&mut self, bytes: &[u8]) -> bool {
         let written = self.file.write_all(bytes);
         if let Err(error) = &written {
@@ -95,7 +95,7 @@ impl Output {
     }
 }
 
-/// Nothing more is coming, also where the node ends before the try does.
+/// Writes the tail, even if the node shuts down before the attempt ends.
 impl Drop for Output {
     fn drop(&mut self) {
         let mut end = Vec::new();
@@ -107,13 +107,13 @@ impl Drop for Output {
     }
 }
 
-/// Where to read what [`left_out`] needs, in an output of this length that has ended.
+/// The offset from which to read the input of [`left_out`], in a finished output of this length.
 pub(in crate::jobs) fn note_place(length: u64) -> Option<u64> {
     let longest = END + NOTE[0].len() + DIGITS + NOTE[1].len();
     (length > END as u64).then(|| length.saturating_sub(longest as u64))
 }
 
-/// How many bytes are missing before the end, by the last ones of an output.
+/// Parses the number of omitted bytes from the last bytes of an output.
 pub(in crate::jobs) fn left_out(last: &[u8]) -> Option<u64> {
     let before = &last[..last.len().checked_sub(END)?];
     let before = before.strip_suffix(NOTE[1].as_bytes())?;
@@ -123,10 +123,10 @@ pub(in crate::jobs) fn left_out(last: &[u8]) -> Option<u64> {
     number.filter(|_| before.ends_with(NOTE[0].as_bytes()))
 }
 
-/// A part of what a try has written: nothing where it has not, or where there is no more.
+/// Reads a chunk of an attempt's output. Empty if there is no file or no more data.
 ///
 /// # Errors
-/// When the system refuses.
+/// On an I/O error.
 pub(in crate::jobs) fn read(folder: &Path, wanted: OutputRequest) -> io::Result<Vec<u8>> {
     let path = output_path(folder, wanted.run, wanted.attempt);
     let mut file = match File::open(path) {
@@ -146,7 +146,7 @@ mod tests {
 
     const LIMIT: usize = 1 << 20;
 
-    /// What is kept of these writes, and what the last part says to be missing.
+    /// The file that these writes produce, and the number of omitted bytes that it reports.
     fn kept(writes: &[&[u8]]) -> (Vec<u8>, Option<u64>) {
         let name = format!("corelane-output-{}-{}", std::process::id(), writes.len());
         let path = std::env::temp_dir().join(name);
@@ -177,7 +177,7 @@ mod tests {
         assert_eq!(missing, Some(left_out as u64));
     }
 
-    /// What a disk does not take counts as left out.
+    /// Bytes that the disk rejects count as omitted.
     #[test]
     fn a_full_disk_is_a_limit() {
         let mut output =

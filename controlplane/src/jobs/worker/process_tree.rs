@@ -1,7 +1,7 @@
-//! All processes that a try has started, however far they have gone.
+//! Finds and kills all processes of an attempt.
 //!
-//! They are found by their process group, and by a variable that children inherit: a daemon leaves
-//! the group and keeps the variable.
+//! They are found by their process group, and by an inherited environment variable: a daemon leaves
+//! the group but keeps the variable.
 
 use std::fs;
 use std::time::Duration;
@@ -12,26 +12,26 @@ use rustix::process::{
     pidfd_send_signal, test_kill_process_group, waitpgid,
 };
 
-/// The variable.
+/// The environment variable that marks the processes of an attempt.
 pub(super) const VARIABLE: &str = "CORELANE_PROCESS_TREE";
-/// How often processes are looked for that others have started meanwhile.
+/// Maximum scans of /proc, which are repeated because processes may fork meanwhile.
 const ROUNDS: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Asks a group to end.
+/// Sends SIGTERM to a process group.
 pub(super) fn ask_to_end(group: Pid) {
-    // It may be gone.
+    // The group may already be gone.
     let _ = kill_process_group(group, Signal::TERM);
 }
 
-/// Whether there are others of a group whose first process has ended.
+/// Whether a group whose leader has exited still has processes.
 pub(super) fn is_left(group: Pid) -> bool {
     reap(group);
     test_kill_process_group(group) != Err(Errno::SRCH)
 }
 
-/// Reaps the orphans of a group, which would stay zombies where this process is the first, as in a
-/// container. For a group whose own first process has ended.
+/// Reaps the orphans of a group whose leader has exited. They would stay zombies if this process is
+/// PID 1, as in a container.
 pub(super) fn reap(group: Pid) {
     while let Ok(Some(_)) = waitpgid(group, WaitOptions::NOHANG) {}
 }
@@ -41,12 +41,12 @@ pub(super) fn wait_for_group(group: Pid) {
     while waitpgid(group, WaitOptions::empty()).is_ok() {}
 }
 
-/// Ends what is left of a group.
+/// Sends SIGKILL to a process group.
 pub(super) fn kill_group(group: Pid) {
     let _ = kill_process_group(group, Signal::KILL);
 }
 
-/// Ends all processes that have one of these values in the variable.
+/// Kills all processes whose [`VARIABLE`] satisfies `is_meant`.
 pub(super) fn kill_marked(is_meant: impl Fn(&str) -> bool) {
     for _ in 0..ROUNDS {
         if !kill_found(&is_meant) {
@@ -56,7 +56,7 @@ pub(super) fn kill_marked(is_meant: impl Fn(&str) -> bool) {
     }
 }
 
-/// One round; whether there was any.
+/// Scans /proc once, and returns whether any process matched.
 fn kill_found(is_meant: &impl Fn(&str) -> bool) -> bool {
     let Ok(processes) = fs::read_dir("/proc") else { return false };
     let mut found = false;
@@ -77,7 +77,7 @@ fn kill_found(is_meant: &impl Fn(&str) -> bool) -> bool {
             continue;
         }
         found = true;
-        // Held by a descriptor, so that no other process with its number is hit.
+        // A pidfd keeps the signal from hitting a process that reuses the PID.
         let killed = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(process) if is_one() => pidfd_send_signal(process, Signal::KILL),
             Err(Errno::NOSYS) => kill_process(pid, Signal::KILL),

@@ -44,8 +44,9 @@ pub(super) struct Registration<'a> {
 }
 
 impl Reaper {
-    /// Has the processes of a command killed if the node dies before the registration is dropped.
-    /// Call this before the command starts: the node may die right after that.
+    /// Registers a command, so that its processes are killed if the node dies before the
+    /// registration is dropped. Call this before the command starts: the node may die right after
+    /// that.
     pub(super) fn register(&self, tree: String, engine: Option<&Path>) -> Registration<'_> {
         let engine = engine.map(|engine| format!(" {}", engine.display())).unwrap_or_default();
         let registration = Registration { reaper: self, tree, engine };

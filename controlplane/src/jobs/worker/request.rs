@@ -1,4 +1,4 @@
-//! A try that is an HTTP request.
+//! An attempt that is an HTTP request.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -17,10 +17,10 @@ use crate::jobs::protocol::Assignment;
 use crate::jobs::state::Ending;
 use crate::schedule::{HttpSpec, Target};
 
-/// How long the whole exchange may take where the job does not say.
+/// Timeout of the whole exchange, if the job sets none.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Sends it and reads the answer; how that ended, and what there is to say.
+/// Sends the request and reads the response. Returns the outcome and its detail.
 pub(super) async fn run(
     assignment: &Assignment,
     http: &HttpSpec,

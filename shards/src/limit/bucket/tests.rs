@@ -1,4 +1,4 @@
-//! One bucket against arithmetic without any rounding.
+//! Tests a bucket against exact arithmetic.
 
 use proptest::prelude::*;
 
@@ -50,8 +50,8 @@ fn three_a_second_are_three_in_every_second() {
     assert!((2_999_997..=3_000_000).contains(&admitted), "{admitted}");
 }
 
-/// The same bucket as a debt in units of which `tokens` are paid a nanosecond and a token costs
-/// `period`, in lowest terms or not, with room to spare.
+/// A reference bucket without rounding. A token adds `period` to the debt, and each nanosecond
+/// subtracts `tokens`.
 #[derive(Clone, Copy, Default)]
 struct Exact {
     debt: u128,
@@ -128,9 +128,9 @@ proptest! {
         }
     }
 
-    /// Every number that a bucket tells is the exact one.
+    /// All numbers of a decision match the reference bucket.
     #[test]
-    fn it_says_what_exact_arithmetic_says(
+    fn decisions_match_exact_arithmetic(
         rate_of in rates(),
         steps in prop::collection::vec((0..3u64, 0..u64::MAX / 1_000, 0..5u32, 0..3u32), 1..80),
     ) {
@@ -150,9 +150,9 @@ proptest! {
         }
     }
 
-    /// A bucket that meets another rate is as empty as it was, to the nanosecond and never less.
+    /// A rate change preserves the debt's share of the capacity, rounded up to a nanosecond.
     #[test]
-    fn what_is_owed_keeps_its_share_under_another_rate(
+    fn debt_keeps_its_share_when_the_rate_changes(
         choices in prop::collection::vec(rates(), 2..4),
         steps in prop::collection::vec((0..4usize, 0..2_000_000u64, 1..4u32), 1..60),
     ) {
@@ -183,7 +183,7 @@ fn a_raised_limit_pays_at_its_own_speed() {
     let (slow, fast) = (rate(1, 3_600 * Nanos::SECOND.0, 10), rate(100, Nanos::SECOND.0, 20));
     let mut bucket = Bucket::default();
     assert_eq!(bucket.hit(&slow, Nanos(0), Tokens(10)).verdict, Verdict::Admit);
-    // Empty under one is empty under the other, and refused hits count from then on.
+    // The bucket stays empty, and refills at the new rate from this rejected hit on.
     let verdict = bucket.hit(&fast, Nanos(0), Tokens(1)).verdict;
     assert_eq!(verdict, Verdict::Refuse { retry_after: Nanos(10_000_000) });
     let later = Nanos(10_000_000);

@@ -28,7 +28,7 @@ const MAX_ABANDONED: usize = 4_096;
 
 /// How long a restarted member waits to learn the other members before it decides on quotas alone.
 const STARTUP_TIMEOUT: Nanos = Nanos(4 * Nanos::SECOND.0);
-/// How long it then waits for their copies of the usage that it has missed.
+/// How long a restarted member waits for copies of the usage that it has missed.
 const CATCH_UP_TIME: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
 
 /// An effect that the caller of a [`Coordinator`] has to perform.

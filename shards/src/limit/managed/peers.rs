@@ -145,7 +145,7 @@ impl Peers {
 
     /// The reachable members that have been silent for too long.
     pub(super) fn silent(&mut self, now: Nanos) -> Vec<MemberId> {
-        // While this node was not running it sent no pings, so the others are not to blame.
+        // This node sent no pings while it was paused, so that time does not count as silence.
         let pause = now.since(std::mem::replace(&mut self.checked, now)).since(PING_INTERVAL);
         let mut silent = Vec::new();
         for (member, peer) in self.others.iter_mut().filter(|(_, it)| it.health != Health::Down) {

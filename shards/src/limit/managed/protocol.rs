@@ -8,7 +8,7 @@ use crate::time::Nanos;
 /// Upper limit of a frame. The largest is the copy of a full sliding log.
 pub const MAX_FRAME_BYTES: usize = 1 << 20;
 
-/// Something to do to one bucket.
+/// An operation on one bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Takes tokens if they are available. With two zeros it only reads.
@@ -36,7 +36,7 @@ pub enum Operation {
 pub struct Outcome {
     /// Whether the request may pass.
     pub verdict: Verdict,
-    /// The bucket's numbers.
+    /// The bucket's rate and burst.
     pub quota: Quota,
     /// Tokens left.
     pub remaining: u32,
@@ -71,12 +71,12 @@ impl Outcome {
     }
 }
 
-/// What the limit services of two nodes send each other.
+/// A message between the limit services of two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
     /// A heartbeat with the sender's clock.
     Ping(Nanos),
-    /// The same value back.
+    /// The response to a ping, with the same value.
     Pong(Nanos),
     /// An operation on the named bucket. With the ID 0 it gets no response.
     Request(u64, Box<[u8]>, Operation),

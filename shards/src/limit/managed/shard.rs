@@ -5,10 +5,10 @@ use super::protocol::{Operation, Outcome};
 use crate::limit::{Limiter, Tokens, Verdict};
 use crate::time::Nanos;
 
-/// Who waits for the outcome of an operation. The numbers are chosen by the caller.
+/// The waiter for an operation's outcome. The caller chooses the IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Waiter {
-    /// A lease that is fetched ahead, or a release.
+    /// No waiter: a prefetched lease, or a release.
     Nobody,
     /// A proxied request.
     Http(u64),
@@ -21,9 +21,9 @@ pub enum Waiter {
 /// An operation of a shard. It returns to the shard with its outcome.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    /// Who gets the outcome.
+    /// The waiter that gets the outcome.
     pub waiter: Waiter,
-    /// What to do.
+    /// The operation to apply.
     pub operation: Operation,
 }
 
@@ -111,7 +111,7 @@ impl Limiter {
         (!self.managed.unsent.is_empty()).then(|| std::mem::take(&mut self.managed.unsent))
     }
 
-    /// Takes note of an outcome, and returns it as the waiter is to see it.
+    /// Records an outcome, and returns it as the waiter should see it.
     pub fn complete(
         &mut self,
         name: &[u8],

@@ -162,7 +162,7 @@ impl World {
         assert!(self.nodes.iter().all(|node| !node.is_running || node.waiting == 0));
     }
 
-    /// The node that answers for the bucket: all others send their requests to it.
+    /// The bucket's home, to which all other nodes send their requests.
     fn home(&self) -> usize {
         let mut peers = super::peers::Peers::default();
         peers.set_members(0, &Vec::from_iter(0..self.nodes.len() as u64), Nanos(0));

@@ -16,7 +16,7 @@ use crate::time::{Nanos, Now};
 const BUCKET_BYTES: usize = 160;
 /// Memory that a limit may use for each bucket that the node is configured for.
 const BUDGET_PER_BUCKET: usize = 256;
-/// Buckets that one step of the sweep looks at.
+/// Buckets that one step of the sweep visits.
 const SWEEP_STEP: usize = 256;
 const INSERTS_PER_SWEEP: usize = SWEEP_STEP / 4;
 

@@ -1,4 +1,4 @@
-//! The table by itself: names, handles, and what is forgotten when.
+//! Tests of the table's names, handles and reclamation.
 
 use super::*;
 use crate::limit::{Rate, Tokens};
@@ -27,7 +27,7 @@ impl Names {
 }
 
 #[test]
-fn what_owes_is_kept_and_what_owes_nothing_makes_room() {
+fn only_full_buckets_are_reclaimed() {
     let names = Names::new(9);
     let mut table = Table::new(4, Hasher::new(7));
     for n in 0..4 {
@@ -48,7 +48,7 @@ fn what_owes_is_kept_and_what_owes_nothing_makes_room() {
 }
 
 #[test]
-fn a_sweep_looks_at_so_many_places_and_goes_round() {
+fn a_sweep_is_bounded_and_wraps_around() {
     let names = Names::new(100);
     let mut table = Table::new(128, Hasher::new(7));
     for n in 0..100 {
@@ -65,7 +65,7 @@ fn a_sweep_looks_at_so_many_places_and_goes_round() {
     }
     table.sweep(Nanos(1_000), 1_000);
     assert_eq!((table.len(), table.reclaimed), (0, 100));
-    // The places are used again.
+    // The entries are reused.
     let places = table.places.len();
     (0..100).for_each(|n| {
         table.insert(names.name(n), owing(5_000), Nanos(1_000)).unwrap();
