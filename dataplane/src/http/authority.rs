@@ -1,4 +1,4 @@
-//! Host and port of a request: who is asked.
+//! Parses the authority (host and port) of a request.
 //!
 //! Narrower than RFC 3986 section 3.2.2 on purpose: no percent encoding and no sub-delimiters
 //! (`Host: a,b` is what two Host fields look like after they were joined), no IPvFuture, no
@@ -16,7 +16,7 @@ pub(super) struct Authority {
     /// Without the port; an IPv6 address with its brackets.
     pub(super) host: Span,
     pub(super) port: Option<u16>,
-    /// Host and port, as they are to be written.
+    /// Host and port, in the form that is forwarded.
     pub(super) whole: Span,
 }
 
@@ -27,7 +27,7 @@ pub(super) fn authority(window: &[u8], span: Span) -> Result<Authority, ParseErr
     let start = span.start as usize;
     let host = match text.first() {
         Some(b'[') => bracketed(text)?,
-        // It may look beyond the span, where the next byte is none of a host.
+        // The scan may run past the span, but the next byte is never a host character.
         _ => (bytes::host_run(window, start) - start).min(text.len()),
     };
     if host == 0 {
@@ -47,7 +47,7 @@ pub(super) fn authority(window: &[u8], span: Span) -> Result<Authority, ParseErr
     })
 }
 
-/// Length of an IPv6 address in brackets at the beginning.
+/// Length of the bracketed IPv6 address at the start of `text`.
 #[cold]
 fn bracketed(text: &[u8]) -> Result<usize, ParseError> {
     let end = text.iter().position(|byte| *byte == b']').ok_or(ParseError::Host)?;

@@ -1,39 +1,38 @@
-//! A body of any framing, read as it comes.
+//! Incremental parsing of a message body with any framing.
 
 use std::ops::Range;
 
 use super::h1::chunked::Chunked;
 use super::{Framing, HeadLimits, ParseError, Sender};
 
-/// What a piece of a body is.
+/// The result of one step of body parsing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BodyEvent {
-    /// All that could be understood is consumed; what is left over must be given again with
-    /// more behind it.
+    /// More input is needed. Unconsumed bytes must be passed again, followed by the new ones.
     More,
-    /// Content, at these offsets of the slice given.
+    /// Body data, at this range of the input slice.
     Data(Range<usize>),
     /// The body has ended; the next message begins after what was consumed.
     End {
-        /// Where the trailer section lies, the empty line at its end included: its field lines
-        /// are well formed. Empty where the framing has none.
+        /// Range of the validated trailer section, including its final empty line. Empty unless the
+        /// body is chunked.
         trailers: Range<usize>,
     },
 }
 
-/// Where a body stands.
+/// Parser state of a message body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// So many bytes are still to come; 0 for no body, too.
+    /// Remaining bytes of a body with a known length. 0 if there is no body.
     Length(u64),
-    /// In chunks.
+    /// Chunked transfer coding.
     Chunked(Chunked),
-    /// All that comes.
+    /// The body ends when the connection closes.
     UntilClose,
 }
 
 impl Body {
-    /// A body that begins. `limits` are those of its head.
+    /// Starts parsing a body. The head's `limits` also apply to trailers and chunk extensions.
     pub fn new(framing: Framing, limits: &HeadLimits, sender: Sender) -> Self {
         match framing {
             Framing::None => Self::Length(0),
@@ -43,7 +42,7 @@ impl Body {
         }
     }
 
-    /// Whether nothing of it is to come: then there is no need to call [`Body::next`].
+    /// Whether the body is complete, so that [`Body::next`] need not be called.
     pub fn is_done(&self) -> bool {
         match self {
             Self::Length(left) => *left == 0,
@@ -52,7 +51,7 @@ impl Body {
         }
     }
 
-    /// How many of the next bytes are known to be content, which can be passed on unseen.
+    /// Number of upcoming bytes that are plain body data and can be forwarded without parsing.
     #[inline]
     pub fn opaque_bytes(&self) -> u64 {
         match self {
@@ -71,17 +70,17 @@ impl Body {
         }
     }
 
-    /// Whether the message is whole when its connection ends now (RFC 9112 section 8).
+    /// Whether the message is complete if its connection closes now (RFC 9112 section 8).
     pub fn may_end(&self) -> bool {
         self.is_done() || *self == Self::UntilClose
     }
 
-    /// The next piece in `bytes`, and how many of them it takes: these the caller drops before
-    /// it calls again. An empty slice is fine.
+    /// Parses the next piece of `bytes`, which may be empty. Returns the number of bytes consumed
+    /// and the event.
     ///
     /// # Errors
-    /// When the bytes are no chunked body, or pass the limits. The same body gets the same error
-    /// however it is cut.
+    /// If the chunked coding is malformed or exceeds the limits. The error does not depend on how
+    /// the input is split.
     pub fn next(&mut self, bytes: &[u8]) -> Result<(usize, BodyEvent), ParseError> {
         let take = match self {
             Self::Chunked(chunked) => return chunked.next(bytes),

@@ -1,21 +1,21 @@
-//! Which byte may stand where, and how to look at eight of them at once.
+//! Byte classes of the HTTP grammar, and scanners that test eight bytes at a time.
 
 use shards::swar::{HIGH, ONES};
 
 /// May be in a token (RFC 9110 section 5.6.2): methods, field names, codings.
 pub(super) const TOKEN: u8 = 1;
-/// May be in a path: visible ASCII without `?`, `#` and `\`.
+/// Allowed in a path: visible ASCII except `?`, `#` and `\`.
 ///
-/// RFC 3986 section 3.3 has fewer, but browsers send some of the others unencoded. A backslash
-/// they turn into a slash themselves, and so would some servers after us.
+/// RFC 3986 section 3.3 is stricter, but browsers send some other characters unencoded. Backslashes
+/// are excluded because some backends treat them as slashes.
 pub(super) const PATH: u8 = 2;
 /// May be in a query: visible ASCII without `#`.
 pub(super) const QUERY: u8 = 4;
-/// `%` and `.`: a path with one of them may need to be made routable.
+/// `%` and `.`: a path that contains either may need normalization.
 pub(super) const ODD: u8 = 8;
 /// May be in a host name: the unreserved ones of RFC 3986 section 2.3.
 pub(super) const HOST: u8 = 16;
-/// `_`, which some servers take for `-` in a field name.
+/// `_`, which some servers treat as `-` in a header name.
 pub(super) const UNDERSCORE: u8 = 32;
 /// May be in a field name of HTTP/2 (RFC 9113 section 8.2.1).
 pub(super) const LOWER_CASE_TOKEN: u8 = 64;
@@ -64,14 +64,14 @@ const fn in_list(byte: u8, list: &[u8]) -> bool {
     false
 }
 
-/// The classes of a byte.
+/// The class bits of a byte.
 #[inline(always)]
 pub(super) fn class(byte: u8) -> u8 {
     CLASS[byte as usize]
 }
 
-/// Offset of the first byte from `at` on that is not of `class`, and all the classes that the
-/// others have, joined.
+/// Returns the offset of the first byte from `at` that is not in the class `wanted`, and the union
+/// of the classes of the bytes before it.
 #[inline(always)]
 pub(super) fn run(bytes: &[u8], at: usize, wanted: u8) -> (usize, u8) {
     let mut seen = 0;
@@ -87,7 +87,7 @@ pub(super) fn run(bytes: &[u8], at: usize, wanted: u8) -> (usize, u8) {
     (end, seen)
 }
 
-/// The same for tokens, which are letters and dashes for the most part: eight at once.
+/// [`run`] for tokens, with a fast path that tests eight letters or dashes at a time.
 #[inline(always)]
 pub(super) fn token_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
     while let Some(eight) = bytes.get(at..).and_then(|rest| rest.first_chunk::<8>()) {
@@ -107,22 +107,22 @@ pub(super) fn token_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
     run(bytes, at, TOKEN)
 }
 
-/// Whether all bytes are of that class.
+/// Whether all bytes are in the class `wanted`.
 pub(super) fn all(bytes: &[u8], wanted: u8) -> bool {
     bytes.iter().all(|byte| class(*byte) & wanted != 0)
 }
 
-/// Whether a field value may have it (RFC 9110 section 5.5): HTAB, SP, visible, obs-text.
+/// Whether `byte` is allowed in a header value (RFC 9110 section 5.5): HTAB, SP, visible, obs-text.
 #[inline(always)]
 pub(super) fn in_value(byte: u8) -> bool {
     byte == b'\t' || (byte >= b' ' && byte != 0x7f)
 }
 
-/// Offset of the first byte from `at` on that a field value may not have; the length of
-/// `bytes` when there is none.
+/// Offset of the first byte from `at` that is not allowed in a header value, or the length of
+/// `bytes`.
 #[inline(always)]
 pub(super) fn value_end(bytes: &[u8], mut at: usize) -> usize {
-    // Long values first by sixteen, in a form that compilers make one of vectors: 10 % of a
+    // Scan long values 16 bytes at a time, in a form that the compiler vectorizes. Saves 10 % on a
     // browser's head.
     while let Some(sixteen) = bytes.get(at..).and_then(|rest| rest.first_chunk::<16>()) {
         let odd = sixteen.map(|byte| u8::from((byte < b' ') | (byte == 0x7f)));
@@ -156,7 +156,7 @@ pub(super) fn value_end(bytes: &[u8], mut at: usize) -> usize {
     }
 }
 
-/// [`run`] of [`PATH`], eight at once as long as none is near to being special.
+/// [`run`] for [`PATH`], with a fast path for letters, digits, slashes and dashes.
 #[inline(always)]
 pub(super) fn path_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
     while let Some(eight) = bytes.get(at..).and_then(|rest| rest.first_chunk::<8>()) {
@@ -176,7 +176,7 @@ pub(super) fn path_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
     run(bytes, at, PATH)
 }
 
-/// [`run`] of [`HOST`]: letters, digits, dots and dashes for the most part, eight at once.
+/// [`run`] for [`HOST`], with a fast path for letters, digits, dots and dashes.
 #[inline(always)]
 pub(super) fn host_run(bytes: &[u8], mut at: usize) -> usize {
     while let Some(eight) = bytes.get(at..).and_then(|rest| rest.first_chunk::<8>()) {
@@ -196,7 +196,7 @@ pub(super) fn host_run(bytes: &[u8], mut at: usize) -> usize {
     run(bytes, at, HOST).0
 }
 
-/// Marks the letters of eight bytes, and perhaps bytes of 0x80 and more.
+/// Sets the high bit of each byte of `word` that is a letter. Non-ASCII bytes may be marked too.
 #[inline(always)]
 fn letters(word: u64) -> u64 {
     let low = (word | (ONES * 0x20)) & !HIGH;
@@ -211,7 +211,7 @@ pub(super) fn is_ows(byte: u8) -> bool {
     byte == b' ' || byte == b'\t'
 }
 
-/// Without the white space around it.
+/// Strips optional whitespace from both ends.
 pub(super) fn trim(mut bytes: &[u8]) -> &[u8] {
     while let [first, rest @ ..] = bytes
         && is_ows(*first)
@@ -231,7 +231,7 @@ pub(super) fn members(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     value.split(|byte| *byte == b',').map(trim).filter(|member| !member.is_empty())
 }
 
-/// What a hexadecimal digit stands for.
+/// The value of a hexadecimal digit.
 #[inline]
 pub(super) fn hex(digit: u8) -> Option<u8> {
     match digit {
@@ -246,10 +246,9 @@ pub(super) fn hex(digit: u8) -> Option<u8> {
 mod tests {
     use super::*;
 
-    /// Any two bytes side by side, anywhere in a long run: eight at once find what one at a
-    /// time finds.
+    /// The word-wise scanners agree with byte-wise ones for every byte pair at varying offsets.
     #[test]
-    fn eight_at_once_are_eight_one_by_one() {
+    fn word_scanners_agree_with_byte_scanners() {
         for pair in 0..=u16::MAX {
             let [one, two] = pair.to_le_bytes();
             let mut bytes = *b"abcdefgh-ABCDXYZ-azAZaz-bcde:";

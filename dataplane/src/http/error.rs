@@ -1,11 +1,11 @@
-//! Why a message cannot be parsed: one error each, with the status that answers it.
+//! HTTP parse errors, each with its response status.
 
 use std::fmt;
 
 macro_rules! refusals {
     ($($variant:ident $status:literal $name:literal $text:literal;)*) => {
-        /// Why a message is refused. The peer is to blame; the connection is closed after the
-        /// answer, since nobody can say where the next message begins.
+        /// A malformed HTTP message. The connection is closed after the error response, because the
+        /// start of the next message is unknown.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[repr(u8)]
         pub enum ParseError {
@@ -13,21 +13,21 @@ macro_rules! refusals {
         }
 
         impl ParseError {
-            /// All of them, in the order of [`ParseError::index`].
+            /// All variants, in the order of [`ParseError::index`].
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
-            /// What a client is answered whose request is refused. A refused response is
-            /// answered 502 whatever this says.
+            /// Status of the response to a malformed request. A malformed response always becomes
+            /// 502.
             pub const fn status(self) -> u16 {
                 match self { $(Self::$variant => $status,)* }
             }
 
-            /// A name for counting.
+            /// The label of this error in metrics.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// What was expected, and which section of which RFC says so.
+            /// Describes the expected input and cites the RFC section.
             pub const fn text(self) -> &'static str {
                 match self { $(Self::$variant => $text,)* }
             }
@@ -108,7 +108,7 @@ refusals! {
 }
 
 impl ParseError {
-    /// Its place in [`ParseError::ALL`], for counters.
+    /// Position in [`ParseError::ALL`], used to index counters.
     pub const fn index(self) -> usize {
         self as usize
     }

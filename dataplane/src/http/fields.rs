@@ -1,57 +1,56 @@
-//! Where the fields of a head lie: scratch of a shard, filled by the scanner.
+//! Positions of the headers of a parsed head: per-shard scratch space that the scanner fills.
 //!
-//! Never holds bytes, and never grows: room for the limit of fields is there from the start.
+//! Stores only offsets and never grows, since capacity for the header limit is reserved up front.
 
 use super::HeadLimits;
 
 use super::names::KnownHeader;
 
-/// A run of bytes of the slice that was scanned.
+/// A byte range of the scanned buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Span {
-    /// Offset of its first byte.
+    /// Offset of the first byte.
     pub start: u32,
-    /// Its length.
+    /// Length in bytes.
     pub len: u32,
 }
 
 impl Span {
-    /// From one offset to before another.
+    /// The range `start..end`.
     #[inline(always)]
     pub(super) fn new(start: usize, end: usize) -> Self {
         Self { start: start as u32, len: (end - start) as u32 }
     }
 
-    /// Its bytes in the slice that was scanned.
+    /// The spanned bytes of the scanned buffer `bytes`.
     #[inline]
     pub fn of(self, bytes: &[u8]) -> &[u8] {
         &bytes[self.start as usize..][..self.len as usize]
     }
 
-    /// Whether it has no byte.
+    /// Whether the length is 0.
     pub fn is_empty(self) -> bool {
         self.len == 0
     }
 }
 
-/// One field line.
+/// One header line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Field {
-    /// A token, in the case received.
+    /// The header name, in the case received.
     pub name: Span,
-    /// Without white space around it; may be empty.
+    /// The value without surrounding whitespace. May be empty.
     pub value: Span,
-    /// Which one it is, where the codec or the proxy cares.
+    /// Identifies headers that the codec or the proxy treats specially.
     pub known: KnownHeader,
     /// Not to be forwarded: it is hop-by-hop, named by Connection, or was left out by
     /// [`Fields::omit`]. (RFC 9110 section 7.6.1)
     pub hop: bool,
-    /// Whether the value goes on over the ends of lines, each of which stands for a space; of
-    /// answers only.
+    /// Whether the value continues over several lines (obs-fold). Accepted only in responses.
     pub folded: bool,
 }
 
-/// The fields of the head that was scanned last.
+/// The headers of the most recently scanned head.
 #[derive(Debug)]
 pub struct Fields {
     list: Vec<Field>,
@@ -60,39 +59,39 @@ pub struct Fields {
 }
 
 impl Fields {
-    /// Room for as many fields as `limits` allow.
+    /// Reserves capacity for as many headers as `limits` allow.
     pub fn new(limits: &HeadLimits) -> Self {
         Self { list: Vec::with_capacity(limits.fields), seen: 0 }
     }
 
-    /// In the order received.
+    /// Iterates over the headers in the order received.
     pub fn iter(&self) -> std::slice::Iter<'_, Field> {
         self.list.iter()
     }
 
-    /// How many lines there are.
+    /// Number of header lines.
     pub fn len(&self) -> usize {
         self.list.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no headers.
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()
     }
 
-    /// Whether there is a line of that name.
+    /// Whether the header `known` is present.
     #[inline]
     pub fn has(&self, known: KnownHeader) -> bool {
         self.seen & known.bit() != 0
     }
 
-    /// The values of all lines of that name.
+    /// The values of all `known` headers.
     pub fn all(&self, known: KnownHeader) -> impl Iterator<Item = Span> {
         let list = if self.has(known) { self.list.as_slice() } else { &[] };
         list.iter().filter(move |field| field.known == known).map(|field| field.value)
     }
 
-    /// The values of all lines of that name, in any case. `bytes` are those that were scanned.
+    /// The values of all headers called `name`, ignoring case. `bytes` is the scanned buffer.
     pub fn named(&self, bytes: &[u8], name: &[u8]) -> impl Iterator<Item = Span> {
         let same = move |field: &&Field| field.name.of(bytes).eq_ignore_ascii_case(name);
         self.list.iter().filter(same).map(|field| field.value)
@@ -104,7 +103,8 @@ impl Fields {
         self.list.iter().filter(same).filter(|one| !one.hop).map(|field| field.value)
     }
 
-    /// What all lines of Connection name, as a list: for trailers, which come when the head has gone.
+    /// Appends all `Connection` values as one list. Needed to filter trailers, which arrive after
+    /// the head is discarded.
     pub fn connection_options(&self, bytes: &[u8], out: &mut Vec<u8>) {
         for value in self.all(KnownHeader::Connection) {
             out.extend_from_slice(value.of(bytes));
@@ -112,8 +112,8 @@ impl Fields {
         }
     }
 
-    /// Lines of that name are not forwarded; says how many there are. What frames and routes a
-    /// message is written by the codec in any case.
+    /// Excludes the headers called `name` from forwarding and returns their number. The codec
+    /// writes framing and routing headers regardless.
     pub fn omit(&mut self, bytes: &[u8], name: &[u8]) -> usize {
         let mut count = 0;
         for field in &mut self.list {
@@ -140,7 +140,7 @@ impl Fields {
         }
     }
 
-    /// The same for a name that is known.
+    /// Excludes all `known` headers from forwarding.
     pub fn omit_known(&mut self, known: KnownHeader) {
         if self.has(known) {
             let lines = self.list.iter_mut().filter(|field| field.known == known);
@@ -148,7 +148,7 @@ impl Fields {
         }
     }
 
-    /// The value of the last line goes on up to `end`, on further lines (RFC 9112 section 5.2).
+    /// Extends the last header's value to `end`, over a folded line (RFC 9112 section 5.2).
     pub(super) fn fold(&mut self, end: usize) -> Option<KnownHeader> {
         let last = self.list.last_mut()?;
         last.value = Span::new(last.value.start as usize, end);

@@ -1,8 +1,8 @@
-//! HTTP/1.1 for the proxy (RFC 9112, and RFC 9110 for what it means): bytes in, spans out.
+//! The proxy's HTTP/1.1 codec (RFC 9112 and RFC 9110), without I/O, clock or per-message
+//! allocation.
 //!
-//! Owns what a message is and how one is written; no socket, no clock, no allocation per
-//! message. A message is never passed through: it is read to the last byte of its grammar,
-//! refused where two readers could understand it differently, and written anew.
+//! Messages are never passed through verbatim: they are fully parsed, rejected if ambiguous, and
+//! serialized again.
 //!
 //! ```text
 //! bytes -> request() / response() -> head, Fields (spans) -> write::request / write::response
@@ -11,8 +11,8 @@
 //!
 //! [`h2`] translates HTTP/2 to and from the same text.
 //!
-//! Offsets are into the slice given to the call that returned them, and so are good until the
-//! caller drops bytes before them.
+//! Offsets refer to the slice passed to the call that returned them, and are valid until the caller
+//! drops earlier bytes.
 
 #![forbid(unsafe_code)]
 
@@ -40,21 +40,21 @@ pub use names::KnownHeader;
 pub use status::reason_phrase;
 pub use target::{Form, Target};
 
-/// How much of a peer's head is looked at.
+/// Size limits for a peer's message head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeadLimits {
-    /// Bytes of a head, start line and empty line included; as many again for a message's
-    /// chunk extensions and trailers together. Beyond: 431.
+    /// Maximum bytes of a head, including the start line and the empty line. Chunk extensions and
+    /// trailers together get the same allowance. Exceeding it gives 431.
     pub head_bytes: usize,
-    /// Bytes of a request line with its CRLF. RFC 9112 section 3 asks for 8,000 at least.
-    /// Beyond: 414.
+    /// Maximum bytes of a request line with its CRLF. RFC 9112 section 3 recommends at least 8,000.
+    /// Exceeding it gives 414.
     pub line_bytes: usize,
-    /// Field lines of a head. Beyond: 431.
+    /// Maximum number of header lines. Exceeding it gives 431.
     pub fields: usize,
 }
 
 impl HeadLimits {
-    /// For heads of so many bytes.
+    /// Derives all limits from the maximum head size.
     pub fn of(head_bytes: usize) -> Self {
         let line_bytes = (head_bytes / 4).max(8 << 10).min(head_bytes);
         Self { head_bytes, line_bytes, fields: 100 }
@@ -67,20 +67,20 @@ impl Default for HeadLimits {
     }
 }
 
-/// Who has sent a message.
+/// The sender of a message, which decides how strictly it is parsed.
 ///
-/// What a client sends is refused where two readers could understand it differently, since there are
-/// always two: this proxy and the server behind. An answer is written anew for whoever reads it next,
-/// so that it may deviate from the grammar as long as there is only one way to understand it.
+/// Ambiguous requests are rejected, because the proxy and the backend might interpret them
+/// differently. Responses may deviate from the grammar as long as they are unambiguous, since they
+/// are serialized again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
-    /// Who asks.
+    /// The message is a request.
     Client,
-    /// Who answers.
+    /// The message is a response.
     Server,
 }
 
-/// The versions spoken here, oldest first.
+/// The supported HTTP versions, oldest first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
     /// HTTP/1.0: no chunks, and connections end unless both sides say otherwise.
@@ -95,12 +95,12 @@ pub enum Version {
 /// Where a message's body ends (RFC 9112 section 6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framing {
-    /// There is none.
+    /// The message has no body.
     None,
-    /// After so many bytes.
+    /// The body has this length.
     Length(u64),
-    /// After the chunk of size 0 and its trailers.
+    /// The body ends with the zero-size chunk and its trailers.
     Chunked,
-    /// With the connection; responses only.
+    /// The body ends when the connection closes. Responses only.
     UntilClose,
 }

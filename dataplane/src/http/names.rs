@@ -1,13 +1,11 @@
-//! The field names that mean something here.
+//! Header names that the proxy recognizes, in a perfect hash table.
 //!
-//! Owns which of them are hop-by-hop, which may never be called so, and which must not come
-//! in a trailer.
+//! Classifies them as hop-by-hop, end-to-end or forbidden in trailers.
 
 /// Hop-by-hop: never forwarded as received (RFC 9110 section 7.6.1).
 const HOP: u8 = 1;
-/// For all recipients: a Connection field that names it is not obeyed (same section: a sender
-/// MUST NOT name such a field there), or it would take away what frames, routes, authenticates
-/// or dates the message.
+/// End-to-end: forwarded even if `Connection` lists it, which RFC 9110 section 7.6.1 forbids. These
+/// headers frame, route, authenticate or date the message.
 const END_TO_END: u8 = 2;
 /// Not to be taken from a trailer (RFC 9110 section 6.5.1): framing, routing, request
 /// modifiers, authentication, response control, content format.
@@ -89,10 +87,12 @@ const _: () = assert!(KnownHeader::ALL.len() < 64, "one bit each, and one for th
 
 /// Length of the longest name.
 const LONGEST: usize = 19;
-/// Places of the table; more than names, so that a multiplier without collisions is soon found.
+/// Table size. Much larger than the number of names, so that a collision-free multiplier is found
+/// quickly.
 const PLACES: usize = 256;
 
-/// A name as it is compared: its first and its last eight bytes, with bit 5 set in each.
+/// A table entry. Names are compared by their first and last eight bytes, with bit 5 set in each
+/// byte.
 #[derive(Clone, Copy)]
 struct Entry {
     known: KnownHeader,
@@ -101,7 +101,7 @@ struct Entry {
     last: u64,
 }
 
-/// The multiplier, and each name at the place that it leads to.
+/// The hash multiplier and the table that it produces.
 const TABLE: (u64, [Entry; PLACES]) = {
     let mut multiplier = 0x9e37_79b9_7f4a_7c15;
     loop {
@@ -113,7 +113,7 @@ const TABLE: (u64, [Entry; PLACES]) = {
 };
 static PLACE: [Entry; PLACES] = TABLE.1;
 
-/// A table without collisions, if the multiplier makes one.
+/// Builds the table, or returns `None` if `multiplier` causes a collision.
 const fn table(multiplier: u64) -> Option<[Entry; PLACES]> {
     let mut table = [Entry { known: KnownHeader::Other, len: 0, first: 0, last: 0 }; PLACES];
     let mut at = 0;
@@ -149,10 +149,10 @@ const fn place(multiplier: u64, first: u64, last: u64, len: usize) -> usize {
 }
 
 impl KnownHeader {
-    /// Which one the token from `at` to before `end` is, in any case.
+    /// Identifies the header name `window[at..end]`, ignoring case.
     ///
-    /// With bit 5 set, the letters and the dash of the names known come from the same letter in
-    /// either case, from the dash, and from CR, which no token has.
+    /// Setting bit 5 folds the case of letters. The only other byte that it maps to a dash is CR,
+    /// which cannot occur in a token.
     #[inline(always)]
     pub(super) fn of(window: &[u8], at: usize, end: usize) -> Self {
         const LOWER: u64 = 0x2020_2020_2020_2020;
@@ -178,8 +178,8 @@ impl KnownHeader {
         }
     }
 
-    /// Which one a name would be for a server that takes `_` for `-`, or either for nothing, of
-    /// those that mean something to more than a log.
+    /// The hop-by-hop or end-to-end header that a server would confuse `name` with if it ignored
+    /// the difference between `_` and `-`, or dropped both.
     #[cold]
     pub(super) fn mistaken_for(name: &[u8]) -> Self {
         let mut names =
@@ -193,25 +193,25 @@ impl KnownHeader {
         1 << self as u8
     }
 
-    /// Hop-by-hop by itself.
+    /// Whether the header is always hop-by-hop.
     #[inline(always)]
     pub(super) const fn is_hop(self) -> bool {
         self.traits() & HOP != 0
     }
 
-    /// Whether Connection cannot make it hop-by-hop.
+    /// Whether the header is forwarded even if `Connection` lists it.
     pub(super) const fn is_end_to_end(self) -> bool {
         self.traits() & END_TO_END != 0
     }
 
-    /// Whether it may come in a trailer.
+    /// Whether the header is allowed in trailers.
     pub(super) const fn in_trailer(self) -> bool {
         self.traits() & NO_TRAILER == 0
     }
 }
 
 impl Entry {
-    /// What lies between the first and the last eight bytes of a long name.
+    /// The part of a long name between its first and last eight bytes.
     #[cold]
     fn middle(&self) -> &'static [u8] {
         let name = KnownHeader::ALL[self.known as usize - 1].1.as_bytes();
@@ -228,8 +228,8 @@ fn letters(name: &[u8]) -> impl Iterator<Item = u8> {
 mod tests {
     use super::*;
 
-    /// Each name in both cases, alone and with bytes behind it; and with one byte changed or
-    /// more, it is another.
+    /// Each name is found in both cases, with or without following bytes. Changing any byte gives
+    /// `Other`.
     #[test]
     fn names_are_found_and_no_others() {
         for (known, name) in KnownHeader::ALL {

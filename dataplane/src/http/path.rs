@@ -1,12 +1,13 @@
-//! The one form of a path that is routed on and forwarded: its normal form
-//! ([`routing::route::path`]), which routes have as well. What has none is refused.
+//! Normalizes request paths for routing and forwarding ([`routing::route::path`]). Paths that
+//! cannot be normalized are rejected.
 
 use routing::route::path::{PathError, normalize};
 
 use super::ParseError;
 
-/// The path to route on and to forward; `path` itself where that is the same, else written to
-/// `scratch`. `path` is one of a [`super::RequestHead`], so that its encodings are whole.
+/// Returns the normalized path: `path` itself if it is already normal, otherwise a copy in
+/// `scratch`. `path` must come from a [`super::RequestHead`], whose percent-encodings are
+/// validated.
 ///
 /// # Errors
 /// [`ParseError::PathAboveRoot`] and [`ParseError::HiddenDots`].

@@ -10,7 +10,7 @@ use super::fields::Span;
 pub enum Form {
     /// `/path?query`.
     Origin,
-    /// `http://host/path?query`; its host counts, whatever Host says.
+    /// `http://host/path?query`. Its host overrides the `Host` header.
     Absolute,
     /// `*`, for OPTIONS only.
     Asterisk,
@@ -18,16 +18,16 @@ pub enum Form {
     Authority,
 }
 
-/// What a request is for.
+/// A parsed request target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// In which form it came.
+    /// The syntactic form of the target.
     pub form: Form,
-    /// As received; may be empty in absolute form. See [`Target::path`].
+    /// The path as received, which may be empty in absolute form. See [`Target::path`].
     pub path: Span,
-    /// Without its question mark.
+    /// The query, without its question mark.
     pub query: Option<Span>,
-    /// The path has no percent sign and no dot: it is routable as it is.
+    /// The path has no percent sign and no dot, so it needs no normalization.
     pub plain: bool,
 }
 
@@ -39,7 +39,7 @@ impl Target {
     }
 }
 
-/// A target that begins with `/` at `at`, and where it ends.
+/// Parses an origin-form target at `at`. Returns it and its end offset.
 #[inline(always)]
 pub(super) fn origin(window: &[u8], at: usize) -> (Target, usize) {
     let (path, classes) = bytes::path_run(window, at);
@@ -100,13 +100,13 @@ pub(super) fn any(
     Ok((target, Some(authority)))
 }
 
-/// Path and query from one offset to another.
+/// Parses `window[start..end]` as a path with an optional query.
 fn whole(window: &[u8], start: usize, end: usize) -> Result<Target, ParseError> {
     let (target, stop) = origin(&window[..end], start);
     if stop == end { Ok(target) } else { Err(ParseError::Target) }
 }
 
-/// Percent encodings of a path: whole, and none of NUL.
+/// Checks that each percent-encoding in a path is complete and not NUL.
 #[cold]
 pub(super) fn check_percents(path: &[u8]) -> Result<(), ParseError> {
     let mut rest = path;

@@ -1,6 +1,7 @@
-//! What is served: one generation of the configuration with all that shards need beside it.
+//! One immutable generation of the configuration, with the derived state that shards need to serve
+//! it.
 //!
-//! Made off the shards, by the registry of endpoints. Changes no more once it is served.
+//! Built off the shards by the [`EndpointRegistry`].
 
 #![forbid(unsafe_code)]
 
@@ -35,7 +36,7 @@ use crate::tls::{TlsProfile, UpstreamTls};
 pub(super) use choice::Draw;
 pub use registry::EndpointRegistry;
 
-/// The place of what is in no list.
+/// Marks a slot that has no endpoint in this generation.
 const NOT_LISTED: u32 = u32::MAX;
 
 /// An endpoint of this generation.
@@ -43,83 +44,82 @@ const NOT_LISTED: u32 = u32::MAX;
 pub(super) struct Endpoint {
     pub(super) address: SocketAddr,
     pub(super) text: AddressText,
-    /// Its number on this node.
+    /// Node-wide endpoint number, stable across generations.
     pub(super) slot: u32,
     pub(super) shared: Arc<EndpointState>,
-    /// How it is spoken to, if over TLS.
+    /// TLS settings, if the endpoint uses TLS.
     pub(super) tls: Option<UpstreamTls>,
 }
 
-/// What all shards and generations know of an endpoint.
+/// State of an endpoint that all shards and generations share.
 #[derive(Debug)]
 pub(crate) struct EndpointState {
     pub(super) health: Health,
     pub(super) failure: LastFailure,
-    /// Of its health checks.
+    /// The most recent health check failure.
     pub(super) failed_check: LastFailure,
-    /// Idle connections to it, of each shard; none where there is one shard, or they are secured,
-    /// and so cannot be lent.
+    /// Idle connections per shard. Empty if they cannot move between shards: with one shard, or
+    /// with TLS.
     pub(super) idle: Box<[IdleCount]>,
 }
 
 /// An endpoint as the admin port shows it.
 #[derive(Clone, Copy, Debug)]
 pub struct EndpointView {
-    /// Its address.
+    /// The endpoint's address.
     pub address: SocketAddr,
-    /// Whether it gets no requests for now, if there are others.
+    /// Whether the endpoint is ejected, and gets requests only as a last resort.
     pub is_ejected: bool,
-    /// Requests that have failed since the last one that did not.
+    /// Consecutive failed requests.
     pub failures: u32,
-    /// How the last of them did.
+    /// The most recent of those failures.
     pub failure: Option<Failure>,
-    /// How the last health check has failed, while that is why it gets no requests.
+    /// The last health check failure, while health checks mark the endpoint as down.
     pub failed_check: Option<Failure>,
 }
 
-/// See the module's text.
+/// One immutable generation of the proxy's configuration, with its endpoints and derived tables.
 #[derive(Debug)]
 pub struct ActiveConfig {
     pub(super) config: CompiledConfig,
-    /// What each of the node's listeners is in it; none for one that has no routes.
+    /// The configured port of each listener. `None` for a listener without routes.
     pub(super) ports: Vec<Option<PortId>>,
     sockets: Vec<Option<Arc<OwnedFd>>>,
-    /// Which of them have TLS.
+    /// Whether each listener uses TLS.
     secured: Vec<bool>,
     pub(super) roles: Vec<Option<super::ListenerRole>>,
     trusted: Arc<TrustedProxies>,
     pub(super) settings: ProxySettings,
     pub(super) endpoints: Vec<Endpoint>,
-    /// Which list that is: another one has another number, also under the same configuration.
+    /// Version of the endpoint list, which can change without a configuration change.
     list: u32,
     members: Members,
-    /// Of each backend whose endpoints are chosen by a key: which one has which.
+    /// The Maglev table of each backend that uses consistent hashing.
     key_tables: Vec<Option<Arc<Maglev>>>,
-    /// Of each backend that has a policy for what it may get.
+    /// The circuit breaker of each backend that has a traffic policy.
     breakers: Vec<Option<Arc<Breaker>>>,
     pub(super) counts: RequestCounts,
-    /// Where they are in that list, by their numbers on this node, which are dense.
+    /// Index into `endpoints` for each slot.
     places: Box<[u32]>,
     pub(super) rule_plans: Vec<RulePlan>,
     /// Whether any rule has an AccessPolicy.
     pub(super) has_access_policies: bool,
     pub(super) patterns: Patterns,
-    /// Of each limit.
+    /// The rate of each limit.
     pub(super) rates: Vec<Rate>,
-    /// What answers say of each as far as it is always the same.
+    /// The constant response headers of each limit.
     pub(super) constant_fields: Vec<Box<[u8]>>,
-    /// The same by name, for whoever names a bucket.
+    /// The limits by name, for clients that address a bucket directly.
     pub(super) policies: Arc<Policies>,
-    /// Whether the log says that requests come for which there is no route.
+    /// Whether the warning about missing routes has been logged.
     has_reported: AtomicBool,
 }
 
 impl ActiveConfig {
-    /// Says in the log what to do when requests come and there is no route at all. One line for each
-    /// configuration, from whichever shard is first.
+    /// Warns that requests arrive while no route is configured. Logs once per configuration.
     #[cold]
     pub(super) fn report_no_routes(&self) {
-        // To write is slow when all shards do it.
+        // Load first, to avoid a contended write on every shard.
         let has_reported = &self.has_reported;
         if !has_reported.load(Ordering::Relaxed) && !has_reported.swap(true, Ordering::Relaxed) {
             tracing::warn!(
@@ -129,16 +129,15 @@ impl ActiveConfig {
         }
     }
 
-    /// Gives it the sockets of the node's listeners, bound and listening, in the order of their
-    /// numbers, and none for those that have been closed. The first shard accepts on them from
-    /// this generation on.
+    /// Sets the listening sockets, indexed by listener number, with `None` for closed listeners.
+    /// The first shard accepts on them from this generation on.
     #[must_use]
     pub fn listening(mut self, sockets: Vec<Option<Arc<OwnedFd>>>) -> Self {
         self.sockets = sockets;
         self
     }
 
-    /// Says of each listener whether its clients speak TLS; none do without.
+    /// Sets which listeners use TLS. By default none does.
     #[must_use]
     pub fn securing(mut self, secured: Vec<bool>) -> Self {
         self.secured = secured;
@@ -175,18 +174,18 @@ impl ActiveConfig {
         })
     }
 
-    /// The places of all endpoints of a backend.
+    /// Indices of all endpoints of a backend.
     pub(super) fn members(&self, backend: BackendId) -> impl Iterator<Item = u32> + '_ {
         let members = self.members.of(backend);
         members.first.iter().chain(members.reserve).copied()
     }
 
-    /// Whether a backend has no endpoint since its names have never been looked up.
+    /// Whether a backend has no endpoints because its DNS names have not been resolved yet.
     pub(super) fn is_unresolved(&self, backend: BackendId) -> bool {
         self.members.of(backend).first.is_empty() && self.config.backend(backend).names().len() > 0
     }
 
-    /// Whose word about clients is taken.
+    /// The proxies whose forwarding headers are trusted.
     pub(crate) fn trusted(&self) -> &Arc<TrustedProxies> {
         &self.trusted
     }
@@ -196,7 +195,7 @@ impl ActiveConfig {
         self.sockets.get(usize::from(listener)).is_none_or(Option::is_some)
     }
 
-    /// What each listener's clients get, and its socket: see [`Self::listening`].
+    /// The service and socket of each listener. See [`Self::listening`].
     pub(crate) fn listeners(
         &self,
     ) -> impl ExactSizeIterator<Item = (Listener, Option<&Arc<OwnedFd>>)> + Clone {
@@ -212,27 +211,27 @@ impl ActiveConfig {
         })
     }
 
-    /// The backend that a request of this generation goes to, and what counts its requests, where a
-    /// policy limits them.
+    /// The backend and circuit breaker of `target`, if it belongs to this generation and has a
+    /// traffic policy.
     pub(super) fn policy(&self, target: &Target) -> Option<(BackendView<'_>, &Arc<Breaker>)> {
         let breaker = self.breaker(target.backend)?;
         let is_own = self.config.generation() == target.generation;
         is_own.then(|| (self.config.backend(target.backend), breaker))
     }
 
-    /// See [`Self::policy`].
+    /// The circuit breaker of a backend that has a traffic policy.
     #[inline]
     pub(super) fn breaker(&self, backend: BackendId) -> Option<&Arc<Breaker>> {
         self.breakers.get(backend.0 as usize)?.as_ref()
     }
 
-    /// Whether a number on this node is that of an endpoint of this generation.
+    /// Whether `slot` belongs to an endpoint of this generation.
     pub(super) fn has(&self, slot: u32) -> bool {
         self.places.get(slot as usize).is_some_and(|place| *place != NOT_LISTED)
     }
 
-    /// The endpoint of a request that may have come under another generation, if it is still
-    /// one; its place and its number may be another endpoint's by now.
+    /// Finds the endpoint of `target`, if it still exists. `target` may come from an older
+    /// generation, whose index and slot may have been reused.
     #[inline]
     pub(super) fn find(&self, target: &Target) -> Option<&Endpoint> {
         if target.list == self.list {
@@ -247,7 +246,7 @@ impl ActiveConfig {
         self.endpoints.get(place as usize).filter(is_it)
     }
 
-    /// An endpoint's address as it is written.
+    /// An endpoint's address as text.
     pub(super) fn address_text(&self, target: &Target) -> AddressText {
         match self.find(target) {
             Some(endpoint) => endpoint.text,
@@ -255,7 +254,7 @@ impl ActiveConfig {
         }
     }
 
-    /// The place of a backend's endpoint, where it has one alone.
+    /// The index of a backend's endpoint, if it has exactly one.
     pub(super) fn only_member(&self, backend: BackendId) -> Option<u32> {
         let members = self.members.of(backend);
         match (members.first, members.reserve) {
@@ -268,7 +267,7 @@ impl ActiveConfig {
         rule.0 < self.config.rules() && self.config.rule(rule).is_grpc()
     }
 
-    /// The endpoint at a place, as where a request goes.
+    /// Builds a request target for the endpoint at index `place`.
     pub(super) fn target(&self, place: u32, rule: RuleId, backend: BackendId) -> Target {
         let endpoint = &self.endpoints[place as usize];
         Target {

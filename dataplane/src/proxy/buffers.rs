@@ -1,29 +1,29 @@
-//! Buffers of the proxies' connections.
+//! Pooled buffers for the proxies' connections.
 //!
-//! Owns two sorts: small ones, which is what a buffer begins with, and large ones, for which it is
-//! exchanged when it outgrows that. Growing by doubling instead would leave pieces of all sizes
-//! behind of each of many stalled connections, and every buffer would be large in the end.
+//! There are two sizes. A buffer starts small and is swapped for a large one when it outgrows that.
+//! Growing by doubling would fragment the heap when many connections stall, and leave every buffer
+//! large.
 
 #![forbid(unsafe_code)]
 
 use crate::conn::{MAX_KEPT, NEW_BUFFER_BYTES, Pool};
 use crate::driver::{Payload, RECEIVE_BUFFER_BYTES, RetainedBuffer};
 
-/// Bytes of small ones that stay after a burst.
+/// Bytes of small buffers retained after a burst.
 const STAY_BYTES: usize = 256 << 10;
-/// Large ones kept.
+/// Maximum number of pooled large buffers.
 const KEPT_LARGE: usize = 16;
-/// Room for what one receive brings, and its frame: beyond it a buffer is a large one.
+/// Maximum size of a small buffer: one receive plus its framing.
 const SMALL_BUFFER_BYTES: usize = 2 * RECEIVE_BUFFER_BYTES;
-/// Longer ones are given back to the allocator: a connection's credit, and what comes before it
-/// is stopped.
+/// Maximum size of a pooled large buffer: a connection's send credit plus the bytes that arrive
+/// before a pause takes effect.
 pub(crate) const LARGE_BUFFER_BYTES: usize = super::SEND_CREDIT_BYTES + 2 * RECEIVE_BUFFER_BYTES;
 
 #[derive(Debug)]
 pub(crate) struct Buffers {
     small: Pool,
     large: Vec<Vec<u8>>,
-    /// Bytes of those that were given back to the allocator.
+    /// Bytes of buffers returned to the allocator.
     dropped: usize,
     lists: Vec<Vec<(usize, RetainedBuffer)>>,
 }
@@ -36,12 +36,12 @@ impl Default for Buffers {
 }
 
 impl Buffers {
-    /// An empty buffer with some room.
+    /// An empty small buffer.
     pub(crate) fn take(&mut self) -> Vec<u8> {
         self.small.take()
     }
 
-    /// Makes sure that a buffer has memory.
+    /// Gives `buffer` pooled memory if it has none.
     #[inline]
     pub(crate) fn fill(&mut self, buffer: &mut Vec<u8>) {
         if buffer.capacity() == 0 {
@@ -49,7 +49,8 @@ impl Buffers {
         }
     }
 
-    /// Makes room for so many more bytes; a large buffer has `most`, if that is more.
+    /// Ensures capacity for `more` bytes. A newly allocated large buffer gets at least the given
+    /// maximum size.
     #[inline]
     pub(crate) fn make_room(&mut self, buffer: &mut Vec<u8>, more: usize, most: usize) {
         let len = buffer.len() + more;
@@ -71,7 +72,7 @@ impl Buffers {
         self.put(&mut std::mem::replace(buffer, large));
     }
 
-    /// Takes the memory of what has been sent back.
+    /// Recycles the buffers of a payload that has been sent.
     pub(crate) fn put_payload(&mut self, payload: Payload) {
         let (mut bytes, list) = payload.into_buffers();
         self.put(&mut bytes);
@@ -80,8 +81,7 @@ impl Buffers {
         }
     }
 
-    /// Whether so many bytes have been given back to the allocator; from a yes on they are
-    /// counted anew.
+    /// Whether at least `many` bytes have been freed. If so, resets the count.
     pub(crate) fn take_dropped(&mut self, many: usize) -> bool {
         let enough = self.dropped >= many;
         if enough {
@@ -90,25 +90,24 @@ impl Buffers {
         enough
     }
 
-    /// A burst ebbs: what it has left here is given back to the allocator, but for what some
-    /// connections need.
+    /// Frees most pooled buffers after a burst.
     pub(crate) fn let_go(&mut self) {
         self.large = Vec::new();
         self.small.shrink(STAY_BYTES);
         self.lists.truncate(self.small.len());
     }
 
-    /// A list for received bytes that are spliced in.
+    /// Gives `list` pooled memory for references to receive buffers that are sent without copying.
     pub(crate) fn fill_list(&mut self, list: &mut Vec<(usize, RetainedBuffer)>) {
         if list.capacity() == 0 {
             *list = self.lists.pop().unwrap_or_default();
         }
     }
 
-    /// Takes a buffer's memory back.
+    /// Returns a buffer's memory to the pool.
     #[inline]
     pub(crate) fn put(&mut self, buffer: &mut Vec<u8>) {
-        // Most have none: what is rare in a request has buffers of its own.
+        // Most buffers are unallocated, because they serve rare request features.
         if buffer.capacity() > 0 {
             self.keep(std::mem::take(buffer));
         }
@@ -137,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_that_outgrows_its_room_is_exchanged_for_a_large_one_and_back() {
+    fn small_and_large_buffers_are_swapped_and_reused() {
         let mut buffers = Buffers::default();
         let mut buffer = buffers.take();
         buffer.extend_from_slice(b"head");

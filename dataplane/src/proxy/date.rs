@@ -1,6 +1,5 @@
-//! The date as HTTP writes it: `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110 section 5.6.7).
-//!
-//! Owns the form, made once a second.
+//! Formats the HTTP date, such as `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110 section 5.6.7), once
+//! per second.
 
 #![forbid(unsafe_code)]
 
@@ -9,7 +8,7 @@ const MONTHS: [&[u8; 3]; 12] = [
     b"Jan", b"Feb", b"Mar", b"Apr", b"May", b"Jun", b"Jul", b"Aug", b"Sep", b"Oct", b"Nov", b"Dec",
 ];
 
-/// The date of the second that was asked for last.
+/// Caches the formatted date of the most recently requested second.
 #[derive(Debug)]
 pub(super) struct Date {
     second: u64,
@@ -23,7 +22,7 @@ impl Default for Date {
 }
 
 impl Date {
-    /// The date of a second since 1970.
+    /// The HTTP date of a Unix timestamp.
     pub(super) fn at(&mut self, second: u64) -> &[u8; 29] {
         if self.second != second {
             *self = Self { second, text: imf_fixdate(second) };

@@ -20,7 +20,7 @@ pub(super) struct Backlog {
     pub(super) is_full: bool,
 }
 
-/// What the timers of an exchange need to know of its client.
+/// The state of an exchange's client, as its timers need it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ClientStatus {
     /// The client cannot send, since we hold it back.

@@ -1,8 +1,7 @@
-//! Why the proxy answers itself, or breaks an answer off.
+//! The reasons for which the proxy responds itself or aborts a response.
 //!
-//! Owns the list: name, status and text of each; logs, metrics and bodies all take them from
-//! here. Who is to blame is in the status: 4xx the client, 500 the configuration, 502 to 504
-//! the server behind.
+//! Logs, metrics and error bodies all take the label, status and text from this list. The status
+//! assigns blame: 4xx the client, 500 the configuration, 502 to 504 the backend.
 
 #![forbid(unsafe_code)]
 
@@ -13,20 +12,20 @@ use crate::http::ParseError;
 
 macro_rules! causes {
     ($($name:ident $status:literal $label:literal: $detail:literal;)*) => {
-        /// See the module's text.
+        /// Why the proxy generated a response itself or aborted one.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum ProxyError {
             $(#[doc = $detail] $name,)*
-            /// The request's head or body is not one (RFC 9112).
+            /// The request's head or body is malformed (RFC 9112).
             Malformed(ParseError),
         }
 
-        /// All but the malformed, in the order of [`ProxyError::index`].
+        /// All variants except `Malformed`, in the order of [`ProxyError::index`].
         pub(super) const ERRORS: &[ProxyError] = &[$(ProxyError::$name,)*];
 
         impl ProxyError {
-            /// Status of the answer; 0 when there can be none, since the client is gone or has
-            /// been sent a part of one.
+            /// Status of the error response. 0 if none can be sent, because the client is gone or
+            /// the response has begun.
             pub fn status(self) -> u16 {
                 match self {
                     $(Self::$name => $status,)*
@@ -34,7 +33,7 @@ macro_rules! causes {
                 }
             }
 
-            /// In snake case.
+            /// The snake-case name used in logs and metrics.
             pub fn label(self) -> &'static str {
                 match self {
                     $(Self::$name => $label,)*
@@ -42,8 +41,8 @@ macro_rules! causes {
                 }
             }
 
-            /// One sentence for who reads the answer; a malformed request's says what was
-            /// expected.
+            /// One sentence for the response body. Empty for `Malformed`, whose [`ParseError`] has
+            /// the text.
             pub fn detail(self) -> &'static str {
                 match self {
                     $(Self::$name => $detail,)*
@@ -115,7 +114,7 @@ impl Default for ErrorCounts {
 }
 
 impl ErrorCounts {
-    /// One more. Only the shard may call this.
+    /// Counts an error. Only the owning shard may call this.
     pub(super) fn add(&self, error: ProxyError) {
         self.errors[error.index()].add(1);
     }
@@ -129,7 +128,7 @@ impl ErrorCounts {
         self.grpc.each_ref().map(Counter::get)
     }
 
-    /// All causes by name, with their status and how often they came up.
+    /// The label, status and count of every error.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, u16, u64)> + '_ {
         ProxyError::all()
             .zip(&self.errors)
@@ -138,7 +137,7 @@ impl ErrorCounts {
 }
 
 impl ProxyError {
-    /// All of them, in the order of [`ProxyError::index`].
+    /// All errors, in the order of [`ProxyError::index`].
     pub fn all() -> impl Iterator<Item = Self> {
         ERRORS.iter().copied().chain(ParseError::ALL.iter().copied().map(Self::Malformed))
     }

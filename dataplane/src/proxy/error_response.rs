@@ -1,7 +1,7 @@
-//! The proxy's own answers: a short body that names the cause. Visitors read it, so that commands and
-//! flags for the operator are in the log and the manual instead.
+//! Writes the responses that the proxy generates itself. Their bodies reach end users, so advice
+//! for operators belongs in the log instead.
 //!
-//! Owns their form, `application/problem+json` (RFC 9457):
+//! Errors use `application/problem+json` (RFC 9457):
 //!
 //! ```text
 //! {"type":"urn:corelane:no_path","title":"Not Found","status":404,"detail":"..",
@@ -19,31 +19,31 @@ use super::policy::filters::HeadChanges;
 use crate::http::write::decimal;
 use crate::http::{ParseError, reason_phrase};
 
-/// For clients that speak HTTP on a port for HTTPS.
+/// The response to a client that sends plain HTTP to an HTTPS port.
 pub(crate) const PLAIN_REFUSAL: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n\
     Content-Length: 46\r\nConnection: close\r\n\r\n\
     This port speaks HTTPS. Use an https:// URL.\r\n";
 
-/// What a client needs to know of its connection and request.
+/// The request and connection details needed to write a local response.
 #[derive(Default)]
 pub(super) struct ResponseContext<'a> {
     pub(super) id: &'a [u8],
-    /// Whether the answer has a head only.
+    /// Whether the request was HEAD, so that the body is omitted.
     pub(super) is_head: bool,
-    /// Whether the connection ends with it.
+    /// Whether the connection closes after the response.
     pub(super) close: bool,
     /// Whether the client speaks HTTP/1.0.
     pub(super) old: bool,
-    /// More fields, each with its CRLF.
+    /// Additional header lines, each with its CRLF.
     pub(super) extra: &'a [u8],
     /// The ResponseHeaderModifier of the request's rule.
     pub(super) changes: Option<&'a HeadChanges>,
-    /// What was wrong with the answer of the server behind.
+    /// Why the backend's response could not be parsed.
     pub(super) refusal: Option<ParseError>,
     pub(super) date: &'a [u8],
 }
 
-/// Writes an answer; `scratch` is for its content and empty after. Says how long that is.
+/// Writes an error response and returns the length of its body. `scratch` is left empty.
 pub(super) fn write(
     out: &mut Vec<u8>,
     scratch: &mut Vec<u8>,
@@ -65,7 +65,7 @@ pub(super) fn write(
     sent
 }
 
-/// Writes an answer without content; says how long that is.
+/// Writes a response without a body. Returns the length of its body, 0.
 pub(super) fn write_empty(out: &mut Vec<u8>, status: u16, asked: &ResponseContext<'_>) -> u64 {
     start(out, status, b"", asked);
     put(out, b"Content-Length: 0\r\n\r\n");
@@ -98,7 +98,7 @@ pub(super) fn write_grpc_abort(
     0
 }
 
-/// What all answers have.
+/// Writes the status line and the headers common to all local responses.
 fn start(out: &mut Vec<u8>, status: u16, kind: &[u8], asked: &ResponseContext<'_>) {
     put(out, b"HTTP/1.1 ");
     decimal(out, status.into());
@@ -153,7 +153,7 @@ fn content(
     put(out, b"\"}\n");
 }
 
-/// What who is not served at all is told, before anything of a request has been read.
+/// The response for a connection that is rejected before any request is read.
 pub(super) fn rejected_conn(cause: ProxyError) -> &'static [u8] {
     static FULL: LazyLock<Vec<u8>> = LazyLock::new(|| rejection(ProxyError::TooManyClients));
     static ENDING: LazyLock<Vec<u8>> = LazyLock::new(|| rejection(ProxyError::Draining));
@@ -172,9 +172,9 @@ fn rejection(cause: ProxyError) -> Vec<u8> {
     out
 }
 
-/// What a visitor can do.
+/// Advice for the end user in an error body.
 const REPORT: &[u8] = b"To report this error, send the request_id to the operator of this server.";
-/// The same where no request was read.
+/// Advice in the response to a rejected connection.
 const TRY_AGAIN: &[u8] = b"Try again in a few seconds.";
 
 fn put(out: &mut Vec<u8>, bytes: &[u8]) {

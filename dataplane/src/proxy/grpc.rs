@@ -1,4 +1,4 @@
-//! What the proxy knows of gRPC: how to recognise a call, its deadline, and status codes.
+//! gRPC support: recognizing calls, parsing deadlines and mapping status codes.
 
 use shards::time::Nanos;
 
@@ -31,7 +31,7 @@ impl GrpcStatus {
         self.0
     }
 
-    /// Reads a header's value. Like gRPC's clients, it takes anything unknown for UNKNOWN.
+    /// Parses a `grpc-status` value. Like gRPC clients, it maps undefined codes to UNKNOWN.
     pub(super) fn parse(value: &[u8]) -> Self {
         let code = std::str::from_utf8(value.trim_ascii()).ok().and_then(|text| text.parse().ok());
         code.filter(|code| usize::from(*code) < GRPC_CODES).map_or(Self::UNKNOWN, Self)
@@ -71,7 +71,7 @@ impl GrpcStatus {
         }
     }
 
-    /// Whether the status counts like one from 500 for the circuit breaker and the balancer.
+    /// Whether the circuit breaker and the balancer count this status like a 5xx.
     pub(super) fn is_server_error(self) -> bool {
         matches!(self, Self::UNKNOWN | Self::INTERNAL | Self::UNAVAILABLE | Self::DATA_LOSS)
     }

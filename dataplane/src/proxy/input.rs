@@ -19,7 +19,7 @@ pub(super) enum Input {
     Copied(Vec<u8>, usize),
 }
 
-/// Bytes that can be named without borrowing the driver, which connecting needs mutably.
+/// A reference to received bytes that does not borrow the driver, which connecting needs mutably.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Located<'a> {
     /// From this offset of a receive buffer.

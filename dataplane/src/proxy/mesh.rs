@@ -1,4 +1,4 @@
-//! What the proxies do differently in a sidecar or a mesh gateway, and for services with instances.
+//! Mesh behavior of the proxies: sidecars, mesh gateways and services with registered instances.
 //!
 //! A sidecar has few sockets and many listeners: `shard::dispatch` passes each connection to the
 //! listener of its server name or original destination.

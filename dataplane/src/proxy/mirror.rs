@@ -18,7 +18,7 @@ use crate::driver::Driver;
 use crate::http;
 use crate::shard::Context;
 
-/// Copies that a shard has under way.
+/// Maximum number of in-flight mirrored requests per shard.
 const MAX_OPEN_COPIES: usize = 256;
 /// Timeout of a copy, from sending it to the end of its response.
 const TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
@@ -33,7 +33,7 @@ pub(super) struct Mirrors {
     /// Copies that are sent at the end of the turn.
     complete: Vec<ExchangeId>,
     open: usize,
-    /// The peer of all copies, made once.
+    /// The placeholder peer shared by all copies.
     peer: Option<std::rc::Rc<Peer>>,
 }
 

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Backends come first, so that no request goes to a connection that its backend has closed. Every
-//! message is written anew. A request over warm connections allocates nothing.
+//! message is serialized again. A request over warm connections allocates nothing.
 
 #![forbid(unsafe_code)]
 
@@ -90,7 +90,7 @@ const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
 /// Clients of all proxies of a node.
 const MAX_CLIENTS: u64 = 100_000;
 
-/// What a proxy needs to start.
+/// The inputs for creating an [`HttpProxy`].
 pub struct Setup {
     /// The configuration.
     pub served: Publisher<ActiveConfig>,
@@ -98,9 +98,9 @@ pub struct Setup {
     pub stats: Arc<ProxyStats>,
     /// The counters of the proxy's own errors.
     pub causes: Arc<ErrorCounts>,
-    /// The way to the access log, if there is one.
+    /// The channel to the access log writer, if logging is on.
     pub log: Option<LogSender>,
-    /// The way to the trace exporter, if there is one.
+    /// The channel to the trace exporter, if tracing is on.
     pub traces: Option<TraceSetup>,
     /// Descriptors of the node for connections of all kinds.
     pub descriptors: u64,
@@ -132,7 +132,7 @@ pub struct HttpProxy {
     date: Date,
     now: Now,
     draining: bool,
-    /// Known from the first turn on.
+    /// This shard's ID, set in the first turn.
     shard: ShardId,
 }
 
@@ -280,7 +280,7 @@ impl HttpProxy {
         self.stats.failed_spans.set(self.observers.traces.spans.failed());
     }
 
-    /// How long requests have taken.
+    /// Histogram of request durations.
     pub fn latency(&self) -> &Latency {
         &self.observers.latency
     }

@@ -1,6 +1,5 @@
-//! What is on its way out of one connection.
-//!
-//! Owns bytes, and places in them where received ones are spliced in.
+//! The output buffer of one connection: copied bytes, interleaved with references to receive
+//! buffers and pipes.
 
 #![forbid(unsafe_code)]
 
@@ -16,7 +15,7 @@ use crate::http;
 /// An upper bound of the bytes around a chunk.
 const CHUNK_FRAMING_BYTES: usize = 24;
 
-/// Output of one connection: what is encoded and not yet handed over, and what is on its way.
+/// A connection's queued output, and the state of its in-flight send.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
     pub(crate) bytes: Vec<u8>,
@@ -87,12 +86,12 @@ impl Output {
         self.send.account(0, &mut io.pending);
     }
 
-    /// Where it ends now; [`Output::each_since`] reads what is added behind.
+    /// Marks the current end of the output, for [`Output::each_since`].
     pub(crate) fn mark(&self) -> Mark {
         Mark { bytes: self.bytes.len(), kept: self.kept.len() }
     }
 
-    /// Calls `each` with all that has been added since, in order.
+    /// Calls `each` with the pieces appended after `mark`, in order.
     pub(crate) fn each_since(&self, mark: Mark, mut each: impl FnMut(&[u8])) {
         let mut at = mark.bytes;
         for (offset, kept) in &self.kept[mark.kept..] {
@@ -103,25 +102,26 @@ impl Output {
         each(&self.bytes[at..]);
     }
 
-    /// Brings the sum of all that is pending up to date.
+    /// Updates this connection's share of the shard's `sum` of unsent bytes.
     pub(crate) fn account(&mut self, sum: &mut usize) {
         self.send.account(self.pending(), sum);
     }
 
-    /// Adds received bytes from where they are.
+    /// Appends received bytes without copying them.
     pub(crate) fn splice(&mut self, kept: RetainedBuffer) {
         self.kept_bytes += kept.size();
         self.kept.push((self.bytes.len(), kept));
     }
 
-    /// What another connection could not send.
+    /// Adopts the unsent output of another connection.
     pub(crate) fn put_back(&mut self, unsent: (Vec<u8>, Vec<(usize, RetainedBuffer)>)) {
         debug_assert_eq!(self.encoded(), 0, "it is the first to be sent");
         (self.bytes, self.kept) = unsent;
         self.kept_bytes = self.kept.iter().map(|(_, kept)| kept.size()).sum();
     }
 
-    /// Sends what is encoded, unless something is in flight; returns the payload when it left at once.
+    /// Sends the queued output, unless a send is in flight. Returns the payload if the send
+    /// completed immediately.
     #[inline]
     pub(crate) fn flush<D: Driver>(
         &mut self,
@@ -138,7 +138,8 @@ impl Output {
         driver.send(key, payload)
     }
 
-    /// A payload has left: what has come behind it is next. `sum` and `list` are those of all connections.
+    /// Records a completed send, and schedules any further output. `sum` and `list` are shared by
+    /// all connections.
     #[inline]
     pub(crate) fn sent(&mut self, key: ConnKey, now: Nanos, sum: &mut usize, list: &mut SendList) {
         self.send.settle(now);
@@ -148,14 +149,14 @@ impl Output {
         }
     }
 
-    /// What is to be sent.
+    /// Removes and returns the queued output.
     pub(crate) fn take(&mut self) -> (Vec<u8>, Vec<(usize, RetainedBuffer)>) {
         self.kept_bytes = 0;
         (std::mem::take(&mut self.bytes), std::mem::take(&mut self.kept))
     }
 }
 
-/// A place in an output.
+/// A position in an [`Output`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Mark {
     bytes: usize,

@@ -1,4 +1,4 @@
-//! What all requests of one client connection share.
+//! The client-connection state that all of its requests share.
 
 use std::cell::{Cell, OnceCell};
 use std::net::{IpAddr, Ipv4Addr};

@@ -40,7 +40,7 @@ pub(super) struct Incoming<'a> {
 pub(super) struct Routed<'a> {
     pub(super) incoming: Incoming<'a>,
     pub(super) port: PortId,
-    /// What the rule was found by.
+    /// The request attributes that matched the rule.
     pub(super) query: route::Request<'a>,
     /// The normalized path. Unlike the one in `query`, it can be `*`.
     pub(super) path: &'a [u8],
@@ -63,7 +63,7 @@ pub(super) enum Next {
     Wait(Wait),
 }
 
-/// What a request has learned while it waited.
+/// The result of a wait, with which a request re-enters the phases.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Resume {
     Start,
@@ -82,7 +82,7 @@ struct Forwarded<'a> {
 }
 
 impl Headers for Forwarded<'_> {
-    /// A repeated header matches nothing, since nobody knows which line the backend takes.
+    /// A repeated header matches nothing, since the backend might use either line.
     fn get(&self, name: &[u8]) -> Option<&[u8]> {
         let mut lines = self.fields.forwarded(self.bytes, name);
         let only = lines.next().filter(|_| lines.next().is_none());
@@ -177,7 +177,8 @@ impl HttpProxy {
         )
     }
 
-    /// If the listener has been closed, the client is told to reconnect to whoever has its port now.
+    /// Chooses the error for a listener without routes. If the listener has been closed, also makes
+    /// the client reconnect to the port's new owner.
     #[cold]
     fn listener_without_routes(&mut self, incoming: &Incoming<'_>) -> ProxyError {
         let is_closed = !self.served.get().is_open(incoming.peer.listener);

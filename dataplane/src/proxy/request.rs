@@ -1,4 +1,4 @@
-//! The way of a request: its exchange is opened, it is routed, and it is written to a backend.
+//! The request path: opens the exchange, routes the request and writes it to a backend.
 
 use std::rc::Rc;
 

@@ -1,4 +1,4 @@
-//! The way of a backend's response to the client, whatever version each of them speaks.
+//! The response path: forwards a backend's response to the client, independent of HTTP versions.
 
 use super::HttpProxy;
 use super::backend::connect::RetryReason;
@@ -210,7 +210,7 @@ impl HttpProxy {
         self.response_sent(id);
     }
 
-    /// The backend has sent something that cannot be passed on.
+    /// Aborts an exchange whose backend has sent an invalid response.
     pub(super) fn response_invalid<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -29,7 +29,7 @@ const _: () = assert!(
     "2 MiB, 256 and 32 KiB, as the metric says"
 );
 
-/// What all connections need for input, output and timers.
+/// The buffers, send list and timers that all connections share.
 pub(super) struct Io {
     pub(super) buffers: Buffers,
     /// Bytes and EOFs of clients. They wait until all events of backends have been handled.
@@ -116,7 +116,7 @@ impl Scratch {
     }
 }
 
-/// Where finished requests are reported.
+/// The metrics, access log and traces that finished requests are reported to.
 pub(super) struct Observers {
     pub(super) errors: Arc<ErrorCounts>,
     pub(super) latency: Latency,

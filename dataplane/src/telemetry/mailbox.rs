@@ -1,22 +1,23 @@
-//! A one-place exchange between a reader and a shard, without locks.
+//! A lock-free, single-slot request/response exchange between a reader and a shard.
 //!
 //! ```text
-//! empty --reader puts a form--> asked --shard fills it--> answered --reader takes--> empty
+//! empty --reader puts a box--> requested --shard fills it--> filled --reader takes--> empty
 //! ```
 //!
-//! Unsafe because ownership of a box passes through an atomic pointer: each state names
-//! the one side that may touch it.
+//! Unsafe because ownership of a box passes through an atomic pointer. In each state only one side
+//! may access it.
 #![allow(unsafe_code)]
 
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
 
-/// See the module's text.
+/// Lets another thread have a shard fill in a `T`, without the shard allocating or blocking.
 #[derive(Debug)]
 pub struct Mailbox<T> {
     asked: AtomicPtr<T>,
     answered: AtomicPtr<T>,
-    /// Whether a reader is at it; readers, never the shard, wait for each other.
+    /// Whether a reader is using the mailbox. Readers wait for each other, and the shard never
+    /// waits.
     reading: AtomicBool,
 }
 
@@ -31,8 +32,8 @@ impl<T> Default for Mailbox<T> {
 }
 
 impl<T> Mailbox<T> {
-    /// A reader asks with an empty form and waits, calling `nudge` and then `pause` until
-    /// the answer is there or `pause` says to give up.
+    /// Submits the empty `form`, wakes the shard with `nudge`, and calls `pause` until the form is
+    /// filled. Gives up when `pause` returns false.
     pub fn ask(&self, form: Box<T>, nudge: impl Fn(), pause: impl Fn() -> bool) -> Option<Box<T>> {
         while self.reading.swap(true, Ordering::Acquire) {
             if !pause() {
@@ -50,7 +51,7 @@ impl<T> Mailbox<T> {
         nudge: impl Fn(),
         pause: impl Fn() -> bool,
     ) -> Option<Box<T>> {
-        // What an earlier reader gave up on is dropped.
+        // Drop anything left by a reader that gave up.
         drop(self.take(&self.answered));
         drop(self.take(&self.asked));
         self.asked.store(Box::into_raw(form), Ordering::Release);
@@ -65,7 +66,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// The shard answers, if anybody has asked. One load when nobody has.
+    /// Fills in a pending request, on the shard. Costs one atomic load if there is none.
     pub fn answer(&self, fill: impl FnOnce(&mut T)) {
         if self.asked.load(Ordering::Relaxed).is_null() {
             return;
@@ -102,7 +103,7 @@ mod tests {
     use std::sync::atomic::AtomicBool;
 
     #[test]
-    fn every_reader_gets_an_answer_made_after_it_asked() {
+    fn concurrent_readers_get_their_own_responses() {
         let mailbox: Arc<Mailbox<u64>> = Arc::default();
         let stop = Arc::new(AtomicBool::new(false));
         let shard = std::thread::spawn({

@@ -1,8 +1,7 @@
-//! What a shard's loop measures of itself, and how others read it without a lock.
+//! Per-shard metrics that other threads read without a lock.
 //!
-//! Counters are written by the shard alone. Histograms are larger than a word, so a reader
-//! hands the shard an empty set through [`Mailbox`] and gets it back filled: the shard
-//! neither allocates nor waits.
+//! Only the shard writes its counters. Histograms are too large for atomics, so a reader passes an
+//! empty set through a [`Mailbox`] and gets it back filled.
 
 mod mailbox;
 mod stages;
@@ -15,21 +14,21 @@ use shards::stats::Counter;
 
 use crate::driver::PathCounts;
 
-/// One count, as the metrics page shows it.
+/// Describes one counter or gauge of the statistics type `S` for the metrics page.
 pub struct Metric<S> {
-    /// In snake case, without prefix and `_total`.
+    /// The snake-case name, without the prefix and `_total`.
     pub name: &'static str,
-    /// One sentence.
+    /// The HELP text.
     pub help: &'static str,
-    /// Whether it only grows.
+    /// True for a counter, false for a gauge.
     pub counter: bool,
-    /// A label that tells it from others of the same name.
+    /// The label name and value that distinguish this series from others of the same name.
     pub label: Option<(&'static str, &'static str)>,
-    /// Reads it.
+    /// Reads the current value.
     pub read: fn(&S) -> u64,
 }
 
-/// A table of counts, each defined once.
+/// Defines a statistics struct together with its table of [`Metric`]s.
 macro_rules! counts {
     ($(#[$doc:meta])* $stats:ident, $all:ident:
      $($kind:ident $name:ident $([$shown:literal $(, $label:literal = $value:literal)?])?: $help:literal;)*) => {
@@ -39,7 +38,7 @@ macro_rules! counts {
             $(#[doc = $help] pub $name: Counter,)*
         }
 
-        /// All of them.
+        /// The metric descriptions for all fields of the statistics struct.
         pub const $all: &[Metric<$stats>] = &[$(Metric {
             name: counts!(@name $name $($shown)?),
             help: $help,
@@ -57,7 +56,7 @@ macro_rules! counts {
 }
 
 counts! {
-    /// What one shard's loop counts.
+    /// Statistics of one shard's event loop.
     LoopStats, LOOP_METRICS:
     counter turns: "Turns of the event loop.";
     counter cpu_ns: "CPU time of the shard's thread in nanoseconds, including its system calls.";
@@ -131,7 +130,7 @@ impl LoopStats {
 }
 
 counts! {
-    /// What one shard counts of TLS.
+    /// TLS statistics of one shard.
     TlsStats, TLS_METRICS:
     gauge connections ["tls_connections"]: "Open TLS connections of clients and to backends.";
     counter full ["tls_handshakes", "kind" = "full"]: "Completed TLS handshakes, with a new session (full) or an earlier one (resumed).";
@@ -147,7 +146,7 @@ counts! {
 }
 
 counts! {
-    /// What one shard counts of TCP routes.
+    /// Statistics of one shard's TCP proxy.
     TcpStats, TCP_METRICS:
     gauge connections ["tcp_connections", "side" = "client"]: "Open connections of TCP routes, by side.";
     gauge upstreams ["tcp_connections", "side" = "upstream"]: "Open connections of TCP routes, by side.";
@@ -177,7 +176,7 @@ counts! {
 }
 
 counts! {
-    /// What one shard's proxy counts.
+    /// Statistics of one shard's HTTP proxy.
     ProxyStats, PROXY_METRICS:
     gauge connections ["http_connections", "side" = "client"]: "Open HTTP connections, by side.";
     gauge upstreams ["http_connections", "side" = "upstream"]: "Open HTTP connections, by side.";

@@ -1,4 +1,4 @@
-//! Histograms of where a request's time goes within a shard, and of how long it takes there.
+//! Latency histograms of the event loop's stages and of proxied requests.
 
 #![forbid(unsafe_code)]
 
@@ -11,26 +11,26 @@ use super::time_counts::{TimeCounts, histogram};
 /// replies to the kernel, and the whole from the turn's wake-up until its last reply.
 pub const STAGES: [&str; 4] = ["parse", "execute", "send", "turn"];
 
-/// Times of whole requests of the proxy, from their heads to the ends of their answers, in
-/// nanoseconds, two significant digits.
+/// Durations of proxied requests, from the request head to the end of the response, with two
+/// significant digits.
 #[derive(Debug, Default)]
 pub struct Latency(TimeCounts);
 
 impl Latency {
-    /// Notes one; longer ones than a minute count as a minute.
+    /// Records one duration, capped at a minute.
     #[inline]
     pub fn record(&mut self, span: Nanos) {
         self.0.record(span, 1);
     }
 }
 
-/// What the turns of a shard have spent in each stage. Each request of a turn counts with the turn's
-/// time in the stage, since that is what it waited for.
+/// Time per stage of a shard's turns. Each request is weighted with its whole turn's time, since it
+/// waited that long.
 #[derive(Debug, Default)]
 pub struct StageTimes([TimeCounts; STAGES.len()]);
 
 impl StageTimes {
-    /// Notes what a turn with that many requests spent in each stage.
+    /// Records the time that a turn with `requests` requests spent in each stage.
     #[inline]
     pub fn record(&mut self, spent: [Nanos; STAGES.len()], requests: u64) {
         for (counts, time) in self.0.iter_mut().zip(spent) {
@@ -39,7 +39,8 @@ impl StageTimes {
     }
 }
 
-/// One histogram a stage, and that of the proxy's requests, in nanoseconds, two significant digits.
+/// Merged histograms of each stage and of proxied requests, in nanoseconds with two significant
+/// digits.
 #[derive(Debug)]
 pub struct Stages {
     histograms: [Histogram<u64>; STAGES.len()],
@@ -53,19 +54,19 @@ impl Default for Stages {
 }
 
 impl Stages {
-    /// Adds what a shard has noted.
+    /// Merges one shard's stage times.
     pub fn add(&mut self, times: &StageTimes) {
         for (histogram, counts) in self.histograms.iter_mut().zip(&times.0) {
             counts.add_to(histogram);
         }
     }
 
-    /// Adds a proxy's times.
+    /// Merges one proxy's request durations.
     pub fn add_latency(&mut self, times: &Latency) {
         times.0.add_to(&mut self.latency);
     }
 
-    /// Times of whole requests of the proxy.
+    /// The histogram of proxied request durations.
     pub fn latency(&self) -> &Histogram<u64> {
         &self.latency
     }

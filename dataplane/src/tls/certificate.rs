@@ -52,7 +52,7 @@ pub fn normalize_pem(pem: &[u8]) -> Vec<u8> {
 /// The certificates of a PEM file; at least one.
 pub(super) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&normalize_pem(pem)).collect();
-    let all = all.map_err(|error| format!("no sound PEM: {error}"))?;
+    let all = all.map_err(|error| format!("invalid PEM: {error}"))?;
     if all.is_empty() {
         return Err("no certificate in PEM in it (-----BEGIN CERTIFICATE-----)".into());
     }

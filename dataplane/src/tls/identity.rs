@@ -67,7 +67,7 @@ impl Identity {
                             `openssl x509 -req` makes one with -extfile FILE";
                 return Err(IdentityError::Certificate(text.into()));
             }
-            _ => return Err(IdentityError::Certificate("no sound certificate".into())),
+            _ => return Err(IdentityError::Certificate("invalid certificate".into())),
         };
         let pair =
             |chain: &[_]| CertifiedKey::from_der(chain.to_vec(), key.clone_key(), &provider());
@@ -81,7 +81,7 @@ impl Identity {
                 None => IdentityError::Key("the key does not belong to the certificate"),
             },
             Error::InvalidCertificate(why) => {
-                IdentityError::Certificate(format!("no sound certificate: {why}"))
+                IdentityError::Certificate(format!("invalid certificate: {why}"))
             }
             _ => IdentityError::Key(
                 "the key is of a kind that is not supported; RSA, ECDSA and Ed25519 are",
@@ -226,6 +226,6 @@ mod tests {
         check(key, key, false, "no certificate in PEM");
         check(certificate, certificate, true, "no private key in PEM");
         check(certificate, encrypted, true, "encrypted");
-        check(certificate, key, false, "no sound certificate");
+        check(certificate, key, false, "invalid certificate");
     }
 }

@@ -1,5 +1,5 @@
-//! What the clients of a listener are offered, by what they say first: the key exchanges that they can
-//! do, and their protocol where it is not ours.
+//! Selects a listener's TLS settings from the ClientHello: by its key exchange groups, and by its
+//! ALPN protocol on relayed ports.
 
 #![forbid(unsafe_code)]
 
@@ -8,21 +8,21 @@ use std::sync::Arc;
 use rustls::server::ClientHello;
 use rustls::{NamedGroup, ServerConfig};
 
-/// Settings that differ in their key exchanges alone.
+/// A listener's TLS settings, with and without the P-384 key exchange.
 ///
-/// rustls prefers P-384 to X25519 and P-256, whichever of them the client has begun with. Most clients
-/// can do it and none begins with it, so that each would need a second round trip and the slowest
-/// computation.
+/// rustls prefers P-384 to X25519 and P-256, regardless of the client's key share. Most clients
+/// support it but send no share for it, so offering it would cost them a second round trip and the
+/// slowest computation.
 #[derive(Debug)]
 pub struct ServerConfigs {
     quick: Arc<ServerConfig>,
     any: Arc<ServerConfig>,
-    /// Whether the protocol within is that of a server behind.
+    /// Whether the inner protocol is relayed to a backend instead of being served here.
     is_relayed: bool,
 }
 
 impl ServerConfigs {
-    /// `make` has the settings for these groups.
+    /// Builds both variants by calling `make` with their key exchange groups.
     pub(super) fn new(
         groups: &[NamedGroup],
         is_relayed: bool,
@@ -38,7 +38,7 @@ impl ServerConfigs {
         Self { quick: config.clone(), any: config, is_relayed: false }
     }
 
-    /// For a client that has said this.
+    /// The settings for the client that sent `hello`.
     pub(crate) fn choose(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
         let offered = hello.named_groups().unwrap_or_default();
         let quick = &self.quick.crypto_provider().kx_groups;
@@ -54,15 +54,15 @@ impl ServerConfigs {
         }
     }
 
-    /// For all clients, where nobody looks at what they say first.
+    /// The settings that accept every client, for callers that do not inspect the ClientHello.
     #[must_use]
     pub fn any(&self) -> &Arc<ServerConfig> {
         &self.any
     }
 }
 
-/// What a client speaks that names one protocol alone (RFC 7301). Some go on only if it is confirmed, and
-/// nobody here knows better. Of several, the server behind might speak another one than we would choose.
+/// The client's ALPN protocol (RFC 7301), if it offers exactly one. Some clients require
+/// confirmation. With several offers we cannot know which one the backend speaks.
 fn only_protocol<'a>(hello: &ClientHello<'a>) -> Option<&'a [u8]> {
     let mut offered = hello.alpn()?;
     offered.next().filter(|_| offered.next().is_none())

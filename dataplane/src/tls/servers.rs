@@ -1,4 +1,4 @@
-//! Whether a server is the one that was meant: who vouches for its certificate, and for which name.
+//! Verifies a server's certificate chain and name.
 
 #![forbid(unsafe_code)]
 
@@ -17,11 +17,11 @@ use rustls::{
 use super::resumption::BackendSessions;
 use super::{certificates, has_name, provider};
 
-/// Takes a server whose certificate one of `roots` vouches for, or is itself in `own`, in PEM: what
-/// `openssl req -x509` makes vouches for itself alone. Name and time count in any case.
+/// Accepts a server whose certificate chains to `roots` or is itself in the PEM bundle `own`, which
+/// allows self-signed certificates. The name and the validity period are always checked.
 ///
 /// # Errors
-/// One line for the operator.
+/// If `own` is not valid PEM.
 pub fn server_verifier(
     roots: Arc<RootCertStore>,
     own: Option<&[u8]>,
@@ -29,12 +29,12 @@ pub fn server_verifier(
     Ok(Arc::new(KnownServers::new(roots, own, &[])?))
 }
 
-/// See [`server_verifier`].
+/// The certificate verifier behind [`server_verifier`].
 #[derive(Debug)]
 pub(super) struct KnownServers {
     roots: Arc<RootCertStore>,
     own: Vec<CertificateDer<'static>>,
-    /// If there are any, a certificate has to be for one of them, and not for the server's name.
+    /// If not empty, the certificate must match one of these names instead of the server name.
     alternatives: Vec<Alternative>,
     provider: Arc<CryptoProvider>,
     /// Learns the expiry of each accepted certificate.
@@ -44,11 +44,12 @@ pub(super) struct KnownServers {
 #[derive(Debug)]
 enum Alternative {
     Host(ServerName<'static>),
-    /// Compared as it is written (github.com/spiffe/spiffe, standards/X509-SVID.md).
+    /// A URI such as a SPIFFE ID, compared byte for byte (github.com/spiffe/spiffe,
+    /// standards/X509-SVID.md).
     Uri(String),
 }
 
-/// A certificate is for none of these names.
+/// The error for a certificate that matches none of the listed names.
 #[derive(Debug)]
 struct OtherNames(String);
 
@@ -112,7 +113,7 @@ impl Alternative {
     }
 }
 
-/// Whether a certificate is not valid now, whoever vouches for it.
+/// Whether the error means that the certificate is expired or not yet valid.
 fn is_of_time(error: &Error) -> bool {
     matches!(
         error,

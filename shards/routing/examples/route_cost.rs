@@ -1,5 +1,5 @@
-//! What finding a route costs, in this process and without a network: nanoseconds a search,
-//! bytes of the compiled configuration, milliseconds to compile it.
+//! Micro-benchmark of route matching: time per lookup, size of the compiled configuration and
+//! compile time.
 //!
 //! `cargo run --release -p routing --example route_cost [-- ROUTES]` (10,000 by default).
 
@@ -12,9 +12,9 @@ use routing::config::input::{Backend, ConfigInput, Listener, Match, Path, Route,
 use routing::config::{CompiledConfig, PortId};
 use routing::route::{Request, find, pick};
 
-/// Requests that are played, in an order that caches cannot guess.
+/// Requests per round, in a cache-unfriendly order.
 const REQUESTS: usize = 1 << 16;
-/// Rounds of them; the median counts.
+/// Number of rounds. The median is reported.
 const ROUNDS: usize = 21;
 
 /// A shape of table: its name, the host and the path prefix of route `n`.
@@ -62,7 +62,7 @@ fn compile(routes: usize, (_, host, path): &Shape) -> (CompiledConfig, f64) {
     (config, start.elapsed().as_secs_f64() * 1e3)
 }
 
-/// Median nanoseconds of one search and draw.
+/// Median nanoseconds of one route lookup and backend pick.
 fn search(config: &CompiledConfig, requests: &[(String, String)], hit: bool) -> f64 {
     let mut rounds = Vec::new();
     for _ in 0..ROUNDS {

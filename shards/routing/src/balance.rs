@@ -1,19 +1,18 @@
-//! Which endpoint of a backend gets a request, and which ones get none for a while.
+//! Load balancing and endpoint health: least load, round robin, consistent hashing, passive
+//! ejection, slow start and health check verdicts.
 //!
-//! Owns the choice (the less loaded of two, round robin, or by a key), passive ejection, slow start, and
-//! what health checks have come to. Sees numbers of endpoints only: no addresses, no connections, no clock, no
-//! randomness of its own.
+//! Endpoints are plain indices. The caller supplies the time and random numbers.
 //!
 //! ```text
-//!            FAILURES in a row                 its time is up
+//!            FAILURES in a row               ejection expires
 //! serving --------------------> ejected ----------------------> serving, on probation:
 //!    ^                             |                                the next failure ejects
-//!    |------------- a success of a request that came since ---------|
+//!    |------------- success of a request that started since --------|
 //! ```
-//! An ejected endpoint gets requests where no other one works.
+//! An ejected endpoint still gets requests if no other one is healthy.
 //!
-//! Least load: of two endpoints drawn at random the one with fewer requests under way
-//! (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 2001).
+//! Least load picks the less loaded of two random endpoints (Mitzenmacher, "The Power of Two
+//! Choices in Randomized Load Balancing", 2001).
 
 #![forbid(unsafe_code)]
 
@@ -25,45 +24,44 @@ use base::time::Nanos;
 
 pub use maglev::Maglev;
 
-/// Failures in a row after which an endpoint gets no requests (Envoy's
-/// `consecutive_gateway_failure` has the same default).
+/// Consecutive failures that eject an endpoint. Envoy's `consecutive_gateway_failure` has the same
+/// default.
 pub const FAILURES: u32 = 5;
-/// How long the first ejection lasts; the n-th in a row lasts n times that.
+/// Duration of the first ejection. The n-th consecutive one lasts n times as long.
 pub const EJECTION: Nanos = Nanos(10_000_000_000);
-/// The longest ejection.
+/// Maximum duration of an ejection.
 pub const LONGEST_EJECTION: Nanos = Nanos(300_000_000_000);
-/// How long a slow answer counts.
+/// Decay time of the peak EWMA.
 const MEMORY: Nanos = Nanos(10_000_000_000);
-/// The share of its requests that an endpoint gets at the least while it starts, in 1,024.
+/// Minimum share of its traffic that an endpoint gets during slow start, in 1/1024.
 const LEAST_SHARE: u64 = 102;
 
 /// How requests are spread over a backend's endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy<'a> {
-    /// Of two drawn at random, the one with less load.
+    /// The less loaded of two random endpoints.
     LeastLoad,
-    /// One after the other.
+    /// Each endpoint in turn.
     RoundRobin,
-    /// By a key, which stands in for what is drawn at random.
+    /// Consistent hashing. The request's key is passed in place of the random number.
     Key(&'a Maglev),
 }
 
-/// What is known of one endpoint on the whole node. Shards write it only when an endpoint
-/// fails, or works again.
+/// Node-wide health of one endpoint. Shards write it only on a failure or a recovery.
 #[derive(Debug, Default)]
 pub struct Health {
     /// Failures since the last success.
     failures: AtomicU32,
     /// Ejections since the last success.
     ejections: AtomicU32,
-    /// Since when and until when it gets no requests, on the monotonic clock; 0 for not at all.
+    /// Start and end of the ejection on the monotonic clock. 0 if there was none.
     ejected_at: AtomicU64,
     ejected_until: AtomicU64,
-    /// Whether its health checks fail: it gets no requests until they pass. Only its home writes it.
+    /// Whether health checks mark the endpoint as down. Written only by the shard that checks it.
     is_down: AtomicBool,
     /// Whether the first health check of the endpoint is outstanding.
     is_unchecked: AtomicBool,
-    /// Since when it gets requests; 0 where nothing is known before.
+    /// Start of the endpoint's slow start. 0 if it has served from the beginning.
     since: AtomicU64,
 }
 
@@ -77,13 +75,13 @@ impl Health {
     pub fn is_unchecked(&self) -> bool {
         self.is_unchecked.load(Ordering::Relaxed)
     }
-    /// It gets requests from here on, having got none before.
+    /// Begins the endpoint's slow start at `now`.
     pub fn begins(&self, now: Nanos) {
         self.since.store(now.0, Ordering::Relaxed);
     }
 
-    /// Whether one that began less than `span` ago sits a choice out. The longer it is there, the fewer
-    /// it does.
+    /// Whether slow start skips the endpoint for this request. The probability falls linearly over
+    /// `span`.
     pub fn rests(&self, span: Nanos, now: Nanos, random: u64) -> bool {
         let age = now.0.saturating_sub(self.since.load(Ordering::Relaxed));
         if age >= span.0 {
@@ -93,7 +91,7 @@ impl Health {
         random.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 54 >= share.max(LEAST_SHARE)
     }
 
-    /// Whether it gets no requests now.
+    /// Whether the endpoint is ejected or down.
     pub fn is_out(&self, now: Nanos) -> bool {
         self.is_down() || self.is_ejected(now)
     }
@@ -102,7 +100,7 @@ impl Health {
         self.ejected_until.load(Ordering::Relaxed) > now.0
     }
 
-    /// Whether its health checks fail.
+    /// Whether health checks mark the endpoint as down.
     pub fn is_down(&self) -> bool {
         self.is_down.load(Ordering::Relaxed)
     }
@@ -118,11 +116,12 @@ impl Health {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// It has answered a request that had come by then.
+    /// Records the success of a request that started at the given time. Ends an ejection that began
+    /// before it.
     pub fn succeeded(&self, asked: Nanos) {
-        // Looked at first, so that the word stays shared while all is well.
+        // Load first, so that the cache line stays shared while the endpoint is healthy.
         if self.failures() == 0 || asked.0 < self.ejected_at.load(Ordering::Relaxed) {
-            return; // what was under way when it was ejected says nothing new
+            return; // ignore requests that started before the ejection
         }
         self.failures.store(0, Ordering::Relaxed);
         self.ejections.store(0, Ordering::Relaxed);
@@ -132,12 +131,12 @@ impl Health {
         }
     }
 
-    /// It has failed: could not be reached, broke off, took too long, or said that its own
-    /// gateway failed. Says whether it is ejected for that.
+    /// Records a failure: a connect error, reset, timeout or gateway error status. Returns whether
+    /// it ejects the endpoint.
     pub fn failed(&self, now: Nanos) -> bool {
         let failures = self.failures.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         if failures < FAILURES || self.is_ejected(now) {
-            return false; // what was under way when it was ejected says nothing new
+            return false; // failures during an ejection do not extend it
         }
         let ejections = u64::from(self.ejections.fetch_add(1, Ordering::Relaxed)) + 1;
         let span = EJECTION.0.saturating_mul(ejections).min(LONGEST_EJECTION.0);
@@ -149,34 +148,34 @@ impl Health {
     }
 }
 
-/// How long an endpoint takes to answer, as one shard sees it: a slow answer counts at once, and is
-/// forgotten over ten seconds ("peak EWMA", as in Finagle).
+/// One shard's estimate of an endpoint's response time. A slow response counts immediately and
+/// decays over ten seconds ("peak EWMA", as in Finagle).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AnswerTime {
-    /// Nanoseconds; 0 before the first answer.
+    /// The estimate in nanoseconds. 0 before the first response.
     nanos: u64,
     at: Nanos,
 }
 
 impl AnswerTime {
-    /// What counts of it now.
+    /// The estimate, decayed to `now`.
     fn at(&self, now: Nanos) -> u64 {
         let (memory, age) = (u128::from(MEMORY.0), u128::from(now.since(self.at).0));
         (u128::from(self.nanos) * memory / (memory + age)) as u64
     }
 
-    /// An answer has taken so long.
+    /// Records a response time.
     pub fn note(&mut self, span: Nanos, now: Nanos) {
         let kept = self.at(now);
         let forgotten = self.nanos - kept;
-        // The part that is forgotten is made up for by what is new.
+        // The new sample gets the weight that has decayed.
         let part = u128::from(span.0) * u128::from(forgotten) / u128::from(self.nanos.max(1));
         self.nanos = span.0.max(kept + part as u64).max(1);
         self.at = now;
     }
 
-    /// How long a further request would take beside so many. One that has never answered gets one at a
-    /// time.
+    /// Estimated latency of one more request, given the number in flight. An endpoint without
+    /// samples gets one request at a time.
     pub fn load(&self, under_way: u32, now: Nanos) -> u64 {
         match (self.nanos, under_way) {
             (0, 0) => 0,
@@ -215,26 +214,26 @@ impl ErrorStreak {
     }
 }
 
-/// What the checks of an endpoint have come to so far.
+/// Tracks consecutive health check results of an endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CheckStreak {
-    /// Whether the last one was passed, and how many before it were like it, itself among them.
+    /// The latest result, and how many times in a row it has occurred.
     last: Option<(bool, u32)>,
     is_down: bool,
 }
 
-/// What a check has changed.
+/// A change of an endpoint's health check verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The endpoint gets no requests from here on.
+    /// The endpoint has become unhealthy.
     Down,
-    /// It gets requests again.
+    /// The endpoint has recovered.
     Up,
 }
 
 impl CheckStreak {
-    /// Notes a check. `failures` in a row take an endpoint out, and `passes` bring it back; the first
-    /// check ever decides alone, since nothing better is known.
+    /// Records a check. `failures` consecutive failures mark the endpoint down, and `passes`
+    /// successes bring it back. The very first check decides alone.
     pub fn note(&mut self, passed: bool, failures: u32, passes: u32) -> Option<Outcome> {
         let (count, needed) = match self.last {
             None => (1, 1),
@@ -251,7 +250,7 @@ impl CheckStreak {
         Some(if passed { Outcome::Up } else { Outcome::Down })
     }
 
-    /// Whether the endpoint is to get no requests.
+    /// Whether the endpoint is marked as down.
     pub fn is_down(&self) -> bool {
         self.is_down
     }
@@ -263,31 +262,31 @@ pub fn hash(bytes: &[u8]) -> u64 {
     crate::config::hash_table::hash_exact(0, bytes)
 }
 
-/// The endpoints of one backend, `0..len`, as a chooser sees them.
+/// The balancer's view of one backend's endpoints, indexed `0..len`.
 pub trait EndpointSet {
-    /// How many there are.
+    /// Number of endpoints.
     fn len(&self) -> usize;
-    /// Whether one gets no requests.
+    /// Whether endpoint `n` should be avoided.
     fn is_ejected(&self, n: usize) -> bool;
-    /// What one has to do: requests under way, or the time that they take.
+    /// The load of endpoint `n`: its in-flight requests or its estimated latency.
     fn load(&self, n: usize) -> u64;
     /// Preference among ejected endpoints when no other is left. The lowest rank wins.
     fn fallback_rank(&self, _n: usize) -> u8 {
         0
     }
-    /// Whether one that has just begun sits this choice out.
+    /// Whether slow start skips endpoint `n` for this request.
     fn rests(&self, _n: usize) -> bool {
         false
     }
-    /// Whether there is none.
+    /// Whether there are no endpoints.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// Chooses one of the endpoints; `None` only when there is none. `turn` counts the choices of
-/// the backend so far, `random` is drawn anew for each. An endpoint that is ejected, or that
-/// has just failed (`not`), is chosen only when all are: some answer is likelier than none.
+/// Selects an endpoint. Returns `None` only for an empty set. `turn` is the round-robin counter and
+/// `random` a fresh random number. An ejected endpoint, or the one that has just failed (`not`), is
+/// only a last resort.
 pub fn choose(
     policy: Policy<'_>,
     all: &impl EndpointSet,
@@ -306,7 +305,7 @@ pub fn choose(
         Policy::LeastLoad => of_two(all, random, fits),
         Policy::Key(table) => table.find(random, fits).min(len - 1),
     };
-    // The neighbours of one that does not fit, in a ring.
+    // If the first choice is unsuitable, try its successors.
     let ring = || (0..len).map(|step| (first + step) % len);
     let sound = || ring().find(|n| is_sound(*n));
     let fallback = || ring().min_by_key(|n| (Some(*n) == not, all.fallback_rank(*n)));
@@ -395,8 +394,7 @@ mod tests {
         assert_eq!(choose(Policy::RoundRobin, &table, 0, 0, Some(0)), Some(2), "not this one");
     }
 
-    /// With n requests under way the busiest of ten endpoints has few more than its share;
-    /// drawn at random alone it would have about 1.6 times that.
+    /// Of 1,000 in-flight requests, each of ten endpoints gets within 4 % of its share.
     #[test]
     fn least_request_levels_the_load() {
         let mut load = [0u32; 10];
@@ -438,16 +436,19 @@ mod tests {
         }
         health.succeeded(at(1));
         for n in 1..=FAILURES {
-            assert_eq!(health.failed(at(2)), n == FAILURES, "after a success counting begins anew");
+            assert_eq!(health.failed(at(2)), n == FAILURES, "a success resets the count");
         }
         assert!(health.is_ejected(at(11)) && !health.is_ejected(at(12)));
         assert!(!health.failed(at(3)), "it is out already");
         assert!(health.failed(at(12)), "on probation one failure is enough");
         assert!(health.is_ejected(at(31)) && !health.is_ejected(at(32)));
         health.succeeded(at(11));
-        assert!(health.failures() > 0 && health.is_ejected(at(31)), "it was under way before");
+        assert!(
+            health.failures() > 0 && health.is_ejected(at(31)),
+            "the request started before the ejection"
+        );
         health.succeeded(at(13));
-        assert!(!health.is_ejected(at(13)), "it works again, as nobody else did");
+        assert!(!health.is_ejected(at(13)), "a later success ends the ejection");
         assert!(!health.failed(at(40)));
         health.set_down(true);
         assert!(health.is_out(at(99)));
@@ -456,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn who_begins_gets_more_and_more() {
+    fn slow_start_ramps_up_linearly() {
         let health = Health::default();
         health.begins(Nanos(1_000));
         let rests = |now: u64| {
@@ -470,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_answer_counts_at_once_and_for_a_while() {
+    fn peak_ewma_rises_immediately_and_decays_slowly() {
         let (second, ms) = (Nanos::SECOND.0, Nanos::MILLISECOND.0);
         let mut time = AnswerTime::default();
         assert_eq!((time.load(0, Nanos(0)), time.load(1, Nanos(0))), (0, u64::MAX));
@@ -487,8 +488,8 @@ mod tests {
         assert!(time.load(0, Nanos(60 * second)) < 5 * ms);
     }
 
-    /// `+` is a check that is passed, `-` one that is not; `d` and `u` stand after those that change
-    /// something, with three failures and two passes needed.
+    /// `+` is a passed check and `-` a failed one. `d` and `u` mark verdict changes, with
+    /// thresholds of three failures and two passes.
     #[test]
     fn checks_in_a_row() {
         for text in ["-d++u--+---d", "+--+---d-+-++u", "-d---++u", "++---d", "-d+-+-++u"] {
@@ -506,8 +507,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whoever is chosen fits, unless none does, and then it is at least not the one that
-        /// has just failed, unless there is no other.
+        /// A healthy endpoint is chosen if there is one. The endpoint that has just failed is
+        /// chosen only if it is the only one.
         #[test]
         fn the_chosen_fits(
             out in prop::collection::vec(any::<bool>(), 1..9), bits: u64, turn: u64, not in 0..9usize,

@@ -1,16 +1,14 @@
-//! What a service may get from the whole node: requests under way, others that wait for them, further
-//! tries, and none for a while when too many have failed.
+//! A Service's node-wide concurrency limit, wait queue, retry budget and circuit breaker.
 //!
-//! Owns the counts, which all shards share. They are written for services with a policy only. Knows
-//! no request: who is let in says when it leaves, and how it went. Requests are numbered as they
-//! come, so that those which wait on several shards go on in the order of their arrival. Who gives up
-//! waiting keeps its number until its turn, since the numbers behind it depend on it.
+//! All shards share these atomics, which are written only for Services with a policy. Requests take
+//! numbered tickets, so that waiters on different shards proceed in arrival order. A cancelled
+//! waiter keeps its number until its turn, since later numbers depend on it.
 //!
 //! ```text
-//!         too many of a span fail                 its time is up
-//! closed -------------------------> open ------------------------> half-open: one request
-//!    ^                               ^------------ it fails ----------|  |
-//!    |------------------------------------------- it succeeds -----------|
+//!          error rate too high                open time expires
+//! closed -------------------------> open ------------------------> half-open: one probe
+//!    ^                               ^----------- probe fails --------|  |
+//!    |---------------------------------------- probe succeeds -----------|
 //! ```
 
 #![forbid(unsafe_code)]
@@ -21,68 +19,70 @@ use base::time::Nanos;
 
 use crate::retry_budget::RetryBudget;
 
-/// Requests are counted for so long, and then anew.
+/// Length of the window in which the error rate is measured.
 const SPAN: Nanos = Nanos(10_000_000_000);
-/// A failure, in the word that counts requests and failures.
+/// The increment for a failure in `outcomes`, which packs failures and requests into one word.
 const FAILURE: u64 = 1 << 32;
 
-/// When a service gets no requests for a while.
+/// The conditions that open a circuit breaker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trip {
-    /// Failures in a hundred requests.
+    /// Error rate in percent.
     pub percent: u32,
-    /// Requests in ten seconds from which on they count.
+    /// Minimum number of requests in the ten-second window.
     pub least: u32,
-    /// For how long.
+    /// How long the circuit stays open.
     pub open: Nanos,
 }
 
-/// What a request has changed by how it went.
+/// A state transition of the circuit breaker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The service gets no requests for a while.
+    /// The circuit has opened, and requests are rejected.
     Opened,
-    /// It gets all again.
+    /// The circuit has closed after a successful probe.
     Closed,
 }
 
-/// The number of a request that waits.
+/// A waiting request's position in the node-wide queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueNumber(u64);
 
-/// See the module's text.
+/// The node-wide admission state of one Service: concurrency, queue, retry budget and circuit
+/// breaker.
 #[derive(Debug, Default)]
 pub struct Breaker {
-    /// Requests that have come in or wait, and those of them that have left, since the beginning.
+    /// Total requests admitted or queued. `left` counts those that have finished.
     entered: AtomicU64,
     left: AtomicU64,
-    /// Those that wait and have not given up.
+    /// Queued requests that have not been cancelled.
     pending: AtomicU32,
     /// Retries that the Service may still get.
     pub retry_budget: RetryBudget,
-    /// When the requests at hand began to be counted, and how many there are and have failed.
+    /// Start of the current window. `outcomes` counts its requests and failures.
     counted_since: AtomicU64,
     outcomes: AtomicU64,
-    /// Until when there are none; 0 while it is closed.
+    /// When the open circuit allows a probe. 0 while it is closed.
     open_until: AtomicU64,
-    /// Whether one has been let in to see how the service is.
+    /// Whether a half-open probe is in flight.
     is_probed: AtomicBool,
 }
 
 impl Breaker {
-    /// Lets a request in, if there are fewer than `most`; it has to [`Breaker::leave`].
+    /// Admits a request if the concurrency limit allows. The caller must later call
+    /// [`Breaker::leave`].
     pub fn enter(&self, most: u32) -> bool {
         self.take_number(most.into()).is_some()
     }
 
-    /// Lets a request wait that was not let in, if fewer than `most_pending` do. It has to
-    /// [`Breaker::leave`] as well, once [`Breaker::has_turn`] says so.
+    /// Queues a request if the queue has room. The caller must call [`Breaker::leave`] for it, but
+    /// only after [`Breaker::has_turn`].
     pub fn enqueue(&self, most: u32, most_pending: u32) -> Option<QueueNumber> {
         let one_more = |there: u32| (there < most_pending).then_some(there + 1);
         let order = Ordering::Relaxed;
         self.pending.fetch_update(order, order, one_more).ok()?;
-        // As many again may have given up and not had their turn: a service that answers nobody
-        // would let the line grow for ever.
+        // Allow as many cancelled waiters again, but no more: otherwise an unresponsive Service
+        // would grow the queue without bound.
         let number = self.take_number(u64::from(most) + 2 * u64::from(most_pending));
         if number.is_none() {
             self.end_wait();
@@ -90,29 +90,29 @@ impl Breaker {
         number.map(QueueNumber)
     }
 
-    /// One that waited is let in, or has given up.
+    /// Counts a queued request as admitted or cancelled.
     pub fn end_wait(&self) {
         self.pending.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Whether a request that waits is let in.
+    /// Whether a queued request may proceed.
     pub fn has_turn(&self, number: QueueNumber, most: u32) -> bool {
         number.0 < self.left.load(Ordering::Relaxed) + u64::from(most)
     }
 
-    /// The next number, if fewer than `most` are there. An old count of those that have left lets
-    /// nobody in too early.
+    /// Takes the next number if the given limit of outstanding numbers allows. A stale `left` only
+    /// errs toward rejecting.
     fn take_number(&self, most: u64) -> Option<u64> {
         let left = self.left.load(Ordering::Relaxed);
         let one_more = |entered: u64| (entered.saturating_sub(left) < most).then_some(entered + 1);
         self.entered.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()
     }
 
-    /// One that was let in is over.
+    /// Releases an admitted request's permit.
     pub fn leave(&self) {
-        // So that whoever sees that one has left sees, too, that it had come.
+        // AcqRel, so that a thread that sees the departure also sees the matching entry.
         let before = self.left.fetch_add(1, Ordering::AcqRel);
-        debug_assert!(before < self.entered.load(Ordering::Relaxed), "who leaves has come in");
+        debug_assert!(before < self.entered.load(Ordering::Relaxed), "leave without enter");
     }
 
     /// Whether the circuit is open or half-open.
@@ -120,8 +120,8 @@ impl Breaker {
         self.open_until.load(Ordering::Relaxed) != 0
     }
 
-    /// Whether a request is refused since too many have failed. When the time is up, one is let in; should
-    /// nobody ever hear of it, the next one is after the same time again.
+    /// Whether the open circuit rejects a request. Once per open period it admits one probe, so a
+    /// lost probe does not keep it open forever.
     pub fn refuses(&self, trip: &Trip, now: Nanos) -> bool {
         let until = self.open_until.load(Ordering::Relaxed);
         if until == 0 {
@@ -139,10 +139,10 @@ impl Breaker {
         false
     }
 
-    /// A request has come to its end.
+    /// Records the outcome of a request, and returns the resulting state transition.
     pub fn note(&self, trip: &Trip, has_failed: bool, now: Nanos) -> Option<Change> {
         if self.open_until.load(Ordering::Relaxed) != 0 {
-            // What was under way when it opened says nothing new.
+            // Ignore requests that started before the circuit opened.
             if !self.is_probed.swap(false, Ordering::Relaxed) {
                 return None;
             }
@@ -156,7 +156,7 @@ impl Breaker {
         }
         let since = self.counted_since.load(Ordering::Relaxed);
         if now.0.saturating_sub(since) > SPAN.0 {
-            // Of two shards that do so at a time, one loses a request from the count.
+            // If two shards reset the window concurrently, one request may go uncounted.
             self.counted_since.store(now.0, Ordering::Relaxed);
             self.outcomes.store(0, Ordering::Relaxed);
         }
@@ -184,7 +184,7 @@ mod tests {
         assert!(breaker.enter(2) && !breaker.enter(2));
     }
 
-    /// Two leave, and who waits goes on in the order of arrival; a newcomer does not overtake.
+    /// Waiters proceed in arrival order, and a new request does not overtake them.
     #[test]
     fn requests_wait_in_line() {
         let breaker = Breaker::default();
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_fails_is_left_alone_for_a_while() {
+    fn circuit_opens_probes_and_closes() {
         let trip = Trip { percent: 50, least: 10, open: Nanos(5) };
         let breaker = Breaker::default();
         let note = |failed, now| breaker.note(&trip, failed, Nanos(now));
@@ -218,18 +218,18 @@ mod tests {
         assert!(!refuses(1));
         assert_eq!(note(true, 1), Some(Change::Opened));
         assert!(refuses(1) && refuses(5));
-        assert_eq!(note(false, 5), None, "it was under way before");
+        assert_eq!(note(false, 5), None, "the request started before the circuit opened");
         assert!(!refuses(6) && refuses(6), "one is let in");
         assert_eq!(note(true, 7), None);
         assert!(refuses(11) && !refuses(12) && refuses(12));
         assert_eq!(note(false, 12), Some(Change::Closed));
         assert!(!refuses(12) && !refuses(12));
-        assert_eq!(note(true, 13), None, "counting begins anew");
+        assert_eq!(note(true, 13), None, "the counts were reset");
     }
 
-    /// The one that was let in has gone with its client: another one is, after the same time.
+    /// If a probe never completes, another is admitted after the next open period.
     #[test]
-    fn a_lost_answer_keeps_nobody_out_for_ever() {
+    fn a_lost_probe_is_replaced() {
         let trip = Trip { percent: 1, least: 1, open: Nanos(5) };
         let breaker = Breaker::default();
         assert_eq!(breaker.note(&trip, true, Nanos(1)), Some(Change::Opened));

@@ -1,6 +1,6 @@
-//! Finding a rule and picking a backend asks the allocator for nothing.
+//! Checks that route matching and backend selection do not allocate.
 //!
-//! Unsafe because a global allocator is; this one only counts and passes on.
+//! Unsafe because it installs a counting global allocator.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -22,7 +22,7 @@ static ALLOCATOR: Counting = Counting;
 // SAFETY: passes every call on to the system's allocator as it came.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // A thread that is ending has no such cell any more, and is not counted.
+        // The thread-local is gone in an exiting thread, whose allocations are not counted.
         let _ = ALLOCATIONS.try_with(|count| count.set(count.get() + 1));
         // SAFETY: as our caller promised.
         unsafe { System.alloc(layout) }

@@ -1,8 +1,7 @@
-//! The chunked coding (RFC 9112 section 7.1), read as it comes.
+//! Incremental parser of the chunked transfer coding (RFC 9112 section 7.1).
 //!
-//! Owns sizes, extensions and the end of the body; keeps no byte but of an unfinished trailer
-//! section, which the caller holds. Extensions are read by their grammar and dropped
-//! (section 7.1.1: what is not understood MUST be ignored).
+//! Buffers nothing: the caller retains an incomplete trailer section. Chunk extensions are
+//! validated and dropped (section 7.1.1).
 //!
 //! ```text
 //! Size --CR--> SizeLf --LF, size > 0--> Data --> DataCr --CR--> DataLf --LF--> Size
@@ -14,7 +13,7 @@ use crate::http::body::BodyEvent;
 use crate::http::bytes::{self, TOKEN};
 use crate::http::{HeadLimits, ParseError, Sender};
 
-/// Digits of a size: 16 hold any u64. Leading zeros count.
+/// Maximum hex digits of a chunk size, including leading zeros. 16 digits hold any u64.
 const MAX_DIGITS: u8 = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,26 +43,26 @@ enum Extension {
     AfterQuoted,
 }
 
-/// Where one chunked body stands.
+/// Parser state of one chunked body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunked {
     state: State,
     sender: Sender,
     digits: u8,
-    /// Of the chunk under way: its size while that is read, then what is still to come.
+    /// The current chunk's size while it is parsed, then its remaining bytes.
     left: u64,
-    /// Bytes that extensions and trailers may still have.
+    /// Remaining byte allowance for extensions and trailers.
     budget: u32,
-    /// Trailer lines that may still come.
+    /// Remaining allowance of trailer lines.
     lines: u32,
-    /// In an unfinished trailer section: where its first unfinished line begins, and the bytes
-    /// that have been looked at.
+    /// In an incomplete trailer section: the offset of the first incomplete line. `looked` counts
+    /// the bytes scanned.
     at: u32,
     looked: u32,
 }
 
 impl Chunked {
-    /// A body that begins.
+    /// Starts parsing a chunked body.
     pub fn new(limits: &HeadLimits, sender: Sender) -> Self {
         Self {
             state: State::Size,
@@ -99,7 +98,7 @@ impl Chunked {
     /// See [`crate::http::Body::next`].
     ///
     /// # Errors
-    /// When the bytes are no chunked body, or pass the limits.
+    /// If the chunked coding is malformed or exceeds the limits.
     pub fn next(&mut self, bytes: &[u8]) -> Result<(usize, BodyEvent), ParseError> {
         let mut at = 0;
         loop {
@@ -124,7 +123,7 @@ impl Chunked {
         }
     }
 
-    /// One byte of the framing.
+    /// Consumes one framing byte.
     #[inline]
     fn step(&mut self, byte: u8) -> Result<State, ParseError> {
         match (self.state, byte) {
@@ -162,8 +161,8 @@ impl Chunked {
         }
     }
 
-    /// One byte of an extension is charged. RFC 9112 section 7.1.1: a server ought to limit
-    /// them.
+    /// Charges one extension byte to the budget. RFC 9112 section 7.1.1 asks servers to limit
+    /// extensions.
     fn extended(&mut self, next: Extension) -> Result<State, ParseError> {
         self.budget = self.budget.checked_sub(1).ok_or(ParseError::ChunkExtensionsTooLarge)?;
         Ok(State::Extension(next))
@@ -178,7 +177,7 @@ impl Chunked {
         let next = match (state, byte) {
             (_, b'\n') => return Err(ParseError::BareLf),
             (Name | Value | AfterQuoted, b'\r') => return Ok(State::SizeLf),
-            // Some servers fill up their sizes with spaces.
+            // Some servers pad chunk sizes with spaces.
             (BeforeSemicolon, b'\r') if self.sender == Sender::Server => return Ok(State::SizeLf),
             (BeforeSemicolon, b'\r') => return Err(ParseError::ChunkSize),
             (Quoted, b'"') => AfterQuoted,
@@ -199,7 +198,7 @@ impl Chunked {
         self.extended(next)
     }
 
-    /// The trailer section, once all of it is in `rest`, which begins at `from`.
+    /// Parses the trailer section once it is complete in `rest`, which starts at offset `from`.
     fn trailers(&mut self, rest: &[u8], from: usize) -> Result<(usize, BodyEvent), ParseError> {
         let window = &rest[..rest.len().min(self.budget as usize)];
         let full = window.len() == self.budget as usize;

@@ -1,16 +1,16 @@
-//! What the fields of a head say together: framing, host, connection.
+//! Rules that span several headers: framing, host and connection options.
 //!
-//! Owns the rules that no single line can break. They are judged when the head has ended.
+//! They are checked when the head is complete.
 
 use crate::http::bytes;
 use crate::http::fields::{Field, Fields, Span};
 use crate::http::names::KnownHeader;
 use crate::http::{Framing, ParseError, Sender, Version};
 
-/// Options of all Connection fields together.
+/// Maximum number of options in all `Connection` headers together.
 const MAX_OPTIONS: u32 = 32;
 
-/// Gathered line by line.
+/// Framing and connection state, collected while the header lines are scanned.
 #[derive(Debug)]
 pub(super) struct HeadSummary {
     sender: Sender,
@@ -21,17 +21,17 @@ pub(super) struct HeadSummary {
     keep_alive: bool,
     asks_upgrade: bool,
     options: u32,
-    /// Connection names something that is no option of its own.
+    /// `Connection` lists header names besides the standard options.
     names_fields: bool,
     upgrade: Option<Span>,
     upgrades: u32,
     pub(super) expects_continue: bool,
     pub(super) accepts_trailers: bool,
-    /// An error only where the method gives it a meaning.
+    /// A malformed `Max-Forwards` is an error only for the methods that use it.
     pub(super) max_forwards: Option<Result<u32, ParseError>>,
-    /// The first rule that was broken.
+    /// The first violation found.
     error: Option<ParseError>,
-    /// The same of an answer's framing, which some answers do not have.
+    /// The first framing violation of a response. Ignored for responses that cannot have a body.
     framing_error: Option<ParseError>,
 }
 
@@ -58,13 +58,13 @@ impl HeadSummary {
         }
     }
 
-    /// Whose head it is.
+    /// Whether a client or a server sent the head.
     #[inline(always)]
     pub(super) fn sender(&self) -> Sender {
         self.sender
     }
 
-    /// Takes in one line.
+    /// Records one header line.
     #[inline(always)]
     pub(super) fn note(&mut self, window: &[u8], field: &Field) {
         match field.known {
@@ -83,7 +83,7 @@ impl HeadSummary {
         }
     }
 
-    /// The value of the last line noted goes on in the next: what is looked at here may not.
+    /// Records that the last header is folded, which is an error for the headers interpreted here.
     #[cold]
     pub(super) fn note_fold(&mut self, known: KnownHeader) {
         let is_read = matches!(
@@ -107,8 +107,8 @@ impl HeadSummary {
         }
         match field.known {
             KnownHeader::ContentLength => {
-                // RFC 9110 section 8.6 lets a recipient take repeated identical values for one,
-                // or refuse. What comes twice was put together by somebody: refused.
+                // RFC 9110 section 8.6 allows merging or rejecting repeated identical values.
+                // Rejecting is safer against request smuggling.
                 if self.length.replace(length(value)?).is_some() {
                     return Err(ParseError::LengthTwice);
                 }
@@ -149,11 +149,11 @@ impl HeadSummary {
         Ok(())
     }
 
-    /// The same for an answer. What only a request can ask for means nothing there.
+    /// Records a response header. Request-only headers are ignored.
     fn note_answer(&mut self, value: &[u8], field: &Field) -> Result<(), ParseError> {
         match field.known {
             KnownHeader::ContentLength => {
-                // RFC 9110 section 8.6: the same number several times is that number.
+                // RFC 9110 section 8.6: repeated identical values count as one.
                 let mut note = |number: Result<u64, ParseError>| {
                     let noted = number.and_then(|number| match self.length.replace(number) {
                         Some(before) if before != number => Err(ParseError::LengthTwice),
@@ -207,28 +207,28 @@ impl HeadSummary {
         Ok(())
     }
 
-    /// The first one broken is the one told.
+    /// Only the first error is reported.
     fn set_error(&mut self, error: ParseError) {
         self.error.get_or_insert(error);
     }
 
-    /// The number that Content-Length has, where nothing speaks against it.
+    /// The `Content-Length`, unless it is invalid or conflicts with `Transfer-Encoding`.
     pub(super) fn length(&self) -> Option<u64> {
         self.length.filter(|_| !self.coded && self.framing_error.is_none())
     }
 
-    /// The first rule broken, but those of the framing: for a message that ends with its head
-    /// whatever the fields say.
+    /// Returns the first violation other than framing errors, for a message that cannot have a
+    /// body.
     pub(super) fn check(&self) -> Result<(), ParseError> {
         self.error.map_or(Ok(()), Err)
     }
 
-    /// Whether Connection names fields, which then may not come in a trailer either.
+    /// Whether `Connection` lists header names, which must then be dropped from trailers too.
     pub(super) fn names_fields(&self) -> bool {
         self.names_fields
     }
 
-    /// Where the body ends, as far as the fields say it; or the first rule broken.
+    /// The body framing that the headers declare, or the first violation.
     #[inline]
     pub(super) fn framing(&self, version: Version) -> Result<Framing, ParseError> {
         if let Some(error) = self.error.or(self.framing_error) {
@@ -239,20 +239,20 @@ impl HeadSummary {
             (false, Some(length)) => Ok(Framing::Length(length)),
             // RFC 9112 section 6.1: the message MUST be treated as if its framing were faulty.
             (true, _) if version == Version::Http10 => Err(ParseError::CodingInOld),
-            // Section 6.3: ought to be handled as an error, since it smells of smuggling.
+            // Section 6.3: ought to be handled as an error, since it may be request smuggling.
             (true, Some(_)) => Err(ParseError::LengthWithCoding),
             (true, None) => Ok(Framing::Chunked),
         }
     }
 
-    /// Whether the connection goes on after this message (RFC 9112 section 9.3). To a client of
-    /// HTTP/1.0 we are the server, no proxy that it chose; so keep-alive may be obeyed.
+    /// Whether the connection stays open after this message (RFC 9112 section 9.3). An HTTP/1.0
+    /// client sees us as the origin server, so its keep-alive may be honored.
     #[inline]
     pub(super) fn persists(&self, version: Version) -> bool {
         !self.close && (version == Version::Http11 || self.keep_alive)
     }
 
-    /// The protocols offered, where Connection says upgrade, too, and they come in one line.
+    /// The offered protocols, if there is exactly one `Upgrade` header and `Connection` lists it.
     #[inline]
     pub(super) fn upgrade(&self, version: Version) -> Option<Span> {
         // RFC 9110 section 7.8: it MUST be ignored in a request of HTTP/1.0.
@@ -269,9 +269,8 @@ impl HeadSummary {
     }
 }
 
-/// RFC 9110 section 7.6.1: what Connection names MUST be removed. A field for all recipients
-/// MUST NOT be named there; where one is, Connection is not obeyed, since that would let a
-/// client take away what others put in or rely on.
+/// RFC 9110 section 7.6.1: headers listed in `Connection` MUST be removed. End-to-end headers are
+/// kept even if listed, so that a client cannot strip headers that other hops add or rely on.
 #[cold]
 fn drop_connection_fields(window: &[u8], fields: &mut Fields) {
     let mut named = [Span::default(); MAX_OPTIONS as usize];
@@ -301,7 +300,7 @@ fn length(value: &[u8]) -> Result<u64, ParseError> {
     }
 }
 
-/// A number of digits only; `Some(None)` is one of 2^64 or more.
+/// Parses a digits-only number. `Some(None)` means that it overflows a u64.
 fn decimal(value: &[u8]) -> Option<Option<u64>> {
     if value.is_empty() || !value.iter().all(u8::is_ascii_digit) {
         return None;
@@ -311,7 +310,7 @@ fn decimal(value: &[u8]) -> Option<Option<u64>> {
     Some(value.iter().try_fold(0, add))
 }
 
-/// A Transfer-Encoding: exactly `chunked` is spoken here.
+/// Validates a `Transfer-Encoding`. Only `chunked` is supported.
 fn coding(value: &[u8]) -> Result<(), ParseError> {
     if value.eq_ignore_ascii_case(b"chunked") {
         return Ok(());

@@ -1,6 +1,6 @@
-//! HTTP/1.1 messages (RFC 9112): reading heads and chunks, and writing them.
+//! HTTP/1.1 messages (RFC 9112): parsing and writing heads and chunks.
 //!
-//! Owns the grammar of version 1.1. What all versions of HTTP share is in the parent module.
+//! Types shared by all HTTP versions are in the parent module.
 
 pub(super) mod chunked;
 pub(super) mod framing;

@@ -1,4 +1,4 @@
-//! The head of a request: its line, and what its fields say.
+//! Parses the request line and validates the request head.
 
 use super::framing::HeadSummary;
 use super::scan::{self, Scan, Stop};
@@ -12,7 +12,7 @@ use crate::http::{Framing, HeadLimits, ParseError, Sender, Version};
 const MAX_METHOD: usize = 32;
 const _: () = assert!(2 + MAX_METHOD < scan::PREFIX, "a method is judged within the prefix");
 
-/// The methods that somebody here treats differently; names are case-sensitive.
+/// The methods that the proxy treats specially. Method names are case-sensitive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each is the method it is called after")]
 pub enum Method {
@@ -26,7 +26,7 @@ pub enum Method {
     Options,
     Trace,
     Patch,
-    /// Any other.
+    /// Any other method.
     Other,
 }
 
@@ -47,49 +47,49 @@ impl Method {
     }
 }
 
-/// The head of a request that keeps all rules.
+/// A validated request head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestHead {
-    /// Its bytes, an empty line before it included; the body begins there.
+    /// Length in bytes, including a leading empty line. The body starts at this offset.
     pub len: usize,
-    /// As received.
+    /// The method name as received.
     pub name: Span,
-    /// What `name` is.
+    /// The parsed method.
     pub method: Method,
-    /// What it is for.
+    /// The request target.
     pub target: Target,
-    /// Who is asked, without the port: from the target in absolute form, else from Host; an
-    /// IPv6 address with its brackets. Empty where a request of HTTP/1.0 does not say.
+    /// The host without the port, from an absolute-form target or else from `Host`. IPv6 addresses
+    /// keep their brackets. Empty if an HTTP/1.0 request has none.
     pub host: Span,
-    /// The port asked for.
+    /// The port of the authority.
     pub port: Option<u16>,
-    /// Host and port as Host is to be written.
+    /// Host and port for the forwarded `Host` header.
     pub authority: Span,
     /// The version of the message.
     pub version: Version,
-    /// Where its body ends; never with the connection.
+    /// Framing of the body. Never `UntilClose`.
     pub body: Framing,
-    /// Whether the client leaves its connection open after the answer.
+    /// Whether the client keeps its connection open after the response.
     pub keep_alive: bool,
     /// The client waits for status 100 before it sends the body.
     pub expects_continue: bool,
     /// The client takes trailers (`TE: trailers`).
     pub accepts_trailers: bool,
-    /// The protocols that the client offers to go on with.
+    /// The protocols offered in `Upgrade`.
     pub upgrade: Option<Span>,
-    /// Connection names fields of the message, which may not come in its trailers either.
+    /// `Connection` lists header names, which must be dropped from trailers too.
     pub names_fields: bool,
     /// How often a TRACE or OPTIONS may still be forwarded. At 0 it MUST be answered here
     /// (RFC 9110 section 7.6.2).
     pub max_forwards: Option<u32>,
 }
 
-/// Reads the head of a request that begins at the first of `bytes`; `None` while it has not
-/// ended. `fields` are then those of the head, and `scan` is as new.
+/// Parses a request head at the start of `bytes`. Returns `None` while it is incomplete. On success
+/// `fields` holds its headers and `scan` is reset.
 ///
 /// # Errors
-/// When the bytes are no request, could be understood in two ways, or pass `limits`. The same head
-/// gets the same error however it is cut.
+/// If the request is malformed, ambiguous or exceeds `limits`. The error does not depend on how the
+/// input is split.
 #[inline]
 pub fn request(
     bytes: &[u8],
@@ -104,7 +104,7 @@ pub fn request(
     }
 }
 
-/// What a request line says.
+/// A parsed request line.
 struct Line {
     name: Span,
     method: Method,
@@ -113,7 +113,7 @@ struct Line {
     version: Version,
 }
 
-/// What the line and the fields say together.
+/// Combines the request line and the headers into a validated head.
 #[inline(always)]
 fn conclude(
     window: &[u8],
@@ -130,7 +130,8 @@ fn conclude(
         None if version == Version::Http11 => return Err(ParseError::HostMissing),
         None => None,
     };
-    // RFC 9112 section 3.2.2: the target's host counts, and Host MUST be written anew from it.
+    // RFC 9112 section 3.2.2: the target's host takes precedence, and Host MUST be regenerated from
+    // it.
     let asked = line.authority.or(asked);
     if !line.target.plain {
         target::check_percents(line.target.path.of(window))?;
@@ -192,7 +193,7 @@ fn request_line(window: &[u8], limits: &HeadLimits) -> Result<(Line, usize), Sto
     Ok((Line { name, method, target, authority: None, version }, next))
 }
 
-/// Any request line, or what is wrong with it.
+/// Slow path: parses any form of request line, or diagnoses the error.
 #[cold]
 #[inline(never)]
 fn slow_line(window: &[u8], start: usize, limits: &HeadLimits) -> Result<(Line, usize), Stop> {
@@ -218,8 +219,8 @@ fn slow_line(window: &[u8], start: usize, limits: &HeadLimits) -> Result<(Line, 
     Ok((Line { name, method, target, authority, version }, next))
 }
 
-/// A method and the space after it, as far as they are there: a client that does not speak
-/// HTTP is told so at its first bytes.
+/// Parses the method and the following space. Works on partial input, so that a non-HTTP client is
+/// rejected at its first bytes.
 fn method(window: &[u8], start: usize) -> Result<Span, Stop> {
     let (end, _) = bytes::run(&window[..window.len().min(start + MAX_METHOD + 1)], start, TOKEN);
     if end - start > MAX_METHOD {
@@ -236,10 +237,10 @@ fn method(window: &[u8], start: usize) -> Result<Span, Stop> {
     }
 }
 
-/// RFC 9112 section 2.3: `HTTP/` and two digits, in this case.
+/// Parses the case-sensitive HTTP version (RFC 9112 section 2.3).
 ///
-/// RFC 9110 section 2.5 would have 1.2 to 1.9 treated as 1.1. Nobody speaks them, and the
-/// servers behind us disagree on them: 505, as for 2.0.
+/// RFC 9110 section 2.5 would treat 1.2 to 1.9 as 1.1. No client sends them and backends disagree
+/// on them, so they get 505, like 2.0.
 pub(super) fn version(text: &[u8]) -> Result<Version, ParseError> {
     match text {
         b"HTTP/1.1" => Ok(Version::Http11),

@@ -1,4 +1,4 @@
-//! The head of a response: its line, and what its fields say.
+//! Parses the status line and validates the response head.
 
 use super::framing::HeadSummary;
 use super::request::{Method, version};
@@ -7,35 +7,35 @@ use crate::http::bytes;
 use crate::http::fields::{Fields, Span};
 use crate::http::{Framing, HeadLimits, ParseError, Sender, Version};
 
-/// The request that a response answers.
+/// Properties of the request that affect how its response is parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestInfo {
-    /// Its method: an answer to HEAD has no body.
+    /// The request method. A response to HEAD has no body.
     pub method: Method,
-    /// It was forwarded with Upgrade, so that 101 may come.
+    /// The request was forwarded with `Upgrade`, so status 101 is allowed.
     pub upgrade: bool,
 }
 
-/// The head of a response that keeps all rules.
+/// A validated response head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResponseHead {
-    /// Its bytes; the body begins there.
+    /// Length in bytes. The body starts at this offset.
     pub len: usize,
-    /// From 100 to 999.
+    /// The status code, from 100 to 999.
     pub status: u16,
-    /// May be empty.
+    /// The reason phrase, which may be empty.
     pub reason: Span,
     /// The version of the message.
     pub version: Version,
-    /// Where its body ends.
+    /// Framing of the body.
     pub body: Framing,
-    /// What Content-Length says, which to HEAD and in 304 is the length of what is not there.
+    /// The `Content-Length`. For HEAD and 304 it describes a body that is not sent.
     pub length: Option<u64>,
     /// Whether the connection can carry another request when the body has ended.
     pub keep_alive: bool,
-    /// Connection names fields of the message, which may not come in its trailers either.
+    /// `Connection` lists header names, which must be dropped from trailers too.
     pub names_fields: bool,
-    /// The protocol that the connection goes on with; only with status 101.
+    /// The protocol switched to by status 101.
     pub upgrade: Option<Span>,
 }
 
@@ -46,12 +46,12 @@ impl ResponseHead {
     }
 }
 
-/// Reads the head of a response that begins at the first of `bytes`; `None` while it has not
-/// ended. `fields` are then those of the head, and `scan` is as new.
+/// Parses a response head at the start of `bytes`. Returns `None` while it is incomplete. On
+/// success `fields` holds its headers and `scan` is reset.
 ///
 /// # Errors
-/// When the bytes are no response, could be understood in two ways, or pass `limits`. The same head
-/// gets the same error however it is cut.
+/// If the response is malformed, ambiguous or exceeds `limits`. The error does not depend on how
+/// the input is split.
 #[inline]
 pub fn response(
     bytes: &[u8],
@@ -67,7 +67,7 @@ pub fn response(
     }
 }
 
-/// What a status line says.
+/// A parsed status line.
 struct Line {
     version: Version,
     status: u16,
@@ -135,19 +135,19 @@ fn status_line(window: &[u8], limits: &HeadLimits) -> Result<(Line, usize), Stop
 }
 
 fn status(digits: [u8; 3]) -> Option<u16> {
-    // RFC 9110 section 15: a client takes what is beyond 599 for a 5xx; below 100 is no answer.
+    // RFC 9110 section 15: clients treat a status above 599 as 5xx. Below 100 is invalid.
     let all = digits.iter().all(u8::is_ascii_digit);
     let number = digits.iter().fold(0, |number, digit| number * 10 + u16::from(digit & 0x0f));
     Some(number).filter(|number| all && *number >= 100)
 }
 
-/// Any status line, or what is wrong with it.
+/// Slow path: parses any form of status line, or diagnoses the error.
 #[cold]
 #[inline(never)]
 fn slow_line(window: &[u8], limits: &HeadLimits) -> Result<(Line, usize), Stop> {
     const PREFIX: &[u8] = b"HTTP/";
     let known = window.len().min(PREFIX.len());
-    // What does not speak HTTP is known by its first bytes.
+    // Reject a peer that does not speak HTTP at its first bytes.
     if window[..known] != PREFIX[..known] {
         return Err(ParseError::VersionSyntax.into());
     }
@@ -166,8 +166,8 @@ fn slow_line(window: &[u8], limits: &HeadLimits) -> Result<(Line, usize), Stop> 
     let digits = rest.first_chunk::<3>().ok_or(ParseError::Status)?;
     let status = status(*digits).ok_or(ParseError::Status)?;
     let reason = match &rest[3..] {
-        // The space is said to be sent even before no reason (RFC 9112 section 4), and is left
-        // out by many. Nothing hangs on it.
+        // RFC 9112 section 4 requires the space even before an empty reason, but many servers omit
+        // it, which is harmless.
         [] => Span::new(text.len(), text.len()),
         [b' ', reason @ ..] if reason.iter().all(|byte| bytes::in_value(*byte)) => {
             Span::new(space + blanks + 4, text.len())

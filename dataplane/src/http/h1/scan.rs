@@ -1,9 +1,8 @@
-//! A head, line by line, in one pass.
+//! Single-pass, resumable scanner for header lines.
 //!
-//! Owns the field line's grammar and how an unfinished head is resumed. A line is judged once
-//! its LF is there and not before, so that a head gets the same answer however it is cut; and
-//! no byte is looked at more than a few times, so that one byte at a time costs no more than
-//! all at once.
+//! A line is validated only once its LF has arrived, so the result does not depend on how the input
+//! is split. No byte is scanned more than a few times, so a head that arrives byte by byte costs
+//! linear time.
 
 use super::framing::HeadSummary;
 use crate::http::bytes::{self, TOKEN, UNDERSCORE};
@@ -11,13 +10,13 @@ use crate::http::fields::{Field, Fields, Span};
 use crate::http::names::KnownHeader;
 use crate::http::{HeadLimits, ParseError, Sender};
 
-/// How far an unfinished head has been looked at. A connection keeps it until the head ends;
-/// it is in its first state again when a head was read or refused.
+/// Scan progress in an incomplete head, kept per connection. Reset when a head is parsed or
+/// rejected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scan {
-    /// Where the first line begins that has no end yet.
+    /// Offset of the first incomplete line.
     at: u32,
-    /// Beyond `at` there is no LF before this.
+    /// There is no LF between `at` and this offset.
     looked: u32,
     /// Field lines before `at`.
     fields: u32,
@@ -25,7 +24,7 @@ pub struct Scan {
 
 #[cfg(test)]
 thread_local! {
-    /// Bytes that this thread has looked at, each time that it did.
+    /// Bytes scanned by this thread, counting repeats.
     static LOOKED_AT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
@@ -38,7 +37,7 @@ fn note_look(_bytes: &[u8]) {
 /// Why the scanner stopped before the end of a head.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Stop {
-    /// The line that begins there has no LF yet.
+    /// The line that starts at `at` has no LF yet.
     Short {
         at: usize,
     },
@@ -51,11 +50,11 @@ impl From<ParseError> for Stop {
     }
 }
 
-/// A start line's prefix is looked at from its first byte on, and always within so many.
+/// Errors in this many leading bytes of a start line are detected before its LF arrives.
 pub(super) const PREFIX: usize = 64;
 
-/// Reads a head whose first line `start_line` understands: it returns that line and the offset
-/// after its LF. Returns the line and the length of the head; what the fields say is in `facts`.
+/// Scans a head. `start_line` parses the first line and returns it with the offset after its LF.
+/// Returns that line and the length of the head, and fills `fields` and `summary`.
 #[inline(always)]
 pub(super) fn head<L>(
     bytes: &[u8],
@@ -84,7 +83,8 @@ pub(super) fn head<L>(
     stopped(stop, window, scan, 0, limits, fields).map(|()| None)
 }
 
-/// Whether the head ends in `window`: then all of it is scanned again, this time for its fields.
+/// Continues scanning an incomplete head. Returns true if the caller should rescan `window` from
+/// the start to collect the headers.
 #[cold]
 fn resume(
     window: &[u8],
@@ -95,7 +95,7 @@ fn resume(
 ) -> Result<bool, ParseError> {
     let looked = scan.looked as usize;
     if looked > window.len() {
-        // The limit has become smaller meanwhile.
+        // A configuration change has lowered the limit.
         *scan = Scan::default();
         return Err(ParseError::HeadTooLarge);
     }
@@ -119,7 +119,7 @@ fn resume(
     }
 }
 
-/// Remembers where an unfinished head stopped, or refuses it.
+/// Saves the scan position of an incomplete head, or returns its error.
 #[cold]
 fn stopped(
     stop: Stop,
@@ -158,7 +158,7 @@ fn field_lines(
             Line::Field { field, next } => (field, next),
             Line::End { next } => return Ok(next),
             Line::Fold { value, next } => {
-                // A head that is resumed may have had its field before.
+                // In a resumed head the folded header may precede `at`.
                 if before + fields.len() == 0 {
                     return Err(ParseError::ObsFold.into());
                 }
@@ -185,7 +185,7 @@ pub(super) enum Line {
         /// Offset after its LF.
         next: usize,
     },
-    /// More of the value before, in an answer.
+    /// A continuation of the previous value (obs-fold), in a response.
     Fold {
         value: Span,
         /// Offset after its LF.
@@ -227,8 +227,8 @@ pub(super) fn field_line(window: &[u8], at: usize, sender: Sender) -> Result<Lin
     Ok(Line::Field { field, next: cr + 2 })
 }
 
-/// RFC 9110 section 17.10: CGI and its heirs turn '-' into '_', so that the two collide. They are
-/// servers: in an answer only what frames it may not have a twin.
+/// Rejects names that CGI-style servers, which map '-' to '_', would confuse with a special header
+/// (RFC 9110 section 17.10). In responses only framing headers are checked.
 #[cold]
 fn check_twin(name: &[u8], sender: Sender) -> Result<(), ParseError> {
     let is_safe = match KnownHeader::mistaken_for(name) {
@@ -239,8 +239,8 @@ fn check_twin(name: &[u8], sender: Sender) -> Result<(), ParseError> {
     if is_safe { Ok(()) } else { Err(ParseError::UnderscoreTwin) }
 }
 
-/// The line that begins at `at` and is not as the grammar has it. In an answer some such lines can
-/// be understood in one way only.
+/// Handles a line at `at` that violates the grammar. In a response, unambiguous violations are
+/// repaired.
 #[cold]
 fn odd_line(window: &[u8], at: usize, sender: Sender) -> Result<Line, Stop> {
     if sender == Sender::Client {
@@ -250,8 +250,8 @@ fn odd_line(window: &[u8], at: usize, sender: Sender) -> Result<Line, Stop> {
     let next = at + line.len() + 1;
     let text = match line.strip_suffix(b"\r") {
         Some(text) => text,
-        // RFC 9112 section 2.2: a recipient MAY take LF alone for the end of a line. One among
-        // others with CR was put into a value by somebody.
+        // RFC 9112 section 2.2: a recipient MAY accept a bare LF as a line end. A bare LF among
+        // CRLF lines suggests header injection.
         None if until_lf(window, 0).is_some_and(|first| !first.ends_with(b"\r")) => line,
         None => return Err(ParseError::BareLf.into()),
     };
@@ -266,7 +266,7 @@ fn odd_line(window: &[u8], at: usize, sender: Sender) -> Result<Line, Stop> {
         Span::new(start, start + part.len())
     };
     if bytes::is_ows(text[0]) {
-        // Section 5.2: a gateway MUST refuse the answer or put spaces there.
+        // Section 5.2: a gateway MUST reject the response or replace the fold with spaces.
         return Ok(Line::Fold { value: span(bytes::trim(text)), next });
     }
     let colon = text.iter().position(|byte| *byte == b':').ok_or(ParseError::NoColon)?;
@@ -284,7 +284,7 @@ fn odd_line(window: &[u8], at: usize, sender: Sender) -> Result<Line, Stop> {
     Ok(Line::Field { field, next })
 }
 
-/// What is wrong with the line that begins at `at` and is no field line.
+/// Diagnoses the malformed header line at `at`.
 #[cold]
 fn fault(window: &[u8], at: usize) -> Stop {
     let Some(line) = until_lf(window, at) else { return Stop::Short { at } };
@@ -311,7 +311,7 @@ fn fault(window: &[u8], at: usize) -> Stop {
     error.into()
 }
 
-/// The line that begins at `at`, without its LF; none while that has not come.
+/// The line that starts at `at`, without its LF. `None` until the LF has arrived.
 pub(super) fn until_lf(window: &[u8], at: usize) -> Option<&[u8]> {
     let rest = window.get(at..)?;
     Some(&rest[..rest.iter().position(|byte| *byte == b'\n')?])
@@ -319,8 +319,8 @@ pub(super) fn until_lf(window: &[u8], at: usize) -> Option<&[u8]> {
 
 /// A line without its CRLF. `line` ends before the LF.
 pub(super) fn line_text(line: &[u8]) -> Result<&[u8], ParseError> {
-    // RFC 9112 section 2.2: a recipient MAY take LF alone for the end of a line. It does not
-    // have to, and two readers that differ here are what smuggling lives on.
+    // RFC 9112 section 2.2: a recipient MAY accept a bare LF as a line end. We do not, because
+    // parsers that disagree on it enable request smuggling.
     let text = line.strip_suffix(b"\r").ok_or(ParseError::BareLf)?;
     // Same section: a bare CR is invalid, or is replaced by SP.
     if text.contains(&b'\r') { Err(ParseError::BareCr) } else { Ok(text) }
@@ -331,8 +331,8 @@ mod tests {
     use super::*;
     use crate::http::request;
 
-    /// How many bytes are looked at for a head of `line` many times that comes one byte at a time,
-    /// and how long it is.
+    /// Feeds a head with `times` copies of `line` byte by byte. Returns the bytes scanned and the
+    /// head's length.
     fn drip(line: &[u8], times: usize) -> (usize, usize) {
         let limits = HeadLimits { head_bytes: 2 << 20, line_bytes: 1 << 20, fields: 1 << 20 };
         let bytes = [b"GET / HTTP/1.1\r\nHost: a\r\n", &*line.repeat(times), b"\r\n"].concat();
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_may_become_smaller_amid_a_head() {
+    fn limit_can_shrink_during_a_head() {
         let limits = |head_bytes| HeadLimits { head_bytes, line_bytes: 1 << 10, fields: 100 };
         let head = [b"GET / HTTP/1.1\r\nHost: a\r\nX: ", &[b'a'; 200][..], b"\r\n\r\n"].concat();
         let (mut fields, mut scan) = (Fields::new(&limits(1 << 10)), Scan::default());

@@ -6,7 +6,7 @@ use super::ConnectionError;
 
 /// Frames of one class that a peer may send in a burst.
 const BURST: u32 = 1_000;
-/// One more is allowed after each such interval.
+/// Interval at which a bucket regains one token.
 const REFILL_INTERVAL: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
 
 /// A token bucket that time and useful work refill.

@@ -28,7 +28,7 @@ pub enum Role {
     Client,
 }
 
-/// What the peer has sent. `T` is the context that the user has attached to the stream.
+/// An event caused by the peer's frames. `T` is the context attached to the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "`end` is END_STREAM in all variants")]
 pub enum Event<T> {
@@ -48,7 +48,7 @@ pub enum Event<T> {
     GoAway,
 }
 
-/// What the peer has told us in SETTINGS and GOAWAY.
+/// The values of the peer's SETTINGS and GOAWAY frames.
 #[derive(Debug)]
 pub(super) struct PeerSettings {
     pub(super) has_arrived: bool,

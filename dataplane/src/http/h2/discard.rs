@@ -11,7 +11,7 @@ use super::{Connection, ErrorCode, Role, StreamId, frame};
 /// How long the rest of an upload is discarded before its stream is reset.
 const DISCARD_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 
-/// The most by which the connection's window is opened in advance for discarded uploads.
+/// Maximum extra connection window granted in advance for discarded uploads.
 const MAX_ADVANCE: i64 = 1 << 30;
 
 impl<T: Copy> Connection<T> {

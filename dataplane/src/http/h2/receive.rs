@@ -40,7 +40,7 @@ enum State {
     },
 }
 
-/// What the handlers of frames write to.
+/// The output buffers and the current time, passed to frame handlers.
 pub(super) struct Io<'a> {
     pub(super) out: &'a mut Vec<u8>,
     pub(super) head: &'a mut HeadText,

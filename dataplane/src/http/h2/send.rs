@@ -9,7 +9,7 @@ use super::stream::{RecvState, SendState, Stream};
 use super::{Connection, ErrorCode, StreamId, from_text, hpack};
 use crate::http::write::Scheme;
 
-/// No DATA is added to an output of this length, so that new streams do not wait behind much.
+/// DATA is queued per stream once the output reaches this length, to bound head-of-line blocking.
 const MAX_OUTPUT_BYTES: usize = 256 << 10;
 /// The size to which a stream's receive window can grow.
 const MAX_STREAM_WINDOW: u32 = 1 << 20;
@@ -97,8 +97,9 @@ impl<T: Copy> Connection<T> {
         true
     }
 
-    /// Lets go of a stream, which causes no more events. A complete message is still sent, and
-    /// then the peer is asked to stop its own. An incomplete one is reset with `code`.
+    /// Detaches the context from a stream, which then causes no more events. A complete message is
+    /// still sent, and then the peer is asked to stop sending. An incomplete one is reset with
+    /// `code`.
     #[inline]
     pub fn detach(&mut self, out: &mut Vec<u8>, id: StreamId, code: ErrorCode) {
         let Some(index) = self.position(id) else { return };

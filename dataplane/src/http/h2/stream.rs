@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 /// The initial window of streams and connections.
 pub(super) const DEFAULT_WINDOW: u32 = 65_535;
 pub(super) const MAX_WINDOW: i64 = (1 << 31) - 1;
-/// Streams that we have reset, and whose frames in flight we can still tell from errors.
+/// Number of locally reset streams remembered, to tell their in-flight frames from protocol errors.
 const REMEMBERED_RESETS: usize = 32;
 
 /// The identifier of a stream on its connection.
@@ -21,7 +21,7 @@ impl StreamId {
 #[derive(Debug)]
 pub(super) struct Stream<T> {
     pub(super) id: StreamId,
-    /// `None` once the user has let go of the stream, which then only sends what is queued.
+    /// `None` once the stream is detached. It then only sends its queued data.
     pub(super) context: Option<T>,
     pub(super) recv: RecvHalf,
     pub(super) send: SendHalf,

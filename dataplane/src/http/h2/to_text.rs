@@ -25,7 +25,7 @@ pub(super) enum BlockKind {
     Trailers,
 }
 
-/// What the connection needs to know of a well-formed header list.
+/// The status and declared length of a well-formed header list.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Summary {
     /// 0 in requests and trailers.

@@ -1,6 +1,4 @@
-//! Which endpoint of a backend gets a request: by its load, in turn, or by a key.
-//!
-//! Decides by what is served and what the shard has of its own. Owns nothing.
+//! Selects the endpoint for a request: by least load, round robin or consistent hash.
 
 #![forbid(unsafe_code)]
 
@@ -12,13 +10,13 @@ use super::{ActiveConfig, Endpoint};
 use crate::proxy::backend::target::{FailedEndpoints, Target};
 use crate::proxy::backend::upstream_pool::UpstreamPool;
 
-/// What drawing an endpoint needs beside the configuration.
+/// Per-shard and per-request inputs of endpoint selection.
 pub(in crate::proxy) struct Draw<'a> {
     pub(in crate::proxy) pool: &'a UpstreamPool,
-    /// Choices of each backend so far.
+    /// Round-robin counter of each backend.
     pub(in crate::proxy) turns: &'a mut Vec<u64>,
     pub(in crate::proxy) random: u64,
-    /// What the request is told from others by, for backends that choose by that.
+    /// Hash key of the request, for consistent hashing.
     pub(in crate::proxy) key: u64,
     pub(in crate::proxy) now: Nanos,
     /// Endpoints that have failed the request. Others are chosen if there are any.
@@ -26,7 +24,7 @@ pub(in crate::proxy) struct Draw<'a> {
 }
 
 impl ActiveConfig {
-    /// An endpoint of a backend.
+    /// Selects an endpoint of `backend`.
     pub(in crate::proxy) fn choose(
         &self,
         rule: RuleId,

@@ -1,7 +1,7 @@
-//! Makes generations of the configuration, and knows all endpoints that are in use.
+//! Builds configuration generations off the shards, and tracks the endpoints in use.
 //!
-//! Owns the numbers of endpoints, which stay the same from generation to generation so that
-//! connections and health outlive a change of the configuration. Works off the shards.
+//! An endpoint keeps its slot across generations, so that its connections and health survive a
+//! configuration change.
 
 #![forbid(unsafe_code)]
 
@@ -28,24 +28,24 @@ use crate::proxy::policy::limit_headers::{self, QuotaWindow};
 use crate::proxy::policy::rule_plan::RulePlan;
 use crate::tls::{ServerIdentity, UpstreamTls};
 
-/// Who knows all endpoints that are in use; the control side has one.
+/// Assigns slots to all endpoints in use. Owned by the control thread.
 ///
-/// The number of an endpoint that has gone serves again once no generation and no shard holds
-/// what is shared of it: a shard does while it has connections to it.
+/// A slot is reused once no generation and no shard holds the endpoint's shared state. A shard
+/// holds it while it has connections to the endpoint.
 #[derive(Debug, Default)]
 pub struct EndpointRegistry {
-    /// Who is spoken to in another way is another endpoint.
+    /// Endpoints by address and transport variant.
     known: HashMap<(SocketAddr, Variant), KnownEndpoint>,
-    /// Of backends with a policy, by their names.
+    /// Circuit breakers by backend name.
     breakers: HashMap<String, Arc<Breaker>>,
     counts: CountRegistry,
-    /// Tables of keys, by the hashes of their endpoints' names.
+    /// Maglev tables, keyed by the hashes of their endpoints' addresses.
     key_tables: HashMap<Vec<u64>, Arc<Maglev>>,
     free: Vec<u32>,
-    /// How many lists of endpoints there have been.
+    /// Version of the latest endpoint list.
     lists: u32,
     shards: usize,
-    /// Whether there has been a generation: what comes later is new to its clients.
+    /// Whether a generation has been built. Endpoints added after that get a slow start.
     is_warm: bool,
 }
 
@@ -74,7 +74,7 @@ impl<'a> Transport<'a> {
     }
 }
 
-/// What stays of an endpoint from generation to generation.
+/// The state of an endpoint that persists across generations.
 #[derive(Debug)]
 struct KnownEndpoint {
     slot: u32,
@@ -82,22 +82,22 @@ struct KnownEndpoint {
 }
 
 impl EndpointRegistry {
-    /// None yet, for a node of so many shards.
+    /// Creates an empty registry for a node with `shards` shards.
     pub fn new(shards: usize) -> Self {
         Self { shards, ..Self::default() }
     }
 
-    /// Endpoints that are in use, and those whose last connections have just gone.
+    /// Number of registered endpoints, including unused ones that have not been collected yet.
     pub fn len(&self) -> usize {
         self.known.len()
     }
 
-    /// Whether there is none.
+    /// Whether no endpoint is registered.
     pub fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
-    /// What nobody holds any more is forgotten.
+    /// Removes the endpoints that no generation or shard references, and frees their slots.
     fn forget_unused(&mut self) {
         let (known, free) = (&mut self.known, &mut self.free);
         known.retain(|_, one| {
@@ -193,7 +193,7 @@ impl EndpointRegistry {
         members
     }
 
-    /// Which endpoint of each backend has which keys, where they are chosen by that.
+    /// Builds or reuses the Maglev table of each backend that uses consistent hashing.
     fn key_tables(
         &mut self,
         config: &CompiledConfig,
@@ -213,8 +213,8 @@ impl EndpointRegistry {
         (0..config.backends()).map(BackendId).map(table).collect()
     }
 
-    /// What counts the requests of each backend with a policy: requests of the last generation are
-    /// still there, so that it stays.
+    /// Returns the circuit breaker of each backend with a policy. Existing ones are reused, since
+    /// they count in-flight requests of the previous generation.
     fn breakers(&mut self, config: &CompiledConfig) -> Vec<Option<Arc<Breaker>>> {
         self.breakers.retain(|_, breaker| Arc::strong_count(breaker) > 1);
         let backends = (0..config.backends()).map(|n| config.backend(BackendId(n)));
@@ -227,11 +227,11 @@ impl EndpointRegistry {
         backends.map(breaker).collect()
     }
 
-    /// A generation to serve. `listeners` are the node's, in the order of their numbers, by their
-    /// port in the configuration; none is the default one.
+    /// Builds a generation. `listeners` holds the configured port of each listener, where `None` is
+    /// the default listener.
     ///
     /// # Errors
-    /// When a limit is none, in words; compiling a configuration checks that before.
+    /// If a rate limit is invalid, which compiling the configuration has already ruled out.
     pub fn activate(
         &mut self,
         config: CompiledConfig,
@@ -240,7 +240,7 @@ impl EndpointRegistry {
         self.activate_with(config, listeners, &ActiveInputs::default())
     }
 
-    /// The same where more is known of backends.
+    /// Like [`Self::activate`], with resolved names, TLS settings and mesh endpoints from `inputs`.
     ///
     /// # Errors
     /// As [`Self::activate`].
@@ -305,7 +305,7 @@ impl EndpointRegistry {
     }
 }
 
-/// The rate of each limit, and the same by name.
+/// Returns the rate of each limit, and the limits by name.
 fn limits(config: &CompiledConfig) -> Result<(Vec<Rate>, Policies), String> {
     let (mut rates, mut named) = (Vec::new(), Vec::new());
     for limit in (0..config.limits()).map(|n| config.limit(LimitId(n))) {
@@ -327,9 +327,9 @@ mod tests {
         endpoints.register(SocketAddr::from(([127, 0, 0, 1], port)), &Variant::default())
     }
 
-    /// A number means one address for as long as anybody holds on to it.
+    /// A slot keeps its address for as long as its state is referenced.
     #[test]
-    fn numbers_serve_again_once_nobody_holds_them() {
+    fn unreferenced_slots_are_reused() {
         let mut endpoints = EndpointRegistry::new(2);
         let held = know(&mut endpoints, 1);
         let (second, third) = (know(&mut endpoints, 2).0, know(&mut endpoints, 3).0);
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_generations_take_no_more_than_two() {
+    fn registry_retains_at_most_two_generations() {
         let mut endpoints = EndpointRegistry::new(2);
         let mut before = Vec::new();
         for n in 0..1_000_u16 {

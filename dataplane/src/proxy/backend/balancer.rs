@@ -1,6 +1,4 @@
-//! Which endpoint gets a request or a connection: the same for all proxies.
-//!
-//! Owns nothing; borrows what a proxy has of its own.
+//! Endpoint selection, shared by the HTTP and TCP proxies.
 
 #![forbid(unsafe_code)]
 
@@ -12,18 +10,18 @@ use crate::proxy::active_config::{ActiveConfig, Draw};
 use crate::proxy::backend::target::{FailedEndpoints, Target};
 use crate::proxy::observe::request_id::Random;
 
-/// See the module's text.
+/// Selects endpoints, using state borrowed from one shard's proxy.
 pub(crate) struct Balancer<'a> {
     pub(crate) served: &'a ActiveConfig,
     pub(crate) pool: &'a UpstreamPool,
-    /// Choices of each backend so far, for those that take turns.
+    /// Round-robin counter of each backend.
     pub(crate) turns: &'a mut Vec<u64>,
     pub(crate) random: &'a mut Random,
     pub(crate) now: Nanos,
 }
 
 impl Balancer<'_> {
-    /// An endpoint of a backend.
+    /// Selects an endpoint for a rule's backend. `key` is used by consistent hashing.
     pub(crate) fn choose(self, to: (RuleId, BackendId), key: u64) -> Option<Target> {
         self.choose_after(to, key, Default::default())
     }
@@ -39,8 +37,8 @@ impl Balancer<'_> {
         served.choose(rule, backend, draw)
     }
 
-    /// Another endpoint, after one could not take what it was to get. A generation that has come
-    /// meanwhile may have other numbers: then the same address is tried once more.
+    /// Selects another endpoint after `failed` has failed. If the configuration has changed
+    /// meanwhile, its IDs are stale, so the same address is tried again.
     pub(crate) fn choose_again(self, failed: Target) -> Option<Target> {
         if self.served.config.generation() != failed.generation {
             return Some(failed);

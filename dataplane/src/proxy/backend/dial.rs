@@ -1,6 +1,6 @@
-//! How a connection to an endpoint is begun: in the clear, or over TLS where the endpoint has that.
+//! Opens a connection to an endpoint, with TLS if the endpoint requires it.
 //!
-//! What was meant to be secured never goes in the clear.
+//! A connection that requires TLS never falls back to plaintext.
 
 #![forbid(unsafe_code)]
 
@@ -15,8 +15,8 @@ use crate::tls::UpstreamTls;
 
 const LOG_TARGET: &str = "dataplane::proxy::dial";
 
-/// Begins to connect to an endpoint; `security` is what the connection gets where that speaks TLS,
-/// or none where its client does so itself.
+/// Starts connecting to an endpoint. For a TLS endpoint, `security` returns the TLS settings, or
+/// `None` if the client's own TLS is passed through.
 pub(crate) fn dial<D: Driver>(
     cx: &mut Context<'_, D>,
     served: &ActiveConfig,
@@ -31,7 +31,7 @@ pub(crate) fn dial<D: Driver>(
         None => None,
     };
     let key = cx.connect(address, owner).map_err(|error| {
-        tracing::debug!(target: LOG_TARGET, %error, %address, "a server cannot be called");
+        tracing::debug!(target: LOG_TARGET, %error, %address, "cannot connect to a backend");
         match error.raw_os_error() {
             Some(libc::EMFILE | libc::ENFILE) => ProxyError::NoDescriptor,
             _ => ProxyError::ConnectFailed,
@@ -40,7 +40,7 @@ pub(crate) fn dial<D: Driver>(
     if let Some(security) = security
         && let Err(error) = cx.driver.secure(key, security)
     {
-        tracing::warn!(target: LOG_TARGET, %error, %address, "no TLS to a server");
+        tracing::warn!(target: LOG_TARGET, %error, %address, "cannot start TLS to a backend");
         cx.driver.close(key);
         return Err(ProxyError::ConnectFailed);
     }

@@ -1,6 +1,5 @@
-//! Why requests to endpoints fail, for the log and the admin port.
-//!
-//! Owns the last failure of each endpoint, which all shards write, and how often the log tells one.
+//! Records the last failure of each endpoint for the admin port, and logs failures at a limited
+//! rate.
 
 #![forbid(unsafe_code)]
 
@@ -16,24 +15,24 @@ use crate::proxy::error::ProxyError;
 
 const LOG_TARGET: &str = "dataplane::proxy::endpoint_failure";
 
-/// How long the log is silent about an endpoint after it has told a failure: one of many requests may
-/// fail, and each success begins a new row of failures.
+/// Minimum interval between failure logs for one endpoint. Without it, intermittent failures would
+/// flood the log.
 const SILENCE: Nanos = Nanos(10 * Nanos::SECOND.0);
 /// A stored failure is an HTTP status, a gRPC status, [`NOT_SERVING`] or a [`ProxyError`].
 const FIRST_GRPC_STATUS: u32 = 1_000;
 const NOT_SERVING: u32 = 1_999;
 const FIRST_ERROR: u32 = 2_000;
 
-/// What went wrong with a request at an endpoint.
+/// Why a request or health check failed at an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// It answered with a gateway's error.
+    /// The response had a failure status.
     Status(u16),
     /// A gRPC call ended with this status.
     GrpcStatus(u8),
-    /// A gRPC health check got another answer than SERVING.
+    /// A gRPC health check returned a status other than SERVING.
     NotServing,
-    /// It gave no answer that can be passed on.
+    /// The endpoint sent no valid response.
     Error(ProxyError),
 }
 
@@ -64,7 +63,7 @@ pub(crate) struct LastFailure {
 }
 
 impl LastFailure {
-    /// It, if there has been one.
+    /// The last failure, if there has been one.
     pub(crate) fn get(&self) -> Option<Failure> {
         match self.number.load(Ordering::Relaxed) {
             0 => None,
@@ -87,7 +86,7 @@ impl LastFailure {
         self.number.store(number, Ordering::Relaxed);
     }
 
-    /// Whether the log may tell a failure now; then it is silent for a while.
+    /// Whether a failure may be logged now. If so, starts a new quiet interval.
     fn may_tell(&self, now: Nanos) -> bool {
         let (until, order) = (self.silent_until.load(Ordering::Relaxed), Ordering::Relaxed);
         let next = now.after(SILENCE).0;
@@ -96,8 +95,7 @@ impl LastFailure {
 }
 
 impl ActiveConfig {
-    /// An endpoint has failed. Says whether that was once too often: then others get its requests for a
-    /// while.
+    /// Records a failure of an endpoint. Returns whether that ejected it.
     pub(crate) fn endpoint_failed(&self, target: &Target, failure: Failure, now: Nanos) -> bool {
         let Some(endpoint) = self.find(target) else { return false };
         let (address, state) = (target.address, &endpoint.shared);
@@ -117,7 +115,7 @@ impl ActiveConfig {
         is_ejected
     }
 
-    /// An endpoint has answered, or accepted a connection, for a client that had come by then.
+    /// Records a response or an accepted connection, for a request that started at the given time.
     pub(crate) fn endpoint_succeeded(&self, target: &Target, asked: Nanos) {
         if let Some(endpoint) = self.find(target) {
             endpoint.shared.health.succeeded(asked);
@@ -130,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_failure_is_kept_and_rarely_told() {
+    fn last_failure_is_stored_and_logging_is_rate_limited() {
         let last = LastFailure::default();
         assert_eq!(last.get(), None);
         for (failure, text) in [

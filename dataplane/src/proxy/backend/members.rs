@@ -1,6 +1,6 @@
-//! Which endpoints each backend has: those of the configuration, and those that its names stand for.
+//! The endpoints of each backend: the configured ones and those that its DNS names resolve to.
 //!
-//! Owns the lists, made off the shards. Looks up no name.
+//! The lists are built off the shards, from names that were resolved elsewhere.
 
 #![forbid(unsafe_code)]
 
@@ -13,31 +13,31 @@ use routing::config::{BackendId, ProxySettings};
 use crate::net::trusted::TrustedProxies;
 use crate::tls::UpstreamTls;
 
-/// What a name of the configuration stands for, with its port there.
+/// The addresses that a configured DNS name and port resolve to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolvedName {
     /// Regular endpoints, each with its weight among them.
     pub first: Vec<(SocketAddr, u32)>,
-    /// Those that get requests while none of the backend's others does.
+    /// Standby endpoints, used only while no regular endpoint is healthy.
     pub reserve: Vec<SocketAddr>,
 }
 
-/// What a generation is made of beside its configuration.
+/// The inputs of a configuration generation besides the compiled configuration.
 #[derive(Clone, Debug, Default)]
 pub struct ActiveInputs {
-    /// How backends are spoken to that have TLS, by their names.
+    /// TLS settings by backend name.
     pub tls: HashMap<String, UpstreamTls>,
-    /// Whose word about clients is taken.
+    /// The proxies whose forwarding headers are trusted.
     pub trusted: Arc<TrustedProxies>,
-    /// What names stand for, by name and port; a name that has never been looked up is not there.
+    /// Resolved addresses by name and port. Names that have not been resolved yet are absent.
     pub resolved: HashMap<(String, u16), ResolvedName>,
-    /// How long clients and servers may take.
+    /// Timeouts and size limits.
     pub settings: ProxySettings,
     /// Roles of listeners, and the instances of services.
     pub mesh: crate::proxy::MeshInputs,
 }
 
-/// The endpoints of one backend, by their places in the list of all.
+/// The endpoints of one backend, as indices into the generation's endpoint list.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BackendMembers<'a> {
     pub(crate) first: &'a [u32],
@@ -64,7 +64,7 @@ fn weighted_slots(endpoints: &[(u32, f64)]) -> Vec<u32> {
     slots.into_iter().map(|(_, place)| place).collect()
 }
 
-/// See the module's text.
+/// The endpoint lists of all backends, stored in one vector.
 #[derive(Debug, Default)]
 pub(crate) struct Members {
     places: Vec<u32>,
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_backend_has_its_own() {
+    fn backends_have_separate_member_lists() {
         let mut members = Members::default();
         members.push(&[(3, 1.0), (1, 2.0)], &[]);
         members.push(&[], &[]);

@@ -25,7 +25,7 @@ const GRPC_PREFIX_BYTES: usize = 5;
 pub(in crate::proxy) enum CheckKind {
     Tcp,
     Http,
-    /// With the first bytes of the response's body so far.
+    /// A gRPC check, with the first bytes of the response body received so far.
     Grpc([u8; GRPC_PREFIX_BYTES + SERVING.len()]),
 }
 
@@ -71,7 +71,7 @@ impl HttpProxy {
         Ok(())
     }
 
-    /// An HTTP/1 connection has sent all that it had. A TCP check needs no more.
+    /// An HTTP/1 connection has connected and flushed its output, which passes a TCP check.
     pub(in crate::proxy) fn check_request_sent(&mut self, id: ExchangeId) {
         if self
             .exchanges

@@ -1,13 +1,12 @@
-//! Idle connections to servers that travel between the shards of a node.
+//! Moves idle backend connections between the shards of a node.
 //!
-//! A shard that has none to an endpoint asks another one that has, before it dials. Owns what has
-//! been asked and what is being given away. Whose connection is idle is read from counters that
-//! each shard writes for itself, and may be out of date: then the answer is none, and the asker
-//! dials.
+//! Before dialing, a shard without an idle connection to an endpoint requests one from a shard that
+//! has one. The per-shard idle counters may be stale, in which case the reply is empty and the
+//! requester dials.
 //!
 //! ```text
-//! asker: head kept --Request--> lender: idle --detach--> Reply(socket) --> asker: idle, head again
-//!                                            \--gone----> Reply(none) ---> dialled
+//! requester: holds head --Request--> lender: detach --> Reply(socket) --> requester: reuses it
+//!                                            \--gone--> Reply(none) ----> requester: dials
 //! ```
 
 #![forbid(unsafe_code)]
@@ -30,45 +29,45 @@ use crate::shard::Owner;
 /// How long a request waits for a connection of another shard, which may be busy.
 const SHARE_TIMEOUT: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
 
-/// A shard wants an idle connection.
+/// A shard's request for an idle backend connection.
 #[derive(Debug)]
 pub struct ConnRequest {
-    /// The endpoint's number on this node.
+    /// Node-wide number of the endpoint.
     pub(crate) slot: u32,
-    /// Its address: the number may be another's by now.
+    /// The endpoint's address, checked because the slot may have been reassigned.
     address: SocketAddr,
-    /// Which question of the asker's.
+    /// Sequence number that matches the reply to this request.
     pub(crate) number: u32,
 }
 
-/// The answer.
+/// The reply to a [`ConnRequest`].
 #[derive(Debug)]
 pub struct ConnReply {
     number: u32,
-    /// The connection, unless there was none any more.
+    /// The connection, or `None` if none was idle any more.
     socket: Option<Socket>,
-    /// How long it may still be unused.
+    /// Remaining idle timeout of the connection.
     idle_timeout: Nanos,
 }
 
-/// What one shard says to another of it.
+/// A message between shards about an idle backend connection.
 #[derive(Debug)]
 pub enum ShareMessage {
-    /// See [`ConnRequest`].
+    /// Requests an idle connection.
     Request(ConnRequest),
-    /// See [`ConnReply`].
+    /// Hands a connection over, or declines.
     Reply(ConnReply),
 }
 
-/// How many idle connections to one endpoint a shard has. Each has a cache line for itself, since
-/// it is written with every request.
+/// A shard's number of idle connections to one endpoint. Padded to its own cache line, since every
+/// request writes it.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(crate) struct IdleCount(AtomicU32);
 
 impl IdleCount {
     pub(crate) fn set(&self, count: usize) {
-        // An estimate for others: nothing else hangs on it.
+        // Only a hint for other shards, so no ordering is needed.
         self.0.store(count as u32, Ordering::Relaxed);
     }
 
@@ -77,7 +76,7 @@ impl IdleCount {
     }
 }
 
-/// To whom a connection goes, for which question, and how long it may be unused there.
+/// Destination shard, request number and remaining idle timeout of a connection being handed over.
 #[derive(Clone, Copy, Debug)]
 struct Leaving {
     to: ShardId,
@@ -85,14 +84,14 @@ struct Leaving {
     idle_timeout: Nanos,
 }
 
-/// What is open with other shards.
+/// Connection handovers in progress with other shards.
 #[derive(Debug, Default)]
 pub(crate) struct PendingShares {
-    /// Own questions: their numbers, who waits, and for what.
+    /// This shard's outstanding requests: sequence number, waiting exchange and endpoint.
     asked: Vec<(u32, ExchangeId, Target)>,
-    /// Connections that are being let go.
+    /// Connections that the driver is detaching.
     leaving: Vec<(ConnKey, Leaving)>,
-    /// What is to be said.
+    /// Messages waiting to be sent to other shards.
     out: Vec<(ShardId, ShareMessage)>,
     number: u32,
 }
@@ -136,7 +135,7 @@ impl HttpProxy {
         self.exchanges.set_timer(id, self.now.mono.after(SHARE_TIMEOUT));
     }
 
-    /// Another shard has said something.
+    /// Handles a connection-sharing message from another shard.
     pub fn on_share_message<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -149,7 +148,7 @@ impl HttpProxy {
         }
     }
 
-    /// Lets the connection go that has been idle for the longest time.
+    /// Starts handing the longest-idle connection over to shard `to`.
     fn share_idle<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -179,7 +178,7 @@ impl HttpProxy {
         self.backends.shares.out.push((to, ShareMessage::Reply(reply)));
     }
 
-    /// The driver has let a connection go.
+    /// Sends a connection that the driver has detached to the shard that requested it.
     pub(crate) fn released(&mut self, key: ConnKey, socket: Socket) {
         if let Some(Leaving { to, number, idle_timeout }) = self.share_of(key) {
             self.stats.lent.add(1);
@@ -193,8 +192,8 @@ impl HttpProxy {
         Some(self.backends.shares.leaving.swap_remove(at).1)
     }
 
-    /// Something has happened to a connection that is none of ours: if it was to be let go, it
-    /// has come to its end before.
+    /// Handles an event on an unknown connection. If it was being handed over, it has died first,
+    /// so the request is declined.
     pub(crate) fn share_failed<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         if let Some(Leaving { to, number, .. }) = self.share_of(key) {
             cx.driver.close(key);
@@ -202,7 +201,8 @@ impl HttpProxy {
         }
     }
 
-    /// The answer to an own question: the client's request goes on, over what has come or not.
+    /// Handles the reply to this shard's request, and resumes the exchange with or without a
+    /// connection.
     fn share_received<D: Driver>(&mut self, cx: &mut Context<'_, D>, lent: ConnReply) {
         let asked = &mut self.backends.shares.asked;
         let Some(at) = asked.iter().position(|(number, ..)| *number == lent.number) else { return };
@@ -213,7 +213,8 @@ impl HttpProxy {
         self.resume_request(cx, id, Wait::SharedConnection(number), Resume::Target(target));
     }
 
-    /// The other shard takes too long. A connection that it still sends will be idle here.
+    /// Resumes an exchange whose lender has not replied in time. A connection that arrives later
+    /// joins the pool.
     pub(crate) fn share_timed_out<D: Driver>(&mut self, cx: &mut Context<'_, D>, number: u32) {
         if let Some(&(_, id, target)) =
             self.backends.shares.asked.iter().find(|(asked, ..)| *asked == number)
@@ -223,7 +224,7 @@ impl HttpProxy {
         }
     }
 
-    /// A connection that another shard has had.
+    /// Adds a connection from another shard to the pool.
     fn take_in<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -9,21 +9,21 @@ use routing::config::{BackendId, RuleId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) address: SocketAddr,
-    /// Whether it is spoken to over TLS.
+    /// Whether the endpoint uses TLS.
     pub(crate) secured: bool,
     pub(crate) is_http2: bool,
     /// The endpoint's number on this node, the same in every generation.
     pub(crate) slot: u32,
-    /// Its place in the list of all, as long as that is the same.
+    /// Index into the endpoint list, valid while the list's version equals `list`.
     pub(crate) index: u32,
     pub(crate) list: u32,
-    /// The generation of the configuration, and what led there.
+    /// The configuration generation that `rule` and `backend` refer to.
     pub(crate) generation: u64,
     pub(crate) rule: RuleId,
     pub(crate) backend: BackendId,
-    /// What it was chosen by, where that is a key of the request.
+    /// The request's hash key, for consistent hashing.
     pub(crate) key: u64,
-    /// Whether endpoints of its backend are chosen by how long they take.
+    /// Whether the backend balances by response time (peak EWMA).
     pub(crate) is_timed: bool,
     /// Other endpoints that have failed this request.
     pub(crate) failed: FailedEndpoints,
@@ -49,7 +49,7 @@ impl FailedEndpoints {
     }
 }
 
-/// An address with its port as it is written.
+/// A socket address formatted as text, stored inline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AddressText {
     text: [u8; Self::LONGEST],
@@ -62,7 +62,7 @@ impl AddressText {
     pub(crate) fn of(address: SocketAddr) -> Self {
         let mut text = [0; Self::LONGEST];
         let mut left = &mut text[..];
-        // What does not fit, which only a scope can cause, is cut.
+        // Only an IPv6 scope ID can overflow the buffer, and is then truncated.
         let _ = write!(left, "{address}");
         let len = (Self::LONGEST - left.len()) as u8;
         Self { text, len }

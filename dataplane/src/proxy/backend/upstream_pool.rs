@@ -1,8 +1,7 @@
-//! Idle connections to servers, and how many requests each server has under way.
+//! A shard's idle backend connections and in-flight request counts, by endpoint slot.
 //!
-//! Owns the lists, by the endpoint's number on this node. The one that has been idle for the
-//! shortest time is used first: it is the least likely to be closed by its server, and the
-//! others reach their time-out.
+//! Connections are reused in LIFO order: the most recently used one is the least likely to have
+//! been closed by the backend, and surplus ones time out.
 
 #![forbid(unsafe_code)]
 
@@ -22,11 +21,11 @@ const MAX_IDLE_PER_ENDPOINT: usize = 256;
 struct Entry {
     idle: Vec<ConnKey>,
     under_way: u32,
-    /// How long it takes, where that counts.
+    /// Moving average of the response time, for peak EWMA balancing.
     time: AnswerTime,
     errors: ErrorStreak,
-    /// Of an endpoint that has connections or requests: what all know of it, and the shard that says
-    /// there how many are idle. As long as that is held, the endpoint's number means no other.
+    /// The endpoint's shared state, and the shard whose idle counter this pool updates. Holding the
+    /// state keeps the slot from being reassigned.
     held: Option<(Arc<EndpointState>, Option<ShardId>)>,
 }
 
@@ -41,7 +40,7 @@ impl Entry {
     }
 }
 
-/// See the module's text.
+/// One shard's idle connections and load statistics for each endpoint.
 #[derive(Debug, Default)]
 pub(crate) struct UpstreamPool {
     entries: Vec<Entry>,
@@ -57,17 +56,17 @@ impl UpstreamPool {
         &mut self.entries[index]
     }
 
-    /// Requests under way at an endpoint.
+    /// In-flight requests at an endpoint.
     pub(crate) fn load(&self, slot: u32) -> u32 {
         self.entries.get(slot as usize).map_or(0, |entry| entry.under_way)
     }
 
-    /// How long a further request would take at an endpoint.
+    /// Estimated response time of one more request at an endpoint.
     pub(crate) fn time(&self, slot: u32, now: Nanos) -> u64 {
         self.entries.get(slot as usize).map_or(0, |entry| entry.time.load(entry.under_way, now))
     }
 
-    /// An endpoint has answered after so long.
+    /// Records an endpoint's response time.
     pub(crate) fn note_time(&mut self, slot: u32, span: Nanos, now: Nanos) {
         self.entry(slot).time.note(span, now);
     }
@@ -83,19 +82,19 @@ impl UpstreamPool {
         self.entries.get(slot as usize).map_or(0, |entry| entry.errors.penalty(now))
     }
 
-    /// A request goes to an endpoint.
+    /// Counts the start of a request at an endpoint.
     pub(crate) fn begin(&mut self, slot: u32) {
         self.entry(slot).under_way += 1;
     }
 
-    /// A request at an endpoint has come to its end.
+    /// Counts the end of a request at an endpoint.
     pub(crate) fn end(&mut self, slot: u32) {
         let entry = self.entry(slot);
-        debug_assert!(entry.under_way > 0, "what ends has begun");
+        debug_assert!(entry.under_way > 0, "end without begin");
         entry.under_way = entry.under_way.saturating_sub(1);
     }
 
-    /// An idle connection, which is no longer idle.
+    /// Takes the most recently used idle connection to an endpoint.
     pub(crate) fn take(&mut self, slot: u32) -> Option<ConnKey> {
         let entry = self.entries.get_mut(slot as usize)?;
         let key = entry.idle.pop()?;
@@ -104,18 +103,18 @@ impl UpstreamPool {
         Some(key)
     }
 
-    /// The one that has been idle for the longest time.
+    /// The longest-idle connection to an endpoint.
     pub(crate) fn oldest(&self, slot: u32) -> Option<ConnKey> {
         self.entries.get(slot as usize)?.idle.first().copied()
     }
 
-    /// Whether any is idle.
+    /// Whether an endpoint has an idle connection.
     pub(crate) fn has(&self, slot: u32) -> bool {
         self.entries.get(slot as usize).is_some_and(|entry| !entry.idle.is_empty())
     }
 
-    /// An endpoint is used by this shard. Only one pool of a shard may say so, the one that others
-    /// take idle connections from; the others pass no `me`.
+    /// Retains an endpoint's shared state while this shard uses it. Only the pool that lends
+    /// connections passes `me`, which publishes its idle count.
     #[inline]
     pub(crate) fn hold(&mut self, slot: u32, shared: &Arc<EndpointState>, me: Option<ShardId>) {
         let entry = self.entry(slot);
@@ -125,7 +124,7 @@ impl UpstreamPool {
         }
     }
 
-    /// An endpoint has gone: it is let go of when nothing of it is left here.
+    /// Releases a removed endpoint, once it has no connections or requests here.
     pub(crate) fn let_go(&mut self, slot: u32) {
         let entry = self.entry(slot);
         if entry.idle.is_empty() && entry.under_way == 0 {
@@ -133,7 +132,7 @@ impl UpstreamPool {
         }
     }
 
-    /// A connection becomes idle; `false` when there are enough.
+    /// Adds an idle connection. Returns `false` if the pool is full.
     pub(crate) fn put(&mut self, slot: u32, key: ConnKey) -> bool {
         let entry = self.entry(slot);
         if entry.idle.len() >= MAX_IDLE_PER_ENDPOINT {
@@ -145,7 +144,7 @@ impl UpstreamPool {
         true
     }
 
-    /// An idle connection has ended.
+    /// Removes an idle connection that has closed.
     pub(crate) fn forget(&mut self, slot: u32, key: ConnKey) {
         let entry = self.entry(slot);
         if let Some(at) = entry.idle.iter().rposition(|idle| *idle == key) {
@@ -155,18 +154,18 @@ impl UpstreamPool {
         }
     }
 
-    /// Endpoints that are held and of which `is_served` knows nothing.
+    /// The retained slots for which `is_served` is false.
     pub(crate) fn others(&self, is_served: impl Fn(u32) -> bool) -> Vec<u32> {
         let held = self.entries.iter().zip(0..).filter(|(entry, _)| entry.held.is_some());
         held.map(|(_, slot)| slot).filter(|slot| !is_served(*slot)).collect()
     }
 
-    /// One of those that are idle.
+    /// An idle connection to any endpoint.
     pub(crate) fn any(&self) -> Option<ConnKey> {
         self.entries.iter().find_map(|entry| entry.idle.first().copied())
     }
 
-    /// All that are idle.
+    /// Total number of idle connections.
     pub(crate) fn idle(&self) -> usize {
         self.idle
     }
@@ -179,7 +178,7 @@ mod tests {
 
     /// Another pool of the same shard leaves the count alone.
     #[test]
-    fn one_pool_says_how_many_are_idle() {
+    fn only_one_pool_publishes_the_idle_count() {
         let idle = [IdleCount::default(), IdleCount::default()].into();
         let shared = Arc::new(EndpointState {
             health: Default::default(),

@@ -3,7 +3,7 @@
 use routing::config::Timeouts;
 use shards::time::Nanos;
 
-/// Longer than anybody waits, yet safe to add to the current time.
+/// An effectively infinite duration that is still safe to add to the current time.
 pub(in crate::proxy) const FOREVER: Nanos = Nanos(u64::MAX / 4);
 
 /// The timeouts of a rule. [`FOREVER`] means no limit.
@@ -23,7 +23,7 @@ pub(in crate::proxy) struct Deadlines {
     pub(in crate::proxy) request: Nanos,
     /// The client's own deadline, from `grpc-timeout`.
     pub(in crate::proxy) client: Nanos,
-    /// Deadline of the current attempt. It moves back by the time that the client causes.
+    /// Deadline of the current attempt. Extended by the time spent waiting for the client.
     pub(in crate::proxy) attempt: Nanos,
     pub(in crate::proxy) attempt_timeout: Nanos,
     /// How long after `last_progress` the backend counts as stalled.

@@ -87,7 +87,7 @@ pub(super) struct Request {
     pub(super) is_credit_withheld: bool,
 }
 
-/// What is remembered of a request's head.
+/// The properties of a request's head that are needed after it is forwarded.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct HeadInfo {
     pub(super) method: Method,
@@ -119,14 +119,14 @@ pub(super) struct Routing {
     /// The generation of the configuration, and the matching rule in it.
     pub(super) matched: Option<(u64, RuleId)>,
     pub(super) filters: Option<Arc<FilterPlan>>,
-    /// The request's place among the parallel requests of its Service.
+    /// The request's permit under its Service's `maxParallelRequests`.
     pub(super) ticket: Option<Ticket>,
     /// How many rate limits of the rule have been checked, and in which generation.
     pub(super) limits_checked: usize,
     pub(super) limits_generation: u64,
     /// Tokens that go back to their limits when the request ends.
     pub(super) reservation: Option<Box<Reservation>>,
-    /// What the request waits for. Its head is in `held_head` meanwhile.
+    /// The event that the request waits for. Its head is in `held_head` meanwhile.
     pub(super) wait: Option<Wait>,
     pub(super) held_head: Vec<u8>,
     /// Whether another shard has already been asked for an idle connection.
@@ -141,7 +141,7 @@ pub(super) struct Routing {
 pub(super) enum Wait {
     /// The decision of the shard that owns a rate limit's bucket.
     LimitCheck,
-    /// A free place at a Service that has reached `maxParallelRequests`.
+    /// A free permit at a Service that has reached `maxParallelRequests`.
     ServiceQueue,
     /// An idle connection of another shard, by the number of the request for it.
     SharedConnection(u32),
@@ -190,7 +190,7 @@ pub(super) struct Response {
     pub(super) hop_headers: Vec<u8>,
     /// Why the proxy responded itself or aborted the response.
     pub(super) error: Option<ProxyError>,
-    /// What was wrong with the backend's head.
+    /// Why the backend's head could not be parsed.
     pub(super) parse_error: Option<ParseError>,
 }
 
@@ -210,7 +210,7 @@ impl Exchange {
         }
     }
 
-    /// Starts the next exchange in the same place, and keeps the memory of short texts.
+    /// Reuses this entry for a new exchange, keeping the allocations of short strings.
     #[inline]
     fn reopen(&mut self, downstream: Downstream, peer: Rc<Peer>) {
         let client_id = std::mem::take(&mut self.request.client_id);
@@ -221,7 +221,7 @@ impl Exchange {
         self.response.extra_headers.clear();
     }
 
-    /// Gives back all that other requests may be waiting for.
+    /// Releases the buffers, permits and reservations that the exchange holds.
     #[inline]
     fn release(&mut self, buffers: &mut Buffers) {
         self.record.release(buffers);

@@ -2,7 +2,7 @@
 
 use crate::proxy::buffers::Buffers;
 
-/// A request is not kept, and so cannot be retried, once more of its body has been sent.
+/// Maximum body bytes buffered for a retry. A request that has sent more cannot be retried.
 const MAX_REPLAY_BYTES: usize = 64 << 10;
 
 /// All of a request that has been sent to the backend, until the response begins.

@@ -1,7 +1,7 @@
 //! The exchanges of one shard, and their timers.
 //!
-//! A closed exchange leaves its memory and its timer to the next one in the same place, so a
-//! steady stream of requests allocates nothing and sets no timers.
+//! A slot keeps its memory and its timer for the next exchange, so a steady stream of requests
+//! allocates nothing and sets no timers.
 
 use std::rc::Rc;
 
@@ -14,7 +14,7 @@ use crate::driver::make_room;
 use crate::proxy::buffers::Buffers;
 use crate::proxy::peer::Peer;
 
-/// Names one exchange of a shard, and nothing once that is closed.
+/// Generational index of an exchange. Lookups fail once the exchange is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::proxy) struct ExchangeId {
     pub(in crate::proxy) index: u32,

@@ -38,7 +38,7 @@ pub(in crate::proxy) struct BackendConn {
     /// Whether the connection was idle before its current request.
     pub(super) is_reused: bool,
     pub(in crate::proxy) is_paused: bool,
-    /// Whether it receives a long body in large pieces, and is paused after each.
+    /// Whether a long body is being received in large pieces, with a pause after each.
     pub(in crate::proxy) is_bulk: bool,
     pub(super) path: ReceivePath,
     /// Whether the backend takes no more bytes.
@@ -54,7 +54,7 @@ pub(in crate::proxy) struct BackendConn {
 /// The progress of the current response.
 #[derive(Debug, Default)]
 pub(super) struct ResponseState {
-    /// Whether any byte of it has arrived.
+    /// Whether any byte of the response has arrived.
     pub(super) has_begun: bool,
     /// Received bytes that could not be parsed yet.
     pub(super) input: Vec<u8>,
@@ -106,7 +106,7 @@ impl BackendConn {
         }
     }
 
-    /// Appends what `write` produces, and adds a copy of it to `replay`.
+    /// Appends the output of `write`, and adds a copy of it to `replay`.
     pub(in crate::proxy) fn write_body(
         &mut self,
         io: &mut Io,

@@ -15,7 +15,7 @@ use crate::shard::Context;
 /// A body of this length is received in large pieces, one at a time.
 const BULK_FROM_BYTES: u64 = 128 << 10;
 
-/// How far a response has been read.
+/// The result of parsing the available bytes of a response.
 enum Progress {
     Incomplete,
     Complete,
@@ -178,7 +178,8 @@ impl HttpProxy {
         Ok(Some(head.status))
     }
 
-    /// `has_surplus` says that bytes follow the response, which nobody has asked for.
+    /// Finishes a complete response. `has_surplus` means that unsolicited bytes follow it, so the
+    /// connection cannot be reused.
     pub(super) fn response_complete<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -62,7 +62,7 @@ pub(in crate::proxy) struct ClientConn {
     pub(super) close: CloseState,
 }
 
-/// Received bytes that could not be used yet, and what is known of those to come.
+/// Buffered input of a client, and the parser's state.
 #[derive(Debug, Default)]
 pub(super) struct ClientInput {
     /// Empty when nothing is left. The first `consumed` bytes have been used.
@@ -146,7 +146,7 @@ impl ClientConn {
         }
     }
 
-    /// Has the buffered input parsed again.
+    /// Schedules the buffered input to be parsed again.
     pub(in crate::proxy) fn schedule(&mut self, resumed: &mut Vec<ConnKey>) {
         if !std::mem::replace(&mut self.input.is_scheduled, true) {
             resumed.push(self.key);
@@ -186,7 +186,8 @@ impl ClientConn {
         }
     }
 
-    /// The response stays incomplete, which the end of the connection has to tell.
+    /// Marks the response as incomplete, which the client must learn from the way the connection
+    /// ends.
     pub(in crate::proxy) fn truncate_response(&mut self) {
         self.response.keep_alive = false;
         self.close.needs_reset = self.response.body == Framing::UntilClose;

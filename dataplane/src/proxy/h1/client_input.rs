@@ -1,4 +1,4 @@
-//! Parses what HTTP/1 clients send, and pauses those that are too far ahead.
+//! Parses the requests of HTTP/1 clients, and pauses clients that are too far ahead.
 
 use super::client::Stage;
 use crate::driver::{ConnKey, Driver, Event, RecvBuffer};
@@ -68,7 +68,7 @@ impl HttpProxy {
     }
 
     /// Continues with the clients that have usable input. Each gets one request per turn, or a few
-    /// that the proxy answers itself, so that a long pipeline delays nobody.
+    /// that the proxy answers itself, so that a long pipeline cannot starve other clients.
     pub(in crate::proxy) fn resume_h1_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let count = self.h1.resumed.len();
         for index in 0..count {

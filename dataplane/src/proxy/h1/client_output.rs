@@ -1,4 +1,4 @@
-//! Sends to HTTP/1 clients, and continues with whatever waited for them to read.
+//! Sends to HTTP/1 clients, and resumes the work that was waiting for them to read.
 
 use shards::fault;
 

@@ -1,4 +1,4 @@
-//! Passes on what HTTP/2 backends send, and retries the requests that they refuse or lose.
+//! Forwards the responses of HTTP/2 backends, and retries the requests that they refuse or lose.
 
 use super::Side;
 use crate::driver::{ConnKey, Driver};
@@ -14,7 +14,7 @@ use crate::proxy::response::Rejection;
 use crate::shard::Context;
 
 impl HttpProxy {
-    /// `text` is the head or the trailers of the event.
+    /// Handles a codec event of a backend connection. `text` is its head or trailers.
     #[inline]
     pub(super) fn h2_backend_event<D: Driver>(
         &mut self,

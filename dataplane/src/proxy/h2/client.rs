@@ -40,7 +40,7 @@ impl HttpProxy {
         self.read_frames(cx, key, input);
     }
 
-    /// `text` is the head or the trailers of the event.
+    /// Handles a codec event of a client connection. `text` is its head or trailers.
     #[inline]
     pub(super) fn h2_client_event<D: Driver>(
         &mut self,

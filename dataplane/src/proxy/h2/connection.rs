@@ -1,4 +1,4 @@
-//! Input, output and the end of HTTP/2 connections, as far as both sides are alike.
+//! I/O and shutdown of HTTP/2 connections, common to clients and backends.
 
 use super::{Closing, LOG_TARGET, Side};
 use crate::driver::{ConnKey, Driver, Event, Payload, RecvBuffer};
@@ -179,7 +179,7 @@ impl HttpProxy {
         conn.arm(&mut self.io, &self.settings, now);
     }
 
-    /// A client has sent EOF. Its requests are cancelled, and it gets what has been written.
+    /// Handles a client's EOF: cancels its requests and flushes the output written so far.
     pub(in crate::proxy) fn h2_peer_closed<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -1,8 +1,7 @@
-//! The access log: one JSON line a request, or a connection of a TCP route.
+//! The access log: one JSON line per request or TCP connection.
 //!
-//! Owns the form of a line and the batch that a shard collects lines in. The lines leave for
-//! the thread that writes them when enough have come together, or after a tenth of a second; a
-//! batch that finds no room there is dropped and its lines are counted.
+//! Each shard collects lines in a batch, which goes to the writer thread when it is full or 100 ms
+//! old. If the writer's queue is full, the batch is dropped and its lines are counted.
 //!
 //! ```text
 //! {"time":1700000000.123456,"id":"..","client":"192.0.2.7","method":"GET","host":"shop.example",
@@ -25,24 +24,24 @@ use super::access_writer::{LineBatch, LogSender};
 use crate::http::Version;
 use crate::http::write::{PAIRS, decimal};
 
-/// Bytes of lines after which a batch leaves.
+/// Size at which a batch is sent to the writer.
 const BATCH_BYTES: usize = 128 << 10;
-/// How long a line waits for others at the most.
+/// Maximum time that a line waits in a batch.
 pub(crate) const MAX_LINE_AGE: Nanos = Nanos(100_000_000);
-/// How long an ending shard waits for room for its last lines.
+/// How long a stopping shard waits for queue space for its last batch.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longest text of a request that a line holds; what is longer is cut and ends in `...`.
+/// Maximum logged length of a request value. Longer values are truncated and end in `...`.
 const LONGEST_TEXT: usize = 1_024;
 
-/// See the module's text.
+/// Formats one shard's log lines and batches them for the writer thread.
 #[derive(Default)]
 pub(crate) struct AccessLog {
     sender: Option<LogSender>,
     lines: Box<LineBatch>,
-    /// When the first of them came, and how long it waits for others at the most.
+    /// When the first line of the batch was added.
     since: Nanos,
     max_age: Nanos,
-    /// How a line begins in this second.
+    /// Cached line prefix with the timestamp of `second`.
     stamp: Vec<u8>,
     second: Option<u64>,
 }
@@ -53,13 +52,13 @@ impl AccessLog {
         Self { sender, lines, since, max_age, stamp, second: None }
     }
 
-    /// Whether anybody reads it.
+    /// Whether the log is enabled.
     #[inline]
     pub(crate) fn is_on(&self) -> bool {
         self.sender.is_some()
     }
 
-    /// The first part of a line.
+    /// Writes the request part of a line.
     pub(crate) fn begin(&mut self, line: &mut Vec<u8>, asked: &RequestFields<'_>) {
         let second = asked.wall_us / 1_000_000;
         if self.second.replace(second) != Some(second) {
@@ -103,7 +102,7 @@ impl AccessLog {
         self.lines.count += 1;
     }
 
-    /// Adds whole lines, and leaves the list empty.
+    /// Moves all lines from `lines` into the batch.
     pub(crate) fn add_all(&mut self, lines: &mut LineBatch, now: Nanos) {
         self.add(&lines.bytes, now);
         self.lines.count += lines.count - 1;
@@ -111,7 +110,7 @@ impl AccessLog {
         lines.count = 0;
     }
 
-    /// Lets a batch leave when it is full or old. Says how many lines were lost.
+    /// Sends the batch if it is full or old. Returns the number of lines lost.
     pub(crate) fn send_batch(&mut self, now: Nanos) -> u64 {
         let due = self.lines.bytes.len() >= BATCH_BYTES || self.due().is_some_and(|at| at <= now);
         let Some(sender) = self.sender.as_mut().filter(|_| due) else { return 0 };
@@ -127,18 +126,18 @@ impl AccessLog {
         }
     }
 
-    /// Lines that the file did not take.
+    /// Lines that the writer failed to write.
     pub(crate) fn failed(&self) -> u64 {
         self.sender.as_ref().map_or(0, LogSender::failed)
     }
 
-    /// When the lines at hand leave at the latest.
+    /// Deadline for sending the current batch.
     pub(crate) fn due(&self) -> Option<Nanos> {
         (self.lines.count > 0).then(|| self.since.after(self.max_age))
     }
 }
 
-/// The lines at hand are not lost when a shard ends in order.
+/// Flushes the last batch when a shard stops.
 impl Drop for AccessLog {
     fn drop(&mut self) {
         self.since = Nanos(0);
@@ -152,22 +151,22 @@ impl Drop for AccessLog {
     }
 }
 
-/// What is known of a request when its head has come.
+/// The log fields that are known once the request head has arrived.
 #[derive(Default)]
 pub(crate) struct RequestFields<'a> {
     pub(crate) wall_us: u64,
     pub(crate) id: &'a [u8],
     pub(crate) client: &'a [u8],
-    /// A token.
+    /// The method, which is a token and needs no escaping.
     pub(crate) method: &'a [u8],
-    /// A name or an address, with its port.
+    /// The validated authority, which needs no escaping.
     pub(crate) host: &'a [u8],
     pub(crate) path: &'a [u8],
     pub(crate) version: Version,
     pub(crate) agent: &'a [u8],
 }
 
-/// What became of it.
+/// The log fields that are known when the request has ended.
 #[derive(Default)]
 pub(crate) struct ResponseFields<'a> {
     pub(crate) status: u16,
@@ -194,7 +193,7 @@ pub(crate) fn main_identity(identities: &[Box<str>]) -> Option<&str> {
     identities.iter().find(|name| name.contains(':')).or(identities.first()).map(|name| &**name)
 }
 
-/// The second part of a line.
+/// Writes the response part of a line.
 fn finish(line: &mut Vec<u8>, became: &ResponseFields<'_>) {
     number(line, b",\"status\":", became.status.into());
     if let Some(code) = became.grpc_status {
@@ -210,17 +209,17 @@ fn finish(line: &mut Vec<u8>, became: &ResponseFields<'_>) {
     finish_with(line, became.endpoint, became.cause);
 }
 
-/// What is known of a TCP connection when it has come.
+/// The log fields that are known when a TCP connection is accepted.
 pub(crate) struct Connection<'a> {
     pub(crate) wall_us: u64,
     pub(crate) id: &'a [u8],
     pub(crate) client: &'a [u8],
-    /// Where it came to.
+    /// The listener's port.
     pub(crate) port: u16,
     pub(crate) route: &'a str,
 }
 
-/// What became of it.
+/// The log fields that are known when a TCP connection has ended.
 pub(crate) struct ConnectionEnd<'a> {
     pub(crate) bytes_in: u64,
     pub(crate) bytes_out: u64,
@@ -230,7 +229,7 @@ pub(crate) struct ConnectionEnd<'a> {
     pub(crate) cause: &'a str,
 }
 
-/// The first part of a connection's line.
+/// Writes the first part of a connection's line.
 pub(crate) fn begin_connection(line: &mut Vec<u8>, it: &Connection<'_>) {
     number(line, b"{\"time\":", it.wall_us / 1_000_000);
     line.push(b'.');
@@ -246,7 +245,7 @@ pub(crate) fn begin_connection(line: &mut Vec<u8>, it: &Connection<'_>) {
     line.push(b'"');
 }
 
-/// The second part.
+/// Writes the rest of a connection's line.
 pub(crate) fn finish_connection(line: &mut Vec<u8>, end: &ConnectionEnd<'_>) {
     number(line, b",\"bytes_in\":", end.bytes_in);
     number(line, b",\"bytes_out\":", end.bytes_out);
@@ -255,7 +254,7 @@ pub(crate) fn finish_connection(line: &mut Vec<u8>, end: &ConnectionEnd<'_>) {
     finish_with(line, end.endpoint, end.cause);
 }
 
-/// Who has answered, if anybody has, and why it ended.
+/// Ends a line with the endpoint, if any, and the cause.
 fn finish_with(line: &mut Vec<u8>, endpoint: &[u8], cause: &str) {
     if !endpoint.is_empty() {
         put(line, b",\"endpoint\":\"");
@@ -267,7 +266,7 @@ fn finish_with(line: &mut Vec<u8>, endpoint: &[u8], cause: &str) {
     put(line, b"\"}\n");
 }
 
-/// What is always the same: a copy whose length is known is a few moves.
+/// Appends a constant. With a known length, the copy compiles to a few moves.
 #[inline(always)]
 fn put<const N: usize>(line: &mut Vec<u8>, bytes: &[u8; N]) {
     line.extend_from_slice(bytes);
@@ -279,13 +278,13 @@ fn number<const N: usize>(line: &mut Vec<u8>, name: &[u8; N], n: u64) {
     decimal(line, n);
 }
 
-/// Six digits.
+/// Appends `n` as six zero-padded digits.
 fn padded(line: &mut Vec<u8>, n: u64) {
     let pair = |power: u64| PAIRS[(n / power % 100) as usize];
     line.extend_from_slice([10_000, 100, 1].map(pair).as_flattened());
 }
 
-/// Text that needs no escapes.
+/// Appends text that needs no escaping, truncated to the maximum length.
 fn plain_text(line: &mut Vec<u8>, bytes: &[u8]) {
     match bytes.get(..LONGEST_TEXT) {
         Some(shown) if shown.len() < bytes.len() => {
@@ -296,8 +295,8 @@ fn plain_text(line: &mut Vec<u8>, bytes: &[u8]) {
     }
 }
 
-/// Text within a JSON string (RFC 8259 section 7). Bytes beyond ASCII are written as the
-/// characters of Latin-1 (`\u00e9`), so that a line is valid whatever a client has sent.
+/// Appends JSON-escaped text (RFC 8259 section 7). Non-ASCII bytes are escaped as Latin-1
+/// (`\u00e9`), so that the line is valid for any input.
 pub(crate) fn text(line: &mut Vec<u8>, bytes: &[u8]) {
     let shown = &bytes[..bytes.len().min(LONGEST_TEXT)];
     let plain = |b: &u8| (0x20..0x7f).contains(b) && *b != b'"' && *b != b'\\';
@@ -351,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_is_that_of_the_request() {
+    fn timestamp_is_the_start_of_the_request() {
         let mut log = AccessLog::default();
         for (wall_us, expect) in [
             (1_700_000_000_999_999, "{\"time\":1700000000.999999,"),
@@ -365,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn one_odd_byte_is_found_wherever_it_is() {
+    fn a_quote_is_escaped_at_every_offset() {
         for len in 0..=17 {
             for at in 0..len {
                 let mut bytes = vec![b'x'; len];
@@ -382,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_client_sends_stays_within_its_string() {
+    fn client_text_is_escaped_and_truncated() {
         assert_eq!(shown(b"/a?b=c"), "/a?b=c");
         assert_eq!(shown(b"a\"b\\c\x01\xff"), "a\\\"b\\\\c\\u0001\\u00ff");
         assert_eq!(shown(&[b'x'; 1_030]), "x".repeat(1_024) + "...");

@@ -1,8 +1,7 @@
-//! How lines of the access log get from the shards to the thread that writes them.
+//! Carries access log batches from the shards to the writer thread.
 //!
-//! Owns the rings: full batches one way, written ones back, so that their memory serves again.
-//! A shard never waits: a batch that finds no room stays with it, and its lines are lost and
-//! counted.
+//! One ring per shard carries full batches, and another returns them for reuse. A shard never
+//! blocks: if its ring is full, the batch's lines are dropped and counted.
 //!
 //! ```text
 //! shard 0 --ring--> writer's thread --> file
@@ -24,18 +23,18 @@ use crate::mesh::ring::{Receiver, Sender, ring};
 
 const LOG_TARGET: &str = "dataplane::proxy::access_writer";
 
-/// Batches of one shard that may wait: two megabytes.
+/// Maximum queued batches per shard, about 2 MB.
 const MAX_QUEUED_BATCHES: usize = 16;
 
 /// A batch of whole lines.
 #[derive(Debug, Default)]
 pub(crate) struct LineBatch {
     pub(crate) bytes: Vec<u8>,
-    /// How many.
+    /// Number of lines.
     pub(crate) count: u64,
 }
 
-/// A shard's end. Belongs to its thread.
+/// A shard's end of the channel to the log writer.
 pub struct LogSender {
     to: Sender<LineBatch>,
     back: Receiver<LineBatch>,
@@ -56,12 +55,12 @@ impl LogSender {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// An empty batch, one that has been written if there is any.
+    /// An empty batch, recycled if possible.
     pub(crate) fn empty_batch(&mut self) -> Box<LineBatch> {
         self.back.pop().unwrap_or_default()
     }
 
-    /// Waits until a batch will find room, if that does not take too long. For who ends.
+    /// Blocks until the queue has room or the timeout expires. Only for a shard that is stopping.
     pub(crate) fn await_room(&mut self, patience: Duration) {
         let end = Instant::now() + patience;
         while self.to.is_full() && Instant::now() < end {
@@ -69,10 +68,10 @@ impl LogSender {
         }
     }
 
-    /// Passes a batch on.
+    /// Queues a batch for the writer.
     ///
     /// # Errors
-    /// The batch: there is no room for it.
+    /// Returns the batch if the queue is full.
     pub(crate) fn send(&mut self, lines: Box<LineBatch>) -> Result<(), Box<LineBatch>> {
         self.to.push(lines)?;
         if self.ringer.needs_wakeup() {
@@ -88,33 +87,33 @@ impl std::fmt::Debug for LogSender {
     }
 }
 
-/// The handle of whoever starts and ends the writer.
+/// Controls the log writer thread.
 #[derive(Clone)]
 pub struct LogHandle(Arc<Shared>);
 
 impl LogHandle {
-    /// The shards have ended: what they have passed on is written, and the writer ends.
+    /// Makes the writer flush all queued batches and exit. Call it after the shards have stopped.
     pub fn close(&self) {
         self.0.closed.store(true, Ordering::Release);
         self.0.eventfd.ring();
     }
 
-    /// The file is opened anew before the next batch, since it may have been moved away.
+    /// Makes the writer reopen its file before the next batch, for log rotation.
     pub fn reopen(&self) {
         self.0.reopen.store(true, Ordering::Release);
         self.0.eventfd.ring();
     }
 }
 
-/// Where lines are written to.
+/// A destination for log lines.
 pub trait LogSink: io::Write {
-    /// Takes back the last bytes that have been written.
+    /// Removes the last `bytes` bytes written.
     ///
     /// # Errors
-    /// When they cannot be, as in a pipe.
+    /// If the sink cannot be truncated, such as a pipe.
     fn truncate_last(&mut self, bytes: u64) -> io::Result<()>;
 
-    /// Whether both are one file, opened twice.
+    /// Whether `other` refers to the same file.
     fn is_same_file(&self, other: &Self) -> bool;
 }
 
@@ -140,21 +139,21 @@ struct ShardLink {
     failed: Arc<AtomicU64>,
 }
 
-/// The other end; belongs to a thread of its own.
+/// Writes the batches of all shards. Runs on its own thread.
 pub struct Writer {
     shards: Vec<ShardLink>,
     sleeper: Parker,
     shared: Arc<Shared>,
-    /// Whether the last line of the file is only the beginning of one.
+    /// Whether the file ends in an incomplete line.
     partial_line: bool,
-    /// What it writes, for the log.
+    /// The name of the output in error messages.
     name: &'static str,
 }
 
-/// The ends for so many shards, the writer's, and the handle.
+/// Creates one sender per shard, the writer and its handle.
 ///
 /// # Errors
-/// When the kernel has no eventfd for us.
+/// If an eventfd cannot be created.
 pub fn access_log(shards: usize) -> io::Result<(Vec<LogSender>, Writer, LogHandle)> {
     let (sleeper, ringer) = doorbell();
     let shared = Arc::new(Shared {
@@ -165,7 +164,7 @@ pub fn access_log(shards: usize) -> io::Result<(Vec<LogSender>, Writer, LogHandl
     let (senders, ends) = (0..shards)
         .map(|_| {
             let (to, from) = ring(MAX_QUEUED_BATCHES);
-            // Room for all that there are: those that wait, and one at each end.
+            // Room for every batch: the queued ones, and one at each end.
             let (give, back) = ring(MAX_QUEUED_BATCHES + 2);
             let failed: Arc<AtomicU64> = Arc::default();
             let (ringer, shared) = (ringer.clone(), shared.clone());
@@ -187,27 +186,27 @@ pub fn access_log(shards: usize) -> io::Result<(Vec<LogSender>, Writer, LogHandl
 }
 
 impl Writer {
-    /// The same, for lines of another kind.
+    /// Sets the name of the output in error messages.
     #[must_use]
     pub fn named(self, name: &'static str) -> Self {
         Self { name, ..self }
     }
 
-    /// Writes until it is closed. `open` opens the file, at first and whenever it is to be
-    /// opened anew; a batch that cannot be written is lost and its lines are counted.
+    /// Writes batches until closed. `open` is called at the start and for each reopen. Lines that
+    /// cannot be written are dropped and counted.
     pub fn run<W: LogSink>(mut self, mut open: impl FnMut() -> io::Result<W>) {
         let mut file = None;
         loop {
-            // Read first: what was passed on before the closing is in a ring by then.
+            // Load the flag first: batches sent before the close are then visible in the rings.
             let closed = self.shared.closed.load(Ordering::Acquire);
             if file.is_none() || self.shared.reopen.swap(false, Ordering::AcqRel) {
                 match open() {
                     Ok(new) => {
-                        // What another file ends with is no concern of this one.
+                        // A partial line matters only if the same file was reopened.
                         self.partial_line &= file.as_ref().is_some_and(|old| new.is_same_file(old));
                         file = Some(new);
                     }
-                    // The old one, if any, goes on.
+                    // Keep writing to the old file, if there is one.
                     Err(error) => {
                         tracing::error!(target: LOG_TARGET, %error, "{} cannot be opened", self.name)
                     }
@@ -245,15 +244,15 @@ impl Writer {
                 }
                 lines.bytes.clear();
                 lines.count = 0;
-                // The shard makes a new one when this is lost.
+                // If the ring is full, the shard allocates a new batch.
                 let _ = back.push(lines);
             }
         }
     }
 }
 
-/// Writes lines; if not all, says how many are whole in the file. Of the next one nothing stays
-/// there, or else (`partial_line`) its beginning on a line of its own.
+/// Writes lines. On failure, returns the number of complete lines written, and truncates a partial
+/// line or else sets `partial_line`.
 fn write<W: LogSink>(
     file: &mut W,
     bytes: &[u8],

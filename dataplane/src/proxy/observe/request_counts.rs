@@ -1,7 +1,7 @@
-//! Requests of each route and of each service: how many, how they ended, and how long they took.
+//! Request counts and duration histograms per route and per Service.
 //!
-//! Owns the counts, which outlive a change of the configuration. Each shard has its own, since they are
-//! written with every request. A request that such a change has overtaken is only in the node's totals.
+//! The counters survive configuration changes. Each shard has its own set, since every request
+//! writes them. A request that spans a configuration change is counted only in the node's totals.
 
 #![forbid(unsafe_code)]
 
@@ -17,43 +17,45 @@ use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::exchange::Exchange;
 use crate::proxy::grpc::GRPC_CODES;
 
-/// Routes that are counted, and as many services: each has a line of its own for every number.
+/// Maximum number of routes, and of Services, with their own metrics. Bounds the size of the
+/// metrics page.
 const MOST: usize = 1_000;
 
-/// How requests end, by the first digit of their status.
+/// Status class labels, indexed by the first digit of the status.
 pub const CLASSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
 
-/// Upper ends of the histogram's buckets, in milliseconds; the last bucket has none.
+/// Upper bounds of the histogram's buckets in milliseconds. The last bucket is unbounded.
 pub const BOUNDS_MS: [u64; 8] = [1, 5, 10, 25, 100, 250, 1_000, 5_000];
 
-/// What one shard has counted.
+/// One shard's counters for one route or Service.
 #[derive(Debug, Default)]
 #[repr(C, align(128))]
 struct ShardCounts {
     classes: [Counter; CLASSES.len()],
-    /// Of those that a server has had; each request is in one bucket.
+    /// Non-cumulative duration buckets of the requests that reached a backend.
     buckets: [Counter; BOUNDS_MS.len() + 1],
     micros: Counter,
     grpc_calls: [Counter; GRPC_CODES],
 }
 
-/// Those of all shards.
+/// The counters of one route or Service, indexed by shard.
 type Counts = Arc<[ShardCounts]>;
 
 /// Requests of a route or a service, for the metrics page.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RequestFigures {
-    /// By [`CLASSES`].
+    /// Requests per status class, in the order of [`CLASSES`].
     pub classes: [u64; CLASSES.len()],
-    /// By [`BOUNDS_MS`], each with those of the buckets before it; the last one has all.
+    /// Cumulative duration buckets, in the order of [`BOUNDS_MS`]. The last one counts all
+    /// requests.
     pub within: [u64; BOUNDS_MS.len() + 1],
-    /// What they have taken together.
+    /// Sum of the durations in microseconds.
     pub micros: u64,
-    /// The gRPC calls among them, by their status.
+    /// gRPC calls per status code.
     pub grpc_calls: [u64; GRPC_CODES],
 }
 
-/// By name; the control side has one.
+/// The counters of all routes and Services, by name. Owned by the control thread.
 #[derive(Debug, Default)]
 pub(crate) struct CountRegistry {
     routes: HashMap<String, Counts>,
@@ -63,13 +65,13 @@ pub(crate) struct CountRegistry {
 /// The counts of a generation.
 #[derive(Debug, Default)]
 pub(crate) struct RequestCounts {
-    /// Of the route of each rule.
+    /// The counters of each rule's route.
     rules: Vec<Option<Counts>>,
     backends: Vec<Option<Counts>>,
 }
 
 impl CountRegistry {
-    /// Finds what there is for a configuration, and forgets what no generation has any more.
+    /// Returns the counters for a configuration, and drops those that no generation uses.
     pub(crate) fn follow(&mut self, config: &CompiledConfig, shards: usize) -> RequestCounts {
         let rules = (0..config.rules()).map(|n| config.rule(RuleId(n)).route());
         let backends = (0..config.backends()).map(|n| config.backend(BackendId(n)).name());
@@ -98,7 +100,7 @@ fn find<'n>(
 
 impl ShardCounts {
     fn add(&self, status: u16, took: Option<Nanos>) {
-        // RFC 9110 section 15: what is beyond 599 is taken for a 5xx.
+        // RFC 9110 section 15: a status above 599 counts as 5xx.
         self.classes[usize::from(status / 100).min(CLASSES.len() - 1)].add(1);
         if let Some(took) = took {
             let bucket = BOUNDS_MS.iter().take_while(|ms| took.0 > *ms * Nanos::MILLISECOND.0);
@@ -109,7 +111,7 @@ impl ShardCounts {
 }
 
 impl ActiveConfig {
-    /// Counts a request that is over, for its route and the service that had it.
+    /// Counts a finished request for its route and its Service.
     pub(in crate::proxy) fn count_request(&self, exchange: &Exchange, shard: ShardId, took: Nanos) {
         let own = self.config.generation();
         let rule = exchange.routing.matched.filter(|(generation, _)| *generation == own);
@@ -118,7 +120,7 @@ impl ActiveConfig {
         let backend = endpoint.map(|it| it.backend).or_else(intended);
         let rule = rule.and_then(|(_, rule)| self.counts.rules.get(rule.0 as usize));
         let backend = backend.and_then(|it| self.counts.backends.get(it.0 as usize));
-        // Others are refused within no time, and would hide how long servers take.
+        // Locally rejected requests take no time and would hide the backends' latency.
         let took = exchange.attempt.target.is_some().then_some(took);
         for counts in rule.into_iter().chain(backend).flatten() {
             let counts = &counts[usize::from(shard.0)];
@@ -135,7 +137,7 @@ impl ActiveConfig {
         figures(names, &self.counts.rules)
     }
 
-    /// The same for ports of services.
+    /// Service ports that have had requests, by name.
     pub fn counted_services(&self) -> impl Iterator<Item = (&str, RequestFigures)> {
         let names = (0..self.config.backends()).map(|n| self.config.backend(BackendId(n)).name());
         figures(names, &self.counts.backends)
@@ -146,7 +148,7 @@ fn figures<'n>(
     names: impl Iterator<Item = &'n str>,
     counts: &[Option<Counts>],
 ) -> impl Iterator<Item = (&'n str, RequestFigures)> {
-    // Rules of one route have the same.
+    // The rules of one route share their counters.
     let by_name: BTreeMap<_, _> =
         names.zip(counts).filter_map(|(name, counts)| Some((name, counts.as_ref()?))).collect();
     let all = by_name.into_iter().map(|(name, counts)| (name, sum(counts)));
@@ -173,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_those_of_all_shards() {
+    fn totals_sum_all_shards() {
         let ms = |n: u64| Some(Nanos(n * Nanos::MILLISECOND.0));
         let shards = [ShardCounts::default(), ShardCounts::default()];
         for (shard, status, took) in [
@@ -208,7 +210,7 @@ mod tests {
         assert!(is_same(&second[0], &first[1]));
         drop(first);
         find(&mut known, std::iter::empty(), 2);
-        assert_eq!(known.len(), 1, "nobody has a any more");
+        assert_eq!(known.len(), 1, "route a is no longer referenced");
         let many: Vec<String> = (0..2 * MOST).map(|n| n.to_string()).collect();
         let all = find(&mut known, many.iter().map(String::as_str), 1);
         assert_eq!(all.iter().flatten().count(), MOST - 1, "b is still there");

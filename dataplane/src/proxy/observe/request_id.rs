@@ -1,19 +1,19 @@
-//! Names of requests: 128 random bits, as 32 hexadecimal digits.
+//! Request IDs: 128 random bits as 32 hexadecimal digits.
 //!
-//! Owns their form and where they come from. A client's own `X-Request-Id` is kept when it is
-//! one to 128 letters, digits, `-`, `_` or `.`, so that a request has one name from end to end.
+//! A client's `X-Request-Id` is kept if it has 1 to 128 letters, digits, `-`, `_` or `.`, so that a
+//! request has one ID from end to end.
 
 #![forbid(unsafe_code)]
 
-/// Longest name of a client's that is kept.
+/// Maximum length of a client's request ID.
 const LONGEST: usize = 128;
 
-/// See the module's text.
+/// A generated request ID, stored as 32 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RequestId([u8; 32]);
 
 impl RequestId {
-    /// The name as it is written.
+    /// The ID as text.
     pub(crate) fn text(&self) -> &[u8; 32] {
         &self.0
     }
@@ -25,7 +25,7 @@ impl RequestId {
     }
 }
 
-/// Sixteen hexadecimal digits.
+/// Formats `bits` as 16 hexadecimal digits.
 pub(crate) fn digits(bits: u64) -> [u8; 16] {
     let mut text = [0; 16];
     let halves = [(bits >> 32) as u32, bits as u32];
@@ -33,7 +33,7 @@ pub(crate) fn digits(bits: u64) -> [u8; 16] {
     text
 }
 
-/// Eight hexadecimal digits, all at once: a digit a byte, the first in the highest.
+/// Formats `bits` as eight ASCII hex digits in one word, the first in the highest byte.
 fn hex(bits: u32) -> u64 {
     let mut digits = u64::from(bits);
     digits = (digits << 16 | digits) & 0x0000_ffff_0000_ffff;
@@ -44,13 +44,13 @@ fn hex(bits: u32) -> u64 {
     digits + 0x3030_3030_3030_3030 + letters * u64::from(b'a' - b'0' - 10)
 }
 
-/// Whether a client's name for its request is kept.
+/// Whether a client's request ID is acceptable.
 pub(crate) fn is_kept(name: &[u8]) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"-_.".contains(b);
     (1..=LONGEST).contains(&name.len()) && name.iter().all(plain)
 }
 
-/// Random numbers of one shard: names, and the balancer's draws. Not for secrets.
+/// A shard's random number generator for request IDs and balancing. Not cryptographically secure.
 #[derive(Debug)]
 pub(crate) struct Random(u64);
 
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_32_digits_and_differ() {
+    fn ids_are_32_hex_digits_and_unique() {
         let mut random = Random::new(7);
         let names: std::collections::BTreeSet<_> =
             (0..1_000).map(|_| *random.id().text()).collect();
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_from_outside_is_plain() {
+    fn client_ids_are_validated() {
         for (name, kept) in
             [("a-B_9.", true), ("", false), ("a b", false), ("a\"b", false), ("é", false)]
         {

@@ -1,16 +1,15 @@
-//! Traces of requests: W3C Trace Context in and out, and a span of OpenTelemetry for each request that is
-//! sampled.
+//! Tracing: propagates W3C Trace Context and writes an OpenTelemetry span for each sampled request.
 //!
-//! Owns the form of both. Whoever began a trace has decided whether it is sampled; the share of those that
-//! begin here is a setting. Spans leave for the thread that sends them as lines of the access log do.
+//! An incoming `traceparent` decides sampling. New traces are sampled at a configured percentage.
+//! Spans reach the exporter thread in batches, like access log lines.
 //!
 //! ```text
 //! traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01
 //!                 trace                            parent           sampled
 //! ```
 //!
-//! An exchange keeps the number of its span, and the span so far, if that is sampled: most are not, and need
-//! no memory. The traceparent is made when the request is written.
+//! An unsampled exchange stores only its span ID. The outgoing `traceparent` is built when the
+//! request is written.
 
 #![forbid(unsafe_code)]
 
@@ -27,32 +26,33 @@ use crate::proxy::grpc::GrpcStatus;
 const PARENT: usize = 55;
 const TRACE: std::ops::Range<usize> = 3..35;
 const SPAN: std::ops::Range<usize> = 36..52;
-/// What a server gets: a whole field.
+/// Length of a complete `traceparent` header line.
 pub(crate) const LINE: usize = NAME.len() + PARENT + 2;
 const NAME: &[u8] = b"traceparent: ";
 /// The text between a span's name and its first attribute.
 const ATTRIBUTES: &[u8] = b"\",\"attributes\":[";
-/// How long a span waits for others at the most: each batch takes a connection to the collector.
+/// Maximum time that a span waits in a batch. Long, because each batch opens a connection to the
+/// collector.
 const MAX_SPAN_AGE: Nanos = Nanos::SECOND;
 
-/// Who hears of requests, and of how many.
+/// The exporter channel and sampling rate of a shard.
 #[derive(Debug)]
 pub struct TraceSetup {
-    /// The way to the thread that sends spans.
+    /// The channel to the exporter thread.
     pub sender: LogSender,
-    /// How many of a hundred traces that begin here are sampled.
+    /// Percentage of new traces that are sampled.
     pub percent: u8,
 }
 
-/// See the module's text.
+/// Makes one shard's sampling decisions, and batches its spans.
 #[derive(Default)]
 pub(crate) struct Traces {
     pub(crate) spans: AccessLog,
-    /// Random numbers below it are sampled, of those with 32 bits.
+    /// A new trace is sampled if a random 32-bit number is below this threshold.
     share: u64,
 }
 
-/// What is known of a request when its head has come.
+/// The span attributes that are known once the request head has arrived.
 pub(crate) struct SpanStart<'a> {
     pub(crate) method: &'a [u8],
     pub(crate) scheme: &'a [u8],
@@ -63,7 +63,7 @@ pub(crate) struct SpanStart<'a> {
     pub(crate) is_outbound: bool,
 }
 
-/// What became of it.
+/// The span attributes that are known when the request has ended.
 pub(crate) struct SpanEnd<'a> {
     pub(crate) wall_us: u64,
     pub(crate) us: u64,
@@ -79,7 +79,7 @@ impl Traces {
         Self { spans: AccessLog::new(setup.map(|it| it.sender), MAX_SPAN_AGE), share }
     }
 
-    /// Whether anybody is to hear of a request: as its client says, if that has begun the trace.
+    /// Whether to sample a request. A `received` traceparent's sampled flag takes precedence.
     pub(crate) fn samples(&self, received: Option<&[u8]>, random: &mut Random) -> bool {
         match received {
             Some(received) => matches!(
@@ -90,8 +90,8 @@ impl Traces {
         }
     }
 
-    /// Begins the span of a request that is sampled. Its trace is the client's, if `received` names one, or a
-    /// new one with the request's own name.
+    /// Begins the span of a sampled request. The trace ID comes from `received`, or else is the
+    /// request ID.
     pub(crate) fn begin(
         out: &mut Vec<u8>,
         (id, span): (&RequestId, u64),
@@ -135,7 +135,7 @@ impl Traces {
         attribute(span, "http.route", route);
     }
 
-    /// A request that is sampled has come to its end: its span leaves.
+    /// Completes a span and adds it to the batch.
     pub(crate) fn finish(&mut self, span: &mut Vec<u8>, end: &SpanEnd<'_>, now: Nanos) {
         span.extend_from_slice(
             b",{\"key\":\"http.response.status_code\",\"value\":{\"intValue\":\"",
@@ -173,7 +173,7 @@ impl Traces {
     }
 }
 
-/// The traceparent of a client that goes on with its trace. Of several nobody can tell which one is meant.
+/// The request's `traceparent`, if there is exactly one and it is valid.
 #[inline]
 pub(crate) fn received<'a>(fields: &Fields, bytes: &'a [u8]) -> Option<&'a [u8]> {
     if !fields.has(KnownHeader::TraceParent) {
@@ -188,7 +188,7 @@ pub(crate) fn trace_id(traceparent: &[u8]) -> &[u8] {
     &traceparent[TRACE]
 }
 
-/// The field for a request's server.
+/// Builds the `traceparent` header line for the backend.
 pub(crate) fn line(
     (id, span): (&RequestId, u64),
     received: Option<&[u8]>,
@@ -213,7 +213,7 @@ fn attribute(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     out.extend_from_slice(b"\"}}");
 }
 
-/// Whether a text is a traceparent: of version 00, or of a later one, which may have more behind it.
+/// Whether `text` is a valid traceparent. Versions after 00 may have additional fields.
 fn is_parent(text: &[u8]) -> bool {
     let Some((parent, rest)) = text.split_at_checked(PARENT) else { return false };
     let is_hex = |part: &[u8]| part.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
@@ -235,7 +235,7 @@ mod tests {
     const SAMPLED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn what_is_a_traceparent() {
+    fn traceparent_validation() {
         let zeros = SAMPLED.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32));
         let later = SAMPLED.replace("00-4", "01-4");
         for (text, expected) in [
@@ -254,7 +254,7 @@ mod tests {
         }
     }
 
-    /// The span, and the field for the server.
+    /// Returns the begun span and the header line for the backend.
     fn begun(percent: u64, received: Option<&str>) -> (Vec<u8>, String) {
         let traces = Traces { spans: AccessLog::default(), share: percent * (1 << 32) / 100 };
         let asked = SpanStart {
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_goes_on_with_another_parent() {
+    fn a_trace_continues_with_a_new_parent_id() {
         let (mut span, line) = begun(0, Some(SAMPLED));
         assert!(line.starts_with("traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-"), "{line}");
         assert!(line.ends_with("-01\r\n") && !line.contains("00f067aa0ba902b7"));

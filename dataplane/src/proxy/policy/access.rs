@@ -72,7 +72,7 @@ impl HttpProxy {
                     client = %caller.ip,
                     method = %method.escape_ascii(),
                     path = %path.escape_ascii(),
-                    "would be refused, but for dryRun"
+                    "dryRun policy would deny the request"
                 );
             }
         }

@@ -11,9 +11,9 @@ use crate::proxy::exchange::{ExchangeId, FOREVER, Wait};
 use crate::proxy::grpc::GrpcStatus;
 use crate::proxy::phases::{Next, Routed};
 
-/// What fault injection has decided.
+/// The outcome of fault injection for one request.
 pub(in crate::proxy) enum Injected {
-    /// The request goes on, to this backend if one has been chosen.
+    /// No fault. The request continues, to this backend if one has been chosen.
     Nothing(Option<BackendId>),
     Fault(Next),
 }

@@ -1,9 +1,8 @@
-//! Filters of a rule, as they are carried out: what is known before a request comes is written down once,
-//! off the shards.
+//! Applies a rule's filters, from a plan that is precomputed off the shards.
 //!
-//! Owns the order: limits are asked first, then a request is answered here (a redirect, a preflight), or
-//! changed on its way to a server. An answer is changed by the rule that its request had, whatever the
-//! configuration is by then.
+//! Rate limits come first. Then the proxy either responds itself (redirect, CORS preflight) or
+//! modifies the request. A response is modified by the rule that matched its request, even if the
+//! configuration has changed since.
 
 #![forbid(unsafe_code)]
 
@@ -13,16 +12,16 @@ use routing::config::filters::{Cors, Fault, Filters, HeaderChange, Redirect, Rew
 use crate::http::write::{Scheme, decimal};
 use crate::http::{Fields, Method, RequestHead};
 
-/// Changes of a head.
+/// Precomputed header modifications for a request or response.
 #[derive(Debug, Default)]
 pub(crate) struct HeadChanges {
-    /// Names whose lines do not go on.
+    /// Names of the headers to remove.
     omitted: Vec<Box<[u8]>>,
-    /// Whole lines.
+    /// Complete header lines to append.
     pub(crate) added: Vec<u8>,
 }
 
-/// See the module's text.
+/// The precomputed filters and policies of one rule.
 #[derive(Debug)]
 pub(crate) struct FilterPlan {
     pub(crate) request: HeadChanges,
@@ -31,7 +30,7 @@ pub(crate) struct FilterPlan {
     pub(crate) access: Vec<Access>,
     pub(crate) mirror: Option<(u32, Share)>,
     pub(crate) faults: Vec<(u32, Fault)>,
-    /// Whether it changes or answers anything: policies alone do not.
+    /// Whether the plan has any filter besides access policies.
     pub(crate) acts: bool,
     redirect: Option<Redirect>,
     cors: Option<CorsPlan>,
@@ -40,20 +39,20 @@ pub(crate) struct FilterPlan {
 #[derive(Debug)]
 struct CorsPlan {
     rule: Cors,
-    /// Lines of answers to a preflight and of others, as far as they are always the same.
+    /// The constant header lines of preflight responses. `actual` has those of other responses.
     preflight: Vec<u8>,
     actual: Vec<u8>,
 }
 
-/// What a redirect takes from the request.
+/// The request attributes that redirects and CORS need.
 pub(crate) struct Asked<'a> {
     pub(crate) bytes: &'a [u8],
     pub(crate) head: &'a RequestHead,
     pub(crate) fields: &'a Fields,
-    /// In normal form.
+    /// The normalized path.
     pub(crate) path: &'a [u8],
     pub(crate) scheme: Scheme,
-    /// Where the client has asked.
+    /// The port that the client connected to.
     pub(crate) port: Option<u16>,
 }
 
@@ -83,7 +82,7 @@ impl HeadChanges {
         }
     }
 
-    /// Marks the lines of a head that do not go on.
+    /// Excludes the removed headers from forwarding.
     pub(crate) fn omit(&self, fields: &mut Fields, bytes: &[u8]) {
         for name in &self.omitted {
             fields.omit(bytes, name);
@@ -103,7 +102,7 @@ impl FilterPlan {
         let acts = Filters { access: Vec::new(), ..filters.clone() } != Filters::default();
         let mut response = HeadChanges::of(&filters.response_headers);
         if filters.cors.is_some() {
-            // What a server says of it would be there twice.
+            // Drop the backend's own CORS headers, which would be duplicates.
             let names = ["origin", "credentials", "methods", "headers"];
             let names = names.map(|part| format!("access-control-allow-{part}"));
             let names = names.iter().map(String::as_str);
@@ -130,8 +129,7 @@ impl FilterPlan {
         }
     }
 
-    /// Adds the lines that an answer gets whoever gives it, and says with which status the proxy answers
-    /// the request itself, if it does.
+    /// Appends CORS and redirect headers to `out`. Returns the status if the proxy responds itself.
     pub(crate) fn answer(&self, asked: &Asked<'_>, out: &mut Vec<u8>) -> Option<u16> {
         if let Some(cors) = &self.cors
             && cors.answer(asked, out)
@@ -192,14 +190,14 @@ impl CorsPlan {
         Self { rule, preflight, actual }
     }
 
-    /// Adds what a page of another origin may do; says whether the request asks for that alone. To an
-    /// origin that may do nothing, nothing is said, and its browser keeps the answer from it.
+    /// Appends the CORS headers and returns whether the request is a preflight. A disallowed origin
+    /// gets none, so the browser blocks the response.
     fn answer(&self, asked: &Asked<'_>, out: &mut Vec<u8>) -> bool {
         let value = |name: &[u8]| {
             let mut lines = asked.fields.named(asked.bytes, name);
             lines.next().map(|value| value.of(asked.bytes))
         };
-        // Whoever stores an answer is told that it depends on it.
+        // Caches must know that the response depends on the origin.
         out.extend_from_slice(b"Vary: Origin\r\n");
         let Some(origin) = value(b"origin") else { return false };
         let method = value(b"access-control-request-method");
@@ -213,7 +211,7 @@ impl CorsPlan {
             return false;
         }
         out.extend_from_slice(&self.preflight);
-        // With cookies a `*` would stand for itself, so that what has been asked for is named.
+        // With credentials, browsers take `*` literally, so echo the requested values.
         if let Some(method) = method.filter(|_| is_all(&self.rule.methods)) {
             line(out, "Access-Control-Allow-Methods", method);
         }
@@ -229,7 +227,7 @@ fn is_all(list: &[String]) -> bool {
     matches!(list, [one] if one == "*")
 }
 
-/// Whether an origin is allowed by one that may have a `*`. Scheme and host are in any case.
+/// Whether `origin` matches `allowed`, which may contain one `*`. Ignores case.
 fn has_origin(allowed: &[u8], origin: &[u8]) -> bool {
     let Some(star) = allowed.iter().position(|byte| *byte == b'*') else {
         return allowed.eq_ignore_ascii_case(origin);
@@ -246,7 +244,7 @@ mod tests {
     use super::*;
     use crate::http::{self, HeadLimits, Scan};
 
-    /// What a plan adds to the answer of a request.
+    /// The status and headers that the filters produce for a request.
     fn answered(filters: Filters, request: &str, scheme: Scheme) -> (Option<u16>, String) {
         let limits = HeadLimits::default();
         let (bytes, mut fields) = (request.replace('\n', "\r\n"), Fields::new(&limits));
@@ -310,9 +308,9 @@ mod tests {
         }
     }
 
-    /// The same of HTTPRouteCORS.
+    /// Gateway API's conformance test HTTPRouteCORS.
     #[test]
-    fn who_may_read_answers() {
+    fn cors_allows_only_listed_origins() {
         let strings = |list: &[&str]| list.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>();
         let cors = Cors {
             origins: strings(&["https://www.foo.com", "https://*.bar.com"]),

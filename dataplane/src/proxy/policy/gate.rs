@@ -1,6 +1,7 @@
-//! Whether a service gets one more request, as its TrafficPolicy says.
+//! Admits requests to a Service under its TrafficPolicy: the concurrency limit and the circuit
+//! breaker.
 //!
-//! Owns no state: the counts of each service are in its [`Breaker`].
+//! The counts are in each Service's [`Breaker`].
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +16,7 @@ use crate::proxy::backend::target::Target;
 
 const LOG_TARGET: &str = "dataplane::proxy::gate";
 
-/// A place among the requests that a service may have; it is free again once this is gone.
+/// A permit for one of a Service's parallel requests. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Ticket(Arc<Breaker>);
 
@@ -26,28 +27,28 @@ impl Drop for Ticket {
 }
 
 impl Ticket {
-    /// Of a request that has been let in.
+    /// Wraps a permit that `breaker` has already granted.
     pub(crate) fn of(breaker: &Arc<Breaker>) -> Self {
         Self(breaker.clone())
     }
 
-    /// Whether it is one of this service.
+    /// Whether the permit belongs to `breaker`.
     pub(crate) fn is_of(&self, breaker: &Arc<Breaker>) -> bool {
         Arc::ptr_eq(&self.0, breaker)
     }
 }
 
-/// Why a service gets no further request.
+/// Why a Service does not admit a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// It has as many as it may.
+    /// The Service has reached `maxParallelRequests`.
     Full,
-    /// Too many have failed.
+    /// The circuit breaker is open.
     Open,
 }
 
 impl ActiveConfig {
-    /// Lets a request in.
+    /// Admits a request to `backend`. Returns a permit if the backend limits parallel requests.
     pub(crate) fn enter(&self, backend: BackendId, now: Nanos) -> Result<Option<Ticket>, Refusal> {
         let Some(breaker) = self.breaker(backend) else { return Ok(None) };
         if self.is_circuit_open(backend, now) {
@@ -60,7 +61,7 @@ impl ActiveConfig {
         }
     }
 
-    /// Whether a service gets no request since too many have failed.
+    /// Whether the circuit breaker of `backend` rejects requests now.
     pub(crate) fn is_circuit_open(&self, backend: BackendId, now: Nanos) -> bool {
         let Some(breaker) = self.breaker(backend) else { return false };
         let trip = self.config.backend(backend).trip();
@@ -83,12 +84,12 @@ impl ActiveConfig {
         match breaker.note(&trip, has_failed, now) {
             Some(Change::Opened) => tracing::warn!(
                 target: LOG_TARGET, service = view.name(),
-                "{} of 100 requests and more have failed: it gets none for {} ms",
-                trip.percent,
-                trip.open.0 / Nanos::MILLISECOND.0
+                "circuit breaker open for {} ms: at least {} % of requests failed",
+                trip.open.0 / Nanos::MILLISECOND.0,
+                trip.percent
             ),
             Some(Change::Closed) => {
-                tracing::info!(target: LOG_TARGET, service = view.name(), "it gets requests again")
+                tracing::info!(target: LOG_TARGET, service = view.name(), "circuit breaker closed")
             }
             None => {}
         }

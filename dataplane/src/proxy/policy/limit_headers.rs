@@ -1,8 +1,7 @@
-//! What a bucket has said of a request, as the answer's fields tell it.
+//! Writes the rate-limit response headers `RateLimit-Policy`, `RateLimit`
+//! (draft-ietf-httpapi-ratelimit-headers) and `Retry-After` (RFC 9110 section 10.2.3).
 //!
-//! Owns `RateLimit-Policy`, `RateLimit` (draft-ietf-httpapi-ratelimit-headers) and `Retry-After`
-//! (RFC 9110 section 10.2.3), and the reading of CL.THROTTLE's reply, by which other shards
-//! answer.
+//! Also parses the CL.THROTTLE replies with which other shards report their decisions.
 
 #![forbid(unsafe_code)]
 
@@ -11,33 +10,33 @@ use shards::time::Nanos;
 
 use crate::http::write::decimal;
 
-/// What a bucket has said.
+/// A bucket's decision, in the units of the response headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LimitStatus {
     pub(crate) limited: bool,
     pub(crate) remaining: u64,
-    /// In whole seconds; none when waiting does not help.
+    /// Seconds until a retry can succeed. `None` if waiting does not help.
     pub(crate) retry_after: Option<u64>,
-    /// Until there is one more token, in whole seconds.
+    /// Seconds until the next token is available.
     pub(crate) more_after: u64,
 }
 
-/// What CL.THROTTLE has answered for another shard.
+/// A parsed CL.THROTTLE reply from another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ThrottleReply {
     pub(crate) limited: bool,
     remaining: u64,
     retry_after: Option<u64>,
-    /// Until the bucket is full, in whole seconds.
+    /// Seconds until the bucket is full.
     reset_after: u64,
 }
 
 impl ThrottleReply {
-    /// The same as the limit's own shard would say it.
+    /// Converts the reply to the status that a local check would have produced.
     pub(crate) fn status(self, limit: LimitView<'_>) -> LimitStatus {
         let missing = u64::from(limit.burst()).saturating_sub(self.remaining);
         let (period, tokens) = (limit.period().0, limit.tokens().max(1));
-        // All but one of them come later than the next.
+        // The refill time of all missing tokens except the next one.
         let later = u128::from(missing.saturating_sub(1)) * u128::from(period) / u128::from(tokens);
         let later = u64::try_from(later / u128::from(Nanos::SECOND.0)).unwrap_or(u64::MAX);
         let longest = ceil_seconds(Nanos(period.div_ceil(tokens)));
@@ -50,8 +49,8 @@ impl ThrottleReply {
     }
 }
 
-/// Tokens and whole seconds as `RateLimit-Policy` shows them: a period that is not of whole
-/// seconds is shown as the next longer one that is, with the tokens of that, rounded down.
+/// The quota and window in seconds for `RateLimit-Policy`. A fractional period is rounded up to
+/// whole seconds, and the quota is scaled to match, rounding down.
 pub(crate) trait QuotaWindow {
     fn window(&self) -> (u64, u64);
 }
@@ -62,7 +61,7 @@ impl QuotaWindow for LimitView<'_> {
     }
 }
 
-/// See [`QuotaWindow`].
+/// Converts `tokens` per `period` to a quota per whole seconds. See [`QuotaWindow`].
 pub(crate) fn quota_window(tokens: u64, period: Nanos) -> (u64, u64) {
     let seconds = period.0.div_ceil(Nanos::SECOND.0).max(1);
     let span = u128::from(seconds) * u128::from(Nanos::SECOND.0);
@@ -70,7 +69,7 @@ pub(crate) fn quota_window(tokens: u64, period: Nanos) -> (u64, u64) {
     (u64::try_from(tokens).unwrap_or(u64::MAX), seconds)
 }
 
-/// What is the same in all answers about a limit: the fields for it up to what remains.
+/// The constant prefix of a limit's response headers, up to the remaining count.
 pub(crate) fn constant_fields(name: &str, window: (u64, u64)) -> Box<[u8]> {
     let mut out = Vec::new();
     write_constant(&mut out, name, window);
@@ -87,7 +86,8 @@ pub(crate) fn write_constant(out: &mut Vec<u8>, name: &str, (quota, window): (u6
     out.extend_from_slice(b";r=");
 }
 
-/// The fields for one limit. `t` is the time until more can be had, not until the bucket is full.
+/// Appends the headers for one limit. `t` is the time until the next token, not until the bucket is
+/// full.
 pub(crate) fn write_fields(out: &mut Vec<u8>, constant: &[u8], said: LimitStatus) {
     let reset = if said.limited { said.retry_after } else { Some(said.more_after) };
     out.extend_from_slice(constant);
@@ -115,12 +115,12 @@ fn pair(out: &mut Vec<u8>, name: &[u8], n: u64) {
     decimal(out, n);
 }
 
-/// Whole seconds, not less.
+/// Rounds up to whole seconds.
 pub(crate) fn ceil_seconds(span: Nanos) -> u64 {
     span.0.div_ceil(Nanos::SECOND.0)
 }
 
-/// What CL.THROTTLE has answered: five integers, or an error.
+/// Parses CL.THROTTLE's reply of five integers. Returns `None` for an error reply.
 pub(crate) fn parse_throttle_reply(reply: &[u8]) -> Option<ThrottleReply> {
     let text = std::str::from_utf8(reply).ok()?.strip_prefix("*5\r\n")?;
     let mut numbers = text.split_terminator("\r\n").map(|line| line.strip_prefix(':'));
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_say_what_the_bucket_has_said() {
+    fn headers_report_the_decision() {
         let mut out = Vec::new();
         let said = LimitStatus { limited: false, remaining: 19, retry_after: None, more_after: 1 };
         write_fields(&mut out, &constant_fields("per-client", (100, 1)), said);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_of_the_command() {
+    fn parses_throttle_replies() {
         let said = parse_throttle_reply(b"*5\r\n:0\r\n:20\r\n:19\r\n:-1\r\n:1\r\n");
         let expect =
             ThrottleReply { limited: false, remaining: 19, retry_after: None, reset_after: 1 };

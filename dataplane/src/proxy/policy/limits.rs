@@ -1,9 +1,8 @@
-//! Rate limits of routes: which bucket a request takes from, and what the answer says of it.
+//! Applies the rate limits of routes: derives each request's bucket name and takes its tokens.
 //!
-//! Owns the names of buckets, and the questions to other shards. A bucket is decided at its
-//! home: when that is another shard, the request waits for the answer, its head kept meanwhile.
-//! A rule's limits are asked in their order; what an earlier one has given is not taken back when
-//! a later one refuses.
+//! The shard that owns a bucket decides. If that is another shard, the request waits for its reply.
+//! A rule's limits are checked in order, and tokens taken by an earlier one are not returned when a
+//! later one rejects.
 //!
 //! ```text
 //! NAME[:VALUE]...   values: an address (with its prefix where that is shorter), a header, the
@@ -43,10 +42,10 @@ use crate::proxy::phases::{Resume, Routed};
 use crate::proxy::{ActiveConfig, HttpProxy};
 use crate::shard::Context;
 
-/// Bytes of a value that are part of a bucket's name; of a longer one the hash is.
+/// Maximum length of a key value in a bucket name. Longer values are truncated and hashed.
 const VALUE: usize = 128;
 
-/// The value of a header that is there more than once.
+/// The key value used for a repeated header or query parameter.
 const SEVERAL: &[u8] = b",";
 
 /// A limit check for the shard that owns the bucket.
@@ -79,7 +78,7 @@ pub(crate) struct PendingLimitChecks {
     pub(in crate::proxy) releases: Releases,
 }
 
-/// Buckets that are at home here, and where others are.
+/// This shard's limiter, and the means to find the shard that owns a bucket.
 pub(crate) struct Buckets<'a> {
     pub(crate) limiter: &'a mut Limiter,
     pub(crate) hasher: Hasher,
@@ -88,7 +87,7 @@ pub(crate) struct Buckets<'a> {
 }
 
 impl<'a> Buckets<'a> {
-    /// Those of a shard.
+    /// Borrows the buckets of `shard`.
     pub(crate) fn of(shard: &'a mut Shard) -> Self {
         let (hasher, partition, me) = (*shard.hasher(), shard.partition, shard.id);
         Self { limiter: &mut shard.limiter, hasher, partition, me }
@@ -213,7 +212,7 @@ fn has_one_bucket(limit: LimitView<'_>) -> bool {
     limit.keys().all(|key| matches!(key, KeyPart::ClientAddress { .. }))
 }
 
-/// Adds what a bucket has said to an answer's fields, and refuses the request if the bucket does.
+/// Adds the headers for a bucket's decision, and rejects the request if the decision does.
 fn note_decision(
     out: &mut Vec<u8>,
     constant: &[u8],
@@ -251,7 +250,7 @@ impl PendingLimitChecks {
         let mut args = self.spare.pop().unwrap_or_default();
         args.iter_mut().for_each(Vec::clear);
         args[0].extend_from_slice(name);
-        // A named bucket obeys its policy; the numbers are the policy's as far as they can be.
+        // A named bucket follows its policy, so these arguments only approximate it.
         let seconds = limit.period().0.div_ceil(Nanos::SECOND.0);
         let numbers = [u64::from(limit.burst()) - 1, limit.tokens(), seconds, cost.into()];
         for (arg, n) in args[1..].iter_mut().zip(numbers) {
@@ -261,10 +260,10 @@ impl PendingLimitChecks {
     }
 }
 
-/// What a value is made of.
+/// The request attributes from which key values are taken.
 pub(crate) struct KeySource<'a> {
     pub(crate) ip: IpAddr,
-    /// The same as it is written.
+    /// `ip` as text.
     pub(crate) ip_text: &'a [u8],
     pub(crate) path: &'a [u8],
     pub(crate) route: &'a [u8],
@@ -297,7 +296,7 @@ impl<'a> KeySource<'a> {
     }
 }
 
-/// A hash of a value, the same on every node.
+/// Hashes one key value of a request. The result is the same on every node.
 pub(crate) fn key_hash(
     scratch: &mut Vec<u8>,
     part: KeyPart<'_>,
@@ -311,7 +310,7 @@ pub(crate) fn key_hash(
     hash
 }
 
-/// Adds a part of a bucket's name.
+/// Appends one key value to a bucket name.
 fn value(out: &mut Vec<u8>, part: KeyPart<'_>, about: &KeySource<'_>, fields: &Fields) {
     out.push(b':');
     match part {
@@ -320,9 +319,9 @@ fn value(out: &mut Vec<u8>, part: KeyPart<'_>, about: &KeySource<'_>, fields: &F
             ip => address(out, ip, v4, v6),
         },
         KeyPart::Header(name) => {
-            // A request without it shares one bucket with all others without it, and so do all
-            // with several lines: nobody can tell which of them the server behind takes, so that
-            // a bucket for each would be a way past the limit.
+            // All requests without the header share one bucket, and so do all that repeat it. The
+            // backend might use any of the lines, so separate buckets would allow bypassing the
+            // limit.
             let mut lines = fields.forwarded(about.bytes, name);
             let first = lines.next().map_or(&b""[..], |line| line.of(about.bytes));
             escaped(out, if lines.next().is_some() { SEVERAL } else { first });
@@ -381,7 +380,7 @@ fn digest(text: &[u8]) -> u64 {
     Hasher::new(0).hash(text).short()
 }
 
-/// The network that an address is in, with its length where that is not a whole address of IPv6.
+/// Appends the network of `ip` with its prefix length, which is omitted for a full IPv6 address.
 fn address(out: &mut Vec<u8>, ip: IpAddr, v4: u8, v6: u8) {
     let mut text = [0u8; 64];
     let mut left = &mut text[..];
@@ -414,7 +413,7 @@ fn path(out: &mut Vec<u8>, path: &[u8]) {
     escaped(out, &merged);
 }
 
-/// A value from outside: as it is up to a length, and by its hash beyond.
+/// Appends an untrusted value, escaped. A long value is truncated and followed by its hash.
 fn escaped(out: &mut Vec<u8>, value: &[u8]) {
     if value.len() <= VALUE {
         return plain(out, value);
@@ -425,8 +424,8 @@ fn escaped(out: &mut Vec<u8>, value: &[u8]) {
     let _ = write!(out, "...{hash:016x}");
 }
 
-/// Of a name that is too long for a bucket, its hash is the rest. The policy's own name, which
-/// is that of a document, stays whole.
+/// Replaces the tail of an overlong bucket name with its hash. The policy name at the start stays
+/// intact.
 fn shorten(name: &mut Vec<u8>) {
     if name.len() > LONGEST_NAME {
         let hash = digest(name);
@@ -489,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_too_long_differ_still() {
+    fn shortened_names_stay_distinct() {
         let named = |last| {
             let mut name = [&b"policy:"[..], &[b'x'; 600], &[last]].concat();
             shorten(&mut name);
@@ -500,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn values_cannot_leave_their_place() {
+    fn separators_in_values_are_escaped() {
         let mut out = Vec::new();
         escaped(&mut out, b"a:b%3Ac");
         assert_eq!(out, b"a%3Ab%253Ac");

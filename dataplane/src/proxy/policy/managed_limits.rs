@@ -30,7 +30,7 @@ impl Releases {
     }
 }
 
-/// The tokens of one request that are returned when this is dropped. It forms a list.
+/// Tokens of one request that are returned on drop. Reservations form a linked list.
 #[derive(Debug)]
 pub(in crate::proxy) struct Reservation {
     bucket: Vec<u8>,

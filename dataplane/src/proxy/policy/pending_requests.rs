@@ -1,12 +1,11 @@
-//! Requests that wait because their service has as many as it may, as its TrafficPolicy says.
+//! Queues requests whose Service has reached `maxParallelRequests`.
 //!
-//! Owns those of this shard, with their numbers in the queue of the whole node (`routing::breaker`). A
-//! request's head is kept meanwhile. One that has left the queue early, since its client has gone or
-//! its time was up, stays listed until its turn.
+//! Each shard holds its own requests, with their positions in the node-wide queue
+//! (`routing::breaker`). A request that is cancelled or times out stays listed until its turn.
 //!
 //! ```text
-//! balance: full --> pending --its turn--> an endpoint is chosen, the request goes on from its head
-//!                      \--too long--> 503
+//! balance: full --> pending --its turn--> an endpoint is chosen, and routing resumes
+//!                      \--timeout--> 503
 //! ```
 
 #![forbid(unsafe_code)]
@@ -27,58 +26,57 @@ use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::phases::Resume;
 use crate::shard::Context;
 
-/// How often a shard looks whether a request has left another shard.
+/// How often a shard polls for permits that other shards have released.
 const LOOK_INTERVAL: Nanos = Nanos::MILLISECOND;
-/// Requests that go on, or are told that they have waited too long, in one turn.
+/// Maximum number of queued requests admitted or timed out per turn.
 const PER_TURN: usize = 32;
 
-/// A request that waits.
+/// A queued request.
 #[derive(Clone, Copy, Debug)]
 struct PendingRequest {
     number: QueueNumber,
 
     exchange: ExchangeId,
-    /// Where it goes, in the configuration of that generation.
+    /// The rule and backend, valid in `generation`.
     to: (RuleId, BackendId),
     key: u64,
     generation: u64,
     until: Nanos,
 }
 
-/// Those of one service, in the order of their numbers.
+/// This shard's queued requests for one Service, in queue order.
 #[derive(Debug)]
 struct ServiceQueue {
     breaker: Arc<Breaker>,
-    /// How many requests the service may have at a time, in the configuration of that generation.
+    /// The Service's `maxParallelRequests` in `generation`.
     most: u32,
     generation: u64,
     requests: VecDeque<PendingRequest>,
-    /// So many of the first ones have been told that they have waited too long.
+    /// Number of requests at the front that have already timed out.
     expired: usize,
 }
 
-/// See the module's text.
+/// A shard's requests that wait for a permit, grouped by Service.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
     queues: Vec<ServiceQueue>,
     next_look: Option<Nanos>,
 }
 
-/// What becomes of a request that has waited.
+/// How the wait of a queued request ends.
 enum Outcome {
     Admitted(Ticket),
     TooLate,
 }
 
 impl PendingRequests {
-    /// When the queues are to be looked at again, if anybody waits: at once if a request has ended since
-    /// they were looked at.
+    /// When to poll the queues next: immediately if a permit is available, never if they are empty.
     pub(crate) fn next_look(&self) -> Option<Nanos> {
         let has_turn = self.queues.iter().any(ServiceQueue::has_turn);
         if has_turn { Some(Nanos(0)) } else { self.next_look }
     }
 
-    /// Adds a request to its service's queue; `false` when as many wait as may.
+    /// Adds a request to its Service's queue. Returns `false` if the queue is full.
     pub(in crate::proxy) fn add(
         &mut self,
         served: &ActiveConfig,
@@ -118,7 +116,7 @@ impl PendingRequests {
         true
     }
 
-    /// How many wait.
+    /// Number of requests still waiting.
     fn len(&self) -> usize {
         self.queues.iter().map(|queue| queue.requests.len() - queue.expired).sum()
     }
@@ -128,8 +126,8 @@ impl PendingRequests {
         self.queues.iter_mut().find_map(|queue| queue.next(served, now))
     }
 
-    /// Plans the next look. A request that leaves this shard is seen at once; of other shards
-    /// nobody says so.
+    /// Schedules the next poll. Permits released on this shard are seen immediately, but other
+    /// shards send no notification.
     fn plan(&mut self, now: Nanos, is_alone: bool) {
         self.queues.retain(|queue| !queue.requests.is_empty());
         let until =
@@ -169,7 +167,8 @@ impl ServiceQueue {
 }
 
 impl ActiveConfig {
-    /// How many requests a service may have at a time; any number when its policy has gone.
+    /// The `maxParallelRequests` of the Service that owns `breaker`. Unlimited if its policy was
+    /// removed.
     fn most_requests(&self, breaker: &Arc<Breaker>) -> u32 {
         let backends = (0..self.config.backends()).map(BackendId);
         let its = |id: &BackendId| self.breaker(*id).is_some_and(|it| Arc::ptr_eq(it, breaker));
@@ -184,7 +183,7 @@ impl HttpProxy {
         !self.pending_requests.queues.is_empty()
     }
 
-    /// Requests that have waited go on, or are told that it took too long.
+    /// Resumes the queued requests whose turn has come, and rejects those that have timed out.
     pub(crate) fn admit_pending<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.pending_requests.queues.is_empty() {
             return;
@@ -203,7 +202,7 @@ impl HttpProxy {
         self.stats.pending_requests.set(self.pending_requests.len() as u64);
     }
 
-    /// How a request goes on that has been let in.
+    /// Decides how an admitted request resumes.
     fn next_step(&mut self, request: &PendingRequest) -> Result<Resume, ProxyError> {
         let served = self.served.get();
         if served.config.generation() != request.generation {

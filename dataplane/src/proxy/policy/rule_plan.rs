@@ -1,7 +1,7 @@
-//! What each rule asks of its requests, decided once for each configuration.
+//! Per-rule data that is precomputed for each configuration.
 //!
-//! Owns the short cuts: most rules have no limits, filters or policies, and some lead to a single
-//! endpoint, so that nothing is left to be looked at for a request.
+//! Most rules have no limits, filters or policies, and some have a single endpoint. Shortcuts let
+//! their requests skip those phases.
 
 #![forbid(unsafe_code)]
 
@@ -18,21 +18,21 @@ use crate::proxy::exchange::RuleTimeouts;
 /// How a request of a rule finds its endpoint.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Shortcut {
-    /// All go to this one, whatever it has to do and whether it has failed.
+    /// All requests go to this endpoint, regardless of its load and health.
     Endpoint(Target),
-    /// To an endpoint of this backend, chosen by nothing of the request.
+    /// All requests go to this backend, whose balancer needs no request key.
     Backend(BackendId),
 }
 
-/// What is precomputed for one rule.
+/// The precomputed data of one rule.
 #[derive(Debug)]
 pub(crate) struct RulePlan {
-    /// None where limits, filters or policies have to be asked.
+    /// `None` if limits, filters or policies must be evaluated.
     pub(crate) shortcut: Option<Shortcut>,
-    /// The endpoint that all its requests go to, whatever has to be asked before.
+    /// The rule's only endpoint, used after limits, filters and policies have passed.
     pub(crate) only: Option<Target>,
     pub(in crate::proxy) timeouts: RuleTimeouts,
-    /// What it changes, if anything.
+    /// The rule's filters and access policies, if any.
     pub(crate) filters: Option<Arc<FilterPlan>>,
 }
 
@@ -53,7 +53,7 @@ impl RulePlan {
 }
 
 impl ActiveConfig {
-    /// Finds the rules with shortcuts; all else is there.
+    /// Computes the shortcuts of all rules. The rest of the configuration must be complete.
     pub(crate) fn with_shortcuts(mut self) -> Self {
         let shortcuts = (0..self.config.rules()).map(|n| self.shortcut(RuleId(n)));
         let shortcuts: Vec<_> = shortcuts.collect();
@@ -68,7 +68,8 @@ impl ActiveConfig {
         self
     }
 
-    /// Where all requests of a rule go, and whether something has to be asked before.
+    /// The fixed destination of a rule, if any, and whether limits, filters or policies apply
+    /// first.
     fn shortcut(&self, rule: RuleId) -> Option<(Shortcut, bool)> {
         let view = self.config.rule(rule);
         let has_filters = self.rule_plans[rule.0 as usize].filters.is_some();

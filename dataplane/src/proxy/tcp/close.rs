@@ -1,4 +1,4 @@
-//! How a relay ends: each side for itself, by a reset, or when its time is up.
+//! Ends TCP relays: by half-close, reset or timeout.
 
 #![forbid(unsafe_code)]
 
@@ -14,14 +14,14 @@ use crate::proxy::{ProxyError, timers};
 use crate::shard::Context;
 
 impl TcpProxy {
-    /// One side will send no more.
+    /// Handles EOF from one side.
     pub(super) fn ended<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some((mut relay, side)) = self.relay_of(key) else { return };
         let connected = relay.is_connected;
         let (from, to) = relay.sides(side);
         from.ended = true;
         if from.broken {
-            // All that it had sent before has been read.
+            // All data before the reset has now been read.
             return self.break_off(cx, relay, side);
         }
         if to.out.pending() > 0 || side == Side::Client && !connected {
@@ -38,7 +38,7 @@ impl TcpProxy {
         self.relays.put(relay);
     }
 
-    /// One side has broken its connection off, or has not come about.
+    /// Handles a reset or a failed connection attempt.
     pub(super) fn failed<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -57,7 +57,7 @@ impl TcpProxy {
             return self.connect_failed(cx, relay, cause);
         }
         let (from, _) = relay.sides(side);
-        // TLS reads no more behind what it does not accept.
+        // TLS delivers nothing after an invalid record or a missing close_notify.
         let is_cut =
             matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof);
         if !is_cut && !from.broken && (from.paused || cx.driver.recv_pending(key) > 0) {
@@ -68,7 +68,7 @@ impl TcpProxy {
         self.break_off(cx, relay, side);
     }
 
-    /// The other side learns that one is broken, as we have; but first it gets what came before.
+    /// Propagates a reset to the other side, after the data that preceded it.
     fn break_off<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut relay: Box<Relay>, side: Side) {
         let waits = side == Side::Client && !relay.is_connected;
         let (from, to) = relay.sides(side);
@@ -97,8 +97,8 @@ impl TcpProxy {
         self.relays.put(relay);
     }
 
-    /// One side takes nothing any more. What it had sent before still comes, and then its end: a
-    /// server may have answered before it had read everything.
+    /// Handles a send error. The side's earlier data and its EOF are still read, since a server may
+    /// respond before it has read everything.
     pub(super) fn send_failed<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some((mut relay, side)) = self.relay_of(key) else { return };
         let (end, other) = relay.sides(side);
@@ -116,7 +116,7 @@ impl TcpProxy {
         self.relays.put(relay);
     }
 
-    /// Neither side has sent anything for too long, or the endpoint has not accepted in time.
+    /// Handles a relay's timer: a pending reset, the connect timeout or the idle timeout.
     pub(super) fn time_is_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, relay: Box<Relay>) {
         if let Some(broken) = relay.pending_reset {
             return self.reset_when_drained(cx, relay, broken);
@@ -127,7 +127,7 @@ impl TcpProxy {
         self.reset(cx, relay, CloseReason::Idle);
     }
 
-    /// Ends a relay that is not whole: whoever is still there is told by a reset.
+    /// Aborts a relay and resets both connections.
     pub(super) fn reset<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -210,7 +210,7 @@ impl TcpProxy {
         }
     }
 
-    /// The connection to an endpoint is over, if there is one.
+    /// Closes the connection to the endpoint, if there is one.
     pub(super) fn drop_server<D: Driver>(&mut self, cx: &mut Context<'_, D>, relay: &mut Relay) {
         if !std::mem::take(&mut relay.has_server) {
             return;

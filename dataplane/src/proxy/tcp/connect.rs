@@ -1,4 +1,4 @@
-//! How a client gets a connection to an endpoint, and another one when that has failed.
+//! Connects a TCP client to an endpoint, and fails over to others.
 
 #![forbid(unsafe_code)]
 
@@ -23,15 +23,15 @@ use crate::proxy::{ListenerRole, ProxyError};
 use crate::shard::{Context, Listener, Owner};
 use crate::tls::UpstreamTls;
 
-/// Connections begun for one client before it is given up.
+/// Maximum connection attempts for one client.
 const DIALS: u8 = 3;
 
-/// A listener's one rule has all requests, so that this finds it.
+/// A placeholder request that matches the only rule of a TCP listener.
 const ANYTHING: route::Request<'_> =
     route::Request { host: b"", path: b"/", query: b"", method: b"" };
 
 impl TcpProxy {
-    /// Takes a client over, or resets its connection where there is nowhere to go.
+    /// Starts a relay for an accepted client, or resets it if it has no destination.
     pub(super) fn take_over<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -59,7 +59,8 @@ impl TcpProxy {
         self.relays.put(relay);
     }
 
-    /// Finds a server for a client whose TLS handshake is over, if it has any, or resets its connection.
+    /// Selects and dials an endpoint, after the client's TLS handshake if it has one. Resets the
+    /// client on failure.
     fn find_server<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -112,7 +113,7 @@ impl TcpProxy {
         access_log::begin_connection(&mut relay.record, &begun);
     }
 
-    /// Tells a server that wants to know it who the client is, before the client's first byte.
+    /// Writes the PROXY protocol header ahead of the client's bytes, if the backend expects one.
     fn announce(&mut self, relay: &mut Relay, target: &Target, origin: ForwardedAddresses) {
         let backend = self.served.get().config.backend(target.backend);
         let Some(version) = backend.announces().map(Version::from) else { return };
@@ -124,7 +125,7 @@ impl TcpProxy {
         relay.server.out.account(&mut self.pending);
     }
 
-    /// Where the connections to a listener go whose clients have asked for this name, if for any.
+    /// The rule for a listener and a TLS server name, which may be empty.
     fn rule_of(&self, listener: u16, name: &str) -> Option<RuleId> {
         let served = self.served.get();
         let port = served.ports.get(usize::from(listener)).copied().flatten()?;
@@ -145,7 +146,7 @@ impl TcpProxy {
             Refusal::Full => CloseReason::Overloaded,
             Refusal::Open => CloseReason::CircuitOpen,
         })?;
-        // Nothing else is known of a client.
+        // The address is the only hash key that a TCP client has.
         let key = match served.config.backend(backend).hash_key() {
             Some(_) => balance::hash(Address::of(client.to_canonical()).text()),
             None => 0,
@@ -154,7 +155,8 @@ impl TcpProxy {
         target.map(|target| self.as_relayed(target)).ok_or(CloseReason::NoEndpoint)
     }
 
-    /// An endpoint that HTTP requests reach over TLS may get the bytes of TCP clients as they are.
+    /// Decides whether the relay uses TLS. An endpoint with TLS for HTTP may still get TCP bytes
+    /// unchanged.
     fn as_relayed(&self, target: Target) -> Target {
         let secured = match self.served.get().find(&target) {
             Some(endpoint) => endpoint.tls.as_ref().is_some_and(UpstreamTls::secures_tcp),
@@ -208,7 +210,7 @@ impl TcpProxy {
         }
     }
 
-    /// Where a client goes after an endpoint could not be reached, if there is another one.
+    /// Records a failed connection attempt, and selects another endpoint if one may be tried.
     fn next_after(&mut self, relay: &Relay, failed: Target, cause: CloseReason) -> Option<Target> {
         let failure = match cause {
             CloseReason::ConnectTimeout => ProxyError::ConnectTimeout,
@@ -229,8 +231,7 @@ impl TcpProxy {
         next.map(|next| self.as_relayed(next))
     }
 
-    /// An endpoint has accepted a connection: what the client has sent meanwhile goes there. Or the TLS
-    /// handshake of a client is over, which has no endpoint until then.
+    /// Handles a completed connection to an endpoint, or a client's completed TLS handshake.
     pub(super) fn connected<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         if let Some(mut relay) = self.relays.take(key) {
             return match relay.accepted.take() {
@@ -250,7 +251,8 @@ impl TcpProxy {
         self.relays.put(relay);
     }
 
-    /// An endpoint has not. Nothing of the client has been sent, so that another one gets it all.
+    /// Fails over after a failed connection attempt. No client data has been sent, so the next
+    /// endpoint gets all of it.
     pub(super) fn connect_failed<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -274,7 +276,7 @@ impl TcpProxy {
         }
     }
 
-    /// A client has gone.
+    /// Counts the departure of a client.
     pub(super) fn count_out(&mut self) {
         self.stats.departed.add(1);
         self.gone += 1;

@@ -1,7 +1,7 @@
-//! How bytes get from one side of a relay to the other.
+//! Copies bytes between the two sides of a TCP relay.
 //!
-//! One side may be so far ahead of the other as a request's content may be of its server; then it is
-//! no longer received from. Long pieces are sent on from where they were received.
+//! A side is paused when it is more than the send credit ahead of the other. Long pieces are sent
+//! straight from their receive buffers.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +15,7 @@ use crate::proxy::input::SPLICE_FROM_BYTES;
 use crate::shard::Context;
 
 impl TcpProxy {
-    /// Takes out whose connection this is.
+    /// Removes the relay that `key` belongs to from the table, and returns it with the key's side.
     pub(super) fn relay_of(&mut self, key: ConnKey) -> Option<(Box<Relay>, Side)> {
         if let Some(relay) = self.relays.take(key) {
             return Some((relay, Side::Client));
@@ -24,12 +24,12 @@ impl TcpProxy {
         Some((self.relays.take(client)?, Side::Server))
     }
 
-    /// A connection has something to send, or is to be looked at after it had.
+    /// Schedules a connection for the next flush.
     pub(super) fn mark(&mut self, end: &mut End) {
         end.out.send.enlist(end.key, &mut self.dirty);
     }
 
-    /// The time that both sides may be silent.
+    /// Restarts the relay's idle timer.
     pub(super) fn await_bytes(&mut self, relay: &mut Relay) {
         if relay.pending_reset.is_some() {
             return;
@@ -39,7 +39,7 @@ impl TcpProxy {
         self.alarm(relay, if half { timeout.min(timers::HALF_TUNNEL) } else { timeout });
     }
 
-    /// Bytes have come of one side: they are for the other.
+    /// Forwards received bytes to the other side.
     pub(super) fn received<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -82,7 +82,7 @@ impl TcpProxy {
         self.relays.put(relay);
     }
 
-    /// Hands all that is new to the kernel: one send a connection.
+    /// Sends the new output of all connections, with one send each.
     pub(super) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.dirty.is_empty() {
             return;
@@ -107,7 +107,7 @@ impl TcpProxy {
         self.dirty.end_flush(dirty);
     }
 
-    /// A payload has left.
+    /// Handles a completed send.
     pub(super) fn sent<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -133,7 +133,7 @@ impl TcpProxy {
         self.caught_up(cx, relay, side);
     }
 
-    /// One side may have taken enough: the other may go on, or learns that this was all.
+    /// After `side` has read output: resumes the other side, or propagates a pending EOF or reset.
     fn caught_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut relay: Box<Relay>, side: Side) {
         let (end, other) = relay.sides(side);
         let pending = end.out.pending();

@@ -1,13 +1,12 @@
-//! TCP routes: what clients of a port send goes to an endpoint as it is, and back.
+//! The TCP proxy: relays bytes unchanged between a client and an endpoint.
 //!
-//! Owns a pair of connections for each client (`relay`): how the second one comes about (`connect`),
-//! what passes between them (`flow`), and how they end (`close`). Looks at no byte. Endpoints are chosen,
-//! ejected and numbered as for HTTP; finished lines of the access log are collected here and leave with
-//! those of HTTP requests.
+//! `relay` holds each pair of connections, `connect` dials, `flow` copies and `close` ends them.
+//! Endpoints are selected and ejected as for HTTP. Access log lines are handed to the HTTP proxy's
+//! batch.
 //!
 //! ```text
 //! client accepted -> endpoint chosen -> connecting --accepted--> bytes go both ways -> both ended
-//!   \-> TLS handshake --^  ^---- another one ----|                                  \-> one broke
+//!   \-> TLS handshake --^  ^---- another one ----|                                  \-> one reset
 //! ```
 
 #![forbid(unsafe_code)]
@@ -43,7 +42,7 @@ use relay::{Link, Relay};
 /// Timers fired in one turn. Each may close two connections, which takes about 20 us.
 const PER_TURN: usize = 16;
 
-/// What a TCP proxy needs to start.
+/// The inputs for creating a [`TcpProxy`].
 pub(crate) struct Setup {
     pub(crate) served: Subscriber<ActiveConfig>,
     pub(crate) stats: Arc<TcpStats>,
@@ -51,37 +50,37 @@ pub(crate) struct Setup {
     pub(crate) logs: bool,
     /// Descriptors of the node for connections of all kinds.
     pub(crate) descriptors: u64,
-    /// Seed of names and choices.
+    /// Seed of connection IDs and of the balancer.
     pub(crate) seed: u64,
 }
 
-/// See the module's text.
+/// The TCP proxy of one shard.
 pub(crate) struct TcpProxy {
-    /// By the client's connection.
+    /// Relays by client connection.
     relays: Table<Relay>,
-    /// By the server's.
+    /// Maps each backend connection to its client connection.
     links: Table<Link>,
     served: Subscriber<ActiveConfig>,
-    /// How many connections each endpoint has of this shard.
+    /// This shard's connection count per endpoint.
     pool: UpstreamPool,
-    /// Choices of each backend so far, for those that take turns.
+    /// Round-robin counter of each backend.
     turns: Vec<u64>,
     random: Random,
     buffers: Buffers,
-    /// Bytes of all connections that have not left.
+    /// Unsent bytes of all connections.
     pending: usize,
     /// Connections with something to send.
     dirty: SendList,
-    /// By the client's connection.
+    /// Relay timers, keyed by client connection.
     wheel: TimerWheel<ConnKey>,
     due: Vec<ConnKey>,
     stats: Arc<TcpStats>,
     logs: bool,
     lines: LineBatch,
     descriptors: u64,
-    /// Clients that have gone since they were last counted.
+    /// Departed clients that are still in the node's count.
     gone: u64,
-    /// When the turn began in which it was called last.
+    /// Start time of the latest turn.
     now: Now,
 }
 
@@ -109,12 +108,12 @@ impl TcpProxy {
         }
     }
 
-    /// There may be another configuration.
+    /// Adopts a new configuration, if one was published.
     pub(crate) fn refresh_config<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.served.refresh() {
             self.turns.clear();
             self.reset_relays_of_http_ports(cx);
-            // Endpoints that nobody is connected to any more need not keep their numbers.
+            // Release the slots of removed endpoints that have no connections left.
             let served = self.served.get();
             for slot in self.pool.others(|slot| served.has(slot)) {
                 self.pool.let_go(slot);
@@ -132,7 +131,7 @@ impl TcpProxy {
         &mut self.lines
     }
 
-    /// Fires what is due.
+    /// Handles expired relay timers.
     fn fire_timers<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let now = self.now.mono;
         if self.wheel.next_deadline().is_none_or(|next| next > now.0) {
@@ -151,7 +150,7 @@ impl TcpProxy {
         self.due = due;
     }
 
-    /// The relay is looked at after this span.
+    /// Sets the relay's timer to fire after `span`.
     fn alarm(&mut self, relay: &mut Relay, span: Nanos) {
         let (key, at) = (relay.client.key, self.now.mono.after(span));
         relay.alarm.set(&mut self.wheel, key, at);
@@ -159,7 +158,7 @@ impl TcpProxy {
 }
 
 impl<D: Driver> Protocol<D> for TcpProxy {
-    /// Its parts on different shards have nothing to say to each other.
+    /// The TCP proxies of different shards exchange no messages.
     type Message = std::convert::Infallible;
 
     fn admit(
@@ -174,7 +173,7 @@ impl<D: Driver> Protocol<D> for TcpProxy {
             return None;
         }
         let first = &cx.node[0];
-        // Each takes two descriptors, and some are left for others.
+        // Each relay takes two descriptors, and some are reserved for other uses.
         let room = self.descriptors - self.descriptors / 16;
         let most = room.saturating_sub(first.other_clients(Owner::Tcp)) / 2;
         let Some(client) = first.clients(Owner::Tcp).admit(most.min(MAX_CLIENTS)) else {
@@ -202,7 +201,7 @@ impl<D: Driver> Protocol<D> for TcpProxy {
             Event::PeerClosed(key) => self.ended(cx, key),
             Event::Reset(key, error) => self.failed(cx, key, &error),
             Event::SendFailed(key, _) => self.send_failed(cx, key),
-            // It gives no connection away.
+            // The TCP proxy never detaches a connection.
             Event::Detached(..) => {}
             Event::Accepted(..) | Event::AcceptFailed(_) | Event::Woken => {}
         }
@@ -213,7 +212,7 @@ impl<D: Driver> Protocol<D> for TcpProxy {
         match message {}
     }
 
-    /// It asks no other shard for anything.
+    /// The TCP proxy sends no commands to other shards.
     fn reply(&mut self, _: &mut Context<'_, D>, _: ReplyTo, _: RemoteReply<'_>) {}
 
     fn work(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
@@ -232,6 +231,6 @@ impl<D: Driver> Protocol<D> for TcpProxy {
         }
     }
 
-    /// Nobody can tell whether something is under way: they have the time that the node gives.
+    /// A byte stream has no safe point to close at, so relays run until the drain timeout.
     fn drain(&mut self, _: &mut Context<'_, D>) {}
 }

@@ -1,6 +1,4 @@
-//! A client's connection and the one to its endpoint.
-//!
-//! Owns the state; decides nothing.
+//! The state of a TCP relay: a client connection and its backend connection.
 
 #![forbid(unsafe_code)]
 
@@ -14,43 +12,43 @@ use crate::proxy::backend::target::Target;
 use crate::proxy::output::Output;
 use crate::proxy::policy::gate::Ticket;
 
-/// One of the two connections.
+/// One of a relay's two connections.
 #[derive(Debug)]
 pub(super) struct End {
     pub(super) key: ConnKey,
-    /// What it is sent.
+    /// Output for this connection.
     pub(super) out: Output,
-    /// Bytes that have come of it.
+    /// Bytes received from this connection.
     pub(super) received: u64,
     pub(super) path: ReceivePath,
-    /// Whether receiving is stopped, since the other side takes too little.
+    /// Whether receiving is paused because the other side reads slowly.
     pub(super) paused: bool,
-    /// Whether it will send no more.
+    /// Whether the peer has sent EOF.
     pub(super) ended: bool,
-    /// Whether it is to be told, once it has taken all, that no more comes.
+    /// Whether to send EOF once the output is flushed.
     pub(super) finishing: bool,
-    /// Whether it is broken, and what it had sent before is still being read.
+    /// Whether the connection was reset. Its earlier data may still be unread.
     pub(super) broken: bool,
-    /// Whether it takes nothing any more.
+    /// Whether a send has failed, so that further output is dropped.
     pub(super) send_failed: bool,
 }
 
-/// Both, and what is remembered for the records.
+/// A client connection paired with its backend connection.
 #[derive(Debug)]
 pub(super) struct Relay {
     pub(super) client: End,
     pub(super) server: End,
     /// The number of the listener that has accepted the client.
     pub(super) listener: u16,
-    /// Whether there is a connection to an endpoint, and whether that has accepted it.
+    /// Whether `server` holds a connection, which may still be connecting.
     pub(super) has_server: bool,
     pub(super) is_connected: bool,
     pub(super) target: Option<Target>,
-    /// Its place among the connections that its service may have.
+    /// The relay's permit under its Service's connection limit.
     pub(super) ticket: Option<Ticket>,
-    /// What an endpoint that speaks TLS is told of the client before the handshake.
+    /// The PROXY protocol header that precedes the TLS handshake with the endpoint.
     pub(super) preface: Vec<u8>,
-    /// The client, until its TLS handshake is over: a server is chosen then.
+    /// Set until the client's TLS handshake completes and an endpoint is selected.
     pub(super) accepted: Option<Box<AcceptedClient>>,
     /// The side whose reset is passed on once the other side's send queue has drained.
     pub(super) pending_reset: Option<Side>,
@@ -69,12 +67,12 @@ pub(super) struct AcceptedClient {
     /// The listener's number.
     pub(super) listener: u16,
     pub(super) client: SocketAddr,
-    /// Where it came to, if that is known.
+    /// The local address that the client connected to, if known.
     pub(super) server: Option<SocketAddr>,
     pub(super) wall_us: u64,
 }
 
-/// Whose a server's connection is.
+/// Maps a backend connection to its client connection.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) key: ConnKey,
@@ -96,9 +94,9 @@ impl Keyed for Link {
 /// Why a relay has ended; each has its counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CloseReason {
-    /// Both sides have sent all that they had.
+    /// Both sides have closed normally.
     Done,
-    /// The client's TLS handshake has come to nothing.
+    /// The client's TLS handshake failed.
     ClientTls,
     NoRoute,
     Denied,
@@ -143,7 +141,7 @@ pub(super) enum Side {
 }
 
 impl Side {
-    /// Why a relay ends that this side has broken off.
+    /// The close reason for a reset by this side.
     pub(super) fn reset(self) -> CloseReason {
         match self {
             Self::Client => CloseReason::ClientReset,
@@ -167,7 +165,7 @@ impl End {
         }
     }
 
-    /// Another connection is to take its place, and gets all that this one has not.
+    /// Resets the state for another connection attempt, keeping the unsent output.
     pub(super) fn begin_anew(&mut self) {
         let mut out = std::mem::take(&mut self.out);
         out.send.unlist(); // the list has the old key
@@ -197,7 +195,7 @@ impl Relay {
         }
     }
 
-    /// One side, and the other.
+    /// The connection of `side`, and the opposite one.
     pub(super) fn sides(&mut self, side: Side) -> (&mut End, &mut End) {
         match side {
             Side::Client => (&mut self.client, &mut self.server),
@@ -205,7 +203,7 @@ impl Relay {
         }
     }
 
-    /// Whether both sides have ended and been told so.
+    /// Whether both sides have sent EOF and all output is flushed.
     pub(super) fn is_over(&self) -> bool {
         let over = |end: &End| end.ended && end.out.pending() == 0;
         over(&self.client) && over(&self.server)

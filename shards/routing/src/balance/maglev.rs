@@ -1,24 +1,24 @@
-//! Consistent hashing: which endpoint a key belongs to, nearly the same whoever else is there.
+//! Maglev consistent hashing: few keys move when endpoints are added or removed.
 //!
-//! Owns the table of Maglev (Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load
-//! Balancer", 2016, section 3.4). Each endpoint has places in an order of its own, and they take turns
-//! to get their next free one. Nodes that know the same endpoints have the same table.
+//! See Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load Balancer", 2016, section
+//! 3.4. Endpoints take turns claiming the next free slot of their own permutation. Nodes with the
+//! same endpoints build the same table.
 
-/// Places of a table, a prime. With a hundred endpoints, shares differ by less than two in a hundred.
+/// Table size, a prime. With 100 endpoints, shares differ by less than 2 %.
 const PLACES: usize = 65_537;
-/// Places that are looked at for an endpoint that takes requests.
+/// Maximum slots probed for a healthy endpoint.
 const TRIES: usize = 64;
 
-/// See the module's text.
+/// A Maglev lookup table that maps key hashes to endpoint indices.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Maglev(Box<[u16]>);
 
 impl Maglev {
-    /// The table of endpoints, of each a hash of its name. The first 65,535 have places.
+    /// Builds the table from the hashes of the endpoints' names. Only the first 65,535 get slots.
     #[must_use]
     pub fn of(names: &[u64]) -> Self {
         let mut order: Vec<u16> = (0..names.len().min(usize::from(u16::MAX)) as u16).collect();
-        // Whoever lists them in another order has the same table.
+        // Sorting makes the table independent of the input order.
         order.sort_by_key(|n| names[usize::from(*n)]);
         let step = |name: u64| 1 + (name >> 32) as usize % (PLACES - 1);
         let mut turns: Vec<(u16, usize, usize)> = order
@@ -44,8 +44,8 @@ impl Maglev {
         Self(table)
     }
 
-    /// The endpoint that a key belongs to, or the next one in the key's order that fits. Without any, the
-    /// first.
+    /// The endpoint that owns `key`, or the next one in probe order that `fits`. Falls back to the
+    /// owner.
     pub(super) fn find(&self, key: u64, fits: impl Fn(usize) -> bool) -> usize {
         let at = |n: usize| usize::from(self.0[(key as usize % PLACES + n) % PLACES]);
         (0..TRIES).map(at).find(|n| fits(*n)).unwrap_or_else(|| at(0))
@@ -70,7 +70,7 @@ mod tests {
         assert!(most - least <= 1, "{shares:?}");
     }
 
-    /// One of ten goes: its keys move, and few others.
+    /// Removing one of ten endpoints moves its own keys and few others.
     #[test]
     fn few_keys_move() {
         let names = names(10);
@@ -81,16 +81,16 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_endpoints_means_nothing() {
+    fn table_is_independent_of_endpoint_order() {
         let names = names(5);
         let turned: Vec<u64> = names.iter().rev().copied().collect();
         let (one, other) = (Maglev::of(&names), Maglev::of(&turned));
         assert!(one.0.iter().zip(&other.0).all(|(a, b)| *a == 4 - *b));
     }
 
-    /// What one that is out had goes to all others, and not to its neighbour alone.
+    /// The keys of an unhealthy endpoint are spread over all the others.
     #[test]
-    fn the_keys_of_one_that_is_out_are_spread() {
+    fn keys_of_an_unhealthy_endpoint_are_spread() {
         let table = Maglev::of(&names(4));
         let mut seen = [0; 4];
         for key in 0..PLACES as u64 {

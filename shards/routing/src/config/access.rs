@@ -1,6 +1,4 @@
-//! Who may ask a route for what.
-//!
-//! Owns plain values, which are the same in the archive, and the decision. Sees a request as a few texts.
+//! AccessPolicy rules and their evaluation. The types are stored unchanged in the archive.
 
 #![forbid(unsafe_code)]
 
@@ -14,42 +12,42 @@ use crate::route::aliases::{Alias, escaped};
 /// A network: `10.0.0.0/8`, or one address.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Network {
-    /// IPv4 as it is mapped into IPv6.
+    /// The network address. IPv4 is stored as IPv4-mapped IPv6.
     start: u128,
     mask: u128,
 }
 
-/// What an AccessPolicy says for a rule.
+/// One compiled AccessPolicy.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
     /// `namespace/name` of the policy.
     pub policy: String,
-    /// The first one that a request fits decides.
+    /// The first matching rule decides.
     pub rules: Vec<AccessRule>,
-    /// What becomes of those that fit none.
+    /// Whether requests that match no rule are allowed.
     pub allows_others: bool,
-    /// Whether what it refuses is only counted.
+    /// Whether denials are only counted and logged.
     pub is_dry_run: bool,
 }
 
-/// Some requests. An empty list stands for any.
+/// One rule of an AccessPolicy. An empty list matches everything.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessRule {
-    /// Whether they may pass.
+    /// Whether matching requests are allowed.
     pub allows: bool,
-    /// Where they come from.
+    /// Client networks.
     pub addresses: Vec<Network>,
     /// Names in the client's certificate, in which `*` is a wildcard.
     pub identities: Vec<String>,
-    /// As they are written.
+    /// Method names, case-sensitive.
     pub methods: Vec<String>,
-    /// These paths and what is below them, in normal form.
+    /// Normalized path prefixes.
     pub paths: Vec<String>,
 }
 
 /// A request, as an [`AccessRule`] sees it.
 pub struct Caller<'a> {
-    /// Who asks.
+    /// The client's address.
     pub ip: IpAddr,
     /// The DNS names, URIs and mail addresses in the client's certificate.
     pub identities: &'a [Box<str>],
@@ -69,7 +67,7 @@ fn bits(ip: IpAddr) -> u128 {
 }
 
 impl Network {
-    /// Whether an address is in it.
+    /// Whether the network contains `ip`.
     #[must_use]
     pub fn has(&self, ip: IpAddr) -> bool {
         bits(ip) & self.mask == self.start
@@ -92,7 +90,7 @@ impl FromStr for Network {
             return Err(wrong());
         }
         let mask = u128::MAX.checked_shl(most - len).unwrap_or(0);
-        // What is before an address of IPv4 counts as well.
+        // The mask also covers the IPv4-mapped prefix.
         let start = bits(address) & mask;
         if start != bits(address) {
             let ip = Ipv6Addr::from_bits(start).to_canonical();
@@ -208,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_are_written_from_their_beginning() {
+    fn networks_parse_and_reject_host_bits() {
         let has =
             |network: &str, ip: &str| network.parse::<Network>().unwrap().has(ip.parse().unwrap());
         assert!(has("10.0.0.0/8", "10.9.8.7") && !has("10.0.0.0/8", "11.0.0.1"));

@@ -1,7 +1,8 @@
-//! From a draft to the archive: rows are numbered, texts are kept once, hash tables are filled.
+//! Compiles a [`ConfigInput`] into the archive: numbers rows, interns strings and fills hash
+//! tables.
 //!
-//! Owns the order of everything, so that the same draft has the same bytes. Knows no documents
-//! and no places in files; who hands in a draft has told the operator what is wrong before.
+//! The output is deterministic. Errors carry no source positions, because the caller has validated
+//! the documents before.
 
 #![forbid(unsafe_code)]
 
@@ -26,39 +27,39 @@ use base::time::Nanos;
 use match_order::OrderedMatches;
 use texts::Texts;
 
-/// Matches, each counted for every hostname and listener of its route: compiling so many takes
-/// 600 MiB and two seconds. Ten thousand routes of ten matches are a tenth of it.
+/// Maximum number of matches, counted once per hostname and listener of their route. Compiling this
+/// many takes 600 MiB and two seconds.
 pub const MAX_CANDIDATES: usize = 1_000_000;
 
-/// Why a draft has no archive; whoever made it is to blame.
+/// Why a [`ConfigInput`] cannot be compiled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BuildError {
-    /// A position in a list that is not so long.
+    /// An index is out of range.
     Dangling(&'static str),
-    /// Two of them with one name.
+    /// Two items of one kind have the same name.
     Twice(&'static str, String),
     /// Listeners of one port that speak different protocols.
     Protocols(u16),
-    /// A path that no route may name.
+    /// An invalid route path.
     Path(String, RoutePathError),
-    /// A limit that no bucket can obey.
+    /// An invalid rate limit.
     Rate(String, RateError),
     /// Weights of one rule that add up to more than 32 bits.
     Weights(String),
-    /// More than the tables can number, or bytes that are refused.
+    /// The configuration exceeds the size limits of the archive.
     TooLarge(String),
 }
 
 impl ConfigInput {
-    /// Lays out the archive.
+    /// Compiles the configuration.
     ///
     /// # Errors
-    /// When the draft is not consistent.
+    /// If the input is inconsistent or too large.
     pub fn compile(&self) -> Result<CompiledConfig, BuildError> {
         self.compile_with(&self.routes.iter().collect::<Vec<_>>())
     }
 
-    /// The same with these routes instead of its own, for who keeps them elsewhere.
+    /// Like [`Self::compile`], but with `routes` in place of [`Self::routes`].
     ///
     /// # Errors
     /// As for [`Self::compile`].
@@ -90,19 +91,19 @@ impl ConfigInput {
     }
 }
 
-/// The tables so far.
+/// The tables under construction.
 #[derive(Default)]
 struct Builder {
     config: Config,
     texts: Texts,
-    /// Of each regular expression, by its text.
+    /// Index of each regular expression, by its text.
     patterns: HashMap<Range, u32>,
     endpoints: HashMap<SocketAddr, u32>,
     limits: HashSet<Range>,
 }
 
 impl Builder {
-    /// One with room for so many routes and matches, since tables that grow are copied again and again.
+    /// Reserves capacity for the given numbers of routes and matches.
     fn for_routes(routes: usize, matches: usize) -> Self {
         let mut builder = Self { texts: Texts::for_routes(routes), ..Self::default() };
         let config = &mut builder.config;
@@ -114,7 +115,7 @@ impl Builder {
         builder
     }
 
-    /// Where the text is; each is there once.
+    /// Interns a string.
     fn text(&mut self, text: &str) -> Range {
         self.texts.add(text)
     }
@@ -234,7 +235,8 @@ impl Builder {
         Ok(())
     }
 
-    /// Sorted by port, then from the most specific name to the least. Says where each went.
+    /// Adds the listeners, sorted by port and then by descending hostname specificity. Returns the
+    /// row of each.
     fn listeners(&mut self, drafts: &[input::Listener]) -> Result<Vec<u32>, BuildError> {
         let key = |n: usize| {
             let (kind, pattern) = pattern(drafts[n].hostname.as_deref());
@@ -301,7 +303,7 @@ impl Builder {
         let route = self.text(route);
         let name = match (&rule.name, n) {
             (Some(name), _) => self.text(name),
-            (None, 0) => self.text("0"), // most
+            (None, 0) => self.text("0"), // the common case
             (None, n) => self.text(&n.to_string()),
         };
         let filters = match &rule.filters {
@@ -337,13 +339,13 @@ impl Builder {
 }
 
 impl Builder {
-    /// The number of a regular expression; each is there once.
+    /// Interns a regular expression and returns its index.
     fn pattern(&mut self, text: &str) -> u32 {
         let text = self.text(text);
         self.pattern_at(text)
     }
 
-    /// The same for a text that is there.
+    /// Like [`Self::pattern`], for an already interned string.
     fn pattern_at(&mut self, text: Range) -> u32 {
         let patterns = &mut self.config.patterns;
         *self.patterns.entry(text).or_insert_with(|| {
@@ -366,7 +368,7 @@ fn rows(start: usize, end: usize) -> Range {
     Range { start: start as u32, len: (end - start) as u32 }
 }
 
-/// What a hostname stands for, in small letters and without `*.`.
+/// Splits a hostname into its kind and its lower-case name without `*.`.
 fn pattern(hostname: Option<&str>) -> (HostKind, Cow<'_, str>) {
     let Some(name) = hostname else { return (HostKind::Any, Cow::Borrowed("")) };
     let (kind, name) = match name.strip_prefix("*.") {

@@ -1,7 +1,7 @@
-//! Whether every number in the archive names a row that is there.
+//! Validates that every index in the archive is in range.
 //!
-//! rkyv has seen to it by now that the tables lie within the bytes; this sees to the rest, so that
-//! reading never panics and every search ends.
+//! rkyv has already checked the layout. This ensures that reading never panics and every search
+//! terminates.
 
 #![forbid(unsafe_code)]
 
@@ -11,7 +11,7 @@ type Check = Result<(), &'static str>;
 
 impl ArchivedConfig {
     /// # Errors
-    /// What leads nowhere.
+    /// Names the table with an invalid reference.
     pub(super) fn check(&self) -> Check {
         ensure(std::str::from_utf8(&self.text).is_ok(), "text")?;
         self.check_search()?;
@@ -125,7 +125,7 @@ impl ArchivedConfig {
         within(range, self.text.len(), "text")?;
         let start = range.start.to_native() as usize;
         let end = start + range.len.to_native() as usize;
-        // What follows the first byte of a character begins with the bits 10.
+        // UTF-8 continuation bytes begin with the bits 10.
         let is_boundary = |at: usize| self.text.get(at).is_none_or(|byte| byte & 0xc0 != 0x80);
         ensure(is_boundary(start) && is_boundary(end), "text")
     }
@@ -135,7 +135,7 @@ fn ensure(holds: bool, what: &'static str) -> Check {
     if holds { Ok(()) } else { Err(what) }
 }
 
-/// A row of a table that long, or none.
+/// Checks that `row` is below `len`, or is [`NONE`].
 fn row(row: u32, len: usize, what: &'static str) -> Check {
     ensure(row == NONE || (row as usize) < len, what)
 }

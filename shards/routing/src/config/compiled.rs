@@ -1,8 +1,7 @@
 //! The bytes of a compiled configuration, validated once and then read in place.
 //!
-//! This is the one module of the configuration with `unsafe`: to look at the archive without
-//! validating it at every look. It changes nothing but the number of the configuration,
-//! in a copy, and never hands out a mutable view.
+//! Uses `unsafe` to access the archive without validating it each time. The only mutation sets the
+//! generation number in a private copy.
 
 #![allow(unsafe_code)]
 
@@ -18,12 +17,12 @@ use super::tables::{ArchivedConfig, Config};
 #[derive(Clone)]
 pub struct CompiledConfig(AlignedVec);
 
-/// Why bytes are no configuration; they are to blame.
+/// Why bytes are not a valid compiled configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InvalidConfig {
-    /// They are not laid out as an archive.
+    /// rkyv's layout validation failed.
     Layout(String),
-    /// A table names what is not there.
+    /// A table has an out-of-range reference.
     Content(&'static str),
 }
 
@@ -31,7 +30,7 @@ impl CompiledConfig {
     /// Validates the bytes and keeps them.
     ///
     /// # Errors
-    /// When anything in them leads out of them, or to a row that is not there.
+    /// If the layout is invalid or a reference is out of range.
     pub fn from_bytes(bytes: AlignedVec) -> Result<Self, InvalidConfig> {
         let root = rkyv::access::<ArchivedConfig, rkyv::rancor::Error>(&bytes)
             .map_err(|why| InvalidConfig::Layout(why.to_string()))?;
@@ -45,7 +44,7 @@ impl CompiledConfig {
         Self::from_bytes(bytes)
     }
 
-    /// The same configuration under another number.
+    /// A copy with another generation number.
     #[must_use]
     pub fn with_generation(&self, generation: u64) -> Self {
         let mut bytes = self.0.clone();
@@ -57,7 +56,7 @@ impl CompiledConfig {
         Self(bytes)
     }
 
-    /// What [`CompiledConfig::from_bytes`] takes.
+    /// The archive's bytes, as accepted by [`CompiledConfig::from_bytes`].
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
@@ -68,8 +67,8 @@ impl Deref for CompiledConfig {
     type Target = ArchivedConfig;
 
     fn deref(&self) -> &ArchivedConfig {
-        // SAFETY: `from_bytes` is the only way to a Snapshot, and it has validated these very
-        // bytes as this very type, in this allocation; nothing can write to them since.
+        // SAFETY: every `CompiledConfig` holds bytes that `from_bytes` has validated as this type,
+        // and they are immutable.
         unsafe { rkyv::access_unchecked::<ArchivedConfig>(&self.0) }
     }
 }

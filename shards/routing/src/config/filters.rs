@@ -1,7 +1,6 @@
-//! What a rule changes of requests and answers: the filters of Gateway API.
+//! The Gateway API filters of a rule, as plain values that are stored unchanged in the archive.
 //!
-//! Owns plain values, which are the same in the archive; the proxy makes a plan of them once for each
-//! configuration. Decides only what a path becomes.
+//! The proxy builds its execution plan from them once per configuration.
 
 #![forbid(unsafe_code)]
 
@@ -9,28 +8,28 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::access::Access;
 
-/// What a rule does beside choosing a backend.
+/// The filters and policies of one rule.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filters {
-    /// Of requests, before they go to a backend.
+    /// Changes to request headers.
     pub request_headers: Vec<HeaderChange>,
-    /// Of answers, before they go to a client.
+    /// Changes to response headers.
     pub response_headers: Vec<HeaderChange>,
-    /// The answer, instead of that of a backend.
+    /// Responds with a redirect instead of forwarding.
     pub redirect: Option<Redirect>,
-    /// What a backend is asked for instead.
+    /// Rewrites the forwarded host and path.
     pub rewrite: Option<Rewrite>,
-    /// Which pages of other origins may read answers.
+    /// The CORS policy.
     pub cors: Option<Cors>,
-    /// Who may ask at all: every one of them has to agree.
+    /// AccessPolicies, all of which must allow the request.
     pub access: Vec<Access>,
-    /// The position of the backend that gets copies, and of which share of the requests.
+    /// The index of the mirror backend, and the share of requests that is mirrored.
     pub mirror: Option<(u32, Share)>,
-    /// The faults of the rule's backends, by their position.
+    /// Injected faults, by backend index.
     pub faults: Vec<(u32, Fault)>,
 }
 
-/// A part of all requests.
+/// A fraction of requests.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Share {
     /// At most the denominator.
@@ -49,76 +48,75 @@ impl Share {
 /// Faults that are injected into the requests to a backend.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// Nanoseconds that requests wait.
+    /// The delay in nanoseconds, and the share of requests that get it.
     pub delay: Option<(u64, Share)>,
     /// The status with which the proxy responds itself.
     pub abort: Option<(u16, Share)>,
 }
 
-/// A change of a message's fields, whose names are in any case.
+/// A header modification. Names are case-insensitive.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum HeaderChange {
-    /// This value instead of all that there are.
+    /// Replaces all values of the header.
     Set(String, String),
-    /// This value after those that there are.
+    /// Appends a value.
     Add(String, String),
-    /// None.
+    /// Removes the header.
     Remove(String),
 }
 
-/// What a path becomes.
+/// A path modification of a rewrite or redirect.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum PathChange {
-    /// This one.
+    /// Replaces the whole path.
     Full(String),
-    /// The same with another beginning: what the path begins with, in normal form, and what stands there
-    /// instead.
+    /// Replaces the normalized prefix (first) with a new one (second).
     Prefix(String, String),
 }
 
-/// Where a client is sent to. What is not said is as the client has asked.
+/// A RequestRedirect filter. Unset parts are taken from the request.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Redirect {
-    /// Whether to HTTPS.
+    /// The scheme: true for HTTPS, false for HTTP.
     pub https: Option<bool>,
-    /// A name.
+    /// The hostname in `Location`.
     pub hostname: Option<String>,
-    /// A port.
+    /// The port in `Location`.
     pub port: Option<u16>,
-    /// A path.
+    /// The change to the path in `Location`.
     pub path: Option<PathChange>,
     /// 301, 302, 303, 307 or 308.
     pub status: u16,
 }
 
-/// What a backend is asked for.
+/// A URLRewrite filter.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rewrite {
-    /// In the Host field.
+    /// The new `Host` header.
     pub hostname: Option<String>,
-    /// A path.
+    /// The change to the path.
     pub path: Option<PathChange>,
 }
 
 /// Cross-origin resource sharing (the Fetch standard).
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cors {
-    /// As in `https://example.com`; one `*` stands for anything.
+    /// Allowed origins such as `https://example.com`, each with at most one `*` wildcard.
     pub origins: Vec<String>,
-    /// Whether cookies may come along.
+    /// Whether credentials are allowed.
     pub credentials: bool,
-    /// `*` alone for all.
+    /// Allowed methods, or just `*` for all.
     pub methods: Vec<String>,
-    /// Fields of requests; `*` alone for all.
+    /// Allowed request headers, or just `*` for all.
     pub headers: Vec<String>,
-    /// Fields of answers that pages may read.
+    /// Response headers that scripts may read.
     pub exposed: Vec<String>,
-    /// How long a browser may remember that.
+    /// How long a browser may cache a preflight response.
     pub max_age_seconds: u32,
 }
 
 impl PathChange {
-    /// Appends what a path in normal form becomes.
+    /// Appends the modified form of the normalized `path` to `out`.
     pub fn apply(&self, path: &[u8], out: &mut Vec<u8>) {
         match self {
             Self::Full(whole) => out.extend_from_slice(whole.as_bytes()),

@@ -1,8 +1,7 @@
-//! Hash tables within the archive: open addressing, at most half full, built once.
+//! Immutable hash tables in the archive: open addressing, at most half full.
 //!
-//! Owns the hash and the probe. The hash is the same in every process, which is safe here: what
-//! is in a table comes from the operator, and a stranger's key that is in no table costs a probe
-//! or two, whatever it hashes to.
+//! The hash is unseeded. That is safe because only the operator inserts keys, and a lookup of an
+//! attacker's key costs only a few probes.
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +9,7 @@ use super::tables::{ArchivedHashEntry, HashEntry, NONE};
 
 const A: u64 = 0x9e37_79b9_7f4a_7c15;
 const B: u64 = 0xd6e8_feb8_6659_fd93;
-/// Sets the bit that tells small letters from capitals; what it does to others, it does to all.
+/// Sets the ASCII case bit in every byte of a word.
 const SMALL: u64 = 0x2020_2020_2020_2020;
 
 fn fold(a: u64, b: u64) -> u64 {
@@ -31,17 +30,17 @@ fn hash(seed: u64, bytes: &[u8], case: u64) -> u64 {
     fold(state ^ (last | case), A)
 }
 
-/// Of these bytes; the result can be the seed of what follows them.
+/// Case-sensitive hash. The result can seed the hash of following bytes.
 pub(crate) fn hash_exact(seed: u64, bytes: &[u8]) -> u64 {
     hash(seed, bytes, 0)
 }
 
-/// Of these bytes in small letters.
+/// Case-insensitive hash.
 pub(crate) fn hash_any_case(seed: u64, bytes: &[u8]) -> u64 {
     hash(seed, bytes, SMALL)
 }
 
-/// A table of these hashes; the first names row 0.
+/// Builds a table that maps each hash to its index in `hashes`.
 pub(crate) fn build(hashes: &[u64]) -> Vec<HashEntry> {
     let empty = HashEntry { tag: 0, row: NONE };
     let mut table = vec![empty; (hashes.len() * 2).next_power_of_two()];
@@ -64,7 +63,7 @@ pub(crate) fn find(
 ) -> Option<u32> {
     let mask = table.len().wrapping_sub(1);
     let tag = (hash >> 32) as u32;
-    // No longer than the table, so that one without an empty place ends, too.
+    // Bounded by the table size, so that the probe also ends in a full table.
     for step in 0..table.len() {
         let slot = &table[(hash as usize).wrapping_add(step) & mask];
         let row = slot.row.to_native();

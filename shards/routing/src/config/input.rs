@@ -1,7 +1,6 @@
-//! A configuration with all references resolved, as it is handed in to be compiled.
+//! The input of the configuration compiler, with all references resolved to list indices.
 //!
-//! Owns plain values and no rule about them but what [`ConfigInput::compile`] says. References are
-//! positions in its lists.
+//! [`ConfigInput::compile`] validates it.
 
 #![forbid(unsafe_code)]
 
@@ -12,10 +11,10 @@ pub use super::tables::{Announcement, Balance, Protocol};
 pub use crate::breaker::Trip;
 use base::time::Nanos;
 
-/// Everything that one generation has.
+/// The complete input for one configuration generation.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigInput {
-    /// The number of this configuration.
+    /// The generation number.
     pub generation: u64,
     /// In any order; each pair of port and hostname once.
     pub listeners: Vec<Listener>,
@@ -23,14 +22,14 @@ pub struct ConfigInput {
     pub routes: Vec<Route>,
     /// Ports of services.
     pub backends: Vec<Backend>,
-    /// Each name once.
+    /// Rate limits, with unique names.
     pub limits: Vec<Limit>,
 }
 
-/// Where requests come in.
+/// A port and hostname on which requests are accepted.
 #[derive(Clone, Debug, Default)]
 pub struct Listener {
-    /// For people: `gateway/listener`.
+    /// Display name: `gateway/listener`.
     pub name: String,
     /// 0 is the node's default HTTP port.
     pub port: u16,
@@ -40,15 +39,15 @@ pub struct Listener {
     pub protocol: Protocol,
 }
 
-/// A list of rules with what they have in common.
+/// A list of rules with their listeners and hostnames.
 #[derive(Clone, Debug, Default)]
 pub struct Route {
     /// `namespace/name`.
     pub name: String,
-    /// When it was made, in microseconds since 1970, if that is known. Of two routes with a date
-    /// that match alike the older one wins, whatever their order; then the first by name.
+    /// Creation time in Unix microseconds, if known. Of two equally specific routes with a
+    /// timestamp, the older wins, then the first by name.
     pub created_us: Option<i64>,
-    /// Positions of the listeners that it is attached to.
+    /// Indices of the listeners that the route is attached to.
     pub listeners: Vec<usize>,
     /// As in [`Listener::hostname`]; none for all names.
     pub hostnames: Vec<String>,
@@ -57,7 +56,7 @@ pub struct Route {
 }
 
 impl Route {
-    /// Rows that its matches take: each of them one for every hostname and listener.
+    /// Number of match rows: one per match, hostname and listener.
     #[must_use]
     pub fn candidates(&self) -> usize {
         let matches: usize = self.rules.iter().map(|rule| rule.matches.len().max(1)).sum();
@@ -65,48 +64,48 @@ impl Route {
     }
 }
 
-/// What happens to requests that match.
+/// Match conditions, and how matching requests are handled.
 #[derive(Clone, Debug, Default)]
 pub struct Rule {
-    /// For people; without one it is called by its position in the route.
+    /// Display name. Defaults to the rule's index in its route.
     pub name: Option<String>,
-    /// One of them is enough; none is the prefix `/`.
+    /// Alternative matches. An empty list means the prefix `/`.
     pub matches: Vec<Match>,
-    /// Weight, and the position of the backend, or `None` where the reference leads nowhere.
+    /// Weight and index of each backend. The index is `None` for an unresolved reference.
     pub backends: Vec<(u32, Option<usize>)>,
-    /// For the whole request; zero for no limit.
+    /// Timeout of the whole request. Zero means no limit.
     pub request_timeout: Option<Nanos>,
-    /// For each try at a backend; zero for no limit.
+    /// Timeout of each attempt. Zero means no limit.
     pub backend_timeout: Option<Nanos>,
-    /// Positions of the limits that it takes from.
+    /// Indices of the rate limits that apply.
     pub limits: Vec<usize>,
-    /// Whether it belongs to a GRPCRoute, whose backends always get HTTP/2.
+    /// Whether the rule belongs to a GRPCRoute, whose backends always get HTTP/2.
     pub is_grpc: bool,
-    /// What it changes, if anything.
+    /// The rule's filters and policies, if any.
     pub filters: Option<Filters>,
 }
 
-/// All of it must hold.
+/// Conditions that a request must all meet.
 #[derive(Clone, Debug, Default)]
 pub struct Match {
-    /// Which paths.
+    /// The path condition.
     pub path: Path,
-    /// The one method, or all.
+    /// The required method, if any.
     pub method: Option<String>,
-    /// Name in any case, and value.
+    /// Required headers: case-insensitive name and exact value.
     pub headers: Vec<(String, String)>,
     /// Headers by name, and a regular expression that the whole value has to match.
     pub header_patterns: Vec<(String, String)>,
-    /// Name and value, both decoded.
+    /// Required query parameters: decoded name and value.
     pub params: Vec<(String, String)>,
 }
 
-/// A path, or all paths below one.
+/// The path condition of a match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Path {
-    /// This path alone.
+    /// Matches exactly this path.
     Exact(String),
-    /// Whole segments; a trailing slash means nothing.
+    /// Matches a prefix of whole segments. A trailing slash is ignored.
     Prefix(String),
     /// A regular expression that the whole path has to match.
     Pattern(String),
@@ -125,83 +124,83 @@ impl Default for Path {
 pub struct Backend {
     /// `namespace/name:port`.
     pub name: String,
-    /// Whether its endpoints speak HTTP/2.
+    /// Whether the backend speaks HTTP/2.
     pub is_http2: bool,
-    /// How endpoints are chosen.
+    /// The load balancing policy.
     pub balance: Balance,
-    /// Where it can be reached.
+    /// Static endpoint addresses.
     pub endpoints: Vec<SocketAddr>,
-    /// Names that stand for more of them, each with their port; 0 where that is looked up as well.
+    /// DNS names and ports of further endpoints. Port 0 means that the port is resolved too.
     pub names: Vec<(String, u16)>,
-    /// How endpoints are asked whether they are well, if they are.
+    /// The active health check, if any.
     pub health_check: Option<HealthCheck>,
-    /// Requests that the whole node has under way at it at a time, if that is limited.
+    /// Node-wide limit of parallel requests, if any.
     pub most_requests: Option<u32>,
-    /// Which requests beyond them wait, if any do.
+    /// The queue for requests above that limit, if any.
     pub queue: Option<RequestQueue>,
-    /// When requests are sent again, beyond what is always done.
+    /// The retry policy, in addition to the built-in retries.
     pub retry: Option<Retry>,
-    /// How servers of TCP routes are told who a client is, if they are.
+    /// The PROXY protocol version for TCP routes, if any.
     pub announces: Option<Announcement>,
-    /// When it gets no requests for a while, since too many have failed.
+    /// The circuit breaker's settings, if any.
     pub trip: Option<Trip>,
     /// How long a new endpoint gets fewer requests than the others.
     pub slow_start: Option<Nanos>,
-    /// What its endpoints are chosen by, with [`Balance::ConsistentHash`]; the client's address without it.
+    /// The key for [`Balance::ConsistentHash`]. Defaults to the client's address.
     pub hash_key: Option<Key>,
 }
 
-/// Requests that wait until their backend may get them.
+/// Limits of the queue in front of a backend that is at its concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestQueue {
-    /// How many of the whole node.
+    /// Node-wide maximum of queued requests.
     pub most: u32,
-    /// For how long.
+    /// Maximum time in the queue.
     pub timeout: Nanos,
 }
 
-/// When requests that may be repeated are sent again.
+/// The retry policy for idempotent requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retry {
-    /// Tries after the first.
+    /// Maximum number of retries.
     pub attempts: u32,
-    /// Answers after which there is another.
+    /// Response statuses that cause a retry.
     pub statuses: Vec<u16>,
-    /// How many there may be for a hundred requests.
+    /// Retries allowed per 100 requests.
     pub budget_percent: u32,
 }
 
-/// How an endpoint is asked whether it is well.
+/// Settings of an active health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthCheck {
-    /// Path and query of a GET; none where being able to connect is enough.
+    /// Path and query of the GET request. `None` for a TCP connect check.
     pub target: Option<String>,
-    /// Whether it is a gRPC health check. `target` then is the name of the gRPC service.
+    /// Whether this is a gRPC health check. `target` is then the name of the gRPC service.
     pub is_grpc: bool,
-    /// The Host of that request; the endpoint's address where it is empty.
+    /// The check's `Host` header. Empty for the endpoint's address.
     pub host: String,
-    /// Between two checks.
+    /// Time between two checks.
     pub interval: Nanos,
-    /// For one check.
+    /// Timeout of one check.
     pub timeout: Nanos,
-    /// Checks that have to fail in a row until it gets no requests, and to pass until it does again.
+    /// Consecutive failures that mark an endpoint down, and consecutive passes that bring it back.
     pub thresholds: (u32, u32),
 }
 
-/// A limit by name.
+/// A named rate limit.
 #[derive(Clone, Debug, Default)]
 pub struct Limit {
-    /// Unique on the node.
+    /// The limit's name, unique on the node.
     pub name: String,
     /// Tokens each period.
     pub tokens: u64,
-    /// How long that is.
+    /// The refill period.
     pub period: Nanos,
-    /// The most at once.
+    /// Capacity of a bucket.
     pub burst: u32,
     /// Tokens a request takes.
     pub cost: u32,
-    /// What has a bucket of its own; none for one bucket.
+    /// The request attributes that select a bucket. Empty for a single bucket.
     pub keys: Vec<Key>,
     /// Algorithm, scope and overrides.
     pub options: super::limits::LimitOptions,
@@ -210,11 +209,11 @@ pub struct Limit {
 /// A part of a bucket's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Key {
-    /// The client's address, of which this many bits count.
+    /// The client's network, with these prefix lengths.
     ClientAddress {
-        /// 1 to 32.
+        /// IPv4 prefix length, 1 to 32.
         v4: u8,
-        /// 1 to 128.
+        /// IPv6 prefix length, 1 to 128.
         v6: u8,
     },
     /// The value of a header.

@@ -1,4 +1,4 @@
-//! What a limit says beyond the numbers of a token bucket. Plain values, the same in the archive.
+//! Rate limit options beyond a plain token bucket. The types are stored unchanged in the archive.
 
 #![forbid(unsafe_code)]
 
@@ -41,7 +41,7 @@ pub struct Calendar {
     pub is_monthly: bool,
 }
 
-/// Other numbers for one bucket.
+/// A different quota for one bucket.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Override {
     /// One value for each part of the limit's key.
@@ -50,7 +50,7 @@ pub struct Override {
     pub quota: Option<(u32, u32)>,
 }
 
-/// The default is a plain token bucket on each node.
+/// Options of a rate limit. The default is a plain token bucket on each node.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct LimitOptions {
     /// How the limit counts.
@@ -59,7 +59,7 @@ pub struct LimitOptions {
     pub scope: Scope,
     /// Boundaries of a fixed window, if they follow a calendar.
     pub calendar: Option<Calendar>,
-    /// Buckets with other numbers.
+    /// Buckets with their own quotas.
     pub overrides: Vec<Override>,
     /// Whether rejections are only counted and logged.
     pub is_dry_run: bool,

@@ -1,16 +1,16 @@
-//! The compiled configuration: one immutable value that every shard reads in place.
+//! The compiled configuration: one immutable rkyv archive that every shard reads in place.
 //!
-//! Owns the archive (rkyv, flat tables that name each other by number), how it is built from a
-//! [`input::ConfigInput`], how it is validated, and how it is read. It is a cache of the documents
-//! that operators write, made again from them at every start; its bytes are no format for others.
-//! Decides nothing about a request: that is `route`.
+//! It consists of flat tables that refer to each other by index, and is built from an
+//! [`input::ConfigInput`] at every start, so its bytes are not a stable format. Matching requests
+//! is the job of `route`.
 //!
 //! ```text
 //!   port ─< listener ─< host ─< path ─< match ─> rule ─< weighted backend ─> backend ─< endpoint
 //!                                                      └──< limit
 //! ```
-//! A *host* is a pattern of names at one listener, a *path* an exact path or a prefix of one host,
-//! a *match* what else is asked for (method, headers, query). Regular expressions lie there as texts.
+//! A *host* is a hostname pattern at one listener, a *path* is an exact path or prefix of one host,
+//! and a *match* holds the remaining conditions (method, headers, query). Regular expressions are
+//! stored as text.
 
 pub mod access;
 mod build;
@@ -44,7 +44,7 @@ pub(crate) use tables::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortId(pub u32);
 
-/// A rule of a route. Numbers of all kinds mean something within one generation only.
+/// Index of a route's rule. Like all IDs here, it is valid within one generation only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RuleId(pub u32);
 

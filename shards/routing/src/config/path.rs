@@ -1,8 +1,7 @@
-//! Paths that routes may name.
+//! Validates and normalizes the paths in routes.
 //!
-//! Owns their grammar, which is Gateway API's (HTTPPathMatch), and refuses besides what no request
-//! ever has: who has written it would wait for requests in vain. What is accepted comes out in the
-//! normal form of a request's path (`route::path`), so that both may be spelled in any way.
+//! The grammar is Gateway API's (HTTPPathMatch). Paths that no request can match are also rejected.
+//! Accepted paths get the same normal form as request paths (`route::path`).
 
 #![forbid(unsafe_code)]
 
@@ -11,18 +10,19 @@ use std::fmt;
 
 use crate::route::path::{PathError, decode, normalize};
 
-/// Segments of a path that a route may name. A bit each of a host's mask.
+/// Maximum segments of a route path. Each depth is one bit in a host's mask.
 pub const MAX_SEGMENTS: usize = 31;
 
-/// Bytes of a path that a route may name, as in Gateway API.
+/// Maximum length of a route path, as in Gateway API.
 pub const MAX_PATH: usize = 1024;
 
-/// Why a route may not name a path; whoever wrote it is to blame.
+/// Why a route path is invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RoutePathError {
-    /// Not as Gateway API has it, or too long or deep.
+    /// The path violates Gateway API's grammar, or is too long or too deep.
     Syntax,
-    /// `.` or `..` as a segment, encoded or not; what a request with it is matched as.
+    /// The path has a `.` or `..` segment, possibly encoded. Holds the resolved path, if there is
+    /// one.
     DotSegment(Option<String>),
     /// `.` or `..` that only some servers would see.
     HiddenDots,
@@ -56,7 +56,7 @@ pub fn route_path(text: &str) -> Result<Cow<'_, str>, RoutePathError> {
     }
 }
 
-/// Whether Gateway API has it as a path, and the tables have room for it.
+/// Whether the path meets Gateway API's grammar and the size limits.
 fn is_path(text: &str) -> bool {
     text.starts_with('/')
         && text.len() <= MAX_PATH
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_has_a_normal_form_or_a_reason_why_not() {
+    fn route_paths_are_normalized_or_rejected() {
         let deep = "/a".repeat(MAX_SEGMENTS + 1);
         let long = format!("/{}", "a".repeat(MAX_PATH));
         let syntax = || Err(RoutePathError::Syntax);
@@ -155,7 +155,7 @@ mod tests {
         }
     }
 
-    /// What a route with that path says to a request with it.
+    /// Matches `request` against a single route with this path.
     fn asked(path: Path, request: &str) -> Result<RuleId, NoRoute> {
         let one = Match { path, ..Match::default() };
         let rule = Rule { matches: vec![one], ..Rule::default() };
@@ -179,7 +179,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_a_route_may_name_a_request_can_have(path in pieces()) {
+        fn every_valid_route_path_can_be_matched(path in pieces()) {
             if let Ok(normal) = route_path(&path) {
                 prop_assert_eq!(route_path(&normal), Ok(normal.clone()), "it stays as it is");
                 prop_assert_eq!(asked(Path::Exact(path.clone()), &path), Ok(RuleId(0)));

@@ -1,31 +1,32 @@
-//! How long clients and servers of the proxies may take, and how much a client may send.
+//! Timeouts and size limits of the proxies.
 
 use base::time::Nanos;
 
-/// For the whole node. nginx has a setting for each, whose name stands there, and mostly the same default.
+/// Node-wide proxy settings. Each field names its nginx equivalent, which mostly has the same
+/// default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProxySettings {
-    /// From the first byte of a head to its last (`client_header_timeout`).
+    /// Time from the first byte of a request head to its last (`client_header_timeout`).
     pub head_timeout: Nanos,
-    /// In which a client sends some of a request's content (`client_body_timeout`).
+    /// Interval in which a client must make progress on a request body (`client_body_timeout`).
     pub body_timeout: Nanos,
-    /// Between two requests of a client (`keepalive_timeout`).
+    /// Idle time between two requests of a client (`keepalive_timeout`).
     pub idle_timeout: Nanos,
-    /// How long a client may take nothing of an answer (`send_timeout`).
+    /// How long a client may read nothing of a response (`send_timeout`).
     pub send_timeout: Nanos,
-    /// Until a server has accepted a connection (`proxy_connect_timeout`).
+    /// Timeout for connecting to a backend (`proxy_connect_timeout`).
     pub connect_timeout: Nanos,
-    /// From the last byte of a request to the first of its answer, and between two parts of an answer
-    /// (`proxy_read_timeout`); longer where the route's time-outs are.
+    /// How long a backend may be silent before or during its response (`proxy_read_timeout`).
+    /// Longer route timeouts extend it.
     pub response_timeout: Nanos,
-    /// Between two requests to a server (`keepalive_timeout` of `upstream`), unless that says that it
-    /// keeps a connection for less.
+    /// Idle time of a pooled backend connection (`keepalive_timeout` of `upstream`), unless the
+    /// backend announces a shorter one.
     pub server_idle_timeout: Nanos,
-    /// Between two bytes of a tunnel, in either direction (`proxy_timeout`).
+    /// How long a tunnel may be silent in both directions (`proxy_timeout`).
     pub tunnel_timeout: Nanos,
-    /// Bytes of a message's head (`large_client_header_buffers`).
+    /// Maximum size of a message head (`large_client_header_buffers`).
     pub max_head_bytes: u32,
-    /// Bytes of a request's content (`client_max_body_size`); the greatest number for no limit.
+    /// Maximum size of a request body (`client_max_body_size`). `u64::MAX` means no limit.
     pub max_body_bytes: u64,
 }
 

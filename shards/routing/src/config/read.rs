@@ -1,7 +1,7 @@
-//! Looking at the archive: rows by number, as plain values.
+//! Typed, read-only views of the archive's rows.
 //!
-//! Owns the views and no decision. Numbers that come from the same generation are always there;
-//! others panic or name something else, never more.
+//! IDs from the same generation are always valid. An ID from another generation may panic or return
+//! the wrong row, but is memory-safe.
 
 #![forbid(unsafe_code)]
 
@@ -32,22 +32,22 @@ pub struct BackendView<'a> {
     row: &'a ArchivedBackend,
 }
 
-/// How an endpoint is asked whether it is well: see [`super::input::HealthCheck`].
+/// Settings of an active health check. See [`super::input::HealthCheck`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HealthCheckView<'a> {
-    /// Path and query of a GET; empty where being able to connect is enough.
+    /// Path and query of the GET request. Empty for a TCP connect check.
     pub target: &'a str,
-    /// Whether it is a gRPC health check. `target` then is the name of the gRPC service.
+    /// Whether this is a gRPC health check. `target` is then the name of the gRPC service.
     pub is_grpc: bool,
-    /// Empty for the endpoint's address.
+    /// The check's `Host` header. Empty for the endpoint's address.
     pub host: &'a str,
-    /// Between two checks.
+    /// Time between two checks.
     pub interval: Nanos,
-    /// For one check.
+    /// Timeout of one check.
     pub timeout: Nanos,
-    /// In a row until the endpoint gets no requests.
+    /// Consecutive failures that mark an endpoint down.
     pub failures: u32,
-    /// In a row until it does again.
+    /// Consecutive passes that bring it back.
     pub passes: u32,
 }
 
@@ -58,26 +58,26 @@ pub struct LimitView<'a> {
     row: &'a ArchivedLimit,
 }
 
-/// How long things may take; `None` where the route does not say, zero for no limit.
+/// The timeouts of a rule. `None` means unset, and zero means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Timeouts {
-    /// From the request's head to the last byte of the answer.
+    /// From the request head to the last byte of the response.
     pub request: Option<Nanos>,
-    /// One try at a backend.
+    /// Timeout of one attempt.
     pub backend: Option<Nanos>,
 }
 
 /// A part of a bucket's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyPart<'a> {
-    /// The client's address, of which this many bits count.
+    /// The client's network, with these prefix lengths.
     ClientAddress {
-        /// 1 to 32.
+        /// IPv4 prefix length, 1 to 32.
         v4: u8,
-        /// 1 to 128.
+        /// IPv6 prefix length, 1 to 128.
         v6: u8,
     },
-    /// The value of the header of that name, which is in small letters.
+    /// The value of the header with this lower-case name.
     Header(&'a [u8]),
     /// The path.
     Path,
@@ -99,7 +99,7 @@ impl ArchivedRange {
 }
 
 impl ArchivedConfig {
-    /// The number of this configuration.
+    /// The generation number.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation.to_native()
@@ -123,7 +123,7 @@ impl ArchivedConfig {
         Some(number).filter(|number| *number != 0)
     }
 
-    /// What is spoken at a port.
+    /// The protocol of a port.
     #[must_use]
     pub fn protocol(&self, port: PortId) -> Protocol {
         match self.ports[port.0 as usize].protocol {
@@ -132,31 +132,31 @@ impl ArchivedConfig {
         }
     }
 
-    /// How many rules there are; their numbers are below that.
+    /// Number of rules. Their IDs are below it.
     #[must_use]
     pub fn rules(&self) -> u32 {
         self.rules.len() as u32
     }
 
-    /// The rule of that number.
+    /// The rule with this ID.
     #[must_use]
     pub fn rule(&self, rule: RuleId) -> RuleView<'_> {
         RuleView { config: self, row: &self.rules[rule.0 as usize] }
     }
 
-    /// How many backends there are; their numbers are below that.
+    /// Number of backends. Their IDs are below it.
     #[must_use]
     pub fn backends(&self) -> u32 {
         self.backends.len() as u32
     }
 
-    /// The backend of that number.
+    /// The backend with this ID.
     #[must_use]
     pub fn backend(&self, backend: BackendId) -> BackendView<'_> {
         BackendView { config: self, row: &self.backends[backend.0 as usize] }
     }
 
-    /// How many endpoints there are; their numbers are below that.
+    /// Number of endpoints. Their IDs are below it.
     #[must_use]
     pub fn endpoints(&self) -> u32 {
         self.endpoints.len() as u32
@@ -170,13 +170,13 @@ impl ArchivedConfig {
         SocketAddr::new(address, row.port.to_native())
     }
 
-    /// How many limits there are; their numbers are below that.
+    /// Number of limits. Their IDs are below it.
     #[must_use]
     pub fn limits(&self) -> u32 {
         self.limits.len() as u32
     }
 
-    /// The limit of that number.
+    /// The limit with this ID.
     #[must_use]
     pub fn limit(&self, limit: LimitId) -> LimitView<'_> {
         LimitView { config: self, row: &self.limits[limit.0 as usize] }
@@ -189,7 +189,7 @@ impl ArchivedConfig {
         hash_table::find(&self.limit_table, hash_table::hash_exact(0, name), is).map(LimitId)
     }
 
-    /// Its regular expressions, by their numbers.
+    /// The regular expressions, in index order.
     pub(crate) fn patterns(&self) -> impl ExactSizeIterator<Item = &str> {
         self.patterns.iter().map(|pattern| self.name(pattern))
     }
@@ -199,8 +199,8 @@ impl ArchivedConfig {
     }
 
     pub(super) fn name(&self, range: &ArchivedRange) -> &str {
-        // The whole text was checked when it was loaded. It is checked again here, which takes too long
-        // for what each request needs: see `bytes`.
+        // The text was validated on load. Validating it again is too slow for the request path,
+        // which uses `bytes`.
         std::str::from_utf8(self.bytes(range)).unwrap_or_default()
     }
 
@@ -232,7 +232,7 @@ impl<'a> RuleView<'a> {
         self.config.name(&self.row.route)
     }
 
-    /// The same without a check of the text, for what each request needs.
+    /// Like [`Self::route`], without UTF-8 validation, for the request path.
     #[must_use]
     pub fn route_bytes(self) -> &'a [u8] {
         self.config.bytes(&self.row.route)
@@ -244,13 +244,13 @@ impl<'a> RuleView<'a> {
         self.config.name(&self.row.name)
     }
 
-    /// Whether it belongs to a GRPCRoute.
+    /// Whether the rule belongs to a GRPCRoute.
     #[must_use]
     pub fn is_grpc(self) -> bool {
         self.row.is_grpc
     }
 
-    /// How long it may take.
+    /// The rule's timeouts.
     #[must_use]
     pub fn timeouts(self) -> Timeouts {
         let nanos = |ns: &rkyv::option::ArchivedOption<rkyv::rend::u64_le>| {
@@ -259,25 +259,25 @@ impl<'a> RuleView<'a> {
         Timeouts { request: nanos(&self.row.request_ns), backend: nanos(&self.row.backend_ns) }
     }
 
-    /// The limits that it takes from.
+    /// The rate limits that apply to the rule.
     pub fn limits(self) -> impl ExactSizeIterator<Item = LimitId> + 'a {
         self.row.limits.of(&self.config.rule_limits).iter().map(|row| LimitId(row.to_native()))
     }
 
-    /// What it changes, if anything. Made anew at each call: not for a request.
+    /// The rule's filters, if any. Allocates, so it is not for the request path.
     #[must_use]
     pub fn filters(self) -> Option<Filters> {
         let row = self.config.filters.get(self.row.filters.to_native() as usize)?;
         rkyv::deserialize::<_, rkyv::rancor::Error>(row).ok()
     }
 
-    /// Backends that may be picked; `None` for a reference that leads nowhere.
+    /// The backends with a nonzero weight. `None` is an unresolved reference.
     pub fn backends(self) -> impl ExactSizeIterator<Item = Option<BackendId>> + 'a {
         let backends = self.row.weighted_backends.of(&self.config.weighted_backends).iter();
         backends.map(|share| Some(share.backend.to_native()).filter(|b| *b != NONE).map(BackendId))
     }
 
-    /// The same, each with its weight.
+    /// Like [`Self::backends`], with the weight of each.
     pub fn weights(self) -> impl ExactSizeIterator<Item = (u32, Option<BackendId>)> + 'a {
         let backends = self.row.weighted_backends.of(&self.config.weighted_backends).iter();
         let mut before = 0;
@@ -287,8 +287,8 @@ impl<'a> RuleView<'a> {
         })
     }
 
-    /// The row of the backend whose share a random number falls into, [`NONE`] for a reference
-    /// that leads nowhere; nothing when there is no weight at all.
+    /// Picks a backend row by weight. Returns [`NONE`] for an unresolved reference, and `None` if
+    /// no backend has a weight.
     pub(crate) fn pick_backend(self, random: u64) -> Option<u32> {
         let backends = self.row.weighted_backends.of(&self.config.weighted_backends);
         let total = u64::from(backends.last()?.upto.to_native());
@@ -305,13 +305,13 @@ impl<'a> BackendView<'a> {
         self.config.name(&self.row.name)
     }
 
-    /// Whether its endpoints speak HTTP/2.
+    /// Whether the backend speaks HTTP/2.
     #[must_use]
     pub fn is_http2(self) -> bool {
         self.row.is_http2
     }
 
-    /// How its endpoints are chosen.
+    /// The load balancing policy.
     #[must_use]
     pub fn balance(self) -> Balance {
         match self.row.balance {
@@ -322,7 +322,7 @@ impl<'a> BackendView<'a> {
         }
     }
 
-    /// What its endpoints are chosen by, with [`Balance::ConsistentHash`].
+    /// The key for [`Balance::ConsistentHash`].
     #[must_use]
     pub fn hash_key(self) -> Option<KeyPart<'a>> {
         let key = self.config.keys.get(self.row.hash_key.to_native() as usize)?;
@@ -335,7 +335,7 @@ impl<'a> BackendView<'a> {
         Some(Nanos(self.row.slow_start_ns.to_native())).filter(|span| *span > Nanos(0))
     }
 
-    /// When it gets no requests for a while, since too many have failed.
+    /// The circuit breaker's settings, if any.
     #[must_use]
     pub fn trip(self) -> Option<Trip> {
         let percent = self.row.trip_percent.to_native();
@@ -344,7 +344,7 @@ impl<'a> BackendView<'a> {
         (percent > 0).then_some(Trip { percent, least, open })
     }
 
-    /// How its endpoints are asked whether they are well, if they are.
+    /// The active health check, if any.
     #[must_use]
     pub fn health_check(self) -> Option<HealthCheckView<'a>> {
         let row = self.config.health_checks.get(self.row.health_check.to_native() as usize)?;
@@ -359,13 +359,13 @@ impl<'a> BackendView<'a> {
         })
     }
 
-    /// Requests that the whole node has under way at it at a time, if that is limited.
+    /// Node-wide limit of parallel requests, if any.
     #[must_use]
     pub fn most_requests(self) -> Option<u32> {
         self.row.most_requests.as_ref().map(|most| most.to_native())
     }
 
-    /// Which requests beyond them wait, if any do.
+    /// The queue for requests above the concurrency limit, if any.
     #[must_use]
     pub fn queue(self) -> Option<RequestQueue> {
         let most = self.row.most_pending.to_native();
@@ -373,20 +373,20 @@ impl<'a> BackendView<'a> {
         (most > 0).then_some(RequestQueue { most, timeout })
     }
 
-    /// Tries after the first, if there is a policy for them.
+    /// Maximum number of retries, if there is a retry policy.
     #[must_use]
     pub fn retry_attempts(self) -> Option<u32> {
         Some(self.row.retry_attempts.to_native()).filter(|attempts| *attempts > 0)
     }
 
-    /// Whether there is another try after an answer of that status.
+    /// Whether the retry policy covers this status.
     #[must_use]
     pub fn retries_status(self, status: u16) -> bool {
         let statuses = self.row.retry_statuses.of(&self.config.retry_statuses);
         statuses.iter().any(|one| one.to_native() == status)
     }
 
-    /// How servers of TCP routes are told who a client is, if they are.
+    /// The PROXY protocol version for TCP routes, if any.
     #[must_use]
     pub fn announces(self) -> Option<Announcement> {
         self.row.announces.as_ref().map(|how| match how {
@@ -395,32 +395,32 @@ impl<'a> BackendView<'a> {
         })
     }
 
-    /// How many further tries there may be for a hundred requests.
+    /// Retries allowed per 100 requests.
     #[must_use]
     pub fn retry_budget_percent(self) -> u32 {
         self.row.retry_budget_percent.to_native()
     }
 
-    /// Names that stand for more endpoints, each with their port; 0 where that is looked up as well.
+    /// DNS names and ports of further endpoints. Port 0 means that the port is resolved too.
     pub fn names(self) -> impl ExactSizeIterator<Item = (&'a str, u16)> + Clone + 'a {
         let names = self.row.names.of(&self.config.endpoint_names).iter();
         names.map(|one| (self.config.name(&one.name), one.port.to_native()))
     }
 
-    /// Where it can be reached, each address once.
+    /// The static endpoints, without duplicates.
     pub fn endpoints(self) -> impl ExactSizeIterator<Item = EndpointId> + Clone + 'a {
         self.row.members.of(&self.config.members).iter().map(|row| EndpointId(row.to_native()))
     }
 }
 
 impl<'a> LimitView<'a> {
-    /// Unique on the node.
+    /// The limit's name, unique on the node.
     #[must_use]
     pub fn name(self) -> &'a str {
         self.config.name(&self.row.name)
     }
 
-    /// The same without a check of the text, for what each request needs.
+    /// Like [`Self::name`], without UTF-8 validation, for the request path.
     #[must_use]
     pub fn name_bytes(self) -> &'a [u8] {
         self.config.bytes(&self.row.name)
@@ -432,13 +432,13 @@ impl<'a> LimitView<'a> {
         self.row.tokens.to_native()
     }
 
-    /// How long that is.
+    /// The refill period.
     #[must_use]
     pub fn period(self) -> Nanos {
         Nanos(self.row.period_ns.to_native())
     }
 
-    /// The most tokens at once.
+    /// Capacity of a bucket.
     #[must_use]
     pub fn burst(self) -> u32 {
         self.row.burst.to_native()
@@ -456,7 +456,7 @@ impl<'a> LimitView<'a> {
         rkyv::deserialize::<_, rkyv::rancor::Error>(&self.row.options).unwrap_or_default()
     }
 
-    /// What has a bucket of its own; none for one bucket.
+    /// The request attributes that select a bucket. Empty for a single bucket.
     pub fn keys(self) -> impl ExactSizeIterator<Item = KeyPart<'a>> + 'a {
         let config = self.config;
         self.row.keys.of(&config.keys).iter().map(|key| config.key_part(key))

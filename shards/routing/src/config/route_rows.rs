@@ -1,6 +1,4 @@
-//! The routing table row by row, for people and programs that look at it.
-//!
-//! Owns the order: that in which requests are compared. No request comes here.
+//! Lists the routing table in match order, for the admin API and the CLI. Not used for requests.
 
 #![forbid(unsafe_code)]
 
@@ -14,24 +12,24 @@ use super::tables::{
 };
 use super::{PortId, RuleId};
 
-/// What a request must have to come to a rule: a match of a route at one listener.
+/// One row of the routing table: a match of a route at one listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteRow<'a> {
-    /// Where it comes in.
+    /// The listener's port.
     pub port: PortId,
     /// `example.com`, `*.example.com`, or `*` for all names.
     pub host: String,
     /// The path.
     pub path: &'a str,
-    /// What it stands for: `Exact`, `PathPrefix` or `RegularExpression`, as Gateway API has it.
+    /// Gateway API's path type: `Exact`, `PathPrefix` or `RegularExpression`.
     pub path_type: &'static str,
-    /// Any, if there is none.
+    /// The required method, if any.
     pub method: Option<&'a str>,
     /// Headers by name and value, or regular expression.
     pub headers: Vec<(&'a str, &'a str)>,
     /// Parameters of the query by name and value.
     pub params: Vec<(&'a str, &'a str)>,
-    /// Where it goes.
+    /// The rule that handles matching requests.
     pub rule: RuleId,
 }
 
@@ -42,7 +40,8 @@ impl ArchivedConfig {
         self.matches.len()
     }
 
-    /// All matches. Of those that a request fits at its listener, the first one is used.
+    /// All matches in order of precedence. A request uses the first row that it matches at its
+    /// listener.
     pub fn route_rows(&self) -> impl Iterator<Item = RouteRow<'_>> {
         let mut paths: Vec<&ArchivedPathEntry> = self.paths.iter().collect();
         paths.sort_by_key(|path| self.precedence(path));
@@ -53,8 +52,7 @@ impl ArchivedConfig {
         })
     }
 
-    /// Matches that no request comes to, since another rule has an equal one that is tried first; each with that
-    /// rule.
+    /// Matches that are shadowed by an equal match of another rule, each with that rule.
     pub fn unreached_rows(&self) -> impl Iterator<Item = (RouteRow<'_>, RuleId)> {
         let ports = self.ports_of_listeners();
         let shared = self.paths.iter().filter(|path| path.matches.len.to_native() > 1);
@@ -88,7 +86,7 @@ impl ArchivedConfig {
         self.hosts[path.host.to_native() as usize].listener.to_native() as usize
     }
 
-    /// What a match asks of headers, of headers by regular expression, and of parameters.
+    /// A match's conditions on headers, header patterns and query parameters.
     fn fields<'a>(&'a self, one: &'a ArchivedRouteMatch) -> [Vec<(&'a str, &'a str)>; 3] {
         let fields = |range: &'a ArchivedRange| -> Vec<(&'a str, &'a str)> {
             let fields: &[ArchivedFieldMatch] = range.of(&self.field_matches);
@@ -101,8 +99,7 @@ impl ArchivedConfig {
         [fields(&one.headers), patterns.collect(), fields(&one.params)]
     }
 
-    /// What comes first is looked at first; names that no request has both of are in alphabetical
-    /// order.
+    /// Sort key in match order. Hostnames that cannot overlap are sorted alphabetically.
     fn precedence<'a>(&'a self, path: &'a ArchivedPathEntry) -> impl Ord + use<'a> {
         let host = &self.hosts[path.host.to_native() as usize];
         let (kind, length) = match host.kind {

@@ -1,7 +1,6 @@
-//! The tables of the archive, as they lie in memory.
+//! The memory layout of the archive's tables.
 //!
-//! Owns the types and no behaviour. Every number that names a row of another table has been
-//! looked at once (`check`) before anybody follows it; [`NONE`] names no row.
+//! `check` validates every row index before it is used. [`NONE`] is the null index.
 
 #![forbid(unsafe_code)]
 
@@ -9,7 +8,7 @@ use rkyv::{Archive, Serialize};
 
 use super::filters::Filters;
 
-/// Names no row.
+/// The null row index.
 pub(crate) const NONE: u32 = u32::MAX;
 
 /// Rows `start..start + len` of a table, or that piece of the text.
@@ -19,12 +18,12 @@ pub(crate) struct Range {
     pub(crate) len: u32,
 }
 
-/// The root. Public for the sake of its archived form, which is what others see.
+/// The root of the archive. Public only because its archived form is.
 #[derive(Archive, Serialize, Clone, Debug, Default)]
 #[expect(unreachable_pub, reason = "the archived form takes its visibility")]
 pub struct Config {
     pub(crate) generation: u64,
-    /// All texts, in UTF-8; no `String`, whose archived form takes longer to be found.
+    /// All strings in UTF-8. Not a `String`, whose archived form is slower to access.
     pub(crate) text: Vec<u8>,
     pub(crate) ports: Vec<Port>,
     pub(crate) listeners: Vec<Listener>,
@@ -54,22 +53,22 @@ pub struct Config {
     pub(crate) keys: Vec<Key>,
 }
 
-/// A place in a hash table: the upper half of the hash, and the row or [`NONE`].
+/// A hash table slot: the upper half of the hash, and the row or [`NONE`].
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct HashEntry {
     pub(crate) tag: u32,
     pub(crate) row: u32,
 }
 
-/// What is spoken at a port.
+/// The protocol of a port.
 #[derive(Archive, Serialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[rkyv(derive(Clone, Copy, Debug))]
 #[repr(u8)]
 pub enum Protocol {
-    /// HTTP/1.1.
+    /// HTTP/1.1 and HTTP/2.
     #[default]
     Http,
-    /// Any, in bytes over TCP. Its one route has the prefix `/` of all names.
+    /// Opaque TCP. Its only route matches the prefix `/` of all hosts.
     Tcp,
 }
 
@@ -82,13 +81,13 @@ pub(crate) struct Port {
     pub(crate) listeners: Range,
 }
 
-/// What names a pattern stands for.
+/// The kind of a hostname pattern.
 #[derive(Archive, Serialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[rkyv(compare(PartialEq), derive(Clone, Copy, Debug))]
 #[repr(u8)]
 pub(crate) enum HostKind {
     Any,
-    /// The text is what comes after `*.`.
+    /// A `*.` pattern. The stored text is the suffix after it.
     Wildcard,
     Exact,
 }
@@ -103,21 +102,21 @@ pub(crate) struct Listener {
     pub(crate) wildcard_lengths: Range,
 }
 
-/// A pattern of names at one listener.
+/// A hostname pattern at one listener.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct Host {
     pub(crate) listener: u32,
     pub(crate) pattern: Range,
     pub(crate) kind: HostKind,
-    /// Whether any place of it is an exact path.
+    /// Whether the host has any exact path.
     pub(crate) has_exact: bool,
     /// Bit `n`: there is a prefix of `n` segments.
     pub(crate) depths: u32,
-    /// The place of the prefix `/`, or [`NONE`].
+    /// The path row of the prefix `/`, or [`NONE`].
     pub(crate) root: u32,
-    /// Its places that are regular expressions, the first one to be tried last.
+    /// The path rows that are regular expressions, tried in reverse order.
     pub(crate) patterns: Range,
-    /// The next less specific pattern that the same names have, an earlier row, or [`NONE`].
+    /// The next less specific host that covers this one (an earlier row), or [`NONE`].
     pub(crate) parent: u32,
 }
 
@@ -144,14 +143,14 @@ pub(crate) struct PathEntry {
     pub(crate) pattern: u32,
     /// Whether the regular expression is tried after all prefixes except `/`.
     pub(crate) is_fallback: bool,
-    /// From the most demanding to the least.
+    /// The matches at this path, most specific first.
     pub(crate) matches: Range,
 }
 
-/// What a match asks for beside host and path.
+/// The conditions of a match besides host and path.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct RouteMatch {
-    /// Empty for any.
+    /// Empty for any method.
     pub(crate) method: Range,
     pub(crate) headers: Range,
     pub(crate) header_patterns: Range,
@@ -159,14 +158,14 @@ pub(crate) struct RouteMatch {
     pub(crate) rule: u32,
 }
 
-/// A name that must have a value.
+/// An exact-value condition on a header or query parameter.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct FieldMatch {
     pub(crate) name: Range,
     pub(crate) value: Range,
 }
 
-/// A name whose value must match a regular expression.
+/// A regular-expression condition on a header.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct FieldPattern {
     pub(crate) name: Range,
@@ -184,16 +183,16 @@ pub(crate) struct Rule {
     pub(crate) backend_ns: Option<u64>,
     pub(crate) weighted_backends: Range,
     pub(crate) limits: Range,
-    /// Or [`NONE`].
+    /// Row in `filters`, or [`NONE`].
     pub(crate) filters: u32,
 }
 
 /// A weighted backend. Those of weight 0 are not in the table.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct WeightedBackend {
-    /// The sum of the weights up to here and with it; the last of a rule is their total.
+    /// Cumulative weight, including this backend. A rule's last one is the total.
     pub(crate) upto: u32,
-    /// [`NONE`] where the reference leads nowhere.
+    /// The backend's row, or [`NONE`] for an unresolved reference.
     pub(crate) backend: u32,
 }
 
@@ -202,25 +201,25 @@ pub(crate) struct WeightedBackend {
 #[rkyv(derive(Clone, Copy, Debug))]
 #[repr(u8)]
 pub enum Balance {
-    /// The less busy one of two drawn at random.
+    /// The less busy of two random endpoints.
     #[default]
     LeastRequest,
-    /// One after the other.
+    /// Each endpoint in turn.
     RoundRobin,
-    /// Of two drawn at random, the one that would answer sooner, as far as it has been seen.
+    /// The endpoint with the lower estimated latency, out of two random ones.
     PeakEwma,
-    /// The one that a key of the request belongs to.
+    /// The endpoint that owns the hash of a request key.
     ConsistentHash,
 }
 
-/// How a server is told who a client is, before the client's first byte (PROXY protocol).
+/// The version of the PROXY protocol header that is sent to a backend.
 #[derive(Archive, Serialize, Clone, Copy, Debug, PartialEq, Eq)]
 #[rkyv(derive(Clone, Copy, Debug))]
 #[repr(u8)]
 pub enum Announcement {
-    /// By version 1.
+    /// Version 1.
     Text,
-    /// By version 2.
+    /// Version 2.
     Binary,
 }
 
@@ -232,31 +231,31 @@ pub(crate) struct Backend {
     pub(crate) balance: Balance,
     pub(crate) members: Range,
     pub(crate) names: Range,
-    /// Or [`NONE`].
+    /// Row in `health_checks`, or [`NONE`].
     pub(crate) health_check: u32,
     pub(crate) most_requests: Option<u32>,
-    /// Requests that wait beyond them, and for how long.
+    /// Maximum number of queued requests.
     pub(crate) most_pending: u32,
     pub(crate) pending_timeout_ns: u64,
-    /// 0 where there is no policy.
+    /// 0 without a retry policy.
     pub(crate) retry_attempts: u32,
     pub(crate) retry_statuses: Range,
     pub(crate) retry_budget_percent: u32,
     pub(crate) announces: Option<Announcement>,
-    /// Failures in a hundred requests after which there are none for a while; 0 for never.
+    /// Error rate in percent that opens the circuit breaker. 0 disables it.
     pub(crate) trip_percent: u32,
     pub(crate) trip_least: u32,
     pub(crate) trip_open_ns: u64,
-    /// 0 for none.
+    /// 0 disables slow start.
     pub(crate) slow_start_ns: u64,
-    /// What endpoints are chosen by, or [`NONE`].
+    /// Row in `keys` for consistent hashing, or [`NONE`].
     pub(crate) hash_key: u32,
 }
 
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct HealthCheck {
     pub(crate) is_grpc: bool,
-    /// Of a GET; empty where being able to connect is enough.
+    /// Path and query of the GET request. Empty for a TCP connect check.
     pub(crate) target: Range,
     pub(crate) host: Range,
     pub(crate) interval_ns: u64,
@@ -272,11 +271,11 @@ pub(crate) struct Endpoint {
     pub(crate) port: u16,
 }
 
-/// What endpoints are called whose addresses are looked up.
+/// A DNS name that resolves to endpoints.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct EndpointName {
     pub(crate) name: Range,
-    /// 0 where it is looked up, too.
+    /// 0 if the port is resolved too.
     pub(crate) port: u16,
 }
 
@@ -293,7 +292,7 @@ pub(crate) struct Limit {
 
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) enum Key {
-    /// Bits of an address that count.
+    /// The client's network, with these prefix lengths.
     ClientAddress {
         v4: u8,
         v6: u8,

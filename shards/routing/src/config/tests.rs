@@ -1,4 +1,4 @@
-//! The archive: the same bytes for the same draft, read back as written, and never unsound.
+//! Tests that the archive is deterministic, round-trips, and survives corruption.
 
 use rkyv::util::AlignedVec;
 
@@ -17,7 +17,7 @@ fn filters() -> Filters {
     }
 }
 
-/// One of everything.
+/// An input with an example of every table.
 fn input() -> ConfigInput {
     let backend = |name: &str, balance, endpoints: &[&str]| Backend {
         name: name.into(),
@@ -90,7 +90,7 @@ fn request<'a>(host: &'a str, path: &'a str) -> Request<'a> {
     Request { host, path, query: b"q=2", method: b"POST" }
 }
 
-/// Looks at everything there is.
+/// Reads every table and returns a dump of the results.
 fn read(config: &ArchivedConfig) -> String {
     let mut seen = format!("{}", config.generation());
     let patterns = Patterns::of(config).unwrap_or_default();
@@ -132,7 +132,7 @@ fn read(config: &ArchivedConfig) -> String {
 }
 
 #[test]
-fn what_was_written_is_read() {
+fn archive_round_trips() {
     let config = input().compile().expect("a configuration");
     assert_eq!(config.generation(), 7);
     assert_eq!(config.port(Some(8000)), Some(PortId(1)));
@@ -160,7 +160,7 @@ fn what_was_written_is_read() {
 }
 
 #[test]
-fn the_same_draft_has_the_same_bytes() {
+fn compilation_is_deterministic() {
     let (one, other) = (input().compile().expect("good"), input().compile().expect("good"));
     assert!(one.as_bytes() == other.as_bytes());
     let changed = ConfigInput { generation: 8, ..input() }.compile().expect("good");
@@ -169,7 +169,7 @@ fn the_same_draft_has_the_same_bytes() {
 
 /// Of equal matches the first gets all requests, whatever the order of their headers.
 #[test]
-fn matches_without_requests() {
+fn shadowed_matches_are_reported() {
     let one = |path: &str, method: Option<&str>, headers: &[&str]| Match {
         path: Path::Prefix(path.into()),
         method: method.map(str::to_owned),
@@ -223,7 +223,7 @@ fn names_are_unique_references_lead_somewhere_and_limits_are_rates() {
 }
 
 #[test]
-fn no_small_draft_becomes_a_large_archive() {
+fn match_expansion_is_bounded() {
     let mut input = input();
     input.routes[0].hostnames = (0..1_000).map(|n| format!("h{n}.com")).collect();
     input.routes[0].rules[0].matches = vec![Match::default(); MAX_CANDIDATES / 2_000 + 1];
@@ -237,7 +237,7 @@ fn load(bytes: &[u8]) -> Result<CompiledConfig, InvalidConfig> {
 }
 
 #[test]
-fn what_is_cut_off_is_refused_or_harmless() {
+fn truncated_archives_are_rejected() {
     let whole = input().compile().expect("a configuration");
     let bytes = whole.as_bytes();
     assert_eq!(read(&load(bytes).expect("whole")), read(&whole));
@@ -247,7 +247,7 @@ fn what_is_cut_off_is_refused_or_harmless() {
 }
 
 #[test]
-fn what_is_flipped_is_refused_or_harmless() {
+fn bit_flips_are_rejected_or_harmless() {
     let whole = input().compile().expect("a configuration");
     let (mut bytes, expected) = (whole.as_bytes().to_vec(), read(&whole));
     let (mut refused, mut changed) = (0, 0);
@@ -262,5 +262,5 @@ fn what_is_flipped_is_refused_or_harmless() {
         }
     }
     assert!(refused > bytes.len(), "{refused} of {} flips are seen", bytes.len() * 3);
-    assert!(changed > 0, "what is no structure is believed");
+    assert!(changed > 0, "flips in plain data are not detected");
 }

@@ -1,4 +1,4 @@
-//! Other paths that a backend may take a request's path for.
+//! Alternative interpretations of a request path by backends.
 //!
 //! The proxy forwards `//admin/x`, `/admin%2Fx` and `/admin;a=b/x` unchanged, but many servers
 //! resolve them to `/admin/x`. Access control therefore checks these aliases, too.

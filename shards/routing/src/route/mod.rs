@@ -1,20 +1,20 @@
-//! Which rule of the configuration a request falls under, and which backend answers it.
+//! Matches a request to a rule, and picks a backend by weight.
 //!
-//! Owns the search and the draw; reads the archive in place, allocates nothing, and scans
-//! nothing that grows with the number of routes. Never looks at sockets or endpoints.
+//! Reads the archive in place, allocates nothing, and takes time independent of the number of
+//! routes.
 //!
 //! Precedence is Gateway API's (HTTPRoute `hostnames` and `rules[].matches`): the most specific
-//! listener, then the most specific hostname (an exact one, the longest wildcard, none), then an
-//! exact path, a regular expression (of several the longest), the longest prefix in whole segments, a method, more headers, more query
-//! parameters, and then what comes first in the files.
+//! listener, then the most specific hostname (exact, longest wildcard, none), then an exact path,
+//! the longest regular expression, the longest prefix in whole segments, a method, more headers,
+//! more query parameters, and finally the order in the files.
 //!
 //! ```text
 //!   host      exact? ──> wildcard, longest first ──> all names      (by `parent`)
 //!   path        exact? ──> expressions ──> prefix, longest first ──> /    (by `parent`)
-//!   candidate     in the order they were laid out; the first that holds is the answer
+//!   candidate     in table order; the first that matches wins
 //! ```
-//! When nothing at one host holds, the next less specific one is asked: hostnames are a matter of
-//! precedence, not a wall. Listeners are: the most specific one decides alone.
+//! If nothing matches at one host, the next less specific host is tried. Listeners have no such
+//! fallback.
 
 #![forbid(unsafe_code)]
 
@@ -31,61 +31,61 @@ pub use patterns::{PatternError, Patterns, check_pattern};
 use crate::config::hash_table::{hash_any_case, hash_exact};
 use crate::config::{ArchivedConfig, BackendId, NONE, PathKind, PortId, RuleId};
 
-/// What of a request is looked at, beside its headers.
+/// The request attributes that routes match on, besides headers.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
-    /// In any case, without a port; empty when there was none.
+    /// The host without a port, in any case. Empty if the request has none.
     pub host: &'a [u8],
-    /// From the first slash up to the query.
+    /// The path, without the query.
     pub path: &'a [u8],
-    /// What comes after the question mark, or nothing.
+    /// The query without the question mark. Empty if there is none.
     pub query: &'a [u8],
-    /// As it was sent; methods are case-sensitive (RFC 9110 section 9.1).
+    /// The method, which is case-sensitive (RFC 9110 section 9.1).
     pub method: &'a [u8],
 }
 
 /// The headers of a request.
 pub trait Headers {
-    /// The value of a header whose name is given in small letters; of several, all of them
-    /// joined by commas or the first (Gateway API leaves it open).
+    /// The value of the header with the lower-case `name`. Gateway API leaves the handling of
+    /// repeated headers to the implementation.
     fn get(&self, name: &[u8]) -> Option<&[u8]>;
 }
 
-/// None at all.
+/// No headers.
 impl Headers for () {
     fn get(&self, _: &[u8]) -> Option<&[u8]> {
         None
     }
 }
 
-/// Pairs of names in small letters and values.
+/// Pairs of lower-case names and values.
 impl Headers for [(&[u8], &[u8])] {
     fn get(&self, name: &[u8]) -> Option<&[u8]> {
         self.iter().find(|(there, _)| *there == name).map(|(_, value)| *value)
     }
 }
 
-/// Why no rule was found: how far the search came. All of them are a 404.
+/// The stage at which route matching failed. Each gives a 404.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NoRoute {
     /// No listener or route has that hostname.
     Host,
     /// No route of that hostname has that path.
     Path,
-    /// The path is there, for other methods, headers or query parameters.
+    /// The path matches, but the method, headers or query parameters do not.
     Match,
 }
 
-/// Why no backend was picked: no backends, none with a weight, or a reference that leads
-/// nowhere. A 500, as Gateway API has it.
+/// A rule has no backend with a weight, or the picked reference is unresolved. Gateway API requires
+/// a 500.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoBackend;
 
-/// The rule that a request at this port falls under, in a configuration without regular expressions: these
-/// match nothing here.
+/// Finds the rule for a request at `port`. Regular expressions never match; use [`find_with`] for
+/// them.
 ///
 /// # Errors
-/// When there is none.
+/// If no rule matches.
 pub fn find<H: Headers + ?Sized>(
     config: &ArchivedConfig,
     port: PortId,
@@ -95,10 +95,10 @@ pub fn find<H: Headers + ?Sized>(
     find_with(config, &Patterns::default(), port, request, headers)
 }
 
-/// The same with the expressions of the configuration.
+/// Like [`find`], with the configuration's compiled regular expressions.
 ///
 /// # Errors
-/// When there is none.
+/// If no rule matches.
 pub fn find_with<H: Headers + ?Sized>(
     config: &ArchivedConfig,
     patterns: &Patterns,
@@ -169,12 +169,12 @@ pub fn pick(config: &ArchivedConfig, rule: RuleId, random: u64) -> Result<Backen
     }
 }
 
-/// Where a host is in its table.
+/// The hash table key of a host.
 pub(crate) fn host_hash(listener: u32, exact: bool, pattern: &[u8]) -> u64 {
     hash_any_case(u64::from(listener) << 1 | u64::from(exact), pattern)
 }
 
-/// Where an exact path is in its table; of a prefix, what the hash of its segments begins with.
+/// The hash table key of an exact path, or the seed for hashing a prefix segment by segment.
 pub(crate) fn place_hash(host: u32, kind: PathKind, path: &[u8]) -> u64 {
     hash_exact(u64::from(host) << 1 | u64::from(kind == PathKind::Exact), path)
 }

@@ -1,22 +1,19 @@
-//! The normal form of a path: what is routed on, what limits count by, and what is forwarded.
+//! Path normalization for routing, rate limit keys and forwarding.
 //!
-//! Owns the rule that keeps a route's prefix from being evaded: what the matcher sees is, byte
-//! for byte, what the backend gets. Paths of routes are brought into the same form when they are
-//! compiled, so that nobody has to know how a path is spelled. It is RFC 3986 section 6.2.2 and
-//! no more:
+//! The backend gets exactly the bytes that were matched, so a route's prefix cannot be evaded.
+//! Route paths are normalized the same way. This is RFC 3986 section 6.2.2:
 //!
-//! - percent-encoded unreserved characters are decoded (`/%61dmin` is `/admin`), and the digits
-//!   of all other encodings are written in upper case;
-//! - after that, `.` and `..` segments are resolved; one that leads above the root is refused;
-//! - nothing else: `//` stays, `%2F` stays (Envoy keeps it, too, unless told otherwise; nginx
-//!   decodes it for matching, so that what it matched is not what it sent);
-//! - a `..` that only another server would see is refused: before or after an encoded slash or
-//!   backslash (`/public/..%2Fadmin`), or with a parameter (`/public/..;/admin`, which servlet
-//!   containers resolve).
+//! - Percent-encoded unreserved characters are decoded (`/%61dmin` is `/admin`), and other
+//!   encodings are upper-cased.
+//! - Then `.` and `..` segments are resolved. Going above the root is an error.
+//! - `//` and `%2F` are kept, as in Envoy. nginx decodes `%2F` for matching only.
+//! - A `..` that only some servers would see is an error: next to an encoded slash or backslash
+//!   (`/public/..%2Fadmin`), or with a parameter (`/public/..;/admin`, which servlet containers
+//!   resolve).
 
 #![forbid(unsafe_code)]
 
-/// Why a path has no normal form; whoever wrote it is to blame.
+/// Why a path cannot be normalized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PathError {
     /// More `..` than segments before them.
@@ -25,8 +22,8 @@ pub enum PathError {
     HiddenDots,
 }
 
-/// The normal form; `path` itself where that is the same, else written to `scratch`. Encodings
-/// in `path` are whole, and it begins with a slash, or is `*`.
+/// Returns `path` if it is already normal, otherwise its normal form in `scratch`. `path` must
+/// start with a slash or be `*`, and have only complete percent-encodings.
 ///
 /// # Errors
 /// See [`PathError`].
@@ -81,7 +78,8 @@ fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)
 }
 
-/// RFC 3986 section 5.2.4, in place: what is kept never passes what was read.
+/// Removes dot segments in place (RFC 3986 section 5.2.4). The write position never passes the read
+/// position.
 fn resolve(path: &mut Vec<u8>) -> Result<(), PathError> {
     let (mut from, mut to) = (0, 0);
     while from < path.len() {

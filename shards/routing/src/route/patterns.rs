@@ -1,8 +1,8 @@
-//! Regular expressions in matches, as automata: a search takes one step a byte, whatever the expression
-//! is, and neither memory nor a lock.
+//! Regular expressions of route matches, compiled to size-limited DFAs. Matching takes one step per
+//! byte and needs no allocation or lock.
 //!
-//! Owns how large one may become. An expression has to match a whole text. It sees bytes: `.` is any of
-//! them, and classes are those of ASCII.
+//! An expression must match the whole input. It operates on bytes, and character classes are
+//! ASCII-only.
 
 #![forbid(unsafe_code)]
 
@@ -14,17 +14,17 @@ use regex_automata::{Anchored, Input};
 
 use crate::config::ArchivedConfig;
 
-/// Bytes of an automaton, and of what is needed to build it.
+/// Size limits of a finished DFA and of the memory used to build it.
 const MOST_BYTES: usize = 256 << 10;
 const MOST_BYTES_MEANWHILE: usize = 2 << 20;
 
 type Dfa = dense::DFA<Vec<u32>>;
 
-/// The expressions of a configuration, in its order.
+/// The compiled regular expressions of a configuration, in index order.
 #[derive(Debug, Default)]
 pub struct Patterns(Vec<Dfa>);
 
-/// Why a text is no expression, or too large a one.
+/// A regular expression is invalid or too complex.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PatternError(String);
 
@@ -35,15 +35,15 @@ impl fmt::Display for PatternError {
 }
 
 impl Patterns {
-    /// Those of a configuration; its compiler has looked at them before.
+    /// Compiles all regular expressions of a configuration.
     ///
     /// # Errors
-    /// For the first that is none.
+    /// If one is invalid, which the document validation has already ruled out.
     pub fn of(config: &ArchivedConfig) -> Result<Self, PatternError> {
         config.patterns().map(compile).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Whether the expression of that number has the whole text.
+    /// Whether expression `number` matches all of `text`.
     pub(super) fn matches(&self, number: u32, text: &[u8]) -> bool {
         let Some(dfa) = self.0.get(number as usize) else { return false };
         let input = Input::new(text).anchored(Anchored::Yes);
@@ -51,10 +51,10 @@ impl Patterns {
     }
 }
 
-/// Whether a text is an expression.
+/// Validates a regular expression.
 ///
 /// # Errors
-/// What is wrong with it, in one line.
+/// If it is invalid or too complex.
 pub fn check_pattern(text: &str) -> Result<(), PatternError> {
     compile(text).map(drop)
 }
@@ -65,7 +65,7 @@ fn compile(text: &str) -> Result<Dfa, PatternError> {
         .dfa_size_limit(Some(MOST_BYTES))
         .determinize_size_limit(Some(MOST_BYTES_MEANWHILE));
     let syntax = syntax::Config::new().unicode(false).utf8(false);
-    // By itself first, so that parentheses in it cannot reach beyond it.
+    // Parse it alone first, so that its parentheses cannot escape the enclosing group.
     syntax::parse_with(text, &syntax).map_err(|why| {
         let why = why.to_string();
         let last = why.lines().last().unwrap_or_default();
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_or_too_large_is_refused() {
+    fn invalid_and_oversized_patterns_are_rejected() {
         for (pattern, why) in
             [("a)|(b", "unopened group"), ("[", "unclosed"), ("(a|b)*a(a|b){30}", "too complex")]
         {

@@ -1,7 +1,7 @@
-//! Query parameters: whether the first of a name has a value, both compared decoded.
+//! Matches query parameters by their decoded names and values.
 //!
-//! Decoding is that of HTML forms (URL standard, application/x-www-form-urlencoded): `+` is a
-//! space, `%XX` a byte; what is no escape stands for itself.
+//! Decoding follows application/x-www-form-urlencoded: `+` is a space, `%XX` is a byte, and an
+//! invalid escape is literal.
 
 #![forbid(unsafe_code)]
 
@@ -28,7 +28,7 @@ pub fn decoded(mut encoded: &[u8]) -> impl Iterator<Item = u8> {
     })
 }
 
-/// Whether the encoded text means the plain one.
+/// Whether `encoded` decodes to `plain`.
 fn is(encoded: &[u8], plain: &[u8]) -> bool {
     let mut rest = encoded;
     for &expected in plain {
@@ -41,7 +41,7 @@ fn is(encoded: &[u8], plain: &[u8]) -> bool {
     rest.is_empty()
 }
 
-/// The first byte, and what comes after its code.
+/// Decodes the first byte, and returns it with the remaining input.
 fn decode(encoded: &[u8]) -> Option<(u8, &[u8])> {
     let (&first, rest) = encoded.split_first()?;
     match (first, rest) {

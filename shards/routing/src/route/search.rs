@@ -1,4 +1,4 @@
-//! The search: listener, host, path, candidate.
+//! The route lookup: listener, then host, path and match.
 
 #![forbid(unsafe_code)]
 
@@ -9,8 +9,8 @@ use crate::config::{
     ArchivedRouteMatch, HostKind, PathKind, PortId, RuleId,
 };
 
-/// The longest name that DNS has (RFC 1035 section 2.3.4), without the dot of the root; longer ones
-/// have no route.
+/// Maximum length of a DNS name without the trailing dot (RFC 1035 section 2.3.4). Longer hosts
+/// match no route.
 const LONGEST_HOST: usize = 253;
 
 pub(super) fn find<H: Headers + ?Sized>(
@@ -20,7 +20,7 @@ pub(super) fn find<H: Headers + ?Sized>(
     request: &Request<'_>,
     headers: &H,
 ) -> Result<RouteMatch, NoRoute> {
-    // The root may be named, and is part of all names: `example.com.` is `example.com`.
+    // A trailing dot is ignored: `example.com.` is `example.com`.
     let name = request.host.strip_suffix(b".").unwrap_or(request.host);
     if name.len() > LONGEST_HOST {
         return Err(NoRoute::Host);
@@ -40,7 +40,7 @@ pub(super) fn find<H: Headers + ?Sized>(
     Err(failed)
 }
 
-/// The most specific listener of a port that takes the name.
+/// The most specific listener of a port that matches `host`.
 pub(super) fn listener<'a>(
     config: &'a ArchivedConfig,
     port: PortId,
@@ -58,13 +58,13 @@ pub(super) fn listener<'a>(
     (range.start.to_native()..).zip(range.of(&config.listeners)).find(takes)
 }
 
-/// The end of a name, that long, with a dot and something before it.
+/// The last `len` bytes of `host`, if at least one label precedes them.
 fn suffix(host: &[u8], len: usize) -> Option<&[u8]> {
     let start = host.len().checked_sub(len)?;
     (start >= 2 && host[start - 1] == b'.').then(|| &host[start..])
 }
 
-/// The most specific host that has the name.
+/// The most specific host entry that matches `name`.
 fn host<'a>(
     config: &'a ArchivedConfig,
     row: u32,
@@ -89,7 +89,7 @@ fn host<'a>(
     config.host(n).map(|host| (n, host))
 }
 
-/// The rule at this host; never [`NoRoute::Host`].
+/// Finds the rule within one host. Never fails with [`NoRoute::Host`].
 fn at_host<H: Headers + ?Sized>(
     config: &ArchivedConfig,
     patterns: &Patterns,

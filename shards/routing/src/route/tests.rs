@@ -1,4 +1,4 @@
-//! Precedence, on small tables.
+//! Helpers for the route precedence tests.
 
 use super::{NoBackend, NoRoute, Patterns, Request, find, find_with, pick};
 use crate::config::input::{ConfigInput, Listener, Match, Path, Route, Rule};
@@ -9,7 +9,7 @@ mod precedence;
 mod random;
 mod shares;
 
-/// A draft of one listener for all names, with these routes.
+/// An input with one catch-all listener and these routes.
 fn draft(routes: Vec<Route>) -> ConfigInput {
     let listeners = vec![Listener { name: "default/http".into(), ..Listener::default() }];
     ConfigInput { listeners, routes, ..ConfigInput::default() }
@@ -60,7 +60,7 @@ fn ask(config: &CompiledConfig, port: u32, text: &str) -> Result<RuleId, NoRoute
     find(config, crate::config::PortId(port), &request, &headers[..])
 }
 
-/// The name of the rule, or why there is none.
+/// The name of the matching rule, or the error.
 fn answer(config: &CompiledConfig, port: u32, text: &str) -> String {
     match ask(config, port, text) {
         Ok(rule) => config.rule(rule).name().to_owned(),

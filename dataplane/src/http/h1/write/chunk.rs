@@ -1,4 +1,4 @@
-//! A body in chunks (RFC 9112 section 7.1).
+//! Writes the chunked transfer coding (RFC 9112 section 7.1).
 
 use super::value;
 use crate::http::Sender;
@@ -17,8 +17,8 @@ pub fn chunk(out: &mut Vec<u8>, data: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends what comes before a chunk's data, for data that is sent from where it lies; the
-/// CRLF after it is the caller's. `size` is not 0.
+/// Appends a chunk's size line, for data that is sent without copying. The caller writes the CRLF
+/// after the data. `size` must not be 0.
 pub fn chunk_size(out: &mut Vec<u8>, size: u64) {
     debug_assert!(size > 0, "a chunk of size 0 ends the body");
     let mut shift = (size.max(1).ilog2() / 4) * 4;
@@ -32,12 +32,12 @@ pub fn chunk_size(out: &mut Vec<u8>, size: u64) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends the end of a body; says how many trailers were left out. `trailers` is the section
-/// that [`super::super::Event::End`] points to, or empty where the peer takes none.
+/// Appends the last chunk and the trailers, and returns the number of dropped trailers. `trailers`
+/// is the section from [`crate::http::BodyEvent::End`], or empty if the peer accepts none.
 ///
-/// RFC 9110 section 6.5.1: fields that frame, route, authenticate, or say what the content is
-/// must not come in trailers, and are dropped; section 7.6.1: so are hop-by-hop fields, those in
-/// `named` among them ([`crate::http::Fields::connection_options`]).
+/// Drops framing, routing, authentication and content headers (RFC 9110 section 6.5.1), and
+/// hop-by-hop headers (section 7.6.1), including those in `named`
+/// ([`crate::http::Fields::connection_options`]).
 pub fn last_chunk(out: &mut Vec<u8>, trailers: &[u8], named: &[u8]) -> usize {
     out.reserve(trailers.len() + 5);
     out.extend_from_slice(b"0\r\n");
@@ -54,7 +54,8 @@ pub fn trailers(out: &mut Vec<u8>, trailers: &[u8], named: &[u8]) -> usize {
     }
     let (mut at, mut dropped) = (0, 0);
     let mut keeps = false;
-    // It has been read by the rules of its sender before: those of a server take both.
+    // The section was already validated, and the lenient server rules accept trailers of both
+    // senders.
     loop {
         match scan::field_line(trailers, at, Sender::Server) {
             Ok(Line::Field { field, next }) => {

@@ -1,11 +1,12 @@
-//! Messages written anew: nothing that was received goes out but what the codec understood.
+//! Serializes messages from their parsed form, so that only validated input is forwarded.
 //!
-//! Owns which fields are forwarded and which are ours. Appends to the caller's buffer, whose
-//! room is asked for once a message.
+//! Decides which headers are forwarded and which the proxy generates. Appends to the caller's
+//! buffer and reserves capacity once per message.
 //!
-//! Not forwarded (RFC 9110 section 7.6.1): Connection and what it names, Keep-Alive,
-//! Proxy-Connection, Proxy-Authenticate, Proxy-Authorization, TE, Transfer-Encoding, Upgrade. A Connection field cannot name what all recipients need: framing, routing,
-//! authentication, dates, conditions, and the X-Forwarded fields; there it is not obeyed.
+//! Not forwarded (RFC 9110 section 7.6.1): Connection and the headers it lists, Keep-Alive,
+//! Proxy-Connection, Proxy-Authenticate, Proxy-Authorization, TE, Transfer-Encoding, Upgrade.
+//! Connection cannot remove end-to-end headers: framing, routing, authentication, dates, conditions
+//! and X-Forwarded-*.
 
 mod chunk;
 mod request;
@@ -22,10 +23,10 @@ pub use chunk::{chunk, chunk_size, last_chunk, trailers};
 pub use request::{RequestRewrite, Scheme, request, sidecar_request};
 pub use response::{ResponseFraming, ResponseRewrite, response};
 
-/// How we call ourselves in Via.
+/// The proxy's name in `Via`.
 const PSEUDONYM: &[u8] = b"corelane";
 
-/// One field line.
+/// Appends one header line.
 #[inline]
 fn field(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     out.extend_from_slice(name);
@@ -33,15 +34,15 @@ fn field(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     self::value(out, value);
 }
 
-/// The end of a field line.
+/// Appends a header value and CRLF.
 #[inline]
 fn value(out: &mut Vec<u8>, value: &[u8]) {
     out.extend_from_slice(value);
     out.extend_from_slice(b"\r\n");
 }
 
-/// A field line whose value was received on several lines: each of their ends, with the white space
-/// around it, becomes a space (RFC 9112 section 5.2).
+/// Appends a header that was received folded, replacing each line break and its surrounding
+/// whitespace with a space (RFC 9112 section 5.2).
 #[cold]
 fn folded(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     out.extend_from_slice(name);
@@ -53,7 +54,7 @@ fn folded(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// All fields that go on, but those in `skip`.
+/// Appends all forwarded headers except those whose bits are in `skip`.
 #[inline]
 fn end_to_end(out: &mut Vec<u8>, bytes: &[u8], fields: &Fields, skip: u64) {
     for one in fields.iter() {
@@ -64,7 +65,7 @@ fn end_to_end(out: &mut Vec<u8>, bytes: &[u8], fields: &Fields, skip: u64) {
     }
 }
 
-/// The name of a list, its values so far, and a comma where something follows them.
+/// Appends `name` and the existing `values` of a list header, ready for one more member.
 fn list(out: &mut Vec<u8>, name: &[u8], bytes: &[u8], values: impl Iterator<Item = Span>) {
     out.extend_from_slice(name);
     out.extend_from_slice(b": ");
@@ -74,7 +75,7 @@ fn list(out: &mut Vec<u8>, name: &[u8], bytes: &[u8], values: impl Iterator<Item
     }
 }
 
-/// Via with us at its end, and the version that the message came in. RFC 9110 section 7.6.3:
+/// Appends `Via`, extended with the received version and the proxy's name. RFC 9110 section 7.6.3:
 /// a gateway MUST send it in requests and MAY in responses.
 fn via(out: &mut Vec<u8>, bytes: &[u8], fields: &Fields, version: Version) {
     list(out, b"Via", bytes, fields.all(KnownHeader::Via));
@@ -87,7 +88,7 @@ fn via(out: &mut Vec<u8>, bytes: &[u8], fields: &Fields, version: Version) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// How often a message has come through one of us, by its Via.
+/// Counts the Corelane proxies that a message has passed, according to its `Via`.
 pub fn own_hops(bytes: &[u8], fields: &Fields) -> usize {
     let elements =
         fields.all(KnownHeader::Via).flat_map(|value| value.of(bytes).split(|b| *b == b','));
@@ -98,7 +99,7 @@ pub fn own_hops(bytes: &[u8], fields: &Fields) -> usize {
     elements.filter(ours).count()
 }
 
-/// The one field that frames the body, if there is one.
+/// Appends the framing header, if the framing needs one.
 fn framing(out: &mut Vec<u8>, framing: Framing) {
     match framing {
         Framing::None | Framing::UntilClose => {}
@@ -111,7 +112,7 @@ fn framing(out: &mut Vec<u8>, framing: Framing) {
     }
 }
 
-/// All numbers of two digits.
+/// The ASCII digits of 00 to 99.
 pub(crate) const PAIRS: [[u8; 2]; 100] = {
     let mut pairs = [[0; 2]; 100];
     let mut n = 0;
@@ -146,11 +147,11 @@ fn long_decimal(out: &mut Vec<u8>, number: u64) {
     out.truncate(end);
 }
 
-/// The eight digits of a number, the first in the lowest byte, and how many of them are zeros in front of a
-/// number that is not 0. All are found at once: in halves of four digits, pairs of two, and ones.
+/// Returns the eight ASCII digits of a nonzero number, the first in the lowest byte, and the count
+/// of leading zeros. Computes all digits in parallel within one word.
 fn eight_digits(number: u64) -> (u64, usize) {
     let halves = (number / 10_000) | (number % 10_000) << 32;
-    // By 100 and by 10, as multiplications that are exact for what the parts can be.
+    // Divide by 100 and by 10 with multiplications that are exact in this range.
     let hundreds = (halves * 10_486) >> 20 & 0x0000_007f_0000_007f;
     let pairs = hundreds | (halves - 100 * hundreds) << 16;
     let tens = (pairs * 103) >> 10 & 0x000f_000f_000f_000f;
@@ -158,7 +159,8 @@ fn eight_digits(number: u64) -> (u64, usize) {
     (digits | 0x3030_3030_3030_3030, digits.trailing_zeros() as usize / 8)
 }
 
-/// Two digits at a time, the last first. All twenty places are copied, whose number is known.
+/// Writes two digits at a time, from the end. Copies all 20 bytes, since a fixed-size copy is
+/// faster.
 fn longest_decimal(out: &mut Vec<u8>, mut number: u64) {
     let mut digits = [0; 20];
     let len = number.ilog10() as usize + 1;
@@ -178,7 +180,7 @@ fn longest_decimal(out: &mut Vec<u8>, mut number: u64) {
     out.truncate(end);
 }
 
-/// A client's address as it is written: once for its connection, not for each of its requests.
+/// A client's IP address as text, formatted once per connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Address {
     text: [u8; Self::LONGEST],
@@ -187,33 +189,33 @@ pub struct Address {
 }
 
 impl Address {
-    /// Of the longest address of IPv6, one with an address of IPv4 in it.
+    /// Length of the longest IPv6 address text, which embeds an IPv4 address.
     const LONGEST: usize = 45;
 
-    /// One of IPv4 that came over an IPv6 socket is what it is.
+    /// Formats `ip`. An IPv4-mapped IPv6 address is written as IPv4.
     pub fn of(ip: IpAddr) -> Self {
         let ip = ip.to_canonical();
         let mut text = [0; Self::LONGEST];
         let mut left = &mut text[..];
-        // The longest one fits.
+        // The buffer fits every address.
         let _ = write!(left, "{ip}");
         let len = (Self::LONGEST - left.len()) as u8;
         Self { text, len, is_v6: ip.is_ipv6() }
     }
 
-    /// The address itself.
+    /// Parses the text back into an address.
     pub fn ip(&self) -> IpAddr {
         let text = std::str::from_utf8(self.text()).unwrap_or_default();
         text.parse().unwrap_or(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED)) // it was written as one
     }
 
-    /// Without brackets.
+    /// The address text, without brackets.
     #[inline]
     pub fn text(&self) -> &[u8] {
         &self.text[..usize::from(self.len)]
     }
 
-    /// Whether it is one of IPv6.
+    /// Whether the address is IPv6.
     pub fn is_v6(&self) -> bool {
         self.is_v6
     }

@@ -1,4 +1,4 @@
-//! The head of a request to a backend.
+//! Writes the request head that is forwarded to a backend.
 
 use super::{Address, decimal, end_to_end, field, framing, list, via};
 use crate::http::fields::Fields;
@@ -6,10 +6,10 @@ use crate::http::h1::request::{Method, RequestHead};
 use crate::http::names::KnownHeader;
 use crate::http::target::Form;
 
-/// What a client's connection spoke.
+/// The URI scheme of a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
-    /// In the clear.
+    /// Plaintext.
     Http,
     /// Over TLS.
     Https,
@@ -28,31 +28,31 @@ impl Scheme {
 /// How a request is forwarded.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestRewrite<'a> {
-    /// What the request was routed by ([`crate::http1::path::routable`]), or what a rewrite
-    /// made of it; `*` for `*`.
+    /// The normalized ([`crate::http::path::routable`]) or rewritten path. `*` for the asterisk
+    /// form.
     pub path: &'a [u8],
-    /// Host as it is to be, where it is rewritten; else as the client had it.
+    /// The rewritten `Host`. `None` keeps the client's.
     pub authority: Option<&'a [u8]>,
-    /// Who the client is.
+    /// The address of the connected client.
     pub client: Address,
-    /// What its connection spoke.
+    /// The scheme of the client's connection.
     pub scheme: Scheme,
-    /// Whether it is a proxy whose X-Forwarded fields, Forwarded, X-Real-IP and X-Request-Id are
-    /// believed and added to. From all others they are dropped, since backends believe them.
+    /// Whether the client is a trusted proxy, whose X-Forwarded-*, Forwarded, X-Real-IP and
+    /// X-Request-Id are kept and extended. Otherwise they are dropped, because backends trust them.
     pub trusted: bool,
-    /// Who a trusted proxy says that it asks for. Proxies send X-Forwarded-For or Forwarded, and
-    /// backends read either: the one that is missing begins with this.
+    /// The original client according to a trusted proxy. If that proxy sent only one of
+    /// X-Forwarded-For and Forwarded, the other header starts with this address.
     pub origin: Option<&'a Address>,
     /// X-Request-Id, unless a trusted client has one.
     pub request_id: &'a [u8],
-    /// Whether the client's Upgrade goes on. h2c had better not: what follows would go past
-    /// all routes.
+    /// Whether to forward `Upgrade`. Must be false for h2c, whose later requests would bypass
+    /// routing.
     pub upgrade: bool,
-    /// Whole field lines to add.
+    /// Complete header lines to append.
     pub extra: &'a [u8],
 }
 
-/// Of what is written here and was not received.
+/// Capacity reserved for the headers that the proxy adds.
 const OWN_BYTES: usize = 512;
 
 const fn bits(list: &[KnownHeader]) -> u64 {
@@ -64,11 +64,11 @@ const fn bits(list: &[KnownHeader]) -> u64 {
     bits
 }
 
-/// Written by us in any case.
+/// Headers that the proxy always generates itself.
 const OURS: u64 = bits(&[KnownHeader::Host, KnownHeader::ContentLength, KnownHeader::Expect]);
 /// Extended by a gateway.
 const HOPS: u64 = bits(&[KnownHeader::Via, KnownHeader::XForwardedFor, KnownHeader::Forwarded]);
-/// Believed from a trusted client only.
+/// Headers that are forwarded only from a trusted client.
 const TRUSTED_ONLY: u64 = bits(&[
     KnownHeader::XForwardedProto,
     KnownHeader::XForwardedHost,
@@ -77,13 +77,12 @@ const TRUSTED_ONLY: u64 = bits(&[
     KnownHeader::XRequestId,
 ]);
 
-/// Appends the head of `head` as it goes to a backend, in HTTP/1.1 and origin form; the body
-/// follows in the framing that `head` says. `bytes` and `fields` are those it was read from.
-/// CONNECT cannot be forwarded.
+/// Appends `head` as an HTTP/1.1 request in origin form. The body must follow in the framing of
+/// `head`. `bytes` and `fields` are the parser's input and output. CONNECT is not supported.
 ///
-/// Written: Host first, the client's end-to-end fields as received and in their order, one
-/// framing field, Via, X-Forwarded-For, -Proto, -Host, Forwarded, X-Request-Id. There is no
-/// X-Forwarded-Port: X-Forwarded-Host has the port that the client named.
+/// The order is: Host, the client's end-to-end headers as received, one framing header, Via,
+/// X-Forwarded-For, -Proto, -Host, Forwarded, X-Request-Id. X-Forwarded-Port is not sent, since
+/// X-Forwarded-Host includes the client's port.
 pub fn request(
     out: &mut Vec<u8>,
     bytes: &[u8],
@@ -157,7 +156,7 @@ fn request_line(out: &mut Vec<u8>, bytes: &[u8], head: &RequestHead, rewrite: &R
     out.extend_from_slice(head.name.of(bytes));
     out.push(b' ');
     let target = &head.target;
-    // RFC 9112 section 3.2.4: OPTIONS for a whole server, asked in absolute form.
+    // RFC 9112 section 3.2.4: a server-wide OPTIONS request in absolute form.
     let server = head.method == Method::Options
         && target.form == Form::Absolute
         && target.path.is_empty()
@@ -170,8 +169,8 @@ fn request_line(out: &mut Vec<u8>, bytes: &[u8], head: &RequestHead, rewrite: &R
     out.extend_from_slice(b" HTTP/1.1\r\n");
 }
 
-/// What concerns our own connection to the backend (RFC 9110 sections 7.6.1, 7.8 and 10.1.4:
-/// TE and Upgrade MUST be named in Connection).
+/// Appends the hop-by-hop headers for the backend connection. TE and Upgrade MUST be listed in
+/// Connection (RFC 9110 sections 7.6.1, 7.8 and 10.1.4).
 fn connection(out: &mut Vec<u8>, bytes: &[u8], head: &RequestHead, rewrite: &RequestRewrite<'_>) {
     let upgrade = head.upgrade.filter(|_| rewrite.upgrade);
     match (head.accepts_trailers, upgrade.is_some()) {
@@ -188,7 +187,7 @@ fn connection(out: &mut Vec<u8>, bytes: &[u8], head: &RequestHead, rewrite: &Req
     }
 }
 
-/// Who the client is and what it asked for.
+/// Appends the X-Forwarded-*, Forwarded and X-Request-Id headers.
 fn forwarded(
     out: &mut Vec<u8>,
     bytes: &[u8],
@@ -223,8 +222,8 @@ fn forwarded(
     }
 }
 
-/// Who has asked, in Forwarded. RFC 7239 section 6: an IPv6 address has brackets, and so has to be
-/// quoted.
+/// Appends the `for=` parameter of Forwarded. IPv6 addresses are bracketed and quoted (RFC 7239
+/// section 6).
 fn node(out: &mut Vec<u8>, address: &Address) {
     let is_v6 = address.is_v6();
     out.extend_from_slice(if is_v6 { b"for=\"[" } else { b"for=" });
@@ -238,7 +237,7 @@ fn element(out: &mut Vec<u8>, authority: &[u8], rewrite: &RequestRewrite<'_>) {
     out.extend_from_slice(b";proto=");
     out.extend_from_slice(rewrite.scheme.name());
     if !authority.is_empty() {
-        // What a host can have beside token characters is brackets and colons.
+        // The only non-token characters of an authority are colons and brackets.
         let quote: &[u8] = if authority.contains(&b':') { b"\"" } else { b"" };
         out.extend_from_slice(b";host=");
         out.extend_from_slice(quote);

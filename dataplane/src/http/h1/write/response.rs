@@ -1,4 +1,4 @@
-//! The head of a response to a client.
+//! Writes the response head that is forwarded to a client.
 
 use super::{decimal, end_to_end, field, framing, via};
 use crate::http::fields::Fields;
@@ -6,35 +6,34 @@ use crate::http::h1::response::ResponseHead;
 use crate::http::names::KnownHeader;
 use crate::http::{Framing, Version};
 
-/// How a response goes back.
+/// Options for forwarding a response.
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseRewrite<'a> {
     /// The version of the client's request.
     pub version: Version,
-    /// Whether we want to leave the client's connection open: it does, and so do we.
+    /// Whether both the client and the proxy want to keep the connection open.
     pub keep_alive: bool,
-    /// Whole field lines to add.
+    /// Complete header lines to append.
     pub extra: &'a [u8],
 }
 
-/// What was promised to the client.
+/// The framing that a written response head announces to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResponseFraming {
     /// How the body must be written.
     pub body: Framing,
-    /// Whether the connection stays open after it.
+    /// Whether the connection stays open after the response.
     pub keep_alive: bool,
 }
 
-/// Of what is written here and was not received.
+/// Capacity reserved for the headers that the proxy adds.
 const OWN_BYTES: usize = 256;
 
-/// Appends the head of `head` as it goes to a client, and says how its body must follow.
-/// `bytes` and `fields` are those it was read from. An interim response must not be sent to a
-/// client of HTTP/1.0 (RFC 9110 section 15.2).
+/// Appends `head` for the client and returns the framing that its body must use. `bytes` and
+/// `fields` are the parser's input and output. An interim response must not be sent to an HTTP/1.0
+/// client (RFC 9110 section 15.2).
 ///
-/// Where the backend's body has no length, a client of HTTP/1.1 gets chunks, and one of
-/// HTTP/1.0, which does not know them, the end of the connection.
+/// A body of unknown length is chunked for HTTP/1.1 and close-delimited for HTTP/1.0.
 pub fn response(
     out: &mut Vec<u8>,
     bytes: &[u8],
@@ -59,8 +58,8 @@ pub fn response(
         framing => framing,
     };
     framing(out, body);
-    // RFC 9110 section 8.6: to HEAD and in 304 it says what GET would have got; it MUST NOT be
-    // in 1xx and 204.
+    // RFC 9110 section 8.6: for HEAD and 304, Content-Length describes the body of a GET. It MUST
+    // NOT appear in 1xx and 204.
     let silent = head.status < 200 || head.status == 204;
     if let (Framing::None, Some(length), false) = (body, head.length, silent) {
         framing(out, Framing::Length(length));
@@ -73,7 +72,8 @@ pub fn response(
     ResponseFraming { body, keep_alive }
 }
 
-/// What concerns the client's connection (RFC 9112 section 9.3; RFC 9110 section 7.8).
+/// Appends the hop-by-hop headers for the client connection (RFC 9112 section 9.3, RFC 9110 section
+/// 7.8).
 fn connection(
     out: &mut Vec<u8>,
     bytes: &[u8],

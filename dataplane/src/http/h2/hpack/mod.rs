@@ -15,7 +15,7 @@ pub use decoder::Decoder;
 
 /// Size of the dynamic table unless SETTINGS say otherwise. Ours never do.
 pub const DEFAULT_TABLE_SIZE: usize = 4_096;
-/// What a field costs in the table and in a header list, beyond its name and value.
+/// Size that HPACK counts per header in addition to its name and value.
 pub(super) const FIELD_OVERHEAD: usize = 32;
 
 /// Why a header block cannot be decoded.

@@ -5,7 +5,7 @@
 use super::*;
 use std::sync::Mutex;
 
-/// A file that can be looked at, with room for so many bytes.
+/// An in-memory file with an optional size limit.
 #[derive(Clone, Default)]
 struct Paper(Arc<Mutex<Vec<u8>>>, Option<usize>);
 
@@ -33,7 +33,7 @@ impl LogSink for Paper {
     }
 }
 
-/// A pipe takes nothing back.
+/// A sink that cannot be truncated.
 #[derive(Default)]
 struct Pipe(Paper);
 
@@ -56,7 +56,7 @@ impl LogSink for Pipe {
 }
 
 #[test]
-fn what_is_full_has_whole_lines_and_the_others_are_counted() {
+fn a_full_sink_keeps_only_whole_lines() {
     let mut torn = false;
     let mut paper = Paper(Arc::default(), Some(5));
     let (whole, _) = write(&mut paper, b"a\nb\ncc\n", &mut torn).unwrap_err();
@@ -70,7 +70,8 @@ fn what_is_full_has_whole_lines_and_the_others_are_counted() {
     assert_eq!(*pipe.0.0.lock().unwrap(), b"a\nb\nc\nd\n");
 }
 
-/// A pipe takes one byte of a line and no more; then this is opened. What is in it at the end.
+/// Tears a line in `pipe`, reopens the log as `next`, writes another line, and returns the contents
+/// of `next`.
 #[track_caller]
 fn after_a_torn_line(pipe: Pipe, next: Pipe) -> Vec<u8> {
     let text = next.0.0.clone();
@@ -109,7 +110,7 @@ fn a_torn_line_ends_in_its_own_file_and_nowhere_else() {
     assert_eq!(after_a_torn_line(full(), Pipe::default()), b"whole\n");
     let pipe = full();
     let emptied = Pipe(Paper(pipe.0.0.clone(), None));
-    assert_eq!(after_a_torn_line(pipe, emptied), b"t\nwhole\n", "the same one, opened anew");
+    assert_eq!(after_a_torn_line(pipe, emptied), b"t\nwhole\n", "the same file, reopened");
 }
 
 #[test]
@@ -139,11 +140,11 @@ fn batches_arrive_whole_and_in_order_and_their_memory_comes_back() {
     handle.close();
     thread.join().unwrap();
     assert_eq!(*page.0.lock().unwrap(), expect);
-    assert!(made <= 2 * MAX_QUEUED_BATCHES as u32 + 2, "{made} batches were made anew");
+    assert!(made <= 2 * MAX_QUEUED_BATCHES as u32 + 2, "{made} batches were allocated");
 }
 
 #[test]
-fn a_batch_that_finds_no_room_comes_back() {
+fn a_full_queue_returns_the_batch() {
     let (mut senders, writer, handle) = access_log(1).unwrap();
     for _ in 0..MAX_QUEUED_BATCHES {
         senders[0].send(Box::default()).unwrap();

@@ -1,10 +1,9 @@
-//! Which matches there are at each host and path, and in what order they are tried.
+//! Sorts all matches by host, path and precedence, and writes the lookup tables in that order.
 //!
-//! Owns Gateway API's precedence as far as it is a matter of order (HTTPRouteRule.matches): a
-//! method before none, more headers before fewer, then more query parameters, then the older
-//! route where both have a date, then the earlier route, rule and match. What host and path come first is a matter of the search (`route`).
-//!
-//! All matches are sorted once by host, path and precedence. The tables are written in that order.
+//! Within one host and path, Gateway API's precedence applies (HTTPRouteRule.matches): a method
+//! first, then more headers, more query parameters, the older route if both have a timestamp, and
+//! finally the earlier route, rule and match. Precedence among hosts and paths is up to the search
+//! in `route`.
 
 #![forbid(unsafe_code)]
 
@@ -20,7 +19,7 @@ use crate::config::path::route_path;
 use crate::config::tables::{Host, HostKind, NONE, PathEntry, PathKind, Range, RouteMatch};
 use crate::route::{host_hash, place_hash};
 
-/// A pattern of names at one listener.
+/// A hostname pattern at one listener.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct HostKey {
     listener: u32,
@@ -30,8 +29,8 @@ struct HostKey {
 }
 
 impl HostKey {
-    /// Single names are found by their hashes alone. These are their order, too: it takes a fraction of the
-    /// time that texts take.
+    /// Sort key. Exact names are only looked up by hash, so they are sorted by hash, which is much
+    /// faster than by text.
     fn order(&self) -> (u32, HostKind, u64) {
         (self.listener, self.kind, if self.kind == HostKind::Exact { self.hash } else { 0 })
     }
@@ -56,21 +55,21 @@ struct Candidate {
     specificity: Specificity,
     /// Positions of its route, rule and match.
     position: [u32; 3],
-    /// How many routes with a date are older than its own, if that has one.
+    /// Rank of the route by creation time, oldest first, if it has one.
     seniority: Option<u32>,
-    /// What it asks for, among the rows of all matches.
+    /// Index into [`OrderedMatches::rows`].
     row: u32,
 }
 
-/// All matches.
+/// Collects the matches of all routes for sorting.
 pub(super) struct OrderedMatches {
     candidates: Vec<Candidate>,
     rows: Vec<RouteMatch>,
-    /// Of each route.
+    /// Rank of each route by creation time.
     seniorities: Vec<Option<u32>>,
 }
 
-/// What is less specific comes first: shorter texts, and then the alphabet.
+/// Orders strings by length and then alphabetically, so that less specific ones come first.
 fn compare(texts: &Texts, a: Range, b: Range) -> Ordering {
     let by_text = || match a == b {
         true => Ordering::Equal,
@@ -94,7 +93,7 @@ impl Candidate {
 }
 
 impl OrderedMatches {
-    /// None yet, of these routes.
+    /// Starts an empty collection, and ranks `routes` by creation time.
     pub(super) fn of(routes: &[&Route]) -> Self {
         let dated =
             routes.iter().enumerate().filter_map(|(n, it)| Some((it.created_us?, &it.name, n)));
@@ -171,7 +170,7 @@ impl OrderedMatches {
     }
 }
 
-/// Where the requests of a route come in: each of its hostnames at each of its listeners, once.
+/// Each distinct combination of a route's hostnames and listeners.
 fn hosts(
     builder: &mut Builder,
     route: &Route,
@@ -203,8 +202,8 @@ fn hosts(
     Ok(hosts)
 }
 
-/// The next less specific host at the same listener whose names include those of this one.
-/// `general` are the rows of its hosts that are no single names, as far as they are shorter.
+/// The next less specific host at the same listener that covers `host`. `general` is the rows of
+/// the listener's shorter wildcard and catch-all hosts.
 fn wider(builder: &Builder, host: &HostKey, general: ops::Range<usize>) -> u32 {
     let (first, hosts) = (general.start, &builder.config.hosts[general]);
     if host.kind == HostKind::Any || hosts.is_empty() {
@@ -223,7 +222,7 @@ fn wider(builder: &Builder, host: &HostKey, general: ops::Range<usize>) -> u32 {
     if hosts[0].kind == HostKind::Any { first as u32 } else { NONE }
 }
 
-/// In normal form, a prefix without the slash at its end.
+/// Normalizes a route path. Prefixes lose their trailing slash.
 fn path_key(builder: &mut Builder, path: &Path) -> Result<PathKey, BuildError> {
     let written = match path {
         Path::Pattern(text) | Path::FallbackPattern(text) => {
@@ -233,7 +232,7 @@ fn path_key(builder: &mut Builder, path: &Path) -> Result<PathKey, BuildError> {
         Path::Exact(written) | Path::Prefix(written) => written,
     };
     let normal = match written.as_str() {
-        "/" => Cow::Borrowed("/"), // of most routes
+        "/" => Cow::Borrowed("/"), // the common case
         _ => route_path(written).map_err(|why| BuildError::Path(written.clone(), why))?,
     };
     let (kind, text) = match path {
@@ -252,7 +251,7 @@ fn route_match(builder: &mut Builder, one: &Match, rule: u32) -> RouteMatch {
     RouteMatch { method, headers, header_patterns, params: builder.conditions(params), rule }
 }
 
-/// The row of a host that has no paths yet.
+/// Adds a host without paths and returns its row.
 fn lay_out_host(builder: &mut Builder, host: HostKey, parent: u32) -> u32 {
     builder.config.hosts.push(Host {
         listener: host.listener,
@@ -288,7 +287,7 @@ fn lay_out_paths(
         let (mut parent, mut hash) = (NONE, 0);
         match kind {
             PathKind::Exact => entry.has_exact = true,
-            // The last kind, so that they are one after the other.
+            // Patterns sort last, so their rows are contiguous.
             PathKind::Pattern if entry.patterns.len == 0 => {
                 entry.patterns = Range { start: row, len: 1 };
             }
@@ -321,9 +320,8 @@ fn lay_out_paths(
     }
 }
 
-/// Brings the matches of one place, which are in order, into that in which they are tried. Among
-/// equals, routes with a date change places with each other until the older ones are first; the
-/// others keep theirs, since nothing is known of them but their order.
+/// Reorders equally specific matches of one path so that older routes come first. Routes without a
+/// timestamp keep their positions.
 fn sort_by_date(found: &mut [Candidate]) {
     if found.len() < 2 {
         return;
@@ -352,8 +350,8 @@ fn shorter(paths: &[PathEntry], first: usize, path: &str, texts: &Texts) -> u32 
     NONE
 }
 
-/// Notes what the search needs to find wildcards: their lengths, and the host for all names.
-/// `general` are the rows of a listener's hosts that are no single names.
+/// Records a listener's wildcard lengths and catch-all host. `general` is the rows of its non-exact
+/// hosts.
 fn index_wildcards(builder: &mut Builder, listener: u32, general: ops::Range<usize>) {
     let (first, hosts) = (general.start, &builder.config.hosts[general]);
     let any =

@@ -1,18 +1,18 @@
-//! The texts of the tables in one piece, each once.
+//! String interning for the configuration archive.
 
 #![forbid(unsafe_code)]
 
 use crate::config::hash_table::hash_exact;
 use crate::config::tables::Range;
 
-/// A text that is there. One without length is a free place.
+/// A hash table slot. An empty range marks it as free.
 #[derive(Clone, Copy, Default)]
 struct Slot {
     hash: u64,
     range: Range,
 }
 
-/// See the module's text.
+/// Stores each distinct string once, in a single buffer.
 #[derive(Default)]
 pub(super) struct Texts {
     all: String,
@@ -22,14 +22,14 @@ pub(super) struct Texts {
 }
 
 impl Texts {
-    /// None yet, with room for what so many routes usually have: a name and a host.
+    /// Reserves capacity for a name and a hostname per route.
     pub(super) fn for_routes(routes: usize) -> Self {
         const BYTES: usize = 48;
         let slots = vec![Slot::default(); (4 * routes + 64).next_power_of_two()];
         Self { all: String::with_capacity(BYTES * routes), slots, used: 0 }
     }
 
-    /// Where a text is. Equal texts are at the same place.
+    /// Interns `text`. Equal strings get the same range.
     pub(super) fn add(&mut self, text: &str) -> Range {
         if text.is_empty() {
             return Range::default();
@@ -49,12 +49,12 @@ impl Texts {
         range
     }
 
-    /// The text at a place.
+    /// The string at `range`.
     pub(super) fn get(&self, range: Range) -> &str {
         &self.all[range.start as usize..][..range.len as usize]
     }
 
-    /// All of them.
+    /// The buffer with all strings.
     pub(super) fn into_text(self) -> String {
         self.all
     }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_there_once() {
+    fn equal_strings_are_stored_once() {
         let mut texts = Texts::default();
         let all: Vec<String> = (0..1_000).map(|n| format!("text {}", n % 500)).collect();
         let ranges: Vec<Range> = all.iter().map(|text| texts.add(text)).collect();

@@ -1,5 +1,5 @@
-//! The same decision, by looking at everything and taking the best: Gateway API's words as they
-//! stand, with neither tables nor an order of search.
+//! A reference implementation of route matching that scores every match, straight from Gateway
+//! API's text.
 
 use std::cmp::Reverse;
 
@@ -15,13 +15,13 @@ pub(super) struct Asked {
     pub(super) headers: Vec<(String, String)>,
 }
 
-/// How specific a hostname is for a name, if it has it.
+/// The specificity of `hostname`, if it matches `name`.
 fn specific(hostname: Option<&str>, name: &str) -> Option<(u8, usize)> {
     let name = name.to_ascii_lowercase();
     match hostname {
         None => Some((0, 0)),
         Some(pattern) => match pattern.strip_prefix('*') {
-            // `*.a.com` has every name that ends in `.a.com` and has something before it.
+            // `*.a.com` matches every name that ends in `.a.com` after a non-empty prefix.
             Some(end) => {
                 (name.ends_with(end) && name.len() > end.len()).then_some((1, pattern.len()))
             }
@@ -51,7 +51,7 @@ fn rest_fits(one: &Match, asked: &Asked) -> bool {
         && one.params.iter().all(|(name, value)| first(&asked.query, name, value))
 }
 
-/// The position of the rule among all rules of the draft, in order.
+/// The index of the matching rule among all rules of the input.
 pub(super) fn find(input: &ConfigInput, port: u16, asked: &Asked) -> Result<usize, NoRoute> {
     let listener = (0..input.listeners.len())
         .filter(|n| input.listeners[*n].port == port)

@@ -30,7 +30,7 @@ fn exact_host_before_longest_wildcard_before_all_names() {
 }
 
 #[test]
-fn a_less_specific_host_answers_what_the_other_does_not() {
+fn matching_falls_back_to_less_specific_hosts() {
     let routes = vec![
         route(&["a.example.com"], &["/a", "POST /p"]),
         route(&["*.example.com"], &["/b"]),
@@ -172,7 +172,7 @@ fn of_equal_matches_the_older_route_wins_where_both_have_a_date() {
         let [(first, one), (second, two)] = created;
         check(vec![made(first, one, "/ #1"), made(second, two, "/ #2")], &[("GET h/", expect)]);
     }
-    // What matches elsewhere, or is more specific, has no part in it.
+    // Timestamps only order equally specific matches of one path.
     let routes = vec![
         made("c", new, "/other"),
         made("b", none, "/ #undated"),
@@ -183,7 +183,7 @@ fn of_equal_matches_the_older_route_wins_where_both_have_a_date() {
 }
 
 #[test]
-fn the_root_may_be_named() {
+fn a_trailing_dot_in_the_host_is_ignored() {
     let routes = vec![
         route(&[], &["/ #any"]),
         route(&["*.example.com"], &["/ #wild"]),
@@ -281,7 +281,7 @@ fn a_route_without_matches_takes_everything() {
 }
 
 #[test]
-fn what_nobody_can_ask_for_is_refused() {
+fn unmatchable_paths_and_hosts_are_rejected() {
     let deep = "/a".repeat(crate::config::MAX_SEGMENTS + 1);
     let long = format!("/{}", "a".repeat(crate::config::MAX_PATH));
     for path in ["", "a", "//", "/a//b", &deep, &long] {

@@ -1,4 +1,4 @@
-//! Random tables and requests: the search says what the naive one says.
+//! Compares the route lookup with the reference implementation on random tables and requests.
 
 use proptest::prelude::*;
 use proptest::sample::select;
