@@ -9,9 +9,9 @@ use crate::{glob, number};
 /// A command to be checked. Its subcommand is resolved.
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
-    /// The command.
+    /// The command's entry in the command table.
     pub spec: &'static CommandSpec,
-    /// Its arguments.
+    /// The command's arguments.
     pub args: &'a Args<'a>,
     /// The selected database.
     pub db: DbId,
@@ -36,7 +36,7 @@ pub enum Reason {
     SortPattern,
 }
 
-/// A reason, and the index of the argument that it is about.
+/// A denied request: the reason and the index of the offending argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Denial {
     /// Why the request is denied.

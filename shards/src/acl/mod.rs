@@ -1,7 +1,7 @@
 //! ACL users: their rules, the permission check, and the log of denied requests.
 //!
 //! Users are stored in the [catalog](crate::store::Catalog). A shard checks the commands of its own
-//! clients before it routes them, so the home of a key needs no user.
+//! clients before it routes them, so the shard that owns a key does not check again.
 
 #![forbid(unsafe_code)]
 
@@ -26,9 +26,9 @@ use crate::settings::Settings;
 
 /// The user of connections that have not authenticated as another one.
 pub const DEFAULT_USER: &[u8] = b"default";
-/// Users of a node, including the default user.
+/// Maximum number of users on a node, including the default user.
 pub const MAX_USERS: usize = 10_000;
-/// Bytes of one user's stored rules.
+/// Maximum size of one user's stored rules.
 pub const MAX_RULE_BYTES: usize = 1 << 20;
 
 /// Why a rule of ACL SETUSER is invalid. The texts are Valkey's.
@@ -73,7 +73,7 @@ pub struct Users {
 }
 
 impl Users {
-    /// Only the default user.
+    /// Creates a user list that contains only the default user.
     pub fn new(settings: &Settings) -> Self {
         let default = Arc::new(User::initial_default().with_requirepass(settings));
         Self { named: BTreeMap::new(), stored_default: None, default }

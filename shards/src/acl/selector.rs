@@ -63,7 +63,7 @@ pub(super) const READ: u8 = 1;
 /// Permission to write a key.
 pub(super) const WRITE: u8 = 2;
 
-/// A request is allowed if one selector allows all its parts.
+/// One set of ACL rules. A request is allowed if a single selector allows all its parts.
 #[derive(Clone, Debug)]
 pub(crate) struct Selector {
     /// Whether each command is allowed, by its number.

@@ -55,7 +55,7 @@ pub struct User {
     /// The name for AUTH.
     pub name: Arc<[u8]>,
     is_enabled: bool,
-    /// Only shown: RESTORE validates every payload.
+    /// Only reported by ACL GETUSER and ACL LIST: RESTORE validates every payload.
     skips_sanitization: bool,
     pub(crate) credentials: Credentials,
     /// The root selector, then the others.
@@ -149,7 +149,7 @@ impl User {
         Ok(())
     }
 
-    /// Whether AUTH succeeds. Only hashes are compared, so the time tells nothing about a password.
+    /// Whether AUTH succeeds. Only hashes are compared, so timing reveals nothing about a password.
     pub(crate) fn accepts(&self, password: &[u8]) -> bool {
         let Credentials { nopass, hashes } = &self.credentials;
         self.is_enabled && (*nopass || hashes.contains(&hash(password)))

@@ -1,7 +1,8 @@
 //! Applies ACL users to the commands of clients, and keeps the parsed catalog up to date.
 //!
 //! All checks happen on the client's shard. A script of a restricted or observed client therefore
-//! runs there too, with a [`Caller`], and sends each of its commands to the key's home.
+//! runs there too, with a [`Caller`], and sends each of its commands to the shard that owns the
+//! key.
 
 #![forbid(unsafe_code)]
 
@@ -32,8 +33,8 @@ impl Shard {
         self.parse_catalog();
     }
 
-    /// Takes over the definitions that the journal or a primary has changed. Returns whether the
-    /// present clients must reconnect, because the default user's passwords were unknown so far.
+    /// Applies catalog changes from the journal or a primary. Returns whether connected clients
+    /// must reconnect, because they were admitted before the default user's passwords were known.
     #[inline]
     pub fn follow_catalog(&mut self) -> bool {
         if !self.store.catalog.has_changes() || self.availability == Availability::Loading {
@@ -96,8 +97,8 @@ impl Shard {
         self.log_slow(Slow::Denied(Box::new(entry)));
     }
 
-    /// Handles what the scripts with a [`Caller`] have done. `session` is the client that `node`
-    /// does not list, if there is one.
+    /// Processes the key reads, MONITOR lines and ACL denials of scripts that ran with a
+    /// [`Caller`]. `session` is the current client, if `node` does not list it.
     pub fn report_script_events(
         &mut self,
         node: &dyn NodeApi,
@@ -132,7 +133,7 @@ fn restricted_user(shard: &Shard, session: &Session) -> Option<Arc<User>> {
     }
 }
 
-/// What a script needs to know of its client; `None` if nobody restricts or observes it.
+/// The client context that a script runs with; `None` unless ACL rules, tracking or MONITOR apply.
 #[inline]
 pub fn caller_of(shard: &Shard, session: &Session) -> Option<Caller> {
     if !shard.has_hooks || session.is_remote {

@@ -1,4 +1,4 @@
-//! The arguments of one command, wherever they lie.
+//! Borrowed and owned argument lists of a command.
 
 #![forbid(unsafe_code)]
 
@@ -7,40 +7,40 @@ use std::ops::Index;
 use crate::ids::SlotId;
 use crate::store::{Blob, EntryHint, Hasher, Key, KeyHash, SendBlob};
 
-/// Where an argument lies in the bytes of its request.
+/// The position of an argument in the request buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// Offset of its first byte.
+    /// Offset of the argument's first byte.
     pub start: u32,
-    /// Its length.
+    /// Length of the argument in bytes.
     pub len: u32,
 }
 
 impl Span {
-    /// Of an argument that lies in a blob of its own.
+    /// Placeholder for an argument that is stored in a separate blob.
     pub const ELSEWHERE: Self = Self { start: u32::MAX, len: 0 };
 }
 
-/// Arguments by reference; number 0 is the command's name.
+/// Borrowed command arguments. Index 0 is the command name.
 #[derive(Clone, Copy, Debug)]
 pub struct Args<'a> {
     bytes: &'a [u8],
     spans: &'a [Span],
-    /// Long arguments, which lie elsewhere, by number.
+    /// Large arguments stored outside `bytes`, with their indexes.
     blobs: &'a [(u32, Blob)],
-    /// The number of the key whose hash the caller knows already; 0 for none.
+    /// Index of the key whose hash is precomputed; 0 for none.
     hashed: u32,
     at: KeyHash,
     hint: EntryHint,
 }
 
 impl<'a> Args<'a> {
-    /// Arguments at `spans` of `bytes`, some of them long ones elsewhere.
+    /// Creates arguments from `spans` of `bytes`. Large arguments are in `blobs` instead.
     pub fn new(bytes: &'a [u8], spans: &'a [Span], blobs: &'a [(u32, Blob)]) -> Self {
         Self { bytes, spans, blobs, hashed: 0, at: KeyHash::default(), hint: EntryHint::default() }
     }
 
-    /// The same with a key hashed beforehand, and where its entry may be.
+    /// Attaches the precomputed hash and entry hint of the key at index `number`.
     pub fn with_key(self, number: u32, at: KeyHash, hint: EntryHint) -> Self {
         Self { hashed: number, at, hint, ..self }
     }
@@ -50,12 +50,12 @@ impl<'a> Args<'a> {
         self.spans.len()
     }
 
-    /// Whether there is not even a name.
+    /// Whether there are no arguments, not even a command name.
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
     }
 
-    /// An argument, if there is one of that number.
+    /// The argument at index `number`, if any.
     #[inline]
     pub fn get(&self, number: usize) -> Option<&'a [u8]> {
         let span = self.spans.get(number)?;
@@ -67,19 +67,19 @@ impl<'a> Args<'a> {
         Some(&self.bytes[span.start as usize..][..span.len as usize])
     }
 
-    /// Bytes of the request as clients encode it, wherever its arguments lie.
+    /// Size of the request in RESP encoding, including large arguments.
     pub(crate) fn encoded_len(&self) -> usize {
         let head = |number: usize| 4 + number.checked_ilog10().unwrap_or(0) as usize;
         let args = self.from(0).map(|arg| head(arg.len()) + arg.len() + 2);
         head(self.len()) + args.sum::<usize>()
     }
 
-    /// Appends a copy of all arguments but long ones, and where each lies in it.
+    /// Appends all arguments except blobs to `bytes`, and their positions to `spans`.
     pub(crate) fn append_to(&self, bytes: &mut Vec<u8>, spans: &mut Vec<Span>) {
         let offset = bytes.len() as u32;
         let (Some(first), Some(last)) = (self.spans.first(), self.spans.last()) else { return };
         if self.blobs.is_empty() {
-            // They lie one behind the other, a few bytes apart: one copy takes them all.
+            // The arguments are nearly contiguous, so a single copy covers them all.
             let (start, end) = (first.start, last.start + last.len);
             bytes.extend_from_slice(&self.bytes[start as usize..end as usize]);
             spans.extend(
@@ -97,17 +97,17 @@ impl<'a> Args<'a> {
         }
     }
 
-    /// All long arguments, by number.
+    /// The large arguments, with their indexes.
     pub fn blobs(&self) -> &'a [(u32, Blob)] {
         self.blobs
     }
 
-    /// A long argument as what it is.
+    /// The blob that holds the argument at index `number`, if it is a large one.
     pub fn blob(&self, number: usize) -> Option<&'a Blob> {
         self.blobs.iter().find(|(n, _)| *n as usize == number).map(|(_, blob)| blob)
     }
 
-    /// An argument as a key.
+    /// The argument at index `number` as a hashed key.
     #[inline]
     pub fn key(&self, number: usize, hasher: &Hasher) -> Key<'a> {
         let bytes = self.at(number);
@@ -123,7 +123,7 @@ impl<'a> Args<'a> {
         (self.hashed as usize == number && number != 0).then_some(self.at.slot)
     }
 
-    /// An argument that must be there, as arity has been checked.
+    /// The argument at index `number`, which the arity check guarantees to exist.
     #[inline]
     pub fn at(&self, number: usize) -> &'a [u8] {
         self.get(number).expect("arity was checked")
@@ -134,7 +134,7 @@ impl<'a> Args<'a> {
         (number..self.len()).map(move |n| self.at(n))
     }
 
-    /// A copy of some arguments that owns its bytes. Long ones are shared.
+    /// Copies the arguments at the given indexes. Blobs are shared.
     pub fn pick(&self, numbers: &[usize]) -> OwnedArgs {
         let mut picked = OwnedArgs { bytes: Vec::new(), spans: Vec::new(), blobs: Vec::new() };
         for n in numbers {
@@ -146,7 +146,7 @@ impl<'a> Args<'a> {
         picked
     }
 
-    /// A copy that owns its bytes, for a queue. Long arguments are shared.
+    /// Copies all arguments, for example to queue the command. Blobs are shared.
     pub fn to_owned(&self) -> OwnedArgs {
         let mut bytes = Vec::new();
         let spans = (0..self.len())
@@ -169,7 +169,7 @@ impl Index<usize> for Args<'_> {
     }
 }
 
-/// Arguments with the bytes they lie in.
+/// Command arguments that own their bytes.
 #[derive(Debug)]
 pub struct OwnedArgs {
     bytes: Vec<u8>,
@@ -177,7 +177,7 @@ pub struct OwnedArgs {
     blobs: Vec<(u32, Blob)>,
 }
 
-/// Arguments on their way to another thread.
+/// Command arguments that can be sent to another thread.
 #[derive(Debug)]
 pub struct SendArgs {
     bytes: Vec<u8>,
@@ -186,7 +186,7 @@ pub struct SendArgs {
 }
 
 impl SendArgs {
-    /// Arguments of the shard they have come to.
+    /// Converts to [`OwnedArgs`] on the receiving shard, which takes over the blobs with `adopt`.
     pub fn unpack(self, mut adopt: impl FnMut(SendBlob) -> Blob) -> OwnedArgs {
         let blobs = self.long.into_iter().map(|(n, long)| (n, adopt(long))).collect();
         OwnedArgs { bytes: self.bytes, spans: self.spans, blobs }
@@ -194,7 +194,7 @@ impl SendArgs {
 }
 
 impl OwnedArgs {
-    /// Forgets all arguments and keeps their memory.
+    /// Removes all arguments and keeps the capacity.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.spans.clear();
@@ -207,19 +207,19 @@ impl OwnedArgs {
         self.bytes.extend_from_slice(arg);
     }
 
-    /// Adds a long one.
+    /// Adds a large argument without copying it.
     pub fn push_blob(&mut self, blob: Blob) {
         self.blobs.push((self.spans.len() as u32, blob));
         self.spans.push(Span { start: self.bytes.len() as u32, len: 0 });
     }
 
-    /// Makes them fit to travel.
+    /// Converts to [`SendArgs`], releasing the blobs from this shard with `detach`.
     pub fn pack(self, mut detach: impl FnMut(Blob) -> SendBlob) -> SendArgs {
         let long = self.blobs.into_iter().map(|(n, blob)| (n, detach(blob))).collect();
         SendArgs { bytes: self.bytes, spans: self.spans, long }
     }
 
-    /// By reference.
+    /// Borrows the arguments.
     pub fn as_args(&self) -> Args<'_> {
         Args::new(&self.bytes, &self.spans, &self.blobs)
     }
@@ -235,7 +235,7 @@ impl OwnedArgs {
         Self { bytes, spans, blobs: Vec::new() }
     }
 
-    /// Bytes held besides itself, with what the allocator adds.
+    /// Heap bytes in use, including allocator overhead.
     pub fn memory(&self) -> usize {
         allocation(self.bytes.capacity())
             + allocation(self.spans.capacity() * size_of::<Span>())
@@ -244,8 +244,7 @@ impl OwnedArgs {
     }
 }
 
-/// What an allocation of so many bytes takes from glibc: a word of administration, in units
-/// of two and at least four.
+/// The size of glibc's chunk for `bytes`: an 8-byte header, rounded up to 16, at least 32.
 fn allocation(bytes: usize) -> usize {
     if bytes == 0 { 0 } else { (bytes + 8).next_multiple_of(16).max(32) }
 }

@@ -1,24 +1,23 @@
-//! When a shard does not take all commands: while its keys are loaded, and while the journal takes
-//! no writes.
+//! Rejects commands while a shard loads its keys, and writes while the journal is failing.
 
 #![forbid(unsafe_code)]
 
 use super::{CommandSpec, Flags, Group};
 
-/// See the module's text.
+/// The commands that a shard currently accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Availability {
-    /// All of them.
+    /// All commands are accepted.
     #[default]
     Open,
-    /// Keys are being loaded: what needs none is served.
+    /// Keys are being loaded. Only commands that need no keys are accepted.
     Loading,
-    /// Writes would not outlive a restart, for this reason.
+    /// Writes cannot be persisted and are rejected with this error.
     NoWrites(&'static str),
 }
 
 impl Availability {
-    /// Why a command is refused, if it is. Rate limits are no keys and are always served.
+    /// The error for a rejected command. Rate limit commands use no keys and are always accepted.
     #[cold]
     pub(super) fn refusal(self, spec: &CommandSpec) -> Option<&'static str> {
         match self {

@@ -7,7 +7,7 @@ use std::fmt::Write;
 use super::spec::{CommandSpec, Flags, Group};
 use super::table::COMMANDS;
 
-/// docs/reference/commands.md.
+/// Generates docs/reference/commands.md.
 pub fn reference_markdown() -> String {
     let mut page = String::from(
         "# Commands\n\nThese are the Redis commands that Corelane supports. Their replies are tested \
@@ -64,7 +64,7 @@ pub fn reference_markdown() -> String {
 
 #[cfg(test)]
 mod tests {
-    /// `CORELANE_UPDATE=1 cargo test` writes the page anew.
+    /// `CORELANE_UPDATE=1 cargo test` regenerates the page.
     #[test]
     fn the_page_is_up_to_date() {
         let path = "../docs/reference/commands.md";

@@ -1,42 +1,41 @@
-//! Why a command was not carried out, in the words that clients of Redis know.
+//! Error replies of commands.
 //!
-//! Texts are Valkey's (server.h, shared objects in server.c, and the commands' own),
-//! since client libraries match on them.
+//! The texts are Valkey's, because client libraries match on them.
 
 #![forbid(unsafe_code)]
 
 use crate::store::{OutOfMemory, Refused, WrongKind};
 
-/// The client's or the limits' fault; nothing has changed.
+/// A command failed because of its arguments or a limit, and changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandError {
-    /// Words in the wrong place.
+    /// Invalid or misplaced options.
     Syntax,
-    /// No integer, or one beyond 64 bits.
+    /// An argument is not a 64-bit integer.
     NotInteger,
-    /// No number.
+    /// An argument is not a floating-point number.
     NotFloat,
-    /// A number that must not be negative or zero.
+    /// An argument is not positive.
     NotPositive,
-    /// The key's value is of another kind.
+    /// The key holds a value of another type.
     WrongType,
-    /// A key that has to be there is not.
+    /// A required key does not exist.
     NoSuchKey,
-    /// An addition would leave 64 bits.
+    /// An increment would overflow 64 bits.
     Overflow,
-    /// A value would pass 512 MB.
+    /// A string would exceed 512 MB.
     TooLong,
-    /// An expiry of the past or beyond the end of time; the command's name.
+    /// The expiry time is out of range. Holds the command name.
     ExpireTime(&'static str),
-    /// No such database.
+    /// The database index is out of range.
     DbIndex,
     /// `maxmemory` is reached and nothing may be evicted.
     OutOfMemory,
-    /// The system refused memory.
+    /// The operating system could not allocate memory.
     System,
-    /// Any other; starts with its code.
+    /// Any other error. The text starts with the error code.
     Other(String),
-    /// Any other, fixed.
+    /// Like [`Self::Other`], with a static text.
     Text(&'static str),
 }
 

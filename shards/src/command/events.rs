@@ -1,8 +1,8 @@
-//! Keyspace notifications: what has happened to keys, told on channels.
+//! Keyspace notifications, with Valkey's event names.
 //!
-//! Owns the names of events, which are Valkey's. The store notes which keys have changed and how
-//! ([`crate::store::KeyChange`]); the command says what to call that. A message goes out when its
-//! command is done, so that whoever hears it finds the key as it is then.
+//! The store records which keys have changed ([`crate::store::KeyChange`]), and the command
+//! determines the event name. Events are published after the command, so a subscriber sees the
+//! key's new state.
 
 #![forbid(unsafe_code)]
 
@@ -20,17 +20,18 @@ use super::{Args, CommandSpec, Context, Flags, Group, Shard};
 /// An event's class and name.
 type Event = (EventClass, &'static str);
 
-/// There was no such key before.
+/// The event for a newly created key.
 const NEW: Event = (EventClass::New, "new");
 
-/// Tells what a command has done, or, without one, what has happened by itself.
+/// Publishes the events for the key changes of `call`. Without a call, these are expirations and
+/// evictions.
 pub(super) fn tell(shard: &mut Shard, call: Option<(&Session, &'static CommandSpec, &Args<'_>)>) {
     let mut changes = shard.store.take_changes();
     let command = call.map(|(_, spec, args)| (spec, args));
     if shard.has_trackers() {
         shard.invalidate(&changes, call.map(|(session, ..)| session));
     }
-    // Of a key that moves, clients hear `new` first, then of the old name, then of the new one.
+    // For a moved key, the order is `new`, the source's event, then the destination's.
     if command.is_some_and(|(spec, _)| matches!(spec.name, "rename" | "renamenx" | "move")) {
         changes.reverse();
         changes.sort_by_key(|change| change.what != What::Created);
@@ -51,7 +52,7 @@ impl Context<'_> {
     }
 }
 
-/// Whether a command publishes its events itself, because changed keys alone do not tell them.
+/// Whether a command publishes its events itself, because the key changes do not determine them.
 fn names_own_events(spec: &CommandSpec) -> bool {
     matches!(
         spec.group,
@@ -64,19 +65,19 @@ fn names_own_events(spec: &CommandSpec) -> bool {
     ) || matches!(spec.name, "restore" | "sort")
 }
 
-/// Whether a command reads keys for their values, rather than to change them.
+/// Whether a missing key makes this command publish `keymiss`. Pure writes do not.
 pub(super) fn tells_missing(spec: &CommandSpec) -> bool {
     let reads_too = spec.group == Group::String || spec.name == "hgetex";
     reads_too || !spec.flags.has(Flags::WRITE) || spec.name.ends_with("store")
 }
 
-/// Tells that a key was looked for and is not there.
+/// Publishes the `keymiss` event.
 #[cold]
 pub(super) fn tell_missing(shard: &mut Shard, db: DbId, key: Key<'_>) {
     say(shard, db, key.bytes, (EventClass::KeyMiss, "keymiss"));
 }
 
-/// Tells of a change that is a part of RENAME or COPY between two shards.
+/// Publishes the events for one side of a cross-shard RENAME or COPY.
 pub(crate) fn tell_as(shard: &mut Shard, session: &Session, name: Option<&'static str>) {
     let changes = shard.store.take_changes();
     let Some(name) = name else { return };
@@ -128,7 +129,7 @@ fn each_event(
         (What::Removed, Some((spec, _))) => match spec.name {
             "rename" | "renamenx" => tell(generic("rename_from")),
             "move" => tell(generic("move_from")),
-            // An instant that had passed already.
+            // The expiry time was in the past.
             "expire" | "pexpire" | "expireat" | "pexpireat" | "set" | "getex" => {
                 tell((EventClass::Expired, "expired"));
             }
@@ -156,12 +157,12 @@ fn each_event(
     }
 }
 
-/// Whether an argument is that word, in any case.
+/// Whether the argument at `at` equals `word`, ignoring case.
 fn is(args: &Args<'_>, at: usize, word: &str) -> bool {
     args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()))
 }
 
-/// What the changed value of a key is called, by one or two events.
+/// The one or two events for a command that changed the value of `key`.
 fn changed(spec: &CommandSpec, args: &Args<'_>, key: &[u8]) -> [Option<Event>; 2] {
     let one = |class, name| [Some((class, name)), None];
     let class = match spec.group {
@@ -193,7 +194,7 @@ fn changed(spec: &CommandSpec, args: &Args<'_>, key: &[u8]) -> [Option<Event>; 2
     )
 }
 
-/// Events that are not called as their commands, for one key and one value.
+/// The event name of a command whose event differs from its name.
 fn named(command: &'static str, args: &Args<'_>) -> Option<&'static str> {
     let word = |word| args.from(1).any(|arg| arg.eq_ignore_ascii_case(word));
     Some(match command {
@@ -215,7 +216,7 @@ fn named(command: &'static str, args: &Args<'_>) -> Option<&'static str> {
     })
 }
 
-/// An element that changes its list: the one that gets it is told of first.
+/// The events of LMOVE and its variants. The push comes before the pop.
 fn moved(spec: &CommandSpec, args: &Args<'_>, key: &[u8]) -> [Option<&'static str>; 2] {
     let ends = spec.name.ends_with("move");
     let from_left = ends && is(args, 3, "left");
@@ -225,7 +226,7 @@ fn moved(spec: &CommandSpec, args: &Args<'_>, key: &[u8]) -> [Option<&'static st
     [push, pop]
 }
 
-/// Fields that are written or read and may expire from then on.
+/// The events of hash commands that can set or remove field TTLs.
 fn with_field_expiry(spec: &CommandSpec, args: &Args<'_>) -> [Option<&'static str>; 2] {
     let mut options = args.from(2).take_while(|word| !word.eq_ignore_ascii_case(b"fields"));
     let sets = |word: &[u8]| {

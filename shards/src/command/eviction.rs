@@ -9,7 +9,7 @@ use crate::memory_budget::ShardUsage;
 use crate::store::{Eviction, EvictionPolicy};
 use crate::time::Now;
 
-/// Most keys evicted for one write; more wait for the next, so that no write stalls.
+/// Maximum keys evicted per write, which bounds its latency. Later writes evict the rest.
 const EVICTIONS_PER_WRITE: usize = 64;
 /// Writers are slowed down once the node exceeds `maxmemory` by this fraction of it.
 const OVERSHOOT_DIVISOR: u64 = 16;
@@ -45,15 +45,15 @@ impl Shard {
         usage
     }
 
-    /// Bytes that count for `maxmemory`: not those of deleted values that the journal still writes, as
-    /// nobody could make room by deleting more.
+    /// Bytes that count towards `maxmemory`. Excludes deleted values that the journal is still
+    /// writing, since evicting more keys would not free them.
     pub(super) fn memory_for_limit(&self) -> u64 {
         let recorder = self.store.recorder.as_ref();
         let abandoned = recorder.map_or(0, |recorder| recorder.abandoned_bytes());
         self.memory_used().saturating_sub(abandoned) as u64
     }
 
-    /// Bytes that the node uses. Changes of the current turn may be missing.
+    /// Bytes that the node uses. Changes of the current event loop iteration may be missing.
     pub(super) fn node_memory_estimate(&self) -> u64 {
         let own = self.memory_for_limit();
         self.budget.as_ref().map_or(own, |budget| budget.total().max(own))
@@ -80,7 +80,7 @@ impl Shard {
     /// if the caller should call again soon.
     #[inline]
     pub fn evict_excess(&mut self, attempts: usize, now: Now) -> bool {
-        // While keys are loaded a later record may need those before it.
+        // During loading, a later record may depend on keys from earlier ones.
         if self.settings.maxmemory == 0
             || self.availability == Availability::Loading
             || self.store.is_all_hidden()
@@ -95,7 +95,7 @@ impl Shard {
                 Step::Fits | Step::Postponed | Step::Exhausted => return false,
             }
         }
-        evicted // after a run of misses, the next write looks again
+        evicted // after a run of misses, the next write tries again
     }
 
     /// The node's memory use, if writes have outrun eviction and should wait for it.

@@ -13,14 +13,14 @@ use crate::store::Section;
 
 type Done = Result<(), CommandError>;
 
-/// Bytes of code in all libraries together. Every shard compiles them.
+/// Maximum total size of all libraries' code. Every shard compiles them.
 const MAX_CODE_BYTES: usize = 64 << 20;
 
 fn shown(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(bytes)
 }
 
-/// What happens to the existing libraries when others are added.
+/// The treatment of existing libraries in FUNCTION LOAD and FUNCTION RESTORE.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Policy {
     Append,

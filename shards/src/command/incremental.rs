@@ -1,11 +1,10 @@
-//! Commands that may take longer than a turn: KEYS, SCAN with a large COUNT, and CLUSTER
-//! GETKEYSINSLOT; and SAVE, which waits.
+//! Commands that span several event loop iterations: KEYS, SCAN with a large COUNT, CLUSTER
+//! GETKEYSINSLOT, SAVE and WAIT.
 //!
-//! They go in steps. What they find is gathered first, since a reply begins with its
-//! length: short of that in a buffer, the rest in chunks that are sent from where they
-//! lie, so that nothing long is ever moved. KEYS sees every key that is there throughout;
-//! keys that come or go while it runs it may see or not (within EXEC it runs in one go and
-//! is exact).
+//! A reply starts with its length, so matching keys are collected first: in a buffer while they are
+//! few, then in chunks that are sent without copying. KEYS returns every key that exists during the
+//! whole command, and may or may not return keys that are added or removed meanwhile. Within EXEC
+//! it runs at once and is exact.
 
 #![forbid(unsafe_code)]
 
@@ -23,48 +22,47 @@ use crate::time::Now;
 use super::Shard;
 use super::server::replication::ReplicaWait;
 
-/// Entries visited at once: 20 to 40 us.
+/// Entries visited per step, which takes 20 to 40 us.
 pub const STEP_ENTRIES: usize = 256;
 
-/// Comparisons of bytes that an entry of the budget stands for: a step's take 100 us.
+/// Byte comparisons allowed per entry of the budget. A full step's comparisons take 100 us.
 const WORK_PER_ENTRY: usize = 256;
 
-/// Entries visited before it is looked whether the comparisons' budget is used up.
+/// Entries visited between checks of the comparison budget.
 const PIECE: usize = 16;
 
-/// Bytes gathered before they become a part of a chunk.
+/// Size at which the reply buffer is moved into chunks.
 const SPILL_BYTES: usize = 16 << 10;
 
-/// Keys longer than this are sent from where they lie.
+/// Keys longer than this are sent by reference instead of being copied.
 const SPLICED_FROM: usize = 64 << 10;
 
-/// An operation that goes on in steps. In a box, since every command returns room for one.
+/// A command that runs in steps. Its state is boxed to keep [`super::Flow`] small.
 #[derive(Debug)]
 pub struct IncrementalOp(Work);
 
 #[derive(Debug)]
 enum Work {
     Walk(Box<Walk>),
-    /// Until the snapshot of this number has ended.
+    /// Waits for the snapshot with this number.
     Save(u64),
-    /// Until replicas have confirmed.
+    /// Waits for replicas to acknowledge.
     Wait(Box<ReplicaWait>),
-    /// Its client wants no reply (CLIENT REPLY).
+    /// The client has turned replies off (CLIENT REPLY).
     Silenced,
 }
 
-/// What SCAN was options for.
+/// The parsed arguments of SCAN.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ScanOptions<'a> {
-    /// Where it goes on.
     pub(super) cursor: u64,
-    /// None for all keys.
+    /// The MATCH pattern, if any.
     pub(super) pattern: Option<&'a [u8]>,
-    /// Entries to visit, about.
+    /// Approximate number of entries to visit.
     pub(super) count: u64,
-    /// Of which kind the keys' values are to be; none for any.
+    /// The TYPE filter, if any.
     pub(super) kind: Option<Kind>,
-    /// Whether the last of the slots is the end of all.
+    /// Whether the scan is complete after the last slot of this range.
     pub(super) ends_here: bool,
 }
 
@@ -74,33 +72,33 @@ struct Walk {
     db: DbId,
     slots: RangeInclusive<SlotId>,
     cursor: ScanCursor,
-    /// Whether the cursor has moved since it was the client's: 0 is the end from then on.
+    /// Whether the walk has advanced. From then on, cursor 0 means the end.
     began: bool,
     pattern: Option<Box<[u8]>>,
     /// Whether the pattern has so many stars that nothing matches.
     hopeless: bool,
-    /// Entries still to be visited by SCAN; `None` for the others.
+    /// Entries that SCAN has yet to visit; `None` for other commands.
     wanted: Option<u64>,
-    /// Keys to be found at most.
+    /// Maximum number of keys to return.
     most: usize,
-    /// Whether keys are found that have expired and were not met since.
+    /// Whether to include expired keys that have not been removed yet.
     expired: bool,
-    /// Whether SCAN's cursor is 0 behind the last slot.
+    /// Whether SCAN returns cursor 0 after the last slot.
     ends_here: bool,
-    /// Of which kind the keys' values are to be; none for any.
+    /// The TYPE filter, if any.
     kind: Option<Kind>,
-    /// Keys met that are not compared yet, or not to the end.
+    /// Visited keys whose pattern match is unfinished.
     left: VecDeque<(OwnedValue, GlobMatcher)>,
     found: Found,
 }
 
-/// What was found so far, encoded.
+/// The matching keys so far, encoded as RESP.
 #[derive(Debug)]
 struct Found {
     count: usize,
     full: Vec<Blob>,
     filling: Option<BlobBuilder>,
-    /// What comes behind the chunks.
+    /// The part of the reply that follows the chunks.
     tail: Reply,
 }
 
@@ -114,7 +112,7 @@ impl Found {
                 self.tail.blobs.clear();
                 self.spill(store);
                 if !self.tail.bytes.is_empty() {
-                    // No memory for a chunk: it waits in the buffer, in its place.
+                    // No memory for a chunk, so copy the key into the buffer.
                     self.tail.bytes.extend_from_slice(blob.bytes());
                 } else {
                     self.full.extend(self.filling.take().map(BlobBuilder::freeze));
@@ -129,7 +127,7 @@ impl Found {
         }
     }
 
-    /// Moves the tail into chunks; it stays where it is while there is no memory for one.
+    /// Moves the tail into chunks. Bytes for which no chunk can be allocated stay in the tail.
     fn spill(&mut self, store: &Store) {
         let mut left = &self.tail.bytes[..];
         while !left.is_empty() {
@@ -153,7 +151,7 @@ impl Found {
         self.tail.bytes.drain(..moved);
     }
 
-    /// Appends all of it as an array.
+    /// Appends the keys to `reply` as an array.
     fn put(&mut self, reply: &mut Reply) {
         reply.array(self.count);
         let at = reply.bytes.len();
@@ -177,8 +175,8 @@ impl IncrementalOp {
         Self(Work::Walk(Box::new(Walk { wanted: None, ..walk })))
     }
 
-    /// CLUSTER GETKEYSINSLOT: so many keys of one slot, as far as it has them. As in Redis,
-    /// those that COUNTKEYSINSLOT counts.
+    /// CLUSTER GETKEYSINSLOT: a limited number of keys of one slot. As in Redis, it includes
+    /// expired keys that COUNTKEYSINSLOT still counts.
     pub(super) fn slot(slot: SlotId, most: usize, protocol: Protocol) -> Self {
         let options =
             ScanOptions { cursor: 0, pattern: None, count: 0, kind: None, ends_here: true };
@@ -196,35 +194,35 @@ impl IncrementalOp {
         Self(Work::Walk(Box::new(Walk::new(slots, db, options, protocol))))
     }
 
-    /// SAVE: the end of the snapshot of this number.
+    /// SAVE: waits for the snapshot with this number.
     pub(super) fn save(number: u64) -> Self {
         Self(Work::Save(number))
     }
 
-    /// WAIT.
+    /// WAIT: waits for replicas to acknowledge.
     pub(super) fn wait(wait: ReplicaWait) -> Self {
         Self(Work::Wait(Box::new(wait)))
     }
 
-    /// The client has gone, so a WAIT without a timeout must not go on forever.
+    /// Ends a WAIT without a timeout, because its client has disconnected.
     pub fn stop_waiting(&mut self, now: Now) {
         if let Work::Wait(wait) = &mut self.0 {
             wait.deadline.get_or_insert(now.mono);
         }
     }
 
-    /// Whether it has nothing to do but to wait for others, so that its shard may sleep.
+    /// Whether the operation only waits, so that its shard may sleep.
     pub fn only_waits(&self) -> bool {
         matches!(self.0, Work::Save(_) | Work::Wait(_))
     }
 
-    /// The same for a client that wants no reply: the reply stays as it is. It finds nothing
-    /// and changes nothing, so its next step is its last.
+    /// Cancels the operation for a client with replies turned off. The next step completes it
+    /// without a reply.
     pub(super) fn silenced(self) -> Self {
         Self(Work::Silenced)
     }
 
-    /// Goes on with a budget of entries; `true` when done, with the reply encoded.
+    /// Visits up to `budget` entries. Returns `true` when done, with the reply encoded.
     pub fn step(&mut self, shard: &Shard, now: Now, budget: usize, reply: &mut Reply) -> bool {
         let walk = match &mut self.0 {
             Work::Walk(walk) => walk,
@@ -246,7 +244,7 @@ impl IncrementalOp {
     }
 }
 
-/// Answers SAVE if its snapshot has ended.
+/// Replies to SAVE if its snapshot has ended.
 fn save_on(shard: &Shard, number: u64, reply: &mut Reply) -> bool {
     let ended = shard.persistence.has_ended(number);
     if ended && shard.persistence.has_failed() {
@@ -281,18 +279,18 @@ impl Walk {
         }
     }
 
-    /// Whether all keys options for have been visited.
+    /// Whether all requested keys have been visited.
     fn is_at_end(&self) -> bool {
         let enough = self.wanted == Some(0) || self.found.count >= self.most;
         self.began && (self.cursor == ScanCursor(0) || self.is_beyond() || enough)
     }
 
-    /// Whether the cursor is behind the last slot.
+    /// Whether the cursor is past the last slot.
     fn is_beyond(&self) -> bool {
         self.cursor.slot().is_none_or(|slot| slot > *self.slots.end())
     }
 
-    /// Goes on comparing what is left over; `true` when nothing is.
+    /// Resumes the unfinished pattern matches. Returns `true` when none are left.
     fn continue_comparing(&mut self, store: &Store, left: &mut StepBudget) -> bool {
         let Some(pattern) = &self.pattern else { return true };
         while let Some((key, matcher)) = self.left.front_mut() {
@@ -357,18 +355,18 @@ impl Walk {
     }
 }
 
-/// Valkey gives up a comparison that has come to its thousandth star (util.c, stringmatchlen).
+/// Valkey abandons a glob match at this many stars (util.c, stringmatchlen).
 const MOST_STARS: usize = 1_000;
 
-/// Whether a pattern has more stars than any key can match; a row of them is one.
+/// Whether a pattern has too many stars to match any key. Consecutive stars count as one.
 fn has_many_stars(pattern: &[u8]) -> bool {
     let rows = pattern.chunk_by(|a, b| a == b).filter(|row| row[0] == b'*');
     pattern.len() > MOST_STARS && rows.count() > MOST_STARS
 }
 
-/// What a step may still do.
+/// The remaining budget of a step.
 struct StepBudget {
     entries: usize,
-    /// Comparisons of bytes.
+    /// Byte comparisons.
     work: usize,
 }

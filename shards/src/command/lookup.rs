@@ -1,4 +1,4 @@
-//! From a name to its command: one probe of a table that the compiler fills.
+//! Looks up a command by name in a hash table that is built at compile time.
 
 #![forbid(unsafe_code)]
 
@@ -8,17 +8,17 @@ use crate::swar::lower;
 
 /// Entries of the table, a power of two well above the number of commands.
 const SIZE: usize = 2048;
-/// Mark of an empty entry.
+/// Marks an empty table entry.
 const EMPTY: u16 = u16::MAX;
-/// Longest name looked up.
+/// Maximum length of a command name.
 const LONGEST: usize = 32;
 
 const _: () = assert!(COMMANDS.len() < EMPTY as usize, "a command's number fits");
 
 static TABLE: [u16; SIZE] = fill();
 
-/// A name as numbers: its length, and its first and last eight bytes in lower case, or what there
-/// is of them. No two names of at most [`TOLD`] bytes have the same.
+/// The fingerprint of a name: its length, and up to eight bytes from each end in lower case. Unique
+/// for names of at most [`TOLD`] bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Folded {
     len: usize,
@@ -26,7 +26,7 @@ struct Folded {
     last: u64,
 }
 
-/// Names up to this length are told apart by [`Folded`].
+/// Names up to this length are identified by [`Folded`] alone.
 const TOLD: usize = 16;
 
 impl Folded {
@@ -51,7 +51,7 @@ impl Folded {
         Self { len: name.len(), first: lower(first), last: lower(last) }
     }
 
-    /// Where the search for it begins.
+    /// The first table index to probe.
     #[inline]
     const fn place(self) -> usize {
         let mixed = (self.first ^ self.last.rotate_left(29)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
@@ -83,12 +83,12 @@ const fn fill() -> [u16; SIZE] {
     table
 }
 
-/// The command of that name, in any case.
+/// Finds a top-level command by name, ignoring case.
 pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
     find(name).filter(|spec| !spec.is_subcommand)
 }
 
-/// The command or, as `container|name`, the subcommand of that name.
+/// Finds a command by name, or a subcommand by `container|name`.
 pub(crate) fn find(name: &[u8]) -> Option<&'static CommandSpec> {
     if name.len() > LONGEST {
         return None;
@@ -126,9 +126,9 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// What differs by more than the case of letters is not the same.
+        /// Names match only if they are equal apart from case.
         #[test]
-        fn finds_what_a_search_finds(
+        fn lookup_agrees_with_linear_search(
             number in 0..COMMANDS.len(), changes in prop::collection::vec(any::<(u8, u8)>(), 0..3),
         ) {
             let mut name = COMMANDS[number].name.as_bytes().to_vec();

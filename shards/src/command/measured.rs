@@ -1,30 +1,29 @@
-//! What a shard measures from turn to turn: the most memory that it has used, and how much it does
-//! in a second.
+//! Statistics that a shard samples in each event loop iteration: peak memory and throughput.
 
 #![forbid(unsafe_code)]
 
 use crate::time::Nanos;
 
-/// Commands, bytes received and bytes sent up to a moment.
+/// Totals of commands, bytes received and bytes sent at one time.
 #[derive(Clone, Copy, Debug, Default)]
 struct Sample {
     at: Nanos,
     counts: [u64; 3],
 }
 
-/// See the module's text.
+/// A shard's peak memory and recent throughput samples.
 #[derive(Debug, Default)]
 pub(super) struct Measured {
-    /// The most bytes used so far.
+    /// Peak memory use in bytes.
     pub(super) peak_memory: u64,
-    /// A second ago, or longer.
+    /// The previous sample, at least one second older than `last`.
     before: Sample,
-    /// Since then, less than a second ago where there are turns.
+    /// The latest sample; less than a second old unless the shard is idle.
     last: Sample,
 }
 
 impl Measured {
-    /// A turn has ended.
+    /// Updates the samples at the end of an event loop iteration.
     #[inline]
     pub(super) fn note(&mut self, at: Nanos, memory: u64, counts: [u64; 3]) {
         self.peak_memory = self.peak_memory.max(memory);
@@ -34,7 +33,7 @@ impl Measured {
         }
     }
 
-    /// Commands, bytes received and bytes sent in a second, over the last one or two.
+    /// Commands, bytes received and bytes sent per second, averaged over the last 1 to 2 seconds.
     pub(super) fn per_second(&self, now: Nanos, counts: [u64; 3]) -> [u64; 3] {
         let since = if now.since(self.last.at) >= Nanos::SECOND { self.last } else { self.before };
         let time = now.since(since.at).0.max(Nanos::SECOND.0);
@@ -51,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_those_of_the_last_seconds() {
+    fn rates_cover_only_the_last_seconds() {
         let (mut measured, second) = (Measured::default(), Nanos::SECOND.0);
         for tenth in 10..=50 {
             measured.note(Nanos(tenth * second / 10), 100 - tenth, [tenth * 50, 0, tenth]);

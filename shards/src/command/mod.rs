@@ -1,8 +1,8 @@
-//! What every command means: sans-IO, from arguments to an encoded reply.
+//! Redis commands, sans-IO: from arguments to an encoded reply.
 //!
-//! Owns the rules common to all commands (unknown ones, arity, authentication,
-//! transactions, memory) and the commands themselves. Touches one shard and one session;
-//! what it needs of the node around them comes through [`NodeApi`].
+//! Contains the commands and the checks common to all of them (unknown names, arity,
+//! authentication, transactions, memory). A command uses one shard and one session, and reaches the
+//! rest of the node through [`NodeApi`].
 
 #![forbid(unsafe_code)]
 
@@ -89,38 +89,38 @@ use crate::stats::{ShardStats, is_timed};
 use crate::store::Key;
 use crate::time::{Nanos, Now};
 
-/// What CLIENT LIST shows of a connection beyond its session.
+/// Connection state that CLIENT LIST reports in addition to the session.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConnStats {
     /// Bytes received and not executed.
     pub unread: usize,
     /// Bytes encoded and not sent.
     pub unsent: usize,
-    /// Bytes received in all.
+    /// Total bytes received.
     pub received: u64,
-    /// Bytes sent in all.
+    /// Total bytes sent.
     pub sent: u64,
-    /// The descriptor's number.
+    /// The socket's file descriptor.
     pub descriptor: i32,
-    /// Whether it waits until a key has something for it.
+    /// Whether the client waits in a blocking command such as BLPOP.
     pub blocked: bool,
-    /// Whether it waits until a pause is over (CLIENT PAUSE).
+    /// Whether the client waits for the end of CLIENT PAUSE.
     pub postponed: bool,
 }
 
-/// What a command may ask of the node around its shard.
+/// Node-level services that commands use.
 pub trait NodeApi {
     /// The node as INFO and HELLO show it.
     fn info(&self) -> &NodeInfo;
     /// Visits all clients but the one whose command is being executed.
     fn each_client(&self, visit: &mut dyn FnMut(&Session, ConnStats));
-    /// The same figures of the client whose command is being executed.
+    /// Connection state of the client whose command is being executed.
     fn own_stats(&self) -> ConnStats;
-    /// Changes the settings of the whole node. `change` makes new ones of those in force, and
-    /// is called again when somebody else was faster.
+    /// Changes the settings of the whole node. `change` derives new settings from the current ones,
+    /// and is called again after a concurrent update.
     ///
     /// # Errors
-    /// What `change` says, or that there have been too many changes.
+    /// The error of `change`, or too many updates.
     fn change_settings(
         &mut self,
         change: &mut dyn FnMut(&Settings) -> Result<Settings, CommandError>,
@@ -131,13 +131,13 @@ pub trait NodeApi {
     fn connections_refused(&self) -> u64;
     /// Resident memory of the process in bytes.
     fn resident_bytes(&self) -> u64;
-    /// The monotonic clock, by which the durations of commands are taken.
+    /// Reads the monotonic clock, for timing commands.
     fn monotonic(&self) -> Nanos;
-    /// What all shards of the node count, where that is known.
+    /// The statistics of all shards of the node; empty if unavailable.
     fn shard_stats(&self) -> &[Arc<ShardStats>] {
         &[]
     }
-    /// Seconds of CPU time that the process has had, in the kernel and outside of it.
+    /// System and user CPU time of the process, in seconds.
     fn cpu_seconds(&self) -> [f64; 2] {
         [0.0; 2]
     }
@@ -145,82 +145,82 @@ pub trait NodeApi {
     fn secure_random(&self, _len: usize) -> Option<Vec<u8>> {
         None
     }
-    /// Ends the node as SIGTERM does.
+    /// Shuts the node down, like SIGTERM.
     fn shut_down(&mut self) {}
     /// Memory of the machine in bytes.
     fn system_memory(&self) -> u64 {
         0
     }
-    /// What this shard has received and sent.
+    /// This shard's network counters.
     fn traffic(&self) -> Traffic {
         Traffic::default()
     }
 }
 
-/// What a shard has received and sent since it started.
+/// A shard's network counters since it started.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Traffic {
     /// Bytes received.
     pub received: u64,
     /// Bytes sent.
     pub sent: u64,
-    /// How often it received.
+    /// Number of receive operations.
     pub receives: u64,
-    /// How often it sent.
+    /// Number of send operations.
     pub sends: u64,
-    /// How long it was not waiting for anything.
+    /// Time spent working rather than waiting for events.
     pub busy: Nanos,
-    /// Clients closed since they had sent too much that was not executed.
+    /// Clients disconnected for exceeding the query buffer limit.
     pub closed_input: u64,
-    /// Clients closed since they did not read.
+    /// Clients disconnected for exceeding the output buffer limit.
     pub closed_output: u64,
 }
 
-/// What does not change while a node runs.
+/// Static information about a running node.
 #[derive(Clone, Debug)]
 pub struct NodeInfo {
-    /// Of this program.
+    /// Corelane's version.
     pub version: String,
     /// `uring` or `epoll`.
     pub driver: &'static str,
     /// Port of the standalone RESP listener.
     pub port: u16,
-    /// Process.
+    /// The process ID.
     pub pid: u32,
     /// Forty hexadecimal digits, new with each start.
     pub run_id: String,
-    /// When it started, in seconds since 1970.
+    /// Start time, in seconds since the Unix epoch.
     pub started: u64,
     /// Path of the program.
     pub executable: String,
-    /// System, release and machine.
+    /// Operating system name, release and architecture.
     pub os: String,
     /// Shards of this node.
     pub shards: u16,
-    /// The shards as nodes of a cluster, in their order; none where that is switched off.
+    /// Each shard as a Redis Cluster node, in shard order; empty without cluster ports.
     pub cluster: Arc<[ClusterNode]>,
 }
 
-/// What becomes of the connection after a command.
+/// The connection's next step after a command.
 #[derive(Debug)]
 pub enum Flow {
-    /// It goes on.
+    /// The command is complete.
     Done,
-    /// It is closed once the reply has been sent.
+    /// Close the connection after sending the reply.
     Close,
-    /// The command goes on in steps; nothing else of this client runs meanwhile.
+    /// The command continues in steps. The client's later commands wait for it.
     Pending(IncrementalOp),
-    /// There was nothing for it, and it waits: what it needs to run again is among the effects.
+    /// The command blocks. The state needed to resume it is in the shard's effects.
     Blocked,
     /// The server sends an RDB file, or its next chunk.
     Export(ExportFraming),
-    /// It goes on, and clients are to wait from now on, or no more.
+    /// The command is complete, and has started or ended a client pause.
     Paused,
 }
 
-const _: () = assert!(size_of::<Flow>() <= 16, "it travels in two registers");
+const _: () = assert!(size_of::<Flow>() <= 16, "Flow must fit in two registers");
 
-/// All that a command's code sees.
+/// The shard, session, arguments and reply buffer that a command handler works with.
 pub struct Context<'a> {
     shard: &'a mut Shard,
     session: &'a mut Session,
@@ -230,11 +230,12 @@ pub struct Context<'a> {
     now: Now,
     reply: &'a mut Reply,
     flow: Flow,
-    /// Whether it runs within EXEC, where nothing may be put off.
+    /// Whether the command runs within EXEC, where it must not block or yield.
     in_exec: bool,
-    /// Whether it has waited for a key.
+    /// Whether the command is resumed after blocking on a key.
     resumed: bool,
-    /// Whether the call is counted by now. That of an operation is once it has its reply.
+    /// Whether the call is already in the statistics. Multi-shard operations are counted when they
+    /// reply.
     counted: bool,
 }
 
@@ -264,8 +265,8 @@ impl<'a> Context<'a> {
         !self.session.no_touch
     }
 
-    /// Visits all other clients of the shard, but for those that an earlier command of the same
-    /// transaction has closed.
+    /// Visits the shard's other clients, except any that an earlier command of the same transaction
+    /// has killed.
     fn each_client(&self, visit: &mut dyn FnMut(&Session, ConnStats)) {
         let closed = &self.shard.effects.close;
         self.node.each_client(&mut |session, stats| {
@@ -283,7 +284,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Before a key is read whose value will be borrowed: the same for those who are told.
+    /// Publishes `keymiss` if the key is missing. Called before the value is borrowed.
     #[inline]
     fn tell_if_missing(&mut self, key: Key<'_>) {
         if self.shard.settings.notify.has(EventClass::KeyMiss)
@@ -332,7 +333,7 @@ pub fn dispatch(
     dispatch_slow(shard, session, node, spec, args, now, reply)
 }
 
-/// The rest of [`dispatch`]: subcommands, refusals, redirections, transactions, silenced
+/// The slow path of [`dispatch`]: subcommands, rejections, redirects, transactions and suppressed
 /// replies.
 #[inline(never)]
 fn dispatch_slow(
@@ -420,7 +421,7 @@ fn execute_observed(
     flow
 }
 
-/// Why a command may not run for this client, if it may not.
+/// The error if arity, authentication or subscriber mode forbids the command.
 fn refusal_of(
     shard: &Shard,
     session: &Session,
@@ -438,7 +439,7 @@ fn refusal_of(
     pubsub::refused_to_subscriber(session, spec)
 }
 
-/// Refuses a command, and with it the transaction that it would have been part of.
+/// Replies with an error, and marks the client's open transaction as failed.
 fn refuse(
     shard: &mut Shard,
     session: &mut Session,
@@ -460,7 +461,7 @@ fn refuse(
     reply.error(text.as_bytes());
 }
 
-/// Counts a command that was refused before it began.
+/// Counts a command that was rejected before execution.
 fn count_rejected(shard: &Shard, spec: &'static CommandSpec, text: &str) {
     shard.stats.count_error(text);
     shard.stats.failed_calls.of(spec).add(1);
@@ -470,7 +471,7 @@ fn count_rejected(shard: &Shard, spec: &'static CommandSpec, text: &str) {
 /// A call with more arguments is timed, since it may take long.
 const MANY_ARGS: usize = 64;
 
-/// Runs a command that may run.
+/// Executes a command that has passed the arity, authentication and ACL checks.
 #[inline]
 #[expect(clippy::too_many_arguments, reason = "the parts of a Context, which it makes")]
 fn execute(
@@ -483,7 +484,7 @@ fn execute(
     reply: &mut Reply,
     in_exec: bool,
 ) -> Flow {
-    // Within EXEC the whole transaction was admitted, and nothing is evicted amid it.
+    // Within EXEC, the transaction was admitted as a whole and nothing is evicted.
     if !in_exec && !admit(shard, spec, now, reply) {
         return Flow::Done;
     }
@@ -561,14 +562,14 @@ pub(crate) fn run_sub_command(
         Flow::Close => Started::Done(SubReply::Closing(reply)),
         Flow::Pending(op) => Started::Incremental(op, reply),
         Flow::Blocked | Flow::Export(_) => {
-            debug_assert!(false, "a part of an operation answers at once");
+            debug_assert!(false, "a sub-command never blocks");
             Started::Done(SubReply::Reply(reply))
         }
     }
 }
 
-/// Runs a command of an operation that has no keys, where its connection is; returns whether
-/// the connection is to be closed.
+/// Runs a keyless command of a multi-shard operation on the client's shard. Returns whether to
+/// close the connection.
 pub fn run_local(
     shard: &mut Shard,
     session: &mut Session,
@@ -589,20 +590,20 @@ pub fn run_local(
     matches!(context.flow, Flow::Close)
 }
 
-/// Why a transaction may not run for want of memory, if it may not.
+/// The EXECABORT error if the shard is unavailable or out of memory for the queued commands.
 pub fn refuse_exec(shard: &mut Shard, session: &Session, now: Now) -> Option<CommandError> {
     let queue = session.transaction.iter().flat_map(|transaction| &transaction.queue);
     transaction::refusal(shard, queue.map(|(spec, _)| *spec), |shard| shard.has_room(now))
 }
 
-/// Counts an operation of several commands or shards, once it has its reply.
+/// Adds a completed multi-shard operation to the command statistics.
 pub fn count_operation(shard: &Shard, specs: &[&'static CommandSpec], reply: &Reply) {
     let stats = &shard.stats;
     stats.commands.add(specs.len() as u64);
     specs.iter().for_each(|spec| stats.count_call_elsewhere(spec));
     let by_scripts = shard.count_errors_of_scripts();
     if let (Some(text), [spec]) = (reply.bytes.strip_prefix(b"-"), specs) {
-        // What a script has replied with is among those.
+        // A script's own error reply has been counted already.
         if spec.request_policy != RequestPolicy::Script || by_scripts == 0 {
             stats.count_error(text);
         }
@@ -610,7 +611,8 @@ pub fn count_operation(shard: &Shard, specs: &[&'static CommandSpec], reply: &Re
     }
 }
 
-/// Whether a write may begin: evicts here until the limit holds, or refuses.
+/// Checks availability and `maxmemory`, evicting keys if needed. Returns `false` after encoding an
+/// error.
 #[inline]
 pub fn admit(shard: &mut Shard, spec: &'static CommandSpec, now: Now, reply: &mut Reply) -> bool {
     if shard.availability != Availability::Open
@@ -654,7 +656,7 @@ fn refuse_unknown(
                 break;
             }
             let part = &arg[..arg.len().min(SHOWN - shown)];
-            // A NUL ends an argument here, as it does where this text comes from.
+            // Valkey's message cuts an argument at the first NUL.
             let part = part.split(|byte| *byte == 0).next().unwrap_or(part);
             text.push(b'\'');
             text.extend_from_slice(part);
@@ -673,7 +675,7 @@ fn refuse_unknown(
     Flow::Done
 }
 
-/// What a container answers that has no such subcommand.
+/// The error text for an unknown subcommand.
 pub(crate) fn unknown_subcommand(spec: &CommandSpec, name: &[u8]) -> String {
     format!(
         "ERR unknown subcommand '{}'. Try {} HELP.",

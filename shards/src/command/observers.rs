@@ -1,7 +1,7 @@
 //! Reports commands and changed keys to MONITOR and CLIENT TRACKING.
 //!
-//! A command is reported by its client's shard, and a changed key by its home. None of this runs
-//! while [`Shard::has_hooks`] is false.
+//! A command is reported by its client's shard, and a changed key by the shard that owns it. None
+//! of this runs while [`Shard::has_hooks`] is false.
 
 #![forbid(unsafe_code)]
 
@@ -24,7 +24,7 @@ use crate::tracking::Tracker;
 /// MONITOR truncates a line here, so that one large value does not exceed a monitor's output limit.
 const MAX_LINE_BYTES: usize = 1 << 20;
 
-/// Who observes the commands and keys of a node, as far as this shard knows.
+/// The node's MONITOR and CLIENT TRACKING clients, as known to this shard.
 #[derive(Debug, Default)]
 pub struct Observers {
     /// The connections of this shard that have sent MONITOR.

@@ -1,8 +1,8 @@
-//! Where a command is carried out on a node of several shards.
+//! Decides which shard runs a command.
 //!
-//! Owns the rule only: a key is at home on the shard of its slot; a command all of whose keys
-//! are at home on one shard runs there as it is; any other is split (`crate::multi_shard`). Knows
-//! no connection and sends nothing.
+//! A key's home is the shard that owns its slot. A command whose keys share one home runs there
+//! unchanged; any other is split by `crate::multi_shard`. This module only decides, and sends
+//! nothing.
 
 #![forbid(unsafe_code)]
 
@@ -19,80 +19,80 @@ use crate::session::{ServerMode, Session};
 /// How a command's work is spread when it concerns more than one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestPolicy {
-    /// It has no keys: it runs where its connection is.
+    /// No keys: runs on the client's shard.
     Connection,
-    /// At the home of its one key.
+    /// One key: runs on the shard that owns it.
     Home,
-    /// SCAN: at the home of the slot that its cursor points to, and on from there.
+    /// SCAN: starts on the shard that owns the cursor's slot, and continues on the next ones.
     Cursor,
-    /// By key; the numbers are added up.
+    /// Split by key; the integer replies are summed.
     Sum,
-    /// By key; done when all are done.
+    /// Split by key; replies once all parts are done.
     All,
-    /// By key; values in the order of the keys.
+    /// Split by key; the values are returned in key order.
     Values,
-    /// MSETNX: all keys are looked at before any is set.
+    /// MSETNX: all keys are checked before any is set.
     SetAllIfNone,
-    /// RENAME: taken from one home and put into another.
+    /// RENAME: moves the value from the source's shard to the destination's.
     Rename,
-    /// RENAMENX.
+    /// RENAMENX: like `Rename`, if the destination does not exist.
     RenameIfFree,
-    /// COPY.
+    /// COPY: copies the value to the destination's shard.
     Copy,
-    /// All keys in one place, that of the first.
+    /// All keys are gathered on the shard that owns the first one.
     Together,
-    /// WATCH: at each key's home, by the client's number.
+    /// WATCH: registers the client's ID on each key's shard.
     Watch,
-    /// EXEC: as its commands are.
+    /// EXEC: routed by its queued commands.
     Exec,
-    /// EVAL: as what its script may touch.
+    /// EVAL and FCALL: routed by the keys that the script may access.
     Script,
     /// On the first shard, which has the node's logs.
     FirstShard,
-    /// At the home of the channel that is its first argument.
+    /// Runs on the shard that owns the channel in the first argument.
     Channel,
-    /// The homes of its channels are told first; then it runs where its connection is. RESET
-    /// of a subscriber does the same.
+    /// Notifies the shards that own the channels, then runs on the client's shard. A subscriber's
+    /// RESET does the same.
     Subscribe,
-    /// At the home of each channel from its second argument on; arrays, one behind the other.
+    /// Split by channel, from the second argument on; the array replies are concatenated.
     EachChannel,
-    /// On all shards.
+    /// Runs on all shards.
     AllShards(ResponsePolicy),
 }
 
-/// How the replies of all shards become one.
+/// How the replies of all shards are merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponsePolicy {
-    /// Numbers of one moment are added up: everything is locked meanwhile.
+    /// Sums the integer replies, with all shards locked for a consistent count.
     Count,
-    /// Done everywhere at one moment.
+    /// Applies atomically on all shards.
     Done,
-    /// Done everywhere, each shard in its own time.
+    /// Applies on all shards, without locking.
     DoneIndependently,
-    /// Arrays, one behind the other; each shard in its own time.
+    /// Concatenates the array replies, without locking.
     Arrays,
-    /// One key of all, each as likely as any other; all are locked, since a key that is being
-    /// renamed is nowhere for a moment.
+    /// Picks one key uniformly. Locks all shards, because a key in a cross-shard RENAME is briefly
+    /// on none.
     RandomKey,
-    /// Lines of clients.
+    /// Concatenates the lines of CLIENT LIST.
     Clients,
-    /// What each shard says of itself, added up where it adds up.
+    /// Merges the INFO texts, summing the additive fields.
     Info,
-    /// How many clients were closed, or whether there was one.
+    /// Sums the killed clients, or reports whether there was one.
     Kills,
-    /// Whether a script was ended somewhere.
+    /// Succeeds if any shard killed a script.
     ScriptKill,
-    /// Figures of MEMORY STATS.
+    /// Merges the replies of MEMORY STATS.
     Memory,
-    /// Users or libraries are changed on all shards at one moment, whichever port the client uses.
+    /// Changes users or libraries atomically on all shards, whichever port the client uses.
     Catalog,
     /// The longest reply, which is that of a shard with a running function.
     Longest,
 }
 
 impl RequestPolicy {
-    /// Whether a node of a cluster answers it for its own keys alone, where one server answers
-    /// it for all: clients of the port of a shard are clients of the whole node still.
+    /// Whether the command covers only one shard's keys on a cluster port. Other commands, such as
+    /// CLIENT LIST, cover the whole node on every port.
     pub(crate) const fn is_of_keyspace(self) -> bool {
         match self {
             Self::Cursor => true,
@@ -110,24 +110,24 @@ impl RequestPolicy {
 }
 
 impl ResponsePolicy {
-    /// Whether it must see, or change, all shards at one moment.
+    /// Whether the command must see or change all shards atomically.
     pub(crate) const fn needs_locks(self) -> bool {
         matches!(self, Self::Count | Self::Done | Self::RandomKey | Self::Catalog)
     }
 }
 
-/// Where to carry a command out.
+/// Where a command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandTarget {
-    /// Where the connection is; it touches no keys, so that locks do not concern it.
+    /// On the client's shard. The command uses no keys, so it ignores locks.
     Local,
     /// On one shard, which may be this one.
     Shard(ShardId),
-    /// On several: as an operation.
+    /// On several shards, as a multi-shard operation.
     MultiShard,
 }
 
-/// The command itself or, of a container, the subcommand that is called.
+/// The subcommand that `args` name if `spec` is a container, otherwise `spec` itself.
 #[inline]
 pub fn resolve(spec: &'static CommandSpec, args: &Args<'_>) -> &'static CommandSpec {
     if spec.flags.has(Flags::CONTAINER)
@@ -139,8 +139,8 @@ pub fn resolve(spec: &'static CommandSpec, args: &Args<'_>) -> &'static CommandS
     spec
 }
 
-/// The home of a usual command with one key, which its slot alone decides; none where
-/// [`command_target`] has to look closer.
+/// Fast path of [`command_target`]: the shard for an ordinary single-key command, or `None` if the
+/// full check is needed.
 #[inline]
 pub fn home_of_one_key(
     shard: &Shard,
@@ -158,10 +158,10 @@ pub fn home_of_one_key(
     first.filter(|_| usual).map(|slot| shard.partition.home(slot))
 }
 
-/// Where a command of a client runs. `first` is the slot of its first key, where it is known.
+/// Where a client's command runs. `first` is the slot of its first key, if known.
 ///
-/// What will be refused (arity, no authentication) or queued (within MULTI) stays with its
-/// connection.
+/// A command that will be rejected (arity, authentication) or queued (MULTI) stays on the client's
+/// shard.
 pub fn command_target(
     shard: &Shard,
     session: &Session,
@@ -221,7 +221,7 @@ pub fn command_target(
     }
 }
 
-/// A script runs at the one home of its keys, unless it may touch others.
+/// A script runs on the shard that owns all its keys, unless it may access undeclared ones.
 fn target_of_script(shard: &Shard, spec: &'static CommandSpec, args: &Args<'_>) -> CommandTarget {
     let Some(script) = script_of(&shard.scripts, spec, args) else { return CommandTarget::Local };
     if shard.partition.shards() == 1 {
@@ -236,14 +236,14 @@ fn target_of_script(shard: &Shard, spec: &'static CommandSpec, args: &Args<'_>) 
     }
 }
 
-/// Whether a call of EVAL may touch something that other shards have.
+/// Whether a script may access keys or channels that it does not declare.
 fn may_touch_more(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool {
     spec.request_policy == RequestPolicy::Script
         && reach_of(&shard.scripts, spec, args) != Reach::Keys
 }
 
-/// The same for a client of this shard as a node of a cluster: nothing is sent elsewhere but
-/// what concerns clients.
+/// [`command_target`] for a client of a cluster port. Commands on keys are never forwarded; only
+/// node-wide commands and pub/sub involve other shards.
 fn target_in_cluster(
     shard: &Shard,
     session: &Session,
@@ -260,7 +260,7 @@ fn target_in_cluster(
         _ => false,
     };
     match (&session.transaction, spec.request_policy) {
-        // Clients of all ports hear each other.
+        // Pub/sub spans the clients of all ports.
         (None, RequestPolicy::Channel) => {
             CommandTarget::Shard(shard.partition.home(slot_of(args.at(1))))
         }
@@ -283,8 +283,9 @@ fn target_in_cluster(
     }
 }
 
-/// Whether a command that runs on one shard concerns all its keys, also those of locked slots:
-/// FLUSHALL and its like from a client of the shard as a node of a cluster, and scripts.
+/// Whether a single-shard command may access any key of the shard, so that it must wait for all
+/// locked slots. True for FLUSHALL and similar commands on a cluster port, and for scripts with
+/// undeclared keys.
 pub fn needs_whole_shard(
     shard: &Shard,
     session: &Session,
@@ -303,7 +304,7 @@ pub fn needs_whole_shard(
             && queue().any(|(spec, args)| whole(spec, &args.as_args()))
 }
 
-/// The one home of all keys, if it is one.
+/// The shard that owns all keys of the command, if there is a single one.
 pub(crate) fn home_of_keys(
     partition: Partition,
     spec: &CommandSpec,
@@ -314,8 +315,8 @@ pub(crate) fn home_of_keys(
     homes.all(|home| home == first).then_some(first)
 }
 
-/// EXEC runs as it is while all that it and its watches touch is at home here. One that will
-/// be refused touches nothing.
+/// EXEC runs on this shard if the shard owns all queued and watched keys. A failed transaction
+/// accesses no keys.
 fn target_of_exec(shard: &Shard, session: &Session) -> CommandTarget {
     let Some(transaction) = session.transaction.as_ref().filter(|t| !t.refused) else {
         return CommandTarget::Local;

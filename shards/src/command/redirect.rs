@@ -1,8 +1,7 @@
-//! What a cluster node does not serve: keys of other nodes, and keys of several slots at once.
+//! Redis Cluster redirects: MOVED for keys of other nodes, and CROSSSLOT for keys in several slots.
 //!
-//! Owns the rule and the words of Redis Cluster (<https://valkey.io/topics/cluster-spec/>,
-//! MOVED redirection and multi-key operations). Forwards nothing: who is turned away asks
-//! elsewhere.
+//! Follows <https://valkey.io/topics/cluster-spec/>. Nothing is forwarded: the client retries at
+//! the right node.
 
 #![forbid(unsafe_code)]
 
@@ -22,28 +21,28 @@ use super::{Args, CommandSpec, Flags, NodeApi, Shard, count_rejected, sharded};
 pub struct ClusterNode {
     /// Forty hexadecimal digits, new with each start.
     pub id: String,
-    /// The same of the group of this node and its replicas, of which there are none.
+    /// The ID of this node's Redis Cluster shard, which has no replicas. Same format as `id`.
     pub shard_id: String,
-    /// Where it listens.
+    /// The plaintext port.
     pub port: u16,
-    /// Where it listens for clients with TLS.
+    /// The TLS port, if any.
     pub tls_port: Option<u16>,
 }
 
 /// Why a command is not served here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Redirect {
-    /// Its slot is another shard's.
+    /// Another shard owns the slot.
     Moved(SlotId, ShardId),
-    /// Its keys are in several slots.
+    /// The keys are in several slots.
     CrossSlot,
-    /// Its slot is not served by this node of a sharded cache.
+    /// Another node of the sharded cache owns the slot.
     OtherNode(SlotId),
-    /// It has no keys, but only a primary can run it.
+    /// The command has no keys, but only a primary can run it.
     NotPrimary,
 }
 
-/// Whether keys of these slots are served here together.
+/// Checks that all slots are the same and belong to this shard.
 #[inline]
 fn served(shard: &Shard, mut slots: impl Iterator<Item = SlotId>) -> Result<(), Redirect> {
     let Some(first) = slots.next() else { return Ok(()) };
@@ -58,7 +57,7 @@ pub(super) fn slots_of(spec: &CommandSpec, args: &Args<'_>) -> impl Iterator<Ite
     spec.keys.of(args).map(|n| args.known_slot(n).unwrap_or_else(|| slot_of(args.at(n))))
 }
 
-/// Whether the keys of queued commands, each of which is served here, are in one slot.
+/// Checks that the keys of all queued commands are in one slot.
 fn are_in_one_slot(transaction: &Transaction) -> Result<(), Redirect> {
     let mut slot = None;
     for (spec, args) in &transaction.queue {
@@ -71,7 +70,7 @@ fn are_in_one_slot(transaction: &Transaction) -> Result<(), Redirect> {
     Ok(())
 }
 
-/// Whether a command outside any transaction is served here, as far as its keys say.
+/// Whether the command's keys are in one slot that this shard owns.
 #[inline]
 pub(super) fn serves(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool {
     let one = spec.keys.is_single();
@@ -81,8 +80,8 @@ pub(super) fn serves(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool
     }
 }
 
-/// Why a command that might run or be queued is not served to this client, if it is not.
-/// Queued commands are judged one by one, and together by EXEC.
+/// The redirect for a command, if it needs one. Commands in MULTI are checked one by one, and again
+/// together at EXEC.
 pub(super) fn redirect_for(
     shard: &Shard,
     session: &Session,
@@ -100,17 +99,17 @@ pub(super) fn redirect_for(
     let verdict = match &session.transaction {
         Some(transaction) if spec.request_policy == RequestPolicy::Exec => {
             if transaction.refused || shard.store.watches.is_broken(session.id) {
-                return None; // EXEC has its own answer
+                return None; // EXEC reports these itself
             }
             are_in_one_slot(transaction)
         }
-        Some(_) if spec.flags.has(Flags::NO_MULTI) => return None, // refused for that
+        Some(_) if spec.flags.has(Flags::NO_MULTI) => return None, // rejected when it is queued
         _ => served(shard, slots_of(spec, args)),
     };
     verdict.err()
 }
 
-/// Says so, and ends or spoils the transaction that the command would have been part of.
+/// Replies with the redirect error, and discards or fails the client's open transaction.
 pub(super) fn reply_redirect(
     shard: &mut Shard,
     session: &mut Session,
@@ -153,15 +152,14 @@ pub(super) fn reply_redirect(
     reply.error(text.as_bytes());
 }
 
-/// The address under which the client has reached this node, without the port; it reaches
-/// the others under the same.
+/// The local IP address that the client connected to, which also reaches the other shards.
 pub(super) fn reached_address(session: &Session) -> String {
-    // A socket of both families shows an IPv4 address as one of IPv6.
+    // A dual-stack socket reports IPv4 addresses as IPv4-mapped IPv6.
     let ip = session.local.as_ref().map(SocketAddr::ip);
     ip.map_or_else(String::new, |ip| ip.to_canonical().to_string())
 }
 
-/// The port at which a client reaches a node: one with TLS, if it has come to one.
+/// The port of `node` for this client: the TLS port if the client uses TLS.
 pub(super) fn reached_port(session: &Session, nodes: &[ClusterNode], node: &ClusterNode) -> u16 {
     let own = session.local.as_ref().map(SocketAddr::port);
     let is_secured = own.is_some() && nodes.iter().any(|node| node.tls_port == own);

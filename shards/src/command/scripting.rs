@@ -1,8 +1,8 @@
-//! EVAL and SCRIPT, and how a script runs at the home of its keys.
+//! EVAL, FCALL and SCRIPT, and running a script on the shard that owns its keys.
 //!
-//! Owns the answers to what a script calls there: each command is executed as within EXEC. A script that
-//! takes long gives the shard back in the middle and keeps its keys ([`crate::blocking`] has what it
-//! needs to go on); within a transaction it may not, and has to end in time.
+//! A script's commands execute as within EXEC. A long script yields the shard but keeps its keys
+//! locked ([`crate::blocking`] holds its state). Within a transaction it cannot yield, and is
+//! aborted after a time limit.
 
 #![forbid(unsafe_code)]
 
@@ -27,14 +27,14 @@ use super::{
 type Done = Result<(), CommandError>;
 
 const NO_SCRIPT: CommandError = CommandError::Text("NOSCRIPT No matching script.");
-/// Pauses of a script, or as many commands as are worth one, before others run: about 200 us.
+/// Pauses after which a script yields the shard: about 200 us of work.
 const TURN: u32 = 4;
-/// Commands that are worth a pause.
+/// Number of commands that count as one pause.
 const COMMANDS: u32 = 64;
-/// How long a script may take that cannot be interrupted.
+/// Time limit of a script that cannot yield.
 const UNINTERRUPTED: Nanos = Nanos(5 * Nanos::SECOND.0);
 
-/// What clients are told who want something that a script has held for too long.
+/// The error for clients that need keys which a script has locked for too long.
 pub const BUSY: &str =
     "BUSY Valkey is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
 /// The [`BUSY`] error while a function runs.
@@ -65,7 +65,7 @@ pub(crate) fn unknown_script(
     }
 }
 
-/// The script that a call of EVAL or EVALSHA is about, if this shard knows it.
+/// The script or function that an EVAL, EVALSHA or FCALL calls, if this shard has it.
 pub(crate) fn script_of<'a>(
     scripts: &'a Scripts,
     spec: &CommandSpec,
@@ -78,17 +78,17 @@ pub(crate) fn script_of<'a>(
     }
 }
 
-/// Whether a call may touch keys that it does not name. What will be refused touches none.
+/// The keys that a script call may access. An unknown script accesses only declared ones.
 pub(crate) fn reach_of(scripts: &Scripts, spec: &CommandSpec, args: &Args<'_>) -> Reach {
     script_of(scripts, spec, args).map_or(Reach::Keys, |script| script.reach)
 }
 
-/// Learns the script of a call that has just come, since where it runs depends on what it touches.
+/// Caches the script of an incoming EVAL, because routing depends on the keys that it may access.
 #[inline]
 pub fn learn_script(shard: &mut Shard, spec: &'static CommandSpec, args: &Args<'_>) {
     let comes_whole = spec.request_policy == RequestPolicy::Script && !is_by_name(spec);
     if comes_whole && spec.takes(args.len()) {
-        // What is wrong with it, its own code says.
+        // The EVAL handler reports errors in the script.
         let _ = learn(shard, args.at(1), false);
     }
 }
@@ -101,7 +101,7 @@ fn learn(shard: &mut Shard, text: &[u8], stays: bool) -> Result<Arc<Script>, Com
     Ok(script)
 }
 
-/// What an operation needs to know of this shard to run scripts.
+/// The shard state that a multi-shard operation needs to run scripts.
 pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
     let no_room = !shard.has_room(now);
     let no_writes = no_writes(shard);
@@ -120,7 +120,7 @@ pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
 }
 
 impl Shard {
-    /// Counts the errors of scripts that have ended, as far as no command has, and says how many.
+    /// Adds the uncounted errors of finished scripts to the statistics. Returns their number.
     pub fn count_errors_of_scripts(&self) -> usize {
         let errors = self.scripts.take_errors();
         errors.iter().for_each(|error| self.stats.count_error(error));
@@ -147,7 +147,7 @@ fn max_memory(shard: &Shard, data_bytes: u64) -> usize {
     limit.min(isize::MAX as u64) as usize
 }
 
-/// What holds for a script of this client.
+/// The limits and session settings for a script of this client.
 fn limits_of(shard: &Shard, session: &Session, spec: &CommandSpec, no_room: bool) -> Limits {
     let (no_writes, max_memory) = (no_writes(shard), max_memory(shard, shard.memory_used() as u64));
     let Session { protocol, db, mode, .. } = *session;
@@ -164,7 +164,7 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     } else if is_by_name(c.spec) && c.args.at(1).len() != 40 {
         return Err(NO_SCRIPT);
     }
-    // The memory of its first key is on its way while the script is made ready.
+    // Prefetch the first key while the script is being prepared.
     let mut first = (crate::script::check_key_count(c.args)? > 0).then(|| c.key(3));
     let db = c.session.db;
     first.iter().for_each(|key| c.shard.store.prefetch_head(db, key.at));
@@ -213,8 +213,8 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Lets a script go on that has given the shard back; `true` when it is done. Its keys are locked
-/// meanwhile, and `session` stands for its client.
+/// Resumes a script that has yielded, with its keys still locked. `session` represents its client.
+/// Returns `true` when the script is done.
 pub fn resume_script(
     shard: &mut Shard,
     session: &mut Session,
@@ -225,7 +225,7 @@ pub fn resume_script(
     go_on(shard, session, node, (run, None), now, false)
 }
 
-/// Lets a script run. The place of its first key is known mostly, and so are its hash and slot.
+/// Runs a script until it ends or yields. `first` is its first key, already hashed.
 fn go_on(
     shard: &mut Shard,
     session: &mut Session,
@@ -268,7 +268,7 @@ fn go_on(
     done
 }
 
-/// Executes what a script calls.
+/// Executes a command that a script has called.
 fn answer(
     shard: &mut Shard,
     session: &mut Session,
@@ -371,7 +371,7 @@ pub(super) fn kill(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// A script's reply that says why it could not begin.
+/// The error reply for a script that could not start.
 pub(crate) fn refused_script(error: &CommandError) -> Reply {
     let mut reply = Reply::default();
     reply.error(error.text().as_bytes());

@@ -1,4 +1,4 @@
-//! One shard: its data, and what decides about it.
+//! One shard: its keys, settings and client-related state.
 //!
 //! The commands are in the sibling modules, and `eviction` makes room for writes.
 
@@ -29,43 +29,43 @@ use crate::store::{Hasher, Store, StoreConfig, UseCounting};
 use crate::time::Now;
 use crate::tracking::Tracking;
 
-/// What a shard takes without any key.
+/// Memory use of an empty shard.
 pub const STARTUP_BYTES: usize = size_of::<Shard>() + size_of::<ShardStats>();
 
-/// One core's data and what decides about it.
+/// The keys and state that one core owns.
 #[derive(Debug)]
 pub struct Shard {
     /// Keys and values.
     pub store: Store,
-    /// Rate limits, which are no keys.
+    /// Rate limit buckets, which are separate from the keyspace.
     pub limiter: Limiter,
-    /// What the operator has set.
+    /// The current configuration.
     pub settings: Settings,
-    /// What it counts.
+    /// This shard's counters.
     pub stats: Arc<ShardStats>,
-    /// Which shard of its node it is.
+    /// This shard's index within the node.
     pub id: ShardId,
-    /// Which shard owns what.
+    /// The assignment of slots to shards.
     pub partition: Partition,
-    /// What the shards of its node use.
+    /// Memory use of all shards, for the node-wide `maxmemory`.
     pub budget: Option<Arc<MemoryBudget>>,
-    /// Until when the clients of its node wait.
+    /// The node-wide state of CLIENT PAUSE.
     pub pause: Arc<SharedPause>,
-    /// Who refreshes which key.
+    /// The leases of CL.FETCH.
     pub refreshes: Refreshes,
     /// Scripts that clients may run.
     pub scripts: Scripts,
-    /// Who listens to which channel.
+    /// Pub/sub subscriptions.
     pub subscriptions: Subscriptions,
-    /// What commands have caused elsewhere, not carried out yet.
+    /// Pending side effects of commands on other clients and shards.
     pub effects: Effects,
-    /// What the node stores of its keys.
+    /// The node's snapshot state.
     pub persistence: Arc<Persistence>,
     /// The replica set, while this node is the primary of a replicated cache.
     pub replication: Option<ShardReplication>,
     /// Which slots this node serves, once the cache has been sharded.
     pub routing: Option<Box<SlotRouting>>,
-    /// Whether it takes all commands.
+    /// Whether loading or a journal failure restricts commands.
     pub availability: Availability,
     /// Whether commands need permission checks or have observers. The only cost of these features
     /// while they are unused is a test of this flag.
@@ -78,21 +78,21 @@ pub struct Shard {
     pub observers: Observers,
     /// Denied requests of the node, on its first shard.
     pub(super) acl_log: AclLog,
-    /// Whether the command under way has done that, for those who are told of its changes.
+    /// Whether the running command has expired hash fields, for its keyspace events.
     pub(super) has_expired_fields: bool,
-    /// Slow commands of the node and those with much to say, on its first shard.
+    /// The node's COMMANDLOG; used only on the first shard.
     pub(super) command_logs: [SlowLog; CommandLog::NAMES.len()],
-    /// What else took long, on the first shard.
+    /// The node's latency spikes; used only on the first shard.
     pub(super) spikes: Spikes,
-    /// So many of the next calls are timed, whatever they are.
+    /// Number of upcoming calls that are timed regardless of sampling.
     pub(super) timed_calls: u32,
-    /// From how many bytes on requests and replies are logged.
+    /// Sizes from which requests and replies enter the COMMANDLOG.
     pub(super) large: [usize; 2],
-    /// What it measures from turn to turn.
+    /// Peak memory and throughput samples.
     pub(super) measured: Measured,
     /// Whether `maxmemory` admitted the running transaction. Its scripts use this decision.
     pub(crate) transaction_has_room: bool,
-    /// From where INFO counts.
+    /// Counter values at the last CONFIG RESETSTAT, which INFO subtracts.
     pub(super) baseline: Baseline,
     pub(super) hasher: Hasher,
 }
@@ -141,19 +141,19 @@ impl Shard {
         new
     }
 
-    /// The same as one of several: all of a node hash keys under one seed.
+    /// Makes this shard one of several. All shards of a node must use the same hash seed.
     pub fn in_node(self, id: ShardId, partition: Partition) -> Self {
         let buckets = self.settings.limit_buckets.div_ceil(partition.shards().into());
         let limiter = Limiter::new(buckets, self.hasher, self.stats.clone());
         Self { id, partition, limiter, ..self }
     }
 
-    /// The same under the node's limit of memory.
+    /// Makes this shard share the node's memory limit.
     pub fn within(self, budget: Arc<MemoryBudget>) -> Self {
         Self { budget: Some(budget), ..self }
     }
 
-    /// The operator has set something.
+    /// Applies changed settings.
     pub fn set_settings(&mut self, settings: Settings) {
         let has_new_password = settings.acl.password_changes > self.settings.acl.password_changes;
         self.settings = settings;
@@ -173,28 +173,29 @@ impl Shard {
         self.choose_timed_calls();
     }
 
-    /// A turn has ended: `traffic` is what has been received and sent so far.
+    /// Samples statistics after an event loop iteration. `traffic` is the total of bytes received
+    /// and sent.
     #[inline]
     pub fn measure(&mut self, now: Now, traffic: [u64; 2]) {
         let used = self.memory_used() as u64;
         self.measured.note(now.mono, used, [self.stats.commands.get(), traffic[0], traffic[1]]);
     }
 
-    /// A command has let so many fields expire whose time had passed already.
+    /// Records that a command has deleted `count` hash fields by setting an expiry in the past.
     pub(super) fn fields_expired(&mut self, count: u64) {
         self.stats.expired_fields.add(count);
         self.has_expired_fields = count > 0 && self.store.has_changes();
     }
 
-    /// Whether something is to be done to clients of this shard before the next command runs. What the
-    /// store has noticed joins the other effects here.
+    /// Moves the keys that became ready into the effects. Returns whether any effect must be
+    /// applied to clients before the next command runs.
     #[inline]
     pub fn collect_effects(&mut self) -> bool {
         self.store.watches.collect_ready(&mut self.effects.ready);
         self.effects.concern_clients()
     }
 
-    /// Tells of keys that have changed by themselves: expired, or evicted.
+    /// Publishes the events of expired and evicted keys.
     pub fn tell_changes(&mut self) {
         if self.store.has_changes() {
             events::tell(self, None);
@@ -206,13 +207,13 @@ impl Shard {
         STARTUP_BYTES + self.store.memory_used()
     }
 
-    /// A client has gone whose watches had just been set.
+    /// Removes the watches of a client that disconnected during WATCH.
     pub fn forget_watches(&mut self, client: ClientId, watched: &[(DbId, Box<[u8]>)]) {
         let slots = watched.iter().map(|(_, key)| crate::slot::slot_of(key));
         transaction::request_unwatch(self, client, slots);
     }
 
-    /// Whether no key that the client watches here has changed; forgets its watches.
+    /// Removes the client's watches on this shard, and returns whether their keys are unchanged.
     pub(crate) fn watches_unbroken(&mut self, client: ClientId, now: Now) -> bool {
         // Looking a watched key up removes it if it has expired, which breaks the watch.
         for (db, bytes) in self.store.watches.of(client) {

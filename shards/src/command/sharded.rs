@@ -19,35 +19,36 @@ use crate::slot::slot_of;
 use crate::stripes::StripeSet;
 use crate::time::Now;
 
-/// Messages of PUBLISH that may wait for the replication thread. Further ones stay on this node.
+/// Maximum bytes of PUBLISH messages queued for the replication thread. Further messages are
+/// delivered only on this node.
 const MAX_PUBLISHED_BYTES: usize = 8 << 20;
 
 /// The error for a write on a node that is not a primary.
 pub const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
 
-/// What becomes of a new command.
+/// The routing decision for a new command in a sharded cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// It runs on this node.
+    /// The command runs on this node.
     Serve,
-    /// It waits, because slots that it concerns are about to change their owner.
+    /// The command waits, because its slots are about to move to another node.
     Hold,
-    /// [`super::dispatch`] rejects it on the client's shard.
+    /// [`super::dispatch`] replies with a redirect on the client's shard.
     Redirect,
 }
 
 /// Why keys that move to this node were not stored.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// They would cause eviction, or take the room of clients' writes.
+    /// The keys would cause eviction, or leave no room for clients' writes.
     #[error("they do not fit into maxmemory")]
     Full,
-    /// They cannot be applied, for example after a flush.
+    /// The records cannot be applied, for example after a flush.
     #[error(transparent)]
     Load(#[from] LoadError),
 }
 
-/// Decides about a client's command, before it goes to the home of its keys.
+/// Decides whether this node serves a client's command, before it is routed to a shard.
 #[inline]
 pub fn admission(
     shard: &Shard,
@@ -67,7 +68,7 @@ pub fn admission(
     }
 }
 
-/// A session that stands for a client of another shard has been admitted there.
+/// The slots served to this session. A remote session was already admitted on its client's shard.
 #[inline]
 fn served<'a>(routing: &'a SlotRouting, session: &Session) -> &'a StripeSet {
     if session.is_remote { &routing.executed } else { &routing.admitted }
@@ -131,7 +132,7 @@ fn must_wait(
     waits.is_break()
 }
 
-/// Why this node does not serve a command, if it does not.
+/// The redirect for a command that this node does not serve.
 pub(super) fn redirect_for(
     routing: &SlotRouting,
     session: &Session,
@@ -195,7 +196,8 @@ impl Shard {
         Some(reply)
     }
 
-    /// Ends a client's sharded subscriptions to slots that have moved away, and tells it as Redis does.
+    /// Ends a client's sharded subscriptions to slots that have moved away, and pushes
+    /// `sunsubscribe` as Redis does.
     pub fn end_moved_subscriptions(&mut self, session: &mut Session, reply: &mut Reply) -> bool {
         let Some((routing, topics)) = self.routing.as_ref().zip(session.topics.as_mut()) else {
             return false;
@@ -216,7 +218,8 @@ impl Shard {
         !moved.is_empty()
     }
 
-    /// Slots have moved away, so this node can no longer tell tracking clients of changes in them.
+    /// Invalidates all client-side caches, because this node cannot report changes in slots that
+    /// have moved away.
     pub fn invalidate_client_caches(&mut self) {
         self.tracking.flushed(&mut self.effects.notices);
     }
@@ -232,7 +235,7 @@ impl Shard {
         }
     }
 
-    /// Delivers those of another node's messages whose channels have their home on this shard.
+    /// Delivers another node's messages on the channels that this shard owns.
     pub fn deliver_published(&mut self, messages: &[u8]) {
         let mut rest = Bytes(messages);
         while let Some((channel, payload)) = take_string(&mut rest).zip(take_string(&mut rest)) {
@@ -258,7 +261,8 @@ impl Shard {
         Ok(loaded?)
     }
 
-    /// Makes changes that another node's clients have caused. That node has published their events.
+    /// Applies changes without keyspace events, because the node where they originated has
+    /// published them.
     pub fn without_key_events<T>(
         &mut self,
         change: impl FnOnce(&mut crate::store::Store) -> T,

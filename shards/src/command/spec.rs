@@ -1,7 +1,6 @@
-//! What is known of a command besides its code: one definition each.
+//! Command metadata: arity, flags, key positions and documentation.
 //!
-//! COMMAND, COMMAND DOCS, the reference page, arity checks and key positions all read
-//! these; nothing about a command is written down twice.
+//! COMMAND, COMMAND DOCS, the reference page, arity checks and routing all read these definitions.
 
 #![forbid(unsafe_code)]
 
@@ -15,15 +14,15 @@ use crate::number;
 pub struct Flags(u32);
 
 impl Flags {
-    /// None.
+    /// No flags.
     pub const NONE: Self = Self(0);
     /// May change keys.
     pub const WRITE: Self = Self(1);
-    /// Changes nothing.
+    /// Only reads keys.
     pub const READONLY: Self = Self(1 << 1);
-    /// May need memory, so is refused when there is none.
+    /// May allocate memory, so it is rejected when `maxmemory` is reached.
     pub const DENYOOM: Self = Self(1 << 2);
-    /// For operators.
+    /// An administrative command.
     pub const ADMIN: Self = Self(1 << 3);
     /// Takes constant time.
     pub const FAST: Self = Self(1 << 4);
@@ -33,41 +32,41 @@ impl Flags {
     pub const LOADING: Self = Self(1 << 6);
     /// Allowed on a stale replica.
     pub const STALE: Self = Self(1 << 7);
-    /// Not in a transaction.
+    /// Not allowed in a transaction.
     pub const NO_MULTI: Self = Self(1 << 8);
-    /// Not in scripts.
+    /// Not allowed in scripts.
     pub const NOSCRIPT: Self = Self(1 << 9);
     /// Executed, not queued, between MULTI and EXEC.
     pub const IMMEDIATE: Self = Self(1 << 10);
     /// Has subcommands only.
     pub const CONTAINER: Self = Self(1 << 11);
-    /// May go on for longer than a turn: nothing of the same client runs meanwhile.
+    /// May span several event loop iterations. The client's later commands wait for it.
     pub const INCREMENTAL: Self = Self(1 << 12);
-    /// Among the dangerous ones of the access lists.
+    /// In the ACL category `@dangerous`.
     pub const DANGEROUS: Self = Self(1 << 13);
-    /// Not counted and not shown in slow logs.
+    /// Excluded from SLOWLOG and COMMANDLOG.
     pub const SKIP_SLOWLOG: Self = Self(1 << 14);
-    /// Allowed while a script holds the server up.
+    /// Allowed while a long script is running.
     pub const ALLOW_BUSY: Self = Self(1 << 15);
     /// Not shown to monitors.
     pub const SKIP_MONITOR: Self = Self(1 << 16);
-    /// Known to sentinels.
+    /// Available in Sentinel mode.
     pub const SENTINEL: Self = Self(1 << 17);
-    /// Among those about keys in general of the access lists.
+    /// In the ACL category `@keyspace`.
     pub const KEYSPACE: Self = Self(1 << 18);
-    /// Keys are where the options say.
+    /// The key positions depend on the arguments.
     pub const MOVABLEKEYS: Self = Self(1 << 19);
-    /// May wait until a key has something for it.
+    /// May block until a key is ready.
     pub const BLOCKING: Self = Self(1 << 20);
-    /// About channels.
+    /// A pub/sub command.
     pub const PUBSUB: Self = Self(1 << 21);
-    /// Has keys only if its caller says so.
+    /// May be called without keys, like EVAL.
     pub const NO_MANDATORY_KEYS: Self = Self(1 << 22);
 
     /// Each call is timed, since it may take long.
     pub const TIMED: Self = Self(1 << 23);
 
-    /// Both.
+    /// The union of both flag sets.
     pub const fn and(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
@@ -77,7 +76,7 @@ impl Flags {
         self.0 & other.0 == other.0
     }
 
-    /// Names of the flags that clients know.
+    /// The flag names that COMMAND INFO reports.
     pub fn names(self) -> Vec<&'static str> {
         [
             (Self::WRITE, "write"),
@@ -106,10 +105,10 @@ impl Flags {
     }
 }
 
-/// What a command is about.
+/// A command's group in COMMAND DOCS and the reference page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Group {
-    /// Any key.
+    /// Commands on keys of any type.
     Generic,
     /// Strings.
     String,
@@ -133,15 +132,15 @@ pub enum Group {
     Bloom,
     /// Count-Min sketches.
     CountMin,
-    /// The connection itself.
+    /// Connection management.
     Connection,
-    /// The node.
+    /// Server administration.
     Server,
-    /// Channels and those who listen to them.
+    /// Pub/sub.
     PubSub,
     /// Scripts and functions.
     Scripting,
-    /// MULTI and what belongs to it.
+    /// MULTI, EXEC, WATCH and related commands.
     Transactions,
     /// A cluster's nodes and slots.
     Cluster,
@@ -150,7 +149,7 @@ pub enum Group {
 }
 
 impl Group {
-    /// As COMMAND DOCS names it.
+    /// The group's name in COMMAND DOCS.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Generic => "generic",
@@ -176,17 +175,18 @@ impl Group {
     }
 }
 
-/// Which arguments are keys: from `first` to `last` (negative from the end), every `step`; and
-/// those that follow their number, where there is one.
+/// The positions of a command's keys: a fixed range, keys counted by a `numkeys` argument, and keys
+/// after a keyword.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keys {
-    /// 0 for none.
+    /// Index of the first key in the range; 0 for none.
     pub first: i8,
-    /// Negative: counted from the last argument, which is -1.
+    /// Index of the last key in the range. Negative values count from the end: -1 is the last
+    /// argument.
     pub last: i8,
-    /// Distance between two.
+    /// Distance between consecutive keys.
     pub step: i8,
-    /// The argument that says how many keys follow it; 0 for none.
+    /// Index of the `numkeys` argument, which the counted keys follow; 0 for none.
     pub counted: u8,
     /// How to find further keys that follow a keyword.
     pub search: Option<KeySearch>,
@@ -197,27 +197,27 @@ impl Keys {
     pub const NONE: Self = Self::range(0, 0, 0);
     /// The first argument.
     pub const ONE: Self = Self::range(1, 1, 1);
-    /// The first two.
+    /// The first two arguments.
     pub const TWO: Self = Self::range(1, 2, 1);
     /// All arguments.
     pub const ALL: Self = Self::range(1, -1, 1);
     /// Every second argument.
     pub const PAIRS: Self = Self::range(1, -1, 2);
 
-    /// Those that follow their number.
+    /// `numkeys key ...`
     pub const COUNTED: Self = Self::NONE.and_counted(1);
-    /// Those that follow their number, which is the second argument.
+    /// `arg numkeys key ...`
     pub const COUNTED_SECOND: Self = Self::NONE.and_counted(2);
-    /// Those that follow their number, each with a value behind it.
+    /// `numkeys key value ...`
     pub const COUNTED_PAIRS: Self = Self::range(0, 0, 2).and_counted(1);
     /// All arguments but the last.
     pub const ALL_BUT_LAST: Self = Self::range(1, -2, 1);
-    /// The first, and those that follow their number behind it.
+    /// `key numkeys key ...`
     pub const ONE_AND_COUNTED: Self = Self::ONE.and_counted(2);
     /// The keys of XREAD and XREADGROUP.
     pub const STREAMS: Self = Self::NONE.and_search(KeySearch::Streams);
 
-    /// See the type's text.
+    /// Every `step`th argument from `first` to `last`. A negative `last` counts from the end.
     pub const fn range(first: i8, last: i8, step: i8) -> Self {
         Self { first, last, step, counted: 0, search: None }
     }
@@ -230,7 +230,7 @@ impl Keys {
         Self { counted, ..self }
     }
 
-    /// Whether there is one at most, always in the same place.
+    /// Whether the command has at most one key, at a fixed position.
     pub const fn is_single(self) -> bool {
         self.first == self.last && self.counted == 0 && self.search.is_none()
     }
@@ -240,8 +240,8 @@ impl Keys {
         self.first == 0 && self.is_single()
     }
 
-    /// Numbers of the arguments that are keys. A call that says a wrong number of them has none at
-    /// all, as in Valkey: it runs where it arrives, and is refused there.
+    /// Indexes of the key arguments. As in Valkey, a call with an invalid `numkeys` has no keys, so
+    /// it is rejected on the client's shard.
     pub fn of(self, args: &Args<'_>) -> impl Iterator<Item = usize> + use<> {
         let first = usize::from(self.counted) + 1;
         let step = self.counted_step();
@@ -261,13 +261,12 @@ impl Keys {
             .chain(searched)
     }
 
-    /// Distance between two of those that follow their number.
+    /// Distance between consecutive keys after `numkeys`.
     pub(super) const fn counted_step(self) -> usize {
         if self.first == 0 && self.step == 2 { 2 } else { 1 }
     }
 
-    /// Numbers of the arguments that are keys in a call of `len` arguments, but for those that
-    /// follow their number.
+    /// Indexes of the keys in the fixed range, for a call with `len` arguments.
     pub fn positions(self, len: usize) -> impl Iterator<Item = usize> + use<> {
         let last = if self.last < 0 { len as i64 + i64::from(self.last) } else { self.last.into() };
         let some = self.first > 0;
@@ -278,40 +277,39 @@ impl Keys {
     }
 }
 
-/// A command's code.
+/// The function that executes a command.
 pub(super) type Handler = fn(&mut Context<'_>) -> Result<(), CommandError>;
 
-/// See the module's text.
+/// The definition of a command: its metadata and handler.
 #[derive(Clone, Copy)]
 pub struct CommandSpec {
-    /// In lower case; a subcommand's is `container|name`.
+    /// The lowercase name; `container|name` for a subcommand.
     pub name: &'static str,
-    /// Exact number of arguments with the name, or, negative, the least.
+    /// The exact number of arguments including the name or, if negative, the minimum.
     pub arity: i8,
-    /// Its properties.
+    /// The command flags.
     pub flags: Flags,
-    /// Where its keys are.
+    /// The positions of the key arguments.
     pub keys: Keys,
-    /// What it is about.
+    /// The documentation group.
     pub group: Group,
-    /// First version of Redis or Valkey that has it; of redis-cell for what is that module's.
+    /// The first version of Redis, Valkey or the original module that has the command.
     pub since: &'static str,
-    /// Cost in the number of whatever it names.
+    /// The time complexity, for COMMAND DOCS.
     pub complexity: &'static str,
-    /// One sentence.
+    /// A one-sentence description.
     pub summary: &'static str,
-    /// Its arguments: `<name>` a value, `WORD` a token, `[..]` optional, `a | b` one of,
-    /// `...` repeated.
+    /// The argument syntax: `<name>` is a value, `WORD` a token, `[..]` optional, `a | b` a choice,
+    /// and `...` a repetition.
     pub syntax: &'static str,
-    /// What becomes of its keys: one description of all, or one each (`RW access update`).
+    /// Key specification flags such as `RW access update`: one entry for all keys, or one per key.
     pub key_access: &'static [&'static str],
     /// Hints for clients of clusters, as in COMMAND INFO.
     pub tips: &'static [&'static str],
-    /// Whether it is part of a container.
+    /// Whether this is a subcommand of a container.
     pub is_subcommand: bool,
-    /// Where it runs on a node of several shards.
+    /// How the command is routed on a node with several shards.
     pub request_policy: RequestPolicy,
-    /// Its code.
     pub(super) handler: Handler,
 }
 
@@ -322,7 +320,7 @@ impl std::fmt::Debug for CommandSpec {
 }
 
 impl CommandSpec {
-    /// Its place in [`COMMANDS`].
+    /// The command's index in [`COMMANDS`].
     pub fn number(&'static self) -> usize {
         let start = COMMANDS.as_ptr() as usize;
         (std::ptr::from_ref(self) as usize - start) / size_of::<Self>()
@@ -333,23 +331,23 @@ impl CommandSpec {
         if self.arity >= 0 { args == self.arity as usize } else { args >= -self.arity as usize }
     }
 
-    /// Whether it changes users or libraries.
+    /// Whether the command changes ACL users or function libraries.
     pub fn changes_catalog(&self) -> bool {
         self.request_policy == RequestPolicy::AllShards(ResponsePolicy::Catalog)
     }
 
-    /// Whether it is a subcommand.
+    /// The container's name, if this is a subcommand.
     pub fn parent(&self) -> Option<&'static str> {
         self.name.split_once('|').map(|(parent, _)| parent)
     }
 
-    /// Its subcommands.
+    /// The subcommands, if this is a container.
     pub fn subcommands(&'static self) -> impl Iterator<Item = &'static CommandSpec> {
         let container = self.flags.has(Flags::CONTAINER);
         COMMANDS.iter().filter(move |spec| container && spec.parent() == Some(self.name))
     }
 
-    /// Categories of Redis' access lists, which follow from flags and group.
+    /// The ACL categories, derived from the flags and the group.
     pub fn categories(&self) -> Vec<&'static str> {
         if self.flags.has(Flags::CONTAINER) && self.name != "command" {
             return vec!["@slow"];

@@ -1,4 +1,4 @@
-//! Reads the syntax line of a command, so that COMMAND DOCS can tell its arguments.
+//! Parses a command's syntax line into the argument tree of COMMAND DOCS.
 //!
 //! ```text
 //! line  = item*          item = part ["..."]       part = "<" name ">" | WORD ["<" name ">"]
@@ -17,16 +17,16 @@ pub(super) struct ArgSyntax {
     pub(super) multiple: bool,
 }
 
-/// What a part is.
+/// The kind of an element in a syntax line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ArgKind {
-    /// `<name>`, perhaps behind a word: `EX <seconds>`.
+    /// `<name>`, optionally after a token: `EX <seconds>`.
     Value { name: &'static str, token: Option<&'static str> },
-    /// A word by itself.
+    /// A token without a value.
     Token(&'static str),
-    /// One of several.
+    /// A choice between alternatives.
     OneOf(Vec<Vec<ArgSyntax>>),
-    /// Several that belong together.
+    /// A sequence of arguments that belong together.
     Block(Vec<ArgSyntax>),
 }
 

@@ -1,7 +1,6 @@
-//! The table of commands.
+//! The command table, with one file per group. Subcommands follow their container.
 //!
-//! Owns one line of facts per command, in a file for each group; a subcommand follows its container.
-//! Counts of commands are kept by position, so a position means nothing beyond one run.
+//! Statistics are indexed by position in the table, so positions are not stable across versions.
 
 #![forbid(unsafe_code)]
 
@@ -30,7 +29,7 @@ mod transactions;
 use super::policy::RequestPolicy;
 use super::spec::{CommandSpec, Flags, Group, Handler, Keys};
 
-/// Flags of several.
+/// The union of `flags`.
 const fn all(flags: &[Flags]) -> Flags {
     let (mut sum, mut n) = (Flags::NONE, 0);
     while n < flags.len() {
@@ -80,7 +79,8 @@ impl CommandSpec {
             self.request_policy
         };
         let flags = all(flags);
-        // Those of strings take long only with many keys, which is noticed by their number.
+        // String commands are slow only with many keys, and calls with many arguments are timed
+        // anyway.
         let is_quick = flags.has(Flags::FAST) || matches!(group, Group::String);
         let flags = if is_quick { flags } else { flags.and(Flags::TIMED) };
         Self { group, flags, keys, request_policy, ..self }
@@ -143,7 +143,7 @@ const COUNT: usize = {
     count
 };
 
-/// All commands; see the module's text.
+/// All commands and subcommands.
 pub static COMMANDS: &[CommandSpec] = &{
     let mut all = [GROUPS[0][0]; COUNT];
     let (mut n, mut group) = (0, 0);

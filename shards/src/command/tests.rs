@@ -1,4 +1,4 @@
-//! Conversations with one shard, in process.
+//! In-process tests that send commands to one shard and check the replies.
 
 mod changes;
 mod connections;
@@ -18,7 +18,7 @@ use crate::settings::Settings;
 use crate::store::EvictionPolicy;
 use crate::time::Nanos;
 
-/// A node with nobody else on it.
+/// A [`NodeApi`] without other clients or shards.
 pub(crate) struct Alone {
     facts: NodeInfo,
     settings: Settings,
@@ -43,7 +43,7 @@ impl Default for Alone {
 }
 
 impl Alone {
-    /// The same node with other facts.
+    /// Replaces the node information.
     pub(crate) fn with(self, info: NodeInfo) -> Self {
         Self { facts: info, ..self }
     }
@@ -83,7 +83,7 @@ pub(super) struct Client {
     session: Session,
     other: Session,
     pub(super) now: Now,
-    /// Of the last operation that took some.
+    /// Steps that the last incremental command took.
     steps: usize,
 }
 
@@ -100,7 +100,7 @@ impl Client {
         }
     }
 
-    /// Executes a line of words; `\_` is a space within one, `\e` nothing.
+    /// Executes a line of words. `\_` is a space within a word, and `\e` an empty word.
     pub(super) fn say(&mut self, line: &str) -> String {
         let reply = whole(&self.reply(line));
         String::from_utf8_lossy(&reply).replace("\r\n", " ").trim_end().to_string()
@@ -141,7 +141,7 @@ impl Client {
     }
 }
 
-/// The bytes of a reply with its long values in their places.
+/// The bytes of a reply, with its blobs inlined.
 fn whole(reply: &Reply) -> Vec<u8> {
     let (mut whole, mut from) = (Vec::new(), 0);
     for (at, blob) in &reply.blobs {
@@ -153,7 +153,7 @@ fn whole(reply: &Reply) -> Vec<u8> {
     whole
 }
 
-/// Runs lines of `command => reply`; `pass MS` lets time go by.
+/// Runs lines of `command => reply`; `pass MS` advances the clock.
 #[track_caller]
 pub(super) fn check(script: &str) {
     check_with(Settings::default(), script);
@@ -174,7 +174,7 @@ pub(super) fn check_with(settings: Settings, script: &str) {
     }
 }
 
-/// A client of a shard of its own.
+/// A client with its own shard.
 pub(super) fn client(settings: Settings) -> Client {
     Client::new(settings)
 }

@@ -1,17 +1,14 @@
-//! CL.THROTTLE: a rate limit as redis-cell has it.
+//! CL.THROTTLE, compatible with redis-cell (github.com/brandur/redis-cell).
 //!
-//! Arguments, replies and the rounding to seconds are redis-cell's (github.com/brandur/redis-cell:
-//! `redis-cell/src/lib.rs` for the command, `redis-cell-impl/src/lib.rs` for the algorithm). Other
-//! than there:
-//! - Nothing is rounded but the two times of the reply. redis-cell cuts the time of a token to
-//!   whole nanoseconds, so it admits a little more than was asked for, and knows no rate beyond
-//!   one a nanosecond.
-//! - Negative numbers are errors; there they give tokens back, or a limit that admits nothing.
-//! - A bucket is no key: DEL, FLUSHALL and EXPIRE leave it, KEYS and DBSIZE do not show it, and it
-//!   is the same in all databases.
-//! - A hit that is refused for good on a bucket that has been full for a while says `limit`
-//!   remaining and 0 s to a reset; there it may be more than the limit, and less than 0.
-//! - A bucket that belongs to a policy by its name obeys that, whatever the numbers.
+//! The arguments, replies and rounding to seconds are the same. The differences:
+//! - Only the two times in the reply are rounded. redis-cell truncates the token interval to whole
+//!   nanoseconds, so it admits slightly too much and cannot exceed one token per nanosecond.
+//! - Negative numbers are errors. In redis-cell they return tokens or admit nothing.
+//! - A bucket is not a key: DEL, FLUSHALL and EXPIRE ignore it, KEYS and DBSIZE omit it, and all
+//!   databases share it.
+//! - A request that exceeds the burst of a full bucket reports `limit` remaining and a reset in 0
+//!   s. redis-cell may report more than the limit and a negative time.
+//! - A bucket whose name belongs to a policy follows that policy and ignores the arguments.
 
 #![forbid(unsafe_code)]
 
@@ -26,7 +23,7 @@ use super::{Args, CommandError, Context, Flow};
 
 type Done = Result<(), CommandError>;
 
-/// Most arguments, the command's name included.
+/// Maximum number of arguments, including the command name.
 const MOST_ARGS: usize = 6;
 
 const FULL: &str = "ERR no room for another rate limit: too many are in use (limit-buckets)";
@@ -54,7 +51,7 @@ pub(super) fn throttle(c: &mut Context<'_>) -> Done {
             }
         }
     };
-    // What does not fit is dearer than any bucket.
+    // A quantity beyond `u32` exceeds every burst.
     let cost = Tokens(u32::try_from(quantity).unwrap_or(u32::MAX));
     let decision = c.shard.limiter.hit(name, &rate, cost, c.now.mono);
     let (limited, retry_after) = match decision.verdict {
@@ -119,10 +116,10 @@ pub fn throttle_reply(outcome: &Outcome, reply: &mut Reply) {
     reply.integers([limited, limit, remaining, retry_after, seconds(outcome.reset_after)]);
 }
 
-/// A number that is not negative, in redis-cell's words where it is none.
+/// Parses a non-negative integer, with redis-cell's error text.
 fn number(c: &Context<'_>, number: usize) -> Result<u64, CommandError> {
     let bytes = c.args.at(number);
-    // Others than canonical spellings are numbers there, too: +1, 01.
+    // redis-cell also accepts non-canonical forms such as +1 and 01.
     let canonical = crate::number::unsigned(bytes).and_then(|n| i64::try_from(n).ok());
     let parsed = canonical.or_else(|| std::str::from_utf8(bytes).ok()?.parse().ok());
     let Some(n) = parsed else {
@@ -151,8 +148,8 @@ fn own_rate(max_burst: u64, count: u64, period: u64) -> Result<Rate, CommandErro
     Rate::new(count, Nanos(period), Tokens(burst)).map_err(|_| too_large())
 }
 
-/// Whole seconds as redis-cell counts them: one more for any milliseconds beyond them. Less than
-/// one is not counted, so who waits that long may come up to a millisecond early.
+/// Rounds up to whole seconds like redis-cell, which ignores a remainder below one millisecond. A
+/// client that waits this long may therefore retry up to a millisecond early.
 fn seconds(time: Nanos) -> i64 {
     let beyond = time.0 % Nanos::SECOND.0 >= Nanos::MILLISECOND.0;
     (time.0 / Nanos::SECOND.0) as i64 + i64::from(beyond)

@@ -1,7 +1,6 @@
-//! How long commands take, and what becomes of those that take long or have much to say.
+//! Times commands, and feeds SLOWLOG, COMMANDLOG and LATENCY.
 //!
-//! Owns when a call counts as slow, and which calls are timed: each one of a command that may take
-//! long, and one in many of the others.
+//! Every call of a potentially slow command is timed. Other commands are sampled.
 
 #![forbid(unsafe_code)]
 
@@ -15,13 +14,13 @@ use crate::time::{Nanos, Now};
 
 use super::{Args, CommandSpec, Context, Flags, Flow, Shard};
 
-/// Calls that are timed after CONFIG RESETSTAT, since someone may look at a few.
+/// Calls that are all timed after CONFIG RESETSTAT, so that a short test gets exact statistics.
 const TIMED_AFTER_RESET: u32 = 10_000;
-/// Below so many microseconds any call may be slow, so that all are timed.
+/// With a SLOWLOG threshold below this many microseconds, any call may be slow, so all are timed.
 const ANY_MAY_BE_SLOW: i64 = 1_000;
 
 impl Shard {
-    /// Whether the next call is timed, whatever it is.
+    /// Whether the next call is timed regardless of sampling.
     #[inline]
     pub(super) fn times_next_call(&mut self) -> bool {
         if self.timed_calls == 0 {
@@ -33,7 +32,7 @@ impl Shard {
         true
     }
 
-    /// The settings say what is slow.
+    /// Derives the timing mode and the COMMANDLOG thresholds from the settings.
     pub(super) fn choose_timed_calls(&mut self) {
         let any = (0..ANY_MAY_BE_SLOW).contains(&self.settings.slowlog_slower_than);
         self.timed_calls = if any { u32::MAX } else { 0 };
@@ -44,26 +43,26 @@ impl Shard {
         });
     }
 
-    /// From how many bytes on a request is logged.
+    /// The size from which a request enters the COMMANDLOG.
     #[inline]
     pub fn large_request(&self) -> usize {
         self.large[0]
     }
 
-    /// Forgets how long commands took.
+    /// Clears the latency histograms.
     pub(super) fn reset_latencies(&mut self) {
         self.stats.reset_latencies();
         self.timed_calls = self.timed_calls.max(TIMED_AFTER_RESET);
     }
 
-    /// Whether a call that ran for so long is of interest to the operator.
+    /// Whether a duration reaches the threshold of SLOWLOG or the latency monitor.
     fn is_slow(&self, took: Nanos) -> bool {
         let (log, latency) = (self.settings.slowlog_slower_than, self.settings.latency_threshold);
         let is_logged = u64::try_from(log).is_ok_and(|least| took.0 / 1_000 >= least);
         is_logged || latency > 0 && took.0 / Nanos::MILLISECOND.0 >= latency
     }
 
-    /// Tells those who want to know of it.
+    /// Records a slow call in SLOWLOG and the latency monitor.
     fn note_slow(&mut self, spec: &'static CommandSpec, slow: SlowCommand) {
         let (took, at) = (slow.took, slow.at);
         let least = u64::try_from(self.settings.slowlog_slower_than);
@@ -77,13 +76,13 @@ impl Shard {
         }
     }
 
-    /// Whether LATENCY is to know how long the shard takes for what no client has asked for.
+    /// Whether background work is timed for the latency monitor.
     #[inline]
     pub fn times_own_work(&self) -> bool {
         self.settings.latency_threshold > 0
     }
 
-    /// The shard has looked for what has expired, and has been busy with it for so long.
+    /// Records the duration of an expiry cycle in the latency monitor.
     pub fn note_expiry(&mut self, took: Nanos, now: Now) {
         let ms = took.0 / Nanos::MILLISECOND.0;
         if self.times_own_work() && ms >= self.settings.latency_threshold {
@@ -97,8 +96,8 @@ impl Shard {
         self.command_logs[CommandLog::Slow as usize].latest().map(|(_, command)| command)
     }
 
-    /// Puts something into the logs of the first shard, or on its way there. One whose client is
-    /// elsewhere goes there before.
+    /// Adds an entry to the first shard's logs, or queues it for delivery. The entry of a remote
+    /// client goes to that client's shard first.
     pub fn log_slow(&mut self, slow: Slow) {
         match slow {
             Slow::Command(command) if self.id == ShardId(0) && command.client_at.is_none() => {
@@ -119,8 +118,7 @@ impl Shard {
         }
     }
 
-    /// A call that went on in steps, or waited, has ended after it had run for so long, with a reply
-    /// of so many bytes.
+    /// Records the end of an incremental or blocking call, with its running time and reply size.
     pub fn end_call(
         &mut self,
         spec: &'static CommandSpec,
@@ -159,7 +157,7 @@ impl Shard {
     }
 }
 
-/// A request that may be long enough, for the log of long ones.
+/// The COMMANDLOG entry for a request, if it reaches the size threshold.
 #[cold]
 pub fn large_request(
     shard: &Shard,
@@ -179,7 +177,7 @@ pub fn large_request(
     })
 }
 
-/// A call has had a long reply.
+/// Logs a large reply in the COMMANDLOG.
 #[cold]
 pub(super) fn note_reply(c: &mut Context<'_>, bytes: usize) {
     let at = c.now.unix_seconds();
@@ -187,7 +185,7 @@ pub(super) fn note_reply(c: &mut Context<'_>, bytes: usize) {
     c.shard.note_large_reply(c.spec, slow, bytes);
 }
 
-/// A call has been timed from here on.
+/// Records the duration of a timed call that started at `began`.
 #[inline(never)]
 pub(super) fn note_call(c: &mut Context<'_>, began: Nanos) {
     let spent = c.node.monotonic().since(began);
@@ -212,7 +210,7 @@ pub(super) fn note_call(c: &mut Context<'_>, began: Nanos) {
     }
 }
 
-/// Takes the time of an operation over several shards, its waits for locks among it.
+/// Times a multi-shard operation, including its waits for locks.
 #[derive(Debug)]
 pub struct OperationTimer {
     spec: &'static CommandSpec,
@@ -221,7 +219,7 @@ pub struct OperationTimer {
 }
 
 impl OperationTimer {
-    /// An operation begins. Commands within EXEC are none of their own.
+    /// Starts the timer. Returns `None` for commands excluded from the slow log, such as EXEC.
     pub fn start(
         session: &Session,
         spec: &'static CommandSpec,
@@ -236,8 +234,8 @@ impl OperationTimer {
         Some(Self { spec, slow, began: now.mono })
     }
 
-    /// It has ended, with a reply of so many bytes. Its homes have counted the time that it took
-    /// there.
+    /// Records the operation's latency and reply size. The participating shards have counted its
+    /// execution time.
     pub fn stop(self, shard: &mut Shard, ended: Nanos, bytes: usize, now: Now) {
         let took = ended.since(self.began);
         if shard.settings.latency_tracking {

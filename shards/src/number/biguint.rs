@@ -1,19 +1,18 @@
-//! Natural numbers of any size, as far as long decimal numbers need them.
+//! Arbitrary-precision unsigned integers, for parsing and printing long decimal numbers.
 //!
-//! Owns schoolbook arithmetic on limbs of 64 bits. Digits come and go nineteen at a time,
-//! so that a number of five thousand digits, the longest there is, costs some ten thousand
-//! multiplications.
+//! Uses schoolbook arithmetic on 64-bit limbs. Digits are converted nineteen at a time, so the
+//! longest accepted number, of five thousand digits, costs about ten thousand multiplications.
 
 #![forbid(unsafe_code)]
 
 /// The largest power of ten in 64 bits, which has the top bit set.
 const CHUNK: u64 = 10_000_000_000_000_000_000;
-/// Its digits.
+/// Decimal digits per [`CHUNK`].
 const CHUNK_DIGITS: usize = 19;
 /// The largest power of five in 64 bits, and its exponent.
 const FIVES: (u64, u32) = (5u64.pow(27), 27);
 
-/// Lowest limb first, none of them zero on top.
+/// An unsigned integer as little-endian limbs, without leading zero limbs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct BigUint(Vec<u64>);
 
@@ -124,7 +123,7 @@ impl BigUint {
         a.len() > b.len() || a.len() == b.len() && a.iter().rev().ge(b.iter().rev())
     }
 
-    /// Takes away what is not larger.
+    /// Subtracts `other`, which must not be larger.
     pub(super) fn subtract(&mut self, other: &Self) {
         let mut borrow = false;
         for (n, limb) in self.0.iter_mut().enumerate() {
@@ -180,7 +179,7 @@ impl BigUint {
         rest
     }
 
-    /// In decimal.
+    /// The number in decimal.
     pub(super) fn digits(mut self) -> String {
         let mut chunks = vec![self.take_chunk()];
         while !self.is_zero() {
@@ -213,7 +212,7 @@ fn by_chunk(high: u64, low: u64) -> (u64, u64) {
     (quotient, rest)
 }
 
-/// Gathers the digits of a number, highest first.
+/// Builds a number from its digits, most significant first.
 pub(super) struct Digits {
     radix: u64,
     big: BigUint,
@@ -268,12 +267,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn digits_come_back(text in "[1-9][0-9]{0,400}") {
+        fn digits_round_trip(text in "[1-9][0-9]{0,400}") {
             prop_assert_eq!(parse(&text, 10).digits(), text);
         }
 
         #[test]
-        fn small_numbers_are_those_of_the_processor(a: u128, b in 1..u128::MAX, by in 0..127i64) {
+        fn small_numbers_match_u128(a: u128, b in 1..u128::MAX, by in 0..127i64) {
             prop_assert_eq!(parse(&format!("{a:x}"), 16), BigUint::of(a));
             prop_assert_eq!(parse(&a.to_string(), 10), BigUint::of(a));
             prop_assert_eq!(BigUint::of(a).bits(), i64::from(128 - a.leading_zeros()));

@@ -1,7 +1,7 @@
-//! Scores of sorted sets: 64-bit floating point, read and written as Valkey does.
+//! Parses and formats the `f64` scores of sorted sets like Valkey.
 //!
-//! Whole numbers are written as such up to half of what 63 bits hold; others with as few
-//! digits as name them, and with an exponent where the point would be far from them.
+//! Integers up to 2^62 are written as integers. Other numbers use the shortest digits that
+//! round-trip, with an exponent if they are very large or small.
 
 #![forbid(unsafe_code)]
 
@@ -9,9 +9,9 @@ use std::io::Write;
 
 use super::decimal;
 
-/// Bytes of the longest: sign, 17 digits, point, exponent, or zeroes between.
+/// Maximum length of a formatted number: sign, 17 digits, point, and exponent or padding zeroes.
 const LONGEST: usize = 32;
-/// Zeroes that are written rather than an exponent.
+/// Maximum padding zeroes before an exponent is used instead.
 const MOST_ZEROES: i32 = 7;
 
 /// A number as text, without an allocation.
@@ -22,7 +22,7 @@ pub struct DoubleText {
 }
 
 impl DoubleText {
-    /// The text.
+    /// The formatted number.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
@@ -37,7 +37,7 @@ impl DoubleText {
     }
 }
 
-/// Reads a number: no spaces, no hexadecimals, no NaN, and none too large; `inf` is one.
+/// Parses a score. Accepts `inf`, but no spaces, hexadecimal, NaN or overflow.
 pub fn parse_double(text: &[u8]) -> Option<f64> {
     let value: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
     let says_infinity = text.iter().any(|byte| byte.eq_ignore_ascii_case(&b'n'));
@@ -57,7 +57,7 @@ pub fn double(value: f64) -> DoubleText {
         text.push(decimal(whole, &mut [0; 20]));
         return text;
     }
-    // The shortest digits that name it, as `d.ddde-d`.
+    // The shortest digits that round-trip, as `d.ddde-d`.
     let mut shortest = [0; LONGEST];
     let mut rest = &mut shortest[..];
     let written = write!(rest, "{:e}", value.abs()).map_or(0, |()| LONGEST - rest.len());
@@ -76,10 +76,10 @@ pub fn double(value: f64) -> DoubleText {
     text
 }
 
-/// Writes digits of which the first stands for `10^exponent`.
+/// Writes `digits`, whose first digit has the weight `10^exponent`.
 fn put_digits(text: &mut DoubleText, digits: &[u8], exponent: i32) {
     let count = digits.len() as i32;
-    let behind = exponent + 1 - count; // zeroes behind the digits; negative: digits behind the point
+    let behind = exponent + 1 - count; // trailing zeroes; if negative, the fractional digits
     if behind >= 0 && exponent < count + MOST_ZEROES {
         text.push(digits);
         text.push_zeroes(behind);
@@ -111,7 +111,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn as_valkey_writes_them() {
+    fn formats_like_valkey() {
         for (value, expect) in [
             (1e21, "1e+21"),
             (1e-7, "1e-7"),
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_a_number() {
+    fn accepted_and_rejected_forms() {
         for (text, expect) in [
             ("inf", Some(f64::INFINITY)),
             ("-Infinity", Some(f64::NEG_INFINITY)),

@@ -1,7 +1,7 @@
-//! Numbers as clients write them and expect them back.
+//! Parses and formats numbers like Redis.
 //!
-//! Owns Redis' strict reading of integers (`string2ll`); [`X87Float`] are those of
-//! INCRBYFLOAT, and [`double`] writes those of sorted sets.
+//! Integers are parsed strictly, like `string2ll`. [`X87Float`] implements INCRBYFLOAT, and
+//! [`double`] formats sorted set scores.
 
 #![forbid(unsafe_code)]
 

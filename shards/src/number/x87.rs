@@ -1,7 +1,7 @@
-//! The numbers of INCRBYFLOAT, which in Redis are C's `long double` on x86: 64 bits of
-//! mantissa, printed with 17 decimals and without trailing zeros.
+//! The arithmetic of INCRBYFLOAT, which in Redis is C's `long double` on x86: 64 bits of mantissa,
+//! printed with 17 decimals and without trailing zeros.
 //!
-//! Done in integers, so that the answers are the same on every machine.
+//! Emulated with integers, so that results are the same on every machine.
 
 #![forbid(unsafe_code)]
 
@@ -11,9 +11,9 @@ use super::biguint::{BigUint, Digits};
 const MANTISSA: i64 = 64;
 /// Largest exponent of two of a finite number, counted from the mantissa's lowest bit.
 const MAX_EXPONENT: i64 = 16_383 - 63;
-/// Below this numbers are denormal; they print as 0 with 17 decimals anyway.
+/// The exponent of the smallest denormal number. Such numbers print as 0 with 17 decimals.
 const MIN_EXPONENT: i64 = -16_445;
-/// Texts from this length on are no numbers to Redis.
+/// Redis rejects numbers of this length or more.
 const MAX_TEXT: usize = 5 << 10;
 /// Digits after the point that Redis prints.
 const DECIMALS: usize = 17;
@@ -97,7 +97,7 @@ impl X87Float {
         if scale >= 0 {
             return Self::round(negative, &digits.times(&fives), scale, false);
         }
-        // A quotient of a few bits more than the mantissa has, and whether there is more.
+        // Compute a quotient with a few extra bits, and whether it is inexact.
         let shift = fives.bits() - digits.bits() + MANTISSA + 2;
         let (whole, more) = if shift >= 0 {
             (digits.shifted_left(shift), false)
@@ -108,7 +108,7 @@ impl X87Float {
         Self::round(negative, &BigUint::of(quotient), scale - shift, rest || more)?.not_zero()
     }
 
-    /// What was not written as zero must not become it, as in Redis.
+    /// Rejects a non-zero input that underflowed to zero, as Redis does.
     fn not_zero(self) -> Option<Self> {
         (self.mantissa != 0).then_some(self)
     }
@@ -166,7 +166,7 @@ fn hexadecimal(negative: bool, text: &[u8]) -> Option<X87Float> {
     X87Float::round(negative, &big, exponent, false)?.not_zero()
 }
 
-/// The decimal exponent behind the `e`; absurd ones are cut to what decides anyway.
+/// Parses the exponent after `e` or `p`, saturating far outside the valid range.
 fn signed_exponent(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text {
         [b'-', digits @ ..] => (true, digits),

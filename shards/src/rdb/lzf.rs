@@ -1,17 +1,17 @@
-//! Strings that were compressed by LZF (Marc Lehmann's format): runs of bytes, and repetitions of
-//! what came before.
+//! Decompresses LZF (Marc Lehmann's format), which consists of literal runs and
+//! back references.
 //!
 //! ```text
-//! 000LLLLL                     L + 1 bytes follow as they are
-//! LLLooooo oooooooo            L + 2 bytes as they stood o + 1 bytes before; L of 7: one more
-//!                              byte is added to it, before the second one
+//! 000LLLLL                     L + 1 literal bytes follow
+//! LLLooooo oooooooo            L + 2 bytes copied from o + 1 bytes back; if L is 7, an
+//!                              extra length byte precedes the second byte
 //! ```
 
 #![forbid(unsafe_code)]
 
-/// The string, if it comes to exactly `len` bytes.
+/// Decompresses a string. Returns `None` unless it has exactly `len` bytes.
 pub(super) fn decompress(mut from: &[u8], len: usize) -> Option<Vec<u8>> {
-    // A byte gives 88 at most, so nothing is reserved for a claim.
+    // One input byte yields at most 88 bytes, which bounds the allocation for a false `len`.
     let mut out: Vec<u8> = Vec::with_capacity(len.min(from.len().saturating_mul(88)));
     let mut take = |count: usize| {
         let (taken, rest) = from.split_at_checked(count)?;
@@ -28,7 +28,7 @@ pub(super) fn decompress(mut from: &[u8], len: usize) -> Option<Vec<u8>> {
         let more = if run == 7 { usize::from(take(1)?[0]) } else { 0 };
         let back = (upper << 8 | usize::from(take(1)?[0])) + 1;
         let start = out.len().checked_sub(back)?;
-        // It may overlap what it makes.
+        // The source may overlap the bytes being written.
         (start..start + run + more + 2).for_each(|at| out.push(out[at]));
     }
     (out.len() == len && from.is_empty()).then_some(out)

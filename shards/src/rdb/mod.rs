@@ -1,8 +1,8 @@
-//! RDB, the files in which Redis and Valkey store their keys.
+//! Reads and writes RDB, the snapshot format of Redis and Valkey.
 //!
-//! Owns both directions: what their releases write is read, and what is written here opens in all
-//! that are in use. Nothing of the node's own is stored this way; it serves for moving in and out.
-//! Never opens a file.
+//! The reader accepts the files of all their releases, and the writer's files open in all
+//! supported ones. RDB serves only for import and export, not for the node's own storage.
+//! This module opens no files.
 //!
 //! ```text
 //! magic and version | [database | [expiry] type key value ...] ... | end | checksum
@@ -35,44 +35,44 @@ pub(crate) use write::{put_length, put_string};
 use crate::store::{Kind, Stream};
 use crate::time::UnixMs;
 
-/// A key and all that is kept of it.
+/// A key with its database, expiry and value.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
     /// The logical database.
     pub db: u32,
-    /// Its name.
+    /// The key's name.
     pub key: Vec<u8>,
-    /// When it expires, if it does.
+    /// The key's expiry time, if any.
     pub expires: Option<UnixMs>,
-    /// What it holds.
+    /// The key's value.
     pub value: Value,
 }
 
 /// A field of a hash: its name, its value, and when it expires.
 pub type Field = (Vec<u8>, Vec<u8>, Option<UnixMs>);
 
-/// What a key holds.
+/// A decoded RDB value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// A string.
     String(Vec<u8>),
-    /// Elements, the first one first.
+    /// List elements, in order.
     List(Vec<Vec<u8>>),
-    /// Members.
+    /// Set members.
     Set(Vec<Vec<u8>>),
     /// Members with their scores.
     SortedSet(Vec<(f64, Vec<u8>)>),
-    /// Fields.
+    /// Hash fields.
     Hash(Vec<Field>),
     /// Entries and consumer groups.
     Stream(Box<Stream>),
     /// The buffer of a Bloom filter or Count-Min sketch of Corelane.
     Sketch(Kind, Vec<u8>),
-    /// Something that only other servers have, by its name.
+    /// An unsupported value, with the name of its type.
     Foreign(&'static str),
 }
 
-/// What stands between the keys, and before the values that have a type of their own.
+/// RDB opcodes, which precede or separate the keys.
 pub(crate) mod mark {
     pub(crate) const SLOT_INFO: u8 = 0xF4;
     pub(crate) const FUNCTION: u8 = 0xF5;
@@ -87,7 +87,7 @@ pub(crate) mod mark {
     pub(crate) const END: u8 = 0xFF;
 }
 
-/// Types of values, by how they are written.
+/// RDB value type codes.
 pub(crate) mod kind {
     pub(crate) const STRING: u8 = 0;
     pub(crate) const LIST: u8 = 1;
@@ -108,9 +108,9 @@ pub(crate) mod kind {
     pub(crate) const STREAM_2: u8 = 19;
     pub(crate) const SET_LISTPACK: u8 = 20;
     pub(crate) const STREAM_3: u8 = 21;
-    /// Valkey's, with an expiry behind each field.
+    /// Valkey's hash with an expiry after each field.
     pub(crate) const HASH_EXPIRING: u8 = 22;
-    /// Redis', with expiries relative to the first.
+    /// Redis's hash with field expiries relative to the earliest one.
     pub(crate) const HASH_EXPIRING_REDIS: u8 = 24;
     pub(crate) const HASH_EXPIRING_LISTPACK: u8 = 25;
     /// A stream with the state of idempotent producers (Redis 8.6).
@@ -123,5 +123,5 @@ pub(crate) mod kind {
 /// The checksum at the end of a file.
 static SUM: crc::Crc<u64, crc::Table<16>> =
     crc::Crc::<u64, crc::Table<16>>::new(&crc::CRC_64_REDIS);
-/// A checksum that is being made.
+/// A running checksum.
 type Digest = crc::Digest<'static, u64, crc::Table<16>>;

@@ -1,5 +1,5 @@
-//! Small collections, which Redis writes as they lie in its memory: listpacks, the older ziplists,
-//! and sets of integers.
+//! The compact encodings of small collections in RDB: listpacks, the older ziplists,
+//! and intsets.
 //!
 //! ```text
 //! listpack   u32 length | u16 count | [item | length backwards] ... | 255
@@ -9,7 +9,7 @@
 
 #![forbid(unsafe_code)]
 
-/// Reads off the front; all numbers are little-endian but where it says otherwise.
+/// A cursor over bytes. Numbers are little-endian unless noted.
 struct Bytes<'a>(&'a [u8]);
 
 impl<'a> Bytes<'a> {
@@ -28,7 +28,7 @@ impl<'a> Bytes<'a> {
         Some(taken.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 
-    /// As its digits, since that is what a client sees.
+    /// Reads a signed integer as decimal text, which is how clients see it.
     fn signed(&mut self, len: usize) -> Option<Vec<u8>> {
         let unused = 64 - 8 * len as u32;
         let number = (self.unsigned(len)? << unused) as i64 >> unused;
@@ -40,7 +40,7 @@ impl<'a> Bytes<'a> {
     }
 }
 
-/// The items of a listpack; none where it is damaged.
+/// The items of a listpack; `None` if it is corrupt.
 pub(super) fn listpack(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut rest = Bytes(bytes);
     if rest.unsigned(4)? != bytes.len() as u64 {
@@ -76,7 +76,7 @@ pub(super) fn listpack(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-/// The items of a ziplist; none where it is damaged.
+/// The items of a ziplist; `None` if it is corrupt.
 pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut rest = Bytes(bytes);
     if rest.unsigned(4)? != bytes.len() as u64 {
@@ -99,7 +99,7 @@ pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
                 rest.string(len)?
             }
             0x80..0xC0 => {
-                // This one alone is big-endian.
+                // Only this length is big-endian.
                 let len = rest.take(4)?.iter().fold(0, |len, byte| len << 8 | usize::from(*byte));
                 rest.string(len)?
             }
@@ -114,7 +114,7 @@ pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-/// The members of a set of integers; none where it is damaged.
+/// The members of an intset; `None` if it is corrupt.
 pub(super) fn intset(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut rest = Bytes(bytes);
     let (width, count) = (rest.unsigned(4)? as usize, rest.unsigned(4)?);

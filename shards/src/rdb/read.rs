@@ -1,7 +1,6 @@
-//! Reads RDB files: versions 1 to 14 of Redis', and Valkey's.
+//! Reads RDB files: Redis versions 1 to 14, and Valkey's.
 //!
-//! Owns what each type of value looks like. Reserves nothing for a length that a file claims: memory
-//! comes with the bytes.
+//! Memory is allocated as bytes arrive, never for a length that the file merely claims.
 
 #![forbid(unsafe_code)]
 
@@ -15,33 +14,33 @@ use super::{Digest, Entry, Field, SUM, Value, kind, mark, packed};
 
 /// Memory of a decoded item besides its bytes.
 const ITEM_BYTES: usize = 32;
-/// The newest version of Redis' that is read.
+/// The newest supported RDB version of Redis.
 pub(super) const REDIS: u32 = 14;
 /// Valkey's own versions begin here.
 pub(super) const VALKEY: u32 = 80;
 
-/// Why a file cannot be read. The place is the byte at which that was seen.
+/// Why an RDB file cannot be read.
 #[derive(Debug)]
 pub enum RdbError {
-    /// The system refuses, or the file ends too early.
+    /// An I/O error, or the file is truncated.
     Io(io::Error),
-    /// It is no RDB file.
+    /// The input is not an RDB file.
     NotRdb,
-    /// A newer server wrote it.
+    /// The RDB version is too new.
     Version(String),
-    /// It holds something that this release does not know.
+    /// The file contains an unknown value type.
     Unknown {
-        /// What it says it is.
+        /// The type code.
         kind: u8,
-        /// Where.
+        /// The byte offset at which it was found.
         at: u64,
     },
-    /// Something in it cannot be.
+    /// The file is corrupt.
     Damaged {
-        /// Where.
+        /// The byte offset at which the corruption was detected.
         at: u64,
     },
-    /// It does not match its checksum.
+    /// The checksum does not match.
     Checksum,
 }
 
@@ -79,13 +78,13 @@ impl From<io::Error> for RdbError {
 
 pub(super) type Outcome<T> = Result<T, RdbError>;
 
-/// A length, or the mark of a string that is written in another way.
+/// A length, or the tag of an integer-encoded or compressed string.
 enum Length {
     Plain(u64),
     Special(u8),
 }
 
-/// See the module's text.
+/// A streaming decoder of RDB data.
 pub struct Reader<R> {
     input: R,
     sum: Digest,
@@ -100,10 +99,10 @@ pub struct Reader<R> {
 }
 
 impl<R: Read> Reader<R> {
-    /// Begins with a file, which is to be buffered.
+    /// Reads the header. `input` should be buffered.
     ///
     /// # Errors
-    /// When it is none that can be read.
+    /// If the input is not an RDB file of a supported version.
     pub fn new(input: R) -> Outcome<Self> {
         let mut reader = Self::without_header(input, 0);
         let head = reader.array::<9>().map_err(|error| match error {
@@ -166,10 +165,10 @@ impl<R: Read> Reader<R> {
         self.input
     }
 
-    /// The next key; none at the end, when the checksum has been right.
+    /// The next key; `None` at the end, after the checksum has been verified.
     ///
     /// # Errors
-    /// When the file cannot be read on.
+    /// If the file is corrupt or cannot be read.
     pub fn next_entry(&mut self) -> Outcome<Option<Entry>> {
         let mut expires = None;
         loop {
@@ -211,7 +210,7 @@ impl<R: Read> Reader<R> {
         }
         let expected = self.sum.clone().finalize();
         match u64::from_le_bytes(self.array()?) {
-            // The server was told to write none.
+            // The server ran with `rdbchecksum no`.
             0 => Ok(()),
             sum if sum == expected => Ok(()),
             _ => Err(RdbError::Checksum),
@@ -260,7 +259,7 @@ impl<R: Read> Reader<R> {
         })
     }
 
-    /// Part of a list: one long element, or many in a listpack.
+    /// Reads a quicklist node: one large element, or a listpack.
     fn node_of_list(&mut self) -> Outcome<Vec<Vec<u8>>> {
         match self.length()? {
             1 => Ok(vec![self.string()?]),
@@ -396,7 +395,7 @@ impl<R: Read> Reader<R> {
         (0..count).try_for_each(|_| self.length().map(drop))
     }
 
-    /// What a module has written: marks with numbers and strings, up to an end.
+    /// Skips module data: tagged numbers and strings, up to an end tag.
     pub(super) fn skip_module(&mut self) -> Outcome<()> {
         loop {
             match self.length()? {
@@ -466,7 +465,7 @@ impl<R: Read> Reader<R> {
     }
 }
 
-/// A score; never one that is no number.
+/// Parses a score, rejecting NaN.
 fn number(text: &[u8]) -> Option<f64> {
     let number: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
     (!number.is_nan()).then_some(number)

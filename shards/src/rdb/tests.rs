@@ -1,4 +1,4 @@
-//! RDB files that are written are read back, and damaged ones are refused.
+//! Round trips of RDB files, and detection of corruption.
 
 use std::io::Cursor;
 
@@ -51,7 +51,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_written_is_read_and_damage_is_seen(entries in entries(), at: usize) {
+    fn files_round_trip_and_corruption_is_detected(entries in entries(), at: usize) {
         let mut bytes = written(&entries);
         prop_assert_eq!(read(&bytes).unwrap(), entries);
         let at = at % bytes.len();
@@ -63,7 +63,7 @@ proptest! {
 
 #[test]
 fn compressed_strings() {
-    // Two bytes as they are, then six from two before; and one more than seven at a time.
+    // Two literal bytes and a back reference of six; then a reference with an extra length byte.
     assert_eq!(lzf::decompress(b"\x01ab\x80\x01", 8).unwrap(), b"abababab");
     assert_eq!(lzf::decompress(b"\x00a\xE0\x03\x00", 13).unwrap(), [b'a'; 13]);
     for (bytes, len) in [(&b"\x01a"[..], 2), (b"\x20\x00", 3), (b"\x00ab", 1), (b"", 1)] {

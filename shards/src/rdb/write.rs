@@ -1,7 +1,7 @@
-//! Writes RDB files that every server in use opens.
+//! Writes RDB files that all supported servers can load.
 //!
-//! Owns the choice of the version: that of Redis 7.0, which all later ones and Valkey read; or
-//! Valkey 9's where a field of a hash expires, which no earlier one knows.
+//! The version is that of Redis 7.0, which later releases and Valkey read. Files with hash field
+//! TTLs need Valkey 9's version.
 
 #![forbid(unsafe_code)]
 
@@ -51,7 +51,7 @@ impl<W: Write + Seek> Writer<W> {
     /// Begins a file.
     ///
     /// # Errors
-    /// As the system says.
+    /// If writing fails.
     pub fn new(out: W) -> io::Result<Self> {
         let sums = [REDIS_7, VALKEY_9].map(|head| {
             let mut sum = SUM.digest();
@@ -63,10 +63,10 @@ impl<W: Write + Seek> Writer<W> {
         Ok(Self { out, sums, db: None, fields_expire: false })
     }
 
-    /// Adds a key. Something that only other servers have is left out.
+    /// Adds a key. Values of unsupported types are skipped.
     ///
     /// # Errors
-    /// As the system says.
+    /// If writing fails.
     pub fn add(&mut self, entry: &Entry) -> io::Result<()> {
         let Entry { db, key, expires, value } = entry;
         let kind = match value {
@@ -142,10 +142,10 @@ impl<W: Write + Seek> Writer<W> {
         Ok(())
     }
 
-    /// Ends the file and gives it back.
+    /// Writes the trailer and returns the underlying file.
     ///
     /// # Errors
-    /// As the system says; the file is of no use then.
+    /// If writing fails. The file is then unusable.
     pub fn finish(mut self) -> io::Result<W> {
         self.put(&[mark::END])?;
         let [redis, valkey] = self.sums.map(Digest::finalize);

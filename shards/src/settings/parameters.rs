@@ -1,8 +1,7 @@
-//! The parameters of CONFIG GET and CONFIG SET.
+//! The parameters of CONFIG GET and CONFIG SET, with their parsers and formatters.
 //!
-//! Owns their table: name, how a value is read, how it is shown. Each one that can be set takes
-//! effect, except for those in `unused`. The few that clients ask for and that have one value here can
-//! only be read.
+//! Every settable parameter takes effect, except those in `unused`. A few that clients query have a
+//! fixed value and are read-only.
 
 #![forbid(unsafe_code)]
 
@@ -14,21 +13,21 @@ use crate::notify::EventClasses;
 use crate::persistence::Durability;
 use crate::store::EvictionPolicy;
 
-/// Why a value was not taken, in Valkey's words.
+/// Why a value was rejected, in Valkey's words.
 pub type Refusal = &'static str;
 
 type Get = fn(&Settings) -> Vec<u8>;
 type Set = fn(&mut Settings, &[u8]) -> Result<(), Refusal>;
 
-/// One parameter.
+/// A configuration parameter.
 pub struct Parameter {
-    /// As CONFIG names it.
+    /// The name in CONFIG GET and CONFIG SET.
     pub name: &'static str,
-    /// Shows it.
+    /// Formats the current value.
     pub get: Get,
-    /// Sets it; `None` for those that are fixed.
+    /// Parses and applies a value; `None` for read-only parameters.
     pub set: Option<Set>,
-    /// One sentence.
+    /// A short description for the reference page.
     pub summary: &'static str,
 }
 
@@ -65,7 +64,7 @@ const fn settable(name: &'static str, get: Get, set: Set, summary: &'static str)
     Parameter { name, get, set: Some(set), summary }
 }
 
-/// Up to which size a kind of collection is packed.
+/// A parameter that limits the packed encoding of a collection type.
 macro_rules! packing {
     ($name:literal, $field:ident, $read:ident, $summary:literal) => {
         settable(
@@ -80,7 +79,7 @@ macro_rules! packing {
     };
 }
 
-/// How long a script may keep others waiting.
+/// A name of the time after which a running script causes BUSY errors.
 macro_rules! busy {
     ($name:literal, $summary:literal) => {
         settable(
@@ -95,7 +94,7 @@ macro_rules! busy {
     };
 }
 
-/// How long a request or reply may be without being logged.
+/// A COMMANDLOG size threshold for requests or replies.
 macro_rules! larger_than {
     ($name:literal, $field:ident, $summary:literal) => {
         settable(
@@ -110,7 +109,7 @@ macro_rules! larger_than {
     };
 }
 
-/// How many long requests or replies are kept.
+/// The capacity of a COMMANDLOG of large requests or replies.
 macro_rules! large_len {
     ($name:literal, $field:ident, $summary:literal) => {
         settable(
@@ -127,7 +126,7 @@ macro_rules! large_len {
 
 const LOG_RANGE: Refusal = "argument must be between -1 and 9223372036854775807 inclusive";
 
-/// How long a command may take without being in the slow log.
+/// A name of the SLOWLOG threshold.
 macro_rules! slower_than {
     ($name:literal, $summary:literal) => {
         settable(
@@ -142,7 +141,7 @@ macro_rules! slower_than {
     };
 }
 
-/// How many commands the slow log keeps.
+/// A name of the SLOWLOG capacity.
 macro_rules! slowlog_len {
     ($name:literal, $summary:literal) => {
         settable(
@@ -193,7 +192,7 @@ fn is_yes(value: &[u8]) -> Result<bool, Refusal> {
     }
 }
 
-/// The percentiles that a text lists.
+/// Parses a space-separated list of percentiles.
 pub(crate) fn percentiles(text: &str) -> Result<Vec<f64>, Refusal> {
     let one = |word: &str| word.parse().ok().filter(|percent| (0.0..=100.0).contains(percent));
     let all: Option<Vec<f64>> = text.split_whitespace().map(one).collect();
@@ -259,7 +258,7 @@ pub const PARAMETERS: &[Parameter] = &[
         "availability-zone",
         |s| s.availability_zone.clone(),
         |s, value| {
-            // INFO has it in a line.
+            // A control character could break the line in INFO.
             if value.iter().any(u8::is_ascii_control) {
                 return Err("argument must not have control characters");
             }
@@ -274,10 +273,7 @@ pub const PARAMETERS: &[Parameter] = &[
         set_bind,
         "Addresses for Redis clients without TLS. Set by --resp at the start.",
     ),
-    busy!(
-        "busy-reply-threshold",
-        "Milliseconds after which clients are told that a script is busy."
-    ),
+    busy!("busy-reply-threshold", "Milliseconds after which a running script causes BUSY errors."),
     settable(
         "client-output-buffer-limit",
         |s| {
@@ -296,7 +292,7 @@ pub const PARAMETERS: &[Parameter] = &[
         "client-query-buffer-limit",
         |s| s.client_query_buffer_limit.to_string().into(),
         |s, value| {
-            // Places in a request are numbers of 32 bits.
+            // Offsets within a request are 32 bits wide.
             const RANGE: Refusal = "argument must be between 1048576 and 2147483648 inclusive";
             let bytes = memory(value)?;
             if !(1 << 20..=2 << 30).contains(&bytes) {
@@ -666,9 +662,9 @@ fn appendfsync(settings: &Settings) -> &'static str {
     }
 }
 
-/// Addresses beyond loopback need a password, which [`Settings::check`] asks for.
+/// Sets `bind`. [`Settings::check`] requires a password for addresses beyond loopback.
 fn set_bind(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
-    /// As in Valkey.
+    /// Maximum number of addresses, as in Valkey.
     const MOST: usize = 16;
     let words: Vec<&str> = str::from_utf8(value).unwrap_or("?").split_whitespace().collect();
     let bind = words.join(" ");
@@ -687,7 +683,7 @@ fn set_bind(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// A limit for the buffers of all clients, which there is none of.
+/// Accepts only 0, because there is no limit on the buffers of all clients together.
 fn set_maxmemory_clients(_: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
     if let Some(percent) = value.strip_suffix(b"%") {
         let percent: u64 = whole(percent, 0, "argument must be a memory or percent value")?;
@@ -701,7 +697,7 @@ fn set_maxmemory_clients(_: &mut Settings, value: &[u8]) -> Result<(), Refusal> 
     }
 }
 
-/// The journal that a node has is synced as often as wanted. Without one there is nothing to sync.
+/// Changes how often the journal is synced. Without a journal, only `no` is accepted.
 fn set_appendfsync(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
     let wanted = match value.to_ascii_lowercase().as_slice() {
         b"always" => Durability::Always,
@@ -717,7 +713,8 @@ fn set_appendfsync(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal>
     Ok(())
 }
 
-/// Scripts ask for a snapshot every so many seconds. The journal has the changes sooner.
+/// Accepts save points for compatibility. They have no effect, because the journal persists changes
+/// sooner.
 fn set_save(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
     const WRONG: Refusal = "Invalid save parameters";
     let words: Vec<&str> = str::from_utf8(value).map_err(|_| WRONG)?.split_whitespace().collect();
@@ -734,7 +731,7 @@ fn set_save(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Scripts set what holds already: that changes nothing. Anything else needs a new start.
+/// Accepts only the current value. Any other needs a restart.
 fn held(value: &[u8], holds: &str) -> Result<(), Refusal> {
     if value.eq_ignore_ascii_case(holds.as_bytes()) {
         return Ok(());

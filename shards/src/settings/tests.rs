@@ -1,4 +1,4 @@
-//! Values that are set, and how they read back.
+//! Setting parameters and reading them back.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn bytes_have_units() {
     }
 }
 
-/// Scripts of Redis' operators ask for snapshots by the clock.
+/// Existing deployment scripts set save points.
 #[test]
 fn save_points_are_taken_and_shown() {
     let save = parameter("save").unwrap();
@@ -39,7 +39,7 @@ fn save_points_are_taken_and_shown() {
 }
 
 #[test]
-fn what_can_be_set_reads_back() {
+fn set_values_read_back() {
     for (name, value, shown) in [
         ("maxmemory", "10mb", "10485760"),
         ("maxmemory-policy", "allkeys-lru", "allkeys-lru"),
@@ -70,7 +70,7 @@ fn what_can_be_set_reads_back() {
     }
 }
 
-/// Clients from elsewhere may be connected still, and other ports be open to them.
+/// Remote clients may still be connected, or reach other ports.
 #[test]
 fn a_node_that_was_reachable_keeps_its_password() {
     let mut settings = Settings::default();

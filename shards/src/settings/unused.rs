@@ -1,19 +1,19 @@
-//! Parameters that CONFIG takes and that change nothing.
+//! Parameters that CONFIG accepts without an effect.
 
 #![forbid(unsafe_code)]
 
-/// A parameter that tunes how Valkey works inside. It is kept for who sets it, and changes nothing.
+/// A parameter that tunes Valkey's internals. Its value is stored for CONFIG GET and has no effect.
 pub struct Unused {
     pub(super) name: &'static str,
     pub(super) default: u32,
-    /// The largest value; none where it is `yes` or `no`.
+    /// The maximum value; `None` for a `yes` or `no` parameter.
     pub(super) most: Option<u32>,
-    /// Whether it is a number of bytes, which may have a unit.
+    /// Whether the value is a number of bytes, which may have a unit.
     pub(super) in_bytes: bool,
 }
 
 impl Unused {
-    /// As CONFIG GET shows it.
+    /// Formats a value for CONFIG GET.
     pub(super) fn show(&self, value: u32) -> Vec<u8> {
         match self.most {
             Some(_) => value.to_string().into(),
@@ -35,7 +35,7 @@ const fn switch(name: &'static str, default: bool) -> Unused {
     Unused { name, default: default as u32, most: None, in_bytes: false }
 }
 
-/// All of them, by name.
+/// All parameters without an effect, sorted by name.
 pub const UNUSED: [Unused; 21] = [
     bytes("active-defrag-ignore-bytes", 100 << 20),
     number("active-expire-effort", 1, 10),
@@ -60,7 +60,7 @@ pub const UNUSED: [Unused; 21] = [
     bytes("repl-backlog-size", 10 << 20),
 ];
 
-/// The place of the one of that name.
+/// The index of the named parameter in [`UNUSED`].
 pub(super) const fn place(name: &str) -> usize {
     let mut n = 0;
     while n < UNUSED.len() {
@@ -74,5 +74,5 @@ pub(super) const fn place(name: &str) -> usize {
         }
         n += 1;
     }
-    panic!("it is none of them")
+    panic!("unknown parameter")
 }

@@ -15,7 +15,7 @@ pub const MAX_DEPTH: u32 = 1_100;
 pub struct Dimensions {
     /// Counters in each row.
     pub width: u32,
-    /// Rows.
+    /// Number of rows.
     pub depth: u32,
 }
 
@@ -40,7 +40,7 @@ impl Dimensions {
 /// A validated sketch.
 #[derive(Clone, Copy, Debug)]
 pub struct Counters<'a> {
-    /// Its shape.
+    /// The sketch's width and depth.
     pub dimensions: Dimensions,
     /// The sum of all increments.
     pub count: u64,

@@ -8,7 +8,7 @@
 pub mod bloom;
 pub mod count_min;
 
-/// The positions of an item: independent numbers, of which each is scaled to its own range.
+/// A pseudo-random sequence seeded by an item, which yields its bit or counter positions.
 #[derive(Clone, Copy, Debug)]
 pub struct Probes(u64);
 

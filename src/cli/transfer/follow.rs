@@ -18,9 +18,9 @@ use super::source::read_rdb;
 use super::target::Target;
 use super::{LeftOut, counted};
 
-/// Commands that are sent together at most.
+/// Maximum number of commands in one pipeline.
 const BATCH_COMMANDS: usize = 1_024;
-/// How often the lag is measured, and the source is told the offset.
+/// Interval of lag reports and offset acknowledgements.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_WAIT: Duration = Duration::from_millis(100);
 

@@ -1,8 +1,6 @@
-//! All keys of a server, with what they hold.
+//! Reads all keys of a server with SCAN and the read command of each type.
 //!
-//! Owns the walk: SCAN over each database, then what each key holds by the command of its type. A
-//! key that changes its type or goes meanwhile is looked at again. SCAN may name a key twice; it is
-//! read once.
+//! A key whose type changes meanwhile is read again. A key that SCAN returns twice is read once.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -14,24 +12,24 @@ use shards::time::UnixMs;
 use super::server::{Server, string, strings};
 use crate::node::storage::now;
 
-/// Keys that are read together.
+/// Keys per SCAN call and pipeline.
 const KEYS_AT_ONCE: usize = 256;
 /// Fields in one HPTTL. Servers may limit the number of arguments.
 const FIELDS_AT_ONCE: usize = 10_000;
 /// How often a key that keeps changing its type is read.
 const MAX_READS: usize = 5;
 
-/// See the module's text.
+/// A scan over the keys and values of one server.
 pub(super) struct Keys {
     server: Server,
-    /// Databases that have not been read to their end, the present one last.
+    /// Databases left to scan; the current one is last.
     databases: Vec<u32>,
     cursor: Vec<u8>,
     total: u64,
-    /// Two hashes of each key of the present database: enough to tell billions apart.
+    /// A 128-bit hash of each key seen in the current database, to skip duplicates.
     seen: HashSet<(u64, u64)>,
     hashers: [RandomState; 2],
-    /// Whether fields of hashes can expire there.
+    /// Whether the server supports hash field TTLs.
     fields_expire: bool,
 }
 
@@ -64,7 +62,7 @@ impl Keys {
         shards::rdb::parse_libraries(payload).map_err(|error| format!("FUNCTION DUMP: {error}"))
     }
 
-    /// How many there were at the beginning.
+    /// The number of keys when the scan began.
     pub(super) fn total(&self) -> u64 {
         self.total
     }
@@ -74,7 +72,7 @@ impl Keys {
         self.databases.len() > 1
     }
 
-    /// Some more keys, and how many have been looked at; none at the end.
+    /// The number of newly scanned keys and their entries; `None` at the end.
     pub(super) fn next_batch(&mut self) -> Result<Option<(u64, Vec<Entry>)>, String> {
         let Some(db) = self.databases.last().copied() else { return Ok(None) };
         self.server.select(db)?;
@@ -101,7 +99,7 @@ impl Keys {
         Err(format!("{} keeps changing its type", String::from_utf8_lossy(&new[0])))
     }
 
-    /// Reads keys; returns those that were of another type when they were read.
+    /// Reads keys into `entries`. Returns the keys whose type changed meanwhile.
     fn read(
         &mut self,
         db: u32,
@@ -131,7 +129,7 @@ impl Keys {
                 b"zset" => commands.cmd("ZRANGE").arg(name).arg(0).arg(-1).arg("WITHSCORES"),
                 b"hash" => commands.cmd("HGETALL").arg(name),
                 b"stream" | b"MBbloom--" | b"CMSk-TYPE" => commands.cmd("DUMP").arg(name),
-                // Nothing but its place among the replies.
+                // A placeholder that keeps the replies aligned with the keys.
                 _ => commands.cmd("EXISTS").arg(name),
             };
             let expires = u64::try_from(left).ok().map(|left| UnixMs(now + left));
@@ -146,7 +144,7 @@ impl Keys {
             }
             let value = held(&kind, self.server.check(reply)?);
             match value.ok_or_else(|| unexpected("a read"))? {
-                // It has gone meanwhile.
+                // The key was deleted meanwhile.
                 None => {}
                 Some(value) => entries.push(Entry { db, key, expires, value }),
             }
@@ -157,7 +155,7 @@ impl Keys {
         Ok(again)
     }
 
-    /// When the fields of hashes expire.
+    /// Reads the TTLs of hash fields.
     fn read_field_expiries(&mut self, entries: &mut [Entry]) -> Result<(), String> {
         let mut commands = Pipeline::new();
         for Entry { key, value, .. } in &*entries {
@@ -177,7 +175,7 @@ impl Keys {
         for (fields, reply) in
             hashes.flat_map(|fields| fields.chunks_mut(FIELDS_AT_ONCE)).zip(replies)
         {
-            // Of a key that has gone or changed there is no more to know.
+            // The key has changed its type meanwhile.
             if matches!(&reply, Value::ServerError(error) if error.code() == "WRONGTYPE") {
                 continue;
             }
@@ -192,8 +190,8 @@ impl Keys {
     }
 }
 
-/// What a key of this type holds, by the reply to its command: none inside when it has gone, none
-/// when the reply is not what it should be.
+/// Decodes the reply to a key's read command. Returns `Some(None)` if the key was deleted, and
+/// `None` for an unexpected reply.
 fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
     let pairs = |reply| {
         let mut items = strings(reply)?.into_iter();
@@ -235,5 +233,5 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
 }
 
 fn unexpected(command: &str) -> String {
-    format!("the server answers {command} as no Redis does")
+    format!("unexpected reply to {command}")
 }

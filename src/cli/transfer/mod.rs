@@ -1,4 +1,4 @@
-//! `corelane import` and `corelane export`: keys on their way between servers and RDB files.
+//! `corelane import` and `corelane export`: copy keys between servers and RDB files.
 //!
 //! An import uses only ordinary commands, so either side can be any Redis or Valkey.
 //!
@@ -119,10 +119,10 @@ impl LeftOut {
     }
 }
 
-/// Brings keys into a node.
+/// Imports keys into a node.
 ///
 /// # Errors
-/// One line that says what is wrong and how many keys have been written.
+/// A message with the cause and the number of keys written so far.
 pub(crate) fn import(options: &ImportOptions) -> Result<(), String> {
     let on_existing = match (options.replace, options.skip) {
         (true, _) => OnExisting::Replace,
@@ -190,7 +190,7 @@ fn import_server(
 /// Writes all keys of a node into a file.
 ///
 /// # Errors
-/// One line that says what is wrong; the file is as it was then.
+/// A message with the cause. An existing file is left unchanged.
 pub(crate) fn export(options: &ExportOptions) -> Result<(), String> {
     let path = &options.file;
     let is_stdout = path == Path::new(STDIO_PATH);

@@ -36,7 +36,7 @@ pub(super) type Words = Vec<Vec<u8>>;
 
 pub(super) struct Link {
     input: BufReader<TcpStream>,
-    /// The source's replication offset behind the last command that was read.
+    /// The source's replication offset after the last command that was read.
     pub(super) offset: u64,
     has_eof_mark: bool,
 }
@@ -109,7 +109,7 @@ impl Link {
         }
     }
 
-    /// A line without its end, and its length with it.
+    /// Reads a line. Returns it without the terminator, and its length with it.
     fn line(&mut self) -> Result<(String, u64), PsyncError> {
         let mut line = Vec::new();
         match self.input.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? as u64 {

@@ -1,4 +1,4 @@
-//! A connection to a Redis server: many commands at a time, and errors that name the server.
+//! A pipelining Redis connection whose errors name the server.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,10 @@ use redis::{Connection, Pipeline, Value};
 
 use super::address::Address;
 
-/// See the module's text.
+/// A connection to a Redis server, with its selected database.
 pub(super) struct Server {
     connection: Connection,
-    /// As it was given, without a password.
+    /// The server's address for messages, without the password.
     name: String,
     db: u32,
 }
@@ -88,17 +88,17 @@ impl Server {
         self.check(reply)
     }
 
-    /// The same reply, unless the server has refused something.
+    /// Converts an error reply into an `Err`.
     pub(super) fn check(&self, reply: Value) -> Result<Value, String> {
         let refused = match &reply {
-            // A transaction has one among its replies.
+            // EXEC returns errors inside its array.
             Value::Array(items) => items.iter().find_map(refusal),
             reply => refusal(reply),
         };
         refused.map_or(Ok(reply), |why| Err(format!("{}: {why}", self.name)))
     }
 
-    /// Goes to a logical database.
+    /// Selects a database, unless it is selected already.
     pub(super) fn select(&mut self, db: u32) -> Result<(), String> {
         if self.db != db {
             let mut select = redis::cmd("SELECT");

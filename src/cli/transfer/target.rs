@@ -1,7 +1,7 @@
-//! The node or cluster that gets the keys.
+//! Writes imported keys to a node or cluster.
 //!
-//! Owns how a key is written: a collection and its expiry in one transaction, so that nobody finds a
-//! part of it and none stays for ever that should not.
+//! A collection and its expiry are written in one transaction, so no client sees a partial value
+//! and no key is left without its TTL.
 
 use std::collections::BTreeMap;
 
@@ -22,18 +22,18 @@ const ITEMS_AT_ONCE: usize = 1_000;
 pub(super) const SEVERAL_DATABASES: &str = "the source has keys in several databases, and --to names one: remove the \
      number from --to, or select one database of the source";
 
-/// What becomes of a key that exists.
+/// How the import treats a key that exists on the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OnExisting {
-    /// Nothing, and the import ends.
+    /// Keep the key and stop the import.
     Stop,
-    /// Nothing.
+    /// Keep the key and continue.
     Skip,
-    /// It gets the new value.
+    /// Overwrite the key.
     Replace,
 }
 
-/// See the module's text.
+/// The write side of an import, with its counters.
 pub(super) struct Target {
     destination: Destination,
     on_existing: OnExisting,
@@ -45,9 +45,9 @@ pub(super) struct Target {
     evicted_before: BTreeMap<String, u64>,
     /// Keys written.
     pub(super) written: u64,
-    /// Keys that existed and were left.
+    /// Existing keys that were kept.
     pub(super) skipped: u64,
-    /// Keys whose time had come.
+    /// Keys skipped because they had expired.
     pub(super) expired: u64,
 }
 
@@ -176,7 +176,7 @@ impl Target {
         ))
     }
 
-    /// Which of the keys exist.
+    /// Whether each key exists on the target.
     fn existing(&mut self, entries: &[Entry]) -> Result<Vec<bool>, String> {
         if self.on_existing == OnExisting::Replace {
             return Ok(vec![false; entries.len()]);
@@ -196,7 +196,7 @@ fn evicted_keys(server: &mut Server) -> Result<(String, u64), String> {
     Ok((id, server.info("stats")?.number("evicted_keys")))
 }
 
-/// Appends what writes a key.
+/// Appends the commands that write a key.
 fn put(commands: &mut Pipeline, entry: &Entry, replace: bool) {
     let key = &entry.key[..];
     if let Held::String(value) = &entry.value {

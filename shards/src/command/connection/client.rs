@@ -1,4 +1,4 @@
-//! CLIENT: who is connected, under which name, and with which modes.
+//! CLIENT subcommands that list, name, configure and close connections.
 
 #![forbid(unsafe_code)]
 
@@ -16,7 +16,7 @@ use crate::command::{CommandError, ConnStats, Context, Flow, Shard};
 
 type Done = Result<(), CommandError>;
 
-/// A name without spaces, control characters or what is not ASCII.
+/// Accepts only printable ASCII without spaces.
 pub(crate) fn valid_name<'a>(
     name: &'a [u8],
     complaint: &'static str,
@@ -69,8 +69,7 @@ pub(crate) fn setinfo(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// What a client can do beyond the protocol. Nothing depends on it here, since there is no replica
-/// that would send a client elsewhere.
+/// CLIENT CAPA. Only the `redirect` capability is recorded.
 pub(crate) fn capa(c: &mut Context<'_>) -> Done {
     c.session.follows_redirects |=
         c.args.from(2).any(|word| word.eq_ignore_ascii_case(b"redirect"));
@@ -78,7 +77,7 @@ pub(crate) fn capa(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// One line of CLIENT LIST; fields as in Redis, those that mean nothing here left out.
+/// Formats one line of CLIENT LIST, with the Redis fields that apply to Corelane.
 pub(crate) fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> Vec<u8> {
     let (age, idle) = (seconds_since(now, session.created), seconds_since(now, session.last_seen));
     let tracker = shard.tracking.get(session.connection);
@@ -140,7 +139,7 @@ pub(crate) fn list(c: &mut Context<'_>) -> Done {
         lines.push((c.session.id, describe(c.shard, c.session, own, now)));
     }
     c.each_client(&mut |session, stats| {
-        // A session that acts for a remote client meets that client among the others.
+        // When running on behalf of a remote client, that client also appears in this iteration.
         if filter.meets(c.shard, session, stats, now) && !(skip_me && session.id == me) {
             lines.push((session.id, describe(c.shard, session, stats, now)));
         }

@@ -1,7 +1,7 @@
-//! Which clients CLIENT LIST and CLIENT KILL mean: Valkey 9's filters.
+//! The filters of CLIENT LIST and CLIENT KILL, as in Valkey 9.
 //!
-//! Owns their words and how they are refused. A filter that is given again replaces the earlier
-//! one, but for the numbers of ID and NOT-ID, which add up; all that are given must hold.
+//! A client must match all filters. A repeated filter replaces the earlier one, except that the
+//! values of ID and NOT-ID accumulate.
 
 #![forbid(unsafe_code)]
 
@@ -14,12 +14,12 @@ use crate::time::Now;
 use crate::command::{CommandError, ConnStats, Context, Shard};
 use crate::tracking::{Tracker, TrackingMode};
 
-/// Letters of the field `flags` that Valkey knows; those of ours are among them.
+/// Valkey's letters in the `flags` field, a superset of ours.
 const FLAGS: &[u8] = b"ABEIMNOPRSTUbcdeirtux";
 /// Letters of the field `capa`.
 const CAPABILITIES: &[u8] = b"r";
 
-/// Redis' kinds of clients; there are none of another kind here.
+/// Values of the TYPE filter. No client has the type `Replication` here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Normal,
@@ -45,7 +45,7 @@ impl Kind {
     }
 }
 
-/// One condition, without the NOT- that may stand before it.
+/// One filter condition, without its optional NOT- prefix.
 #[derive(Clone, Debug)]
 enum Condition<'a> {
     Kind(Kind),
@@ -56,13 +56,13 @@ enum Condition<'a> {
     Name(&'a [u8]),
     LibraryName(&'a [u8]),
     LibraryVersion(&'a [u8]),
-    /// All of these letters.
+    /// The client has all of these flags.
     Flags(&'a [u8]),
     Capabilities(&'a [u8]),
     Db(u8),
-    /// Connected for so many seconds.
+    /// Connected for at least this many seconds.
     Older(u64),
-    /// Silent for so many seconds.
+    /// Idle for at least this many seconds.
     Idle(u64),
 }
 
@@ -97,31 +97,31 @@ impl Condition<'_> {
         }
     }
 
-    /// Whether a later condition takes the place of this one.
+    /// Whether `later` replaces this condition.
     fn gives_way_to(&self, later: &Self) -> bool {
         std::mem::discriminant(self) == std::mem::discriminant(later)
     }
 }
 
-/// See the module's text.
+/// The parsed filters of CLIENT LIST or CLIENT KILL.
 #[derive(Default)]
 pub(crate) struct ClientFilter<'a> {
     ids: Vec<u64>,
     not_ids: Vec<u64>,
-    /// Each with whether it must hold, or must not.
+    /// Each condition with its expected result: `false` for NOT- filters.
     conditions: Vec<(bool, Condition<'a>)>,
-    /// SKIPME, where it was said.
+    /// The value of SKIPME, if given.
     pub(crate) skip_me: Option<bool>,
 }
 
 impl<'a> ClientFilter<'a> {
-    /// Clients that have connected from this address, the one that asks among them.
+    /// Matches the clients connected from `address`, including the caller.
     pub(crate) fn from_address(address: &'a [u8]) -> Self {
         let conditions = vec![(true, Condition::Peer(address))];
         Self { conditions, skip_me: Some(false), ..Self::default() }
     }
 
-    /// The filters from the third argument on.
+    /// Parses the filters, which start at the third argument.
     pub(crate) fn parse(c: &Context<'a>) -> Result<Self, CommandError> {
         let (mut filter, mut n) = (Self::default(), 2);
         while let Some(word) = c.args.get(n) {
@@ -135,7 +135,7 @@ impl<'a> ClientFilter<'a> {
             if name == b"id" {
                 let ids = if wanted { &mut filter.ids } else { &mut filter.not_ids };
                 ids.push(client_number(value)?);
-                // More numbers may follow, up to the next word.
+                // More IDs may follow, up to the next keyword.
                 while let Some(id) = c.args.get(n).filter(|id| number::integer(id).is_some()) {
                     ids.push(client_number(id)?);
                     n += 1;
@@ -154,7 +154,7 @@ impl<'a> ClientFilter<'a> {
         Ok(filter)
     }
 
-    /// Whether it means this client.
+    /// Whether the client matches all filters.
     pub(crate) fn meets(
         &self,
         shard: &Shard,
@@ -228,7 +228,7 @@ fn seconds(text: &[u8], name: &str) -> Result<u64, CommandError> {
     }
 }
 
-/// The number of a client.
+/// Parses a client ID.
 pub(crate) fn client_number(text: &[u8]) -> Result<u64, CommandError> {
     match number::integer(text) {
         None => Err(CommandError::Syntax),
@@ -257,12 +257,12 @@ pub(crate) fn seconds_since(now: Now, then: Now) -> u64 {
     now.mono.since(then.mono).0 / 1_000_000_000
 }
 
-/// The letters of a client in the field `capa`.
+/// The client's `capa` field in CLIENT LIST.
 pub(crate) fn capabilities(session: &Session) -> &'static str {
     if session.follows_redirects { "r" } else { "" }
 }
 
-/// The letters of a client in the field `flags`.
+/// The client's `flags` field in CLIENT LIST.
 pub(crate) fn flags(session: &Session, stats: ConnStats, tracker: Option<&Tracker>) -> String {
     let flags = [
         (session.is_monitor, 'O'),

@@ -43,13 +43,13 @@ pub(crate) fn quit(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The database that a command selects, if it is SELECT and there is one of that number.
+/// The database that the command selects, if it is a valid SELECT.
 pub(crate) fn select_of(spec: &CommandSpec, args: &Args<'_>, databases: u8) -> Option<DbId> {
     let n = if spec.name == "select" { number::integer(args.get(1)?)? } else { return None };
     u8::try_from(n).ok().filter(|n| *n < databases).map(DbId)
 }
 
-/// The protocol that a command chooses, if it is HELLO with one of those there are and no more.
+/// The protocol that the command selects, if it is `HELLO 2` or `HELLO 3` without options.
 pub(crate) fn hello_of(spec: &CommandSpec, args: &Args<'_>) -> Option<Protocol> {
     match args.get(1).map(number::integer) {
         _ if spec.name != "hello" || args.len() != 2 => None,
@@ -154,12 +154,12 @@ fn describe(reply: &mut Reply, session: &Session, protocol: Protocol, shard: &Sh
     }
 }
 
-/// The version of Redis whose commands and replies these are; clients look at it.
+/// The Redis version that is reported to clients, which use it to detect features.
 pub(crate) const REDIS_VERSION: &str = "7.2.4";
 
 pub(crate) fn reset(c: &mut Context<'_>) -> Done {
     if c.session.is_remote {
-        return Ok(()); // it has gone while the homes of its channels were told
+        return Ok(()); // the client disconnected while it was being unsubscribed
     }
     transaction::forget(c.shard, c.session);
     pubsub::forget_all(c.shard, c.session);

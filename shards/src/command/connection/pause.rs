@@ -1,6 +1,6 @@
-//! CLIENT PAUSE and UNPAUSE: which commands wait until a pause is over.
+//! CLIENT PAUSE and UNPAUSE: decides which commands wait for the end of a pause.
 //!
-//! Owns the rule. [`crate::pause`] tells all shards of a pause, and the server keeps the commands.
+//! [`crate::pause`] propagates a pause to all shards, and the server holds the waiting commands.
 
 #![forbid(unsafe_code)]
 
@@ -16,7 +16,7 @@ use crate::command::{Args, CommandError, CommandSpec, Context, Flags, Flow, Shar
 
 type Done = Result<(), CommandError>;
 
-/// Whether a command may change something, or tell others of something.
+/// Whether a command may write or publish, so that `CLIENT PAUSE WRITE` delays it.
 fn may_change(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool {
     match spec.name {
         "publish" | "spublish" => true,
@@ -29,7 +29,7 @@ fn may_change(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool {
     }
 }
 
-/// Whether a command has to wait for the end of a pause. What will be refused does not.
+/// Whether a command must wait for the end of a pause. Invalid commands fail at once instead.
 pub fn is_postponed(
     shard: &Shard,
     session: &Session,

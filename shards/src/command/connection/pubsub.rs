@@ -1,8 +1,8 @@
-//! Publish and subscribe: SUBSCRIBE and its kin, PUBLISH, SPUBLISH, PUBSUB.
+//! Pub/sub commands: SUBSCRIBE and its variants, PUBLISH, SPUBLISH and PUBSUB.
 //!
-//! Owns what a client is told of its subscriptions. On a node of several shards the homes of the
-//! channels know of a subscription, and of its end, before the client is told
-//! ([`crate::multi_shard`]), so that nothing is missed or heard that is said after that.
+//! With several shards, the shard that owns a channel learns of a subscribe or unsubscribe before
+//! the client gets its confirmation ([`crate::multi_shard`]). The client therefore receives exactly
+//! the messages published between the two confirmations.
 
 #![forbid(unsafe_code)]
 
@@ -18,8 +18,8 @@ use crate::command::{CommandError, CommandSpec, Context, Flags, Shard};
 
 type Done = Result<(), CommandError>;
 
-/// What a command of a subscriber that may not run is told in RESP2, which has no other place for
-/// messages than among replies.
+/// The error for a command that a RESP2 subscriber may not run, because it could not tell the reply
+/// from a message.
 pub(crate) fn refused_to_subscriber(session: &Session, spec: &CommandSpec) -> Option<String> {
     if may_run_subscribed(session, spec) {
         return None;
@@ -31,7 +31,7 @@ pub(crate) fn refused_to_subscriber(session: &Session, spec: &CommandSpec) -> Op
     ))
 }
 
-/// Whether a command may run for a client as far as its subscriptions are concerned.
+/// Whether the client's subscriptions allow it to run this command.
 pub(crate) fn may_run_subscribed(session: &Session, spec: &CommandSpec) -> bool {
     !session.is_subscriber()
         || session.protocol == Protocol::Resp3
@@ -39,18 +39,18 @@ pub(crate) fn may_run_subscribed(session: &Session, spec: &CommandSpec) -> bool 
         || matches!(spec.name, "ping" | "quit")
 }
 
-/// Whether a command subscribes, or ends that: its client is told so as it is told of messages,
-/// whether it wants replies or not.
+/// Whether the command changes subscriptions. Its confirmation is sent like a message, even after
+/// `CLIENT REPLY OFF`.
 pub fn is_confirmed(spec: &CommandSpec) -> bool {
     spec.flags.has(Flags::PUBSUB) && spec.flags.has(Flags::NOSCRIPT) || spec.name == "reset"
 }
 
-/// Whether such a command subscribes.
+/// Whether the command is SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE.
 pub(crate) fn is_subscribe(spec: &CommandSpec) -> bool {
     matches!(spec.name, "subscribe" | "psubscribe" | "ssubscribe")
 }
 
-/// What a command that subscribes, or ends that, is about.
+/// Whether a pub/sub command takes channels, patterns or sharded channels.
 pub(crate) fn topic_of(spec: &CommandSpec) -> Topic {
     match spec.name {
         "psubscribe" | "punsubscribe" => Topic::Pattern,
@@ -59,7 +59,7 @@ pub(crate) fn topic_of(spec: &CommandSpec) -> Topic {
     }
 }
 
-/// The shards that have to know of a subscription, beside that of the client.
+/// The other shards that must know of a subscription.
 fn homes(shard: &Shard, topic: Topic, name: &[u8]) -> impl Iterator<Item = ShardId> + use<> {
     let (me, home) = (shard.id, shard.partition.home(slot_of(name)));
     let everywhere = topic.is_known_everywhere(name);
@@ -67,7 +67,7 @@ fn homes(shard: &Shard, topic: Topic, name: &[u8]) -> impl Iterator<Item = Shard
     all.filter(move |other| *other != me && (everywhere || *other == home))
 }
 
-/// A client listens to something no more; other shards learn it by the effects.
+/// Removes a subscription, and queues notifications for the other shards that know of it.
 pub(crate) fn forget(shard: &mut Shard, topic: Topic, name: &[u8], connection: u64) {
     let subscriber = Subscriber { shard: shard.id, connection };
     shard.subscriptions.remove(topic, name, subscriber);
@@ -76,7 +76,7 @@ pub(crate) fn forget(shard: &mut Shard, topic: Topic, name: &[u8], connection: u
     shard.effects.unsubscribe.extend(told.into_iter().map(unsubscribed));
 }
 
-/// A client listens to nothing any more.
+/// Removes all subscriptions of a client.
 pub(crate) fn forget_all(shard: &mut Shard, session: &mut Session) {
     let Some(topics) = session.topics.take() else { return };
     for topic in Topic::ALL {
@@ -86,7 +86,7 @@ pub(crate) fn forget_all(shard: &mut Shard, session: &mut Session) {
     }
 }
 
-/// Tells a client of one change: what, to what, and how many are left of the kind.
+/// Pushes the confirmation of a subscribe or unsubscribe, with the remaining subscription count.
 fn confirm(c: &mut Context<'_>, topic: Topic, name: Option<&[u8]>, what: &str) {
     let count = c.session.topics.as_ref().map_or(0, |topics| match topic {
         Topic::Sharded => topics.0[Topic::Sharded as usize].len(),
@@ -105,7 +105,7 @@ pub(crate) fn subscribe(c: &mut Context<'_>) -> Done {
     let (topic, connection) = (topic_of(c.spec), c.session.connection);
     for name in c.args.from(1) {
         if c.session.is_remote {
-            // It has gone while the homes were told.
+            // The client disconnected while the other shards were being notified.
             forget(c.shard, topic, name, connection);
             continue;
         }
@@ -156,7 +156,7 @@ pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Says something on a channel whose subscribers this shard knows; how many hear it.
+/// Publishes to the subscribers that this shard knows. Returns the number of receivers.
 pub(crate) fn say(shard: &mut Shard, topic: Topic, channel: &[u8], payload: &[u8]) -> usize {
     if shard.subscriptions.is_empty() {
         return 0;
@@ -180,7 +180,7 @@ pub(crate) fn say(shard: &mut Shard, topic: Topic, channel: &[u8], payload: &[u8
     heard
 }
 
-/// The channels that are at home here: a cluster's client asks one node, which tells of its own.
+/// Lists the active channels that this shard owns, like one node of a Redis Cluster.
 fn own_channels(c: &mut Context<'_>, topic: Topic) -> Done {
     if c.args.len() > 3 {
         let name = String::from_utf8_lossy(c.args.at(1)).into_owned();

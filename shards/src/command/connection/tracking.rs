@@ -15,7 +15,7 @@ type Done = Result<(), CommandError>;
 /// The reply if no shard has the client of REDIRECT.
 pub(crate) const NO_REDIRECT_TARGET: CommandError =
     CommandError::Text("ERR The client ID you want redirect to does not exist");
-/// Prefixes of one client. Each changed key is compared with all of them.
+/// Maximum prefixes per client. Each changed key is compared with all of them.
 const MAX_PREFIXES: usize = 1_024;
 /// Total length of one client's prefixes, which do not count for `maxmemory`.
 const MAX_PREFIX_BYTES: usize = 64 << 10;

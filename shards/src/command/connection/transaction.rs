@@ -19,7 +19,7 @@ use crate::command::{
 
 type Done = Result<(), CommandError>;
 
-/// Bytes that one transaction may queue, with their administration.
+/// Maximum bytes that one transaction may queue, including overhead.
 pub(crate) const MAX_QUEUED_BYTES: usize = 1 << 30;
 
 /// Queues a command between MULTI and EXEC.
@@ -71,7 +71,7 @@ fn unwatch_all(shard: &mut Shard, session: &mut Session) {
     request_unwatch(shard, session.id, slots);
 }
 
-/// A client watches none of the keys in these slots any more.
+/// Removes a client's watches, here and on the shards that own `slots`.
 pub(crate) fn request_unwatch(
     shard: &mut Shard,
     client: ClientId,
@@ -116,7 +116,7 @@ pub(crate) fn watch(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// What WATCH leaves with the client; the marks are at the keys' homes.
+/// Records the keys of WATCH in the session. The shards that own the keys track their changes.
 pub(crate) fn note_watches(session: &mut Session, args: &Args<'_>) {
     let db = session.db;
     let mut known: BTreeSet<(DbId, Box<[u8]>)> = session.watched.drain(..).collect();
@@ -160,7 +160,7 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
         c.reply.null_array();
         return Ok(());
     }
-    // Whether there is memory is decided once, before any of it; nothing is evicted amid it.
+    // The memory limit is checked once, up front. Nothing is evicted during a transaction.
     let specs = transaction.queue.iter().map(|(spec, _)| *spec);
     if let Some(refusal) = refusal(c.shard, specs, |shard| shard.transaction_has_room) {
         return Err(refusal);
@@ -177,8 +177,8 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
         } else {
             execute(c.shard, c.session, c.node, spec, &args, c.now, c.reply, true)
         };
-        debug_assert!(!matches!(flow, Flow::Pending(_)), "nothing is put off within EXEC");
-        // A connection that is to be closed stays so, whatever comes after that.
+        debug_assert!(!matches!(flow, Flow::Pending(_)), "commands within EXEC complete at once");
+        // A later command must not cancel a pending close.
         if let Flow::Close | Flow::Paused = flow
             && !matches!(c.flow, Flow::Close)
         {
@@ -188,7 +188,7 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Why these commands may not run for want of memory, if they may not.
+/// The EXECABORT error if the shard is unavailable or out of memory for these commands.
 pub(crate) fn refusal(
     shard: &mut Shard,
     specs: impl Iterator<Item = &'static CommandSpec> + Clone,
@@ -210,7 +210,7 @@ pub(crate) fn refusal(
     Some(CommandError::Other(format!("EXECABORT Transaction discarded because of: {why}")))
 }
 
-/// A client has gone: nothing of it stays behind.
+/// Releases the watches, subscriptions and tracking state of a disconnected client.
 pub fn leave(shard: &mut Shard, session: &mut Session) {
     forget(shard, session);
     pubsub::forget_all(shard, session);

@@ -1,4 +1,4 @@
-//! A client of one node of three, in process.
+//! Redirects, tested in process with a client of one cluster port of three.
 
 use super::super::tests::Alone;
 use super::super::{Flow, NodeInfo, dispatch, lookup};
@@ -19,7 +19,7 @@ struct Client {
 }
 
 impl Client {
-    /// Of shard 1 of 3, which has the slots 5462 to 10922.
+    /// A client of shard 1 of 3, which owns slots 5462 to 10922.
     fn new(local: &str) -> Self {
         let shard = Shard::new(Settings::default(), 42, Default::default());
         let shard = shard.in_node(ShardId(1), Partition::new(3).unwrap());
@@ -56,7 +56,7 @@ fn check(lines: &[(&str, &str)]) {
 }
 
 #[test]
-fn other_slots_and_several_of_them() {
+fn foreign_slots_are_moved_and_mixed_slots_rejected() {
     // a: 15495, b: 3300, c: 7365, {c}2: 7365, h: 11694, d: 11298, g: 7233.
     check(&[
         ("SET c 1", "+OK"),
@@ -74,7 +74,7 @@ fn other_slots_and_several_of_them() {
 }
 
 #[test]
-fn refusals_come_first() {
+fn command_errors_precede_redirects() {
     check(&[
         ("GET", "-ERR wrong number of arguments for 'get' command"),
         ("GETT a", "-ERR unknown command 'GETT', with args beginning with: 'a'"),
@@ -106,7 +106,7 @@ fn transactions() {
 }
 
 #[test]
-fn the_address_is_the_one_reached() {
+fn moved_names_the_address_that_the_client_used() {
     for (local, expected) in [
         ("192.0.2.7:7001", "-MOVED 3300 192.0.2.7:7000"),
         ("[::1]:7001", "-MOVED 3300 ::1:7000"),
@@ -118,7 +118,7 @@ fn the_address_is_the_one_reached() {
 }
 
 #[test]
-fn each_is_counted() {
+fn redirects_are_counted() {
     let mut client = Client::new("127.0.0.1:7001");
     client.say("GET a");
     client.say("MGET c g");
@@ -131,7 +131,7 @@ fn each_is_counted() {
 }
 
 #[test]
-fn one_server_with_all_keys_sends_nobody_away() {
+fn the_standalone_port_never_redirects() {
     let mut client = Client::new("127.0.0.1:6379");
     client.session.mode = ServerMode::Standalone;
     assert_eq!(client.say("GET b"), "$-1");
@@ -139,7 +139,7 @@ fn one_server_with_all_keys_sends_nobody_away() {
     assert_eq!(client.say("ASKING"), "-ERR This instance has cluster support disabled");
 }
 
-/// Nothing has looked for them yet: they are counted and listed, as in Redis, until they are met.
+/// As in Redis, expired keys are counted and listed until an access removes them.
 #[test]
 fn expired_keys_of_a_slot() {
     let mut client = Client::new("127.0.0.1:7001");

@@ -1,7 +1,7 @@
-//! CLUSTER and what clients of clusters ask besides: which node serves which slots.
+//! CLUSTER, ASKING, READONLY and READWRITE.
 //!
-//! `cluster_view` says which nodes there are. The shapes
-//! of replies are Valkey 9.1's (<https://valkey.io/commands/#cluster>).
+//! `cluster_view` provides the list of nodes. The reply formats are Valkey 9.1's
+//! (<https://valkey.io/commands/#cluster>).
 
 #![forbid(unsafe_code)]
 
@@ -18,8 +18,8 @@ use crate::command::{CommandError, Context, IncrementalOp};
 
 type Done = Result<(), CommandError>;
 
-/// Refuses what only a node of a cluster answers. Cluster clients keep working after a sharded
-/// cache has returned to one primary.
+/// Rejects cluster commands on a standalone port. They stay available after a sharded cache has
+/// returned to one primary, so that cluster clients keep working.
 fn only_in_cluster(c: &Context<'_>) -> Done {
     if c.session.mode == ServerMode::Cluster || c.shard.routing.is_some() {
         return Ok(());
@@ -72,7 +72,7 @@ pub(crate) fn slots(c: &mut Context<'_>) -> Done {
             c.reply.bulk(instance.host.as_bytes());
             c.reply.integer(instance.port.into());
             c.reply.bulk(instance.id.as_bytes());
-            c.reply.map(0); // no further ways to reach it
+            c.reply.map(0); // no additional endpoints
         }
     }
     Ok(())
@@ -112,8 +112,8 @@ pub(crate) fn shards(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// `id ip:port@bus-port flags primary ping-sent pong-received epoch link slots`; there is no
-/// bus, so that its port and all that it would tell are 0.
+/// One line of CLUSTER NODES: `id ip:port@bus-port flags primary ping-sent pong-received epoch link
+/// slots`. There is no cluster bus, so its fields are 0.
 fn node_line(group: &Group, Instance { id, host, port, is_me, is_connected }: &Instance) -> String {
     let is_primary = *id == group.primary.id;
     let myself = if *is_me { "myself," } else { "" };
@@ -193,20 +193,20 @@ pub(crate) fn myshardid(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The one subcommand that any server answers.
+/// CLUSTER KEYSLOT, the only subcommand that also works on a standalone port.
 pub(crate) fn keyslot(c: &mut Context<'_>) -> Done {
     c.reply.integer(slot_of(c.args.at(2)).get().into());
     Ok(())
 }
 
-/// An argument as the number of a slot.
+/// Parses an argument as a slot number.
 fn slot_at(c: &Context<'_>, n: usize, none: &'static str) -> Result<SlotId, CommandError> {
     let number = number::integer(c.args.at(n)).ok_or(CommandError::NotInteger)?;
     let slot = u16::try_from(number).ok().and_then(SlotId::new);
     slot.ok_or(CommandError::Text(none))
 }
 
-/// Keys that have expired and were not met since count, as in Redis.
+/// As in Redis, the count includes expired keys that have not been removed yet.
 pub(crate) fn countkeysinslot(c: &mut Context<'_>) -> Done {
     only_in_cluster(c)?;
     let slot = slot_at(c, 2, "ERR Invalid slot")?;
@@ -219,7 +219,7 @@ pub(crate) fn getkeysinslot(c: &mut Context<'_>) -> Done {
     only_in_cluster(c)?;
     let slot = slot_at(c, 2, WRONG);
     let count = number::integer(c.args.at(3)).ok_or(CommandError::NotInteger);
-    // What is no number is complained of before what is out of range.
+    // A non-integer argument is reported before an out-of-range one.
     let (slot, count) = match (slot, count) {
         (Err(CommandError::Text(_)), Err(error)) => return Err(error),
         (slot, count) => (slot?, count?),

@@ -1,4 +1,4 @@
-//! CONFIG, TIME, and what there is one answer to: ROLE, WAIT and MODULE LIST.
+//! CONFIG, TIME, and commands with a fixed reply: REPLICAOF, LOLWUT and MODULE LIST.
 
 #![forbid(unsafe_code)]
 
@@ -34,10 +34,10 @@ pub(crate) fn config_set(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// What Valkey refuses to set even to the value that it has.
+/// Parameters that Valkey refuses to set, even to their current value.
 const ALWAYS_REFUSED: [&str; 2] = ["databases", "io-threads"];
 
-/// All or nothing: the settings in force change only when every pair was taken.
+/// Applies all pairs of CONFIG SET to a copy of the settings, or fails as a whole.
 fn changed(args: &Args<'_>, old: &Settings) -> Result<Settings, CommandError> {
     let mut settings = old.clone();
     let mut seen: Vec<&str> = Vec::new();
@@ -56,7 +56,7 @@ fn changed(args: &Args<'_>, old: &Settings) -> Result<Settings, CommandError> {
         let (set, value) = (parameter.set, args.at(n + 1));
         match set {
             Some(set) => set(&mut settings, value).map_err(refuse)?,
-            // Who sets all that CONFIG GET has returned changes nothing.
+            // Accept the current value, so that the output of CONFIG GET can be set again.
             None if ALWAYS_REFUSED.contains(&parameter.name)
                 || (parameter.get)(&settings) != value =>
             {
@@ -91,7 +91,7 @@ pub(crate) fn config_resetstat(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The node was not started from a file of such settings.
+/// CONFIG REWRITE always fails: there is no Redis configuration file.
 pub(crate) fn config_rewrite(_: &mut Context<'_>) -> Done {
     Err(CommandError::Text("ERR The server is running without a config file"))
 }
@@ -106,7 +106,7 @@ pub(crate) fn replicaof(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Valkey's has a picture above the version.
+/// LOLWUT prints only the version, without Valkey's picture.
 pub(crate) fn lolwut(c: &mut Context<'_>) -> Done {
     if c.args.len() > 2 && c.args.at(1).eq_ignore_ascii_case(b"version") {
         c.integer(2)?;

@@ -33,7 +33,7 @@ pub(crate) fn next_chunk(c: &mut Context<'_>) -> Done {
     begin(c, ExportFraming::Chunks)
 }
 
-/// Accepts what backup tools send before SYNC. The options of replicas are refused.
+/// Accepts the options that backup tools send before SYNC, and rejects those of real replicas.
 pub(crate) fn replconf(c: &mut Context<'_>) -> Done {
     if c.args.len().is_multiple_of(2) {
         return Err(CommandError::Syntax);

@@ -1,4 +1,4 @@
-//! INFO: the node in lines of `name:value`.
+//! INFO: the node's state as `name:value` lines.
 
 #![forbid(unsafe_code)]
 
@@ -26,7 +26,7 @@ use crate::command::{Availability, CommandError, Context};
 type Done = Result<(), CommandError>;
 type Section = fn(&Context<'_>, &mut String);
 
-/// Sections in order, and whether they are shown unasked.
+/// The sections in order, and whether each is shown by default.
 const SECTIONS: &[(&str, bool, Section)] = &[
     ("Server", true, server),
     ("Clients", true, clients),
@@ -78,7 +78,7 @@ fn cluster(c: &Context<'_>, out: &mut String) {
     }
 }
 
-/// Where clients like this one connect.
+/// The port that INFO reports: the shard's own on a cluster port, otherwise the standalone one.
 fn port(c: &Context<'_>) -> u16 {
     let (info, me) = (c.node.info(), usize::from(c.shard.id.0));
     let node = info.cluster.get(me).filter(|_| c.session.mode == ServerMode::Cluster);
@@ -113,7 +113,7 @@ fn server(c: &Context<'_>, out: &mut String) {
 }
 
 fn clients(c: &Context<'_>, out: &mut String) {
-    // A session that acts for a client of another shard is no client.
+    // A session that stands in for another shard's client is not counted.
     let own = usize::from(!c.session.is_remote);
     let (mut connected, mut watching, mut most_unread, mut most_unsent) = (own, 0, 0, 0);
     let (mut blocked, mut subscribers) = (0, usize::from(c.session.is_subscriber()));
@@ -155,7 +155,7 @@ fn clients(c: &Context<'_>, out: &mut String) {
     line(out, "paused_timeout_milliseconds", left);
 }
 
-/// Bytes in the unit that people read.
+/// Formats a size like Redis, for example `1.50M`.
 fn human(bytes: u64) -> String {
     let units = [(1u64 << 30, "G"), (1 << 20, "M"), (1 << 10, "K")];
     match units.into_iter().find(|(size, _)| bytes >= *size) {
@@ -218,7 +218,8 @@ fn memory(c: &Context<'_>, out: &mut String) {
     line(out, "lazyfreed_objects", all);
 }
 
-/// A snapshot is what Valkey's RDB file is for, and the journal its AOF, which a snapshot cuts.
+/// The `rdb_*` fields describe snapshots, and the `aof_*` fields the journal, which each snapshot
+/// truncates.
 fn persistence(c: &Context<'_>, out: &mut String) {
     let (node, availability) = (&c.shard.persistence, c.shard.availability);
     let busy = u8::from(node.is_busy());
@@ -244,7 +245,7 @@ fn persistence(c: &Context<'_>, out: &mut String) {
     line(out, "aof_last_write_status", status(refused));
 }
 
-/// Channels that are at home here and that somebody listens to.
+/// The number of channels with subscribers that this shard owns.
 fn own_topics(c: &Context<'_>, topic: Topic) -> usize {
     let here = |name: &[u8]| c.shard.partition.home(slot_of(name)) == c.shard.id;
     c.shard.subscriptions.all(topic).filter(|(name, _)| here(name)).count()
@@ -314,7 +315,7 @@ fn cpu(c: &Context<'_>, out: &mut String) {
     line(out, "used_active_time_main_thread", format_args!("{busy:.6}"));
 }
 
-/// Percentiles of all shards of the node, whichever says them.
+/// Latency percentiles over all shards of the node.
 fn latency_stats(c: &Context<'_>, out: &mut String) {
     let percentiles = percentiles(&c.shard.settings.latency_percentiles).unwrap_or_default();
     for spec in COMMANDS {
@@ -338,7 +339,7 @@ fn error_stats(c: &Context<'_>, out: &mut String) {
     }
 }
 
-/// What a call takes on average, as `cmdstat_` lines say it.
+/// Formats the average call duration for a `cmdstat_` line.
 fn usec_per_call(usec: u64, calls: u64) -> String {
     format!("{:.2}", usec as f64 / calls.max(1) as f64)
 }

@@ -1,4 +1,4 @@
-//! COMMAND: what commands there are, told to clients.
+//! COMMAND and its subcommands, which describe the command table to clients.
 
 #![forbid(unsafe_code)]
 
@@ -43,7 +43,7 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// One command as COMMAND INFO tells it (<https://valkey.io/commands/command/>).
+/// Encodes one entry of COMMAND INFO (<https://valkey.io/commands/command/>).
 fn describe(reply: &mut Reply, spec: &'static CommandSpec) {
     let names = |reply: &mut Reply, names: &[&str]| {
         reply.set(names.len());
@@ -119,7 +119,7 @@ fn key_specs(reply: &mut Reply, spec: &CommandSpec) {
         let last = match spec.keys.last {
             _ if !is_last => 0,
             last @ ..0 => last.into(),
-            // One description of two keys.
+            // One key specification that covers two keys.
             last if n == 0 && !counted => i64::from((last - spec.keys.first).max(0)),
             _ => 0,
         };
@@ -280,7 +280,7 @@ pub(crate) fn list(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The command that GETKEYS is asked about, and the numbers of its keys.
+/// The command given to COMMAND GETKEYS, and the indexes of its keys.
 fn asked(c: &Context<'_>) -> Result<(&'static CommandSpec, Vec<usize>), CommandError> {
     let mut spec =
         lookup(c.args.at(2)).ok_or(CommandError::Text("ERR Invalid command specified"))?;
@@ -300,8 +300,8 @@ fn asked(c: &Context<'_>) -> Result<(&'static CommandSpec, Vec<usize>), CommandE
     let numbers: Vec<usize> = (2..c.args.len()).collect();
     let line = c.args.pick(&numbers);
     let keys: Vec<usize> = spec.keys.of(&line.as_args()).map(|n| n + 2).collect();
-    // Those that follow their number must be there, whatever others there are. A script may have
-    // none, so that a wrong number is none, too.
+    // Keys counted by `numkeys` are mandatory. Scripts may have none, so an invalid count means no
+    // keys there.
     let needs_keys = (spec.keys.counted > 0 || spec.keys == Keys::STREAMS)
         && !spec.flags.has(Flags::NO_MANDATORY_KEYS);
     if needs_keys && keys.len() <= spec.keys.positions(len).count() {
@@ -336,7 +336,7 @@ pub(crate) fn getkeysandflags(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// What HELP of a container says: each subcommand and its summary.
+/// The HELP subcommand of a container: lists each subcommand with its summary.
 pub(crate) fn help(c: &mut Context<'_>) -> Done {
     let parent = c.spec.parent().and_then(|name| lookup(name.as_bytes()));
     let Some(parent) = parent else { return Err(CommandError::Syntax) };

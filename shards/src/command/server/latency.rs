@@ -1,7 +1,7 @@
-//! LATENCY: how long commands take, and when one took too long.
+//! LATENCY: command latency histograms and latency spikes.
 //!
 //! Histograms are read from all shards of the node. The other subcommands run on the first shard,
-//! which has the spikes of all.
+//! which stores the spikes of all.
 
 #![forbid(unsafe_code)]
 
@@ -16,7 +16,7 @@ use crate::command::{CommandError, CommandSpec, Context, Flags};
 type Done = Result<(), CommandError>;
 
 impl Context<'_> {
-    /// How long a command takes, on the node or, for clients of a cluster, on this shard.
+    /// A command's latency histogram for the node or, on a cluster port, for this shard.
     pub(crate) fn latency_of(&self, spec: &'static CommandSpec) -> Histogram {
         let (mut histogram, all) = (Histogram::default(), self.node.shard_stats());
         if all.is_empty() || self.session.mode == ServerMode::Cluster {

@@ -1,6 +1,6 @@
-//! LATENCY GRAPH: the spikes of an event, drawn with letters as Valkey draws them.
+//! LATENCY GRAPH: the spikes of an event, as an ASCII chart like Valkey's.
 //!
-//! Owns the drawing alone. Each second with a spike is a column, with its age in letters below:
+//! Each second with a spike is a column, with its age written vertically below:
 //!
 //! ```text
 //! command - high 50 ms, low 10 ms (all time high 50 ms)
@@ -18,10 +18,10 @@
 
 use crate::latency::SpikesOfEvent;
 
-/// Columns before the drawing goes on below.
+/// Columns after which the chart wraps.
 const COLUMNS: usize = 80;
 const ROWS: u64 = 4;
-/// How a column ends: a third of a row high, two thirds, or all of it.
+/// The top character of a column that fills one, two or three thirds of its last row.
 const TOPS: [char; 3] = ['_', 'o', '#'];
 
 struct Column {
@@ -30,7 +30,7 @@ struct Column {
     age: String,
 }
 
-/// Draws the spikes of an event as they are seen at `now`, in seconds since 1970.
+/// Draws an event's spikes. `now` is in seconds since the Unix epoch.
 pub(crate) fn draw(event: &str, spikes: &SpikesOfEvent, now: u64) -> String {
     let times = || spikes.latest.iter().map(|(_, ms)| *ms);
     let (low, high) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
@@ -62,7 +62,7 @@ fn draw_part(columns: &[Column]) -> String {
     text
 }
 
-/// What a column of that height shows in a row; the lowest row is 0.
+/// The character in `row` of a column with this height. Row 0 is the lowest.
 fn letter(height: u64, row: u64) -> char {
     match height.checked_sub(row * TOPS.len() as u64) {
         None => ' ',
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn many_columns_go_on_below() {
+    fn wide_charts_wrap() {
         let spikes: Vec<(u64, u64)> = (0..81).map(|at| (at, 7)).collect();
         let lines = graph(&spikes, 80);
         assert_eq!((lines[5].len(), lines[5].trim_matches('_')), (80, ""));

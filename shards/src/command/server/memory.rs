@@ -1,7 +1,6 @@
 //! MEMORY STATS, DOCTOR, MALLOC-STATS and PURGE.
 //!
-//! Owns which of Valkey's figures there are. Each shard says its own; those of a node are added up
-//! from the replies of its shards.
+//! Each shard reports its own statistics, and the node's reply merges them.
 
 #![forbid(unsafe_code)]
 
@@ -13,7 +12,8 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-/// What a shard says, and whether others add to it. The rest of MEMORY STATS follows from these.
+/// The fields that a shard measures, and whether they are summed across shards. The rest of MEMORY
+/// STATS is derived from them.
 const OWN: [(&str, bool); 7] = [
     ("peak.allocated", true),
     ("total.allocated", true),
@@ -24,7 +24,7 @@ const OWN: [(&str, bool); 7] = [
     ("allocator.resident", false),
 ];
 
-/// What does not exist here.
+/// Valkey's fields that are always 0 here.
 const NONE: [&str; 5] =
     ["replication.backlog", "clients.slaves", "cluster.links", "aof.buffer", "functions.caches"];
 
@@ -84,7 +84,7 @@ pub(crate) fn stats(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The figures of a node out of the replies of its shards.
+/// Merges the shards' MEMORY STATS replies into the node's.
 pub(crate) fn joined_memory(replies: &[Reply], reply: &mut Reply) {
     let number = |reply: &Reply, name: &str| -> u64 {
         let before = format!("\r\n{name}\r\n:");

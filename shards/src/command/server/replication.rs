@@ -93,7 +93,7 @@ pub(super) fn info(c: &Context<'_>, out: &mut String) {
     );
 }
 
-/// A WAIT that has not been answered.
+/// A pending WAIT command.
 #[derive(Debug)]
 pub(crate) struct ReplicaWait {
     replicas: i64,
@@ -105,7 +105,7 @@ pub(crate) struct ReplicaWait {
 }
 
 impl ReplicaWait {
-    /// Replies if enough replicas have confirmed or the time is up; `true` then.
+    /// Replies and returns `true` once enough replicas have acknowledged or the timeout has passed.
     pub(crate) fn step(&mut self, shard: &Shard, now: Now, reply: &mut Reply) -> bool {
         let Some(replication) = &shard.replication else {
             reply.integer(0);
@@ -133,7 +133,7 @@ pub(crate) fn wait(c: &mut Context<'_>) -> Done {
     };
     match &c.shard.replication {
         None => c.reply.integer(0),
-        // A transaction cannot wait, so this counts only for what came before it.
+        // A transaction cannot wait, so the count covers only earlier writes.
         Some(replication) if c.in_exec => {
             c.reply.count(replication.confirmed.count(replication.end))
         }

@@ -1,7 +1,6 @@
-//! BGSAVE, SAVE, LASTSAVE and BGREWRITEAOF: snapshots when a client asks for one. And SHUTDOWN.
+//! BGSAVE, SAVE, LASTSAVE, BGREWRITEAOF and SHUTDOWN.
 //!
-//! A snapshot holds all keys, and the journal is cut after it: so it is what both BGSAVE and
-//! BGREWRITEAOF are for.
+//! A snapshot holds all keys and truncates the journal, so it serves both BGSAVE and BGREWRITEAOF.
 
 #![forbid(unsafe_code)]
 
@@ -14,7 +13,7 @@ type Done = Result<(), CommandError>;
 
 const BUSY: CommandError = CommandError::Text("ERR Background save already in progress");
 
-/// Whether the node stores keys at all.
+/// Fails unless persistence is enabled.
 fn check_stored(c: &Context<'_>) -> Done {
     let Settings { durability, .. } = c.shard.settings;
     if durability == crate::persistence::Durability::None {
@@ -26,7 +25,7 @@ fn check_stored(c: &Context<'_>) -> Done {
     Ok(())
 }
 
-/// Starts a snapshot; none while another one is being taken.
+/// Starts a snapshot and returns its number; `None` if one is already running.
 fn start(c: &Context<'_>) -> Result<Option<u64>, CommandError> {
     check_stored(c)?;
     Ok(c.shard.persistence.ask())
@@ -42,7 +41,7 @@ pub(crate) fn bgsave(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Answers when the snapshot is stored. Other clients are served meanwhile.
+/// SAVE replies when the snapshot is stored. Other clients are served meanwhile.
 pub(crate) fn save(c: &mut Context<'_>) -> Done {
     let number = start(c)?.ok_or(BUSY)?;
     c.go_on(IncrementalOp::save(number));
@@ -64,8 +63,8 @@ pub(crate) fn bgrewriteaof(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Ends the node as SIGTERM does: what it stores is on the disk then. It has no reply but the end of
-/// the connection.
+/// Shuts the node down like SIGTERM, flushing its data to disk. The connection closes without a
+/// reply.
 pub(crate) fn shutdown(c: &mut Context<'_>) -> Done {
     let (mut save, mut abort, mut force) = (None, false, false);
     for word in c.args.from(1) {
@@ -100,7 +99,7 @@ pub(crate) fn lastsave(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// In seconds since 1970: the last snapshot, or the start, as in Valkey.
+/// Unix time in seconds of the last snapshot or, as in Valkey, of the node's start.
 pub(crate) fn last_save(c: &Context<'_>) -> u64 {
     c.shard.persistence.last_save().unwrap_or(c.node.info().started)
 }

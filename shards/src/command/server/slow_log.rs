@@ -1,5 +1,5 @@
-//! SLOWLOG and COMMANDLOG: commands that took long or have much to say, on the first shard for the
-//! whole node.
+//! SLOWLOG and COMMANDLOG: slow commands, large requests and large replies. The first shard keeps
+//! these logs for the whole node.
 
 #![forbid(unsafe_code)]
 
@@ -11,7 +11,7 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-/// Commands that are returned unless another number is asked for.
+/// Default number of entries that SLOWLOG GET returns.
 const USUAL: i64 = 10;
 
 /// The log that an argument names.

@@ -1,4 +1,4 @@
-//! ACL users.
+//! Table entries of the ACL commands.
 
 #![forbid(unsafe_code)]
 

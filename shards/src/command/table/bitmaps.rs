@@ -1,4 +1,4 @@
-//! Bitmaps.
+//! Table entries of the bitmap commands.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! A cluster's nodes and slots.
+//! Table entries of the cluster commands.
 
 #![forbid(unsafe_code)]
 

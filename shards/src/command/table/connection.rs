@@ -1,4 +1,4 @@
-//! The connection itself.
+//! Table entries of the connection commands.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Serialized values.
+//! Table entries of DUMP and RESTORE.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Geo commands.
+//! Table entries of the geo commands.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Hashes.
+//! Table entries of the hash commands.
 
 #![forbid(unsafe_code)]
 

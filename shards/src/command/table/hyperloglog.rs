@@ -1,4 +1,4 @@
-//! HyperLogLog.
+//! Table entries of the HyperLogLog commands.
 
 #![forbid(unsafe_code)]
 

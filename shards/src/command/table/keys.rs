@@ -1,4 +1,4 @@
-//! Keys of any kind.
+//! Table entries of the commands on keys of any type.
 
 #![forbid(unsafe_code)]
 

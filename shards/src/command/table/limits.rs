@@ -1,4 +1,4 @@
-//! Rate limits.
+//! Table entries of the rate limit commands.
 
 #![forbid(unsafe_code)]
 

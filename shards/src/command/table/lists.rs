@@ -1,4 +1,4 @@
-//! Lists.
+//! Table entries of the list commands.
 
 #![forbid(unsafe_code)]
 

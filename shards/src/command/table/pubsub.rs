@@ -1,4 +1,4 @@
-//! Channels and those who listen to them.
+//! Table entries of the pub/sub commands.
 
 #![forbid(unsafe_code)]
 

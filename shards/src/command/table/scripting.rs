@@ -1,4 +1,4 @@
-//! Scripts and functions.
+//! Table entries of the script and function commands.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! The node.
+//! Table entries of the server commands.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Sets.
+//! Table entries of the set commands.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! SORT.
+//! Table entries of SORT and SORT_RO.
 
 #![forbid(unsafe_code)]
 

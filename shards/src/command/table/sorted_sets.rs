@@ -1,4 +1,4 @@
-//! Sorted sets.
+//! Table entries of the sorted set commands.
 
 #![forbid(unsafe_code)]
 

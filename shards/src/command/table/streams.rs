@@ -1,4 +1,4 @@
-//! Streams.
+//! Table entries of the stream commands.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Strings.
+//! Table entries of the string commands.
 
 #![forbid(unsafe_code)]
 

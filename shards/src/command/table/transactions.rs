@@ -1,4 +1,4 @@
-//! MULTI and what belongs to it.
+//! Table entries of the transaction commands.
 
 #![forbid(unsafe_code)]
 

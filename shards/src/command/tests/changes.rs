@@ -19,7 +19,7 @@ fn check(before: &str, command: &str, changes: u64) {
 }
 
 #[test]
-fn each_part_that_changes_counts() {
+fn each_changed_element_counts() {
     check("", "MSET a 1 b 2 c 3", 3);
     check("", "RPUSH l a b c", 3);
     check("RPUSH l a b c d", "LPOP l 3", 3);
@@ -38,7 +38,7 @@ fn each_part_that_changes_counts() {
 }
 
 #[test]
-fn what_moves_counts_once() {
+fn a_move_counts_as_one_change() {
     check("RPUSH l a b", "LMOVE l m LEFT RIGHT", 1);
     check("RPUSH l a", "RPOPLPUSH l l", 1);
     check("SET a 1", "RENAME a b", 1);

@@ -1,4 +1,4 @@
-//! What a client says about itself, and what the operator sets.
+//! Connection commands, authentication and CONFIG.
 
 use super::*;
 
@@ -74,7 +74,7 @@ fn settings() {
 }
 
 #[test]
-fn a_password_is_any_bytes_and_not_taken_away_beyond_loopback() {
+fn a_password_is_binary_safe_and_required_beyond_loopback() {
     let mut client = Client::new(Settings::default());
     let password: &[u8] = b"\xff\x00\xfe secret";
     let reply = client.run(&[b"CONFIG", b"SET", b"requirepass", password], false);
@@ -97,7 +97,7 @@ fn a_password_is_any_bytes_and_not_taken_away_beyond_loopback() {
 }
 
 #[test]
-fn starting_counts_anew_takes_nothing_from_the_counters() {
+fn resetstat_resets_info_but_not_the_metrics() {
     let mut client = Client::new(Settings::default());
     let info = |client: &mut Client, name: &str| {
         let text = client.say("INFO everything");

@@ -1,4 +1,4 @@
-//! The limit of memory, and who makes room.
+//! `maxmemory` and eviction.
 
 use super::*;
 use crate::ids::ShardId;
@@ -36,10 +36,10 @@ fn nothing_fits_under_the_lowest_limit() {
     assert_eq!(client.say("SET k v"), "+OK");
 }
 
-/// Values much larger than what is evicted for them, and a limit that is lowered: what is too
-/// much goes in steps, whether anybody writes or not.
+/// After large writes or a lowered limit, the excess is evicted in steps, even without further
+/// writes.
 #[test]
-fn what_is_beyond_the_limit_goes_in_steps() {
+fn excess_memory_is_evicted_in_steps() {
     let mut client = limited(16, EvictionPolicy::AllKeysLru);
     for n in 0..40_000 {
         client.say(&format!("SET small:{n} {n:060}"));
@@ -185,7 +185,7 @@ fn freed_heap_memory_is_reported_for_trimming() {
 }
 
 #[test]
-fn memory_on_its_way_back_counts_against_nothing() {
+fn lazily_freed_memory_does_not_count_towards_the_limit() {
     let mut client = limited(8, EvictionPolicy::AllKeysLru);
     for n in 0..1_000 {
         client.say(&format!("SET k{n} {}", "v".repeat(10_000)));
@@ -206,7 +206,7 @@ fn memory_on_its_way_back_counts_against_nothing() {
 }
 
 #[test]
-fn a_long_value_that_goes_makes_room_at_once() {
+fn evicting_a_large_value_frees_memory_at_once() {
     let mut client = limited(8, EvictionPolicy::AllKeysLru);
     for n in 0..4 {
         client.say(&format!("SETRANGE long{n} {} x", 3 << 20));
@@ -220,7 +220,7 @@ fn a_long_value_that_goes_makes_room_at_once() {
 }
 
 #[test]
-fn what_is_often_used_stays_under_lfu() {
+fn lfu_keeps_frequently_used_keys() {
     let mut client = limited(4, EvictionPolicy::AllKeysLfu);
     let value = "v".repeat(1_000);
     for n in 0..100 {

@@ -1,4 +1,4 @@
-//! Looking for keys: SCAN, KEYS, RANDOMKEY.
+//! SCAN, KEYS and RANDOMKEY.
 
 use super::*;
 
@@ -36,7 +36,7 @@ fn long_keys_and_patterns_are_compared_in_steps() {
     assert!(client.steps > 400_000 / (9 * 256), "{} steps for what has to be read", client.steps);
     assert_eq!(client.say("KEYS *a*b"), format!("*1 $200001 {long}b"));
     let all = client.reply("SCAN 0 COUNT 100 MATCH [as]*");
-    assert_eq!(all.blobs.len(), 4, "long keys are sent from where they lie, others between");
+    assert_eq!(all.blobs.len(), 4, "long keys are sent by reference");
     let all = String::from_utf8(whole(&all)).unwrap();
     assert!(all.starts_with("*2\r\n$1\r\n0\r\n*4\r\n$") && all.len() < 403_200, "{}", all.len());
     for key in [&long, "short", &format!("{long}b"), &"a".repeat(3_000)] {
@@ -51,13 +51,13 @@ fn long_keys_and_patterns_are_compared_in_steps() {
 }
 
 #[test]
-fn a_random_key_is_found_among_expired_ones_or_is_one_that_just_was() {
+fn randomkey_does_bounded_work_among_expired_keys() {
     let mut client = Client::new(Settings::default());
     (0..20_000).for_each(|n| assert_eq!(client.say(&format!("SET k{n} v PX 5")), "+OK"));
     client.now.wall_us += 10_000;
     assert!(client.say("RANDOMKEY").contains(" k"));
     let removed = client.shard.stats.expired_keys.get();
-    assert!((1..2_000).contains(&removed), "what was met, and no more: {removed}");
+    assert!((1..2_000).contains(&removed), "only visited keys are removed: {removed}");
     client.say("FLUSHALL");
     assert_eq!(client.say("RANDOMKEY"), "$-1");
     assert_eq!(client.say("SET k v PX 5"), "+OK");
@@ -68,9 +68,9 @@ fn a_random_key_is_found_among_expired_ones_or_is_one_that_just_was() {
     }
 }
 
-/// Whatever their hashes: of few keys, each is as likely as any other.
+/// With few keys, each is equally likely regardless of its hash.
 #[test]
-fn a_random_key_is_any_of_a_few() {
+fn randomkey_is_uniform_over_few_keys() {
     let mut client = Client::new(Settings::default());
     for n in 0..5 {
         client.say(&format!("SET key:{n} v"));

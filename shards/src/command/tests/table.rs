@@ -1,9 +1,9 @@
-//! The table of commands and what it says of itself.
+//! The command table and COMMAND.
 
 use super::*;
 
 #[test]
-fn commands_tell_of_themselves() {
+fn command_describes_the_table() {
     check(
         "COMMAND GETKEYS MSET a 1 b 2 => *2 $1 a $1 b
          COMMAND GETKEYS GET a => *1 $1 a

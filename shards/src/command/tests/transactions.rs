@@ -1,4 +1,4 @@
-//! MULTI, EXEC, WATCH, and what they keep from happening.
+//! MULTI, EXEC and WATCH.
 
 use super::*;
 
@@ -113,7 +113,7 @@ fn a_transaction_counts_all_that_its_queue_takes() {
 }
 
 #[test]
-fn taking_away_no_expiry_breaks_no_watch() {
+fn persist_without_a_ttl_breaks_no_watch() {
     check(
         "SET k v => +OK
          WATCH k => +OK
@@ -129,7 +129,7 @@ fn taking_away_no_expiry_breaks_no_watch() {
     );
 }
 
-/// With a step through all of them for each this would take hours.
+/// A quadratic implementation would take hours.
 #[test]
 fn very_many_keys_can_be_watched() {
     let mut client = Client::new(Settings::default());
@@ -147,7 +147,7 @@ fn very_many_keys_can_be_watched() {
 }
 
 #[test]
-fn silence_holds_for_long_operations() {
+fn client_reply_suppresses_incremental_replies() {
     let mut client = Client::new(Settings::default());
     (0..5_000).for_each(|n| assert_eq!(client.say(&format!("SET k{n} v")), "+OK"));
     assert_eq!(client.say("CLIENT REPLY SKIP"), "");

@@ -1,4 +1,4 @@
-//! What values hold and what is done with them, expiry too.
+//! Commands on strings, keys and expiry.
 
 use super::*;
 
@@ -223,7 +223,7 @@ fn renaming_and_copying_share_a_long_value() {
 }
 
 #[test]
-fn a_long_range_is_sent_from_where_it_lies() {
+fn a_long_range_is_sent_without_copying() {
     let mut client = Client::new(Settings::default());
     let value: String = (0..1 << 18).map(|n: u32| char::from(b'a' + (n % 23) as u8)).collect();
     client.say(&format!("SET k {value}"));
@@ -262,7 +262,7 @@ fn hashes_with_the_same_fields_share_their_names() {
     assert_eq!(client.say(&format!("HINCRBY b:7 {field} 3")), ":10");
     assert_eq!(client.say("OBJECT ENCODING b:7"), "$8 listpack");
     assert_eq!(client.say("HVALS b:7"), "*3 $3 Ada $2 GB $2 10");
-    // Another database, and another key, have the names by themselves.
+    // Copies in another database or under another key keep their field names.
     assert_eq!(client.say("COPY b:7 copy DB 1"), ":1");
     assert_eq!(client.say("RENAME b:7 renamed"), "+OK");
     assert_eq!(client.say("EXPIRE renamed 100"), ":1");

@@ -1,4 +1,4 @@
-//! CL.THROTTLE against what redis-cell's source says.
+//! Compares CL.THROTTLE with redis-cell's behaviour.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ fn the_cases_of_redis_cell() {
 }
 
 #[test]
-fn what_cannot_be_is_an_error() {
+fn invalid_arguments_are_errors() {
     let large = "-ERR the rate limit is too large: a burst is below 4294967295, and an empty \
                  bucket is full again within 292 years";
     check(&format!(
@@ -66,7 +66,7 @@ fn what_cannot_be_is_an_error() {
 }
 
 #[test]
-fn buckets_are_no_keys() {
+fn buckets_are_not_keys() {
     check(
         "CL.THROTTLE foo 0 1 60 => *5 :0 :1 :0 :-1 :60
          DBSIZE => :0
@@ -85,7 +85,7 @@ fn buckets_are_no_keys() {
 }
 
 #[test]
-fn who_finds_no_room_is_told_so() {
+fn a_full_bucket_table_is_an_error() {
     let settings = Settings { limit_buckets: 2, ..Settings::default() };
     let no_room = "-ERR no room for another rate limit: too many are in use (limit-buckets)";
     check_with(
@@ -121,8 +121,8 @@ fn a_named_bucket_follows_its_policy() {
     }
 }
 
-/// redis-cell's algorithm with its own rounding: TAT and the time of a token in whole nanoseconds,
-/// what remains from whole microseconds. A key is gone once its TAT has passed.
+/// A model of redis-cell's algorithm and rounding: TAT and token interval in whole nanoseconds,
+/// remaining tokens from whole microseconds. A key expires at its TAT.
 struct Cell {
     tat: i64,
 }
@@ -151,7 +151,7 @@ impl Cell {
 }
 
 proptest! {
-    /// The same replies where a token's time is whole microseconds, and so is the clock.
+    /// The replies are equal when the token interval and the clock are whole microseconds.
     #[test]
     fn replies_are_those_of_redis_cell(
         burst in 0..12i64,

@@ -45,7 +45,7 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// Checks that a bit offset lies within the longest allowed string.
+    /// Checks that a bit offset is within the maximum string length.
     pub(super) fn bit_offset(&self, offset: Option<i64>) -> Result<usize, CommandError> {
         let offset = offset.and_then(|offset| usize::try_from(offset).ok());
         offset.filter(|offset| offset / 8 < longest_value(self)).ok_or(BAD_OFFSET)

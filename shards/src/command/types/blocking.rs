@@ -1,8 +1,7 @@
-//! The blocking forms of the commands that take from lists and sorted sets.
+//! Blocking pops and moves on lists and sorted sets.
 //!
-//! Owns their time-outs and what is answered when there is nothing. Where nothing may wait, as
-//! within EXEC, they answer like the others. Who waits, and when a command runs again, is its
-//! home's business ([`crate::blocking`]).
+//! This module parses timeouts and encodes replies. Within EXEC the commands do not block. The
+//! shard that owns the key queues the waiters and retries their commands ([`crate::blocking`]).
 
 #![forbid(unsafe_code)]
 
@@ -23,7 +22,8 @@ use crate::command::{
 
 type Done = Result<(), CommandError>;
 
-/// Seconds with decimals, to the next millisecond, as an instant; none for ever.
+/// Parses a timeout in seconds, rounded up to a millisecond, into a deadline; `None` means no
+/// timeout.
 fn until(text: &[u8], now: Now) -> Result<Option<Nanos>, CommandError> {
     const MOST_MS: f64 = i64::MAX as f64;
     let hexadecimal = || {
@@ -44,7 +44,7 @@ fn until(text: &[u8], now: Now) -> Result<Option<Nanos>, CommandError> {
     Ok(after.filter(|ns| *ns > 0).and_then(|ns| now.mono.0.checked_add(ns)).map(Nanos))
 }
 
-/// Where a blocking command has its time-out.
+/// The index of a blocking command's timeout argument.
 fn timeout_at(spec: &CommandSpec, args: &Args<'_>) -> usize {
     if spec.keys.counted > 0 { 1 } else { args.len() - 1 }
 }
@@ -68,8 +68,7 @@ pub fn awaited_kind(spec: &CommandSpec) -> Kind {
     }
 }
 
-/// Numbers of the arguments that a blocking command waits for: one that moves an element waits for
-/// its source alone.
+/// Indexes of the keys that a blocking command waits for. A move waits only for its source.
 pub fn awaited_keys(spec: &'static CommandSpec, args: &Args<'_>) -> impl Iterator<Item = usize> {
     let moves = spec.flags.has(Flags::DENYOOM);
     spec.keys.of(args).take(if moves { 1 } else { usize::MAX })
@@ -80,14 +79,14 @@ impl Context<'_> {
         until(self.args.at(timeout_at(self.spec, self.args)), self.now)
     }
 
-    /// There is nothing yet: waits, or answers so where nothing may wait.
+    /// Blocks the command until the deadline or, within EXEC, replies with `null`.
     pub(crate) fn wait_or(&mut self, until: Option<Nanos>, null: fn(&mut Reply)) {
         if self.in_exec {
             return null(self.reply);
         }
         self.flow = Flow::Blocked;
         if self.resumed {
-            return; // it waits already
+            return; // still registered as a waiter
         }
         let Session { db, protocol, no_touch, mode, replies, .. } = *self.session;
         self.shard.effects.blocked = Some(Box::new(BlockedCommand {
@@ -105,7 +104,7 @@ impl Context<'_> {
     }
 }
 
-/// Runs a command again that has waited; `false` when there is still nothing.
+/// Retries a blocked command. Returns `false` if it must keep waiting.
 pub fn resume_blocked(
     shard: &mut Shard,
     session: &mut Session,

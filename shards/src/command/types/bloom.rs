@@ -84,7 +84,7 @@ pub(crate) fn reserve(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Adds an item; `false` if it may have been there.
+/// Adds an item. Returns `false` if the filter probably contained it already.
 fn add_item(
     bloom: &mut Change<'_, Bloom>,
     item: &[u8],

@@ -1,7 +1,5 @@
-//! What the commands on hashes, lists, sets and sorted sets have in common.
-//!
-//! Owns how a collection is looked up, changed and walked by a cursor, and how members are
-//! picked at random.
+//! Helpers shared by the hash, list, set and sorted set commands: lookup, mutation, scanning and
+//! random picks.
 
 #![forbid(unsafe_code)]
 
@@ -15,12 +13,12 @@ use crate::store::{Change, Collection, Key, View};
 
 use crate::command::{CommandError, Context};
 
-/// Most members returned for a negative count, by which the same may come several times: so
-/// many as a request may have arguments.
+/// Maximum members returned for a negative count, which allows repeats. Equals the argument limit
+/// of a request.
 const MOST_REPEATED: u64 = 1 << 20;
 
 impl Context<'_> {
-    /// The collection that a key has, if it has one, and where to reply.
+    /// The key's collection, if it exists, together with the reply buffer.
     pub(crate) fn read<T: Collection>(
         &mut self,
         key: Key<'_>,
@@ -29,7 +27,7 @@ impl Context<'_> {
         self.read_again(key)
     }
 
-    /// The same for a key that the command has looked up before, or that nobody is told of.
+    /// Like [`Self::read`], without publishing `keymiss`.
     pub(crate) fn read_again<T: Collection>(
         &mut self,
         key: Key<'_>,
@@ -41,7 +39,7 @@ impl Context<'_> {
         Ok((found, self.reply))
     }
 
-    /// Changes the collection that a key has, or makes one.
+    /// Changes the key's collection, creating it if needed.
     pub(crate) fn change<T: Collection, R>(
         &mut self,
         key: Key<'_>,
@@ -50,7 +48,7 @@ impl Context<'_> {
         self.change_and_reply(key, |value, _| work(value))
     }
 
-    /// The same for what replies while it changes.
+    /// Like [`Self::change`], for a closure that also writes the reply.
     pub(crate) fn change_and_reply<T: Collection, R>(
         &mut self,
         key: Key<'_>,
@@ -62,7 +60,7 @@ impl Context<'_> {
         Ok(shard.store.change(self.session.db, key, packing, self.now, work)?)
     }
 
-    /// Looks at keys that are to have collections of a kind, if any.
+    /// Checks that each of these keys is missing or holds a `T`.
     pub(crate) fn expect<T: Collection>(&mut self, keys: Range<usize>) -> Result<(), CommandError> {
         for n in keys {
             self.read::<T>(self.key(n))?;
@@ -70,18 +68,18 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// What [`Context::expect`] has looked at, all at a time.
+    /// Borrows the collections of several keys at once, after [`Context::expect`] has checked them.
     pub(crate) fn views<T: Collection>(&self, keys: Range<usize>) -> Vec<Option<View<'_, T>>> {
         let (store, db, now) = (&self.shard.store, self.session.db, self.now);
         keys.map(|n| store.peek(db, self.key(n), now)).collect()
     }
 
-    /// Makes a collection that is no key's yet.
+    /// Builds a collection that is not stored under a key yet.
     pub(crate) fn build<T: Collection>(&self, fill: impl FnOnce(&mut Change<'_, T>)) -> T {
         self.shard.store.build(&self.shard.settings.packing, fill)
     }
 
-    /// The keys that follow their number, which is argument `at`, and where they end.
+    /// The indexes of the keys that follow the `numkeys` argument at `at`.
     pub(crate) fn counted_keys(
         &self,
         at: usize,
@@ -94,7 +92,7 @@ impl Context<'_> {
         Ok(at + 1..at + 1 + count)
     }
 
-    /// An argument as the count of HRANDFIELD and its kin, which may be negative.
+    /// Parses the count of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER, which may be negative.
     pub(crate) fn signed_count(&self, number: usize) -> Result<i64, CommandError> {
         match self.integer(number)? {
             i64::MIN => Err(CommandError::Text(
@@ -105,7 +103,7 @@ impl Context<'_> {
         }
     }
 
-    /// An argument as a number that must not be negative.
+    /// Parses an argument as a non-negative integer.
     pub(crate) fn positive(&self, number: usize) -> Result<usize, CommandError> {
         let count = number::integer(self.args.at(number));
         count.and_then(|n| usize::try_from(n).ok()).ok_or(CommandError::NotPositive)
@@ -116,14 +114,14 @@ impl Context<'_> {
         Rng::new(self.shard.store.random())
     }
 
-    /// Complains of arguments that should be pairs and are not.
+    /// The arity error, for arguments that must come in pairs.
     pub(crate) fn wrong_number(&self) -> CommandError {
         let name = self.spec.name;
         CommandError::Other(format!("ERR wrong number of arguments for '{name}' command"))
     }
 }
 
-/// What HSCAN and its kin were asked for.
+/// The parsed arguments of HSCAN, SSCAN or ZSCAN.
 pub(crate) struct ScanOptions<'a> {
     pub(crate) cursor: u64,
     pattern: Option<&'a [u8]>,
@@ -133,17 +131,17 @@ pub(crate) struct ScanOptions<'a> {
 }
 
 impl ScanOptions<'_> {
-    /// Whether a member is asked for.
+    /// Whether a member matches the MATCH pattern.
     pub(crate) fn wants(&self, member: &[u8]) -> bool {
         self.pattern.is_none_or(|pattern| glob::matches(pattern, member, false))
     }
 }
 
-/// The words that leave out half of what a scan returns, and the command that knows each.
+/// The options that omit values or scores, each with the command that accepts it.
 const NAMES_ONLY: [(&str, &str); 2] = [("NOVALUES", "HSCAN"), ("NOSCORES", "ZSCAN")];
 
-/// What HSCAN and its kin are asked for; answers them where there is no such key, whatever else
-/// they say.
+/// Parses HSCAN, SSCAN or ZSCAN. For a missing key, replies with an empty scan and returns `None`
+/// without checking the options.
 pub(crate) fn begin_scan<'a, T: Collection>(
     c: &mut Context<'a>,
 ) -> Result<Option<ScanOptions<'a>>, CommandError> {
@@ -182,7 +180,7 @@ pub(crate) fn begin_scan<'a, T: Collection>(
     Ok(Some(options))
 }
 
-/// Encodes the reply of HSCAN and its kin.
+/// Encodes the reply of HSCAN, SSCAN or ZSCAN.
 pub(crate) fn reply_scan(reply: &mut Reply, cursor: u64, found: &[&[u8]]) {
     reply.array(2);
     reply.text(cursor);
@@ -190,17 +188,17 @@ pub(crate) fn reply_scan(reply: &mut Reply, cursor: u64, found: &[&[u8]]) {
     found.iter().for_each(|part| reply.bulk(part));
 }
 
-/// Members to be picked at random.
+/// How many members to pick at random, and whether they may repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pick {
-    /// So many different ones.
+    /// This many distinct members.
     Different(usize),
-    /// So many, each from all.
+    /// This many members, with repeats allowed.
     Repeated(usize),
 }
 
 impl Pick {
-    /// The count of HRANDFIELD and its kin, each member `with` what belongs to it or not.
+    /// Interprets a signed count. `with` is WITHVALUES or WITHSCORES.
     pub(crate) fn of(count: i64, with: bool) -> Result<Self, CommandError> {
         const RANGE: CommandError = CommandError::Text("ERR value is out of range");
         match usize::try_from(count) {
@@ -211,7 +209,7 @@ impl Pick {
         }
     }
 
-    /// The ranks of the members, of `len`.
+    /// Picks ranks from a collection of `len` members.
     pub(crate) fn ranks(self, len: usize, mut rng: Rng) -> Vec<usize> {
         match self {
             _ if len == 0 => Vec::new(),

@@ -1,4 +1,4 @@
-//! Counting: INCR and its kin.
+//! INCR, DECR and their variants.
 
 #![forbid(unsafe_code)]
 

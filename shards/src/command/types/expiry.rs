@@ -1,4 +1,4 @@
-//! When keys expire: EXPIRE and its kin, TTL and its kin, PERSIST.
+//! Key expiry: the EXPIRE and TTL families, and PERSIST.
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +10,7 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-/// An expiry option and the number of the argument that holds its value.
+/// An expiry option and the index of the argument that holds its value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ExpiryOption {
     Keep,
@@ -33,14 +33,14 @@ impl ExpiryOption {
         options.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name)).map(|(_, make)| make)
     }
 
-    /// Whether it may stand behind these options: the same one may be given again, and the last
-    /// one counts.
+    /// Whether this option may follow `earlier`. Only the same option may repeat, and the last one
+    /// wins.
     pub(crate) fn may_follow(self, earlier: Option<Self>) -> bool {
         earlier.is_none_or(|earlier| discriminant(&earlier) == discriminant(&self))
     }
 }
 
-/// The instant that an option of SET or its kin names; it must be `least` or more.
+/// Parses an EX, PX, EXAT or PXAT option into an absolute time. Its value must be at least `least`.
 pub(crate) fn parse_expiry(
     c: &Context<'_>,
     option: ExpiryOption,
@@ -48,7 +48,7 @@ pub(crate) fn parse_expiry(
     least: i64,
 ) -> Result<UnixMs, CommandError> {
     let (number, seconds, relative) = match option {
-        ExpiryOption::Keep => unreachable!("callers treat it apart"),
+        ExpiryOption::Keep => unreachable!("callers handle KEEPTTL"),
         ExpiryOption::Seconds(n) => (n, true, true),
         ExpiryOption::Milliseconds(n) => (n, false, true),
         ExpiryOption::AtSeconds(n) => (n, true, false),
@@ -79,7 +79,7 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
-    /// Whether an expiry must not take the place of the old one.
+    /// Whether NX, XX, GT or LT forbids replacing the expiry `old` with `ms`.
     pub(crate) fn refuse(self, old: Option<UnixMs>, ms: i64) -> bool {
         let old = old.map(|at| at.0 as i64);
         self.missing && old.is_some()
@@ -154,7 +154,7 @@ pub(crate) fn pexpireat(c: &mut Context<'_>) -> Done {
     expire_generic(c, false, false)
 }
 
-/// -2 without a key, -1 without an expiry, or what `show` makes of the expiry and now.
+/// Replies -2 for a missing key, -1 without a TTL, and otherwise `show(expiry, now)`.
 fn ttl_generic(c: &mut Context<'_>, show: fn(i64, i64) -> i64) -> Done {
     let entry = c.shard.store.entry(c.session.db, c.key(1), c.now);
     let now = c.now.unix_ms().0 as i64;

@@ -1,7 +1,8 @@
-//! CL.FETCH: a value that one client refreshes while the others wait for it, or take the old one.
+//! CL.FETCH: reads a value and lets one client rebuild it, while the others wait or use the old
+//! one.
 //!
-//! Owns the command. A value is refreshed by a plain SET with an expiry, so that nothing but the readers
-//! has to know; who has promised to do that is in [`crate::refreshes`].
+//! The rebuilding client stores the value with a plain SET. Its lease is kept in
+//! [`crate::refreshes`].
 
 #![forbid(unsafe_code)]
 
@@ -13,15 +14,15 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-/// Longest time that can be asked for, in milliseconds: a day.
+/// Maximum of each time argument, in milliseconds: one day.
 const LONGEST: i64 = 86_400_000;
 
 struct Options {
-    /// How long the client may take to bring a new value.
+    /// Time that the client gets to store a new value.
     lease: Nanos,
-    /// Milliseconds before its expiry from which on a value is refreshed.
+    /// A value is refreshed once its TTL is below this many milliseconds.
     ahead: u64,
-    /// How long to wait for somebody else's.
+    /// How long to wait for another client's refresh.
     wait: Nanos,
 }
 
@@ -60,7 +61,7 @@ pub(crate) fn fetch(c: &mut Context<'_>) -> Done {
                 c.reply.null();
                 c.reply.integer(1);
             }
-            // Whoever is told that time is up asks again, and may get the next turn.
+            // A client that times out retries, and may then get the lease.
             Err(until) => c.wait_or(Some(until.min(now.mono.after(wait))), Reply::null_array),
         }
         return Ok(());

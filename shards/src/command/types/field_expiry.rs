@@ -1,7 +1,6 @@
-//! Commands that let fields of hashes expire, and those that read or write fields with it.
+//! Hash field expiry: the HEXPIRE and HTTL families, HPERSIST, HSETEX, HGETEX and HGETDEL.
 //!
-//! Owns how `FIELDS numfields field ..` is read, which differs a little from command to command
-//! as in Valkey.
+//! As in Valkey, the parsing of `FIELDS numfields field ...` differs slightly between the commands.
 
 #![forbid(unsafe_code)]
 
@@ -20,8 +19,8 @@ const WRONG_COUNT: CommandError = CommandError::Text(
     "ERR numfields should be greater than 0 and match the provided number of fields",
 );
 
-/// The fields from `at` on, where `FIELDS` and their number stand first; each takes `step`
-/// arguments, to the end of all.
+/// Parses `FIELDS numfields ...` at index `at` and returns the indexes of the remaining arguments.
+/// Each field takes `step` of them.
 fn fields(
     c: &Context<'_>,
     at: usize,
@@ -36,7 +35,8 @@ fn fields(
     Ok(at + 2..c.args.len())
 }
 
-/// Where `FIELDS` stands: behind options, which end `least` arguments before the end.
+/// Parses the options before `FIELDS` and returns its index. At least `least` arguments must follow
+/// the options.
 fn fields_word(
     c: &Context<'_>,
     from: usize,
@@ -54,7 +54,7 @@ fn is_fields(c: &Context<'_>, n: usize) -> bool {
     c.args.get(n).is_some_and(|word| word.eq_ignore_ascii_case(b"fields"))
 }
 
-/// What becomes of a field whose time has passed already.
+/// Sets a field's expiry, or removes the field and returns `false` if the time has passed.
 fn expire_or_remove(
     hash: &mut Change<'_, Hash>,
     field: &[u8],
@@ -114,8 +114,8 @@ pub(crate) fn hpexpireat(c: &mut Context<'_>) -> Done {
     expire_generic(c, false, false)
 }
 
-/// For each field: -2 where there is none, -1 where it does not expire, or what `show` makes
-/// of its expiry and now.
+/// Replies for each field: -2 if it is missing, -1 without a TTL, and otherwise `show(expiry,
+/// now)`.
 fn ttl_generic(c: &mut Context<'_>, show: fn(i64, i64) -> i64) -> Done {
     if !is_fields(c, 2) {
         return Err(CommandError::Syntax);
@@ -171,19 +171,19 @@ pub(crate) fn hpersist(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// What HSETEX and HGETEX are to do with the expiry of their fields.
+/// The options of HSETEX and HGETEX.
 #[derive(Default)]
 struct FieldOptions {
     expiry: Option<ExpiryOption>,
     persist: bool,
-    /// NX and XX: whether the key must be there, or must not.
+    /// XX (`true`) or NX (`false`): whether the key must exist.
     key_there: Option<bool>,
-    /// FNX and FXX: whether all fields must be there, or none.
+    /// FXX (`true`): all fields must exist. FNX (`false`): none may.
     fields_there: Option<bool>,
 }
 
 impl FieldOptions {
-    /// Takes the option at an argument and says how many it takes.
+    /// Parses the option at index `n` and returns the number of arguments that it uses.
     fn take(&mut self, c: &Context<'_>, n: usize, writes: bool) -> Result<usize, CommandError> {
         let word = c.args.at(n).to_ascii_lowercase();
         let (there, expiry) = (word.ends_with(b"xx"), self.expiry);
@@ -284,7 +284,7 @@ pub(crate) fn hgetdel(c: &mut Context<'_>) -> Done {
         return Err(CommandError::Syntax);
     }
     let (fields, args) = (fields(c, 2, 1, WRONG_COUNT)?, c.args);
-    // One that is named twice is gone the second time.
+    // A field that is named twice is null the second time.
     let mut named = HashSet::new();
     reply_fields(c, fields.clone(), |field| named.insert(field))?;
     c.change(c.key(1), |hash: &mut Change<'_, Hash>| {

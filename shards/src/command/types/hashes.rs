@@ -1,4 +1,4 @@
-//! Commands on hashes. What lets fields expire is in `field_expiry`.
+//! Hash commands. Field TTLs are in `field_expiry`.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Commands on any key.
+//! Commands on keys of any type.
 
 #![forbid(unsafe_code)]
 
@@ -12,16 +12,17 @@ use crate::command::{Args, CommandError, Context, Flow};
 
 type Done = Result<(), CommandError>;
 
-/// Longest pattern: a class may be that long, and is compared in one go with each byte.
+/// Maximum length of a glob pattern. A character class can be this long and is matched without
+/// yielding.
 const MAX_PATTERN_BYTES: usize = 128 << 10;
 
 impl<'a> Context<'a> {
-    /// An argument as the number of a database.
+    /// Parses an argument as a database index.
     pub(crate) fn db_index(&self, number: usize, bad: &'static str) -> Result<DbId, CommandError> {
         database(self.args.at(number), self.databases(), CommandError::Text(bad))
     }
 
-    /// An argument as a pattern.
+    /// An argument as a glob pattern, checked against the length limit.
     pub(crate) fn pattern(&self, number: usize) -> Result<&'a [u8], CommandError> {
         let pattern = self.args.at(number);
         if pattern.len() > MAX_PATTERN_BYTES {
@@ -31,7 +32,7 @@ impl<'a> Context<'a> {
         Ok(pattern)
     }
 
-    /// Starts an operation that may take longer than a turn.
+    /// Runs the first step of an incremental command, or all of it within EXEC.
     pub(crate) fn go_on(&mut self, mut op: IncrementalOp) {
         let budget = if self.in_exec { usize::MAX } else { incremental::STEP_ENTRIES };
         if !op.step(self.shard, self.now, budget, self.reply) {
@@ -40,7 +41,7 @@ impl<'a> Context<'a> {
     }
 }
 
-/// The number of a database, of so many.
+/// Parses a database index below `databases`.
 fn database(text: &[u8], databases: u8, bad: CommandError) -> Result<DbId, CommandError> {
     let n = number::integer(text).ok_or(bad)?;
     let known = u8::try_from(n).ok().filter(|n| *n < databases);
@@ -112,7 +113,7 @@ pub(crate) fn renamenx(c: &mut Context<'_>) -> Done {
     rename_generic(c, true)
 }
 
-/// What COPY was asked for beyond its keys.
+/// The DB and REPLACE options of COPY.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CopyOptions {
     pub(crate) db: DbId,
@@ -136,7 +137,7 @@ fn parse_copy(args: &Args<'_>, db: DbId, databases: u8) -> Result<CopyOptions, C
     Ok(options)
 }
 
-/// The options of COPY; none where they are wrong.
+/// The options of COPY; `None` if they are invalid.
 pub(crate) fn copy_options(args: &Args<'_>, db: DbId, databases: u8) -> Option<CopyOptions> {
     parse_copy(args, db, databases).ok()
 }
@@ -201,8 +202,8 @@ pub(crate) fn scan(c: &mut Context<'_>) -> Done {
         n += 2;
     }
     let pattern = pattern.filter(|pattern| *pattern != b"*");
-    // On a node of a cluster the end of its slots is the end; on one of several shards the
-    // next shard goes on.
+    // On a cluster port the scan ends with this shard's slots. Otherwise the next shard continues
+    // it.
     let ends_here = c.session.mode == ServerMode::Cluster;
     let asked = ScanOptions { cursor, pattern, count: count as u64, kind, ends_here };
     let slots = c.shard.partition.slots(c.shard.id);
@@ -224,7 +225,7 @@ pub(crate) fn dbsize(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Both ways of flushing are at once and give memory back later.
+/// Validates SYNC or ASYNC. Both remove the keys at once and free the memory in the background.
 fn flush_mode(c: &Context<'_>) -> Done {
     let fine = match c.args.get(1) {
         None => true,
@@ -246,7 +247,7 @@ pub(crate) fn flushdb(c: &mut Context<'_>) -> Done {
 
 pub(crate) fn flushall(c: &mut Context<'_>) -> Done {
     flush_mode(c)?;
-    // A cluster's clients know of database 0 alone.
+    // Cluster clients see only database 0.
     if c.session.mode == ServerMode::Cluster {
         c.shard.store.flush(DbId(0));
     } else {
@@ -263,7 +264,7 @@ pub(crate) fn swapdb(c: &mut Context<'_>) -> Done {
     }
     let first = c.db_index(1, "ERR invalid first DB index");
     let second = c.db_index(2, "ERR invalid second DB index");
-    // What is no number is complained of before what is out of range.
+    // A non-integer argument is reported before an out-of-range one.
     let (a, b) = match (first, second) {
         (Err(CommandError::DbIndex), Err(error @ CommandError::Text(_))) => return Err(error),
         (first, second) => (first?, second?),
@@ -300,8 +301,8 @@ pub(crate) fn object_encoding(c: &mut Context<'_>) -> Done {
 }
 
 fn string_encoding(c: &mut Context<'_>, key: Key<'_>, info: EntryInfo) -> Option<&'static str> {
-    /// Key and value of up to so many bytes together share an allocation in Valkey 9
-    /// (object.c, shouldEmbedStringObject): 128 less its administration.
+    /// Valkey 9 embeds a key and value of up to this total size in one allocation: 128 bytes minus
+    /// overhead (object.c, shouldEmbedStringObject).
     const EMBEDDED: usize = 113;
     let value =
         c.shard.store.get(c.session.db, key, c.now, false).ok()?.map_or(&b""[..], Value::bytes);

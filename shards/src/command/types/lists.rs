@@ -1,7 +1,6 @@
-//! Commands on lists.
+//! List commands.
 //!
-//! Owns also what the blocking ones ([`super::blocking`]) do once there is something: [`pop_first`]
-//! and [`move_element`] answer at once or say that there is nothing.
+//! The blocking variants ([`super::blocking`]) share [`pop_first`] and [`move_element`].
 
 #![forbid(unsafe_code)]
 
@@ -44,7 +43,7 @@ pub(crate) fn rpushx(c: &mut Context<'_>) -> Done {
     push(c, End::Right, true)
 }
 
-/// Encodes so many elements from an end and takes them out.
+/// Pops up to `count` elements from one end and encodes them.
 fn take(c: &mut Context<'_>, key: usize, end: End, count: usize) -> Done {
     c.change_and_reply(c.key(key), |list: &mut Change<'_, List>, reply| {
         let len = list.view().len();
@@ -95,7 +94,7 @@ pub(crate) fn llen(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The rank that an index names, which counts from the end where it is negative.
+/// The rank for an index. Negative indexes count from the end.
 fn rank(len: usize, index: i64) -> Option<usize> {
     let index = if index < 0 { index.checked_add(len as i64)? } else { index };
     usize::try_from(index).ok().filter(|rank| *rank < len)
@@ -180,7 +179,7 @@ pub(crate) fn linsert(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The rank of the first element that is the same.
+/// The rank of the first element equal to `wanted`.
 fn find(list: View<'_, List>, wanted: &[u8]) -> Option<usize> {
     let (mut rank, mut found) = (0, false);
     list.walk(0..list.len(), End::Left, |element| {
@@ -207,7 +206,7 @@ pub(crate) fn lrem(c: &mut Context<'_>) -> Done {
             seen += 1;
             found.len() < most
         });
-        // The last first, so that the ranks of the others stay.
+        // Remove from the back, so that the remaining ranks stay valid.
         found.sort_unstable();
         found.iter().rev().for_each(|rank| list.remove(*rank..rank + 1));
         found.len()
@@ -216,14 +215,14 @@ pub(crate) fn lrem(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// What LPOS was asked for.
+/// The options of LPOS.
 struct Search {
-    /// Matches to pass over, and from which end.
+    /// Number of matches to skip (RANK).
     skip: usize,
     from: End,
-    /// Ranks to return at most; none for the first alone.
+    /// Maximum ranks to return (COUNT); `None` returns only the first.
     count: Option<usize>,
-    /// Elements to look at, at most.
+    /// Maximum elements to compare (MAXLEN).
     looks: usize,
 }
 
@@ -285,8 +284,8 @@ pub(crate) fn lpos(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Moves an element from an end of the list of one key to one of another's, and encodes it;
-/// `false` when there is none, and nothing is encoded.
+/// Moves an element between two lists and encodes it. Returns `false` without a reply if the source
+/// is missing.
 pub(crate) fn move_element(
     c: &mut Context<'_>,
     (from, to): (usize, usize),
@@ -311,7 +310,7 @@ pub(crate) fn move_element(
     Ok(true)
 }
 
-/// An argument as one of the ends.
+/// Parses LEFT or RIGHT.
 pub(crate) fn end_at(c: &Context<'_>, at: usize) -> Result<End, CommandError> {
     match c.args.get(at).map(<[u8]>::to_ascii_lowercase).as_deref() {
         Some(b"left") => Ok(End::Left),
@@ -335,8 +334,8 @@ pub(crate) fn rpoplpush(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Takes so many elements from the first of the keys that has a list, and encodes the key and
-/// them; `false` when none has, and nothing is encoded.
+/// Pops up to `count` elements from the first non-empty list, and encodes its key and the elements.
+/// Returns `false` without a reply if all keys are missing.
 pub(crate) fn pop_first(
     c: &mut Context<'_>,
     keys: Range<usize>,

@@ -1,7 +1,6 @@
-//! Ranges of sorted sets: by rank, by score and by name.
+//! Sorted set ranges by rank, by score and by member name.
 //!
-//! Owns how a range is written and which ranks it means; all commands on ranges follow from
-//! that.
+//! Each range is resolved to a range of ranks, on which all commands work.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +14,7 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-/// What the ends of a range are.
+/// The kind of a range's bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum By {
     Rank,
@@ -23,13 +22,13 @@ enum By {
     Name,
 }
 
-/// A range as it was asked for.
+/// The parsed bounds of a range.
 enum Asked<'a> {
     Ranks(i64, i64),
     Edges(Edge<'a>, Edge<'a>),
 }
 
-/// An end of a range by score; `is_end` for the upper one.
+/// Parses a score bound; `is_end` for the upper one.
 fn score_edge(text: &[u8], is_end: bool) -> Result<Edge<'static>, CommandError> {
     let (exclusive, number) = match text {
         [b'(', number @ ..] => (true, number),
@@ -40,7 +39,7 @@ fn score_edge(text: &[u8], is_end: bool) -> Result<Edge<'static>, CommandError> 
     Ok(Edge::Score { score, behind: exclusive != is_end })
 }
 
-/// An end of a range by name.
+/// Parses a lexicographical bound; `is_end` for the upper one.
 fn name_edge(text: &[u8], is_end: bool) -> Result<Edge<'_>, CommandError> {
     match text {
         b"-" => Ok(Edge::First),
@@ -52,7 +51,7 @@ fn name_edge(text: &[u8], is_end: bool) -> Result<Edge<'_>, CommandError> {
 }
 
 impl<'a> Asked<'a> {
-    /// Reads the ends from two arguments.
+    /// Parses the bounds at the argument indexes `min` and `max`.
     fn parse(c: &Context<'a>, by: By, (min, max): (usize, usize)) -> Result<Self, CommandError> {
         let (low, high) = (c.args.at(min), c.args.at(max));
         Ok(match by {
@@ -62,8 +61,8 @@ impl<'a> Asked<'a> {
         })
     }
 
-    /// The ranks that it means, the lowest score first; numbers count from the highest where
-    /// the range is `reversed`.
+    /// Resolves the bounds to ranks in ascending score order. If `reversed`, rank bounds count from
+    /// the highest score.
     fn ranks(&self, set: View<'_, SortedSet>, reversed: bool) -> Range<usize> {
         match *self {
             Self::Ranks(from, to) => {
@@ -79,17 +78,17 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// Which words a command takes behind its range.
+/// A range command's defaults, and the options that it accepts.
 #[derive(Clone, Copy)]
 struct Words {
     by: By,
     reversed: bool,
-    /// BYSCORE, BYLEX and REV.
+    /// Whether BYSCORE, BYLEX and REV are accepted.
     kinds: bool,
     scores: bool,
 }
 
-/// A range with what is to become of it.
+/// A range with its REV, WITHSCORES and LIMIT options.
 struct Query<'a> {
     range: Asked<'a>,
     reversed: bool,
@@ -99,7 +98,7 @@ struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    /// Reads the range at an argument and all behind it.
+    /// Parses the range at argument `at` and the options after it.
     fn parse(c: &Context<'a>, at: usize, words: Words) -> Result<Self, CommandError> {
         let Words { mut by, mut reversed, .. } = words;
         let (mut scores, mut limit, mut n) = (false, None, at + 2);
@@ -129,10 +128,10 @@ impl<'a> Query<'a> {
                 "ERR syntax error, WITHSCORES not supported in combination with BYLEX",
             ));
         }
-        // The higher end comes first where the range is reversed, but for ranks.
+        // In a reversed score or name range, the upper bound comes first.
         let ends = if reversed && by != By::Rank { (at + 1, at) } else { (at, at + 1) };
         let (skip, most) = limit.filter(|_| by != By::Rank).unwrap_or((0, -1));
-        // Who skips a negative number gets nothing, and who wants one gets all.
+        // A negative offset selects nothing, and a negative count everything.
         let most = if skip < 0 { 0 } else { usize::try_from(most).unwrap_or(usize::MAX) };
         let skip = usize::try_from(skip).unwrap_or(0);
         Ok(Self { range: Asked::parse(c, by, ends)?, reversed, scores, skip, most })

@@ -138,19 +138,19 @@ pub(crate) fn sscan(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// How sets become one.
+/// A set operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Combine {
-    /// What is in all.
+    /// Intersection.
     Inter,
-    /// What is in any.
+    /// Union.
     Union,
-    /// What is in the first and no other.
+    /// The first set minus all others.
     Diff,
 }
 
 impl Combine {
-    /// The members, `most` of them; a set that is not there is an empty one.
+    /// The members of the result, up to a limit. A missing key is an empty set.
     fn members<'a>(self, sets: &[Option<View<'a, Set>>], most: usize) -> Vec<&'a [u8]> {
         let mut members = Vec::new();
         let has =
@@ -242,7 +242,7 @@ pub(crate) fn sdiffstore(c: &mut Context<'_>) -> Done {
     combine_and_store(c, Combine::Diff)
 }
 
-/// `LIMIT count` at the end of SINTERCARD and ZINTERCARD; 0 is none, and the last one counts.
+/// Parses `LIMIT count` of SINTERCARD and ZINTERCARD. 0 means no limit, and the last LIMIT wins.
 pub(crate) fn limit_at(c: &Context<'_>, at: usize) -> Result<usize, CommandError> {
     let mut limit = 0;
     for n in (at..c.args.len()).step_by(2) {

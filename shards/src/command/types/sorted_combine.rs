@@ -1,5 +1,4 @@
-//! ZUNION, ZINTER, ZDIFF and what stores or counts their results. Sets may take part; each of
-//! their members has the score 1.
+//! ZUNION, ZINTER, ZDIFF and their STORE and CARD variants. Members of plain sets have the score 1.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +14,7 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-/// How sorted sets become one.
+/// A set operation on sorted sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Combine {
     Inter,
@@ -23,7 +22,7 @@ enum Combine {
     Diff,
 }
 
-/// How scores of the same member become one.
+/// The AGGREGATE option: how the scores of one member are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Aggregate {
     Sum,
@@ -34,7 +33,7 @@ enum Aggregate {
 impl Aggregate {
     fn of(self, a: f64, b: f64) -> f64 {
         match self {
-            // Of two infinities that cancel each other nothing is left.
+            // As in Redis, inf + -inf is 0.
             Self::Sum => {
                 if (a + b).is_nan() {
                     0.0
@@ -48,7 +47,7 @@ impl Aggregate {
     }
 }
 
-/// One of the keys.
+/// The value of one input key.
 #[derive(Clone, Copy)]
 enum Source<'a> {
     Nothing,
@@ -82,7 +81,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// What is asked for behind the keys.
+/// The WEIGHTS, AGGREGATE and WITHSCORES options.
 struct Options {
     weights: Vec<f64>,
     aggregate: Aggregate,
@@ -134,7 +133,7 @@ impl Options {
     }
 }
 
-/// The keys that follow their number at an argument, each looked at: sets or sorted sets.
+/// The indexes of the keys after `numkeys` at `at`, each checked to hold a set or sorted set.
 fn keys(c: &mut Context<'_>, at: usize) -> Result<Range<usize>, CommandError> {
     c.integer(at)?;
     let none = format!("ERR at least 1 input key is needed for '{}' command", c.spec.name);

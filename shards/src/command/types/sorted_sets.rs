@@ -1,8 +1,6 @@
-//! Commands on sorted sets. Ranges are in `score_ranges`, unions and their kin in
-//! `sorted_combine`.
+//! Sorted set commands. Ranges are in `score_ranges`, and set operations in `sorted_combine`.
 //!
-//! Owns also what the blocking ones ([`super::blocking`]) do once there is something:
-//! [`pop_first`].
+//! The blocking variants ([`super::blocking`]) share [`pop_first`].
 
 #![forbid(unsafe_code)]
 
@@ -21,13 +19,13 @@ type Done = Result<(), CommandError>;
 /// The options of ZADD.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct AddOptions {
-    /// NX: leaves members that are there.
+    /// NX: never update existing members.
     only_new: bool,
-    /// XX: adds none.
+    /// XX: never add members.
     only_old: bool,
-    /// GT: only to a higher score.
+    /// GT: only raise scores.
     only_up: bool,
-    /// LT: only to a lower one.
+    /// LT: only lower scores.
     only_down: bool,
     /// CH: counts changed members, too.
     changed: bool,
@@ -36,7 +34,7 @@ struct AddOptions {
 }
 
 impl AddOptions {
-    /// Options and the first argument behind them.
+    /// Parses the options, and returns them with the index of the first score.
     fn parse(c: &Context<'_>) -> Result<(Self, usize), CommandError> {
         let (mut options, mut n) = (Self::default(), 2);
         while let Some(word) = c.args.get(n) {
@@ -69,7 +67,7 @@ impl AddOptions {
         Err(CommandError::Text(text))
     }
 
-    /// The score that a member gets, if it gets one.
+    /// A member's new score; `None` if the options forbid the update.
     fn new_score(self, old: Option<f64>, score: f64) -> Result<Option<f64>, CommandError> {
         let Some(old) = old else { return Ok(Some(score).filter(|_| !self.only_old)) };
         if self.only_new {
@@ -237,8 +235,8 @@ pub(crate) fn zpopmax(c: &mut Context<'_>) -> Done {
     pop(c, true)
 }
 
-/// Takes so many members from the first of the keys that has a sorted set, and encodes the key
-/// and them; `false` when none has, and nothing is encoded.
+/// Pops up to `count` members from the first non-empty sorted set, and encodes its key and the
+/// members. Returns `false` without a reply if all keys are missing.
 pub(crate) fn pop_first(
     c: &mut Context<'_>,
     keys: Range<usize>,
@@ -267,7 +265,7 @@ pub(crate) fn pop_first(
     Ok(false)
 }
 
-/// MIN or MAX: whether the highest members are meant.
+/// Parses MIN (`false`) or MAX (`true`).
 pub(crate) fn which_end(c: &Context<'_>, at: usize) -> Result<bool, CommandError> {
     match c.args.get(at).map(<[u8]>::to_ascii_lowercase).as_deref() {
         Some(b"min") => Ok(false),

@@ -13,7 +13,7 @@ use crate::command::{CommandError, Context};
 type Done = Result<(), CommandError>;
 
 impl<'a> Context<'a> {
-    /// An argument as a value to store: a long one is handed over, not copied.
+    /// An argument as a value to store. A large one is shared instead of copied.
     fn new_value(&self, number: usize) -> NewValue<'a> {
         match self.args.blob(number) {
             Some(blob) => NewValue::Blob(blob.clone()),
@@ -39,7 +39,7 @@ impl<'a> Context<'a> {
         Ok(found)
     }
 
-    /// Encodes the value of a key, or null; says whether there was one.
+    /// Encodes the value of a key, or null. Returns whether the key exists.
     #[inline]
     pub(crate) fn reply_value(&mut self, key: Key<'_>) -> Result<bool, CommandError> {
         let touch = self.touch();
@@ -65,7 +65,7 @@ enum Condition<'a> {
 }
 
 impl Condition<'_> {
-    /// Whether it holds for what a key has; a value of another kind is there, too.
+    /// Whether the condition holds for the old value. A value of another type counts as present.
     fn holds(&self, old: Result<Option<Value<'_>>, WrongKind>) -> Result<bool, WrongKind> {
         Ok(match self {
             Self::Always => true,
@@ -76,14 +76,14 @@ impl Condition<'_> {
     }
 }
 
-/// What SET was asked for beyond key and value.
+/// The options of SET.
 struct SetOptions<'a> {
     condition: Condition<'a>,
     expiry: Option<ExpiryOption>,
     get: bool,
 }
 
-/// The options from an argument on.
+/// Parses the options of SET from argument `n` on.
 fn set_options<'a>(c: &Context<'a>, mut n: usize) -> Result<SetOptions<'a>, CommandError> {
     let mut set = SetOptions { condition: Condition::Always, expiry: None, get: false };
     while let Some(word) = c.args.get(n) {
@@ -127,7 +127,7 @@ pub(crate) fn set(c: &mut Context<'_>) -> Done {
         Some(option) => Expiry::At(parse_expiry(c, option, "set", 1)?),
     };
     let key = c.key(1);
-    // To write it is a use of its own.
+    // Under LFU the write itself counts as a use, so the read must not.
     let touch = c.touch() && !c.shard.settings.policy.counts_uses();
     let (db, now, mark) = (c.session.db, c.now, c.reply.mark());
     let old = c.shard.store.get(db, key, now, touch);
@@ -180,7 +180,7 @@ pub(crate) fn msetex(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Writes a value; one whose time has passed already removes the key instead.
+/// Writes a value, or removes the key if the expiry is in the past.
 fn write_or_drop(c: &mut Context<'_>, key: Key<'_>, value: usize, expiry: Expiry) -> Done {
     if matches!(expiry, Expiry::At(at) if at <= c.now.unix_ms()) {
         c.shard.store.remove(c.session.db, key, c.now);
@@ -220,7 +220,7 @@ pub(crate) fn getset(c: &mut Context<'_>) -> Done {
     c.put(key, c.new_value(2), Expiry::Never)
 }
 
-/// How a lock is given back: only by who holds it.
+/// DELIFEQ deletes a key only if it has the given value, for example to release a lock.
 pub(crate) fn delifeq(c: &mut Context<'_>) -> Done {
     let (key, db) = (c.key(1), c.session.db);
     let expected = &c.args[2];
@@ -309,7 +309,7 @@ pub(crate) fn strlen(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// What a value may grow to: no longer than one that is sent whole.
+/// The maximum length that a string may grow to: `proto-max-bulk-len`.
 pub(super) fn longest_value(c: &Context<'_>) -> usize {
     MAX_VALUE_BYTES.min(c.shard.settings.proto_max_bulk_len as usize)
 }
@@ -366,7 +366,7 @@ pub(crate) fn getrange(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// From `from` to `to` of so many bytes, both included; negative ones count from the end.
+/// Resolves the inclusive offsets `from` and `to` in `len` bytes. Negative ones count from the end.
 fn range(len: usize, from: i64, to: i64) -> Range<usize> {
     let len = len as i64;
     if from < 0 && to < 0 && from > to {

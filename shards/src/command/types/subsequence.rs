@@ -13,21 +13,23 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-/// Pairs of bytes that are compared: 16 MiB of bits, and 30 ms on a busy machine.
+/// Maximum product of the two lengths: a table of 16 MiB, and 30 ms on a busy machine.
 const MAX_PAIRS: usize = 1 << 27;
-/// Length of a value. A long one beside a short one has few pairs and would still take gigabytes.
+/// Maximum length of a value. A long value with a short one has few pairs, but would still take
+/// gigabytes.
 const MAX_BYTES: usize = 256 << 10;
 const TOO_LONG: CommandError = CommandError::Text("ERR String too long for LCS");
 
-/// For each length of `b`, by how much the subsequence grows with each byte of `a`.
+/// The LCS length table, stored as one bit per cell.
 struct Lengths {
     words: usize,
-    /// Bit `i` of row `j` is 0 where it grows with byte `i` of `a`, compared to `j` bytes of `b`.
+    /// Bit `i` of row `j` is 0 if byte `i` of `a` lengthens the LCS with the first `j` bytes of
+    /// `b`.
     rows: Vec<u64>,
 }
 
 impl Lengths {
-    /// `all`: whether all rows are kept, and not only the last one.
+    /// Computes the table. Unless `all` is set, only the last row is kept.
     fn of(a: &[u8], b: &[u8], all: bool) -> Self {
         let words = a.len().div_ceil(64).max(1);
         let mut equal = vec![0u64; 256 * words];
@@ -52,7 +54,8 @@ impl Lengths {
         Self { words, rows }
     }
 
-    /// The length for the first `i` bytes of `a` and `j` of `b`; the last row is that of all bytes.
+    /// The LCS length of the first `i` bytes of `a` and the first `j` bytes of `b`. With only the
+    /// last row kept, `j` must be 0.
     fn get(&self, i: usize, j: usize) -> usize {
         let row = &self.rows[j * self.words..][..self.words];
         let whole: u32 = row[..i / 64].iter().map(|word| word.count_zeros()).sum();
@@ -64,13 +67,13 @@ impl Lengths {
         (whole + rest) as usize
     }
 
-    /// Whether it grows with byte `i` of `a`, compared to `j` bytes of `b`.
+    /// Whether byte `i` of `a` lengthens the LCS with the first `j` bytes of `b`.
     fn grows(&self, i: usize, j: usize) -> bool {
         self.rows[j * self.words + i / 64] >> (i % 64) & 1 == 0
     }
 }
 
-/// Equal parts, the last first.
+/// A run of equal bytes, with its position in both strings.
 struct Match {
     a: RangeInclusive<usize>,
     b: RangeInclusive<usize>,
@@ -82,7 +85,7 @@ impl Match {
     }
 }
 
-/// The subsequence, and where it lies.
+/// The longest common subsequence and its matches, last match first.
 fn trace(a: &[u8], b: &[u8]) -> (Vec<u8>, Vec<Match>) {
     let lengths = Lengths::of(b, a, true);
     let (mut i, mut j) = (a.len(), b.len());
@@ -91,7 +94,7 @@ fn trace(a: &[u8], b: &[u8]) -> (Vec<u8>, Vec<Match>) {
     while i > 0 && j > 0 {
         if a[i - 1] != b[j - 1] {
             goes_on = false;
-            // Then the last byte of `a` adds nothing, and Valkey leaves it out.
+            // Break ties as Valkey does.
             if lengths.grows(j - 1, i) {
                 i -= 1
             } else {
@@ -191,7 +194,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// The textbook's table.
+    /// The textbook dynamic programming table.
     fn table(a: &[u8], b: &[u8]) -> Vec<Vec<usize>> {
         let mut table = vec![vec![0; b.len() + 1]; a.len() + 1];
         for i in 1..=a.len() {
@@ -206,7 +209,7 @@ mod tests {
         table
     }
 
-    /// Valkey's way back through the table.
+    /// Backtracks through the table as Valkey does.
     fn traced(table: &[Vec<usize>], a: &[u8], b: &[u8]) -> Vec<u8> {
         let (mut i, mut j, mut common) = (a.len(), b.len(), Vec::new());
         while i > 0 && j > 0 {

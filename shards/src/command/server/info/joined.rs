@@ -1,7 +1,6 @@
-//! What the shards of a node say of themselves, made into what the node says.
+//! Merges the INFO texts of all shards into one.
 //!
-//! Owns which lines of INFO add up. Every other line is taken from the shard that was asked
-//! first.
+//! Additive fields are summed. Every other field is taken from the first text.
 
 #![forbid(unsafe_code)]
 
@@ -9,22 +8,22 @@ use std::fmt::Write;
 
 use super::{human, percent, ratio, usec_per_call};
 
-/// How the values of one line become one.
+/// How the shards' values of one field are merged.
 enum Join {
     First,
     Sum,
     Most,
-    /// `a=1,b=2`: each number for itself.
+    /// `a=1,b=2`: each number is summed separately.
     Fields,
-    /// For people: made from the line of that name.
+    /// The human-readable form of the named field's sum.
     Human(&'static str),
-    /// Numbers with decimals.
+    /// Sum of decimal numbers.
     SumOfDecimals,
     /// The sum of one line as a percentage of the sum of another.
     Percent(&'static str, &'static str),
-    /// The data as a percentage of what was taken since the start.
+    /// The dataset as a percentage of the memory allocated since startup.
     DatasetPercent,
-    /// The line that is the same for all, divided by the sum of another.
+    /// A node-wide field divided by the sum of another.
     Ratio(&'static str, &'static str),
 }
 
@@ -92,7 +91,7 @@ fn join_of(name: &str) -> Join {
     }
 }
 
-/// The text of a node out of those of its shards.
+/// Merges the shards' INFO texts into the node's.
 pub(crate) fn joined(texts: &[&str]) -> String {
     let mut out = String::new();
     for section in sections(texts) {
@@ -161,8 +160,8 @@ fn lines<'a>(text: &'a str, section: &str) -> Vec<(&'a str, &'a str)> {
     found
 }
 
-/// Names of lines in the order they are met; those of databases and commands sorted, since a
-/// shard shows only those it has.
+/// Field names in order of appearance. Databases, commands and errors are sorted, because each
+/// shard lists only its own.
 fn names<'a>(parts: &[Vec<(&'a str, &'a str)>]) -> Vec<&'a str> {
     let mut names: Vec<&str> = Vec::new();
     for (name, _) in parts.iter().flatten() {
@@ -178,7 +177,7 @@ fn names<'a>(parts: &[Vec<(&'a str, &'a str)>]) -> Vec<&'a str> {
     names
 }
 
-/// Numbers of the same name added up; what a call takes follows from two of them.
+/// Sums the numbers in `a=1,b=2` lists by name, and recomputes `usec_per_call`.
 fn fields(values: &[&str]) -> String {
     let mut sums: Vec<(&str, u64)> = Vec::new();
     for (name, value) in values.iter().flat_map(|v| v.split(',')).filter_map(|f| f.split_once('='))
@@ -202,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_add_up_and_what_one_takes_is_their_average() {
+    fn calls_are_summed_and_the_average_is_recomputed() {
         let line = |calls, usec, each| {
             format!(
                 "# Commandstats\r\ncmdstat_get:calls={calls},usec={usec},usec_per_call={each},\
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_adds_up_and_what_does_not() {
+    fn only_additive_fields_are_summed() {
         let a = "# Memory\r\nused_memory:1000\r\nused_memory_human:1000B\r\nmaxmemory:7\r\n\r\n\
                  # Keyspace\r\ndb1:keys=2,expires=1,avg_ttl=0\r\n";
         let b = "# Memory\r\nused_memory:1048\r\nused_memory_human:1.02K\r\nmaxmemory:7\r\n\r\n\

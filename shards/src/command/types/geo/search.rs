@@ -16,7 +16,7 @@ enum Center<'a> {
     Point(Point),
 }
 
-/// What the reply has for each member besides its name.
+/// The WITHDIST, WITHHASH and WITHCOORD options.
 #[derive(Clone, Copy, Default)]
 struct Columns {
     distance: bool,

@@ -19,7 +19,7 @@ pub(super) const STALE: u8 = 0x80;
 
 pub(super) type Registers = [u8; REGISTERS];
 
-/// Why a string is no usable HyperLogLog. The texts are Valkey's.
+/// Why a string is not a valid HyperLogLog. The texts are Valkey's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HllError {
     #[error("WRONGTYPE Key is not a valid HyperLogLog string value.")]
@@ -189,7 +189,7 @@ fn murmur64a(bytes: &[u8], seed: u64) -> u64 {
 /// Estimates the cardinality, by Otmar Ertl's improved estimator (arXiv:1702.01284).
 pub(super) fn estimate(registers: &Registers) -> i64 {
     const Q: usize = 64 - INDEX_BITS as usize;
-    // Separate counters keep equal neighbours from waiting for each other.
+    // Separate counters avoid a dependency chain between equal neighbouring registers.
     let mut counts = [[0_u16; 64]; 8];
     let mut zeroes = 0;
     for eight in registers.as_chunks::<8>().0 {
