@@ -1,38 +1,38 @@
-//! Threads that others wait for, and that run only for a moment.
+//! Requests short scheduler time slices for latency-sensitive threads.
 //!
-//! Owns the request to the kernel's scheduler. Never changes priorities: such a thread gets no more
-//! time than others, only sooner. Unsafe because the calls have no safe wrapper.
+//! Priorities stay unchanged: such a thread runs sooner after a wake-up, but gets no more CPU time.
+//! Unsafe because the system calls have no safe wrapper.
 #![allow(unsafe_code)]
 
-/// The shortest that there is.
+/// The shortest time slice that the kernel allows.
 const SLICE_NS: u64 = 100_000;
 const SIZE: u32 = size_of::<libc::sched_attr>() as u32;
 
-/// Asks for short slices for this thread. Since Linux 6.12 it then interrupts threads with longer ones
-/// when it wakes up. Else it waits until they have used theirs, which takes 3 ms on a busy core. Older
-/// kernels take no notice.
+/// Requests short time slices for this thread. Since Linux 6.12 it then preempts threads with
+/// longer slices on wake-up, instead of waiting about 3 ms on a busy core. Older kernels ignore
+/// this.
 pub(crate) fn request() {
     set(SLICE_NS);
 }
 
-/// Gives this thread slices of the usual length. It has short ones if the thread that started it does.
+/// Restores the default time slice, in a thread that may have inherited a short one.
 pub(crate) fn give_up() {
     set(0);
 }
 
-/// Sets the length of this thread's slices; 0 is the kernel's own.
+/// Sets this thread's time slice. 0 selects the kernel's default.
 fn set(slice_ns: u64) {
     // An operator may have chosen another policy, where the field means something else.
     if let Some(mut attributes) =
         attributes().filter(|it| it.sched_policy == libc::SCHED_OTHER as u32)
     {
         attributes.sched_runtime = slice_ns;
-        // SAFETY: the kernel only reads the structure. It may refuse, and all stays as it was.
+        // SAFETY: the kernel only reads the structure. On failure nothing changes.
         unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
     }
 }
 
-/// How this thread is scheduled.
+/// This thread's scheduling attributes.
 fn attributes() -> Option<libc::sched_attr> {
     let mut attributes = libc::sched_attr {
         size: SIZE,
@@ -55,17 +55,17 @@ mod tests {
 
     #[test]
     fn slices_become_short_and_nothing_else_changes() {
-        let before = attributes().expect("the kernel knows");
+        let before = attributes().expect("sched_getattr");
         request();
-        let now = attributes().expect("the kernel knows");
+        let now = attributes().expect("sched_getattr");
         assert_eq!((now.sched_policy, now.sched_nice), (before.sched_policy, before.sched_nice));
-        // Older kernels have no slices of a thread's own.
+        // Older kernels have no per-thread time slices.
         assert!([0, SLICE_NS].contains(&now.sched_runtime), "{} ns", now.sched_runtime);
         let started = std::thread::spawn(|| {
             give_up();
-            attributes().expect("the kernel knows")
+            attributes().expect("sched_getattr")
         });
         let started = started.join().expect("a thread");
-        assert_eq!(started.sched_runtime, before.sched_runtime, "those it starts need none");
+        assert_eq!(started.sched_runtime, before.sched_runtime, "the default is restored");
     }
 }

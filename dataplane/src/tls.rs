@@ -1,7 +1,7 @@
-//! What connections are secured with: certificates as operators have them, made into settings.
+//! Builds rustls configurations from operators' certificates.
 //!
-//! Owns the checks that a certificate has to pass before anybody is offered it. Reads no file, and
-//! is used on the control side; shards only look up what has been published.
+//! Certificates are validated here, on the control plane, before any client is offered one. This
+//! module reads no files. Shards only look up the published configurations.
 
 #![forbid(unsafe_code)]
 
@@ -36,16 +36,16 @@ use resumption::ExpiringTickets;
 use servers::KnownServers;
 pub use servers::server_verifier;
 
-/// The settings of a node, as published to its shards.
+/// The node's TLS server configurations, as published to its shards.
 #[derive(Clone, Debug, Default)]
 pub struct TlsConfigs {
-    /// For clients of the Redis server.
+    /// The configuration of the Redis TLS port.
     pub resp: Option<Arc<ServerConfigs>>,
-    /// For those of the proxies, by the numbers of their listeners.
+    /// The configurations of the proxy listeners, by listener index.
     pub listeners: Vec<Option<Arc<ServerConfigs>>>,
 }
 
-/// Which of them.
+/// Selects one of the [`TlsConfigs`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsProfile {
     /// See [`TlsConfigs::resp`].
@@ -55,7 +55,7 @@ pub enum TlsProfile {
 }
 
 impl TlsConfigs {
-    /// What clients are offered; none when TLS is served there no more.
+    /// The configuration for `profile`, or `None` if that listener no longer serves TLS.
     pub(crate) fn of(&self, profile: TlsProfile) -> Option<&Arc<ServerConfigs>> {
         match profile {
             TlsProfile::Resp => self.resp.as_ref(),
@@ -64,20 +64,20 @@ impl TlsConfigs {
     }
 }
 
-/// Early data that is passed over, so that the client sends it again after the handshake. It comes of
-/// clients whose session is from another server for the same name. None is ever accepted, since rustls
-/// does so only for sessions that the server stores. The limit is far above what clients send, because rustls
-/// counts data again that comes in several receives.
+/// Maximum 0-RTT data that is skipped, so that the client resends it after the handshake. Clients
+/// send it with a session from another server of the same name. It is never accepted, since rustls
+/// does that only for stateful sessions. The limit is generous, because rustls recounts data that
+/// spans several receives.
 const MAX_SKIPPED_BYTES: u32 = 1 << 20;
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-/// Whose certificates clients have to have.
+/// Parses PEM certificates of trusted CAs into a root store.
 ///
 /// # Errors
-/// One line for the operator.
+/// A one-line message for the operator, if a certificate is invalid.
 pub fn authorities(pem: &[u8]) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(pem)? {
@@ -86,15 +86,15 @@ pub fn authorities(pem: &[u8]) -> Result<Arc<RootCertStore>, String> {
     Ok(Arc::new(roots))
 }
 
-/// Lets clients go on with earlier sessions, at any shard and over changes of certificates.
+/// Session ticket keys, which allow resumption on any shard and across certificate changes.
 ///
-/// A session says what has been checked of its client. So listeners share one only where they ask
-/// the same of clients.
+/// A ticket records the outcome of client authentication, so listeners share keys only if they have
+/// the same client requirements.
 #[derive(Clone, Debug)]
 pub struct Tickets(Arc<dyn ProducesTickets>);
 
 impl Tickets {
-    /// New keys; they change by themselves after some hours.
+    /// Generates ticket keys, which rotate automatically every few hours.
     ///
     /// # Errors
     /// When the system has no random numbers.
@@ -104,37 +104,37 @@ impl Tickets {
     }
 }
 
-/// What is spoken within TLS, and so what a client is told that names protocols (ALPN, RFC 7301).
+/// The application protocol inside TLS, which determines ALPN (RFC 7301).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InnerProtocol {
-    /// HTTP/2 or HTTP/1; clients that know other protocols alone are refused.
+    /// HTTP/2 or HTTP/1. Clients that offer only other protocols are rejected.
     Http,
-    /// That of Redis, which has no name: clients may name any, and hear of none.
+    /// RESP, which has no ALPN name. Offers are ignored.
     Redis,
     /// The protocol of the backend, which is not known here. If a client offers exactly one (ALPN), it is
     /// confirmed.
     Relayed,
 }
 
-/// What the clients of a listener are offered.
+/// The TLS options of a listener.
 #[derive(Debug)]
 pub struct ServerOptions {
-    /// Certificates by the names that clients ask for.
+    /// Server certificates, selected by SNI.
     pub certificates: Certificates,
-    /// Whose certificate clients have to have, if they need one.
+    /// The CAs for client certificates. `None` disables client authentication.
     pub clients: Option<Arc<RootCertStore>>,
-    /// Whether it is asked for, and not needed.
+    /// Whether a client certificate is requested but optional.
     pub clients_may_have_none: bool,
-    /// What is spoken within.
+    /// The application protocol.
     pub within: InnerProtocol,
-    /// See there.
+    /// The session ticket keys.
     pub tickets: Tickets,
 }
 
-/// Settings for TLS 1.2 and 1.3.
+/// Builds the server configurations for TLS 1.2 and 1.3.
 ///
 /// # Errors
-/// One line for the operator.
+/// A one-line message for the operator, if rustls rejects the options.
 pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, String> {
     let wrong = |error: &dyn fmt::Display| format!("TLS cannot be set up: {error}");
     let ServerOptions { certificates, clients, clients_may_have_none, within, tickets } = options;
@@ -164,7 +164,7 @@ pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, Strin
             config.alpn_protocols =
                 vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         }
-        // Sessions are with the clients, so that all shards know them.
+        // Only stateless tickets, so that any shard can resume a session.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.ticketer = match clients {
             Some(_) => Arc::new(ExpiringTickets(tickets.0.clone())),
@@ -177,18 +177,18 @@ pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, Strin
     configs.map(Arc::new)
 }
 
-/// What a server's certificate has to be.
+/// The requirements on a backend's certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ServerIdentity {
-    /// The name that it is for, which a policy says; without one, the address that is connected to.
+    /// The expected server name, from a policy. If `None`, the backend's IP address is verified.
     pub name: Option<String>,
-    /// DNS names and URIs, one of which it has to be for instead.
+    /// DNS and URI subject alternative names. If any are given, one must match instead of `name`.
     pub alternatives: Vec<String>,
-    /// Those who may vouch for it, in PEM; without, those whom the system trusts.
+    /// The trusted CAs as PEM, or `None` for the system's roots.
     pub authorities: Option<Vec<u8>>,
 }
 
-/// How a server is spoken to over TLS. Clones are the same.
+/// The TLS client configuration for a backend. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct UpstreamTls(Arc<UpstreamSettings>);
 
@@ -198,16 +198,16 @@ struct UpstreamSettings {
     name: Option<ServerName<'static>>,
     http: Arc<ClientConfig>,
     http2: Arc<ClientConfig>,
-    /// Names no protocol, since nobody here knows it.
+    /// Offers no ALPN protocol, since the relayed protocol is unknown.
     tcp: Arc<ClientConfig>,
 }
 
 impl UpstreamTls {
-    /// Trusts who has such a certificate, with one of `roots` behind it. `own` is for servers that ask
-    /// for a certificate.
+    /// Creates a configuration that verifies `identity` against `roots`. `own` is the client
+    /// certificate, for backends that request one.
     ///
     /// # Errors
-    /// One line for the operator.
+    /// A one-line message for the operator, if the name or the CAs are invalid.
     pub fn new(
         identity: ServerIdentity,
         roots: Arc<RootCertStore>,
@@ -241,7 +241,7 @@ impl UpstreamTls {
         &self.0.identity
     }
 
-    /// For HTTP with that address.
+    /// The TLS parameters of an HTTP connection to `peer`.
     pub(crate) fn for_http(&self, peer: SocketAddr, is_http2: bool, preface: Vec<u8>) -> Security {
         self.security(if is_http2 { &self.0.http2 } else { &self.0.http }, peer, preface)
     }
@@ -252,8 +252,8 @@ impl UpstreamTls {
         self.0.name.is_some()
     }
 
-    /// For a client's connection that is passed on to that address, and what is said of the client
-    /// before the handshake; none where its bytes pass as they are.
+    /// The TLS parameters of a relayed TCP connection to `peer`, or `None` for plain relaying.
+    /// `preface` is sent before the handshake.
     pub(crate) fn for_tcp(&self, peer: SocketAddr, preface: Vec<u8>) -> Option<Security> {
         self.secures_tcp().then(|| self.security(&self.0.tcp, peer, preface))
     }

@@ -1,11 +1,11 @@
-//! Memory that the allocator holds, given back to the system.
+//! Returns free heap memory to the operating system.
 //!
-//! After a burst of slow peers the allocator keeps what their buffers were made of, since it
-//! gives back by itself only what lies at the end of its heaps. Unsafe because glibc is asked.
+//! glibc trims only the top of its heaps, so it keeps the buffers of a burst of slow peers. Unsafe
+//! because it calls glibc.
 #![allow(unsafe_code)]
 
-/// Gives back what is free. Takes milliseconds, in which others wait who ask for memory: not for
-/// a shard's thread.
+/// Releases free heap memory. Takes milliseconds and blocks other allocations, so it must not run
+/// on a shard's thread.
 pub fn trim_heap() {
     // SAFETY: has no conditions; it touches only what is free, under the allocator's own locks.
     #[cfg(target_env = "gnu")]
@@ -14,13 +14,13 @@ pub fn trim_heap() {
     }
 }
 
-/// Has the allocator give back what lies at the end of its heaps, of which each thread may have one, once that
-/// is some megabytes. By itself it would keep 64 MiB in each after a large buffer was freed, which
-/// [`trim_heap`] does not get at. To be called before there are other threads.
+/// Makes glibc trim the top of each heap once a few megabytes are free there. By default it keeps
+/// up to 64 MiB per heap after a large buffer is freed, which [`trim_heap`] cannot release. Call
+/// this before other threads start.
 pub fn limit_free_memory() {
-    /// Larger buffers are no part of a heap, and go back at once.
+    /// Larger allocations use `mmap` and are released when freed.
     const LARGE: i32 = 4 << 20;
-    // SAFETY: changes numbers that nobody else reads yet.
+    // SAFETY: no other thread uses the allocator yet.
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE);

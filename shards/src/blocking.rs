@@ -1,14 +1,14 @@
-//! Commands that wait until a key has something for them.
+//! The wait queue of blocking commands.
 //!
-//! Owns who waits for which key, in the order of arrival. A waiting command is one that has run
-//! and found nothing; when a key that it waits for changes, it runs again as if it had just come.
-//! Never runs one, and knows no connection: `W` says whose command it is.
+//! A command that finds no data is queued under its keys, in arrival order, and is retried from the
+//! start when one of them changes. This module executes nothing and knows no connections: the type
+//! `W` identifies the waiter.
 //!
 //! ```text
-//! runs, finds nothing -> waits <--- still nothing ---+
-//!                          |                         |
-//!                          +-- its key changes --> runs again -> answered
-//!                          +-- time is up, or its client is gone -> answered null, or forgotten
+//! runs, no data -> waits <----- still no data -----+
+//!                    |                             |
+//!                    +-- a key changes --> retried +-> reply
+//!                    +-- timeout or disconnect --> null reply, or dropped
 //! ```
 
 #![forbid(unsafe_code)]
@@ -24,48 +24,48 @@ use crate::session::ServerMode;
 use crate::store::{KeyHash, Kind};
 use crate::time::Nanos;
 
-/// A command that has found nothing, and what it needs to run again.
+/// A blocked command, with the session state needed to retry it.
 #[derive(Debug)]
 pub struct BlockedCommand {
     /// The command.
     pub spec: &'static CommandSpec,
-    /// Its arguments.
+    /// The command's arguments.
     pub args: OwnedArgs,
     /// The database that was selected.
     pub db: DbId,
-    /// How its reply is encoded.
+    /// The protocol version of the reply.
     pub protocol: Protocol,
     /// CLIENT NO-TOUCH.
     pub no_touch: bool,
-    /// As what the node answers its client.
+    /// Whether the client uses the standalone or a cluster port.
     pub mode: ServerMode,
-    /// When it is answered though there is nothing; none for never.
+    /// The deadline, or `None` to wait forever.
     pub until: Option<Nanos>,
-    /// Whether its client wants no reply (CLIENT REPLY).
+    /// Whether the reply is suppressed by CLIENT REPLY.
     pub silent: bool,
-    /// How long it has run so far.
+    /// Execution time so far.
     pub spent: Nanos,
-    /// A script that has not waited for anything, but has run for long and goes on when others have
-    /// had their turn; and how much was written down when it began.
+    /// Set for a script that has yielded instead of blocking on a key, with the recorder's position
+    /// at its start.
     pub script: Option<(ScriptRun, Option<RecordsMark>)>,
 }
 
-/// What a command of several homes waits for at one of them.
+/// The keys on one shard that a multi-shard blocking command waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AwaitedKeys {
     /// The database.
     pub db: DbId,
-    /// Keys that are at home there.
+    /// The awaited keys that belong to the shard.
     pub keys: Vec<Box<[u8]>>,
-    /// The kind of value that it can take from.
+    /// The value type that the command can read.
     pub kind: Kind,
 }
 
-/// A key, by database, slot and tag: as in [`crate::watch`], others may share all three, and a
-/// command runs again in vain then.
+/// A key's database and short hash. As in [`crate::watch`], keys can collide, which causes a
+/// harmless retry.
 pub type AwaitedKey = (DbId, u64);
 
-/// See the module's text.
+/// Waiters of type `W`, queued per key in arrival order.
 #[derive(Debug)]
 pub struct WaitQueue<W> {
     waiters: BTreeMap<u64, (W, Vec<AwaitedKey>)>,
@@ -80,17 +80,17 @@ impl<W> Default for WaitQueue<W> {
 }
 
 impl<W> WaitQueue<W> {
-    /// Those that wait.
+    /// Number of waiters.
     pub fn len(&self) -> usize {
         self.waiters.len()
     }
 
-    /// Whether nobody waits.
+    /// Whether there are no waiters.
     pub fn is_empty(&self) -> bool {
         self.waiters.is_empty()
     }
 
-    /// Somebody waits for these keys from now on, behind all others; returns its number.
+    /// Appends a waiter to the queues of `keys`, and returns its number.
     pub fn push(&mut self, db: DbId, keys: &[KeyHash], waiter: W) -> u64 {
         let number = self.next;
         self.next += 1;
@@ -102,32 +102,32 @@ impl<W> WaitQueue<W> {
         number
     }
 
-    /// Who waits for a key, in the order of arrival.
+    /// The numbers of the waiters for `key`, in arrival order.
     pub fn of(&self, key: AwaitedKey) -> Vec<u64> {
         self.keys.get(&key).into_iter().flatten().copied().collect()
     }
 
-    /// The keys that one waits for.
+    /// The keys that the waiter `number` waits for.
     pub fn keys_of(&self, number: u64) -> &[AwaitedKey] {
         self.waiters.get(&number).map_or(&[], |(_, keys)| keys)
     }
 
-    /// One that waits.
+    /// The waiter with this number.
     pub fn get(&self, number: u64) -> Option<&W> {
         self.waiters.get(&number).map(|(waiter, _)| waiter)
     }
 
-    /// The same, to be changed.
+    /// The waiter with this number, mutably.
     pub fn get_mut(&mut self, number: u64) -> Option<&mut W> {
         self.waiters.get_mut(&number).map(|(waiter, _)| waiter)
     }
 
-    /// The first for which `wanted` holds.
+    /// The number of the oldest waiter that matches `wanted`.
     pub fn find(&self, wanted: impl Fn(&W) -> bool) -> Option<u64> {
         self.waiters.iter().find(|(_, (waiter, _))| wanted(waiter)).map(|(number, _)| *number)
     }
 
-    /// One waits no more; the keys that nobody waits for now.
+    /// Removes a waiter. Returns it with the keys that have no waiters left.
     pub fn remove(&mut self, number: u64) -> Option<(W, Vec<AwaitedKey>)> {
         let (waiter, mut keys) = self.waiters.remove(&number)?;
         keys.retain(|key| {
@@ -149,7 +149,7 @@ mod tests {
     use crate::store::Hasher;
 
     #[test]
-    fn who_came_first_is_first_for_each_key() {
+    fn waiters_are_fifo_per_key() {
         let hasher = Hasher::new(7);
         let key = |name: &str| hasher.hash(name.as_bytes());
         let short = |name| (DbId(0), key(name).short());

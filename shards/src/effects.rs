@@ -1,11 +1,9 @@
-//! What commands cause beyond their own reply: at other clients, and at other shards.
+//! The side effects of commands on other clients and other shards.
 //!
-//! Owns the lists and carries nothing out. While a command runs its connection is out of the
-//! server's table and no other one can be written to, so it leaves a note here. The server acts on
-//! notes about this shard's clients right after the command (after the last one of a
-//! transaction), and sends those for other shards at the end of the turn, before any part of an
-//! operation. A command with a new kind of consequence gets a list of its own here, and the server
-//! takes the lists apart field by field, so that the compiler names the place where it is missing.
+//! A running command cannot write to other connections, so it records its effects here. The server
+//! applies effects on local clients right after the command or transaction. It sends those for
+//! other shards at the end of the turn, before any task. The server destructures [`Effects`]
+//! exhaustively, so the compiler flags a new list that it does not handle.
 
 #![forbid(unsafe_code)]
 
@@ -22,33 +20,32 @@ use crate::slow_log::SlowCommand;
 use crate::tracking::Invalidation;
 use crate::watch::ReadyKeys;
 
-/// See the module's text.
+/// Side effects of commands that the server has yet to apply.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// Clients of this shard whose connections are to be closed (CLIENT KILL).
     pub close: BTreeSet<ClientId>,
-    /// Clients of this shard that are to wait no longer (CLIENT UNBLOCK), and whether that is an
-    /// error to them.
+    /// Local clients to unblock (CLIENT UNBLOCK), with `true` for the ERROR option.
     pub unblock: Vec<(ClientId, bool)>,
     /// Keys that have changed and that blocked commands wait for; see [`Shard::collect_effects`].
     ///
     /// [`Shard::collect_effects`]: crate::command::Shard::collect_effects
     pub ready: ReadyKeys,
-    /// What has been published here, and the shards whose clients hear it.
+    /// Messages published on this shard, with the shards that have subscribers.
     pub publish: Vec<(Publication, Vec<ShardId>)>,
     /// Subscriptions of this shard's clients that have ended, and the shards that know of them.
     pub unsubscribe: Vec<(ShardId, Unsubscribed)>,
-    /// The command that has just found nothing and waits.
+    /// The command that has just blocked.
     pub blocked: Option<Box<BlockedCommand>>,
-    /// Clients that watch nothing any more, and the shards that are to forget their watches.
+    /// Clients whose watches must be removed, with the shards that hold them.
     pub unwatch: Vec<(ShardId, ClientId)>,
     /// Shards to wake because they should evict keys.
     pub evict: Vec<ShardId>,
-    /// Scripts that have come here first; all other shards are to know them.
+    /// Newly loaded scripts, to be sent to all other shards.
     pub learnt: Vec<Arc<Script>>,
-    /// What has taken long, on its way to the first shard's logs.
+    /// Log entries on their way to shard 0.
     pub slow: Vec<Slow>,
-    /// What scripts have to say to the operator: levels of `redis.log`, and lines.
+    /// The levels and lines of `redis.log` calls.
     pub log: Vec<(u8, Vec<u8>)>,
     /// Messages for monitors and tracking clients.
     pub notices: Vec<Notice>,
@@ -87,25 +84,24 @@ pub enum Slow {
 /// A subscription that has ended.
 #[derive(Debug)]
 pub struct Unsubscribed {
-    /// The kind of its name.
+    /// The kind of subscription.
     pub topic: Topic,
     /// The channel or pattern.
     pub name: Box<[u8]>,
-    /// Who had it.
+    /// The former subscriber.
     pub subscriber: Subscriber,
 }
 
 impl Effects {
-    /// Whether something is to be done to clients of this shard before the next command runs.
+    /// Whether effects on local clients must be applied before the next command runs.
     #[inline]
     pub fn concern_clients(&self) -> bool {
-        // Looked at after each command: without branches.
+        // Branch-free, since this runs after each command.
         let waiting = self.close.len() | self.unblock.len() | self.ready.len();
         waiting | self.publish.len() | self.notices.len() != 0
     }
 
-    /// Whether somebody is to be told something in the next turn, however long nothing else
-    /// happens.
+    /// Whether undelivered effects require another turn without sleeping.
     pub fn cannot_wait(&self) -> bool {
         !self.publish.is_empty() || !self.slow.is_empty() || !self.notices.is_empty()
     }

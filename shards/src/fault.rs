@@ -1,7 +1,7 @@
-//! Faults built in on purpose, so that `tests/mutants` can see the simulator find them.
+//! Fault injection, with which `tests/mutants` checks that the simulator finds bugs.
 //!
-//! Only a build with `--cfg corelane_faults` has any, and there `CORELANE_FAULT` names the one that
-//! is active. In every other build [`is_active`] is `false` at compile time.
+//! Faults exist only in a build with `--cfg corelane_faults`, where `CORELANE_FAULT` names the
+//! active one. In every other build [`is_active`] is `false` at compile time.
 
 #![forbid(unsafe_code)]
 

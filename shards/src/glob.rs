@@ -1,8 +1,7 @@
-//! Patterns of KEYS, SCAN and CONFIG GET: `*`, `?`, `[a-z]`, `[^a]`, `\x`.
+//! Glob patterns of KEYS, SCAN and CONFIG GET: `*`, `?`, `[a-z]`, `[^a]`, `\x`.
 //!
-//! Follows Redis' `stringmatchlen`. Work is bounded by pattern times text: only the last
-//! star is ever gone back to, since an earlier one could match nothing more than it. A
-//! comparison can be left and gone on with, since both may be very long.
+//! Follows Redis' `stringmatchlen`. Only the last star is backtracked, so the work is bounded by
+//! pattern length times text length. Matching is resumable, since both may be very long.
 
 #![forbid(unsafe_code)]
 
@@ -12,18 +11,18 @@ pub fn matches(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
     GlobMatcher::default().resume(pattern, text, ignore_case, &mut unlimited) == Some(true)
 }
 
-/// How far a comparison has come. It has to be given the same pattern and text each time.
+/// A resumable glob match. Each call must pass the same pattern and text.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GlobMatcher {
     pattern_at: usize,
     text_at: usize,
-    /// Pattern position after the last star, and text position it has eaten up to.
+    /// The pattern position after the last star, and the text position that the star has consumed.
     star: Option<(usize, usize)>,
 }
 
 impl GlobMatcher {
-    /// Compares until there is an answer or `work` is used up, of which a byte of the pattern
-    /// takes one. `None`: not done yet.
+    /// Continues matching, and subtracts one from `work` per pattern byte. Returns `None` if the
+    /// budget runs out first.
     pub fn resume(
         &mut self,
         pattern: &[u8],
@@ -54,8 +53,8 @@ impl GlobMatcher {
     }
 }
 
-/// Matches one byte against the head of a pattern: how much of it that took, and whether it
-/// fits.
+/// Matches one byte against the pattern's first element. Returns the element's length and whether
+/// it matches.
 fn one(pattern: &[u8], byte: u8, ignore_case: bool) -> (usize, bool) {
     let fold = |b: u8| if ignore_case { b.to_ascii_lowercase() } else { b };
     let (wanted, used) = match pattern {
@@ -68,7 +67,7 @@ fn one(pattern: &[u8], byte: u8, ignore_case: bool) -> (usize, bool) {
     (used, fold(wanted) == fold(byte))
 }
 
-/// A class; one that never closes ends with the pattern, as in Redis.
+/// Matches a character class. An unclosed class ends with the pattern, as in Redis.
 fn class(pattern: &[u8], byte: u8, fold: impl Fn(u8) -> u8) -> (usize, bool) {
     let mut at = 1;
     let negated = pattern.get(at) == Some(&b'^');
@@ -138,15 +137,15 @@ mod tests {
         assert!(matches(b"HELLO*[A-C]", b"hello-b", true));
     }
 
-    /// By trying every division of the text it would never end.
+    /// A naive backtracking matcher would take exponential time here.
     #[test]
-    fn many_stars_are_no_trouble() {
+    fn many_stars_match_in_polynomial_time() {
         let pattern = b"a*".repeat(2_000);
         let text = vec![b'a'; 20_000];
         assert!(!matches(&[&pattern[..], b"b"].concat(), &text, false));
     }
 
-    /// The textbook recursion, which is plainly right.
+    /// The textbook recursive matcher, as a reference.
     fn slow(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([], []) => true,

@@ -1,9 +1,9 @@
 //! The resumable request parser of one connection.
 //!
-//! Owns where it stands within one unfinished request. The bytes stay where they are: an
-//! argument is a span of the slice that holds the request. Claims reserve nothing until
-//! their bytes arrive. Requests are arrays of bulk strings (RESP2 and RESP3 alike) or
-//! inline commands (<https://valkey.io/topics/protocol/>).
+//! The parser holds only its position in the current request. Arguments are spans into the input,
+//! not copies, and a declared length reserves no memory until its bytes arrive. Requests are arrays
+//! of bulk strings (RESP2 and RESP3 alike) or inline commands
+//! (<https://valkey.io/topics/protocol/>).
 //!
 //! ```text
 //! Start --"*n"--> Count(n) --"$len"--> Bulk(len) --bytes--> Count(n-1) ... --> complete
@@ -21,26 +21,26 @@ const MAX_LINE: usize = 64 << 10;
 /// Longest decimal that a count or length may have, sign included.
 const MAX_DIGITS: usize = 20;
 
-/// What one request may claim.
+/// Size limits of one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ParserLimits {
-    /// Arguments of one request.
+    /// Maximum number of arguments.
     pub args: u32,
-    /// Bytes of one argument.
+    /// Maximum length of one argument, in bytes.
     pub bulk: u32,
-    /// Bulks from this length on are collected apart ([`Step::Large`]).
+    /// Bulk strings of at least this length are received separately ([`Step::Large`]).
     pub large: u32,
     /// Whether these are the limits of a client that has not authenticated.
     pub unauthenticated: bool,
 }
 
 impl ParserLimits {
-    /// Before authentication: enough for AUTH and HELLO and no more.
+    /// Limits before authentication: just enough for AUTH and HELLO.
     pub const UNAUTHENTICATED: Self =
         Self { args: 10, bulk: 16 << 10, large: u32::MAX, unauthenticated: true };
 }
 
-/// Where the parser stopped.
+/// The result of one call to the parser.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
     /// A request ended; its arguments are in the span list, and the next one begins at
@@ -49,13 +49,13 @@ pub enum Step {
         /// Offset of the first byte after it.
         end: usize,
     },
-    /// An inline request whose arguments had to be unquoted: they are here instead.
+    /// An inline request whose arguments had to be unquoted into a new buffer.
     Unquoted {
         /// Offset of the first byte after it.
         end: usize,
         /// The arguments, one after the other.
         bytes: Vec<u8>,
-        /// Where each lies in `bytes`.
+        /// Position of each argument in `bytes`.
         spans: Vec<Span>,
     },
     /// A long bulk begins at `start`; the caller collects `len` bytes and the CRLF, then
@@ -63,40 +63,40 @@ pub enum Step {
     Large {
         /// Offset of the bulk's first byte.
         start: usize,
-        /// Its length without the CRLF.
+        /// Length of the bulk string, without the CRLF.
         len: usize,
     },
     /// More bytes are needed.
     More,
 }
 
-/// The peer's fault; the connection is closed after the message is sent.
+/// A malformed request. The server sends the error and closes the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProtocolError {
-    /// A count that is no number or out of range.
+    /// The argument count is not a number or is out of range.
     MultibulkLength,
     /// More arguments than an unauthenticated client may send.
     UnauthenticatedMultibulk,
-    /// A length that is no number or out of range.
+    /// An argument length is not a number or is out of range.
     BulkLength,
     /// A longer argument than an unauthenticated client may send.
     UnauthenticatedBulk,
-    /// Something else than `$` where an argument should begin.
+    /// An argument starts with this byte instead of `$`.
     ExpectedDollar(u8),
-    /// A count that never ends.
+    /// The line with the argument count exceeds 64 KiB.
     CountTooLong,
-    /// A length that never ends.
+    /// The line with an argument length exceeds 64 KiB.
     LengthTooLong,
     /// An inline request longer than 64 KiB.
     InlineTooLong,
     /// An inline request with an open quote.
     UnbalancedQuotes,
-    /// Something else where a line or an argument should end.
+    /// A line or an argument is not terminated by CRLF.
     LineEnd,
 }
 
 impl ProtocolError {
-    /// A name for counting.
+    /// A short label of the error, for metrics.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::MultibulkLength => "multibulk_length",
@@ -138,24 +138,24 @@ impl fmt::Display for ProtocolError {
 
 impl std::error::Error for ProtocolError {}
 
-/// Where one unfinished request stands.
+/// The parser's position in the request grammar.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
     #[default]
     Start,
-    /// So many arguments are still to come.
+    /// Expecting this many more arguments.
     Count(u32),
-    /// An argument of that length is coming, and `left` after it.
+    /// Expecting `len` bytes of an argument, followed by `left` more arguments.
     Bulk { len: u32, left: u32 },
-    /// A long argument has not ended with a CRLF.
+    /// A large argument was not terminated by CRLF.
     Broken,
 }
 
-/// See the module's text.
+/// An incremental parser of RESP requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Parser {
     state: State,
-    /// Offset of the first byte not yet understood.
+    /// Offset of the first unparsed byte.
     at: usize,
 }
 
@@ -165,28 +165,29 @@ impl Parser {
         Self::default()
     }
 
-    /// Offset of the first byte not yet understood.
+    /// Offset of the first unparsed byte.
     pub fn position(&self) -> usize {
         self.at
     }
 
-    /// Whether no request has begun and there is no byte for one, as after most requests.
+    /// Whether all input is parsed and no request is incomplete.
     #[inline]
     pub fn is_at_end(&self, input: &[u8]) -> bool {
         self.at == input.len() && self.state == State::Start
     }
 
-    /// The slice's first `n` bytes are gone; spans of the request under way are moved too.
+    /// Adjusts the parser and the current request's `spans` after the first `n` input bytes were
+    /// dropped.
     pub fn rebase(&mut self, n: usize, spans: &mut [Span]) {
-        debug_assert!(n <= self.at, "bytes not yet understood cannot be dropped");
+        debug_assert!(n <= self.at, "unparsed bytes cannot be dropped");
         self.at -= n;
         for span in spans.iter_mut().filter(|span| **span != Span::ELSEWHERE) {
             span.start -= n as u32;
         }
     }
 
-    /// The long bulk announced by [`Step::Large`] has been taken out of the stream; the
-    /// next byte to understand is at `at`. `ends_well`: whether a CRLF was behind it.
+    /// Resumes at offset `at` after the caller has received the bulk string of a [`Step::Large`].
+    /// `ends_well` is whether a CRLF followed it.
     pub fn large_done(&mut self, at: usize, ends_well: bool) {
         if let State::Bulk { left, .. } = self.state {
             self.state = if ends_well { State::Count(left) } else { State::Broken };
@@ -194,11 +195,11 @@ impl Parser {
         self.at = at;
     }
 
-    /// Goes on in `input`, which begins where the slice of the last call began. Spans of
-    /// the request under way are appended to `spans`.
+    /// Continues parsing `input`, which must start at the same byte as in the last call. Appends
+    /// the current request's arguments to `spans`.
     ///
     /// # Errors
-    /// When the bytes are no request, or claim more than `limits` allow.
+    /// If the input is malformed or exceeds `limits`.
     pub fn advance(
         &mut self,
         input: &[u8],
@@ -211,8 +212,8 @@ impl Parser {
         }
     }
 
-    /// The common request, if it begins here and is all there; returns the offset behind it. Where
-    /// there is none nothing has changed, and [`Parser::any_request`] goes on.
+    /// Fast path for a complete, short request. Returns its end offset, or `None` with the state
+    /// unchanged, in which case the caller uses [`Parser::any_request`].
     #[inline]
     pub fn short_request(
         &mut self,
@@ -228,10 +229,10 @@ impl Parser {
         Some(end)
     }
 
-    /// [`Parser::advance`] without the short cut for common requests.
+    /// Like [`Parser::advance`], without the fast path.
     ///
     /// # Errors
-    /// As there.
+    /// If the input is malformed or exceeds `limits`.
     pub fn any_request(
         &mut self,
         input: &[u8],
@@ -291,8 +292,8 @@ impl Parser {
         }
     }
 
-    /// The decimal after the type byte and the offset after its CRLF, when all is there.
-    /// `Some((None, _))` is a line that is no number.
+    /// Parses the decimal after the type byte, and returns it with the offset after its CRLF.
+    /// `None` means incomplete, and `Some((None, _))` not a number.
     fn number(
         &self,
         input: &[u8],
@@ -344,8 +345,8 @@ impl Parser {
     }
 }
 
-/// The first such byte. Where a long line comes byte by byte, all of it is looked through after each: `contains` does
-/// that by words.
+/// Finds the first `wanted` byte. A long line that arrives byte by byte is rescanned each time, so
+/// the tail uses `contains`, which scans by words.
 fn find(bytes: &[u8], wanted: u8) -> Option<usize> {
     let position = |bytes: &[u8]| bytes.iter().position(|byte| *byte == wanted);
     let (near, far) = bytes.split_at(bytes.len().min(MAX_DIGITS + 1));
@@ -355,8 +356,8 @@ fn find(bytes: &[u8], wanted: u8) -> Option<usize> {
     })
 }
 
-/// The common request in one go: at most nine arguments of at most 99 bytes, all there. What
-/// it does not take, errors included, is left as it was to the general parser.
+/// Parses a complete request of at most nine arguments of at most 99 bytes each. Anything else,
+/// including errors, is left to the general parser.
 #[inline]
 fn short_request(
     input: &[u8],
@@ -387,9 +388,8 @@ fn short_request(
     Some(offset + end + 2)
 }
 
-/// The line end before an argument and the line that announces it, if that says at most 99 bytes:
-/// the argument's length, and the bytes of both. Even an empty last argument has a line end behind
-/// it, so that there are eight bytes: one word, compared at once.
+/// Matches the CRLF before an argument and its `$len` line, for a `len` up to 99. Returns `len` and
+/// the size of the match. Even an empty last argument leaves eight bytes, so one word is compared.
 #[inline]
 fn short_head(input: &[u8]) -> Option<(usize, usize)> {
     const fn word(text: &[u8; 8]) -> u64 {
@@ -405,7 +405,7 @@ fn short_head(input: &[u8]) -> Option<(usize, usize)> {
     (is_long && (1..10).contains(&first) && second < 10).then(|| (first * 10 + second, 7))
 }
 
-/// A count of arguments; null and negative ones are empty requests, as in Redis.
+/// Validates an argument count. Zero and negative counts are empty requests, as in Redis.
 fn check_count(count: Option<i64>, limits: ParserLimits) -> Result<u32, ProtocolError> {
     match count {
         None => Err(ProtocolError::MultibulkLength),

@@ -25,7 +25,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 #[derive(Default)]
 pub(super) struct Backlog(Option<Box<Chunks>>);
 
-/// The content of a backlog. It is boxed, since idle connections have none.
+/// The chunks of a backlog. Boxed, since idle connections have none.
 #[derive(Default)]
 struct Chunks {
     queue: VecDeque<Vec<u8>>,
@@ -41,7 +41,7 @@ impl Backlog {
         self.0.as_ref().map_or(0, |chunks| chunks.len)
     }
 
-    /// Appends `bytes`. Returns whether they have begun a new chunk.
+    /// Appends `bytes`. Returns whether a new chunk was started.
     pub(super) fn push(&mut self, bytes: &[u8]) -> bool {
         let chunks = self.0.get_or_insert_default();
         chunks.len += bytes.len();
@@ -84,7 +84,7 @@ impl RespServer {
         } else if is_blocked {
             self.close(cx, key, Reason::Query);
         } else {
-            self.pause(cx, key); // until the client reads, or its time for reading is up
+            self.pause(cx, key); // until the client reads, or times out
         }
     }
 }

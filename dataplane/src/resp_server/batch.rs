@@ -1,8 +1,7 @@
-//! Requests parsed in one turn, to be executed together.
+//! Requests that are parsed in one turn and executed as a batch.
 //!
-//! Together, so that the memory they need can be asked for before it is used: first the
-//! index lines of a chunk of requests, then the entries, then the work. At 4 million keys
-//! this halves the cost of a GET.
+//! Batching allows prefetching: first the index lines of a chunk of requests, then their entries,
+//! and then the commands run. At 4 million keys this halves the cost of a GET.
 
 #![forbid(unsafe_code)]
 
@@ -15,11 +14,11 @@ use super::conn::{Conn, Gate, Reason};
 use crate::driver::{ConnKey, Driver, RecvBuffer};
 use crate::resp::ProtocolError;
 
-/// Requests executed together; few enough to stay in the nearest cache.
+/// Maximum requests in a batch, small enough to stay in the L1 cache.
 pub(super) const BATCH_MAX: usize = 128;
-/// Requests executed before replies are handed to the kernel.
+/// Replies are flushed after this many requests, even in the middle of a turn.
 pub(super) const BEFORE_SENDING: u64 = 1_024;
-/// Requests whose memory is asked for at a time. Measured at 4 million keys, in us a GET:
+/// Requests prefetched at a time. Measured cost of a GET at 4 million keys, in us, by chunk size:
 /// 0: 0.52, 4: 0.30, 8: 0.25, 16: 0.235, 32: 0.228, 64: 0.230.
 pub(super) const CHUNK: usize = 32;
 
@@ -36,44 +35,44 @@ pub(super) enum Source {
     Remote(u32),
 }
 
-/// One request. Small, since a batch of them passes the cache three times; what requests
-/// of one connection have in common is in [`RequestOrigin`].
+/// One parsed request. Kept small, since a batch is traversed three times. Data shared by the
+/// requests of a connection is in [`RequestOrigin`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BatchEntry {
-    /// The command, if there is one of that name.
+    /// The command, or `None` if the name is unknown.
     pub(super) spec: Option<&'static CommandSpec>,
     /// Hash of the first key.
     pub(super) at: KeyHash,
-    /// Where the key's entry is, once asked for.
+    /// Location of the key's entry, set by the prefetch.
     pub(super) hint: EntryHint,
-    /// Its place in [`Batch::origins`].
+    /// Index into [`Batch::origins`].
     pub(super) origin: u32,
     pub(super) first_span: u32,
     pub(super) spans: u32,
-    /// 1 + number of the request's long arguments in [`Batch::blobs`], or 0.
+    /// One-based index of the request's large arguments in [`Batch::blobs`], or 0.
     pub(super) blobs: u32,
-    /// 1 + number of one of [`Batch::faults`], to be answered instead, or 0.
+    /// One-based index into [`Batch::faults`] if this entry is an error instead of a request, or 0.
     pub(super) fault: u32,
-    /// Number of the first key, 0 for none.
+    /// Argument index of the first key, or 0 without keys.
     pub(super) key: u8,
     pub(super) db: DbId,
 }
 
 const _: () = assert!(size_of::<BatchEntry>() <= 64, "one cache line");
 
-/// Why a connection ends in place of a request.
+/// An input error that closes the connection.
 #[derive(Clone, Debug)]
 pub(super) enum Fault {
-    /// The bytes are none, or claim too much.
+    /// The request is malformed or exceeds a parser limit.
     Protocol(ProtocolError),
     /// The system has no memory for an argument.
     OutOfMemory,
-    /// More is unexecuted than one client may have.
+    /// The unexecuted input exceeds `client-query-buffer-limit`.
     TooLong,
 }
 
 impl Fault {
-    /// For the peer.
+    /// The error reply for the client.
     pub(super) fn text(&self) -> String {
         match self {
             Self::Protocol(error) => format!("ERR {error}"),
@@ -84,7 +83,7 @@ impl Fault {
         }
     }
 
-    /// For the counters.
+    /// The close reason, for metrics.
     pub(super) fn reason(&self) -> Reason {
         match self {
             Self::Protocol(_) => Reason::Protocol,
@@ -94,24 +93,24 @@ impl Fault {
     }
 }
 
-/// Where some requests came from.
+/// The connection and buffer of consecutive requests in a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestOrigin {
     pub(super) conn: ConnKey,
     pub(super) source: Source,
 }
 
-/// The command looked up last: pipelines mostly repeat one, and comparing a name is
-/// cheaper than finding it.
+/// Caches the last command lookup. Pipelines mostly repeat one command, and comparing a name is
+/// cheaper than a lookup.
 #[derive(Default)]
 pub(super) struct LastCommand {
-    /// Up to eight bytes, and how many; 0 before the first.
+    /// The name's bytes (at most eight) and its length, which is 0 before the first lookup.
     name: (u64, usize),
     spec: Option<&'static CommandSpec>,
 }
 
 impl LastCommand {
-    /// The command whose name lies there in a request.
+    /// Looks up the command whose name is the span `name` of `bytes`.
     #[inline]
     pub(super) fn find(&mut self, bytes: &[u8], name: Span) -> Option<&'static CommandSpec> {
         let (start, len) = (name.start as usize, name.len as usize);
@@ -133,14 +132,14 @@ impl LastCommand {
     }
 }
 
-/// Lists of arguments for requests that come in parts. An idle connection has none.
+/// A pool of argument lists for requests that arrive in parts, so that idle connections hold none.
 #[derive(Default)]
 pub(super) struct SpareSpans(Vec<Vec<Span>>);
 
 impl SpareSpans {
-    /// Arguments for which each has room at first.
+    /// Initial capacity of a list.
     const ARGS: usize = 16;
-    /// Arguments up to which a list is kept, and how many lists.
+    /// Lists with a larger capacity are not pooled.
     const MOST_ARGS: usize = 4_096;
     const MOST: usize = 64;
 
@@ -148,7 +147,7 @@ impl SpareSpans {
         self.0.pop().unwrap_or_else(|| Vec::with_capacity(Self::ARGS))
     }
 
-    /// Takes an empty one back.
+    /// Returns an empty list to the pool.
     pub(super) fn put(&mut self, spans: Vec<Span>) {
         debug_assert!(spans.is_empty(), "no request is under way");
         if self.0.len() < Self::MOST && spans.capacity() <= Self::MOST_ARGS {
@@ -157,7 +156,7 @@ impl SpareSpans {
     }
 }
 
-/// See the module's text.
+/// Parsed requests that wait for execution, and the storage of their arguments.
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) spare_spans: SpareSpans,
@@ -168,9 +167,9 @@ pub(super) struct Batch {
     pub(super) unquoted: Vec<Vec<u8>>,
     pub(super) blobs: Vec<Vec<(u32, Blob)>>,
     pub(super) faults: Vec<Fault>,
-    /// Connections whose unread bytes requests refer to.
+    /// Connections whose unread buffers are referenced by requests in this batch.
     pub(super) from_unread: Vec<ConnKey>,
-    /// Requests that are long enough for their log.
+    /// Requests that exceed the threshold of the large-request log.
     pub(super) large_requests: Vec<SlowCommand>,
 }
 
@@ -179,13 +178,13 @@ impl Batch {
         self.entries.len() >= BATCH_MAX
     }
 
-    /// Notes where requests come from.
+    /// Adds a [`RequestOrigin`] and returns its index.
     pub(super) fn origin(&mut self, conn: ConnKey, source: Source) -> u32 {
         self.origins.push(RequestOrigin { conn, source });
         self.origins.len() as u32 - 1
     }
 
-    /// The bytes in which requests lie; `unread` are those of their connection.
+    /// The buffer that `source` refers to. `unread` is the connection's unread input.
     pub(super) fn bytes<'a>(
         &'a self,
         source: Source,
@@ -196,7 +195,7 @@ impl Batch {
             Source::Loan(loan) => driver.bytes(loan),
             Source::Unread => unread,
             Source::Unquoted(number) => &self.unquoted[number as usize],
-            Source::Remote(_) => &[], // executed apart, out of the batch that it came in
+            Source::Remote(_) => &[], // executed directly from the remote batch
         }
     }
 
@@ -215,7 +214,7 @@ impl Batch {
         args.with_key(entry.key.into(), entry.at, entry.hint)
     }
 
-    /// Queues the end of a connection behind its earlier requests.
+    /// Queues a fatal input error behind the connection's earlier requests.
     pub(super) fn put_fault(&mut self, conn: &mut Conn, fault: Fault, origin: u32) {
         conn.gate = Gate::Closed;
         self.faults.push(fault);
@@ -233,7 +232,7 @@ impl Batch {
         });
     }
 
-    /// The same when nothing of it is being parsed.
+    /// Like [`Self::put_fault`], for errors detected outside the parser.
     pub(super) fn refuse(&mut self, conn: &mut Conn, fault: Fault) {
         let origin = self.origin(conn.key, Source::Unread);
         self.put_fault(conn, fault, origin);

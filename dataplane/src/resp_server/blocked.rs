@@ -1,9 +1,9 @@
-//! Clients that wait until a key has something for them: BLPOP and its kin.
+//! Clients blocked on keys, by BLPOP and similar commands.
 //!
-//! Owns the waiting commands whose keys are at home here, whichever shard has their client. The
-//! home alone decides whether a client gets an element or is told that its time is up, so that no
-//! element is taken for somebody who has been sent away. Commands whose keys have several homes are
-//! in `blocked_across`; here they have a place in the line, and are told when it is their turn.
+//! A blocked command waits at the home shard of its keys, whichever shard serves its client. Only
+//! the home decides between serving it and timing it out, so no element is popped for a client that
+//! has timed out. Commands whose keys have several homes are in `blocked_across`. They only hold a
+//! queue position here, and get an offer when their turn comes.
 
 #![forbid(unsafe_code)]
 
@@ -32,21 +32,21 @@ use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 use crate::shard::message::{self, ReplyTo};
 
-/// Why a client waits no more though there was nothing for it.
+/// The reason a blocked command ends without data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitEnd {
-    /// Its time is up, or somebody has said so (CLIENT UNBLOCK).
+    /// The timeout has expired, or CLIENT UNBLOCK was called without ERROR.
     TimeUp,
     /// CLIENT UNBLOCK with ERROR.
     Unblocked,
-    /// It sends no more, and nobody may be there: its connection ends without a reply.
+    /// The client has closed its sending side. The connection closes without a reply.
     PeerEnded,
-    /// It is not there any more.
+    /// The connection has been closed.
     Gone,
 }
 
 impl WaitEnd {
-    /// What the client is told; nothing where its connection is to end instead.
+    /// The reply to the blocked command. Empty if the connection is to close instead.
     pub(super) fn reply(self, protocol: Protocol) -> Reply {
         let mut reply = Reply::new(protocol);
         match self {
@@ -59,9 +59,9 @@ impl WaitEnd {
 }
 
 enum Waiter {
-    /// Runs here.
+    /// A command that executes on this shard.
     Command { reply_to: ReplyTo, command: Box<BlockedCommand>, timer: Option<TimerId> },
-    /// Runs at its client's shard, which is told when there may be something.
+    /// A multi-shard command. Its client's shard gets an offer when a key may have data.
     Elsewhere {
         awaited: AwaitedKeys,
         offered: bool,
@@ -85,13 +85,13 @@ impl Waiter {
     }
 }
 
-/// See the module's text.
+/// The clients that are blocked on keys of this shard.
 pub(super) struct BlockedClients {
     queue: WaitQueue<(RemoteConn, Waiter)>,
     numbers: HashMap<RemoteConn, u64>,
-    /// Stands for clients whose commands run again.
+    /// Proxy session in which blocked commands are retried.
     pub(super) session: Session,
-    /// Waits that clients or their shards have ended. They are looked at when all that came before has run.
+    /// Requests to end a wait. They are applied after all earlier commands have run.
     ends: Vec<(RemoteConn, Seq, WaitEnd)>,
 }
 
@@ -105,12 +105,11 @@ impl BlockedClients {
         }
     }
 
-    /// Clients that wait here.
     pub(super) fn len(&self) -> usize {
         self.queue.len() + self.ends.len()
     }
 
-    /// Whether some have ended that are still in line.
+    /// Whether there are unapplied requests to end a wait.
     pub(super) fn has_ended(&self) -> bool {
         !self.ends.is_empty()
     }
@@ -123,14 +122,14 @@ impl BlockedClients {
         }
     }
 
-    /// Somebody has ended a wait.
+    /// Queues a request to end the wait of `client`.
     pub(super) fn ended(&mut self, client: RemoteConn, seq: Seq, end: WaitEnd) {
         self.ends.push((client, seq, end));
     }
 }
 
 impl RespServer {
-    /// A command of a client of this shard has found nothing: the client waits.
+    /// Blocks a local client whose command has found no data.
     pub(super) fn block<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: &mut Conn) {
         let Some(command) = cx.shard.effects.blocked.take() else { return };
         let me = cx.shard.id;
@@ -142,7 +141,7 @@ impl RespServer {
         self.wait_here(cx, RemoteConn { shard: me, conn: conn.key }, reply_to, command);
     }
 
-    /// A command waits whose keys are at home here.
+    /// Queues a blocked command whose keys all belong to this shard.
     pub(super) fn wait_here<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -165,7 +164,7 @@ impl RespServer {
         self.enqueue(cx, client, db, keys, Waiter::Command { reply_to, command, timer });
     }
 
-    /// A client of another shard, or a command of ours for several homes, waits for these keys.
+    /// Queues a multi-shard blocking command for those of its keys that belong to this shard.
     pub(super) fn await_keys<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -201,8 +200,7 @@ impl RespServer {
         debug_assert!(before.is_none(), "a client waits for one command at a time");
     }
 
-    /// Takes a client out of the line; those behind it get their turn if it had been offered
-    /// something.
+    /// Removes a client from the wait queue. An outstanding offer passes to the next waiter.
     fn dequeue<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -246,12 +244,12 @@ impl RespServer {
                 locked.push(key);
             }
         }
-        // Whoever holds their slots lets them go in a later step, and comes by here then.
+        // These keys are retried when their locks are released.
         locked.into_iter().for_each(|key| cx.shard.store.watches.make_ready(key));
     }
 
-    /// Gives what a key has to those who wait for it, in the order of their arrival; `false` when
-    /// an operation holds a slot that one of them needs.
+    /// Serves the clients blocked on `key` in arrival order. Returns `false` if an operation has
+    /// locked a slot that one of them needs.
     fn serve_key<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -262,7 +260,7 @@ impl RespServer {
             let Some((client, waiter)) = self.blocked.queue.get(number) else { continue };
             let client = *client;
             match waiter {
-                Waiter::Elsewhere { offered: true, .. } => return true, // those behind wait for it
+                Waiter::Elsewhere { offered: true, .. } => return true, // later waiters await its outcome
                 Waiter::Elsewhere { awaited, .. } => {
                     if awaited.keys.iter().any(|key| self.is_held(cx, key, holder)) {
                         return false;
@@ -297,7 +295,7 @@ impl RespServer {
         true
     }
 
-    /// Whether an operation holds the slot of a key.
+    /// Whether the slot of `key` is pinned, or locked by an operation other than `holder`.
     fn is_held<D: Driver>(&self, cx: &Context<'_, D>, key: &[u8], holder: Option<OpId>) -> bool {
         let home = self.cross.as_ref().map(|cross| &cross.home).filter(|home| !home.is_idle());
         // A script that has begun under the lock of `holder` has pinned its slots.
@@ -323,7 +321,7 @@ impl RespServer {
         }
     }
 
-    /// Sends the reply of a command that has waited, here or by message.
+    /// Delivers the reply of a blocked command to its client, local or remote.
     pub(super) fn answer_blocked<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -339,7 +337,7 @@ impl RespServer {
         }
     }
 
-    /// It is the turn of a client whose command runs at its own shard.
+    /// Offers data to a multi-shard waiter, and reserves its slots until it has retried.
     fn offer<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
         if let Some((_, Waiter::Elsewhere { awaited, offered, has_looked, reservation })) =
             self.blocked.queue.get_mut(number)
@@ -365,7 +363,7 @@ impl RespServer {
         }
     }
 
-    /// A client had nothing of what it was offered: those behind it get their turn.
+    /// Handles a declined offer: the next waiters get their turn.
     pub(super) fn offer_declined<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -385,13 +383,16 @@ impl RespServer {
         }
     }
 
-    /// A client of several homes waits for nothing here any more.
+    /// Removes a multi-shard waiter from this shard's wait queue.
     pub(super) fn await_no_more<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn) {
         let waiter = self.dequeue(cx, client);
-        debug_assert!(!matches!(waiter, Some(Waiter::Command { .. })), "its home ends its wait");
+        debug_assert!(
+            !matches!(waiter, Some(Waiter::Command { .. })),
+            "only multi-shard waiters are cancelled"
+        );
     }
 
-    /// Ends the wait of a command that runs here; `false` when it does not wait.
+    /// Ends the wait of a command that is blocked on this shard. Returns `false` if there is none.
     pub(super) fn end_wait<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -429,7 +430,7 @@ impl RespServer {
         }
     }
 
-    /// Ends the waits that other shards have ended, now that their commands have run.
+    /// Applies the queued requests to end a wait, except for commands that have not run yet.
     pub(super) fn end_waits<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for (client, seq, end) in std::mem::take(&mut self.blocked.ends) {
             let number = self.blocked.numbers.get(&client);
@@ -442,12 +443,12 @@ impl RespServer {
             if waits {
                 self.end_wait(cx, client, end);
             } else if parked {
-                self.blocked.ends.push((client, seq, end)); // it has still to run
+                self.blocked.ends.push((client, seq, end)); // the command has not run yet
             }
         }
     }
 
-    /// Ends the wait of a client of this shard, wherever it waits; without effect when it does not.
+    /// Unblocks a local client, whichever shard it waits on. Does nothing if it is not blocked.
     pub(super) fn unblock<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -458,7 +459,7 @@ impl RespServer {
         let client = RemoteConn { shard: cx.shard.id, conn: key };
         match place {
             Some(Place::Home(home, seq)) if home == cx.shard.id => {
-                // It may have to wait for a lock before it runs.
+                // Deferred, since the command may still be waiting for a lock.
                 self.blocked.ended(client, seq, end);
             }
             Some(Place::Home(home, seq)) => {
@@ -472,7 +473,7 @@ impl RespServer {
     }
 }
 
-/// Whether one of these keys has a value of that kind.
+/// Whether any of `keys` holds a value of type `kind`.
 fn has_any<'a, D: Driver>(
     cx: &mut Context<'_, D>,
     db: DbId,

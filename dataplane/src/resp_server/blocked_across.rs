@@ -1,14 +1,14 @@
-//! Blocking commands whose keys are at home on several shards.
+//! Blocking commands whose keys belong to several shards.
 //!
-//! Owns those of this shard's clients. Such a command runs as an operation that looks at all its
-//! keys at once, and never waits in it. Before it begins, it takes a place in the line of each
-//! home, so that nothing which comes later is missed; a home that has something for it says so, and
-//! it runs again. Only here is decided when its time is up: no home takes anything for it.
+//! The client's shard runs such a command as a non-blocking operation on all its keys. It first
+//! joins the wait queue of each home shard, so that no later write is missed. A home that has data
+//! sends an offer, and the operation is retried. Only the client's shard handles the timeout, since
+//! no home pops an element by itself.
 //!
 //! ```text
-//! a place at each home -> operation -> there was something: answered, places given up
-//!                           ^      \-> nothing: waits
-//!                           +-- a home has something ---+
+//! join each wait queue -> operation -> data: reply, leave the queues
+//!                           ^      \-> no data: wait
+//!                           +------ offer ------+
 //! ```
 
 #![forbid(unsafe_code)]
@@ -33,7 +33,7 @@ use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 use crate::shard::message;
 
-/// A command that waits at several homes.
+/// A command that is blocked on keys of several shards.
 pub(super) struct WaitAcross {
     spec: &'static CommandSpec,
     args: OwnedArgs,
@@ -41,18 +41,18 @@ pub(super) struct WaitAcross {
     until: Option<Nanos>,
     timer: Option<TimerId>,
     homes: Vec<ShardId>,
-    /// Whether its operation is under way.
+    /// Whether an attempt is in progress.
     running: bool,
-    /// Whether a home has had something since that began.
+    /// Whether an offer has arrived during the current attempt.
     again: bool,
-    /// Whether a home keeps others waiting for it.
+    /// Whether a home shard holds back other waiters until this one accepts or declines.
     offered: bool,
-    /// Why it is to be answered though there is nothing.
+    /// Set if the wait ended during an attempt. Applies unless the attempt finds data.
     end: Option<WaitEnd>,
 }
 
 impl WaitAcross {
-    /// One whose first operation has begun.
+    /// Creates the state of a command whose first attempt has started.
     pub(super) fn new(
         spec: &'static CommandSpec,
         args: OwnedArgs,
@@ -74,13 +74,13 @@ impl WaitAcross {
     }
 }
 
-/// Whether a reply says that there was nothing.
+/// Whether `reply` is a null, in any protocol version.
 fn is_null(reply: &Reply) -> bool {
     matches!(&reply.bytes[..], b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
 }
 
 impl RespServer {
-    /// Takes a place in the line of each home, before the operation looks there.
+    /// Joins the wait queue of each home shard. Must precede the first attempt.
     pub(super) fn take_places<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: &Conn) {
         let (key, db) = (conn.key, conn.session.db);
         let Some(wait) = self.cross.as_mut().and_then(|cross| cross.waits.get_mut(&key)) else {
@@ -112,11 +112,11 @@ impl RespServer {
         }
     }
 
-    /// A home has something for one of our clients.
+    /// Retries the blocked command of a local client after an offer from a home shard.
     pub(super) fn keys_offered<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let random = self.random();
         let Some(cross) = &mut self.cross else { return };
-        let Some(wait) = cross.waits.get_mut(&key) else { return }; // its places are being given up
+        let Some(wait) = cross.waits.get_mut(&key) else { return }; // the wait has ended
         wait.offered = true;
         if wait.running {
             wait.again = true;
@@ -148,7 +148,7 @@ impl RespServer {
             client: conn.session.id,
             conn: key,
             silent,
-            specs: Vec::new(), // it has been counted
+            specs: Vec::new(), // counted at the first attempt
             watch: Vec::new(),
             timer: None,
         };
@@ -158,8 +158,8 @@ impl RespServer {
         self.conns.put(conn);
     }
 
-    /// The operation of a client has its reply; `false` when that says that there is nothing, and
-    /// the client goes on waiting.
+    /// Handles the reply of an attempt. Returns `false` if it found no data and the client stays
+    /// blocked.
     pub(super) fn settle_wait<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -202,7 +202,7 @@ impl RespServer {
         true
     }
 
-    /// A client waits at several homes no more.
+    /// Removes a client from the wait queues of all home shards, and cancels its timer.
     pub(super) fn give_places_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(wait) = self.cross.as_mut().and_then(|cross| cross.waits.remove(&key)) else {
             return;
@@ -239,7 +239,7 @@ impl RespServer {
         }
     }
 
-    /// Its time is up, or somebody has ended its wait.
+    /// Ends a multi-shard wait because of a timeout, CLIENT UNBLOCK or a disconnect.
     pub(super) fn unblock_across<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -252,7 +252,7 @@ impl RespServer {
             return self.give_places_up(cx, key);
         }
         if wait.running {
-            wait.end = Some(end); // unless the operation brings something
+            wait.end = Some(end); // unless the attempt finds data
             return;
         }
         let silent = wait.silent;

@@ -1,6 +1,6 @@
-//! One client's connection: session, input, output, and what it waits for.
+//! The state of one client connection: session, input, output and flow control.
 //!
-//! A value without references to the loop, so that it can move to another shard.
+//! It holds no references to the event loop, so that it can move to another shard.
 
 #![forbid(unsafe_code)]
 
@@ -20,23 +20,23 @@ use super::output::OutputStall;
 use crate::conn::{Keyed, SendState};
 use crate::driver::ConnKey;
 
-/// Whether further requests of a connection may be parsed.
+/// Whether a connection may parse further requests, or else what it waits for.
 #[derive(Debug)]
 pub(super) enum Gate {
-    /// Yes.
+    /// Parsing may continue.
     Open,
-    /// After the request last parsed has been executed: it may change how the rest is
-    /// read, or take long.
+    /// Waits for the last parsed request to execute, since that may change the parser's limits or
+    /// take long.
     Barrier,
-    /// After this operation.
+    /// Waits for an incremental operation.
     Long(Box<IncrementalOp>),
-    /// After earlier requests have been answered by other shards.
+    /// Waits for other shards to reply to earlier requests.
     AfterRemote,
-    /// After this client's operation over several shards.
+    /// Waits for the client's multi-shard operation.
     MultiShard,
-    /// After the command that waits for a key, or whose reply may take as long.
+    /// Waits for a blocked command or a long script.
     Blocked(Place),
-    /// Never again.
+    /// No further request is parsed.
     Closed,
 }
 
@@ -45,7 +45,7 @@ impl Gate {
         matches!(self, Self::Open)
     }
 
-    /// Whether a command keeps all others waiting.
+    /// Whether a running command holds up all later requests.
     pub(super) fn is_busy(&self) -> bool {
         matches!(self, Self::MultiShard | Self::Long(_) | Self::Blocked(_))
     }
@@ -54,13 +54,13 @@ impl Gate {
 /// Where a client's blocking command waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// At the home of its keys, for the reply of that number.
+    /// At the home shard of its keys. `Seq` identifies the pending reply.
     Home(ShardId, Seq),
-    /// At several homes.
+    /// At several home shards.
     Across,
 }
 
-/// Why a connection ends; each has its counter.
+/// The reason a connection is closed. Each has a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
     Peer,
@@ -77,44 +77,43 @@ pub(super) enum Reason {
     Failover,
 }
 
-/// See the module's text.
+/// A Redis client connection.
 pub(super) struct Conn {
     pub(super) key: ConnKey,
     pub(super) session: Session,
     pub(super) input: Input,
     pub(super) reply: Reply,
     pub(super) gate: Gate,
-    /// Replies owed by other shards, and those behind them.
+    /// Keeps replies in request order while some are pending on other shards.
     pub(super) order: ReplyQueue,
     /// Invalidations that wait for the reply of a running operation.
     pub(super) held_pushes: Option<Box<Reply>>,
     pub(super) in_flight: InFlight,
-    /// Requests that wait for them.
+    /// Requests that wait for earlier ones to complete.
     pub(super) queued: VecDeque<QueuedRequest>,
-    /// Bytes of `input.unread` that requests in the batch refer to or that are executed.
+    /// Length of the prefix of `input.unread` that is batched or executed.
     pub(super) consumed: usize,
-    /// How its replies leave.
     pub(super) send: SendState,
-    /// Whether it has to take some of its replies before anything more is done for it.
+    /// Whether execution is suspended until the client reads some of its replies.
     pub(super) over_output_limit: bool,
     pub(super) stall: OutputStall,
     /// The connection's running SYNC or CL.EXPORT.
     pub(super) export: Option<Box<Export>>,
-    /// Whether it has written while the journal was behind: its next commands wait.
+    /// Whether further commands wait because the client wrote while the journal was behind.
     pub(super) awaits_journal: bool,
-    /// Whether its next command waits until a pause is over (CLIENT PAUSE).
+    /// Whether the next command waits for the end of a CLIENT PAUSE.
     pub(super) postponed: bool,
-    /// Whether it is in the list of connections with something to parse.
+    /// Whether the connection is in `RespServer::waiting`.
     pub(super) waiting: bool,
-    /// Whether it is in the list of those that may go on with what waits behind their replies.
+    /// Whether the connection is in `CrossShard::runnable`.
     pub(super) runnable: bool,
-    /// Whether it is in the list of those that wait for a batch.
+    /// Whether the connection is in `CrossShard::needs_credit`.
     pub(super) needs_credit: bool,
-    /// Whether the peer has said that it will send no more.
+    /// Whether the peer has closed its sending side.
     pub(super) ended: bool,
-    /// Whether the driver has been told not to receive.
+    /// Whether receiving is paused in the driver.
     pub(super) paused: bool,
-    /// Set once no more is executed: it goes when its output is out.
+    /// Once set, no more commands execute, and the connection closes after its output is sent.
     pub(super) closing: Option<Reason>,
     pub(super) timer: Option<TimerId>,
     pub(super) received: u64,
@@ -158,8 +157,8 @@ impl Conn {
         }
     }
 
-    /// Bytes of its replies that it has not taken. Long values count whole: the reply may be
-    /// all that still holds them.
+    /// Bytes of unsent replies. Large values count in full, since a reply may hold their last
+    /// reference.
     pub(super) fn pending_output(&self) -> usize {
         self.send.in_flight()
             + self.reply.len()
@@ -167,8 +166,8 @@ impl Conn {
             + self.held_pushes.as_ref().map_or(0, |held| held.len())
     }
 
-    /// Its peer has ended while a command waited for a key, as Valkey ends it then: what came behind
-    /// that command is not executed.
+    /// Closes the connection after EOF during a blocked command. As in Valkey, later requests are
+    /// discarded.
     pub(super) fn end_amid_wait(&mut self) {
         self.closing = Some(Reason::Peer);
         self.gate = Gate::Closed;
@@ -180,12 +179,12 @@ impl Conn {
         self.gate.is_open() && !self.over_output_limit && !self.awaits_journal
     }
 
-    /// Whether requests that wait may be carried out.
+    /// Whether queued requests may be executed.
     pub(super) fn may_go_on(&self) -> bool {
         self.closing.is_none() && !self.over_output_limit
     }
 
-    /// It may go on with what waits behind its replies; `list` has it once.
+    /// Adds the connection to `list`, at most once, to execute its queued requests.
     pub(super) fn make_runnable(&mut self, list: &mut Vec<ConnKey>) {
         if !std::mem::replace(&mut self.runnable, true) {
             list.push(self.key);
@@ -197,7 +196,7 @@ impl Conn {
         !self.queued.is_empty() || self.gate.is_busy()
     }
 
-    /// Whether something of it waits, or is about to, as on a node of several shards.
+    /// Whether the connection still depends on the queues of `CrossShard`.
     pub(super) fn needs_queue(&self) -> bool {
         let waits = matches!(
             self.gate,
@@ -206,7 +205,7 @@ impl Conn {
         waits || self.runnable || self.needs_credit || !self.queued.is_empty()
     }
 
-    /// Where its blocking command waits, if it does.
+    /// Where the client's command is blocked, if it is.
     pub(super) fn waits_at(&self) -> Option<Place> {
         if let Gate::Blocked(place) = self.gate { Some(place) } else { None }
     }
@@ -217,7 +216,7 @@ impl Conn {
             && self.session.last_command.is_some_and(|spec| spec.flags.has(Flags::BLOCKING))
     }
 
-    /// Puts it in line for parsing if it has unread bytes; `list` has it once.
+    /// Adds the connection to `list`, at most once, if it has input to parse.
     pub(super) fn parse_later(&mut self, list: &mut Vec<ConnKey>) {
         if !self.waiting && (self.input.buffered() > 0 || self.ended || self.paused) {
             self.waiting = true;
@@ -225,7 +224,7 @@ impl Conn {
         }
     }
 
-    /// Whether nothing at all is under way.
+    /// Whether the connection has no pending input, output, command or transaction.
     pub(super) fn is_idle(&self) -> bool {
         self.is_open()
             && self.input.is_empty()

@@ -20,22 +20,22 @@ fn chunk_of(queue: &mut [BatchEntry], n: usize) -> &mut [BatchEntry] {
     &mut queue[n * CHUNK..end]
 }
 
-/// Whether a key is at home here, so that its memory is worth asking for.
+/// Whether a key belongs to this shard, and so is worth prefetching.
 #[inline]
 fn is_here(shard: &Shard, at: KeyHash) -> bool {
     shard.partition.home(at.slot) == shard.id
 }
 
-/// Long operations that go on in one turn: about 200 us.
+/// Steps of incremental operations per turn: about 200 us.
 const LONG_STEPS: usize = 8;
 
 impl RespServer {
-    /// Executes what has been parsed and forgets it.
+    /// Executes the current batch and clears it.
     pub(super) fn run_batch<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.batch.entries.is_empty() && self.batch.from_unread.is_empty() {
             return;
         }
-        self.look_for_pause(cx); // it may have begun elsewhere before these requests came
+        self.look_for_pause(cx); // another shard may have started a pause
         self.refresh_hooks(cx);
         let spare = self.spare_batch.take().unwrap_or_default();
         let mut batch = std::mem::replace(&mut self.batch, spare);
@@ -48,7 +48,7 @@ impl RespServer {
         if queue.len() > 1 {
             self.execute_chunks(cx, &batch, &mut queue);
         } else {
-            // There is nothing to do while the memory of a single one is on its way.
+            // Prefetching gains nothing for a single request.
             self.execute_until(cx, &batch, &queue, 0, queue.len());
         }
         batch.entries = queue;
@@ -62,8 +62,8 @@ impl RespServer {
         self.advance(cx);
     }
 
-    /// Chunk by chunk in three stages: while one is executed, the entries of the next and the index
-    /// lines of the one after it are on their way.
+    /// Executes a batch as a three-stage pipeline: while one chunk runs, the entries of the next
+    /// and the index lines of the one after that are prefetched.
     fn execute_chunks<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -86,7 +86,7 @@ impl RespServer {
         }
     }
 
-    /// Executes requests from `at` on, up to `end` or a few more; returns where it has stopped.
+    /// Executes the requests from `at` to `end`, or slightly beyond. Returns the next index.
     fn execute_until<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -98,7 +98,7 @@ impl RespServer {
         while at < end {
             at += match self.cross {
                 None => self.execute_here(cx, batch, &queue[at..end]),
-                // Those of other shards need no memory of this one.
+                // May run past `end`: remote requests need no prefetch.
                 Some(_) => self.execute_anywhere(cx, batch, &queue[at..], end - at),
             };
             self.apply_effects(cx);
@@ -128,7 +128,7 @@ impl RespServer {
         }
     }
 
-    /// Whether a request is for a bucket, not for a key.
+    /// Whether a request addresses a rate-limit bucket instead of a key.
     #[inline]
     fn is_limit(&self, entry: &BatchEntry) -> bool {
         match (entry.spec, self.throttle) {
@@ -148,7 +148,7 @@ impl RespServer {
         }
     }
 
-    /// Takes out the connection that a request is from, unless it is closing.
+    /// Takes a connection out of the table, unless it is closing, and gives it a reply buffer.
     #[inline]
     fn take_client(&mut self, key: ConnKey) -> Option<Box<Conn>> {
         let mut conn = self.conns.take_if(key, |conn| conn.closing.is_none())?;
@@ -158,8 +158,8 @@ impl RespServer {
         Some(conn)
     }
 
-    /// Executes the first of some requests on the only shard, and those of the same client right
-    /// behind it until one concerns other clients. Returns how many.
+    /// Executes one client's leading requests on a single-shard node, stopping after any that
+    /// affects other clients. Returns how many were executed.
     fn execute_here<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -178,7 +178,7 @@ impl RespServer {
                 break;
             }
             let spec = entry.spec;
-            // Only these commands look at the node around the shard.
+            // Only these commands read the connection's statistics.
             let looks =
                 spec.is_some_and(|spec| matches!(spec.group, Group::Server | Group::Connection));
             let own = if looks { traffic(&conn, cx.driver) } else { ConnStats::default() };
@@ -199,9 +199,8 @@ impl RespServer {
         done
     }
 
-    /// Executes the first of some requests on a node of several shards, or sends it where its keys
-    /// are at home, and those of the same client right behind it: up to `most`, or as many as go
-    /// together. Returns how many.
+    /// Executes or forwards one client's leading requests on a multi-shard node. Returns how many
+    /// were taken: at most `most`, unless they form a pipeline operation.
     fn execute_anywhere<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -215,7 +214,7 @@ impl RespServer {
         let number = entries[0].origin;
         let key = batch.origins[number as usize].conn;
         let Some(mut conn) = self.take_client(key) else { return 1 };
-        // Apart from the connection, since the requests may lie in them.
+        // Moved out of the connection, since the requests may borrow from this buffer.
         let unread = std::mem::take(&mut conn.input.unread);
         let (mut done, mut last) = (0, None);
         while done < most && entries[done].origin == number && entries[done].fault == 0 {
@@ -244,7 +243,7 @@ impl RespServer {
         done
     }
 
-    /// Ends a connection in place of a request, once its earlier ones have been answered.
+    /// Handles a fatal input error, after the connection's earlier requests have completed.
     fn meet_fault(&mut self, conn: &mut Conn, batch: &Batch, entry: &BatchEntry) {
         let fault = &batch.faults[entry.fault as usize - 1];
         if conn.is_blocked() || !conn.in_flight.is_empty() {
@@ -254,13 +253,13 @@ impl RespServer {
         }
     }
 
-    /// Ends a connection in place of a request.
+    /// Replies with a fatal input error and starts closing the connection.
     pub(super) fn fault(&mut self, conn: &mut Conn, fault: &Fault) {
         conn.reply.error(fault.text().as_bytes());
         conn.closing = Some(fault.reason());
     }
 
-    /// Does to a connection what a command asked for.
+    /// Applies a command's [`Flow`] to its connection.
     pub(super) fn apply_flow<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -294,12 +293,12 @@ impl RespServer {
         }
     }
 
-    /// Puts a connection with unread bytes in line for parsing.
+    /// Schedules a connection with unread input for parsing.
     pub(super) fn parse_later(&mut self, conn: &mut Conn) {
         conn.parse_later(&mut self.waiting);
     }
 
-    /// One step of some long operations, in turn.
+    /// Runs one step of up to `LONG_STEPS` incremental operations, round-robin.
     pub(super) fn step_long<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for _ in 0..self.long.len().min(LONG_STEPS) {
             let Some(key) = self.long.pop_front() else { return };
@@ -333,7 +332,7 @@ impl RespServer {
         }
     }
 
-    /// Does to other clients of this shard what the last command has led to.
+    /// Applies the last command's effects on other clients.
     #[inline]
     pub(super) fn apply_effects<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if cx.shard.collect_effects() {
@@ -360,7 +359,7 @@ impl RespServer {
 
     fn close_killed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if cx.shard.effects.close.is_empty() {
-            return; // without a look at all connections
+            return; // avoids scanning all connections
         }
         let killed = std::mem::take(&mut cx.shard.effects.close);
         let doomed = self.conns.iter().filter(|conn| killed.contains(&conn.session.id));

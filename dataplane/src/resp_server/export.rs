@@ -131,7 +131,8 @@ impl RespServer {
         cross.steps.push_back((id.number, step));
     }
 
-    /// The operation that begins the dumps has ended with `reply`. `conn` is `None` if the client has gone.
+    /// Continues an export after the operation that starts its dumps. `conn` is `None` if the
+    /// client has disconnected.
     pub(super) fn dump_begun<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -1,7 +1,6 @@
-//! What a shard needs to answer together with others: what is locked of it, what waits, and what its
-//! clients are owed.
+//! A shard's state for cross-shard work: locks, queued commands and pending replies.
 //!
-//! Owns no socket. A node of one shard has none of this and pays one test a request.
+//! A single-shard node normally has none of it, and pays one branch per request.
 
 #![forbid(unsafe_code)]
 
@@ -31,57 +30,57 @@ use crate::shard::links::Mesh;
 use crate::shard::message::{CommandBatch, ReplyTo};
 use crate::shard::{Outstanding, Owner};
 
-/// See the module's text.
+/// The locks, operations and queues through which a shard cooperates with other shards.
 pub(super) struct CrossShard {
     me: ShardId,
-    /// What operations hold of this shard.
+    /// The locks that operations hold on this shard.
     pub(super) home: Participant,
     /// Single commands that wait for locks.
     pub(super) lock_queue: LockQueue,
-    /// Operations that began here. Boxed, since the map moves what it holds.
+    /// Operations that this shard coordinates. Boxed, since the map moves its values.
     pub(super) operations: BTreeMap<u64, Box<StartedOperation>>,
-    /// Emptied ones, to be used again.
+    /// Empty pipelines, kept for reuse.
     pub(super) spare_pipelines: Vec<Pipeline>,
-    /// Blocking commands of our clients whose keys have several homes.
+    /// Blocked commands of local clients whose keys belong to several shards.
     pub(super) waits: HashMap<ConnKey, WaitAcross>,
-    /// Those of them for which a home has something.
+    /// Clients in `waits` that have received an offer and need a retry.
     pub(super) offers: VecDeque<ConnKey>,
     /// Reservations whose clients have been served or have gone.
     pub(super) ended_reservations: Vec<ReservationId>,
     pub(super) next_operation: u64,
-    /// What operations have come to, not yet looked at.
+    /// Unprocessed steps of the operations, by operation number.
     pub(super) steps: VecDeque<(u64, Step)>,
-    /// Tasks of own operations for this shard.
+    /// Tasks of local operations that run on this shard.
     pub(super) own_tasks: VecDeque<ShardTask>,
-    /// Tasks for others; they leave once no batch holds their arguments.
+    /// Tasks for other shards. They are sent once no batch references their arguments.
     pub(super) departing: Vec<(ShardId, ShardTask)>,
-    /// Answers to own operations from this shard.
+    /// Results of `own_tasks`, by operation number.
     pub(super) own_answers: VecDeque<(u64, TaskAnswer)>,
-    /// Tasks that take many steps.
+    /// Incremental tasks that need more steps.
     pub(super) running: VecDeque<RunningTask>,
-    /// Batches of others with requests that have not all been answered.
+    /// Command batches from other shards that still lack replies.
     pub(super) remote_batches: Vec<RemoteBatch>,
-    /// Stands for clients of other shards.
+    /// Proxy session for the clients of other shards.
     pub(super) remote_session: Session,
-    /// Operations that began here and may run scripts, and when; none of them is known as busy.
+    /// Local operations that may run scripts and are not yet marked busy, with their start times.
     pub(super) scripts: Vec<(u64, Nanos)>,
-    /// Locks of scripts that have taken too long for anybody to wait for them.
+    /// Scripts whose slots reply BUSY instead of queueing commands.
     pub(super) busy: Vec<BusyScript>,
-    /// By which number a snapshot has asked for the slot that it waits for.
+    /// The lock request of a snapshot that waits for a slot.
     pub(super) snapshot: Option<OpId>,
-    /// Connections that may go on with what waits behind their replies.
+    /// Connections whose queued requests can continue.
     pub(super) runnable: Vec<ConnKey>,
-    /// Connections that wait for a batch to come back.
+    /// Connections that wait for a free command batch.
     pub(super) needs_credit: Vec<ConnKey>,
-    /// When a node of one shard looks next whether it can do without all this.
+    /// When a single-shard node next checks whether it can drop this state.
     pub(super) look_again: Nanos,
 }
 
-/// How often a node of one shard checks all its connections, whether it can do without this. The first
-/// check comes as late, since another long script may follow soon.
+/// Interval at which a single-shard node checks whether it can drop its [`CrossShard`]. The first
+/// check is delayed too, since another long script may follow soon.
 pub(super) const CHECK_UNUSED_EVERY: Nanos = Nanos::SECOND;
 
-/// Pipelines whose memory is kept: about as many as are under way at once.
+/// Maximum pooled pipelines: about as many as run concurrently.
 const SPARE_PIPELINES: usize = 32;
 
 impl CrossShard {
@@ -113,18 +112,18 @@ impl CrossShard {
         }
     }
 
-    /// Whether there is work that does not wait for others.
+    /// Whether there is work that can proceed without a message from another shard.
     pub(super) fn is_busy(&self) -> bool {
         !self.running.is_empty() || !self.runnable.is_empty() || !self.ended_reservations.is_empty()
     }
 
-    /// Whether nothing is locked, waits, or is under way.
+    /// Whether there is no lock, queued command or running operation.
     pub(super) fn is_unused(&self) -> bool {
         let noted = self.snapshot.is_some() || !self.scripts.is_empty() || !self.busy.is_empty();
         !noted && self.outstanding(Outstanding::default()) == Outstanding::default()
     }
 
-    /// Sends batches home all of whose commands have been answered.
+    /// Returns each completed remote batch, with its replies, to its sender.
     pub(super) fn return_batches(&mut self, mesh: &mut Mesh) {
         let is_done =
             |remote: &mut RemoteBatch| remote.batch.ends.len() == remote.batch.headers.len();
@@ -136,12 +135,12 @@ impl CrossShard {
         }
     }
 
-    /// A pipeline without requests.
+    /// Takes an empty pipeline from the pool, or creates one.
     pub(super) fn new_pipeline(&mut self) -> Pipeline {
         self.spare_pipelines.pop().unwrap_or_default()
     }
 
-    /// A pipeline is done with: the next one uses its memory.
+    /// Returns a finished pipeline to the pool.
     pub(super) fn keep_pipeline(&mut self, mut pipeline: Pipeline) {
         if self.spare_pipelines.len() < SPARE_PIPELINES {
             pipeline.clear();
@@ -149,7 +148,7 @@ impl CrossShard {
         }
     }
 
-    /// What is under way, beside what the server itself has.
+    /// Adds the outstanding cross-shard work to the server's `own` counts.
     pub(super) fn outstanding(&self, own: Outstanding) -> Outstanding {
         let (granted, in_line) = self.home.counts();
         Outstanding {
@@ -170,18 +169,18 @@ impl CrossShard {
         }
     }
 
-    /// Whether a script that is busy holds a slot.
+    /// Whether a busy script has locked `slot`.
     pub(super) fn is_busy_with(&self, slot: SlotId) -> bool {
         is_busy_with(&self.busy, slot)
     }
 
-    /// A command waits until its slots are free.
+    /// Queues a command until its slots are unlocked.
     pub(super) fn wait(&mut self, client: RemoteConn, waiting: WaitingCommand) {
         let op = self.next_op();
         self.lock_queue.wait(&mut self.home, op, client, waiting);
     }
 
-    /// The number of an operation, or of a command that asks for its slots like one.
+    /// Allocates an ID for an operation, or for the lock request of a single command.
     pub(super) fn next_op(&mut self) -> OpId {
         let op = OpId { shard: self.me, number: self.next_operation };
         self.next_operation += 1;
@@ -189,7 +188,7 @@ impl CrossShard {
     }
 }
 
-/// Whether one of these locks has a slot.
+/// Whether any script in `busy` has locked `slot`.
 pub(super) fn is_busy_with(busy: &[BusyScript], slot: SlotId) -> bool {
     busy.iter().any(|script| script.slots.contains(slot))
 }
@@ -206,44 +205,43 @@ pub(super) struct BusyScript {
     pub(super) is_function: bool,
 }
 
-/// An operation that began here.
+/// A multi-shard operation that this shard coordinates.
 pub(super) struct StartedOperation {
     pub(super) operation: MultiShardOp,
     pub(super) client: ClientId,
     pub(super) conn: ConnKey,
-    /// Whether its client wants no reply (CLIENT REPLY).
+    /// Whether the reply is suppressed by CLIENT REPLY.
     pub(super) silent: bool,
-    /// What it counts as.
+    /// The commands that the operation counts as in statistics.
     pub(super) specs: Vec<&'static CommandSpec>,
-    /// Keys that are watched once it is done.
+    /// Keys that the operation watches, to be unwatched if the client disconnects.
     pub(super) watch: Vec<(DbId, Box<[u8]>)>,
-    /// Takes its time, where it is a command of its own.
+    /// Measures the duration, if the operation is a single command.
     pub(super) timer: Option<OperationTimer>,
 }
 
-/// A batch of another shard, and the replies so far.
+/// A command batch from another shard, with the replies produced so far.
 pub(super) struct RemoteBatch {
     pub(super) from: ShardId,
     pub(super) batch: Box<CommandBatch>,
     pub(super) reply: Reply,
 }
 
-/// Requests of a connection that may wait for locks before all others wait behind them. Those
-/// that have left meanwhile come on top: what its batches take.
+/// Maximum requests of a connection that wait for locks before all further ones are queued.
+/// Requests already in a batch may exceed it.
 const MAX_DEFERRED: i32 = 64;
 
-/// Replies that a connection is owed by other shards.
+/// A connection's requests that other shards have not answered yet.
 ///
-/// Reads may be under way at several homes at once. A write waits until nothing is under way
-/// elsewhere, and while one is under way everything for other homes waits, so that who sees
-/// a client's later write sees its earlier ones too. Everything waits while too many wait for
-/// locks.
+/// Reads may be in flight on several shards at once. A write waits until nothing is in flight on
+/// other shards, and requests for other shards wait for a write. So an observer who sees a client's
+/// later write also sees its earlier ones. All requests wait while too many wait for locks.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct InFlight {
     count: u32,
     writes: u32,
-    /// Of them, known to wait for a lock, here or elsewhere; below 0 while a reply has overtaken
-    /// the batch that says so.
+    /// Requests known to wait for a lock. Negative while a reply has overtaken the batch that
+    /// reports the wait.
     late: i32,
     at: u16,
     mixed: bool,
@@ -254,7 +252,7 @@ impl InFlight {
         self.count == 0
     }
 
-    /// Whether a command for `home` may go now.
+    /// Whether a command for `home` may be sent now.
     pub(super) fn may_send(self, home: ShardId, write: bool) -> bool {
         let all_there = !self.mixed && self.at == home.0;
         let few = self.late < MAX_DEFERRED;
@@ -262,7 +260,7 @@ impl InFlight {
         free || fault::is_active("order_ignored")
     }
 
-    /// One has gone.
+    /// Records a request sent to `home`.
     pub(super) fn sent(&mut self, home: ShardId, write: bool) {
         if self.count == 0 {
             (self.at, self.mixed) = (home.0, false);
@@ -272,35 +270,35 @@ impl InFlight {
         self.writes += u32::from(write);
     }
 
-    /// One of those that have gone waits for a lock.
+    /// Records that a sent request waits for a lock.
     pub(super) fn deferred(&mut self) {
         self.late += 1;
     }
 
-    /// One that waited for a lock is about to come back.
+    /// Records that a deferred request is about to complete.
     pub(super) fn deferred_done(&mut self) {
         self.late -= 1;
     }
 
-    /// Whether any are known to wait for a lock.
+    /// Whether any request is known to wait for a lock.
     pub(super) fn has_deferred(self) -> bool {
         self.late > 0
     }
 
-    /// One has come back.
+    /// Records a completed request.
     pub(super) fn completed(&mut self, write: bool) {
         self.count -= 1;
         self.writes -= u32::from(write);
     }
 }
 
-/// A request that waits its turn behind its connection's earlier ones.
+/// A request that waits for earlier requests of its connection.
 pub(super) enum QueuedRequest {
     Request { spec: Option<&'static CommandSpec>, args: OwnedArgs, first: Option<KeyHash> },
     Fault(Fault),
 }
 
-/// The hole that a parked or foreign request leaves.
+/// Builds the return address of a deferred or forwarded request.
 pub(super) fn reply_to(conn: ConnKey, seq: Seq, spec: &CommandSpec, silent: bool) -> ReplyTo {
     let write = is_write(spec);
     ReplyTo { conn, asker: Owner::Resp, seq, write, silent }
@@ -332,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_one_shard_can_do_without_once_nothing_waits() {
+    fn cross_shard_state_is_unused_without_locks_or_waiters() {
         let now = Now { mono: Nanos(0), wall_us: 0 };
         let mut cross = CrossShard::new(ShardId(0), now);
         assert!(cross.is_unused());
@@ -347,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn few_wait_for_locks() {
+    fn deferred_requests_are_bounded() {
         let (a, b) = (ShardId(1), ShardId(2));
         let mut in_flight = InFlight::default();
         for _ in 0..MAX_DEFERRED {

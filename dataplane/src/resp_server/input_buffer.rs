@@ -1,9 +1,7 @@
-//! What one connection has sent and we have not executed: the unread bytes and the request
-//! under way.
+//! A connection's unexecuted input: unread bytes and the incomplete request.
 //!
-//! Requests that arrive whole are parsed where the kernel put them and never come here. A
-//! long bulk is collected straight into the memory that will hold the value. Reserves
-//! nothing for a claim.
+//! Requests that arrive complete are parsed in the receive buffer and never copied here. A large
+//! bulk string is received directly into the memory that will hold the value.
 
 #![forbid(unsafe_code)]
 
@@ -17,36 +15,35 @@ use crate::conn::{Pool, ReceivePath};
 use crate::driver::{ConnKey, Driver};
 use crate::resp::Parser;
 
-/// See the module's text.
+/// The buffered input and parser state of a connection.
 #[derive(Default)]
 pub(super) struct Input {
     pub(super) parser: Parser,
-    /// Spans of the request under way; they point into `unread`.
+    /// Arguments of the incomplete request, as spans into `unread`.
     pub(super) spans: Vec<Span>,
-    /// Bytes from the first one not executed on.
+    /// Buffered input, starting at the first unexecuted byte.
     pub(super) unread: Vec<u8>,
-    /// Long bulks of the request under way and which arguments they are.
+    /// Large arguments of the incomplete request, with their argument indexes.
     pub(super) blobs: Vec<(u32, Blob)>,
-    /// The long bulk being collected.
+    /// The large argument that is being received.
     pub(super) large: Option<Box<Large>>,
     /// Received bytes that follow all other input, and that the parser has not seen.
     pub(super) backlog: Backlog,
     pub(super) path: ReceivePath,
 }
 
-/// A long bulk on its way in.
+/// A large bulk string that is being received.
 pub(super) struct Large {
     builder: BlobBuilder,
     len: usize,
     /// Bytes of the bulk still to come.
     missing: usize,
-    /// Bytes of its CRLF still to come.
+    /// Bytes of the trailing CRLF still to come.
     line_end: usize,
-    /// Whether those that have come are a CRLF's.
+    /// Whether the terminator received so far matches CRLF.
     ends_well: bool,
 }
 
-/// What ends an argument.
 const LINE_END: &[u8] = b"\r\n";
 
 impl Large {
@@ -55,7 +52,7 @@ impl Large {
         Some(Self { builder, len, missing: len, line_end: LINE_END.len(), ends_well: true })
     }
 
-    /// Takes its share of `bytes` and returns the rest.
+    /// Consumes the part of `bytes` that belongs to this bulk string, and returns the rest.
     pub(super) fn take<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
         let (own, rest) = bytes.split_at(self.missing.min(bytes.len()));
         self.builder.extend(own);
@@ -67,8 +64,8 @@ impl Large {
         &rest[line_end..]
     }
 
-    /// Receives what has arrived of the bulk and its CRLF straight from the socket. Returns how
-    /// many bytes that were.
+    /// Reads available bytes of the bulk string and its CRLF directly from the socket. Returns
+    /// their number.
     pub(super) fn read_from(&mut self, driver: &mut impl Driver, key: ConnKey) -> usize {
         let mut len = 0;
         if self.missing > 0 {
@@ -89,7 +86,7 @@ impl Large {
         self.missing
     }
 
-    /// Bytes of it that have come.
+    /// Bytes of the bulk string received so far.
     pub(super) fn taken(&self) -> usize {
         self.len - self.missing
     }
@@ -98,7 +95,7 @@ impl Large {
         self.missing == 0 && self.line_end == 0
     }
 
-    /// Whether a CRLF was behind it.
+    /// Whether the bulk string was terminated by CRLF.
     pub(super) fn ends_well(&self) -> bool {
         self.ends_well
     }
@@ -109,7 +106,7 @@ impl Large {
 }
 
 impl Input {
-    /// Whether nothing is under way: the next byte begins a request.
+    /// Whether no input is buffered, so that the next byte starts a request.
     pub(super) fn is_empty(&self) -> bool {
         self.unread.is_empty() && self.large.is_none() && self.backlog.is_empty()
     }
@@ -133,7 +130,7 @@ impl Input {
         true
     }
 
-    /// Keeps bytes that cannot be understood or executed yet.
+    /// Buffers bytes that cannot be parsed or executed yet.
     pub(super) fn keep(&mut self, pool: &mut Pool, bytes: &[u8]) {
         if self.unread.capacity() == 0 {
             self.unread = pool.take();
@@ -141,14 +138,14 @@ impl Input {
         self.unread.extend_from_slice(bytes);
     }
 
-    /// Bytes held for the request under way and those behind it.
+    /// Memory used by the incomplete request and the unread bytes after it.
     pub(super) fn held(&self) -> usize {
         let large = self.large.as_ref().map_or(0, |large| large.taken());
         let blobs: usize = self.blobs.iter().map(|(_, blob)| blob.len()).sum();
         self.unread.len() + self.spans.len() * size_of::<Span>() + blobs + large
     }
 
-    /// The long bulk is whole: it becomes the next argument of the request under way.
+    /// Appends the completed large bulk string to the current request's arguments.
     pub(super) fn large_done(&mut self) {
         if let Some(large) = self.large.take() {
             let ends_well = large.ends_well();
@@ -158,7 +155,7 @@ impl Input {
         }
     }
 
-    /// Drops what has been executed. No request in a batch may refer to `unread` any more.
+    /// Drops the first `executed` bytes. No batched request may still reference `unread`.
     pub(super) fn compact(&mut self, executed: usize) {
         if executed == 0 {
             return;

@@ -8,11 +8,12 @@ use super::RespServer;
 use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 
-/// Direct receiving begins when so much of an argument is missing. For less, a copy is cheaper.
+/// Direct receiving starts if at least this many bytes of an argument are missing. Below that, a
+/// copy is cheaper.
 const MIN_DIRECT_BYTES: usize = 64 << 10;
 
 impl RespServer {
-    /// Decides after a buffer of a client where its next bytes go.
+    /// Chooses between buffered and direct receiving for a client's next bytes.
     #[inline]
     pub(super) fn choose_receive_path<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(input) = self.conns.get(key).map(|conn| &mut conn.input) else { return };
@@ -25,7 +26,7 @@ impl RespServer {
         input.path.set_direct(cx.driver, key, is_direct);
     }
 
-    /// A client has bytes that are still in the kernel.
+    /// Handles a readable notification by reading a large argument directly from the socket.
     pub(super) fn read_large_value<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -1,4 +1,4 @@
-//! How clients come and go.
+//! Admission and closing of client connections.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +15,7 @@ use crate::shard::message::AcceptedConn;
 use crate::shard::{Context, Listener, Owner, Service};
 
 impl RespServer {
-    /// A client has connected: numbers it, or tells it why it is not served.
+    /// Assigns an ID to a new client, or rejects it while draining or above `maxclients`.
     pub(super) fn admit_client<D: Driver>(
         &mut self,
         cx: &Context<'_, D>,
@@ -39,7 +39,7 @@ impl RespServer {
         Some((socket, client))
     }
 
-    /// Takes a client over that this shard is to serve.
+    /// Registers an accepted connection with this shard.
     pub(super) fn open<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         let AcceptedConn { socket, client, listener, .. } = conn;
         let Service::Resp(mode) = listener.service else { return };
@@ -53,7 +53,7 @@ impl RespServer {
             Err(error) => {
                 self.stats.departed_connections.add(1);
                 cx.node[0].clients(Owner::Resp).leave();
-                return tracing::warn!(%error, "a connection could not be taken over");
+                return tracing::warn!(%error, "cannot register a connection");
             }
         };
         self.refresh_hooks(cx);
@@ -69,17 +69,17 @@ impl RespServer {
         self.clients += 1;
     }
 
-    /// The peer will send no more: what it sent is answered, then it goes.
+    /// Handles EOF from a client. Its pending requests are answered before the connection closes.
     pub(super) fn peer_ended<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(mut conn) = self.conns.take(key) else { return };
         if conn.gate.is_busy() && !std::mem::replace(&mut conn.ended, true) {
-            // Nobody may be there any more for whom something could be taken.
+            // The client may be gone, so no element must be popped for it.
             let waits_at = conn.waits_at();
             self.conns.put(conn);
             return self.unblock(cx, key, waits_at, WaitEnd::PeerEnded);
         }
         conn.ended = true;
-        // What waits to be parsed is answered first, and then ends the connection itself.
+        // With unparsed input, the connection closes after that has been executed.
         let done = conn.send.is_lingering() || conn.is_open() && !conn.waiting;
         self.conns.put(conn);
         if done {
@@ -87,8 +87,8 @@ impl RespServer {
         }
     }
 
-    /// Puts a connection back whose commands have run. One of them may wait for a key by now though
-    /// the peer ended before it began.
+    /// Returns a connection to the table after executing its commands. Handles an earlier EOF if
+    /// one of them has blocked.
     #[inline]
     pub(super) fn put_back<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut conn: Box<Conn>) {
         let key = conn.key;
@@ -117,7 +117,7 @@ impl RespServer {
         }
     }
 
-    /// Ends a connection now.
+    /// Closes a connection immediately.
     pub(super) fn close<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -160,23 +160,23 @@ impl RespServer {
         cx.driver.close(key);
     }
 
-    /// Lets go of all clients with nothing under way.
+    /// Closes all idle connections, while draining.
     pub(super) fn close_idle_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let keys: Vec<ConnKey> =
             self.conns.iter().filter(|conn| conn.closing.is_none()).map(|c| c.key).collect();
         for key in keys {
-            // A driver may read a part of what the kernel holds a turn, and closing over the rest
-            // would take earlier replies back.
+            // The driver may have left bytes in the socket. Closing with unread bytes sends a
+            // reset, which would discard earlier replies.
             if cx.driver.recv_pending(key) > 0 {
                 continue;
             }
             let Some(conn) = self.conns.get(key) else { continue };
             if let Some(place) = conn.waits_at() {
-                // A handover closes the connection, and the client waits on at the new primary.
+                // A handover closes the connection, and the client blocks again on the new primary.
                 if !cx.has_successor() {
                     self.unblock(cx, key, Some(place), WaitEnd::TimeUp);
                 }
-                continue; // it goes once it has been told
+                continue; // closed after the reply is sent
             }
             let halfway = conn.session.transaction.is_some() && conn.input.is_empty();
             if conn.is_idle() || halfway && conn.send.in_flight() == 0 && conn.reply.is_empty() {

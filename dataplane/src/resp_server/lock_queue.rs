@@ -1,14 +1,13 @@
-//! Single commands that wait until no operation holds their slots.
+//! Single commands that wait for locked slots.
 //!
-//! Owns their order. A client's commands wait in one line, as they came. The first of a line has
-//! asked for its slots as an operation does (`shards::lock_table`), so that nobody who comes later
-//! goes before it. It holds them only while it runs; those behind it that want no slot of
-//! anybody else's run along.
+//! Each client has a FIFO queue. Its first command requests its slots like an operation
+//! (`shards::lock_table`), so that later arrivals cannot overtake it, and holds them only while it
+//! runs. The following commands run under the same grant unless they need other locked slots.
 //!
 //! ```text
-//! parked -> first of its line -> asks for its slots -> granted: runs -> released
-//!                  ^                                      |
-//!                  +------- next of the line <------------+
+//! queued -> head of the queue -> requests its slots -> granted: runs -> released
+//!                   ^                                     |
+//!                   +----------- next command <-----------+
 //! ```
 
 #![forbid(unsafe_code)]
@@ -26,14 +25,14 @@ use shards::store::PinnedSlots;
 use crate::driver::ConnKey;
 use crate::shard::message::ReplyTo;
 
-/// Whose commands wait: a connection, and the shard that serves it.
+/// Identifies a connection within the node: its shard and its key there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct RemoteConn {
     pub(super) shard: ShardId,
     pub(super) conn: ConnKey,
 }
 
-/// A command that waits.
+/// A command that waits for a lock.
 pub(super) struct WaitingCommand {
     pub(super) reply_to: ReplyTo,
     pub(super) spec: &'static CommandSpec,
@@ -46,7 +45,7 @@ pub(super) struct WaitingCommand {
 }
 
 impl WaitingCommand {
-    /// A request of the client that a session is, or stands for.
+    /// Copies a request together with the session state that it needs to run later.
     pub(super) fn new(
         reply_to: ReplyTo,
         session: &Session,
@@ -60,27 +59,27 @@ impl WaitingCommand {
     }
 }
 
-/// See the module's text.
+/// Per-client queues of commands that wait for locks.
 #[derive(Default)]
 pub(super) struct LockQueue {
     lines: HashMap<RemoteConn, VecDeque<WaitingCommand>>,
-    /// Whose first command has asked for its slots by this number.
+    /// The client of each pending lock request.
     asked: HashMap<OpId, RemoteConn>,
     count: usize,
 }
 
 impl LockQueue {
-    /// Commands that wait.
+    /// Number of queued commands.
     pub(super) fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether an earlier command of the client waits.
+    /// Whether `client` has a queued command.
     pub(super) fn has(&self, client: RemoteConn) -> bool {
         self.count > 0 && self.lines.contains_key(&client)
     }
 
-    /// A command waits from now on, by `op` if it is the first of its line.
+    /// Queues a command. If it is the client's first, requests its slots as `op`.
     pub(super) fn wait(
         &mut self,
         home: &mut Participant,
@@ -96,24 +95,24 @@ impl LockQueue {
         }
     }
 
-    /// The client's first command asks for its slots.
+    /// Requests the slots of the client's first queued command as `op`.
     pub(super) fn ask(&mut self, home: &mut Participant, op: OpId, client: RemoteConn) {
         let Some(first) = self.lines.get(&client).and_then(VecDeque::front) else { return };
         let slots = SlotSet::new(first.slots.clone());
-        let slots = slots.expect("what wants no slot is never the first to wait");
+        let slots = slots.expect("the first queued command has keys");
         let granted = home.lock(op, slots);
-        debug_assert!(!granted, "somebody holds one of its slots");
+        debug_assert!(!granted, "one of the slots is locked");
         self.asked.insert(op, client);
     }
 
-    /// A client's turn has come: whose, and the slots that are its own now.
+    /// Returns the client and the slots of the granted lock request `op`.
     pub(super) fn granted(&mut self, op: OpId) -> Option<(RemoteConn, Vec<SlotId>)> {
         let client = self.asked.remove(&op)?;
         Some((client, self.lines.get(&client)?.front()?.slots.clone()))
     }
 
-    /// Takes the first command of a line away that wants a slot of these, and says what its end as
-    /// one that waits lets run.
+    /// Removes one head-of-queue command that needs a slot matching `wants`. Also returns the
+    /// grants that result from cancelling its lock request.
     pub(super) fn withdraw(
         &mut self,
         home: &mut Participant,
@@ -135,7 +134,7 @@ impl LockQueue {
         Some((client, waiting, home.release(op)))
     }
 
-    /// The client's next command, if it wants nothing but the slots it has and free ones.
+    /// Pops the client's next command if all its slots are in `own` or unlocked.
     pub(super) fn next(
         &mut self,
         home: &Participant,
@@ -144,7 +143,8 @@ impl LockQueue {
         pins: &PinnedSlots,
     ) -> Option<WaitingCommand> {
         let line = self.lines.get_mut(&client)?;
-        // An earlier command of the line may be a script that still runs, or have woken a blocked client.
+        // An earlier queued command may be a script that still runs, or have woken a blocked
+        // client.
         let is_usable = |slot: SlotId| !pins.contains(slot) && !home.is_reserved(slot);
         let free = |slot: &SlotId| own.contains(slot) && is_usable(*slot) || !home.is_locked(*slot);
         line.front().filter(|waiting| waiting.slots.iter().all(free))?;

@@ -1,15 +1,15 @@
 //! The Redis server of one shard: from received bytes to replies.
 //!
-//! Owns its clients' connections and what they wait for, and executes the commands of other shards
-//! for keys that are at home here, whichever protocol has asked. Lives on the event loop, which
-//! hands it events and the shard (`Context`). A turn:
+//! It owns the shard's client connections, and executes commands that other shards forward for
+//! local keys, from any protocol. The event loop passes it events and the shard (`Context`). One
+//! turn:
 //!
 //! ```text
-//! bytes are parsed where they lie -> all that came executes in batches -> steps of long work
-//!      -> timers -> one send a connection
+//! parse in place -> execute in batches -> step incremental work -> timers
+//!      -> one send per connection
 //! ```
 //!
-//! Never lets one client's work hold up the others for longer than a step.
+//! No client's work delays the others for longer than one step.
 
 #![forbid(unsafe_code)]
 
@@ -84,33 +84,33 @@ use timers::Timer;
 /// Longer buffers are given back to the allocator.
 const LONGEST_KEPT_BUFFER: usize = 64 << 10;
 
-/// For clients without TLS on a port for TLS.
+/// The reply to a plaintext client on a TLS port.
 pub(crate) const PLAIN_REFUSAL: &[u8] =
     b"-ERR This port requires TLS. Use a rediss:// URL or redis-cli --tls\r\n";
 
-/// What a server needs to start.
+/// The dependencies of a [`RespServer`].
 pub(crate) struct Setup {
-    /// Facts for INFO.
+    /// Static node information for INFO.
     pub(crate) facts: NodeInfo,
-    /// Where settings are changed.
+    /// Publishes changes made by CONFIG SET.
     pub(crate) settings: Publisher<Settings>,
-    /// Where sockets go for addresses that a command adds.
+    /// Receives the listening sockets that `CONFIG SET bind` opens.
     pub(crate) new_addresses: Arc<NewAddresses>,
-    /// Where it counts.
+    /// Counters of this shard's event loop.
     pub(crate) stats: Arc<LoopStats>,
-    /// Makes long values of the shard's store.
+    /// Allocates large values for the shard's store.
     pub(crate) blobs: BlobSource,
-    /// What all shards of the node count.
+    /// Statistics of all shards of the node.
     pub(crate) shards: Vec<Arc<ShardStats>>,
-    /// Which shard this is, in a node of several.
+    /// This shard's ID, or `None` on a single-shard node.
     pub(crate) shard: Option<ShardId>,
-    /// Descriptors of the node for connections of all kinds.
+    /// The node's file descriptor budget for connections of all protocols.
     pub(crate) descriptors: u64,
-    /// Seed of choices.
+    /// Seed of the random number generator.
     pub(crate) seed: u64,
 }
 
-/// See the module's text.
+/// The Redis protocol server of one shard.
 pub(crate) struct RespServer {
     node: Node,
     stats: Arc<LoopStats>,
@@ -118,9 +118,9 @@ pub(crate) struct RespServer {
     conns: Table<Conn>,
     clients: usize,
     batch: Box<Batch>,
-    /// Stands in for it while it is executed: moving boxes is cheaper than what is in them.
+    /// Replaces `batch` while that executes. Swapping boxes is cheaper than moving their contents.
     spare_batch: Option<Box<Batch>>,
-    /// CL.THROTTLE, whose memory is not the store's.
+    /// The spec of CL.THROTTLE, which is prefetched from the limiter instead of the store.
     throttle: Option<&'static CommandSpec>,
     pending_throttles: throttle::PendingThrottles,
     /// Connections with something to send.
@@ -143,13 +143,13 @@ pub(crate) struct RespServer {
     blocked: BlockedClients,
     /// Scripts that take more than a turn.
     scripts: VecDeque<RunningScript>,
-    /// The pause that clients are known to be in (CLIENT PAUSE).
+    /// The last CLIENT PAUSE that this shard has observed.
     pause: Option<Pause>,
-    /// The change of slots that is under way in a sharded cache.
+    /// The slot reassignment in progress, in a sharded cache.
     slots: slots::SlotChange,
     /// The version of the node's observers that this shard has read.
     observers_version: u64,
-    /// What a node of several shards needs besides, and one where a script holds locks.
+    /// Cross-shard state. A single-shard node has it only while needed, as for a long script.
     cross: Option<CrossShard>,
     descriptors: u64,
     rng: u64,
@@ -158,18 +158,18 @@ pub(crate) struct RespServer {
     stage_ends: [Nanos; 2],
     /// Requests executed in this turn.
     requests: u64,
-    /// Of them, those whose replies have been handed to the kernel.
+    /// The part of `requests` whose replies have been flushed.
     requests_sent: u64,
 }
 
-/// What the Redis servers of a node say to each other.
+/// A message between the Redis servers of two shards.
 #[derive(Debug)]
 pub enum Message {
-    /// A part of an operation.
+    /// The receiver's part of a multi-shard operation.
     Task(SendTask),
-    /// What came of it, and what has changed.
+    /// The result of a task, with its journal changes.
     Answer(OpId, TaskAnswer<SendAnswer>),
-    /// A client watches nothing any more.
+    /// Removes all watches of a client.
     ForgetClient(ClientId),
     /// Asks for the next chunk of a client's dump.
     ReadDump(ConnKey, ClientId),
@@ -179,32 +179,32 @@ pub enum Message {
     EndDump(ClientId),
     /// The node is above `maxmemory`, and the receiver has the best keys to evict.
     Evict,
-    /// The wait of a client's command has ended, unless it has been answered.
+    /// Ends the wait of a blocked command, unless it has already been answered.
     EndWait(ConnKey, Seq, WaitEnd),
-    /// A client of several homes waits for these keys.
+    /// Adds a multi-shard blocking command to the wait queues of these keys.
     AwaitKeys(ConnKey, AwaitedKeys),
-    /// There may be something for a client that waits so.
+    /// One of the keys that the client awaits may have data.
     OfferKeys(ConnKey),
-    /// There was nothing for it, and it goes on waiting.
+    /// The client found no data after an offer, and stays blocked.
     DeclineKeys(ConnKey),
-    /// It waits no more.
+    /// Removes the client from the receiver's wait queues.
     AwaitNoMore(ConnKey),
-    /// Something was said on a channel that clients there hear.
+    /// A Pub/Sub message for subscribers on the receiving shard.
     Publish(Publication),
     /// A subscription has ended.
     Unsubscribe(Unsubscribed),
-    /// A script has come to a shard for the first time.
+    /// Adds a newly loaded script to the receiver's script cache.
     Learn(Arc<Script>),
-    /// A script has held these slots for so long that nobody waits for them any more.
+    /// A script has exceeded `busy-reply-threshold`, so commands for its slots get BUSY.
     Busy { op: OpId, slots: LockRequest, is_function: bool },
-    /// Something has taken long: for the shard of its client, or for the first one's logs.
+    /// A slow-log entry, sent to the client's shard for details and then to shard 0.
     Slow(Slow),
-    /// Something for monitors or tracking clients.
+    /// A MONITOR line or a client-tracking event.
     Notice(Notice),
 }
 
 impl RespServer {
-    /// A server without clients, on the thread of its shard.
+    /// Creates a server without clients. Must be called on the shard's thread.
     pub(crate) fn new(setup: Setup, now: Now) -> Self {
         Self {
             node: Node::new(

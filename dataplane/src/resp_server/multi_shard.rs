@@ -1,6 +1,6 @@
-//! Operations over several shards: those that began here, and our part in others'.
+//! Drives multi-shard operations, both as coordinator and as participant.
 //!
-//! Owns the queues between the state machines of `shards::multi_shard` and the mesh.
+//! Connects the state machines of `shards::multi_shard` to the channels between shards.
 
 #![forbid(unsafe_code)]
 
@@ -25,13 +25,13 @@ use crate::resp_server;
 use crate::shard::Context;
 use crate::shard::message::Message;
 
-/// Tasks of many steps that go on in one turn.
+/// Steps of incremental tasks per turn.
 const LONG_STEPS: usize = 8;
-/// Parts of an operation after which the allocator holds more than others soon want: megabytes.
+/// An operation with this many parts leaves megabytes of free memory in the allocator.
 const MANY_PARTS: usize = 4_096;
 
 impl RespServer {
-    /// Lets operations go on as far as they can without others.
+    /// Advances all operations until they need a message from another shard.
     #[inline]
     pub(crate) fn advance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.cross.is_some() {
@@ -87,7 +87,7 @@ impl RespServer {
         }
     }
 
-    /// A shard has done its part of an operation of ours.
+    /// Passes a shard's task result to the local operation `number`.
     pub(super) fn answered(&mut self, from: ShardId, number: u64, answer: TaskAnswer) {
         let Some(cross) = &mut self.cross else { return };
         let Some(begun) = cross.operations.get_mut(&number) else { return };
@@ -95,7 +95,7 @@ impl RespServer {
         cross.steps.push_back((number, step));
     }
 
-    /// Somebody's operation wants something of this shard.
+    /// Runs a task on this shard, or queues it until its lock is granted.
     pub(super) fn task_arrived<D: Driver>(&mut self, cx: &mut Context<'_, D>, task: ShardTask) {
         let Some(cross) = &mut self.cross else { return };
         if let Some(task) = cross.home.submit(task) {
@@ -103,18 +103,18 @@ impl RespServer {
         }
     }
 
-    /// Does a task, or the next step of it, and then what its end lets run.
+    /// Runs one step of a task, and then any work that its lock release unblocks.
     fn run_task<D: Driver>(&mut self, cx: &mut Context<'_, D>, first: RunningTask) {
         let ended = self.step_task(cx, first);
         self.run_granted(cx, Vec::new(), ended);
     }
 
-    /// A lock ends, and what its end lets run does.
+    /// Releases the lock of `op` and runs the work that was waiting for it.
     pub(super) fn release_lock<D: Driver>(&mut self, cx: &mut Context<'_, D>, op: OpId) {
         self.run_granted(cx, Vec::new(), Some(op));
     }
 
-    /// Runs what is ready, the last first, and what the end of each lets run.
+    /// Releases the lock of `ended`, then runs `ready` from the back, including further grants.
     pub(super) fn run_granted<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -132,7 +132,7 @@ impl RespServer {
             }
             ended = match ready.pop() {
                 Some(Granted::Task(task)) => self.step_task(cx, RunningTask::from(task)),
-                // It has been running, and goes on.
+                // The script is already running.
                 Some(Granted::Command(op)) if self.is_script(op) => None,
                 Some(Granted::Command(op)) => {
                     let snapshot = self.cross.as_mut().map(|cross| &mut cross.snapshot);
@@ -148,7 +148,7 @@ impl RespServer {
         }
     }
 
-    /// Does what may be done of a task at once; whose hold ends with it, if one does.
+    /// Runs one step of a task. Returns the operation whose lock is to be released, if any.
     fn step_task<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -174,7 +174,7 @@ impl RespServer {
         release.then_some(op)
     }
 
-    /// Answers a task where its operation began.
+    /// Sends a task's result to the coordinator of `op`.
     pub(super) fn answer_task<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -191,8 +191,8 @@ impl RespServer {
         }
     }
 
-    /// A snapshot has come to a slot that an operation holds. It asks for the slot as a command
-    /// does, since one that many want might never be seen free.
+    /// Requests the lock of a slot for a snapshot. The snapshot queues like a command, since
+    /// polling might never find a contended slot free.
     pub(crate) fn wait_for_slot(&mut self, slot: SlotId) {
         let Some(cross) = self.cross.as_mut().filter(|cross| cross.snapshot.is_none()) else {
             return;
@@ -200,14 +200,14 @@ impl RespServer {
         let op = cross.next_op();
         let Some(slots) = SlotSet::new(vec![slot]) else { return };
         if cross.home.lock(op, slots) {
-            // It is free by now: the next turn takes it.
+            // The slot has been released meanwhile. The next turn continues the snapshot.
             cross.home.release(op);
         } else {
             cross.snapshot = Some(op);
         }
     }
 
-    /// One step of some of the tasks that take many.
+    /// Runs one step of up to `LONG_STEPS` incremental tasks.
     pub(super) fn step_tasks<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let steps = self.cross.as_ref().map_or(0, |cross| cross.running.len().min(LONG_STEPS));
         for _ in 0..steps {
@@ -218,7 +218,7 @@ impl RespServer {
         self.advance(cx);
     }
 
-    /// An operation of ours has all its answers.
+    /// Completes a local operation and replies to its client.
     fn finish<D: Driver>(&mut self, cx: &mut Context<'_, D>, begun: StartedOperation) {
         let StartedOperation { operation, client, conn: key, silent, specs, watch, timer } = begun;
         if operation.parts() >= MANY_PARTS {
@@ -255,7 +255,7 @@ impl RespServer {
             cx.shard.stats.transactions_broken.add(1);
         }
         let Some(mut conn) = conn else {
-            // Nobody is left to watch for.
+            // The client has disconnected.
             cx.shard.forget_watches(client, &watch);
             return;
         };
@@ -265,7 +265,7 @@ impl RespServer {
         if !silent {
             conn.reply.append(outcome.reply);
         }
-        // HELLO among the commands of a transaction has changed it.
+        // A HELLO in the transaction may have changed the protocol.
         conn.reply.protocol = conn.session.protocol;
         if outcome.closes {
             conn.closing = Some(Reason::Killed);
@@ -283,7 +283,7 @@ impl RespServer {
         conn: Option<&mut Conn>,
     ) -> Outcome {
         let Some(cross) = &mut self.cross else {
-            unreachable!("only a node of several shards has any")
+            unreachable!("operations need cross-shard state")
         };
         let session = match conn {
             Some(conn) => &mut conn.session,
@@ -299,7 +299,7 @@ impl RespServer {
         })
     }
 
-    /// Sends slow commands on: to the shard that knows their client, and then to the first one.
+    /// Forwards slow-log entries: to the client's shard for its address and name, then to shard 0.
     fn pass_on_slow<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for mut slow in std::mem::take(&mut cx.shard.effects.slow) {
             let mut to = ShardId(0);
@@ -325,7 +325,7 @@ impl RespServer {
         }
     }
 
-    /// Posts all that is for other shards.
+    /// Posts all pending messages to other shards.
     #[inline]
     pub(super) fn post_messages<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if !cx.shard.effects.slow.is_empty() {
@@ -340,8 +340,8 @@ impl RespServer {
         let (Some(cross), Some(mesh)) = (&mut self.cross, &mut cx.mesh) else { return };
         cross.return_batches(mesh);
         let mut post = |shard, message| mesh.post(shard, Message::Resp(message));
-        // Before the tasks: a client that gives its watches up may watch anew in the same turn,
-        // and until a WATCH is answered it cannot give that up.
+        // Unwatch messages must precede the tasks: a client may UNWATCH and WATCH again in one
+        // turn. The reverse order cannot occur, since WATCH blocks the client until it is answered.
         let Effects {
             close: _,
             unblock: _,
@@ -352,7 +352,7 @@ impl RespServer {
             unsubscribe,
             evict,
             learnt,
-            slow: _, // they have gone before
+            slow: _, // already forwarded
             log: _,
             notices: _,
         } = &mut cx.shard.effects;

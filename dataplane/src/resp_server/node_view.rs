@@ -1,4 +1,4 @@
-//! What commands may ask of the node: other clients, facts, counts.
+//! Implements `NodeApi`, through which commands access other clients, settings and statistics.
 
 #![forbid(unsafe_code)]
 
@@ -18,7 +18,7 @@ use crate::publish::{Publisher, UpdateError};
 use crate::shard::NewAddresses;
 use crate::telemetry::LoopStats;
 
-/// What commands may know and change of the node, but for its clients.
+/// The node-wide state that commands can access, except for connections.
 pub(super) struct Node {
     facts: NodeInfo,
     settings: Publisher<Settings>,
@@ -27,7 +27,7 @@ pub(super) struct Node {
     shards: Vec<Arc<ShardStats>>,
 }
 
-/// The node as a command sees it, while the connection that it came by is out of the table.
+/// A command's view of the node. The calling connection is not in `conns`.
 pub(super) struct NodeView<'a, D> {
     node: &'a Node,
     conns: &'a Table<Conn>,
@@ -45,7 +45,7 @@ impl Node {
         Self { facts, settings, new_addresses, stats, shards }
     }
 
-    /// The view of a command whose connection has this traffic.
+    /// Creates the view for a command. `own` holds the calling connection's statistics.
     #[inline]
     pub(super) fn view<'a, D>(
         &'a self,
@@ -169,7 +169,7 @@ impl<D: Driver> NodeApi for NodeView<'_, D> {
     }
 }
 
-/// CPU time of the process in the kernel and outside of it, 0 where /proc does not tell.
+/// System and user CPU time of the process, or zeros if /proc is unavailable.
 fn cpu_seconds() -> [f64; 2] {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The name of the program, in parentheses, can have spaces.
@@ -179,7 +179,7 @@ fn cpu_seconds() -> [f64; 2] {
     [seconds(12), seconds(11)]
 }
 
-/// Resident memory of the process, 0 where /proc does not tell.
+/// Resident memory of the process, or 0 if /proc is unavailable.
 fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages: u64 = statm.split(' ').nth(1).and_then(|n| n.parse().ok()).unwrap_or(0);

@@ -46,7 +46,7 @@ impl RespServer {
                     mesh.post(*shard, message::Message::Resp(Message::Notice(notice.clone())));
                 }
             }
-            // This shard's own table knows of its changes already.
+            // This shard's tracking table has already seen its own changes.
             if !matches!(notice, Notice::KeyChanged(..) | Notice::Flushed) {
                 self.handle_notice(cx, notice);
             }

@@ -1,4 +1,4 @@
-//! Replies on their way out, and clients that do not take them.
+//! Sending replies, and output limits for slow clients.
 
 #![forbid(unsafe_code)]
 
@@ -12,9 +12,9 @@ use crate::conn::LINGER;
 use crate::driver::{ConnKey, Driver, Payload};
 use crate::shard::Context;
 
-/// Pending output of all clients together from which on each gets little credit.
+/// Above this total of pending output, each client's soft limit drops to `CROWDED_SOFT`.
 const CROWDED_BYTES: usize = 128 << 20;
-/// Credit of a client then.
+/// The soft output limit of a client while the total exceeds `CROWDED_BYTES`.
 const CROWDED_SOFT: usize = 256 << 10;
 
 /// A client above its output limit counts as stalled after reading nothing for this long.
@@ -48,8 +48,7 @@ impl RespServer {
         self.dirty.end_flush(dirty);
     }
 
-    /// Hands what a connection has to the kernel; `true` when it has left at once, with all that
-    /// follows from that.
+    /// Sends a connection's replies. Returns `true` if the send completed synchronously.
     fn send<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) -> bool {
         let Some(conn) = self.conns.get(key) else { return true };
         let bytes = std::mem::take(&mut conn.reply.bytes);
@@ -67,7 +66,7 @@ impl RespServer {
         at_once
     }
 
-    /// Sends replies that have waited until the disk has what they speak of.
+    /// Sends the replies that were held until their changes were durable.
     pub(crate) fn send_durable<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         while let Some((key, payload)) = cx.next_durable_reply() {
             if self.conns.get(key).is_none() {
@@ -93,7 +92,7 @@ impl RespServer {
         }
     }
 
-    /// A payload has left; its buffer serves again.
+    /// Handles a completed send and recycles its buffer.
     pub(super) fn sent<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -103,7 +102,7 @@ impl RespServer {
         self.pool.put(payload.into_buffer());
         let Some(conn) = self.conns.get(key) else { return };
         conn.send.settle(cx.now.mono);
-        conn.session.last_seen = cx.now; // it takes what it is sent, so it is not idle
+        conn.session.last_seen = cx.now; // a reading client is not idle
         if conn.reply.is_empty() {
             self.after_output(cx, key);
         } else {
@@ -123,8 +122,8 @@ impl RespServer {
         if listens { settings.pubsub_limit } else { settings.output_limit }
     }
 
-    /// Brings the sum of pending output up to date with one connection's. Closes what is done,
-    /// stops who takes nothing, lets go on who has caught up.
+    /// Updates the total of pending output, then applies the connection's output limit or finishes
+    /// closing it.
     #[inline]
     fn after_output<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.conns.get(key) else { return };
@@ -158,7 +157,7 @@ impl RespServer {
         }
     }
 
-    /// A client has taken enough of its replies: it may go on.
+    /// Resumes a client whose pending output has fallen to half of the soft limit.
     fn caught_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.conns.get(key) else { return };
         (conn.over_output_limit, conn.stall.is_stalled) = (false, false);
@@ -217,7 +216,7 @@ impl RespServer {
         }
     }
 
-    /// The last reply is out: says so to the peer and waits a moment for its end.
+    /// Shuts down the sending side after the last reply, and waits briefly for the peer to close.
     fn linger<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.conns.get(key) else { return };
         if conn.ended && !conn.send.is_lingering() {

@@ -18,20 +18,20 @@ const LARGE_BULK: u32 = 32 << 10;
 /// Most arguments of a request, as in Redis. `client-query-buffer-limit` bounds their memory.
 const MAX_ARGS: u32 = i32::MAX as u32;
 
-/// What parsing needs of the shard.
+/// Parses the input of connections into the batch.
 pub(super) struct RequestParser<'a> {
     pub(super) batch: &'a mut Batch,
     pub(super) blobs: &'a BlobSource,
     pub(super) pool: &'a mut Pool,
     pub(super) shard: &'a Shard,
-    /// Where connections that write are to wait for the journal, while it is behind.
+    /// Collects connections that write while the journal is behind. `None` if it is not behind.
     pub(super) awaiting_journal: Option<&'a mut Vec<ConnKey>>,
 }
 
-/// How parsing ended.
+/// The reason parsing stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Parsed {
-    /// No more can be parsed of these bytes now.
+    /// The input is exhausted, or the connection may not parse further.
     All,
     /// The batch is full; call again with the same bytes after it has been executed.
     BatchFull,
@@ -47,8 +47,8 @@ fn limits(conn: &Conn, settings: &Settings) -> ParserLimits {
 }
 
 impl RequestParser<'_> {
-    /// Parses `bytes`, a receive buffer of a connection with nothing unread. What stays
-    /// unparsed is kept with the connection.
+    /// Parses a receive buffer in place. The connection must have no unread input. Unparsed bytes
+    /// are copied to the connection.
     pub(super) fn fresh(&mut self, conn: &mut Conn, bytes: &[u8], source: Source) -> Parsed {
         let parsed = self.parse(conn, bytes, source);
         if parsed == Parsed::All && conn.input.large.is_none() {
@@ -190,7 +190,7 @@ impl RequestParser<'_> {
         });
     }
 
-    /// Starts collecting a long argument; `true` when all of it is there already.
+    /// Starts receiving a large argument. Returns `true` if it is already complete.
     fn large(
         &mut self,
         conn: &mut Conn,
@@ -228,15 +228,15 @@ impl RequestParser<'_> {
     }
 }
 
-/// Whether a command is one for the journal; rate limits are not stored.
+/// Whether a command may write to the journal. Rate limits are not journaled.
 fn changes_keys(spec: &CommandSpec) -> bool {
     let is_script =
         spec.request_policy == RequestPolicy::Script && !spec.flags.has(Flags::READONLY);
     is_script || spec.flags.has(Flags::WRITE) && spec.group != Group::Limits
 }
 
-/// A web page may make a browser send us a request whose body is commands; the head gives
-/// it away (<https://valkey.io/topics/security/>).
+/// Detects an HTTP request, by which a web page could make a browser send commands in the body
+/// (<https://valkey.io/topics/security/>).
 fn is_http(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
 }

@@ -1,7 +1,7 @@
-//! Commands that wait until a pause is over (CLIENT PAUSE).
+//! Postpones commands during CLIENT PAUSE.
 //!
-//! They wait with their connections, as those do that wait for earlier replies. Which ones wait is
-//! the business of `shards::command`.
+//! Postponed commands stay in their connection's request queue. `shards::command` decides which
+//! commands are affected.
 
 #![forbid(unsafe_code)]
 
@@ -25,12 +25,12 @@ pub(super) fn waits_for_pause(
     now: Now,
 ) -> bool {
     let Some(spec) = request.spec else { return false };
-    learn_script(shard, spec, &request.args); // its first line may say that it writes nothing
+    learn_script(shard, spec, &request.args); // its shebang may declare no-writes
     is_postponed(shard, session, spec, &request.args, now)
 }
 
 impl RespServer {
-    /// Looks whether another shard has begun or ended a pause, or its time is up.
+    /// Checks whether the pause has been changed by another shard or has expired.
     #[inline]
     pub(super) fn look_for_pause<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.pause != cx.shard.pause.at(cx.now) {
@@ -38,20 +38,20 @@ impl RespServer {
         }
     }
 
-    /// A pause has begun, has changed, or is over.
+    /// Handles the start, change or end of a pause.
     pub(super) fn follow_pause<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let (me, now) = (cx.shard.id, cx.now);
         self.pause = cx.shard.pause.at(now);
-        // Others that sleep have clients that wait for its end, even if this shard never saw it.
+        // Sleeping shards may have postponed clients, even if this shard never saw the pause.
         if let Some(mesh) = &cx.mesh {
             mesh.wake_all();
         }
         if let Some(pause) = self.pause {
             self.wheel.insert(pause.until.0, Timer::Pause);
-            // What has to wait is kept as on a node of several shards.
+            // Postponed requests need the cross-shard queues, even on a single-shard node.
             self.cross.get_or_insert_with(|| CrossShard::new(me, now));
         }
-        // Some may go on though others may not.
+        // The new mode may allow some of the postponed commands.
         let Some(cross) = &mut self.cross else { return };
         for conn in self.conns.iter_mut().filter(|conn| conn.postponed) {
             conn.make_runnable(&mut cross.runnable);

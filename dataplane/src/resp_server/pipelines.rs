@@ -1,9 +1,8 @@
-//! Pipelined requests for several shards that would wait for each other, sent as one operation.
+//! Sends pipelined writes for several shards as one operation.
 //!
-//! A write waits until what its connection has under way elsewhere is done (`InFlight`), so that a
-//! pipeline of writes to keys of many homes would take a round trip for each. Owns the choice
-//! of when and how many go together instead (`shards::multi_shard::Pipeline`): straight out of the
-//! bytes that were received, or out of what a connection has waiting.
+//! A write waits for the connection's requests on other shards (`InFlight`), so a pipeline of
+//! writes to many shards would cost a round trip each. This module groups such requests into a
+//! `shards::multi_shard::Pipeline`, either from the current batch or from a connection's queue.
 
 #![forbid(unsafe_code)]
 
@@ -26,16 +25,15 @@ use super::route::{Request, is_write, note_command, takes_no_reply};
 use crate::driver::Driver;
 use crate::shard::{Context, ShardHandle};
 
-/// What lies first among the requests that a connection has waiting.
+/// How to execute the first requests in a connection's queue.
 pub(super) enum Lookahead {
-    /// Some that are to go together: the home of each.
+    /// As one pipeline operation. Holds the home shard of each request.
     Pipeline(Vec<ShardId>),
-    /// At least so many that need not wait for each other.
+    /// Individually, for at least this many requests.
     Single(usize),
 }
 
-/// Whether a request should begin a pipeline: a write that goes to another shard, with one behind
-/// it that would have to wait for it.
+/// Whether the first entry is a remote write that a later request for another shard would wait for.
 fn starts_pipeline(shard: &Shard, conn: &Conn, entries: &[BatchEntry]) -> bool {
     let [entry, behind @ ..] = entries else { return false };
     let home = shard.partition.home(entry.at.slot);
@@ -49,7 +47,7 @@ fn starts_pipeline(shard: &Shard, conn: &Conn, entries: &[BatchEntry]) -> bool {
         && behind.iter().take_while(together).any(|next| home != shard.partition.home(next.at.slot))
 }
 
-/// Where all of a request's keys are, if it needs nothing else.
+/// The home shard of a request, if it has exactly one and may be part of a pipeline operation.
 fn single_home(
     shard: &Shard,
     node: &[Arc<ShardHandle>],
@@ -82,7 +80,7 @@ fn single_home(
     }
 }
 
-/// Looks at what a connection has waiting. During a pause, each request is looked at by itself.
+/// Decides how to execute a connection's queued requests. During a pause they run individually.
 pub(super) fn look_ahead(
     shard: &Shard,
     node: &[Arc<ShardHandle>],
@@ -92,7 +90,7 @@ pub(super) fn look_ahead(
     if paused || !conn.in_flight.is_empty() {
         return Lookahead::Single(1);
     }
-    // Of all of them; nothing is allocated while there is but one.
+    // `homes` is allocated only when a second home shard appears.
     let (mut only, mut homes, mut count) = (None, Vec::new(), 0);
     for request in conn.queued.iter().take(BATCH_MAX) {
         let QueuedRequest::Request { spec: Some(spec), args, first } = request else { break };
@@ -115,8 +113,8 @@ pub(super) fn look_ahead(
 }
 
 impl RespServer {
-    /// Begins a pipeline with the first requests of a batch, if they need one. Returns how many it
-    /// has taken. `unread` are the connection's unread bytes, in which they may lie.
+    /// Starts a pipeline operation with the leading `entries` if they need one, and returns how
+    /// many it took. `unread` is the connection's unread input.
     pub(super) fn pipeline_received<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -153,7 +151,7 @@ impl RespServer {
         taken
     }
 
-    /// Begins one with the first requests that a connection has waiting, whose homes are these.
+    /// Starts a pipeline operation with the first queued requests, one for each of `homes`.
     pub(super) fn pipeline_waiting<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -166,7 +164,7 @@ impl RespServer {
         for home in homes {
             let next = conn.queued.pop_front();
             let Some(QueuedRequest::Request { spec: Some(spec), args, first }) = next else {
-                debug_assert!(false, "what has a home is a known command");
+                debug_assert!(false, "a routed request has a command spec");
                 next.into_iter().for_each(|next| conn.queued.push_front(next));
                 break;
             };

@@ -1,7 +1,7 @@
-//! Messages on their way to subscribers.
+//! Delivers Pub/Sub messages to subscribed connections.
 //!
-//! Owns how they reach connections. A message leaves the home of its channel once for each shard
-//! with somebody who hears it, and is encoded there once for each protocol, however many hear it.
+//! The channel's home shard sends a message once to each shard with subscribers. That shard encodes
+//! it once per protocol version, however many subscribers it has.
 
 #![forbid(unsafe_code)]
 
@@ -13,10 +13,10 @@ use super::{Message, RespServer};
 use crate::driver::{ConnKey, Driver};
 use crate::shard::{Context, message};
 
-/// Longer payloads are not copied for each subscriber, but sent from where they lie.
+/// Payloads of at least this size are shared between subscribers instead of copied.
 const SHARED_FROM: usize = 16 << 10;
 
-/// A connection as its session knows it.
+/// Packs a connection key into the number stored in `Session::connection`.
 pub(super) fn number_of(key: ConnKey) -> u64 {
     u64::from(key.index) << 32 | u64::from(key.generation)
 }
@@ -26,7 +26,7 @@ pub(super) fn key_of(number: u64) -> ConnKey {
 }
 
 impl RespServer {
-    /// Sends on what the last command has published.
+    /// Sends the last command's publications to the shards that have subscribers.
     pub(super) fn send_publications<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for (said, shards) in std::mem::take(&mut cx.shard.effects.publish) {
             for shard in shards {
@@ -40,7 +40,7 @@ impl RespServer {
         }
     }
 
-    /// Gives a message to those of our clients who hear it.
+    /// Delivers a publication to this shard's subscribers.
     pub(super) fn deliver<D: Driver>(&mut self, cx: &mut Context<'_, D>, said: &Publication) {
         let me = cx.shard.id;
         let payload = self.shared_payload(said);
@@ -58,14 +58,15 @@ impl RespServer {
                 if conn.reply.bytes.capacity() == 0 {
                     conn.reply.bytes = pool.take();
                 }
-                // Never amid a reply: each is encoded whole, and its own confirmation is before it.
+                // This never splits a reply: replies are encoded whole, and the subscription's
+                // confirmation precedes it.
                 conn.reply.append_copy(form);
                 conn.send.enlist(conn.key, dirty);
             }
         });
     }
 
-    /// The payload in the shard's memory if it is long; copies are made where there is none left.
+    /// Copies a large payload into a shared blob. `None` if it is small or the allocation fails.
     fn shared_payload(&self, said: &Publication) -> Option<Blob> {
         if said.payload.len() < SHARED_FROM {
             return None;

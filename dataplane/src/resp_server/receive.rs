@@ -1,4 +1,5 @@
-//! What clients send: parsed where it lies, executed batch by batch, kept where it must wait.
+//! Handles received bytes: parses them in place, executes full batches, and buffers input that must
+//! wait.
 
 #![forbid(unsafe_code)]
 
@@ -13,7 +14,7 @@ use crate::driver::{ConnKey, Driver, RecvBuffer};
 use crate::shard::Context;
 
 impl RespServer {
-    /// Bytes of a client have come.
+    /// Handles a receive event of a client.
     pub(crate) fn received<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -49,7 +50,8 @@ impl RespServer {
             if conn.input.parser.position() == 0 || !fresh {
                 conn.received += bytes.len() as u64;
             }
-            // Amid a buffer that filled the batch, what is left of it is kept by `fresh`.
+            // If the batch filled up within this buffer, `fresh` must run again to keep its
+            // remainder.
             let amid = conn.input.parser.position() > 0;
             if !fresh || !conn.is_open() && !amid {
                 return self.more_unread(cx, key, loan);
@@ -68,13 +70,13 @@ impl RespServer {
         }
     }
 
-    /// Executes a full batch, and lets replies leave now and then amid a long turn.
+    /// Executes a full batch, and flushes replies periodically during a long turn.
     pub(super) fn run_full_batch<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
         self.run_batch(cx);
         self.let_replies_leave(cx)
     }
 
-    /// Hands replies to the kernel amid a turn, after so many requests.
+    /// Flushes replies and messages in the middle of a turn, once enough requests have run.
     pub(crate) fn let_replies_leave<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -89,7 +91,7 @@ impl RespServer {
         Ok(())
     }
 
-    /// Adds received bytes to those unread and parses on, if that may be.
+    /// Appends received bytes to the buffered input, and parses them if the connection is open.
     fn more_unread<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -113,7 +115,7 @@ impl RespServer {
         self.after_append(cx, key)
     }
 
-    /// Parses the bytes that were just added to the input, if the connection may go on.
+    /// Parses the bytes that were just added to the input, if the connection is open.
     pub(super) fn after_append<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -168,8 +170,8 @@ impl RespServer {
                 awaiting_journal: behind.then_some(&mut self.awaiting_journal),
             };
             let parsed = parser.unread(conn);
-            // With the gate open, the rest is an unfinished request: its other bytes must be
-            // able to come, or, when the peer has ended, never will.
+            // With the gate open, the remainder is an incomplete request. Receiving must resume for
+            // it, or the connection must close if the peer has sent EOF.
             let unfinished = conn.is_open() && (conn.paused || conn.ended);
             if parsed == Parsed::All {
                 if conn.is_open() && !conn.input.backlog.is_empty() {
@@ -192,7 +194,7 @@ impl RespServer {
         }
     }
 
-    /// While the journal is behind, connections that write wait; then they go on.
+    /// Resumes the connections that waited for the journal, once it has caught up.
     pub(super) fn resume_writers<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.awaiting_journal.is_empty() || cx.is_journal_behind() {
             return;
@@ -200,14 +202,15 @@ impl RespServer {
         for key in std::mem::take(&mut self.awaiting_journal) {
             let Some(conn) = self.conns.get(key) else { continue };
             conn.awaits_journal = false;
-            // Whatever else holds it up lets it go on itself.
+            // Any other reason to wait resumes the connection itself when it ends.
             if conn.is_open() {
                 self.resume(cx, key);
             }
         }
     }
 
-    /// A connection that parsing has condemned goes after its earlier requests are done.
+    /// Closes a connection that the parser has marked as closing, after its earlier requests have
+    /// run.
     fn shut_if_asked<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -1,4 +1,5 @@
-//! Clients of a replicated cache: those that other nodes relay, and the end of all at a failover.
+//! Clients of a replicated cache: adopting those that other nodes relay, and closing all at a
+//! failover.
 
 #![forbid(unsafe_code)]
 

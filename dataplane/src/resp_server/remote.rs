@@ -1,8 +1,8 @@
-//! Commands of other shards, and the replies that come back to our clients.
+//! Executes commands from other shards, and delivers remote replies to local clients.
 //!
-//! Owns what is done with a batch of another shard. Its commands are executed in the same batches
-//! as those of our own connections, so that their memory is asked for beside theirs; their replies
-//! are encoded into the batch that they came in, which goes home at the end of the turn.
+//! Remote commands join the same batches as local ones, so that both are prefetched together. Their
+//! replies are encoded into the `CommandBatch` that they arrived in, which returns to its sender at
+//! the end of the turn.
 
 #![forbid(unsafe_code)]
 
@@ -25,14 +25,14 @@ use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 use crate::shard::message::{self, CommandBatch, REPLY_BYTES_MAX, ReplyEnd, ReplyTo};
 
-/// Marks an origin that is no connection.
+/// The placeholder connection of remote requests.
 const NO_CONN: ConnKey = ConnKey { index: u32::MAX, generation: 0 };
 
 impl RespServer {
     /// Puts another shard's requests into the batch.
     ///
     /// # Errors
-    /// When the driver fails as a whole.
+    /// If the driver fails.
     pub(crate) fn queue_remote<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -46,14 +46,14 @@ impl RespServer {
             return Ok(());
         }
         let mut place = cross.remote_batches.len();
-        // The batch's own buffer, which keeps its memory from trip to trip.
+        // Reuses the batch's reply buffer from earlier round trips.
         let reply = Reply { bytes: std::mem::take(&mut batch.replies), ..Reply::default() };
         cross.remote_batches.push(RemoteBatch { from, batch, reply });
         let mut origin = self.batch.origin(NO_CONN, Source::Remote(place as u32));
         for n in 0..requests {
             if self.batch.is_full() {
                 self.run_full_batch(cx)?;
-                // Batches that are done have gone; this one is not.
+                // Completed batches have been removed, so this batch's index has changed.
                 let remote_batches =
                     self.cross.as_ref().map_or(0, |cross| cross.remote_batches.len());
                 place = remote_batches.saturating_sub(1);
@@ -77,7 +77,7 @@ impl RespServer {
         Ok(())
     }
 
-    /// Executes one of them.
+    /// Executes one request of the remote batch at index `place`.
     pub(super) fn execute_remote<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -119,7 +119,7 @@ impl RespServer {
                 return cross.wait(client, waiting);
             }
         }
-        debug_assert!(!home.is_idle() || lock_queue.len() == 0, "who waits, waits for a lock");
+        debug_assert!(!home.is_idle() || lock_queue.len() == 0, "commands queue only behind locks");
         reply.protocol = head.protocol;
         let (mut apart, reply_to) = (None, batch.reply_to[n]);
         let out = match reply.bytes.len() {
@@ -129,7 +129,7 @@ impl RespServer {
         let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
         let (spec, now) = (Some(head.spec), cx.now);
         let flow = dispatch(cx.shard, remote_session, &mut node, spec, &args, now, out);
-        debug_assert!(!matches!(flow, Flow::Pending(_)), "what has one home takes no steps");
+        debug_assert!(!matches!(flow, Flow::Pending(_)), "not incremental");
         let blocked = cx.shard.effects.blocked.take();
         let late = apart.is_some() || blocked.is_some();
         batch.ends.push(ReplyEnd { end: reply.bytes.len(), late });
@@ -143,7 +143,7 @@ impl RespServer {
         }
     }
 
-    /// One of our own batches is back: who has waited for one may go on.
+    /// Resumes the connections that waited for a free batch, after one has returned.
     pub(crate) fn batch_returned(&mut self) {
         let Some(cross) = &mut self.cross else { return };
         if fault::is_active("waiting_for_batch_forgotten") {
@@ -157,7 +157,7 @@ impl RespServer {
         }
     }
 
-    /// A reply has come for a connection, if it is still there.
+    /// Delivers a pending reply to its connection, unless that has closed.
     pub(super) fn fill(&mut self, reply_to: ReplyTo, part: EncodedReply<'_>) {
         let Some(conn) = self.conns.get(reply_to.conn) else { return };
         conn.in_flight.completed(reply_to.write);
@@ -188,14 +188,14 @@ impl RespServer {
         }
     }
 
-    /// The reply of a command that is under way will come later than its batch.
+    /// Records that a forwarded command's reply will arrive separately from its batch.
     pub(super) fn reply_deferred(&mut self, conn: ConnKey) {
         if let Some(conn) = self.conns.get(conn) {
             conn.in_flight.deferred();
         }
     }
 
-    /// Such a reply has come.
+    /// Delivers a deferred reply.
     pub(super) fn fill_late(&mut self, reply_to: ReplyTo, part: EncodedReply<'_>) {
         if let Some(conn) = self.conns.get(reply_to.conn) {
             conn.in_flight.deferred_done();
@@ -203,7 +203,7 @@ impl RespServer {
         self.fill(reply_to, part);
     }
 
-    /// The server of another shard has said something.
+    /// Handles a message from another shard's Redis server.
     pub(super) fn on_message<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -211,7 +211,7 @@ impl RespServer {
         message: Message,
     ) {
         if let Message::Publish(said) = message {
-            self.advance(cx); // who has subscribed just now hears it
+            self.advance(cx); // completes pending subscriptions first
             return self.deliver(cx, &said);
         }
         let (Some(cross), Some(mesh)) = (&mut self.cross, &cx.mesh) else { return };
@@ -253,15 +253,15 @@ impl RespServer {
         }
     }
 
-    /// It is the turn of a command that waited for a lock: it runs, and what waits behind it
-    /// and wants nothing more. The lock is the caller's to release.
+    /// Runs the queued command that was granted the lock `op`, and its client's following commands
+    /// that need no other locks. The caller releases the lock.
     pub(super) fn run_waiting<D: Driver>(&mut self, cx: &mut Context<'_, D>, op: OpId) {
         let Some(cross) = &mut self.cross else { return };
         let Some((client, own)) = cross.lock_queue.granted(op) else { return };
         self.run_line(cx, client, Some(op), &own);
     }
 
-    /// Runs what a client has waiting, as far as it wants nothing but these slots and free ones.
+    /// Runs a client's queued commands while they need only `own` or unlocked slots.
     pub(super) fn run_line<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -286,7 +286,8 @@ impl RespServer {
         }
     }
 
-    /// The reply of a command that has waited for a lock; none when it waits for a key now.
+    /// Runs a command that waited for a lock. Returns its reply, or `None` if it has blocked on a
+    /// key.
     fn run_one_waiting<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -307,7 +308,7 @@ impl RespServer {
         let (args, spec) = (waiting.args.as_args(), Some(waiting.spec));
         let (remote_session, now) = (&mut cross.remote_session, cx.now);
         let flow = dispatch(cx.shard, remote_session, &mut node, spec, &args, now, &mut reply);
-        debug_assert!(!matches!(flow, Flow::Pending(_)), "what has one home takes no steps");
+        debug_assert!(!matches!(flow, Flow::Pending(_)), "not incremental");
         if let Some(blocked) = cx.shard.effects.blocked.take() {
             self.wait_here(cx, client, waiting.reply_to, blocked);
             return None;
@@ -315,7 +316,7 @@ impl RespServer {
         Some(reply)
     }
 
-    /// Executes a command of another shard that is in the batch; `false` when it is our client's.
+    /// Executes `entry` if it came from another shard. Returns `false` for a local request.
     pub(super) fn execute_if_remote<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -1,7 +1,8 @@
-//! Where each request of a connection goes on a node of several shards: done here, sent to its
-//! key's home, begun as an operation over several, or kept until earlier ones are answered.
+//! Routes each request on a multi-shard node: executes it locally, forwards it to its home shard,
+//! starts a multi-shard operation, or queues it behind earlier requests.
 //!
-//! Owns the order of one connection's requests. The rule of places is `shards::command::place`.
+//! This module keeps a connection's requests in order. `shards::command::command_target` chooses
+//! the shard.
 
 #![forbid(unsafe_code)]
 
@@ -32,31 +33,31 @@ use crate::shard::links::Mesh;
 use crate::shard::message::CommandInfo;
 use crate::shard::{Context, RequestParts};
 
-/// What became of a request.
+/// The outcome of routing a request.
 pub(super) enum Routed {
-    /// It was executed here.
+    /// Executed on this shard.
     Done(Flow),
-    /// Its reply comes later; others may follow.
+    /// Forwarded or deferred. Later requests may proceed.
     Remote,
-    /// It is an operation now; the connection waits for it.
+    /// Started as a multi-shard operation, which the connection waits for.
     Operation,
-    /// It has to wait for earlier ones.
+    /// Must wait for earlier requests.
     Queued,
 }
 
 impl Routed {
-    /// Whether the next request of the connection may follow, as far as this one is concerned.
+    /// Whether this outcome lets the connection's next request proceed.
     #[inline]
     pub(super) fn goes_on(&self) -> bool {
         matches!(self, Self::Remote | Self::Done(Flow::Done))
     }
 }
 
-/// A request, wherever its bytes lie.
+/// A parsed request that borrows its arguments.
 pub(super) struct Request<'a> {
     pub(super) spec: Option<&'static CommandSpec>,
     pub(super) args: Args<'a>,
-    /// Where its first key is at home.
+    /// Hash of the first key, if there is one.
     pub(super) first: Option<KeyHash>,
 }
 
@@ -66,22 +67,22 @@ impl Request<'_> {
     }
 }
 
-/// All that carrying a request out touches, while its connection is out of the table.
+/// The state needed to route one request. The connection is out of the table meanwhile.
 struct RequestContext<'a, D> {
     shard: &'a mut Shard,
-    /// None in a node of one shard, which sends nothing.
+    /// `None` on a single-shard node.
     mesh: Option<&'a mut Mesh>,
     cross: &'a mut CrossShard,
     node: NodeView<'a, D>,
     conn: &'a mut Conn,
     now: Now,
-    /// Something random, for what needs no more than to differ.
+    /// A non-cryptographic random number.
     random: u64,
 }
 
 impl RespServer {
-    /// Routes a request of the batch; what has to wait is kept with the connection. `unread` are the
-    /// connection's unread bytes, in which the request may lie.
+    /// Routes a batched request, and queues it on the connection if it must wait. `unread` is the
+    /// connection's unread input, which the request may borrow from.
     pub(super) fn route<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -108,7 +109,7 @@ impl RespServer {
         routed
     }
 
-    /// Carries a request out whose turn has come, unless it has to wait for earlier ones.
+    /// Executes or forwards a connection's next request. Returns `Queued` if it must wait.
     fn carry_out<D: Driver>(
         &mut self,
         cx: RequestParts<'_, D>,
@@ -128,7 +129,7 @@ impl RespServer {
         RequestContext { shard, mesh, cross, node, conn, now, random }.carry_out(request)
     }
 
-    /// Does to a connection what routing has led to.
+    /// Updates a connection's gate after a request was routed.
     #[inline]
     pub(super) fn after_route<D: Driver>(
         &mut self,
@@ -166,7 +167,7 @@ impl RespServer {
         }
     }
 
-    /// Goes on with what waited behind a connection's replies.
+    /// Executes a connection's queued requests until one must wait.
     pub(super) fn run_queued<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let alive = |conn: &Conn| conn.closing.is_none();
         let Some(mut conn) = self.conns.take_if(key, alive) else { return };
@@ -222,7 +223,7 @@ impl RespServer {
         self.apply_effects(cx);
     }
 
-    /// Something that held a connection up is over.
+    /// Reopens a connection after the command that held it has completed.
     pub(super) fn reopen(&mut self, conn: &mut Conn) {
         if let Some(held) = conn.held_pushes.take() {
             conn.order.buffer(&mut conn.reply).bytes.extend_from_slice(&held.bytes);
@@ -238,7 +239,7 @@ impl RespServer {
         }
     }
 
-    /// Something random, for what needs no more than to differ.
+    /// Returns a non-cryptographic random number.
     pub(super) fn random(&mut self) -> u64 {
         self.rng = self.rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         self.rng ^ self.rng >> 32
@@ -256,7 +257,7 @@ fn own_traffic<D: Driver>(
     conn: &Conn,
     driver: &D,
 ) -> ConnStats {
-    // Only these commands look at the node around the shard.
+    // Only these commands read the connection's statistics.
     let looks = spec.is_some_and(|spec| matches!(spec.group, Group::Server | Group::Connection));
     if looks { traffic(conn, driver) } else { ConnStats::default() }
 }
@@ -289,7 +290,7 @@ impl<D: Driver> RequestContext<'_, D> {
             }
         };
         match target {
-            // What is no key's is done after all that went before.
+            // A keyless command runs after all earlier requests have completed.
             CommandTarget::Local if !self.conn.in_flight.is_empty() => Routed::Queued,
             CommandTarget::Local if self.is_behind_busy_function() && spec.name == "ping" => {
                 self.refuse_busy()
@@ -309,7 +310,7 @@ impl<D: Driver> RequestContext<'_, D> {
         }
     }
 
-    /// Whether a busy function has locked all keys and the client can be told so at once.
+    /// Whether a busy function has locked all keys and BUSY can be replied immediately.
     fn is_behind_busy_function(&self) -> bool {
         let session = &self.conn.session;
         self.cross.busy.iter().any(|script| script.is_function)
@@ -325,7 +326,7 @@ impl<D: Driver> RequestContext<'_, D> {
         Routed::Done(dispatch(shard, session, node, spec, &request.args, *now, out))
     }
 
-    /// Amid operations: what one of them holds has to wait for it.
+    /// Executes a local command while locks exist, or queues it if its slots are locked.
     fn here_unless_held(&mut self, spec: &'static CommandSpec, request: &Request<'_>) -> Routed {
         let whole = needs_whole_shard(self.shard, &self.conn.session, spec, &request.args);
         let client = RemoteConn { shard: self.shard.id, conn: self.conn.key };
@@ -337,12 +338,12 @@ impl<D: Driver> RequestContext<'_, D> {
         if !whole && !overtakes && !held {
             return self.here(request);
         }
-        // These get their turn among operations, or need the session.
+        // Whole-shard commands, and those that need the session, run as operations.
         if whole && !self.cross.busy.is_empty() {
             return self.refuse_busy();
         }
         if whole || matches!(spec.name, "exec" | "watch") {
-            // The reply of an operation is for the place behind all that went before.
+            // An operation's reply is appended directly, so all earlier requests must be complete.
             let first = !overtakes && self.conn.in_flight.is_empty();
             return if first { self.begin(spec, &request.args) } else { Routed::Queued };
         }
@@ -363,7 +364,7 @@ impl<D: Driver> RequestContext<'_, D> {
         Routed::Remote
     }
 
-    /// A script holds what the client wants, and has for too long.
+    /// Replies BUSY, because a script has held the needed slots for too long.
     fn refuse_busy(&mut self) -> Routed {
         let error = busy_error(&self.cross.busy);
         self.conn.order.buffer(&mut self.conn.reply).error(error.as_bytes());
@@ -399,7 +400,7 @@ impl<D: Driver> RequestContext<'_, D> {
         Routed::Remote
     }
 
-    /// Nothing runs behind a blocking command until it has its reply.
+    /// Closes the gate behind a blocking command until its reply arrives.
     fn keep_others_waiting(&mut self, home: ShardId, spec: &'static CommandSpec, seq: Seq) {
         if spec.flags.has(Flags::BLOCKING) {
             self.conn.gate = Gate::Blocked(Place::Home(home, seq));
@@ -496,12 +497,13 @@ pub(super) fn note_command(
     session.commands += 1;
 }
 
-/// Whether others may notice it: who hears a message may look for what was written before.
+/// Whether a command must be ordered like a write. PUBLISH counts, since a subscriber may read what
+/// was written before it.
 pub(super) fn is_write(spec: &CommandSpec) -> bool {
     spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::PUBSUB)
 }
 
-/// Whether the next command's reply is not wanted (CLIENT REPLY), which a skip is used up by.
+/// Whether CLIENT REPLY suppresses the next reply. Consumes a pending SKIP.
 pub(super) fn takes_no_reply(session: &mut Session) -> bool {
     match session.replies {
         ReplyMode::On => false,

@@ -1,13 +1,12 @@
-//! Scripts that take longer than a turn has room for.
+//! Scripts that run for longer than one turn.
 //!
-//! Owns those that run here for keys of this shard, whichever shard has their client. Between its turns
-//! a script keeps its keys locked, or everything where it may touch everything, as an operation over
-//! several shards does; commands for other keys go on. What it has changed is one batch of the journal
-//! when it ends. One that runs for seconds keeps nobody waiting any more: who wants its keys is told
-//! that it is busy.
+//! Such a script on this shard's keys is resumed each turn, whichever shard serves its client.
+//! Meanwhile it locks its slots, or all slots if it may touch any key, and commands for other keys
+//! continue. Its changes form one journal batch when it ends. After `busy-reply-threshold`,
+//! commands for its slots get BUSY instead of waiting.
 //!
 //! ```text
-//! runs, takes long -> keeps its locks -> a turn of its own, and another ... -> answered, locks released
+//! yields -> takes its locks -> resumes each turn -> replies, releases its locks
 //! ```
 
 #![forbid(unsafe_code)]
@@ -37,7 +36,7 @@ pub(super) struct RunningScript {
     reply_to: ReplyTo,
     command: Box<BlockedCommand>,
     run: ScriptRun,
-    /// By which it holds its locks, if it has any.
+    /// The ID under which the script holds its locks.
     op: OpId,
     slots: Option<LockRequest>,
     /// When the script began. Its commands see this wall clock in every turn.
@@ -46,7 +45,7 @@ pub(super) struct RunningScript {
 }
 
 impl RespServer {
-    /// A script has begun and is to go on in later turns.
+    /// Suspends a script that has used up its turn, and locks its slots.
     pub(super) fn keep_script<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -55,7 +54,7 @@ impl RespServer {
         mut command: Box<BlockedCommand>,
     ) {
         let Some((run, recorded)) = command.script.take() else { return };
-        // A node of one shard has no locks until it needs some.
+        // A single-shard node creates its lock table on demand.
         let (me, now) = (cx.shard.id, cx.now);
         let cross = self.cross.get_or_insert_with(|| CrossShard::new(me, now));
         let op = cross.next_op();
@@ -88,12 +87,12 @@ impl RespServer {
             || self.cross.as_ref().is_some_and(|it| !it.scripts.is_empty() || !it.busy.is_empty())
     }
 
-    /// Whether a lock is that of a script, which releases it itself.
+    /// Whether `op` is the lock of a suspended script, which releases it when it ends.
     pub(super) fn is_script(&self, op: OpId) -> bool {
         self.scripts.iter().any(|script| script.op == op)
     }
 
-    /// Each script that runs gets a turn.
+    /// Resumes each suspended script for one turn.
     pub(super) fn step_scripts<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for _ in 0..self.scripts.len() {
             let Some(mut script) = self.scripts.pop_front() else { return };
@@ -129,7 +128,7 @@ impl RespServer {
         }
     }
 
-    /// Tells those who wait for a busy script that it is.
+    /// Replies BUSY to the commands and tasks that wait for a busy script's slots.
     fn refuse_waiting<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         while let Some(CrossShard { home, lock_queue, busy, .. }) = &mut self.cross
             && !busy.is_empty()
@@ -151,7 +150,7 @@ impl RespServer {
         }
     }
 
-    /// Tells the shards that a script of ours has locked once it has taken too long.
+    /// Notifies the locked shards when a local multi-shard script exceeds `busy-reply-threshold`.
     fn note_busy_operations<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Some(CrossShard { scripts, operations, busy, .. }) = &mut self.cross else { return };
         let threshold = cx.shard.settings.busy_reply_threshold.saturating_mul(1_000_000);

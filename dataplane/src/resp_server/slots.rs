@@ -20,9 +20,9 @@ use crate::shard::Context;
 /// This shard's progress towards the latest [`SlotPlan`].
 #[derive(Default)]
 pub(super) struct SlotChange {
-    /// A copy of the shard's, for replies that come from other shards.
+    /// A copy of the shard's topology, for rewriting redirects in remote replies.
     pub(super) topology: Option<Arc<ClusterTopology>>,
-    /// The slots that clients were last known to keep.
+    /// The slots that were admitted or held at the last routing change.
     kept: StripeSet,
     generation: u64,
     plan: SlotPlan,
@@ -102,7 +102,8 @@ impl RespServer {
         change.outdated_locks.extend(change.lock.take());
         change.first_new_operation = self.cross.as_ref().map_or(0, |cross| cross.next_operation);
         (change.plan, change.is_reached) = (plan, false);
-        // These blocked before the cache was sharded, and would run again without being admitted.
+        // These commands blocked before the cache was sharded, and would be retried without
+        // admission.
         let across = self
             .cross
             .iter()

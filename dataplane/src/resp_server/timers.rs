@@ -1,4 +1,4 @@
-//! What happens to connections by the clock: lingering ends, stuck output, idle clients.
+//! Connection timers: lingering close, stalled output, idle clients and blocking timeouts.
 
 #![forbid(unsafe_code)]
 
@@ -14,28 +14,28 @@ use crate::shard::Context;
 
 /// Timers fired in one turn.
 const PER_TURN: usize = 256;
-/// How often idle clients are looked for while `timeout` is set.
+/// Interval of the scan for idle clients, while `timeout` is set.
 const SWEEP: Nanos = Nanos(1_000_000_000);
 
-/// What a timer is for.
+/// The action of a timer.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Timer {
-    /// The peer had time to close.
+    /// Closes a lingering connection.
     Linger(ConnKey),
-    /// A client that took nothing is looked at again.
+    /// Rechecks a client that is above its output limit.
     Output(ConnKey),
-    /// Idle clients are looked for.
+    /// Scans for idle clients.
     Idle,
     /// A pause is over (CLIENT PAUSE).
     Pause,
-    /// A client has waited long enough for a key of this shard.
+    /// Times out a command that is blocked on this shard.
     Blocked(RemoteConn),
-    /// The same, of a client of ours whose keys have several homes.
+    /// Times out a local client's multi-shard blocking command.
     BlockedAcross(ConnKey),
 }
 
 impl RespServer {
-    /// Fires what is due.
+    /// Fires the expired timers.
     pub(super) fn fire_timers<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.watch_for_idle(cx);
         if self.wheel.next_deadline().is_none_or(|next| next > cx.now.mono.0) {
@@ -63,7 +63,7 @@ impl RespServer {
         }
     }
 
-    /// While `timeout` is set, idle clients are looked for again and again.
+    /// Schedules the next scan for idle clients if `timeout` is set.
     fn watch_for_idle<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if cx.shard.settings.timeout > 0 && !self.sweeping {
             self.sweeping = true;
@@ -79,7 +79,7 @@ impl RespServer {
         if !conn.over_output_limit {
             return;
         }
-        // A subscriber gets more whether it takes anything or not.
+        // A subscriber's output grows whether or not it reads, so progress does not excuse it.
         let moved = conn.send.look(cx.driver, key, cx.now.mono);
         let is_overdue = moved.max(conn.stall.last_progress).after(span) <= cx.now.mono;
         if seconds > 0 && (conn.session.is_listening() || is_overdue) {
@@ -99,7 +99,7 @@ impl RespServer {
         let now = cx.now;
         let mut idle: Vec<ConnKey> = Vec::new();
         for conn in self.conns.iter_mut() {
-            // Who takes a long reply is busy although no payload has left whole.
+            // A client that is reading a long reply is active, even though no send has completed.
             if conn.send.look(cx.driver, conn.key, now.mono) > conn.session.last_seen.mono {
                 conn.session.last_seen = now;
             }

@@ -1,4 +1,4 @@
-//! The server's part of a turn: what is done in which order.
+//! The order of the Redis server's work within a turn.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +15,7 @@ use crate::shard::message::{AcceptedConn, ReplyTo};
 use crate::shard::{Context, Listener, Outstanding, Protocol, RemoteReply};
 use crate::telemetry::StageTimes;
 
-/// How often it is looked whether what a long operation waits for has come.
+/// Polling interval while an incremental operation or a writer waits for another thread.
 const LOOK_AGAIN_NS: u64 = 1_000_000;
 
 impl<D: Driver> Protocol<D> for RespServer {
@@ -40,13 +40,13 @@ impl<D: Driver> Protocol<D> for RespServer {
         match event {
             Event::Received(key, loan) => self.received(cx, key, loan)?,
             Event::PeerClosed(key) => {
-                // What it sent before is executed first.
+                // Requests that precede the EOF are executed first.
                 self.run_batch(cx);
                 self.peer_ended(cx, key);
             }
             Event::Reset(key, _) | Event::SendFailed(key, _) => self.close(cx, key, Reason::Failed),
             Event::Sent(key, payload) => self.sent(cx, key, payload),
-            // It connects to nobody, and gives no connection away.
+            // This server neither dials nor detaches connections.
             Event::Connected(_) | Event::Detached(..) => {}
             Event::Accepted(..) | Event::AcceptFailed(_) | Event::Woken => {}
         }
@@ -84,15 +84,15 @@ impl<D: Driver> Protocol<D> for RespServer {
         self.advance_cross_shard(cx);
         self.stage_ends = [parsed, self.stage_end(cx, parsed)];
         self.evict(cx);
-        // Before all leaves: what they close may have something to say to other shards.
+        // Must precede the flush: closing a connection may post messages to other shards.
         self.fire_timers(cx);
         self.end_waits(cx);
-        // Who has gone may have kept others from what was offered to it.
+        // A departed waiter may have held an offer, which now passes on.
         self.apply_effects(cx);
         self.advance(cx);
         self.look_for_pause(cx); // a transaction over several shards may have ended it
         self.send_broadcasts(cx);
-        debug_assert!(!cx.shard.effects.concern_clients(), "each command's are applied after it");
+        debug_assert!(!cx.shard.effects.concern_clients(), "effects apply after each command");
         self.flush(cx);
         self.post_messages(cx);
         write_log(cx);
@@ -126,7 +126,7 @@ impl<D: Driver> Protocol<D> for RespServer {
     }
 }
 
-/// Writes what scripts have to say into the node's log, as their levels say.
+/// Writes the `redis.log` lines of scripts to the node's log.
 fn write_log<D: Driver>(cx: &mut Context<'_, D>) {
     while let Some(command) = cx.shard.scripts.next_unknown_command() {
         tracing::warn!(target: "script", %command, "a script called an unknown command");
@@ -142,27 +142,27 @@ fn write_log<D: Driver>(cx: &mut Context<'_, D>) {
 }
 
 impl RespServer {
-    /// Whether a connection's long operation waits for others.
+    /// Whether a connection's incremental operation is only waiting, with no work of its own.
     fn only_waits(&self, key: ConnKey) -> bool {
         self.conns
             .peek(key)
             .is_some_and(|conn| matches!(&conn.gate, Gate::Long(op) if op.only_waits()))
     }
 
-    /// The end of a stage that began then, for turns that have commands; no others are recorded.
+    /// The current time if this turn has commands, or else `start`, which saves a clock read.
     fn stage_end<D: Driver>(&self, cx: &Context<'_, D>, start: Nanos) -> Nanos {
         let any = self.requests > 0 || !self.batch.entries.is_empty();
         if any { cx.driver.monotonic() } else { start }
     }
 
-    /// What other shards have led to goes on.
+    /// Advances incremental tasks and the connections that other shards have unblocked.
     fn advance_cross_shard<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.cross.is_none() {
             return;
         }
         cx.refresh_settings(); // a command of this turn may have changed them
         self.step_tasks(cx);
-        // Each may make others runnable.
+        // Running one connection may make others runnable.
         while let Some(cross) = &mut self.cross
             && !cross.runnable.is_empty()
         {
@@ -178,8 +178,8 @@ impl RespServer {
         }
     }
 
-    /// A node of one shard whose locks and queues are empty again does without them: each request
-    /// is cheaper then.
+    /// Drops the cross-shard state of a single-shard node once it is unused, which makes requests
+    /// cheaper.
     fn end_locking<D: Driver>(&mut self, cx: &Context<'_, D>) {
         let Some(cross) = &mut self.cross else { return };
         let holds_slots = cx.shard.routing.as_ref().is_some_and(|routing| !routing.held.is_empty());
@@ -200,7 +200,7 @@ impl RespServer {
         self.requests
     }
 
-    /// A turn has ended: notes how long it took, and brings the gauges up to date.
+    /// Records the stage durations of a finished turn, and updates the gauges.
     pub(crate) fn end_turn(&mut self, started: Nanos, ended: Nanos) {
         if self.requests > 0 {
             let [parsed, executed] = self.stage_ends;
@@ -215,7 +215,8 @@ impl RespServer {
         (self.requests, self.requests_sent) = (0, 0);
         let stats = &self.stats;
         stats.connections.set(self.clients as u64);
-        // None goes on in the turn in which others begin to wait.
+        // No connection resumes in a turn in which others start waiting, so the difference is
+        // exact.
         let waited = stats.journal_waiting_connections.get();
         let wait = if self.eviction.is_behind() { 0 } else { self.awaiting_journal.len() as u64 };
         stats.journal_waits.add(wait.saturating_sub(waited));
@@ -227,12 +228,12 @@ impl RespServer {
         stats.parked_commands.set(waiting as u64);
     }
 
-    /// How long the stages of turns have taken.
+    /// Histograms of the durations of turn stages.
     pub(crate) fn stages(&self) -> &StageTimes {
         &self.stages
     }
 
-    /// What is under way.
+    /// Counts the server's unfinished work.
     pub(crate) fn outstanding(&self) -> Outstanding {
         let own = Outstanding {
             clients: self.clients,

@@ -1,8 +1,7 @@
-//! Who connects, what for, and which shard serves it.
+//! Accepts connections and assigns them to shards.
 //!
-//! Owns the table of listeners and what has been accepted and not looked at yet. The first shard
-//! accepts, and the one with the fewest connections of the protocol serves; clients of a cluster
-//! have chosen their shard themselves.
+//! Shard 0 accepts, and passes each connection to the shard with the fewest connections of its
+//! protocol. Clients of a cluster port stay on the shard that they connected to.
 
 #![forbid(unsafe_code)]
 
@@ -29,30 +28,30 @@ use crate::net;
 use crate::net::trusted::TrustedProxies;
 use crate::tls::TlsProfile;
 
-/// Where Redis clients connect, as on one server and without TLS.
+/// The plaintext, standalone Redis listener.
 const RESP: Listener = Listener { service: Service::Resp(ServerMode::Standalone), tls: None };
 
-/// Connections taken over in one turn: about 150 us.
+/// Connections admitted per turn: about 150 us.
 const ACCEPTS_PER_TURN: usize = 64;
 
-/// What holds for all connections of a listener. It travels with each of them to the shard that
-/// opens it, so that whatever else that needs to know (a certificate, for one) has its place here.
+/// The properties shared by all connections of a listener. Sent with each connection to the shard
+/// that serves it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listener {
-    /// What its clients get.
+    /// The protocol that the listener serves.
     pub service: Service,
-    /// What they are secured with, if they are.
+    /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<TlsProfile>,
 }
 
 impl Listener {
-    /// One without TLS.
+    /// A plaintext listener for `service`.
     pub fn plain(service: Service) -> Self {
         Self { service, tls: None }
     }
 
-    /// Tells a client why it is not served. One that awaits TLS would not understand, and only sees
-    /// its connection closed.
+    /// Rejects a client with `text`. A TLS client could not read it, so its connection is only
+    /// closed.
     pub(crate) fn refuse(self, socket: Socket, text: &'static [u8]) {
         if self.tls.is_none() {
             socket.refuse(text);
@@ -67,17 +66,17 @@ pub(super) struct Rejects {
     pub(super) proxied: bool,
 }
 
-/// See the module's text.
+/// A shard's listeners, and the accepted connections that no protocol has yet.
 pub(super) struct Acceptor {
-    /// By their ids; none where nobody listens any more.
+    /// Indexed by [`ListenerId`]. `None` for a closed listener.
     listeners: Vec<Option<Listener>>,
     arrivals: VecDeque<(Socket, Listener)>,
     /// Redis clients that wait for the keys of a node that has just started.
     early: Vec<(Socket, Listener)>,
-    /// Where Redis clients connect without TLS, and `bind` as it was then.
+    /// The plaintext Redis listeners. `bind` is the setting that they reflect.
     resp: Vec<(IpAddr, ListenerId)>,
     bind: String,
-    /// Those of proxies that are still to say who they are from.
+    /// Connections from trusted proxies that await their PROXY protocol header.
     awaited_headers: AwaitedHeaders,
     dispatcher: Dispatcher,
     trusted: Arc<TrustedProxies>,
@@ -87,7 +86,7 @@ pub(super) struct Acceptor {
 }
 
 impl Acceptor {
-    /// One without listeners, in a node of so many shards.
+    /// Creates an acceptor without listeners for a node of `shards` shards.
     pub(super) fn new(shards: usize) -> Self {
         Self {
             listeners: Vec::new(),
@@ -103,7 +102,7 @@ impl Acceptor {
         }
     }
 
-    /// Notes what a listener is for.
+    /// Registers a listener.
     pub(super) fn add(&mut self, id: ListenerId, listener: Listener) {
         let index = usize::from(id.0);
         if self.listeners.len() <= index {
@@ -112,7 +111,7 @@ impl Acceptor {
         self.listeners[index] = Some(listener);
     }
 
-    /// Notes where Redis clients connect when the node starts.
+    /// Records the addresses of the Redis listeners at startup.
     pub(super) fn note_addresses(&mut self, settings: &Settings, addresses: &NewAddresses) {
         self.bind.clone_from(&settings.bind);
         let is_resp = |listener: &Option<Listener>| *listener == Some(RESP);
@@ -125,7 +124,7 @@ impl Acceptor {
         self.resp.iter().map(|(ip, _)| *ip).collect()
     }
 
-    /// Accepts Redis clients where `bind` says by now, and nowhere else.
+    /// Opens and closes Redis listeners to match the `bind` setting.
     pub(super) fn follow_addresses<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if cx.shard.settings.bind == self.bind || cx.shard.id != ShardId(0) {
             return;
@@ -143,7 +142,7 @@ impl Acceptor {
             if self.resp.iter().any(|(open, _)| *open == ip) || addresses.is_skipped(ip) {
                 continue;
             }
-            // There is none if the address was closed after the command had seen it open.
+            // The socket is missing if the address was closed after CONFIG SET had seen it open.
             let socket =
                 addresses.take(ip).map_or_else(|| net::listen_once(SocketAddr::new(ip, port)), Ok);
             let mut listens = |socket: TcpListener| cx.driver.listen(Arc::new(socket.into()));
@@ -153,15 +152,14 @@ impl Acceptor {
                     self.resp.push((ip, id));
                 }
                 Err(_) if is_optional => {}
-                Err(error) => tracing::error!(%error, "no Redis client is accepted on {ip}"),
+                Err(error) => tracing::error!(%error, "cannot listen for Redis clients on {ip}"),
             }
         }
         addresses.set_open(self.open_addresses());
     }
 
-    /// Accepts on the sockets of a configuration, by the numbers that it gives them, and on no other
-    /// configured ones. They belong to the first shard. Says what went wrong first, and
-    /// goes on with the others.
+    /// Opens and closes the proxy listeners on shard 0 to match a configuration. Continues after an
+    /// error, and returns the first one.
     pub(super) fn update<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -182,10 +180,10 @@ impl Acceptor {
             }
         }
         let mut outcome = Ok(());
-        // Before others are closed, so that nobody has an id that was another's in this turn.
+        // Open before closing, so that no listener ID is reused within this turn.
         for (open, (wanted, socket)) in open.iter().zip(&wanted) {
             match (open, socket) {
-                // It may speak another protocol by now.
+                // The listener's protocol may have changed.
                 (Some(id), Some(_)) => self.add(*id, *wanted),
                 (None, Some(socket)) => match cx.driver.listen(socket.clone()) {
                     Ok(id) => self.add(id, *wanted),
@@ -216,14 +214,14 @@ impl Acceptor {
         }
     }
 
-    /// Somebody has connected; to nobody, where the listener has just been closed.
+    /// Queues an accepted socket, or drops it if its listener has just been closed.
     pub(super) fn arrived(&mut self, listener: ListenerId, socket: Socket) {
         if let Some(Some(listener)) = self.listeners.get(usize::from(listener.0)) {
             self.arrivals.push_back((socket, *listener));
         }
     }
 
-    /// Connections that nobody has looked at.
+    /// Number of accepted connections that await admission.
     pub(super) fn waiting(&self) -> usize {
         self.arrivals.len()
     }
@@ -233,7 +231,7 @@ impl Acceptor {
         !self.early.is_empty()
     }
 
-    /// Lets new Redis clients wait while keys are about to be there, and no longer.
+    /// Holds back new Redis clients while `hold` is set, because keys are about to be loaded.
     pub(super) fn hold_early(&mut self, hold: bool) {
         if hold {
             let is_resp = |listener: Listener| matches!(listener.service, Service::Resp(_));
@@ -246,7 +244,8 @@ impl Acceptor {
         }
     }
 
-    /// Looks at some of them.
+    /// Admits up to `ACCEPTS_PER_TURN` connections, and those whose header or ClientHello has
+    /// arrived.
     pub(super) fn accept_some<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -275,12 +274,12 @@ impl Acceptor {
         cx.loop_stats().refused_dispatch.add(self.dispatcher.take_refused());
     }
 
-    /// When connections are to be looked at that wait for the header of a proxy.
+    /// When to poll next for a PROXY protocol header or a ClientHello.
     pub(super) fn next_look(&self) -> Option<Nanos> {
         self.awaited_headers.next_look().into_iter().chain(self.dispatcher.next_look()).min()
     }
 
-    /// Whether a connection begins with a header that says who it is from.
+    /// Whether a connection must start with a PROXY protocol header.
     fn is_announced(&self, socket: &Socket, listener: Listener) -> bool {
         let is_proxied = listener.service.configured().is_some();
         let peer = || socket.addresses().0;

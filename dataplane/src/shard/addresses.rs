@@ -1,8 +1,8 @@
-//! New addresses of the port for Redis clients, which `CONFIG SET bind` changes while the node runs.
+//! Hands the Redis listeners of `CONFIG SET bind` to shard 0.
 //!
-//! Owns their sockets on the way from the shard where the command runs to the first one, which
-//! accepts. They listen before the command is answered, so that nobody is refused who connects then.
-//! The lock is taken when addresses change, and never for a client or a request.
+//! The shard that runs the command opens the sockets before it replies, so that a client can
+//! connect immediately. The mutex is taken only when addresses change, never for a connection or a
+//! request.
 
 #![forbid(unsafe_code)]
 
@@ -13,21 +13,21 @@ use shards::settings::{BindAddress, Settings};
 
 use crate::net;
 
-/// See the module's text.
+/// Listening sockets opened by `CONFIG SET bind`, until shard 0 takes them.
 #[derive(Debug, Default)]
 pub(crate) struct NewAddresses(Mutex<Sockets>);
 
 #[derive(Debug, Default)]
 struct Sockets {
-    /// Those that the first shard has not taken yet.
+    /// Sockets that shard 0 has not taken yet.
     new: Vec<(IpAddr, TcpListener)>,
-    /// Where that shard accepts.
+    /// The addresses on which shard 0 accepts.
     open: Vec<IpAddr>,
     /// Optional addresses that the last `CONFIG SET bind` could not bind.
     skipped: Vec<IpAddr>,
 }
 
-/// Whether the system lets only one of them have a port. An address of `open` may be `::` for both kinds.
+/// Whether the two addresses cannot bind the same port. An open `::` may be dual-stack.
 fn overlap(open: IpAddr, new: IpAddr) -> bool {
     let is_same_kind = open.is_ipv4() == new.is_ipv4();
     match open.is_unspecified() {
@@ -41,10 +41,10 @@ impl NewAddresses {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Listens where these settings want it and nobody does. Returns the addresses that are new.
+    /// Listens on each address of `settings` that is not open yet, and returns those addresses.
     ///
     /// # Errors
-    /// Why one of the addresses cannot be had, if the settings do not call it optional.
+    /// If a non-optional address cannot be bound.
     pub(crate) fn open(&self, settings: &Settings) -> Result<Vec<IpAddr>, String> {
         let mut sockets = self.sockets();
         let (mut added, mut skipped) = (Vec::new(), Vec::new());
@@ -69,12 +69,12 @@ impl NewAddresses {
         Ok(new)
     }
 
-    /// Closes the sockets of these addresses, if nobody has taken them.
+    /// Closes the sockets of `addresses` that shard 0 has not taken.
     pub(crate) fn close(&self, addresses: &[IpAddr]) {
         self.sockets().new.retain(|(ip, _)| !addresses.contains(ip));
     }
 
-    /// The socket of an address, if it is there.
+    /// Takes the new socket for `ip`, if there is one.
     pub(super) fn take(&self, ip: IpAddr) -> Option<TcpListener> {
         let mut sockets = self.sockets();
         let place = sockets.new.iter().position(|(there, _)| *there == ip)?;
@@ -87,7 +87,8 @@ impl NewAddresses {
         self.sockets().skipped.contains(&ip)
     }
 
-    /// The first shard accepts at these addresses, and wants no others that are there.
+    /// Records the addresses on which shard 0 accepts, and closes the sockets that it has not
+    /// taken.
     pub(super) fn set_open(&self, open: Vec<IpAddr>) {
         let mut sockets = self.sockets();
         sockets.new.clear();
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_of_all_addresses_cannot_be_shared() {
+    fn wildcard_addresses_overlap() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         for (open, new, expect) in [
             ("127.0.0.1", "127.0.0.2", false),

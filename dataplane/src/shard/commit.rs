@@ -1,14 +1,14 @@
-//! The shard's side of the journal: what may leave, and when; and loading before that.
+//! The shard's side of the journal: loading at startup, and holding replies until they are durable.
 //!
-//! Owns the port to the log thread, replies that wait for the disk, and the state of a restart. A
-//! batch of changes gets its number before the replies that speak of it leave the shard, to clients
-//! and to other shards. With durability `always` replies to clients wait until all that has a number
-//! by then is on the disk, so that nobody learns what a crash could take back. Where the disk takes nothing any
-//! more, these replies never leave: their clients are let go, and later ones are served.
+//! A batch of changes is numbered before any reply that reflects it leaves the shard, to clients or
+//! to other shards. With durability `always`, replies to clients wait until all batches numbered so
+//! far are on disk, so that no client sees a change that a crash could undo. If the disk stops
+//! accepting writes, the held replies are dropped and their clients disconnected. Later clients are
+//! served.
 //!
 //! ```text
-//! Loading: portions of records -> all shards have theirs and a port -> Open
-//! turn:    changes -> end_batch -> replies: sent, or held until written() has reached them
+//! Loading: chunks of records -> all shards have loaded and have a journal port -> Open
+//! turn:    changes -> end_batch -> replies: sent, or held until written() reaches them
 //! ```
 
 #![forbid(unsafe_code)]
@@ -35,53 +35,53 @@ use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::port::{JournalPort, JournalState};
 use crate::storage::snapshots::{SnapshotPort, SnapshotStep};
 
-/// Portions that are loaded in one turn: about 0.6 ms.
+/// Chunks of records loaded per turn: about 0.6 ms.
 const PORTIONS_PER_TURN: usize = 2;
-/// How often a shard that has loaded all looks whether the others have, too.
+/// Polling interval while the shard waits for other shards, the disk or a snapshot.
 const LOOK_AGAIN_NS: u64 = 1_000_000;
-/// How long Redis clients that come while keys are loaded wait for them. A node with few keys has them
-/// within 0.1 s, and scripts that wait for its port expect it to serve.
+/// How long new Redis clients are held back while keys load. A node with few keys is ready within
+/// 0.1 s, and scripts that wait for its port expect it to serve.
 const LOADS_SOON: Nanos = Nanos::SECOND;
-/// How long replies wait for a disk that takes nothing any more. By then no shard takes writes, so that later
-/// replies speak of none that could still be lost. The first shard whose time is up says so to the others, which
-/// may have heard of the disk later: a client that was let go finds all of them serving.
+/// How long replies wait for a disk that rejects writes. By then no shard accepts writes, so later
+/// replies reflect nothing that could be lost. The first shard to time out notifies the others, so
+/// a disconnected client finds all of them serving.
 const GIVE_UP_AFTER: Nanos = Nanos(1_000 * Nanos::MILLISECOND.0);
-/// How long a shard that ends waits for the log thread to take its last changes.
+/// How long a stopping shard waits for the log thread to take its last changes.
 const LAST_CHANGES: Duration = Duration::from_secs(5);
 
-/// What a shard of a node with a data directory begins with.
+/// A shard's connections to the storage threads, on a node with a data directory.
 pub struct ShardStorage {
-    /// Where its keys come from.
+    /// Delivers the stored records at startup.
     pub load: LoadPort,
-    /// Where its port to the journal comes from, once all shards have loaded their keys.
+    /// Delivers the shard's journal port once all shards have loaded their keys.
     pub journal: Receiver<JournalPort>,
-    /// How many shards have theirs: before all have, nobody may write.
+    /// Number of shards that have their journal port. Writes start when all do.
     pub attached: Arc<AtomicU16>,
-    /// Its part in snapshots.
+    /// The shard's side of snapshots.
     pub snapshots: SnapshotPort,
 }
 
-/// What a shard has to do with the journal.
+/// The shard's journal, snapshot and replication state.
 #[derive(Default)]
 pub(super) struct Commit {
     loading: Option<ShardStorage>,
     /// Until when new Redis clients wait for the keys instead of being refused.
     loads_until: Nanos,
-    /// Whether there may be more to load at once.
+    /// Whether more records may be ready to load immediately.
     loads_on: bool,
     port: Option<JournalPort>,
     snapshots: Option<SnapshotPort>,
-    /// How a snapshot that is being taken goes on.
+    /// The result of the last step of a running snapshot.
     snapshot: Option<SnapshotStep>,
-    /// The shard ends, and gathers nothing any more.
+    /// Set at shutdown, when changes are flushed without batching delay.
     closing: bool,
     /// Whether clients that write have to wait until the disk has caught up.
     pub(super) behind: bool,
-    /// Since when the disk takes nothing any more.
+    /// Since when the disk has been rejecting writes.
     refused_since: Option<Nanos>,
-    /// Whether replies no longer wait for it.
+    /// Whether replies have stopped waiting for the failed disk.
     has_given_up: bool,
-    /// When the port wants to be called again.
+    /// When the journal port must be called next.
     again: Option<Nanos>,
     /// Replies that wait until a batch is on the disk.
     held: VecDeque<(Position, ConnKey, Payload)>,
@@ -89,8 +89,8 @@ pub(super) struct Commit {
     pub(super) member: Option<Box<ShardMember>>,
 }
 
-/// Whether replies wait for the disk. Those that follow one which does wait, too, when that has just
-/// been turned off: each client gets its replies in order.
+/// Whether replies wait for the disk. They also wait behind held replies after durability was
+/// lowered, to stay in order.
 #[inline]
 fn replies_wait(held: &VecDeque<(Position, ConnKey, Payload)>, settings: &Settings) -> bool {
     settings.durability == Durability::Always || !held.is_empty()
@@ -102,7 +102,7 @@ impl Commit {
         self.loads_until
     }
 
-    /// The number of this turn's changes, if there are any, for all that leaves from now on.
+    /// Numbers this turn's changes, if any. Must precede every reply that reflects them.
     #[inline]
     fn end_batch(&mut self, shard: &mut Shard, now: Now) {
         if self.is_replicated() {
@@ -160,7 +160,8 @@ impl Commit {
         }
     }
 
-    /// Whether a reply must wait for the disk that was made when `end` was the node's last batch.
+    /// Whether a reply must wait for the disk. `end` was the node's last batch when the reply was
+    /// built.
     fn awaits_disk(&self, end: Position, settings: &Settings) -> bool {
         let is_unwritten = |port: &JournalPort| port.written() < end;
         replies_wait(&self.held, settings)
@@ -188,7 +189,7 @@ impl Commit {
         }
     }
 
-    /// Takes a step of a snapshot, if one is being taken; a turn's changes have their place by then.
+    /// Advances a running snapshot by one step. This turn's changes must have been numbered.
     #[inline]
     fn take_snapshot(&mut self, shard: &mut Shard) {
         if let (Some(port), Some(snapshots)) = (&self.port, &mut self.snapshots) {
@@ -201,14 +202,15 @@ impl Commit {
         }
     }
 
-    /// Whether this turn has to do something for a snapshot, and whether it is the first one.
+    /// `Some` if a snapshot needs work in this turn, with `true` for its first turn.
     #[inline]
     pub(super) fn snapshot_turn(&self) -> Option<bool> {
         let snapshots = self.snapshots.as_ref().filter(|snapshots| snapshots.is_busy())?;
         Some(snapshots.is_new())
     }
 
-    /// Says that the shard is about to sleep; `true` when replies may leave already.
+    /// Announces that the shard is about to sleep. Returns `true` if held replies can already be
+    /// sent.
     pub(super) fn must_not_park(&self) -> bool {
         if self.member.as_ref().is_some_and(|member| member.must_not_park()) {
             return true;
@@ -219,7 +221,7 @@ impl Commit {
         }
     }
 
-    /// The shard is awake.
+    /// Withdraws the wake-up request of [`Self::must_not_park`].
     pub(super) fn awake(&self) {
         if let Some(port) = self.port.as_ref().filter(|_| !self.held.is_empty()) {
             port.awake();
@@ -228,21 +230,21 @@ impl Commit {
 }
 
 impl<D: Driver> Context<'_, D> {
-    /// See [`Commit::end_batch`]. Before anything leaves the shard.
+    /// Numbers this turn's changes. Must be called before any reply or message leaves the shard.
     #[inline]
     pub(crate) fn end_batch(&mut self) {
         self.commit.end_batch(self.shard, self.now);
     }
 
-    /// Whether the disk is so far behind that clients which write have to wait. They alone do: what
-    /// is under way at other shards goes on, so that no shard waits for another.
+    /// Whether writing clients must wait for the disk. Commands from other shards continue, so that
+    /// no shard waits for another.
     #[inline]
     pub(crate) fn is_journal_behind(&self) -> bool {
         self.commit.behind
     }
 
-    /// Takes a step of a snapshot, if one is being taken, behind all that this shard has changed.
-    /// Returns the slot that it waits for, if an operation holds the next one.
+    /// Advances a running snapshot or resync by one step, after this shard's changes. Returns the
+    /// slot that it waits for, if that is locked.
     #[inline]
     pub(crate) fn step_snapshot(&mut self) -> Option<SlotId> {
         let is_replicated = self.commit.is_replicated();
@@ -260,8 +262,8 @@ impl<D: Driver> Context<'_, D> {
         }
     }
 
-    /// Sends a reply, or keeps it until what it may speak of is on the disk and at the replicas. Returns it when it has
-    /// left at once.
+    /// Sends a reply, or holds it until the preceding changes are durable and replicated. Returns
+    /// the payload if the send completed synchronously.
     #[inline]
     pub(crate) fn send_reply(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {
         if self.commit.is_replicated() || replies_wait(&self.commit.held, &self.shard.settings) {
@@ -293,7 +295,7 @@ impl<D: Driver> Context<'_, D> {
         self.commit.held.pop_front().map(|(_, key, payload)| (key, payload))
     }
 
-    /// The next reply that waited for the disk and never leaves.
+    /// The next held reply to drop because the disk has failed.
     pub(crate) fn next_abandoned_reply(&mut self) -> Option<(ConnKey, Payload)> {
         let reply = self.commit.has_given_up.then(|| self.commit.held.pop_front()).flatten();
         reply.map(|(_, key, payload)| (key, payload))
@@ -301,8 +303,8 @@ impl<D: Driver> Context<'_, D> {
 }
 
 impl<D: Driver> EventLoop<D> {
-    /// Lets the shard load its keys from a data directory before it serves any, and write down
-    /// what changes from then on.
+    /// Makes the shard load its keys from the data directory before serving, and journal its
+    /// changes afterwards.
     pub fn with_storage(&mut self, storage: ShardStorage) {
         self.shard.availability = Availability::Loading;
         self.shard.persistence = storage.snapshots.persistence();
@@ -310,7 +312,7 @@ impl<D: Driver> EventLoop<D> {
         self.commit.loads_until = self.now.mono.after(LOADS_SOON);
     }
 
-    /// What the journal wants at the beginning of a turn.
+    /// Polls the journal's state at the start of a turn.
     pub(super) fn begin_commit(&mut self) {
         if self.commit.loading.is_some() {
             return self.load_keys();
@@ -331,7 +333,7 @@ impl<D: Driver> EventLoop<D> {
             port.give_up();
         }
         self.commit.has_given_up = port.has_given_up();
-        // A journal that takes nothing has writes refused at once: nobody waits for it.
+        // A failed journal rejects writes immediately, so writers need not wait for it.
         self.commit.behind =
             port.state() == JournalState::Open && port.is_behind(self.commit.behind);
         self.shard.availability = match port.state() {
@@ -359,7 +361,7 @@ impl<D: Driver> EventLoop<D> {
                         return;
                     }
                     Ok(LoadStep::Done) => break,
-                    // Whoever reads the files knows why, and ends the node.
+                    // The thread that reads the files reports the error and stops the node.
                     Ok(LoadStep::Waiting | LoadStep::Abandoned) | Err(_) => return,
                 }
             }
@@ -376,12 +378,13 @@ impl<D: Driver> EventLoop<D> {
         }
     }
 
-    /// Whether keys are being loaded, so that none may expire: a later record may give it more time.
+    /// Whether keys are being loaded. None may expire meanwhile, since a later record may extend
+    /// its TTL.
     pub(super) fn is_loading(&self) -> bool {
         self.commit.loading.is_some()
     }
 
-    /// Passes the last changes on before the shard ends.
+    /// Flushes the last changes before the shard stops.
     pub(super) fn end_commit(&mut self) -> io::Result<()> {
         let start = self.driver.monotonic();
         loop {

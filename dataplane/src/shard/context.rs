@@ -1,4 +1,4 @@
-//! What the protocols of a shard share, and whose each connection is.
+//! The shard state shared by all protocols, and the protocol of each connection.
 
 #![forbid(unsafe_code)]
 
@@ -22,15 +22,16 @@ use crate::tls::TlsConfigs;
 /// Entries that expiry visits in one turn: about 10 us.
 const TICK_BUDGET: usize = 256;
 
-/// What a protocol may use of its shard during a call. Made once a turn.
+/// A protocol's access to its shard during a turn.
 pub struct Context<'a, D> {
-    /// The event loop's bottom.
+    /// The I/O driver.
     pub driver: &'a mut D,
     /// Keys, rate limits, settings and counts.
     pub shard: &'a mut Shard,
     /// The links to the other shards, if there are any.
     pub mesh: Option<&'a mut Mesh>,
-    /// The handles of all shards of the node, in their order. The first one counts its clients.
+    /// The handles of all shards, by ID. The first also holds node-wide state, such as client
+    /// counts.
     pub node: &'a [Arc<ShardHandle>],
     /// When this turn began.
     pub now: Now,
@@ -42,7 +43,7 @@ pub struct Context<'a, D> {
 }
 
 impl<D: Driver> Context<'_, D> {
-    /// Takes a connection over; its events go to `owner` from now on.
+    /// Registers a socket with the driver, and routes its events to `owner`.
     ///
     /// # Errors
     /// As for [`Driver::open`].
@@ -52,7 +53,7 @@ impl<D: Driver> Context<'_, D> {
         Ok(key)
     }
 
-    /// Takes over a client of a listener, within TLS where the listener has that.
+    /// Registers an accepted socket, and starts the TLS handshake if the listener uses TLS.
     ///
     /// # Errors
     /// As for [`Driver::open`], and when there is no certificate for the listener any more.
@@ -73,7 +74,7 @@ impl<D: Driver> Context<'_, D> {
         Ok(key)
     }
 
-    /// Begins to connect to a server; events of the connection go to `owner`.
+    /// Starts connecting to `to`, and routes the connection's events to `owner`.
     ///
     /// # Errors
     /// As for [`Driver::connect`].
@@ -83,14 +84,15 @@ impl<D: Driver> Context<'_, D> {
         Ok(key)
     }
 
-    /// The context while a request is read that has just been received.
+    /// Splits the context for executing a request that borrows from a receive buffer.
     #[inline]
     pub(crate) fn for_request(&mut self) -> RequestParts<'_, D> {
         let Self { driver, shard, mesh, now, .. } = self;
         RequestParts { driver, shard, mesh: mesh.as_deref_mut(), now: *now }
     }
 
-    /// Looks for new settings; others that sleep are woken for them, since some set timers.
+    /// Applies newly published settings, and wakes the other shards, since some settings start
+    /// timers.
     pub(crate) fn refresh_settings(&mut self) {
         if let Some(tls) = self.tls {
             tls.refresh();
@@ -103,7 +105,7 @@ impl<D: Driver> Context<'_, D> {
         }
     }
 
-    /// Lets keys expire, and gives memory back.
+    /// Expires keys and releases memory, within a budget.
     pub(super) fn tick(&mut self) -> NextTick {
         let began = self.shard.times_own_work().then(|| self.driver.monotonic());
         let next = self.shard.store.tick(self.now, TICK_BUDGET);
@@ -131,7 +133,7 @@ impl<D: Driver> Context<'_, D> {
         &self.node[usize::from(self.shard.id.0)].loop_stats
     }
 
-    /// Sends what there is for other shards, and wakes those that sleep.
+    /// Sends pending batches and messages to other shards, and wakes the sleeping ones.
     pub(crate) fn flush_mesh(&mut self) {
         self.end_batch();
         if let Some(mesh) = &mut self.mesh {
@@ -149,11 +151,11 @@ pub(crate) struct RequestParts<'a, D> {
     pub(crate) now: Now,
 }
 
-/// Whose each connection is: one byte by [`ConnKey::index`], so that an event finds its protocol
-/// by one read.
+/// The protocol of each connection: one byte per [`ConnKey::index`], so that routing an event takes
+/// one read.
 ///
-/// Says whose the last user of an index was, and nothing about generations: events that were made
-/// before a connection was closed still go to its protocol, which knows its keys.
+/// Generations are ignored. Events of a closed connection still go to its protocol, which detects
+/// the stale key.
 #[derive(Debug, Default)]
 pub(super) struct Owners(Vec<Option<Owner>>);
 

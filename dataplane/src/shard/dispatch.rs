@@ -18,13 +18,13 @@ use crate::proxy::{DispatchTable, ListenerRole};
 
 /// Timeout of a ClientHello.
 const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
-/// The time between two looks at a connection doubles from the first value to the second.
+/// The polling interval of a connection doubles from this value up to `MAX_INTERVAL`.
 const FIRST_INTERVAL: Nanos = Nanos(100_000);
 const MAX_INTERVAL: Nanos = Nanos(32 * Nanos::MILLISECOND.0);
 /// Connections that wait for their ClientHello. A further one replaces the oldest.
 const MAX_AWAITED: usize = 1_024;
 
-/// An accepted connection, and the addresses that count instead of the socket's own.
+/// An accepted connection, with the addresses that override the socket's own.
 pub(super) type Arrival = (Socket, Listener, Option<Box<ForwardedAddresses>>);
 
 struct AwaitedHello {
@@ -34,7 +34,7 @@ struct AwaitedHello {
     deadline: Nanos,
 }
 
-/// See the module's text.
+/// Assigns connections to listeners by original destination or TLS server name.
 #[derive(Default)]
 pub(super) struct Dispatcher {
     /// The configured listeners by number.
@@ -74,7 +74,7 @@ impl Dispatcher {
         None
     }
 
-    /// When a waiting connection is looked at next.
+    /// When a waiting connection is polled next.
     pub(super) fn next_look(&self) -> Option<Nanos> {
         self.awaited.iter().map(|awaited| awaited.next_look).min()
     }

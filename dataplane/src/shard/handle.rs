@@ -1,4 +1,4 @@
-//! How the control side tells a shard to end, and reads what it measures.
+//! The state through which the control plane stops a shard and reads its statistics.
 
 #![forbid(unsafe_code)]
 
@@ -15,22 +15,21 @@ use super::{Owner, ProtocolStats, UpgradeHandle, UpgradePhase};
 use crate::driver::Waker;
 use crate::telemetry::{LoopStats, Mailbox, Stages, TlsStats};
 
-/// How long requests under way may take once the node has been told to end, unless it is told another time.
+/// Default time that in-flight requests get at shutdown.
 const DRAIN: Nanos = Nanos(30_000_000_000);
 
-/// What a shard is to do.
+/// The state that the control plane requests of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunState {
-    /// Serve.
+    /// Serve normally.
     Run,
-    /// Accept no more, finish what is under way, end.
+    /// Stop accepting, finish in-flight requests, then stop.
     Drain,
-    /// End.
+    /// Stop immediately.
     Stop,
 }
 
-/// Who is a client of the node, whichever shard accepted it: touched when a connection comes
-/// or goes.
+/// Counts and numbers the node's clients of one protocol. Updated only on connect and disconnect.
 #[derive(Debug, Default)]
 pub(crate) struct ClientCounter {
     numbered: AtomicU64,
@@ -38,73 +37,72 @@ pub(crate) struct ClientCounter {
 }
 
 impl ClientCounter {
-    /// Counts a client in and numbers it, if there are fewer than `most`.
+    /// Counts a new client and assigns its ID, unless `most` clients are connected.
     pub(crate) fn admit(&self, most: u64) -> Option<ClientId> {
         let (all, one_more) = (Ordering::Relaxed, |open| (open < most).then_some(open + 1));
         self.open.fetch_update(all, all, one_more).ok()?;
         Some(ClientId(self.numbered.fetch_add(1, all) + 1))
     }
 
-    /// How many there are.
     fn len(&self) -> u64 {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// Whether there is none.
+    /// Whether no client is connected.
     pub(crate) fn is_empty(&self) -> bool {
         self.open.load(Ordering::Acquire) == 0
     }
 
-    /// One has gone.
+    /// Records a disconnect.
     pub(crate) fn leave(&self) {
         self.open.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-/// Both sides' handle on one shard.
+/// The state that one shard shares with the control plane and the other shards.
 #[derive(Debug, Default)]
 pub struct ShardHandle {
     run_state: AtomicU8,
-    /// Whether the shard takes no clients any more.
+    /// Whether the shard has stopped accepting clients.
     pub(super) closed: AtomicBool,
     /// See [`ShardHandle::limit_drain`].
     drain_limit: OnceLock<Nanos>,
-    /// The node's clients by protocol, where this is its first shard.
+    /// On the first shard: the node's clients, by protocol.
     clients: [ClientCounter; Owner::COUNT],
-    /// Until when clients of the node wait, where this is its first shard.
+    /// On the first shard: the node's CLIENT PAUSE state.
     pub(super) pause: Arc<SharedPause>,
     /// On the first shard: incremented when any shard's number of monitors or tracking clients changes.
     pub(crate) observers_version: AtomicU64,
-    /// Further addresses for Redis clients, where this is the first shard.
+    /// On the first shard: listeners opened by `CONFIG SET bind`.
     pub(super) new_addresses: Arc<NewAddresses>,
     /// Clients that are blocked on keys of this shard.
     pub(crate) waiters: crate::resp_server::WaiterCounts,
     /// Whether databases other than 0 had keys when `stages` was last answered.
     pub has_other_databases: AtomicBool,
-    /// Counts of the loop.
+    /// Counters of the event loop.
     pub loop_stats: Arc<LoopStats>,
-    /// Counts of the proxies.
+    /// Counters of the proxies.
     pub protocols: ProtocolStats,
-    /// Counts of TLS.
+    /// Counters of TLS connections.
     pub tls_stats: Arc<TlsStats>,
-    /// Counts of the shard.
+    /// Counters of commands and keys.
     pub shard_stats: Arc<ShardStats>,
-    /// Where histograms are asked for.
+    /// Mailbox for requesting the shard's histograms.
     pub stages: Mailbox<Stages>,
-    /// Where the first shard is asked for the latest entries of SLOWLOG.
+    /// On the first shard: mailbox for requesting the latest SLOWLOG entries.
     pub slow_commands: Mailbox<Vec<shards::slow_log::SlowCommand>>,
     /// The shard's part in an upgrade.
     pub upgrade: UpgradeHandle,
 }
 
 impl ShardHandle {
-    /// Tells the shard what to do; an earlier and stronger order stays.
+    /// Requests a run state and wakes the shard. The state never moves back towards `Run`.
     pub fn order(&self, state: RunState, waker: &Waker) {
         self.run_state.fetch_max(state as u8, Ordering::Release);
         waker.wake();
     }
 
-    /// Sets how long requests under way may take once the node is to end. Only the first call counts.
+    /// Sets how long in-flight requests may take at shutdown. Only the first call has an effect.
     pub fn limit_drain(&self, limit: Nanos) {
         let _ = self.drain_limit.set(limit);
     }
@@ -113,18 +111,18 @@ impl ShardHandle {
         self.drain_limit.get().copied().unwrap_or(DRAIN)
     }
 
-    /// The node's clients of one protocol, where this is its first shard.
+    /// The node's clients of `protocol`. Valid on the first shard's handle.
     pub(crate) fn clients(&self, protocol: Owner) -> &ClientCounter {
         &self.clients[protocol as usize]
     }
 
-    /// How many clients of other protocols the node has, where this is its first shard.
+    /// Number of the node's clients of all other protocols. Valid on the first shard's handle.
     pub(crate) fn other_clients(&self, protocol: Owner) -> u64 {
         let own = self.clients(protocol).len();
         self.clients.iter().map(ClientCounter::len).sum::<u64>().saturating_sub(own)
     }
 
-    /// Whether the node has no client, where this is its first shard.
+    /// Whether the node has no clients. Valid on the first shard's handle.
     pub(super) fn has_no_clients(&self) -> bool {
         self.clients.iter().all(ClientCounter::is_empty)
     }
@@ -134,7 +132,7 @@ impl ShardHandle {
         self.run_state() != RunState::Run || self.upgrade.phase() >= UpgradePhase::ReleaseCache
     }
 
-    /// What the shard is to do.
+    /// The requested run state.
     pub fn run_state(&self) -> RunState {
         match self.run_state.load(Ordering::Acquire) {
             0 => RunState::Run,

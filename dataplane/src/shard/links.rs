@@ -1,13 +1,13 @@
-//! One shard's links to all others: batches and messages, with credits.
+//! One shard's links to the other shards: command batches and messages, with credit-based flow
+//! control.
 //!
-//! Owns the rings' ends. For each other shard a link has so many batches of its own; a
-//! request needs one, and it comes back with the reply. Both rings have room for all batches
-//! of both sides, so that sending never fails and full rings cannot deadlock. Messages ride
-//! on whatever batch goes next, forth or back. Owns, too, what keeps long values alive that one
-//! shard reads in the memory of another.
+//! Each link has a fixed number of batches. A request needs one, which returns with the reply. Both
+//! rings have room for all batches of both sides, so sending never fails and cannot deadlock.
+//! Messages ride on the next batch in either direction. This module also keeps large values alive
+//! while other shards read them.
 //!
 //! ```text
-//! spare --first request--> open --end of turn--> away (at its home) --replies--> spare
+//! spare --first request--> open --end of turn--> in flight --replies--> spare
 //! ```
 
 #![forbid(unsafe_code)]
@@ -27,7 +27,7 @@ use crate::driver::Waker;
 use crate::mesh::doorbell::{Notifier, Parker, doorbell};
 use crate::mesh::ring::{Receiver, Sender, ring};
 
-/// Batches that one shard may have at another at a time.
+/// Maximum batches that one shard has in flight to another.
 pub const BATCHES_PER_LINK: usize = 32;
 
 /// How another shard is woken.
@@ -37,7 +37,7 @@ struct Wakeup {
     waker: Arc<OnceLock<Waker>>,
 }
 
-/// A ring to another shard and one from it, and how it is woken.
+/// The rings to and from another shard, and its wake-up handle.
 struct Pair {
     to: Sender<CommandBatch>,
     from: Receiver<CommandBatch>,
@@ -51,7 +51,7 @@ struct Link {
     #[expect(clippy::vec_box, reason = "a batch travels as the box that it is kept in")]
     spare: Vec<Box<CommandBatch>>,
     open: Option<OpenBatch>,
-    /// Filled in this turn, and of the other side, answered.
+    /// Batches to send at the next flush: filled local ones, and answered remote ones.
     leaving: Vec<OpenBatch>,
     outbox: Vec<Message>,
 }
@@ -59,8 +59,8 @@ struct Link {
 /// A batch that is being filled.
 pub struct OpenBatch {
     batch: Box<CommandBatch>,
-    /// Long arguments: request, argument. Taken out of the store when it leaves, since the
-    /// batch that they came with holds them until then.
+    /// Large arguments, with their request and argument index. They are detached from the store at
+    /// the flush, since the parse batch references them until then.
     long: Vec<(u32, u32, Blob)>,
 }
 
@@ -69,7 +69,7 @@ impl OpenBatch {
         Self { batch, long: Vec::new() }
     }
 
-    /// Adds a request of these arguments, without long ones.
+    /// Adds a request with `words` as its arguments after the name. None may be a large value.
     pub fn push_words(&mut self, head: CommandInfo, words: &[Vec<u8>], reply_to: ReplyTo) {
         self.batch.push_words(head, words.iter().map(Vec::as_slice), reply_to);
     }
@@ -83,40 +83,41 @@ impl OpenBatch {
     }
 }
 
-/// What crossing costs, counted.
+/// Counters of the traffic between shards.
 #[derive(Debug, Default)]
 pub struct MeshStats {
     /// Requests sent to other shards.
     pub requests: Counter,
-    /// Messages besides.
+    /// Messages other than requests.
     pub messages: Counter,
-    /// Batches sent, there or back.
+    /// Batches sent, including returned ones.
     pub batches: Counter,
-    /// Doorbells rung.
+    /// Wake-ups of sleeping shards.
     pub doorbells: Counter,
     /// Requests that had to wait for a batch to come back.
     pub waits: Counter,
 }
 
-/// See the module's text.
+/// One shard's channels to all other shards.
 pub struct Mesh {
     me: ShardId,
-    /// Of its own, at each other shard.
+    /// Number of batches per link.
     batches: usize,
-    /// By shard; none for itself.
+    /// Indexed by shard ID. `None` for this shard.
     links: Vec<Option<Link>>,
     parker: Parker,
     waker: Arc<OnceLock<Waker>>,
-    /// Where looking for arrivals goes on, so that none is served last always.
+    /// The link that is polled next, round-robin for fairness.
     next: usize,
-    /// The store whose values travel.
+    /// Allocates and detaches the large values of this shard's store.
     blobs: BlobSource,
-    /// Own values that others read.
+    /// Local values that other shards are reading.
     exports: BlobExports,
-    /// Values of others that are read here no more, and those of them that go home now.
+    /// Borrowed values that are no longer read. `released` is the scratch buffer for returning
+    /// them.
     releases: Rc<ReleaseQueue>,
     released: Vec<ExportId>,
-    /// What it counts.
+    /// Traffic counters.
     pub stats: Arc<MeshStats>,
 }
 
@@ -127,7 +128,7 @@ pub struct MeshEndpoint {
     rings: Vec<Option<Pair>>,
     parker: Parker,
     waker: Arc<OnceLock<Waker>>,
-    /// What the shard is to count in.
+    /// The shard's traffic counters.
     pub stats: Arc<MeshStats>,
 }
 
@@ -138,8 +139,8 @@ impl std::fmt::Debug for MeshEndpoint {
 }
 
 impl MeshEndpoint {
-    /// The ends of all rings between so many shards, one set each; every shard has so many
-    /// batches at each other one, [`BATCHES_PER_LINK`] but in tests.
+    /// Creates a fully connected set of endpoints, one per shard. `batches` is the number per link,
+    /// normally [`BATCHES_PER_LINK`].
     pub fn between(shards: u16, batches: usize) -> Vec<Self> {
         assert!(batches > 0, "a request needs a batch");
         let count = usize::from(shards);
@@ -185,7 +186,7 @@ impl MeshEndpoint {
 }
 
 impl Mesh {
-    /// On the thread of the shard with this store.
+    /// Activates an endpoint. Must be called on the thread of the shard that owns `blobs`.
     pub fn new(endpoint: MeshEndpoint, blobs: BlobSource) -> Self {
         let MeshEndpoint { me, batches, rings, parker, waker, stats } = endpoint;
         let (exports, releases) = (BlobExports::new(me), Rc::default());
@@ -195,12 +196,12 @@ impl Mesh {
         Self { me, batches, links, parker, waker, next, blobs, exports, releases, released, stats }
     }
 
-    /// Which shard this is.
+    /// This shard's ID.
     pub fn me(&self) -> ShardId {
         self.me
     }
 
-    /// Tells the others how to wake this shard.
+    /// Publishes the waker with which other shards wake this one.
     pub fn wake_by(&self, waker: Waker) {
         // Set once: the driver of a shard is made once.
         let _ = self.waker.set(waker);
@@ -210,7 +211,7 @@ impl Mesh {
         self.links[usize::from(shard.0)].as_mut().expect("a shard has no link to itself")
     }
 
-    /// The batch that the next request to a shard goes into; none while all are away.
+    /// The batch for the next request to `shard`, or `None` while all batches are in flight.
     #[inline]
     pub fn open(&mut self, shard: ShardId) -> Option<&mut OpenBatch> {
         let link = self.links[usize::from(shard.0)].as_mut()?;
@@ -226,13 +227,13 @@ impl Mesh {
         link.open.as_mut()
     }
 
-    /// Says something to a shard; leaves at the end of the turn.
+    /// Queues a message for `shard`, to be sent at the next flush.
     pub fn post(&mut self, shard: ShardId, message: Message) {
         self.stats.messages.add(1);
         self.link(shard).outbox.push(message);
     }
 
-    /// The next batch that has come: another's with requests, or an own one with replies.
+    /// Receives the next batch: a remote one with requests, or a local one with replies.
     pub fn receive(&mut self) -> Option<(ShardId, Box<CommandBatch>)> {
         for _ in 0..self.links.len() {
             let shard = self.next;
@@ -244,20 +245,21 @@ impl Mesh {
         None
     }
 
-    /// An own batch, all of whose replies have been taken: it serves again.
+    /// Returns a local batch to the spares after its replies have been delivered.
     pub fn recycle(&mut self, shard: ShardId, mut batch: Box<CommandBatch>) {
-        debug_assert_eq!(batch.owner, self.me, "it is one of ours");
+        debug_assert_eq!(batch.owner, self.me, "only local batches are recycled");
         batch.reset();
         self.link(shard).spare.push(batch);
     }
 
-    /// Another's batch, all of whose requests have been answered: it goes home.
+    /// Queues an answered remote batch for its return to `shard`.
     pub fn give_back(&mut self, shard: ShardId, batch: Box<CommandBatch>) {
-        debug_assert_eq!(batch.owner, shard, "it is theirs");
+        debug_assert_eq!(batch.owner, shard, "a batch returns to its owner");
         self.link(shard).leaving.push(OpenBatch::new(batch));
     }
 
-    /// Sends whatever there is, and rings those that sleep. No batch holds arguments any more.
+    /// Sends all pending batches and messages, and wakes sleeping receivers. The parse batch must
+    /// no longer reference their arguments.
     pub fn flush(&mut self, wake: &mut dyn FnMut(&Waker)) {
         if !self.releases.is_empty() {
             let mut released = std::mem::take(&mut self.released);
@@ -294,66 +296,66 @@ impl Mesh {
         }
     }
 
-    /// Ends the sleep of all others, for news that are in no ring.
+    /// Wakes all other shards, for changes that are not sent through a ring.
     pub fn wake_all(&self) {
         let wakeups = self.links.iter().flatten().map(|link| &link.wakeup);
         wakeups.filter_map(|wakeup| wakeup.waker.get()).for_each(Waker::wake);
     }
 
-    /// What prepares a task or a reply for its way to another shard.
+    /// The converter that prepares tasks and replies for sending to another shard.
     pub fn packer(&mut self) -> ToThread<'_> {
         ToThread { blobs: &self.blobs, exports: &mut self.exports }
     }
 
-    /// What takes in those of other shards.
+    /// The converter for tasks and replies received from other shards.
     pub fn unpacker(&self) -> FromThread<'_> {
         FromThread { blobs: &self.blobs, releases: &self.releases }
     }
 
-    /// Lets other shards read a long value where it is.
+    /// Lends a large value to other shards without copying it.
     pub fn export(&mut self, blob: Blob) -> ExportedBlob {
         self.exports.export(blob)
     }
 
-    /// Nobody reads a lent value any more.
+    /// Ends the loan of an exported value.
     pub fn release(&mut self, id: ExportId) {
         self.exports.release(id);
     }
 
-    /// Long values that other shards read.
+    /// Number of large values lent to other shards.
     pub fn exported(&self) -> usize {
         self.exports.outstanding()
     }
 
-    /// Where borrowed values go when they are read no more.
+    /// The queue into which borrowed values are dropped.
     pub fn releases(&self) -> Rc<ReleaseQueue> {
         self.releases.clone()
     }
 
-    /// Whether nothing has come.
+    /// Whether all incoming rings are empty.
     pub fn is_quiet(&self) -> bool {
         self.links.iter().flatten().all(|link| link.from.is_empty())
     }
 
-    /// Says that this shard is about to sleep; `false` when something has come meanwhile, so
-    /// that it must not. [`Mesh::unpark`] follows in any case.
+    /// Announces that this shard is about to sleep. Returns `false` if a batch has arrived, so that
+    /// it must not. [`Mesh::unpark`] must follow in either case.
     pub fn park(&mut self) -> bool {
         self.parker.prepare_to_park();
         fault::is_active("sleeps_without_recheck") || self.is_quiet()
     }
 
-    /// Says that this shard is awake.
+    /// Announces that this shard is awake.
     pub fn unpark(&mut self) {
         self.parker.unpark();
     }
 
-    /// Messages that wait for a batch, and values to be given back by one.
+    /// Number of unsent messages. Pending value releases count as one.
     pub fn queued_messages(&self) -> usize {
         let posted: usize = self.links.iter().flatten().map(|link| link.outbox.len()).sum();
         posted + usize::from(!self.releases.is_empty())
     }
 
-    /// Batches that are away.
+    /// Number of local batches that have not returned.
     pub fn batches_in_flight(&self) -> usize {
         let away = |link: &Link| self.batches - link.spare.len() - usize::from(link.open.is_some());
         self.links.iter().flatten().map(away).sum()

@@ -18,16 +18,16 @@ use crate::driver::{ConnKey, Payload, Wait};
 use crate::replication::port::{Directive, Mode, Route, StreamBuffer};
 use crate::replication::{ReplicationPort, lease_clock};
 
-/// How soon a shard looks again when a ring is full, or a slot or its own work is not free yet.
+/// Retry interval while a ring is full, a slot is locked or local work is unfinished.
 const RETRY_NS: u64 = Nanos::MILLISECOND.0;
 
 /// Smaller chunks use no credit, so that a walk through nearly empty slots waits for no other thread.
 const FREE_CHUNK_BYTES: usize = 512;
 
-/// Stands for the backup among the clients of dumps. Real clients are numbered from 1.
+/// The client ID of the backup's dump. Real clients are numbered from 1.
 const BACKUP: ClientId = ClientId(0);
 
-/// A reply with the node's last batch when it was made.
+/// A held reply, with the node's last batch at the time it was built.
 pub(super) type HeldReply = (Position, ConnKey, Payload);
 
 struct OutgoingWalk {
@@ -37,7 +37,7 @@ struct OutgoingWalk {
     rest: Vec<SlotRange>,
     /// Whether the last step had to wait, for an operation or for a snapshot.
     is_held: bool,
-    /// Whether it is amid a large collection, whose changes the recorder follows for it.
+    /// Whether the walk is inside a large collection, whose changes the recorder tracks for it.
     is_following: bool,
 }
 
@@ -200,7 +200,7 @@ impl ShardMember {
         self.buffer.is_some() || self.port.shared.is_behind.load(Ordering::Relaxed)
     }
 
-    /// Whether a reply may leave that was made when `end` was the node's last batch.
+    /// Whether a reply may be sent. `end` was the node's last batch when the reply was built.
     pub(super) fn is_open_for(&self, end: Position) -> bool {
         let shared = &*self.port.shared;
         self.mode == Mode::Standalone
@@ -214,7 +214,8 @@ impl ShardMember {
         self.gated.pop_front()
     }
 
-    /// Says that the shard is about to sleep; `true` if a reply may leave already.
+    /// Announces that the shard is about to sleep. Returns `true` if a held reply can already be
+    /// sent.
     pub(super) fn must_not_park(&self) -> bool {
         let Some((end, ..)) = self.gated.front() else { return false };
         self.port.flags().awaits_gate.store(true, Ordering::Relaxed);

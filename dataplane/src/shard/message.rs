@@ -1,14 +1,13 @@
-//! What shards say to each other: commands for keys that are at home elsewhere, their replies in
-//! the same box, and messages of each protocol (`protocols.rs`).
+//! The batches that shards exchange: forwarded commands, their replies, and protocol messages
+//! (`protocols.rs`).
 //!
-//! Owns the layout. A batch belongs to the shard that fills it; it goes to the home of the
-//! keys once, and comes back with the replies, so that whoever sends one has reserved the room
-//! of its answer. Buffers stay with it and are used again.
+//! A batch belongs to the shard that fills it. It travels to the keys' home shard and returns with
+//! the replies, so sending one also reserves room for the response. Its buffers are reused.
 //!
 //! ```text
 //! head     command (8) | slot and tag (8) | first span (4) | spans (4) | db, protocol, flags (3)
-//! span     offset in `bytes` (4) | length (4), one an argument but for the name, which is empty
-//! reply    end in `replies` (8) | whether it comes later (1)
+//! span     offset in `bytes` (4) | length (4), one per argument; that of the name is empty
+//! reply    end in `replies` (8) | deferred (1)
 //! ```
 
 #![forbid(unsafe_code)]
@@ -24,36 +23,36 @@ use super::{Listener, Owner};
 use crate::driver::{ConnKey, Socket};
 use crate::net::proxy_protocol::ForwardedAddresses;
 
-/// Requests of one batch.
+/// Maximum requests in a batch.
 const MAX_REQUESTS: usize = 256;
-/// Bytes of their arguments; one longer request has a batch of its own.
+/// A batch is full at this many argument bytes. The last request may exceed it.
 const MAX_BYTES: usize = 64 << 10;
-/// Bytes of replies after which a batch takes no more: those that follow travel by themselves.
+/// Once a batch has this many reply bytes, further replies are sent as separate messages.
 pub const REPLY_BYTES_MAX: usize = 1 << 20;
 /// Buffers longer than this are given back to the allocator after a trip.
 const KEPT_BYTES: usize = 256 << 10;
 
-/// Who wants the reply of a command.
+/// The return address of a forwarded or deferred command.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplyTo {
-    /// The connection.
+    /// The client's connection.
     pub conn: ConnKey,
-    /// The protocol that has asked.
+    /// The protocol that sent the command.
     pub asker: Owner,
-    /// The place that is kept for it among the replies of the connection.
+    /// The reply's position in the connection's reply queue.
     pub seq: Seq,
-    /// Whether it may change something.
+    /// Whether the command is ordered as a write.
     pub write: bool,
-    /// Whether nobody wants the reply.
+    /// Whether the reply is suppressed by CLIENT REPLY.
     pub silent: bool,
 }
 
-/// One request; see the module's text.
+/// The header of one request in a [`CommandBatch`].
 #[derive(Clone, Copy, Debug)]
 pub struct CommandHeader {
-    /// What to do.
+    /// The command.
     pub spec: &'static CommandSpec,
-    /// Where its first key is at home, if it has keys.
+    /// Hash of the first key, if there is one.
     pub at: Option<KeyHash>,
     first_span: u32,
     spans: u32,
@@ -63,57 +62,57 @@ pub struct CommandHeader {
     pub protocol: Protocol,
     /// CLIENT NO-TOUCH.
     pub no_touch: bool,
-    /// Whether it has long arguments.
+    /// Whether the request has large arguments in [`CommandBatch::long`].
     pub long: bool,
 }
 
-/// Where one reply ends.
+/// The end of one reply in a [`CommandBatch`].
 #[derive(Clone, Copy, Debug)]
 pub struct ReplyEnd {
-    /// In the bytes.
+    /// End offset in [`CommandBatch::replies`].
     pub end: usize,
-    /// Whether it comes later, as a message of its own.
+    /// Whether the reply is deferred and arrives as a separate message.
     pub late: bool,
 }
 
-/// See the module's text.
+/// Commands for another shard. The same buffers return with the replies.
 #[derive(Debug)]
 pub struct CommandBatch {
-    /// Who fills it.
+    /// The shard that fills the batch and gets it back.
     pub owner: ShardId,
     bytes: Vec<u8>,
     spans: Vec<Span>,
     /// The requests.
     pub headers: Vec<CommandHeader>,
-    /// One a request.
+    /// The return address of each request.
     pub reply_to: Vec<ReplyTo>,
-    /// Long arguments: request, argument.
+    /// Large arguments, with their request and argument index.
     pub long: Vec<(u32, u32, SendBlob)>,
     /// Encoded replies.
     pub replies: Vec<u8>,
-    /// One a request.
+    /// The end of each request's reply.
     pub ends: Vec<ReplyEnd>,
-    /// Long values and the offsets in `replies` before which they belong.
+    /// Large reply values, with the offsets in `replies` at which they are inserted.
     pub lent: Vec<(usize, ExportedBlob)>,
-    /// Whatever else there is to say, in either direction.
+    /// Messages that ride along, in either direction.
     pub messages: Vec<Message>,
 }
 
 /// A connection on its way to the shard that will serve it.
 #[derive(Debug)]
 pub struct AcceptedConn {
-    /// Accepted, and nothing read from it yet.
+    /// The accepted socket, with no payload read yet.
     pub socket: Socket,
-    /// Its number among the node's clients of its protocol.
+    /// The client's ID, unique per node and protocol.
     pub client: ClientId,
-    /// Where it has connected.
+    /// The listener that accepted the connection.
     pub listener: Listener,
-    /// Who it is from and where it came to, where a trusted proxy has said so.
+    /// The original client and server addresses, if they differ from the socket's.
     pub origin: Option<Box<ForwardedAddresses>>,
 }
 
 impl CommandBatch {
-    /// An empty one.
+    /// Creates an empty batch.
     pub fn new(owner: ShardId) -> Self {
         Self {
             owner,
@@ -129,17 +128,18 @@ impl CommandBatch {
         }
     }
 
-    /// Whether nothing is in it.
+    /// Whether the batch has neither requests nor messages.
     pub fn is_empty(&self) -> bool {
         self.headers.is_empty() && self.messages.is_empty()
     }
 
-    /// Whether a request more should wait for the next batch.
+    /// Whether further requests should go into the next batch.
     pub fn is_full(&self) -> bool {
         self.headers.len() >= MAX_REQUESTS || self.bytes.len() >= MAX_BYTES
     }
 
-    /// Adds a request; its long arguments, if any, follow in `long` before it travels.
+    /// Adds a request and returns its index. The caller adds its large arguments to `long` before
+    /// sending.
     pub fn push(&mut self, head: CommandInfo, args: &Args<'_>, reply_to: ReplyTo) -> u32 {
         let first_span = self.spans.len() as u32;
         let mut long = false;
@@ -158,7 +158,7 @@ impl CommandBatch {
         self.headers.len() as u32 - 1
     }
 
-    /// Adds a request of these arguments, none of which is long.
+    /// Adds a request with `words` as its arguments after the name. None may be a large value.
     pub fn push_words<'a>(
         &mut self,
         head: CommandInfo,
@@ -188,7 +188,7 @@ impl CommandBatch {
         (&self.bytes, &self.spans[head.first_span as usize..][..head.spans as usize])
     }
 
-    /// Makes it ready for the next trip; what it holds besides buffers must be gone.
+    /// Clears the batch for reuse. Messages and lent values must have been taken out.
     pub fn reset(&mut self) {
         debug_assert!(self.lent.is_empty() && self.messages.is_empty(), "all was taken out");
         self.bytes.clear();
@@ -206,18 +206,18 @@ impl CommandBatch {
     }
 }
 
-/// What a request's head says, without where its arguments lie.
+/// The fields of a [`CommandHeader`] that the sender provides.
 #[derive(Clone, Copy, Debug)]
 pub struct CommandInfo {
-    /// See [`CommandHeader`].
+    /// The command.
     pub spec: &'static CommandSpec,
-    /// See [`CommandHeader`].
+    /// Hash of the first key, if there is one.
     pub at: Option<KeyHash>,
-    /// See [`CommandHeader`].
+    /// The selected database.
     pub db: DbId,
-    /// See [`CommandHeader`].
+    /// The protocol version of the reply.
     pub protocol: Protocol,
-    /// See [`CommandHeader`].
+    /// Whether CLIENT NO-TOUCH is on.
     pub no_touch: bool,
 }
 

@@ -1,15 +1,14 @@
 //! The event loop of one shard, on which all protocols run.
 //!
-//! Owns the driver, the shard's data and the links to the other shards, all touched by one
-//! thread, and the order of a turn:
+//! One thread owns the driver, the shard's data and the links to the other shards. A turn:
 //!
 //! ```text
-//! wait -> events, each to the protocol of its connection -> what other shards have sent
-//!      -> new clients -> each protocol parses, executes and sends -> messages leave -> wait
+//! wait -> dispatch events to protocols -> receive from other shards -> admit new clients
+//!      -> each protocol parses, executes and sends -> flush messages -> wait
 //! ```
 //!
-//! Speaks no protocol itself: `protocols.rs` is the one file that names them, and a further one is
-//! added there. Never blocks but in the driver's turn.
+//! Only `protocols.rs` names the protocols, and a new one is added there. The loop blocks only in
+//! the driver's turn.
 
 #![forbid(unsafe_code)]
 
@@ -70,17 +69,17 @@ use links::{Mesh, MeshEndpoint};
 use protocols::{Protocols, SharedSetup};
 use spin::Spin;
 
-/// What a shard needs to start.
+/// The dependencies of an [`EventLoop`].
 pub struct Setup {
-    /// Bound and listening, and what for. Others come with a protocol's configuration.
+    /// Listening sockets and their services. Proxy listeners come with the configuration instead.
     pub listeners: Vec<(OwnedFd, Service)>,
-    /// The same, where the driver has them from the start: in a simulated network.
+    /// Listeners that the driver already has, in a simulated network.
     pub open_listeners: Vec<(ListenerId, Listener)>,
-    /// What the protocols need.
+    /// Protocol-specific setup.
     pub protocols: ProtocolSetup,
     /// The links to the other shards of the node, if there are any.
     pub mesh: Option<MeshEndpoint>,
-    /// What the shards of the node hold.
+    /// The memory budget shared by the node's shards.
     pub budget: Arc<MemoryBudget>,
     /// The handles of all shards, in their order.
     pub node: Arc<[Arc<ShardHandle>]>,
@@ -88,15 +87,15 @@ pub struct Setup {
     pub settings: Publisher<Settings>,
     /// Seed of hashes and sampling.
     pub seed: u64,
-    /// Facts for INFO.
+    /// Static node information for INFO.
     pub facts: NodeInfo,
     /// This shard's handle.
     pub control: Arc<ShardHandle>,
-    /// How long to look for work before sleeping; 0 for not at all.
+    /// How long to busy-poll before sleeping. 0 disables spinning.
     pub spin: Nanos,
 }
 
-/// See the module's text.
+/// One shard's thread: its driver, data and protocols.
 pub struct EventLoop<D> {
     driver: Tls<D>,
     shard: Shard,
@@ -113,20 +112,20 @@ pub struct EventLoop<D> {
     handle: Arc<ShardHandle>,
     stats: Arc<LoopStats>,
     events: Vec<Event>,
-    /// Until when requests under way may take, once the node has been told to end.
+    /// The drain deadline, once shutdown has begun.
     draining: Option<Nanos>,
     upgrade: upgrade::Upgrade,
     spin: Spin,
-    /// How long the work at hand lets it sleep.
+    /// How long the pending work allows the shard to sleep.
     wait: Wait,
-    /// How the next turn of the driver is entered; none when what has happened is known.
+    /// The wait for the driver's next turn. `None` if spinning has already collected events.
     pending_wait: Option<Wait>,
     idle_since: Nanos,
     now: Now,
 }
 
 impl<D: Driver> EventLoop<D> {
-    /// A loop on a driver, on the thread that will run it.
+    /// Creates an event loop. Must be called on the thread that will run it.
     ///
     /// # Errors
     /// When the driver cannot watch a listener.
@@ -194,8 +193,7 @@ impl<D: Driver> EventLoop<D> {
         Ok(new)
     }
 
-    /// Gives it the certificates of listeners with TLS, and further listeners that have it. To be
-    /// called before it runs.
+    /// Adds the TLS configurations and the TLS listeners. Call this before the loop runs.
     ///
     /// # Errors
     /// When the driver cannot watch a socket.

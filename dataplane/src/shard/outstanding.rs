@@ -1,45 +1,43 @@
-//! What a server still has under way: nothing, once all clients are answered and gone.
-//!
-//! Owns no state; looks into everybody's.
+//! Counts a shard's unfinished work, for draining and for leak checks in tests.
 
 #![forbid(unsafe_code)]
 
 use super::EventLoop;
 use crate::driver::Driver;
 
-/// What is counted; all of it is 0 at rest.
+/// A shard's unfinished work. All counts are 0 when it is idle and has no clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outstanding {
-    /// Clients, and those that are being taken over.
+    /// Connected clients, including those that await admission.
     pub clients: usize,
-    /// Clients that are stopped from sending.
+    /// Clients whose receiving is paused.
     pub paused: usize,
-    /// Bytes of replies not taken.
+    /// Bytes of unsent replies.
     pub pending_output: usize,
     /// Connections with something to parse, to send, or amid a long command.
     pub busy: usize,
-    /// Keys that somebody watches: 1 if there are any.
+    /// 1 if any key is watched, otherwise 0.
     pub watches: usize,
-    /// Operations over several shards that began here, and what they want done.
+    /// Multi-shard operations that this shard coordinates, and their queued steps and tasks.
     pub operations: usize,
-    /// Parts of operations that take steps, here for anybody.
+    /// Incremental tasks running on this shard.
     pub running: usize,
-    /// Operations and single commands that hold something here, and those in line.
+    /// Granted and queued lock requests.
     pub locks: usize,
-    /// Commands that wait for holds to end.
+    /// Commands that wait for a lock.
     pub waiting: usize,
-    /// Other shards' requests without an answer.
+    /// Unanswered batches from other shards.
     pub remote_batches: usize,
     /// Batches that have not come back.
     pub batches: usize,
-    /// Messages that have not left.
+    /// Unsent messages to other shards.
     pub messages: usize,
     /// Long values that other shards read.
     pub exported: usize,
 }
 
 impl<D: Driver> EventLoop<D> {
-    /// What is under way now.
+    /// Counts the shard's unfinished work.
     pub fn outstanding(&self) -> Outstanding {
         let mut all = self.protocols.outstanding();
         all.clients += self.acceptor.waiting();
@@ -55,13 +53,13 @@ impl<D: Driver> EventLoop<D> {
         all
     }
 
-    /// Bytes that the shard's data take.
+    /// Memory used by the shard's data, in bytes.
     pub fn memory_used(&self) -> usize {
         self.shard.store.memory_used()
     }
 
-    /// Refuses the next so many requests for memory, as the system might; says how many
-    /// refusals asked for earlier have not happened.
+    /// Injects failures into the next `requests` allocations. Returns how many earlier injected
+    /// failures were still pending.
     pub fn refuse_memory(&self, requests: u32) -> u32 {
         self.shard.store.refuse_memory(requests)
     }

@@ -1,11 +1,11 @@
-//! Between two turns: whether a shard may sleep, for how long, and waking up.
+//! Sleeping and waking between turns.
 //!
-//! Owns the order of the steps that keep a wake-up from getting lost (`mesh::doorbell`): say that
-//! this shard sleeps, look once more, sleep, say that it is awake.
+//! The order of the steps prevents lost wake-ups (see `doorbell`): announce the sleep, check for
+//! work again, sleep, announce the wake-up.
 //!
 //! ```text
-//! prepare_wait: look a while (spin) -> parked -> second look -> how long
-//! poll:         the driver's turn   -> unpark -> orders -> our turn -> who may go (draining)
+//! prepare_wait: spin -> park -> recheck -> timeout
+//! poll:         the driver's turn -> unpark -> run state -> the shard's turn -> drain
 //! ```
 
 #![forbid(unsafe_code)]
@@ -18,7 +18,7 @@ use super::EventLoop;
 use crate::driver::{Driver, Wait};
 
 impl<D: Driver> EventLoop<D> {
-    /// Serves until told to end.
+    /// Serves until the shard is stopped or has drained.
     ///
     /// # Errors
     /// When the driver fails as a whole.
@@ -33,9 +33,8 @@ impl<D: Driver> EventLoop<D> {
         }
     }
 
-    /// Gets ready to sleep and says for how long it may, `None` for not at all, since what has
-    /// happened is known already. Other shards know from here on that this one sleeps;
-    /// [`poll`](Self::poll) follows.
+    /// Prepares to sleep, and returns the timeout, or `None` if spinning has already found work.
+    /// Other shards then consider this one asleep, so [`poll`](Self::poll) must follow.
     ///
     /// # Errors
     /// When the driver fails as a whole.
@@ -55,8 +54,8 @@ impl<D: Driver> EventLoop<D> {
         Ok(self.pending_wait)
     }
 
-    /// What is left of the wait. It counts from the beginning of the last turn: a turn that took long
-    /// must not delay the timers by as much again.
+    /// The remaining timeout. It counts from the start of the last turn, so that a long turn does
+    /// not delay timers twice.
     fn rest_of_wait(&self) -> Wait {
         match self.wait {
             Wait::AtMost(ns) => {
@@ -67,8 +66,8 @@ impl<D: Driver> EventLoop<D> {
         }
     }
 
-    /// Sleeps as [`prepare_wait`](Self::prepare_wait) has said, and handles what has happened; `true` when the
-    /// server has ended.
+    /// Sleeps as [`prepare_wait`](Self::prepare_wait) decided, and runs one turn. Returns `true`
+    /// when the shard has stopped.
     ///
     /// # Errors
     /// When the driver fails as a whole.
@@ -92,11 +91,11 @@ impl<D: Driver> EventLoop<D> {
         }
         self.wait = self.turn()?;
         self.follow_upgrade()?;
-        // Last, since until now the driver had taken bytes in that nobody had looked at.
+        // Drain last: before the turn, the driver held received bytes that no protocol had seen.
         Ok(drains && self.drain())
     }
 
-    /// Looks for work for a while, where that pays; `true` when some has come.
+    /// Busy-polls if recent idle gaps were short. Returns `true` if work has arrived.
     fn spin(&mut self) -> io::Result<bool> {
         let Some(span) = self.spin.worth() else { return Ok(false) };
         let until: Nanos = self.idle_since.after(span);
@@ -118,7 +117,7 @@ impl<D: Driver> EventLoop<D> {
         self.mesh.as_ref().is_some_and(|mesh| !mesh.is_quiet())
     }
 
-    /// Says that this shard is about to sleep; `true` when something has come meanwhile.
+    /// Announces that this shard is about to sleep. Returns `true` if work has arrived meanwhile.
     fn must_not_park(&mut self) -> bool {
         self.commit.must_not_park() || self.mesh.as_mut().is_some_and(|mesh| !mesh.park())
     }

@@ -59,7 +59,7 @@ impl<D: Driver> Context<'_, D> {
     /// See [`PeerDirectory::dial`]. The link's events go to `owner`.
     ///
     /// # Errors
-    /// As there.
+    /// As for [`PeerDirectory::dial`].
     pub fn dial_link(
         &mut self,
         to: MemberId,
@@ -75,7 +75,7 @@ impl<D: Driver> Context<'_, D> {
     /// See [`PeerDirectory::accept`]. The link's events go to `owner`.
     ///
     /// # Errors
-    /// As there.
+    /// As for [`PeerDirectory::accept`].
     pub fn accept_link(&mut self, link: IncomingLink, owner: Owner) -> io::Result<ConnKey> {
         let peers = self.peers.as_ref().ok_or(io::ErrorKind::NotFound)?;
         let key = peers.directory.get().accept(self.driver, link.socket)?;

@@ -1,4 +1,4 @@
-//! What a protocol has to be able to do to run on the event loop.
+//! The interface between the event loop and a protocol.
 
 #![forbid(unsafe_code)]
 
@@ -12,13 +12,13 @@ use super::message::{AcceptedConn, ReplyTo};
 use super::{Context, Listener};
 use crate::driver::{Driver, Event, Socket, Wait};
 
-/// One protocol on the loop. Called by name in `protocols.rs`, never as `dyn`.
+/// A server that the event loop drives. `protocols.rs` calls it statically, never as `dyn`.
 pub(crate) trait Protocol<D: Driver> {
-    /// What its parts on different shards say to each other.
+    /// The messages between this protocol's instances on different shards.
     type Message;
 
-    /// A client has connected to this shard, which may not be the one that will serve it: takes it
-    /// in and numbers it, or tells it why not.
+    /// Admits a new client and assigns its ID, or rejects it. Runs on the accepting shard, which
+    /// may not be the serving one.
     fn admit(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -27,41 +27,41 @@ pub(crate) trait Protocol<D: Driver> {
         draining: bool,
     ) -> Option<(Socket, ClientId)>;
 
-    /// Takes a client over that this shard is to serve.
+    /// Starts serving an admitted client on this shard.
     fn adopt(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn);
 
-    /// Something has happened to one of its connections, or to one that it has closed.
+    /// Handles an event of one of the protocol's connections, which may already be closed.
     ///
     /// # Errors
     /// When the driver fails as a whole.
     fn event(&mut self, cx: &mut Context<'_, D>, event: Event) -> io::Result<()>;
 
-    /// Its part on another shard has said something.
+    /// Handles a message from this protocol's instance on another shard.
     fn message(&mut self, cx: &mut Context<'_, D>, from: ShardId, message: Self::Message);
 
-    /// Another shard has answered a command of its.
+    /// Handles the reply to a command that this protocol sent to another shard.
     fn reply(&mut self, cx: &mut Context<'_, D>, to: ReplyTo, reply: RemoteReply<'_>);
 
-    /// Everything has been heard that has happened since the last turn: does what is to be done
-    /// about it, fires timers and sends, once a connection.
+    /// Does the turn's work after all events have been delivered: executes requests, fires timers,
+    /// and sends once per connection.
     ///
     /// # Errors
     /// When the driver fails as a whole.
     fn work(&mut self, cx: &mut Context<'_, D>) -> io::Result<()>;
 
-    /// How long the shard may sleep as far as this protocol is concerned.
+    /// How long this protocol allows the shard to sleep.
     fn wait(&self, now: Now) -> Wait;
 
-    /// Lets go of all clients with nothing under way, since the node is ending.
+    /// Closes idle clients, because the node is shutting down.
     fn drain(&mut self, cx: &mut Context<'_, D>);
 }
 
-/// How the reply to a command that was executed by another shard comes back.
+/// The reply to a command that another shard executed.
 pub(crate) enum RemoteReply<'a> {
-    /// With the batch that the command left with.
+    /// The reply arrived with the command's batch.
     Ready(EncodedReply<'a>),
-    /// Not yet: `Late` follows.
+    /// The batch returned without the reply, which follows as `Late`.
     Deferred,
-    /// By itself. It may overtake the batch that says so.
+    /// The reply arrived separately. It may overtake its `Deferred`.
     Late(EncodedReply<'a>),
 }

@@ -1,8 +1,8 @@
-//! The protocols of a shard: the one place that names them.
+//! The protocols of a shard, and the dispatch of events and messages to them.
 //!
-//! Owns their states and who gets what. A further protocol is a field here, a variant of [`Owner`],
-//! [`Service`] and [`Message`], and an arm in each `match`. The proxy comes first in a turn, so that
-//! its messages do not wait for commands.
+//! A new protocol needs a field here, a variant of [`Owner`], [`Service`] and [`Message`], and an
+//! arm in each `match`. The proxies work first in a turn, so that their traffic does not wait for
+//! Redis commands.
 
 #![forbid(unsafe_code)]
 
@@ -34,43 +34,43 @@ use crate::relay::{self, Relay};
 use crate::resp_server::{self, RespServer};
 use crate::telemetry::{ProxyStats, Stages, TcpStats};
 
-/// Commands of other shards that are taken in one turn: about a millisecond. The others of a
-/// node of many can have more under way here.
+/// Maximum remote commands taken per turn: about a millisecond. On a node with many shards, more
+/// can be pending.
 const REMOTE_COMMANDS_PER_TURN: u64 = 4_096;
 
-/// The protocols that a connection can be of.
+/// The protocol that handles a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
     /// The Redis server.
     Resp,
     /// The HTTP proxy: its clients, and its connections to servers.
     Http,
-    /// The TCP proxy, likewise.
+    /// The TCP proxy: its clients, and its connections to backends.
     Tcp,
     /// The relay of Redis clients to the primary. Its clients count as those of `Resp`.
     Relay,
 }
 
 impl Owner {
-    /// How many there are.
+    /// Number of variants.
     pub(crate) const COUNT: usize = 4;
 }
 
-/// What the clients of a listener get.
+/// The service that a listener provides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
     /// The Redis server: all keys of the node, or this shard as a node of a cluster.
     Resp(ServerMode),
-    /// The HTTP proxy, as the listener of this number in its configuration.
+    /// The HTTP proxy, with the listener's index in the proxy configuration.
     Http(u16),
-    /// The TCP proxy, as the listener of this number in the same.
+    /// The TCP proxy, with the listener's index in the proxy configuration.
     Tcp(u16),
     /// Envoy's rate-limit service, which the HTTP proxy serves.
     Rls,
 }
 
 impl Service {
-    /// The protocol that its connections belong to.
+    /// The protocol that handles this service's connections.
     pub(super) fn owner(self) -> Owner {
         match self {
             Self::Resp(_) => Owner::Resp,
@@ -79,7 +79,7 @@ impl Service {
         }
     }
 
-    /// What clients without TLS are told where it is required.
+    /// The reply to a plaintext client on a TLS listener.
     pub(super) fn plain_refusal(self) -> Option<&'static [u8]> {
         match self {
             Self::Resp(_) => Some(resp_server::PLAIN_REFUSAL),
@@ -96,20 +96,20 @@ impl Service {
         }
     }
 
-    /// Whether its clients have chosen their shard themselves.
+    /// Whether connections stay on the accepting shard, as on a cluster port.
     pub(super) fn stays(self) -> bool {
         self == Self::Resp(ServerMode::Cluster)
     }
 }
 
-/// What is said between shards beside plain commands.
+/// A message between shards, other than a forwarded command.
 #[derive(Debug)]
 pub enum Message {
     /// A connection to serve.
     Connection(AcceptedConn),
     /// A reply that was not ready when its batch went back.
     DeferredReply(ReplyTo, SendReply),
-    /// A value that was lent to the sender is read no more.
+    /// The sender has finished reading a value that it had borrowed.
     ReleaseBlob(ExportId),
     /// From the Redis server of one shard to that of another.
     Resp(resp_server::Message),
@@ -117,14 +117,14 @@ pub enum Message {
     Http(proxy::ShareMessage),
 }
 
-/// What the protocols need to start, beside what all have.
+/// Setup that is specific to individual protocols.
 #[derive(Default)]
 pub struct ProtocolSetup {
-    /// For both proxies, where the node has them.
+    /// Setup of the HTTP and TCP proxies, if the node runs them.
     pub proxy: Option<proxy::Setup>,
 }
 
-/// What the loop gives them all.
+/// Setup that the event loop passes to all protocols.
 pub(super) struct SharedSetup<'a> {
     pub(super) handle: &'a ShardHandle,
     /// The handles of all shards, in their order.
@@ -133,47 +133,47 @@ pub(super) struct SharedSetup<'a> {
     pub(super) shard: Option<ShardId>,
     pub(super) settings: Publisher<Settings>,
     pub(super) facts: NodeInfo,
-    /// Makes long values of the shard's store.
+    /// Allocates large values for the shard's store.
     pub(super) blobs: BlobSource,
     pub(super) seed: u64,
 }
 
-/// Counts of the protocols that have some of their own.
+/// Counters of the proxies.
 #[derive(Debug, Default)]
 pub struct ProtocolStats {
-    /// Of the HTTP proxy.
+    /// Counters of the HTTP proxy.
     pub http: Arc<ProxyStats>,
-    /// Its answers by cause, and what it broke off.
+    /// The HTTP proxy's error responses and aborts, by cause.
     pub http_errors: Arc<ErrorCounts>,
-    /// Of TCP routes.
+    /// Counters of TCP routes.
     pub tcp: Arc<TcpStats>,
 }
 
 /// The listeners of a configuration, by their numbers in it.
 pub(super) struct ConfiguredListeners {
-    /// Whose word about its clients is taken.
+    /// The proxies whose forwarded client addresses are trusted.
     pub(super) trusted: Arc<TrustedProxies>,
-    /// What clients get, and the socket; none where nobody listens any more.
+    /// Each listener and its socket, which is `None` once it is closed.
     pub(super) sockets: Vec<(Listener, Option<Arc<OwnedFd>>)>,
     pub(super) roles: Vec<Option<proxy::ListenerRole>>,
 }
 
-/// See the module's text.
+/// All protocols of one shard.
 pub(super) struct Protocols {
-    /// It executes the commands of other shards, too, whoever has sent them.
+    /// Also executes the commands that any protocol forwards from other shards.
     resp: RespServer,
-    /// None where the node has no proxy.
+    /// `None` if the node runs no proxy.
     http: Option<Resting<HttpProxy>>,
-    /// The same for connections that are passed on as they are.
+    /// `None` if the node runs no proxy.
     tcp: Option<Resting<TcpProxy>>,
     /// None until a Redis client cannot be served here, or comes through another node.
     relay: Option<Box<Relay>>,
-    /// The way to the node's limit service; none in a simulation.
+    /// The channel to the node's limit service. `None` in a simulation.
     pub(super) limits: Option<LimitPort>,
 }
 
 impl Protocols {
-    /// All of them, without connections.
+    /// Creates all protocols, without connections.
     pub(super) fn new(own: ProtocolSetup, shared: SharedSetup<'_>, now: Now) -> Self {
         let http = own.proxy;
         let resp = resp_server::Setup {
@@ -203,7 +203,7 @@ impl Protocols {
         }
     }
 
-    /// A turn begins. Returns the listeners of the proxies when they may be others.
+    /// Starts a turn. Returns the proxy listeners if the configuration has changed.
     #[inline]
     pub(super) fn begin_turn<D: Driver>(
         &mut self,
@@ -227,8 +227,8 @@ impl Protocols {
         })
     }
 
-    /// Bytes have come of a connection. That is most of what happens, and finds the Redis server without
-    /// a look at all other kinds of events.
+    /// Fast path for receive events, the most common kind, which skips the general dispatch for
+    /// Redis clients.
     #[inline]
     pub(super) fn received<D: Driver>(
         &mut self,
@@ -242,7 +242,7 @@ impl Protocols {
         }
     }
 
-    /// Something has happened to a connection.
+    /// Dispatches an event to the connection's protocol.
     pub(super) fn event<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -250,7 +250,7 @@ impl Protocols {
         event: Event,
     ) -> io::Result<()> {
         let owner = match event {
-            // The proxy alone gives connections away. The index may be another's by now.
+            // Only the HTTP proxy detaches connections, and the index may have been reused.
             Event::Detached(..) => Some(Owner::Http),
             _ => cx.owners.of(conn),
         };
@@ -268,7 +268,7 @@ impl Protocols {
         }
     }
 
-    /// A client has connected here; see [`Protocol::admit`].
+    /// Lets the listener's protocol admit a new client. See [`Protocol::admit`].
     pub(super) fn admit<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -283,7 +283,7 @@ impl Protocols {
         }
     }
 
-    /// A client that this shard is to serve.
+    /// Passes an admitted client to its protocol on this shard.
     pub(super) fn adopt<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         match conn.listener.service.owner() {
             Owner::Resp if cx.route().is_here() => self.resp.adopt(cx, conn),
@@ -333,7 +333,7 @@ impl Protocols {
         self.resp.follow_slot_plan(cx, generation, plan)
     }
 
-    /// How many clients of a protocol a shard has, to which so many have been assigned.
+    /// Number of a shard's open connections of one protocol, given the total `assigned` to it.
     pub(super) fn clients_of(owner: Owner, shard: &ShardHandle, assigned: u64) -> u64 {
         let (came, gone) = match owner {
             Owner::Resp | Owner::Relay => {
@@ -349,8 +349,8 @@ impl Protocols {
         came.saturating_sub(gone)
     }
 
-    /// Takes in what other shards have sent, or as much of it as a turn has room for: those whose
-    /// batches go home amid it may send them again at once.
+    /// Receives batches from other shards, up to a limit per turn. Without it, senders whose
+    /// batches return mid-turn could extend the turn forever.
     pub(super) fn receive<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
         let (requests, mut queued) = (self.resp.requests(), 0);
         while queued + (self.resp.requests() - requests) < REMOTE_COMMANDS_PER_TURN
@@ -388,7 +388,7 @@ impl Protocols {
         }
     }
 
-    /// One of our own batches is back: its replies go to those who have asked.
+    /// Delivers the replies of a returned batch, and recycles it.
     fn complete_batch<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -415,7 +415,7 @@ impl Protocols {
             mesh.recycle(home, batch);
         }
         self.resp.batch_returned();
-        // It may have something to ask for which no batch was there.
+        // The proxy may have limit checks that were waiting for a free batch.
         if let Some(http) = self.http.as_mut().filter(|http| http.get().has_unsent_limit_checks()) {
             http.wake();
         }
@@ -521,22 +521,22 @@ impl Protocols {
         self.http.as_mut()?.tell().batching.delay(now, self.resp.requests())
     }
 
-    /// There is no descriptor left: some connections to servers that nobody uses are closed.
+    /// Closes some idle backend connections, because file descriptors have run out.
     pub(super) fn free_descriptors<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         with(&mut self.http, (), |http| http.make_room(cx));
     }
 
-    /// A snapshot wants this slot once no operation holds it.
+    /// Requests the lock of `slot` for a snapshot.
     pub(super) fn wait_for_slot(&mut self, slot: SlotId) {
         self.resp.wait_for_slot(slot);
     }
 
-    /// A turn has ended: brings the gauges up to date.
+    /// Updates the gauges at the end of a turn.
     pub(super) fn end_turn(&mut self, started: Nanos, ended: Nanos) {
         self.resp.end_turn(started, ended);
     }
 
-    /// Adds how long requests have taken.
+    /// Adds the protocols' latency histograms to `form`.
     pub(super) fn measure(&self, form: &mut Stages) {
         form.add(self.resp.stages());
         if let Some(http) = &self.http {
@@ -549,13 +549,13 @@ impl Protocols {
         self.resp.runs_script()
     }
 
-    /// What is under way.
+    /// Counts the Redis server's unfinished work.
     pub(super) fn outstanding(&self) -> Outstanding {
         self.resp.outstanding()
     }
 }
 
-/// Asks a protocol that the node may not have.
+/// Wakes and calls an optional protocol, or returns `absent`.
 #[inline]
 fn with<P, R>(protocol: &mut Option<Resting<P>>, absent: R, ask: impl FnOnce(&mut P) -> R) -> R {
     match protocol {

@@ -1,8 +1,8 @@
-//! Clients of trusted proxies, until the header has come that says who they are.
+//! Reads the PROXY protocol header of connections from trusted proxies.
 //!
-//! Owns accepted connections that no driver has yet, so that whatever comes behind the header (TLS,
-//! for one) is found as if it were the first. The header is there when a connection is accepted, or
-//! a moment later: it is looked for, at growing intervals.
+//! The header is consumed before a driver gets the socket, so TLS and the protocols see only the
+//! bytes after it. It normally arrives with the connection, and is polled for with exponential
+//! backoff.
 
 #![forbid(unsafe_code)]
 
@@ -14,12 +14,12 @@ use super::Listener;
 use crate::driver::Socket;
 use crate::net::proxy_protocol::{self, ForwardedAddresses};
 
-/// How long a header may take.
+/// Timeout of the PROXY protocol header.
 const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
-/// Between two looks at first; each time it doubles, up to the other.
+/// The polling interval doubles from this value up to `MAX_INTERVAL`.
 const FIRST_INTERVAL: Nanos = Nanos(Nanos::MILLISECOND.0);
 const MAX_INTERVAL: Nanos = Nanos(64 * Nanos::MILLISECOND.0);
-/// Connections that wait at a time.
+/// Maximum connections that wait for their header.
 const MAX_AWAITED: usize = 1_024;
 
 struct AwaitedHeader {
@@ -30,20 +30,21 @@ struct AwaitedHeader {
     until: Nanos,
 }
 
-/// How waiting for a header has ended.
+/// The result of waiting for a PROXY protocol header.
 pub(super) enum Outcome {
-    /// The client, unless the proxy speaks for itself.
+    /// A valid header, with the client's addresses unless the proxy connected on its own behalf.
     Known(Socket, Listener, Option<Box<ForwardedAddresses>>),
-    /// There is no header, or it takes too long.
+    /// The header is missing, invalid or timed out.
     Refused,
 }
 
-/// See the module's text.
+/// Accepted connections that wait for their PROXY protocol header.
 #[derive(Default)]
 pub(super) struct AwaitedHeaders(Vec<AwaitedHeader>);
 
 impl AwaitedHeaders {
-    /// A connection waits for its header; `false` where too many do, and it is closed.
+    /// Starts waiting for a connection's header. Closes it and returns `false` if too many are
+    /// waiting.
     pub(super) fn add(&mut self, socket: Socket, listener: Listener, now: Nanos) -> bool {
         let has_room = self.0.len() < MAX_AWAITED;
         if has_room {
@@ -53,12 +54,12 @@ impl AwaitedHeaders {
         has_room
     }
 
-    /// When one of them is to be looked at.
+    /// When a connection is polled next.
     pub(super) fn next_look(&self) -> Option<Nanos> {
         self.0.iter().map(|awaited| awaited.next_look).min()
     }
 
-    /// The next one that is decided.
+    /// The next connection whose header has arrived or failed.
     #[inline]
     pub(super) fn next_done(&mut self, now: Nanos) -> Option<Outcome> {
         if self.0.is_empty() { None } else { self.look(now) }
@@ -91,9 +92,8 @@ impl AwaitedHeaders {
     }
 }
 
-/// Takes the header from the beginning of a connection, and nothing behind it. None while it is not
-/// whole; within, the client, unless the proxy speaks for itself. An error where the connection has ended
-/// or begins with something else.
+/// Consumes exactly the PROXY protocol header. Returns `None` while it is incomplete, and
+/// `Some(None)` if it names no client. Fails on EOF or other data.
 fn take_header(socket: &Socket) -> io::Result<Option<Option<ForwardedAddresses>>> {
     let mut bytes = [0; proxy_protocol::LONGEST];
     let len = match socket.peek(&mut bytes) {
@@ -112,7 +112,7 @@ fn take_header(socket: &Socket) -> io::Result<Option<Option<ForwardedAddresses>>
     }
 }
 
-/// Whether nothing has come yet.
+/// Whether the error only means that no data has arrived yet.
 fn is_early(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }

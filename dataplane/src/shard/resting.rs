@@ -1,7 +1,5 @@
-//! A protocol that is called when something has happened to it or its time has come, so that a turn
-//! which does not concern it costs one comparison.
-//!
-//! Owns when that is; the protocol says it itself after each call.
+//! Skips an idle protocol until it gets an event or its timer is due, so that it costs one
+//! comparison per turn.
 
 #![forbid(unsafe_code)]
 
@@ -10,47 +8,46 @@ use shards::time::{Nanos, Now};
 use super::Protocol;
 use crate::driver::{Driver, Wait};
 
-/// Nothing is to be done until something happens.
+/// The due time of a protocol that waits only for events.
 const NEVER: Nanos = Nanos(u64::MAX);
 
-/// See the module's text.
+/// A protocol and the time at which it next has work.
 pub(super) struct Resting<P> {
     protocol: Box<P>,
     until: Nanos,
 }
 
 impl<P> Resting<P> {
-    /// One that has not been called yet.
+    /// Wraps a protocol, which is due immediately.
     pub(super) fn new(protocol: P) -> Self {
         Self { protocol: Box::new(protocol), until: Nanos(0) }
     }
 
-    /// To tell it what leaves nothing to be done.
+    /// Accesses the protocol without making it due.
     #[inline]
     pub(super) fn tell(&mut self) -> &mut P {
         &mut self.protocol
     }
 
-    /// To tell it what has happened: it works in the turn at hand, or in the next one.
+    /// Accesses the protocol and makes it due, in this turn or the next.
     #[inline]
     pub(super) fn wake(&mut self) -> &mut P {
         self.until = Nanos(0);
         &mut self.protocol
     }
 
-    /// To look at it.
     #[inline]
     pub(super) fn get(&self) -> &P {
         &self.protocol
     }
 
-    /// Whether it has something to do.
+    /// Whether the protocol has work.
     #[inline]
     pub(super) fn is_due(&self, now: Now) -> bool {
         self.until <= now.mono
     }
 
-    /// It has worked: asks when it wants to be called again.
+    /// Asks the protocol when it is due next. Called after it has worked.
     pub(super) fn rest<D: Driver>(&mut self, now: Now)
     where
         P: Protocol<D>,
@@ -62,7 +59,7 @@ impl<P> Resting<P> {
         };
     }
 
-    /// How long the shard may sleep as far as it is concerned.
+    /// How long the protocol allows the shard to sleep.
     #[inline]
     pub(super) fn wait(&self, now: Now) -> Wait {
         match self.until {

@@ -24,7 +24,7 @@ impl<D: Driver> EventLoop<D> {
         self.commit.member = Some(Box::new(ShardMember::new(port)));
     }
 
-    /// What replication wants at the beginning of a turn, after the journal.
+    /// Handles replication commands at the start of a turn, after the journal is polled.
     #[inline]
     pub(super) fn begin_replication(&mut self) {
         let is_concerned = |it: &ShardMember| {

@@ -97,7 +97,7 @@ impl ShardRunner {
         with_loop!(self, event_loop => event_loop.with_imported_keys(port));
     }
 
-    /// Runs the shard until it is told to stop.
+    /// Runs the shard until it is stopped.
     ///
     /// # Errors
     /// When the driver fails.

@@ -1,5 +1,5 @@
-//! How a shard ends: it accepts nobody, lets go of clients that have nothing under way, and serves
-//! the other shards until all of the node are done.
+//! Graceful shutdown: a shard stops accepting, closes idle clients, and serves the other shards
+//! until the whole node has drained.
 
 #![forbid(unsafe_code)]
 
@@ -9,7 +9,7 @@ use super::{EventLoop, RunState, UpgradePhase};
 use crate::driver::Driver;
 
 impl<D: Driver> EventLoop<D> {
-    /// Looks at what the control side wants; `true` to end now.
+    /// Applies the requested run state. Returns `true` if the shard must stop now.
     pub(super) fn apply_run_state(&mut self) -> bool {
         match self.handle.run_state() {
             RunState::Run => false,
@@ -22,16 +22,16 @@ impl<D: Driver> EventLoop<D> {
                         self.driver.stop_listening();
                     }
                     self.draining = Some(self.now.mono.after(self.handle.drain_limit()));
-                    // What the kernel had received by now comes with the next turn, which is
-                    // the first that lets go of anybody.
+                    // Clients are closed only after the next turn, which delivers the bytes that
+                    // the kernel has already received.
                 }
                 false
             }
         }
     }
 
-    /// Lets go of all clients with nothing under way; `true` when the node has none left, on its
-    /// way from shard to shard or elsewhere, and takes none any more, or their time is up.
+    /// Closes idle clients. Returns `true` once all shards have stopped accepting, and the node has
+    /// no clients or the drain deadline has passed.
     pub(super) fn drain(&mut self) -> bool {
         let late = self.draining.is_some_and(|end| self.now.mono >= end);
         if !self.upgrade.is_retiring() {
@@ -40,7 +40,7 @@ impl<D: Driver> EventLoop<D> {
         } else if !self.drain_retiring() && !late {
             return false;
         }
-        // From here on this shard accepts nobody, so that clients only get fewer.
+        // From here on this shard accepts no connection, so the client count can only fall.
         self.handle.closed.store(true, Ordering::Release);
         let closed = self.node.iter().all(|shard| shard.closed.load(Ordering::Acquire));
         closed && (self.node[0].has_no_clients() || late)

@@ -15,9 +15,9 @@ use super::member::ShardMember;
 use crate::driver::{Driver, Wait};
 use crate::replication::port::{Mode, Route, SlotDirective};
 
-/// Keys that are removed in one turn, or empty slots that are looked at: about 50 us.
+/// Keys removed, or empty slots visited, per turn: about 50 us.
 const DISCARD_BUDGET: usize = 256;
-/// How soon a shard looks again while it waits for a lock, an export or the disk.
+/// Polling interval while the shard waits for a lock, an export or the disk.
 const RETRY_NS: u64 = 1_000_000;
 
 #[derive(Default)]

@@ -1,8 +1,8 @@
-//! Whether to look again instead of sleeping, and for how long.
+//! Adaptive busy-polling before a shard sleeps.
 //!
-//! Waking a parked core costs about 16 us here, so a shard that expects work within the
-//! span it may spin finds it sooner by looking. It spins only while recent gaps were
-//! shorter than that, and never when the span is 0, the default.
+//! Waking a parked core costs about 16 us, so polling finds imminent work sooner. A shard spins
+//! only while recent idle gaps were shorter than the configured span. The default span of 0
+//! disables it.
 
 #![forbid(unsafe_code)]
 
@@ -22,12 +22,12 @@ impl Spin {
         Self { span, gap: 0 }
     }
 
-    /// How long to look before sleeping; `None` for not at all.
+    /// How long to spin, or `None` to sleep immediately.
     pub(super) fn worth(&self) -> Option<Nanos> {
         (self.span.0 > 0 && self.gap < self.span.0).then_some(self.span)
     }
 
-    /// Work came after a gap.
+    /// Records the length of an idle gap.
     pub(super) fn note(&mut self, gap: Nanos) {
         // One long pause should not end spinning for good, so it counts as four spans.
         let gap = gap.0.min(self.span.0.saturating_mul(4));

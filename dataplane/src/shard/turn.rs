@@ -1,4 +1,4 @@
-//! One turn: what is done in which order, and how long may be slept after it.
+//! The steps of one event-loop turn, and the timeout of the following sleep.
 
 #![forbid(unsafe_code)]
 
@@ -18,7 +18,7 @@ use crate::driver::{Driver, Event, Tls, Wait};
 const MAX_SLOW_COMMANDS: usize = 32;
 
 impl<D: Driver> EventLoop<D> {
-    /// What protocols share, and what is beside it.
+    /// Borrows the protocol context, the protocols and the acceptor separately.
     pub(super) fn split(&mut self) -> (Context<'_, Tls<D>>, &mut Protocols, &mut Acceptor) {
         let Self {
             driver,
@@ -43,7 +43,7 @@ impl<D: Driver> EventLoop<D> {
         )
     }
 
-    /// Handles what has happened and says how long may be slept.
+    /// Handles the pending events, and returns how long the shard may sleep.
     pub(super) fn turn(&mut self) -> io::Result<Wait> {
         let start = self.now.mono;
         let draining = self.draining.is_some();
@@ -66,7 +66,7 @@ impl<D: Driver> EventLoop<D> {
             && !draining
             && let Err(error) = acceptor.update(&mut cx, served)
         {
-            tracing::error!(%error, "a listener of the new configuration accepts nobody");
+            tracing::error!(%error, "cannot open a listener of the new configuration");
         }
         for event in events.drain(..) {
             match event {
@@ -84,7 +84,7 @@ impl<D: Driver> EventLoop<D> {
         acceptor.hold_early(loads_soon && !draining);
         acceptor.accept_some(&mut cx, protocols, rejects);
         protocols.work(&mut cx)?;
-        // A command may have changed them, and the next turn may be far off.
+        // A command may have changed the settings, and the next turn may be far off.
         cx.refresh_settings();
         acceptor.follow_addresses(&mut cx);
         cx.flush_mesh();
@@ -98,7 +98,7 @@ impl<D: Driver> EventLoop<D> {
             cx.shard.publish_memory_usage(); // expiry may have made room for other shards
         }
         cx.shard.measure(cx.now, traffic);
-        // What has expired is a change like any other.
+        // The snapshot step follows expiry, so that it sees those deletions.
         let step = snapshot.map(|_| cx.driver.cpu_time());
         if let Some(slot) = cx.step_snapshot() {
             protocols.wait_for_slot(slot);
@@ -118,8 +118,8 @@ impl<D: Driver> EventLoop<D> {
         Ok(self.next_wait(tick))
     }
 
-    /// Remembers the longest step of a snapshot and the longest turn with one, by the thread's own
-    /// clock: what other threads have taken of the processor is not the snapshot's.
+    /// Records the longest snapshot step and the longest turn with one. Uses thread CPU time, so
+    /// that preemption is not counted.
     fn note_snapshot_turn(&self, is_first: bool, step: Nanos, turn: Nanos) {
         for (longest, took) in
             [(&self.stats.snapshot_step_ns, step), (&self.stats.snapshot_turn_ns, turn)]
@@ -150,7 +150,7 @@ impl<D: Driver> EventLoop<D> {
         self.commit.wait(wait, self.now)
     }
 
-    /// Answers who asks for histograms, and for gauges along with them.
+    /// Answers pending requests for histograms and slow commands, and updates the gauges.
     fn report(&mut self) {
         let stats = &self.stats;
         stats.starved_receives.set(self.driver.recv_starved());

@@ -184,8 +184,8 @@ impl<D: Driver> EventLoop<D> {
         Ok(())
     }
 
-    /// io_uring wakes one accept for each connection. If that is an accept which the old process is
-    /// cancelling, the connection stays in the backlog until a new accept looks there.
+    /// Re-arms the accepts. io_uring wakes one accept per connection. If the old process is
+    /// cancelling that one, the connection stays in the backlog until a new accept is submitted.
     fn renew_accepts(&mut self) {
         let elapsed = self.now.mono.since(self.upgrade.since);
         if self.upgrade.next_renewal.is_some_and(|due| elapsed >= due) {

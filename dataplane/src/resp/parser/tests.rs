@@ -1,4 +1,4 @@
-//! The parser finds the same requests however their bytes arrive.
+//! Tests that parsing does not depend on how the input is split.
 
 use proptest::prelude::*;
 
@@ -68,7 +68,7 @@ fn inline_requests() {
 }
 
 #[test]
-fn refusals() {
+fn malformed_requests_are_rejected() {
     check("*x\r\n", &["-Protocol error: invalid multibulk length"]);
     check("*1048577\r\n", &["-Protocol error: invalid multibulk length"]);
     check("*99999999999999999999\r\n", &["-Protocol error: invalid multibulk length"]);
@@ -91,7 +91,7 @@ fn refusals() {
 }
 
 #[test]
-fn strangers_may_claim_little() {
+fn unauthenticated_clients_have_low_limits() {
     let strict = |input: &str| parse(input.as_bytes(), &[], ParserLimits::UNAUTHENTICATED);
     assert_eq!(strict("*11\r\n"), ["-Protocol error: unauthenticated multibulk length"]);
     assert_eq!(strict("*1\r\n$16385\r\n"), ["-Protocol error: unauthenticated bulk length"]);
@@ -99,13 +99,13 @@ fn strangers_may_claim_little() {
 }
 
 #[test]
-fn long_bulks_are_set_apart() {
+fn large_bulks_are_reported_separately() {
     let limits = ParserLimits { large: 10, ..LIMITS };
     assert_eq!(parse(b"*2\r\n$3\r\nGET\r\n$10\r\n", &[], limits), ["large 18+10"]);
     assert_eq!(parse(b"*2\r\n$3\r\nGET\r\n$9\r\n123456789\r\n", &[], limits), ["GET|123456789"]);
 }
 
-/// A request with these arguments.
+/// Encodes `args` as a RESP request.
 fn encode(args: &[Vec<u8>]) -> Vec<u8> {
     let mut out = format!("*{}\r\n", args.len()).into_bytes();
     for arg in args {
@@ -118,7 +118,7 @@ fn encode(args: &[Vec<u8>]) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn the_short_cut_takes_common_requests_and_nothing_that_the_parser_would_not(
+    fn fast_path_agrees_with_the_general_parser(
         args in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..105), 1..11),
         change in prop::option::of((any::<prop::sample::Index>(), prop::sample::select(&b"\r\n$*:0159"[..]))),
         cut in prop::option::of(any::<prop::sample::Index>()),
@@ -155,7 +155,7 @@ proptest! {
 
     /// Arbitrary bytes never panic, and cutting them changes nothing.
     #[test]
-    fn noise_is_answered_alike(
+    fn random_input_parses_the_same_when_split(
         input in prop::collection::vec(prop_oneof![any::<u8>(), prop::sample::select(b"*$-0123456789\r\n\"' ".to_vec())], 0..80),
         cuts in prop::collection::vec(any::<usize>(), 0..8),
     ) {
