@@ -64,7 +64,7 @@ fn main() -> ExitCode {
 fn serve(options: args::ServeOptions) -> ExitCode {
     dataplane::trim::limit_free_memory();
     let format = options.log.format;
-    // First, since a SIGHUP before it would end the process.
+    // Catch SIGHUP first, since its default action would end the process.
     let early = signals::catch_hangup();
     let log = logging::start(&options.log);
     let ended = early.and_then(|early| serve::run(&options, &log, &early));
@@ -101,7 +101,7 @@ fn run_worker(options: &worker::WorkerOptions) -> ExitCode {
     })
 }
 
-/// Without `--exit-code` the status is that of other commands.
+/// Runs `corelane diff`. Only with `--exit-code` do differences affect the exit status.
 fn diff(options: &client::DiffOptions) -> ExitCode {
     match client::diff(options) {
         Ok(has_changes) => u8::from(has_changes && options.exit_code).into(),

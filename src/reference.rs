@@ -1,8 +1,8 @@
-//! The pages docs/reference/flags.md, settings.md and errors.md, made from what the program itself
-//! has, and the figures of docs/reference/limits.md compared with it. `CORELANE_UPDATE=1 cargo test -p corelane
-//! --bin corelane` writes them anew.
+//! Generates docs/reference/flags.md, settings.md and errors.md from the program's own tables, and
+//! checks the numbers in limits.md. `CORELANE_UPDATE=1 cargo test -p corelane --bin corelane`
+//! rewrites the pages.
 //!
-//! Owns what is written by hand beside the tables: what to do about an error.
+//! Also holds the hand-written remedy for each proxy error.
 
 use std::fmt::Write;
 
@@ -18,7 +18,7 @@ use shards::settings::{PARAMETERS, Settings};
 use crate::cli::args;
 use crate::cli::config;
 
-/// Makes a page.
+/// Renders a page.
 type Writer = fn() -> String;
 
 const PAGES: [(&str, Writer); 3] =
@@ -40,9 +40,9 @@ fn the_pages_are_up_to_date() {
     }
 }
 
-/// Figures of docs/reference/limits.md that others can look up in the program, each with its row.
+/// Checks the rows of docs/reference/limits.md against the program's constants.
 #[test]
-fn limits_are_as_told() {
+fn documented_limits_match_the_code() {
     let page = std::fs::read_to_string("docs/reference/limits.md");
     let page = page.expect("docs/reference/limits.md");
     let settings = Settings::default();
@@ -65,7 +65,7 @@ fn limits_are_as_told() {
     }
 }
 
-/// A text as a cell of a table.
+/// Escapes a text for a Markdown table cell.
 fn cell(text: &str) -> String {
     text.replace('|', "\\|").replace('\n', " ")
 }
@@ -111,7 +111,7 @@ fn describe(page: &mut String, parent: &str, command: &Command) {
     }
 }
 
-/// As in `--config <FILE>`.
+/// Formats a flag as in `--config <FILE>`.
 fn spelling(arg: &Arg) -> String {
     let takes_value = arg.get_action().takes_values();
     let names = arg.get_value_names().unwrap_or_default().iter().map(|name| format!("<{name}>"));
@@ -155,7 +155,7 @@ fn settings() -> String {
 
 const ERRORS_HEAD: &str = include_str!("reference/errors.md");
 
-/// What to do about an error of the proxy's own.
+/// The remedy for each error that the proxy generates.
 const REMEDIES: [(&str, &str); 35] = [
     ("slow_head", "check the client and the network"),
     ("slow_body", "check the client and the network"),

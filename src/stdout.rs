@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 
 use rustix::event::{PollFd, PollFlags, poll};
 
-/// See the module's text.
+/// A duplicate of standard output that bypasses its lock.
 pub(crate) struct Stdout(File);
 
 impl Stdout {
@@ -19,7 +19,7 @@ impl Write for Stdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         loop {
             match self.0.write(bytes) {
-                // Whoever shares a terminal or a pipe may have made it so.
+                // Another process that shares the terminal or pipe may have set O_NONBLOCK.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     poll(&mut [PollFd::new(&self.0, PollFlags::OUT)], None)?;
                 }

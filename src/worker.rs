@@ -100,7 +100,7 @@ fn stop_on_signals() -> io::Result<StopHandle> {
     Ok(stop)
 }
 
-/// A name must not look like a number, since commands take either.
+/// Parses a worker name. It must not be a number, since commands accept either.
 fn name(text: &str) -> Result<String, &'static str> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     let is_valid = (1..=MAX_NAME_BYTES).contains(&text.len())

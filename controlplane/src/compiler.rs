@@ -1,7 +1,7 @@
-//! Compiles one configuration after the other, and does again only what has changed.
+//! Incremental compiler of successive configurations.
 //!
-//! What comes out is the same as by compiling each from its beginning: documents and routes are kept,
-//! not tables, which are written anew each time.
+//! The result equals that of a full compilation: parsed documents and resolved routes are cached,
+//! but the tables are always rebuilt.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -13,23 +13,24 @@ use crate::resources::{
 };
 use crate::roster::Jobs;
 
-/// See the module's text.
+/// Compiles configurations, reusing the unchanged parts of the previous one.
 #[derive(Debug, Default)]
 pub struct Compiler(Mutex<Kept>);
 
-/// What is kept of the last configuration.
+/// Cache from the previous compilation.
 #[derive(Debug, Default)]
 struct Kept {
     files: FileParts,
-    /// Those that were applied.
+    /// Parsed documents of the stored configuration.
     stored: Option<StoredDocuments>,
     routes: ResolvedRoutes,
-    /// Jobs that are right, and need not be read again.
+    /// Jobs that are already validated and need not be parsed again.
     jobs: JobDocuments,
     checked: Option<Checked>,
 }
 
-/// A configuration that was compiled to check it, and that is probably going to be served.
+/// A configuration that was compiled for validation, cached because it will probably be served
+/// next.
 #[derive(Debug)]
 struct Checked {
     documents: DocumentSet,
@@ -37,7 +38,7 @@ struct Checked {
 }
 
 impl Compiler {
-    /// After a panic it begins anew.
+    /// Locks the cache, and resets it if a compilation panicked.
     fn kept(&self) -> MutexGuard<'_, Kept> {
         self.0.lock().unwrap_or_else(|poisoned: PoisonError<_>| {
             let mut kept = poisoned.into_inner();
@@ -50,7 +51,7 @@ impl Compiler {
     /// Reads files and flags, and compiles them.
     ///
     /// # Errors
-    /// All that is wrong, and what there is to warn of beside that.
+    /// All errors, together with the warnings.
     pub fn load(&self, sources: &Sources, generation: u64) -> Result<Loaded, Rejected> {
         let kept = &mut *self.kept();
         let mut documents = Documents::default();
@@ -61,16 +62,16 @@ impl Compiler {
         loaded.map(|loaded| Loaded { proxy, ..loaded })
     }
 
-    /// Takes the jobs of a state for right, which this node has served before it ended: to read a million
-    /// takes long. Whoever schedules tells of those that this version cannot read.
+    /// Marks the jobs of `state` as valid because this node served them before its restart; parsing
+    /// a million jobs is slow. The scheduler reports jobs that this version cannot parse.
     pub fn trust_jobs(&self, state: &ConfigState) {
         self.kept().jobs = state.documents().jobs().clone();
     }
 
-    /// Compiles stored documents. There are no warnings: who has applied them has got those.
+    /// Compiles stored documents. Warnings are omitted, since `apply` already showed them.
     ///
     /// # Errors
-    /// All that is wrong, by document.
+    /// All errors, in document order.
     pub fn load_state(
         &self,
         state: &ConfigState,
@@ -90,10 +91,10 @@ impl Compiler {
         compile(documents, generation, kept)
     }
 
-    /// Whether these documents make a configuration together, and which routes ask for the same requests.
+    /// Validates the documents as a whole, and returns their conflicts.
     ///
     /// # Errors
-    /// All that is wrong, by document.
+    /// All errors, in document order.
     pub(crate) fn check(&self, documents: &DocumentSet) -> Result<Vec<Conflict>, Vec<Diagnostic>> {
         let kept = &mut *self.kept();
         kept.checked = None;
@@ -103,7 +104,7 @@ impl Compiler {
         Ok(conflicts)
     }
 
-    /// What was checked last is not going to be served.
+    /// Drops the cached result of the last check, which will not be served.
     pub(crate) fn forget_checked(&self) {
         self.kept().checked = None;
     }
@@ -136,7 +137,7 @@ fn compile(
     Ok(loaded)
 }
 
-/// The same with nothing that is kept: so errors are all there, and in the order of the documents.
+/// Compiles without the cache, so that errors are complete and in document order.
 fn compile_anew(
     documents: &DocumentSet,
     generation: u64,

@@ -1,18 +1,16 @@
-//! From a file's bytes to text.
-//!
-//! Owns what editors and tools put around a text: byte-order marks, UTF-16 and UTF-32, the end mark of DOS.
-//! Guesses no code page.
+//! Decodes configuration files: handles byte-order marks, UTF-16, UTF-32 and the DOS end-of-file
+//! mark. Code pages are not guessed.
 
 const MARK: char = '\u{feff}';
 
 /// What `copy a+b c` of Windows writes at the end of a text.
 const DOS_END: char = '\u{1a}';
 
-/// The text without byte-order marks. UTF-16 and UTF-32 are told by their marks, or by the first character,
-/// which is ASCII in all that is read here (YAML 1.2.2 section 5.2).
+/// Decodes a file and strips byte-order marks. UTF-16 and UTF-32 are detected by their mark, or by
+/// the first character, which is assumed to be ASCII (YAML 1.2.2 section 5.2).
 ///
 /// # Errors
-/// What the bytes are not, and what to do.
+/// The bytes are invalid in the detected encoding.
 pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, String> {
     let text = match bytes[..] {
         [0xff, 0xfe, 0, 0, ..] | [(1..), 0, 0, 0, ..] => utf32(&bytes, u32::from_le_bytes),
@@ -27,7 +25,7 @@ pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, String> {
     Ok(without_marks(text))
 }
 
-/// Each file that was put into this one may have brought a mark of its own.
+/// Strips marks at every line start, since each concatenated file may have brought its own.
 fn without_marks(mut text: String) -> String {
     text.truncate(text.trim_end_matches(DOS_END).len());
     if !text.contains(MARK) {
@@ -57,7 +55,7 @@ mod tests {
     use super::decode;
 
     #[test]
-    fn texts_as_editors_save_them() {
+    fn all_unicode_encodings_decode() {
         let text = "a: 'ü😀'\r\n";
         let units = || text.encode_utf16();
         let little: Vec<u8> = units().flat_map(u16::to_le_bytes).collect();
@@ -89,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn files_with_marks_that_were_joined() {
+    fn marks_of_concatenated_files_are_stripped() {
         let joined = "\u{feff}a: 1\n---\n\u{feff}b: 'x\u{feff}'\n".as_bytes().to_vec();
         assert_eq!(decode(joined).as_deref(), Ok("a: 1\n---\nb: 'x\u{feff}'\n"));
     }

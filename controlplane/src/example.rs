@@ -1,4 +1,4 @@
-//! A request that reaches a route: what somebody who has just started a node can try.
+//! Finds an example request that reaches a backend, for the startup banner.
 
 use std::net::SocketAddr;
 
@@ -6,21 +6,21 @@ use routing::config::CompiledConfig;
 use routing::config::input::{ConfigInput, Match, Path, Protocol, Route, Rule};
 use routing::route::{self, Patterns, Request};
 
-/// Rules that are looked at until one is found that leads to a server.
+/// Maximum number of rules to search.
 const MOST_RULES: usize = 1_000;
 
-/// A request, as far as it matters for its route.
+/// Port, host and path of a request that matches a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Example {
-    /// The port that it has to come to; none is the node's default one.
+    /// Port of the listener; `None` for the node's default HTTP port.
     pub port: Option<u16>,
     host: Option<String>,
     path: String,
 }
 
 impl Example {
-    /// A GET that leads to a server, if there is one that needs no more than a host and a path.
-    /// `routes` are those of the configuration.
+    /// Finds a GET request that reaches a backend by host and path alone. `routes` are those of
+    /// `config`.
     pub(crate) fn of(
         input: &ConfigInput,
         routes: &[&Route],
@@ -39,7 +39,7 @@ impl Example {
     fn to(input: &ConfigInput, config: &CompiledConfig, it: &Route, one: &Match) -> Option<Self> {
         let is_http = |at: &&usize| input.listeners[**at].protocol == Protocol::Http;
         let listener = &input.listeners[*it.listeners.iter().find(is_http)?];
-        // `*.example.com` has www.example.com.
+        // `*.example.com` becomes www.example.com.
         let host = it.hostnames.first().or(listener.hostname.as_ref());
         let host =
             host.map(|name| name.strip_prefix('*').map_or(name.clone(), |end| format!("www{end}")));
@@ -51,7 +51,7 @@ impl Example {
             query: b"",
             method: b"GET",
         };
-        // It may need a header, or another route may be more specific and have no server.
+        // The match may need a header, or a more specific route without backends may win.
         let patterns = Patterns::of(config).ok()?;
         let rule = route::find_with(config, &patterns, config.port(port)?, &request, &()).ok()?;
         route::pick(config, rule, 0).ok()?;
@@ -59,7 +59,7 @@ impl Example {
         path.chars().all(is_plain).then(|| Self { port, host, path: path.clone() })
     }
 
-    /// The same as a command, for the listener at this address, which may speak TLS.
+    /// Formats the request as a curl command for the listener at `at`.
     #[must_use]
     pub fn command(&self, mut at: SocketAddr, is_secured: bool) -> String {
         if at.ip().is_unspecified() {
@@ -129,7 +129,7 @@ mod tests {
             ),
             Some("curl -H 'Host: www.a.com' http://127.0.0.1:8080/x"),
         );
-        // The first needs a method, and the second goes nowhere.
+        // The first rule needs a method, and the second has no backend.
         check(
             &format!(
                 "{{hostnames: [a.com], rules: [{{{to}, matches: [{{method: POST}}]}}, \

@@ -22,7 +22,7 @@ use tokio_rustls::TlsConnector;
 /// Timeout for connecting, over all addresses of a name, and again for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the CAs that requests with TLS trust now, or why they cannot be read.
+/// Returns the currently trusted CAs, or the error from reading them.
 pub type Trusted = Arc<dyn Fn() -> Result<Arc<RootCertStore>, String> + Send + Sync>;
 
 /// Why a request got no response.

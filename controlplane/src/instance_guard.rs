@@ -1,5 +1,6 @@
-//! Tells a restarted node from a second process with the same node number, as after a copy of a data
-//! directory. Each process draws an instance number; after a restart the old one is never heard again.
+//! Distinguishes a restarted node from a second process with the same node number, as after copying
+//! a data directory. Each process draws a random instance number, and after a restart the old one
+//! stays silent.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ const PROOF: u32 = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Accepted,
-    /// Another instance was heard recently, and may or may not be gone.
+    /// Another instance sent a message recently, and may or may not be gone.
     Undecided,
     /// Another instance is alive.
     Duplicate,
@@ -53,7 +54,7 @@ impl InstanceGuard {
         if self.has_duplicate() { Verdict::Duplicate } else { Verdict::Undecided }
     }
 
-    /// Whether a second live instance was heard recently.
+    /// Whether a second live instance sent a message recently.
     pub(crate) fn has_duplicate(&self) -> bool {
         self.rival.as_ref().is_some_and(|rival| rival.holder_messages >= PROOF)
     }

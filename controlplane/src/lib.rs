@@ -1,7 +1,8 @@
-//! The control domain: what may block, and what talks to operators.
+//! The control plane: configuration, cluster membership, jobs and the admin API. Code here may
+//! block.
 //!
-//! Knows neither sockets of clients nor shards' threads; the binary hands it what it is to show,
-//! and takes from it what shards are to read.
+//! It knows neither client sockets nor shard threads. The binary passes it the metrics to expose,
+//! and hands its compiled configuration to the shards.
 
 #![forbid(unsafe_code)]
 

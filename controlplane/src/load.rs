@@ -1,7 +1,7 @@
-//! From files and flags to a compiled configuration, or to everything that is wrong with them.
+//! Loads files and flags into a compiled configuration, or into a list of errors.
 //!
-//! Owns which files are read. Whoever calls decides what to do with the outcome: a start ends, a
-//! running node keeps what it has.
+//! The caller decides what an error means: a starting node exits, and a running node keeps its
+//! configuration.
 
 use std::collections::HashMap;
 use std::fs;
@@ -30,13 +30,13 @@ use crate::resources::model::{EndpointSlice, Id, Keyspace, Secret};
 use crate::resources::{Diagnostic, Documents, MAX_FILE, PROXY_FLAG, SourceLocation, SourceText};
 use crate::roster::Jobs;
 
-/// How long a pipe may take to give all that it has.
+/// Timeout for reading a pipe to its end.
 const PIPE: Duration = Duration::from_secs(5);
 
-/// Standard input, among paths.
+/// The path that denotes standard input.
 pub const STDIN: &str = "-";
 
-/// Where a configuration comes from.
+/// The sources of a configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     /// Files, and directories whose files are read.
@@ -45,36 +45,36 @@ pub struct Sources {
     pub proxy: Vec<ProxyFlag>,
 }
 
-/// A configuration that is right.
+/// A valid, compiled configuration.
 #[derive(Debug)]
 pub struct Loaded {
-    /// For the shards.
+    /// The routing tables for the shards.
     pub config: CompiledConfig,
     /// A request that reaches one of its routes.
     pub example: Option<Example>,
-    /// How long clients and servers may take.
+    /// Timeouts and limits of the proxy.
     pub proxy_settings: ProxySettings,
-    /// For the settings of the cache; the default where no document says anything.
+    /// Cache settings; the defaults if no document sets them.
     pub keyspace: Keyspace,
-    /// For the scheduler.
+    /// The jobs for the scheduler.
     pub jobs: Jobs,
-    /// For people.
+    /// Counts for logs and the command line.
     pub summary: Summary,
-    /// For whoever finds an endpoint wrong later.
+    /// Source locations of endpoints, for errors that are detected later.
     pub locations: EndpointLocations,
-    /// What has no effect, and was probably meant to have one.
+    /// Probable mistakes that do not prevent loading.
     pub warnings: Vec<Diagnostic>,
-    /// Routes that ask for the same requests. `warnings` has them, too.
+    /// Conflicts between documents. They are also in `warnings`.
     pub(crate) conflicts: Vec<Conflict>,
-    /// The documents that `--proxy` stands for.
+    /// The documents generated from `--proxy`.
     pub proxy: String,
-    /// What listeners with TLS offer. Whether it does is still to be checked.
+    /// Certificates of TLS listeners, not yet validated.
     pub certificates: Vec<ListenerCertificate>,
-    /// Which backends are spoken to over TLS.
+    /// TLS settings of the backends that use TLS.
     pub backend_tls: Vec<BackendTls>,
     /// The ports of listeners with `tls.mode: Passthrough`.
     pub passthrough_ports: Vec<u16>,
-    /// All documents of files, for whoever wants to see what is in force.
+    /// All documents from files, for `/config` and `corelane get`.
     pub listed: Vec<ListedDocument>,
 }
 
@@ -100,12 +100,12 @@ impl Loaded {
     }
 }
 
-/// Where endpoints are written.
+/// Finds the source locations of endpoints.
 #[derive(Debug)]
 pub struct EndpointLocations(Vec<Arc<EndpointSlice>>);
 
 impl EndpointLocations {
-    /// The ports of slices that an address is an endpoint by, in the order of the files.
+    /// Locations of the EndpointSlice ports that define this endpoint, in file order.
     pub fn of(&self, endpoint: SocketAddr) -> impl Iterator<Item = &SourceLocation> {
         let has_it = move |slice: &&Arc<EndpointSlice>| {
             slice.addresses.iter().any(|address| address.to_canonical() == endpoint.ip())
@@ -117,7 +117,7 @@ impl EndpointLocations {
             .map(|at| &at.location)
     }
 
-    /// The same for a name that stands for endpoints.
+    /// Like [`Self::of`], for an endpoint given by DNS name.
     pub fn of_name(&self, name: &str, port: u16) -> impl Iterator<Item = &SourceLocation> {
         let has_it = move |slice: &&Arc<EndpointSlice>| slice.names.iter().any(|one| one == name);
         let ports = self.0.iter().filter(has_it).flat_map(|slice| &slice.ports);
@@ -125,12 +125,12 @@ impl EndpointLocations {
     }
 }
 
-/// How much there is.
+/// Counts of the parts of a configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Files that were read.
     pub files: usize,
-    /// Documents in them, and those that flags stand for.
+    /// Documents in files, and those generated from flags.
     pub documents: usize,
     /// HTTPRoutes and TCPRoutes.
     pub routes: usize,
@@ -138,27 +138,27 @@ pub struct Summary {
     pub rules: usize,
     /// Ports of services.
     pub backends: usize,
-    /// Addresses, and names that stand for some.
+    /// Endpoint addresses and DNS names.
     pub endpoints: usize,
-    /// Limits.
+    /// Rate limits.
     pub limits: usize,
     /// Scheduled jobs.
     pub jobs: usize,
 }
 
-/// A configuration that is wrong.
+/// Diagnostics of an invalid configuration.
 #[derive(Debug)]
 pub struct Rejected {
-    /// All that is wrong, by file, line and column.
+    /// All errors, sorted by file, line and column.
     pub errors: Vec<Diagnostic>,
     /// As in [`Loaded::warnings`].
     pub warnings: Vec<Diagnostic>,
 }
 
-/// Reads everything and compiles it.
+/// Reads and compiles all sources.
 ///
 /// # Errors
-/// All that is wrong, and what there is to warn of beside that.
+/// All errors, together with the warnings.
 pub fn load(sources: &Sources, generation: u64) -> Result<Loaded, Rejected> {
     let mut documents = Documents::default();
     let (files, proxy) =
@@ -166,8 +166,8 @@ pub fn load(sources: &Sources, generation: u64) -> Result<Loaded, Rejected> {
     finish(&mut documents, files, generation, None).map(|loaded| Loaded { proxy, ..loaded })
 }
 
-/// Reads all sources by `read`, which takes a file's name and its text. How many files there were, and
-/// the documents that flags stand for.
+/// Passes the name and text of each file to `read`, and adds the `--proxy` documents. Returns the
+/// number of files and the text of those documents.
 pub(crate) fn read_sources(
     sources: &Sources,
     documents: &mut Documents,
@@ -192,20 +192,20 @@ pub(crate) fn read_sources(
     (files.len(), proxy)
 }
 
-/// The same for a text in memory, as if it were a file of that name.
+/// Compiles `text` as if it were the file `file`.
 ///
 /// # Errors
-/// All that is wrong, by line and column.
+/// All errors, sorted by line and column.
 pub fn load_text(file: &str, text: &str, generation: u64) -> Result<Loaded, Vec<Diagnostic>> {
     let mut documents = Documents::default();
     documents.read(file, text);
     finish(&mut documents, 1, generation, None).map_err(|rejected| rejected.errors)
 }
 
-/// The texts of files, and of those in directories, for who sends them elsewhere.
+/// Reads files and directories without parsing them, for sending to a node. Also returns warnings.
 ///
 /// # Errors
-/// All that cannot be read.
+/// One error for each unreadable path.
 pub fn read_texts(
     paths: &[PathBuf],
 ) -> Result<(Vec<SourceText>, Vec<Diagnostic>), Vec<Diagnostic>> {
@@ -225,10 +225,10 @@ pub fn read_texts(
     }
 }
 
-/// The Secrets of a file, and nothing else that is in it.
+/// Reads only the Secrets of a file.
 ///
 /// # Errors
-/// What is wrong with them, or with the form of the file.
+/// The file is malformed or has an invalid Secret.
 pub fn read_secrets(path: &Path) -> Result<Vec<Arc<Secret>>, Vec<Diagnostic>> {
     let text = read_text(path).map_err(|why| vec![without_location(path, why)])?;
     let mut documents = Documents::default();
@@ -236,8 +236,8 @@ pub fn read_secrets(path: &Path) -> Result<Vec<Arc<Secret>>, Vec<Diagnostic>> {
     if documents.errors.is_empty() { Ok(documents.model.secrets) } else { Err(documents.errors) }
 }
 
-/// Compiles what was read, and takes out of it what there is to say. `resolved` has routes of earlier
-/// configurations.
+/// Compiles the parsed documents and takes their diagnostics. `resolved` caches the routes of
+/// earlier configurations.
 pub(crate) fn finish(
     documents: &mut Documents,
     files: usize,
@@ -248,7 +248,7 @@ pub(crate) fn finish(
     let mut warnings = std::mem::take(&mut documents.warnings);
     let listed = std::mem::take(&mut documents.listed);
     let Documents { model, partial, known, files: order, count, .. } = documents;
-    // What is wrong with some may be of importance for others.
+    // An invalid document can affect how other routes resolve, so bypass the cache.
     let resolved = resolved.filter(|_| errors.is_empty());
     let certificates = certificates(model, known, &mut errors);
     let backend_tls = backend_tls(model, known, &mut errors);
@@ -340,7 +340,7 @@ fn files_of(path: &Path, documents: &mut Documents) -> Vec<PathBuf> {
         errors.push(without_location(path, text.into()));
     }
     entries.sort();
-    // What has such a name is meant to be read: what cannot be is told, never passed over.
+    // A file with such a name is meant to be read, so report it instead of skipping it.
     entries.retain(|entry| match unreadable(entry) {
         Some(why) => {
             errors.push(without_location(entry, why));
@@ -351,7 +351,7 @@ fn files_of(path: &Path, documents: &mut Documents) -> Vec<PathBuf> {
     entries
 }
 
-/// Why an entry of a directory is no file, if it is none.
+/// The error for a directory entry that is not a regular file.
 fn unreadable(entry: &Path) -> Option<String> {
     match fs::metadata(entry) {
         Ok(about) if about.is_file() => None,
@@ -376,7 +376,7 @@ fn is_manifest(path: &Path) -> bool {
 /// The text of one file, or of standard input.
 ///
 /// # Errors
-/// Why it cannot be read.
+/// The file is unreadable, too large, or not Unicode text.
 pub fn read_text(path: &Path) -> Result<String, String> {
     let bytes = read_bytes(path).map_err(|error| plain(&error))?;
     if bytes.len() as u64 > MAX_FILE {
@@ -385,8 +385,7 @@ pub fn read_text(path: &Path) -> Result<String, String> {
     decode(bytes)
 }
 
-/// The first bytes of a file, one more than it may have. Of a pipe, what comes within
-/// [`PIPE`]: nobody knows whether more would.
+/// Reads up to one byte more than the size limit. A pipe must reach its end within [`PIPE`].
 fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     if path == Path::new(STDIN) {
         let mut bytes = Vec::new();
@@ -413,7 +412,7 @@ fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     }
 }
 
-/// An error without its number.
+/// Formats an I/O error without its errno suffix.
 fn plain(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_lowercase()
@@ -440,9 +439,9 @@ impl std::fmt::Display for Summary {
 mod tests {
     use super::*;
 
-    /// Flags come after files, so that theirs is the route without requests.
+    /// Flags are read after files, so the flag's route is the shadowed one.
     #[test]
-    fn a_flag_for_the_place_of_a_file() {
+    fn a_proxy_flag_is_shadowed_by_a_route_in_a_file() {
         let folder = std::env::temp_dir();
         let path = folder.join(format!("corelane-load-{}.yaml", crate::runtime::random()));
         let flag = |text: &str| text.parse::<ProxyFlag>().expect("a flag");

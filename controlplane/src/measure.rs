@@ -1,5 +1,4 @@
-//! A replicated log that keeps nothing but a count. It is there for benchmarks alone, and no part of the
-//! interface.
+//! Benchmark support: a Raft log with an empty state machine. Not part of the public interface.
 
 mod members;
 
@@ -16,9 +15,9 @@ use tokio::runtime::Handle;
 
 use crate::runtime::{random, start_runtime};
 
-/// Its number among the services of a connection.
+/// Service ID on peer connections.
 const SERVICE: u8 = 1;
-/// How long others may take to be there, and how often they are looked for.
+/// Timeout for the other members to come up.
 const PATIENCE: Duration = Duration::from_secs(30);
 const REST: Duration = Duration::from_millis(50);
 
@@ -38,10 +37,10 @@ impl StateMachine for Count {
     }
 }
 
-/// What members are to be started with, one for each, from 1.
+/// Creates serialized identities for members 1 to `count`.
 ///
 /// # Errors
-/// In words, when there is no randomness.
+/// Key generation or signing fails.
 pub fn identities(count: u64) -> Result<Vec<String>, String> {
     let authority = Authority::create()?;
     let identity = |node| {
@@ -54,7 +53,7 @@ pub fn identities(count: u64) -> Result<Vec<String>, String> {
     (1..=count).map(identity).collect()
 }
 
-/// See the module's text.
+/// One member of the benchmark's Raft group.
 pub struct LogMember {
     node: u64,
     group: Arc<Group>,
@@ -68,10 +67,10 @@ impl std::fmt::Debug for LogMember {
 }
 
 impl LogMember {
-    /// Starts one that keeps its log in that folder.
+    /// Starts a member that stores its log in `folder`.
     ///
     /// # Errors
-    /// In words.
+    /// The identity is invalid, or the log or listener cannot be opened.
     pub fn start(folder: &Path, identity: &str, listen: SocketAddr) -> Result<Self, String> {
         let identity: Identity =
             serde_json::from_str(identity).map_err(|error| error.to_string())?;
@@ -95,11 +94,11 @@ impl LogMember {
         Ok(Self { node, group, runtime })
     }
 
-    /// Makes one log of all members, whose addresses are in the order of their numbers; this one is the
-    /// first, and leads.
+    /// Bootstraps the group with this member as leader. `addresses` is ordered by node number,
+    /// starting with this member.
     ///
     /// # Errors
-    /// In words.
+    /// A member cannot be added in time.
     pub fn found(&self, addresses: &[String]) -> Result<(), String> {
         self.runtime.block_on(async {
             let first = addresses.first().ok_or("there is no address")?;
@@ -118,10 +117,11 @@ impl LogMember {
         })
     }
 
-    /// Has so many writers commit entries, each one after the other; how long each entry took.
+    /// Runs `writers` tasks that each commit entries sequentially, and returns the latency of every
+    /// entry.
     ///
     /// # Errors
-    /// In words.
+    /// A proposal fails.
     pub fn write(
         &self,
         writers: usize,

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::http_client::{Connection, HttpError, Trusted, tls_builder};
 
-/// The port of collectors (IANA: otlp-http).
+/// Default collector port (IANA: otlp-http).
 const DEFAULT_PORT: u16 = 4318;
 /// Timeout of one attempt.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,12 +1,12 @@
-//! A sorted map from names to bytes, for a million small entries.
+//! A sorted copy-on-write map from names to bytes, for a million small entries.
 //!
-//! Owns how they lie in memory: one after the other in parts of some kilobytes, so that an entry costs few
-//! bytes more than it has. Copies share the parts that are equal, and a change copies one part.
+//! Entries are packed into parts of a few kilobytes, so the overhead per entry is a few bytes.
+//! Clones share their parts, and a write copies only one part.
 //!
 //! ```text
 //! part    | length | name | length | value | length | name | length | value | ...
 //! starts  ^                                ^
-//! parts   | how the first name of a part begins | part | ...
+//! parts   | prefix of the part's first name | part | ...
 //! ```
 
 use std::cmp::Ordering;
@@ -14,19 +14,19 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Entries of a part, and its bytes: what a change of one of them copies.
+/// Maximum entries per part. With the byte limit, it bounds what one write copies.
 const MOST_ENTRIES: usize = 128;
 const MOST_BYTES: usize = 16 << 10;
 
-/// See the module's text.
+/// A sorted map with packed entries and cheap clones.
 #[derive(Clone, Default)]
 pub(crate) struct PackedMap {
-    /// None is empty.
+    /// The parts in name order. No part is empty.
     parts: Arc<Vec<IndexedPart>>,
     len: usize,
 }
 
-/// A part, and how its first name begins: who looks for a name reads few of the parts.
+/// A part with the prefix of its first name, so that a search dereferences few parts.
 #[derive(Clone)]
 struct IndexedPart {
     begin: u128,
@@ -53,7 +53,7 @@ impl PartialEq for PackedMap {
 
 impl Eq for PackedMap {}
 
-/// Appends a number, seven bits a byte, the lowest first.
+/// Appends a number as an LEB128 varint.
 pub(crate) fn put_number(mut number: u64, out: &mut Vec<u8>) {
     while number > 0x7f {
         out.push(number as u8 | 0x80);
@@ -62,7 +62,7 @@ pub(crate) fn put_number(mut number: u64, out: &mut Vec<u8>) {
     out.push(number as u8);
 }
 
-/// Takes a number from the front of bytes that were written here.
+/// Consumes a varint that [`put_number`] wrote.
 pub(crate) fn take_number(bytes: &mut &[u8]) -> u64 {
     let (mut number, mut shift) = (0, 0);
     while let Some((byte, rest)) = bytes.split_first() {
@@ -76,13 +76,13 @@ pub(crate) fn take_number(bytes: &mut &[u8]) -> u64 {
     number
 }
 
-/// Appends bytes after their length.
+/// Appends a length-prefixed byte string.
 pub(crate) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     put_number(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
 }
 
-/// Takes them from the front.
+/// Consumes a length-prefixed byte string.
 pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> &'a [u8] {
     let length = take_number(bytes) as usize;
     let (taken, rest) = bytes.split_at(length.min(bytes.len()));
@@ -104,7 +104,7 @@ impl Part {
         self.entry(0).0
     }
 
-    /// Where a name is, or where it would be.
+    /// Binary search: the index of `name`, or its insertion point.
     fn find(&self, name: &[u8]) -> Result<usize, usize> {
         let (mut low, mut high) = (0, self.len());
         // Names often come in order.
@@ -127,7 +127,7 @@ impl Part {
         self.starts[at] as usize..end
     }
 
-    /// Puts bytes in the place of others, and moves the entries from `at` on.
+    /// Replaces a byte range, and shifts the offsets of the entries from `at` on.
     fn replace(&mut self, range: Range<usize>, new: &[u8], at: usize) {
         let more = new.len().saturating_sub(range.len());
         if self.bytes.capacity() < self.bytes.len() + more {
@@ -157,7 +157,8 @@ impl Part {
     }
 }
 
-/// The first letters of a name as a number. These have the order of the names, or are equal.
+/// The first 16 bytes of a name as a number. Comparing these agrees with the order of the names,
+/// except for ties.
 fn begin(name: &[u8]) -> u128 {
     let mut letters = [0; 16];
     let length = name.len().min(letters.len());
@@ -170,7 +171,7 @@ impl IndexedPart {
         Self { begin: begin(part.first()), part: part.into() }
     }
 
-    /// Whether a name belongs to this part, or to one after it.
+    /// Whether `name` sorts into this part or a later one.
     fn is_up_to(&self, name: &[u8], name_begin: u128) -> bool {
         match self.begin.cmp(&name_begin) {
             Ordering::Equal => self.part.first() <= name,
@@ -180,7 +181,7 @@ impl IndexedPart {
 }
 
 fn name(bytes: &[u8]) -> &str {
-    // Only whole names are put in.
+    // Cannot fail: names are inserted as `&str`.
     std::str::from_utf8(bytes).unwrap_or_default()
 }
 
@@ -193,7 +194,7 @@ impl PackedMap {
         self.len == 0
     }
 
-    /// The part that a name belongs to.
+    /// Index of the part that would contain `name`.
     fn part(&self, name: &[u8]) -> usize {
         let begin = begin(name);
         // Names often come in order.
@@ -213,7 +214,7 @@ impl PackedMap {
         Cursor::new(self).map(|(key, value)| (name(key), value))
     }
 
-    /// Those after this name.
+    /// The entries whose names sort after `name`.
     pub(crate) fn iter_after<'a>(
         &'a self,
         name: &str,
@@ -225,7 +226,7 @@ impl PackedMap {
         cursor.map(|(key, value)| (self::name(key), value))
     }
 
-    /// Puts a value in, in the place of the one that there may be.
+    /// Inserts or replaces a value.
     pub(crate) fn insert(&mut self, name: &str, value: &[u8]) {
         let mut new = Vec::with_capacity(name.len() + value.len() + 4);
         put_bytes(name.as_bytes(), &mut new);
@@ -254,7 +255,7 @@ impl PackedMap {
             }
         }
         if part.is_full() {
-            // Names that come in order leave full parts behind.
+            // For sorted inserts, split at the end so that the parts stay full.
             let is_at_end = is_last && part.entry(part.len() - 1).0 == name.as_bytes();
             let middle = if is_at_end { part.len() - 1 } else { part.len() / 2 };
             let rest = part.split_off(middle);
@@ -262,7 +263,7 @@ impl PackedMap {
         }
     }
 
-    /// Takes a name out; whether it was there.
+    /// Removes a name, and returns whether it was present.
     pub(crate) fn remove(&mut self, name: &str) -> bool {
         let at_part = self.part(name.as_bytes());
         let found = self.parts.get(at_part).map(|indexed| indexed.part.find(name.as_bytes()));
@@ -287,7 +288,7 @@ impl PackedMap {
             && pairs.all(|(own, it)| Arc::ptr_eq(&own.part, &it.part))
     }
 
-    /// Shares the memory of a map that is equal.
+    /// Shares the parts of an equal map, to save memory.
     pub(crate) fn share(&mut self, equal: &Self) {
         debug_assert_eq!(self.len, equal.len, "it is equal");
         let parts = Arc::make_mut(&mut self.parts);
@@ -295,7 +296,7 @@ impl PackedMap {
             parts.clone_from(&equal.parts);
             return;
         }
-        // The list itself stays its own, so that the next change copies none.
+        // Keep the list itself unshared, so that the next write need not copy it.
         for (own, theirs) in parts.iter_mut().zip(&*equal.parts) {
             if !Arc::ptr_eq(&own.part, &theirs.part) {
                 own.clone_from(theirs);
@@ -303,8 +304,7 @@ impl PackedMap {
         }
     }
 
-    /// Calls `see` with each name that only one of both has, or whose values differ: the own value, and that
-    /// of `before`. Parts that both share are passed over.
+    /// Calls `see(name, new, old)` for each entry that differs from `before`. Skips shared parts.
     pub(crate) fn compare<'a>(
         &'a self,
         before: &'a Self,
@@ -332,7 +332,7 @@ impl PackedMap {
     }
 }
 
-/// A place in a map.
+/// An iteration position in a [`PackedMap`].
 struct Cursor<'a> {
     parts: &'a [IndexedPart],
     at: usize,
@@ -347,7 +347,7 @@ impl<'a> Cursor<'a> {
         self.parts.first().map(|indexed| indexed.part.entry(self.at))
     }
 
-    /// Whether both are at the beginning of the same part.
+    /// Whether both cursors are at the start of the same shared part.
     fn skips_with(&self, other: &Self) -> bool {
         let both = self.parts.first().zip(other.parts.first());
         (self.at, other.at) == (0, 0)
@@ -379,9 +379,9 @@ mod tests {
 
     use super::*;
 
-    /// Changes at random do what they do to a map of the standard library, and copies stay as they are.
+    /// Random operations match a `BTreeMap`, and do not affect earlier clones.
     #[test]
-    fn it_is_a_map() {
+    fn behaves_like_a_btree_map() {
         let mut rng = fastrand::Rng::with_seed(7);
         let (mut map, mut model) = (PackedMap::default(), BTreeMap::<String, Vec<u8>>::new());
         let mut copies = Vec::new();
@@ -448,9 +448,9 @@ mod tests {
         assert!(map.is_shared_with(&copy));
     }
 
-    /// The beginnings of parts are no help then.
+    /// Long common prefixes defeat the prefix index, so lookups must compare whole names.
     #[test]
-    fn names_may_begin_alike_for_long() {
+    fn names_with_long_common_prefixes() {
         let name = |n: u32| format!("{}{n}", "a-long-beginning-".repeat((n % 3) as usize));
         let mut map = PackedMap::default();
         let mut names: Vec<_> = (0..3_000).map(name).collect();

@@ -1,7 +1,7 @@
-//! From what a user asks for to a change that is right, or to everything that is wrong with it.
+//! Turns an apply, delete or rollback request into a validated change, or into its errors.
 //!
-//! The whole configuration that would result is compiled, so that nothing is written that a node
-//! could not read. Errors have the places in the user's own files.
+//! The whole resulting configuration is compiled, so nothing is written that a node could not load.
+//! Errors point into the user's own files.
 
 use std::collections::BTreeSet;
 
@@ -15,32 +15,32 @@ use crate::resources::{
     job_name, missing_references,
 };
 
-/// A change that is right.
+/// A validated change of documents.
 #[derive(Debug)]
 pub struct Plan {
-    /// Documents that would change; none if all is as wanted already.
+    /// Documents that would change; empty if the request has no effect.
     pub changes: Vec<DocumentChange>,
-    /// Documents that were given and are there already.
+    /// Given documents that equal the stored ones.
     pub unchanged: Vec<Key>,
-    /// What has no effect, and was probably meant to have one.
+    /// Probable mistakes that do not prevent the change.
     pub warnings: Vec<Diagnostic>,
 }
 
-/// Why nothing is written.
+/// Why a change is rejected.
 #[derive(Debug)]
 pub enum PlanError {
-    /// The documents are wrong.
+    /// The documents are invalid.
     Wrong(Vec<Diagnostic>),
     /// There is no such document or revision.
     Missing(String),
-    /// Somebody else has changed it since it was read.
+    /// The change conflicts with the stored state, for example by a stale `resourceVersion`.
     Conflict(String),
 }
 
-/// What it takes to have the documents of these texts beside the others.
+/// Plans creating or replacing the documents in `sources`.
 ///
 /// # Errors
-/// All that is wrong.
+/// The documents are invalid, or conflict with the stored ones.
 pub fn plan_apply(
     compiler: &Compiler,
     state: &ConfigState,
@@ -74,10 +74,10 @@ pub fn plan_apply(
     Ok(Plan { changes, unchanged, warnings })
 }
 
-/// What it takes to be without a document.
+/// Plans the deletion of a document.
 ///
 /// # Errors
-/// When there is none, or others need it.
+/// The document does not exist, or another one refers to it.
 pub fn plan_delete(compiler: &Compiler, state: &ConfigState, key: &Key) -> Result<Plan, PlanError> {
     if !state.documents().contains(key) {
         return Err(PlanError::Missing(format!("there is no {key}")));
@@ -87,7 +87,7 @@ pub fn plan_delete(compiler: &Compiler, state: &ConfigState, key: &Key) -> Resul
     Ok(Plan { changes, unchanged: Vec::new(), warnings: Vec::new() })
 }
 
-/// Plans the deletion of those of `keys` that exist.
+/// Plans the deletion of the given documents, skipping missing ones.
 ///
 /// # Errors
 /// When a remaining document refers to one of them.
@@ -102,10 +102,10 @@ pub fn plan_delete_all<'k>(
     Ok(Plan { changes, unchanged: Vec::new(), warnings: Vec::new() })
 }
 
-/// What it takes to have the documents of an earlier revision, and no others.
+/// Plans restoring exactly the documents of an earlier revision.
 ///
 /// # Errors
-/// When that revision is not remembered.
+/// The revision is outside the history.
 pub fn plan_rollback(
     compiler: &Compiler,
     state: &ConfigState,
@@ -121,10 +121,10 @@ pub fn plan_rollback(
     plan_documents(compiler, state, &then)
 }
 
-/// What it takes to have these documents and no others.
+/// Plans replacing all documents with `wanted`.
 ///
 /// # Errors
-/// All that is wrong with them.
+/// The documents are invalid.
 pub fn plan_documents(
     compiler: &Compiler,
     state: &ConfigState,
@@ -141,7 +141,7 @@ pub fn plan_documents(
     Ok(Plan { changes, unchanged: Vec::new(), warnings: Vec::new() })
 }
 
-/// As `resourceVersion` has it in Kubernetes: who names one has seen that revision of the document.
+/// Checks `metadata.resourceVersion` for optimistic concurrency, as Kubernetes does.
 fn check_seen(key: &Key, seen: Option<&str>, there: Option<&Stored>) -> Result<(), PlanError> {
     let Some(seen) = seen else { return Ok(()) };
     let text = match there {
@@ -159,7 +159,7 @@ fn check_seen(key: &Key, seen: Option<&str>, there: Option<&Stored>) -> Result<(
     Err(PlanError::Conflict(text))
 }
 
-/// What `get` prints has no secrets, and must not take the place of what has them.
+/// Rejects masked secrets, so that applying the output of `get` cannot overwrite real ones.
 fn check_secrets(key: &Key, text: &str) -> Result<(), PlanError> {
     if !has_mask(text) {
         return Ok(());
@@ -168,12 +168,12 @@ fn check_secrets(key: &Key, text: &str) -> Result<(), PlanError> {
     Err(PlanError::Conflict(text))
 }
 
-/// Bytes of all documents together but jobs: each node has them in memory, and snapshots of the log, too.
+/// Size limit of all documents except jobs. Each node holds them in memory and in Raft snapshots.
 const MOST_BYTES: usize = 64 << 20;
-/// The same for jobs, which take less memory.
+/// Size limit of all jobs, which are stored more compactly.
 const MOST_JOB_BYTES: usize = 512 << 20;
 
-/// Compiles the documents that would be there, as each node will; routes that ask for the same requests.
+/// Compiles the resulting configuration as each node will, and returns its conflicts.
 fn check_result(
     compiler: &Compiler,
     state: &ConfigState,
@@ -194,7 +194,7 @@ fn check_result(
     compiler.check(&documents).map_err(|errors| PlanError::Wrong(whole(errors)))
 }
 
-/// The documents that would be there, as old as the next revision would have them.
+/// The documents as the next revision would store them.
 fn documents_after(state: &ConfigState, changes: &[DocumentChange]) -> DocumentSet {
     let (mut documents, number) = (state.documents().clone(), state.revision() + 1);
     for DocumentChange { key, text, read } in changes {
@@ -211,8 +211,8 @@ fn documents_after(state: &ConfigState, changes: &[DocumentChange]) -> DocumentS
     documents
 }
 
-/// All that is wrong with texts beside the documents that are there, with its places in the texts;
-/// `otherwise` if that is nothing. Slow: for who has made a mistake.
+/// Recompiles `sources` with the stored documents to get errors located in the user's files.
+/// Returns `otherwise` if it finds none. Slow, so only for the error path.
 fn explain(
     state: &ConfigState,
     given: &BTreeSet<&Key>,
@@ -241,7 +241,7 @@ fn explain(
     PlanError::Wrong([own, whole(stored)].concat())
 }
 
-/// Lines and columns of stored documents are nobody's.
+/// Drops lines and columns, which mean nothing to users for stored documents.
 fn whole(errors: Vec<Diagnostic>) -> Vec<Diagnostic> {
     let whole = |error: Diagnostic| Diagnostic {
         location: SourceLocation::file(&error.location.file),

@@ -1,7 +1,6 @@
-//! `--proxy [HOST/PATH=]URL` and `--proxy :PORT=tcp://HOST:PORT`: the documents that they stand for.
+//! Translates `--proxy [HOST/PATH=]URL` and `--proxy :PORT=tcp://HOST:PORT` into documents.
 //!
-//! Owns the grammar of the flag and nothing about routing: what comes out is YAML as anybody
-//! could have written it, and goes through the same door.
+//! The output is ordinary YAML, which is validated and compiled like any file.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,11 +9,11 @@ use std::net::{IpAddr, SocketAddr};
 use crate::names::is_service;
 use crate::resources::is_server_name;
 
-/// What `--proxy` may be, for errors and help.
+/// Syntax of `--proxy`, for errors and help.
 pub const GRAMMAR: &str = "a backend as in http://127.0.0.1:9000, \
     example.com/api=http://service.internal:8080 or :5432=tcp://127.0.0.1:5433";
 
-/// A flag, understood.
+/// A parsed `--proxy` flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProxyFlag {
     place: Place,
@@ -22,30 +21,30 @@ pub struct ProxyFlag {
     security: Security,
 }
 
-/// Where a server is.
+/// Address or DNS name of a backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Upstream {
     Address(SocketAddr),
-    /// A name and a port; without one DNS has that, too.
+    /// A DNS name and a port; SRV names have no port.
     Name(String, Option<u16>),
 }
 
-/// Whether a backend is spoken to over TLS, and which name its certificate is for.
+/// Transport to a backend, and for TLS the name that its certificate must match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Security {
     Plain,
     /// HTTP/2 without TLS.
     H2c,
-    /// The address itself.
+    /// TLS, verified against the backend's IP address.
     Address,
     Name(String),
 }
 
-/// Whose requests or connections a backend gets.
+/// The requests or connections that a flag matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Place {
     Http {
-        /// Empty for all names.
+        /// Empty for any host.
         host: String,
         /// Begins with a slash.
         path: String,
@@ -89,8 +88,8 @@ impl std::str::FromStr for ProxyFlag {
 }
 
 impl ProxyFlag {
-    /// What is wrong with flags for one place: its backends are one service, which is spoken to in
-    /// one way.
+    /// Returns an error if flags with the same match use different transports. Their backends form
+    /// one Service, which has only one.
     #[must_use]
     pub fn conflict(flags: &[Self]) -> Option<String> {
         let differs = |(n, flag): (usize, &Self)| {
@@ -104,7 +103,7 @@ impl ProxyFlag {
     }
 }
 
-/// The server of `http://SERVER[:PORT]`, the same with `https`, or `tcp://SERVER:PORT`.
+/// Parses `http://SERVER[:PORT]`, `https://...`, `h2c://...` or `tcp://SERVER:PORT`.
 fn upstream(url: &str) -> Result<(Upstream, Security), String> {
     let (rest, default) = match url.split_once("://") {
         Some(("http" | "h2c", rest)) => (rest, Some(80)),
@@ -158,16 +157,17 @@ fn upstream(url: &str) -> Result<(Upstream, Security), String> {
     Ok((Upstream::Name(name, port), security))
 }
 
-/// The name that a server's certificate is for: of SRV records, what has the service (RFC 6125 section
-/// 6.2.1).
+/// The name that a backend's certificate must match. For an SRV name, this is its domain part (RFC
+/// 6125 section 6.2.1).
 fn certified(name: &str) -> String {
     let name = name.strip_suffix('.').unwrap_or(name);
     let domain = name.splitn(3, '.').nth(2).filter(|_| is_service(name));
     domain.unwrap_or(name).to_owned()
 }
 
-/// The documents that flags stand for, in the order in which their places first came. Names that
-/// others have (`is_taken`, by kind and name) are left to them, and all other places keep theirs.
+/// Generates the documents for the flags, in the order in which their matches first appear. A name
+/// that is already in use (`is_taken`, by kind and name) is replaced without renumbering the
+/// others.
 pub(crate) fn manifests(
     flags: &[ProxyFlag],
     is_taken: impl Fn(&'static str, &str) -> bool,
@@ -221,7 +221,7 @@ impl Place {
     }
 }
 
-/// Where connections come in; requests come in at `--http` without a Gateway.
+/// Writes the Gateway for TCP ports. HTTP routes use `--http` and need none.
 fn gateway(text: &mut String, name: &str, ports: &[u16]) {
     let _ = write!(
         text,
@@ -367,9 +367,9 @@ mod tests {
         }
     }
 
-    /// Saved documents have the names of the first flags, and those of all others stay.
+    /// Documents saved from earlier flags hold the first names. The remaining flags keep theirs.
     #[test]
-    fn names_in_use_are_left_to_others() {
+    fn generated_names_avoid_existing_documents() {
         let flags = ["a.com=http://127.0.0.1", "b.com=http://127.0.0.1", ":81=tcp://127.0.0.1:82"];
         let flags = flags.map(|flag| flag.parse().unwrap());
         let names = |taken: &[(&str, &str)]| {

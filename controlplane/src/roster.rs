@@ -1,7 +1,7 @@
-//! All jobs of a configuration, each read when it is needed.
+//! The jobs of a configuration, indexed by name.
 //!
-//! Those of files are in memory as they were read. Those that were applied may be a million, and are there as
-//! short documents.
+//! Jobs from files are kept parsed. Applied jobs, of which there may be a million, are kept
+//! compressed and parsed on demand.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -25,13 +25,13 @@ pub(crate) fn kind(spec: &JobSpec) -> usize {
     }
 }
 
-/// See the module's text. Copies share the jobs.
+/// All jobs of one configuration. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Jobs(Source, Arc<JobContext>);
 
 #[derive(Clone, Debug)]
 enum Source {
-    /// In the order of the files.
+    /// Parsed jobs in file order, with an index by name.
     Read(Arc<[Arc<JobSpec>]>, Arc<BTreeMap<JobName, usize>>),
     Stored(JobDocuments),
 }
@@ -55,19 +55,19 @@ impl From<JobDocuments> for Jobs {
     }
 }
 
-/// What of a job decides when it is due.
+/// The fields of a job that determine when it is due.
 #[derive(Clone, Debug)]
 pub(crate) struct Outline<'a> {
     pub(crate) schedule: Option<Cow<'a, str>>,
     pub(crate) zone: TimeZone,
     pub(crate) is_suspended: bool,
-    /// After each instant of the schedule.
+    /// Jitter added to each scheduled time.
     pub(crate) delay: SignedDuration,
-    /// Which places it takes.
+    /// The kind of worker capacity that the job uses; see [`kind`].
     pub(crate) kind: usize,
 }
 
-/// The parts of a stored document that an outline needs. It was checked before it was stored.
+/// The fields of a stored, already validated document that an outline needs.
 #[derive(Deserialize)]
 struct StoredJob<'a> {
     #[serde(borrow)]
@@ -101,7 +101,7 @@ impl Outline<'_> {
         })
     }
 
-    /// The schedule of a job that has it since then.
+    /// Parses the schedule. `since` is the time from which the job has had it.
     pub(crate) fn read(&self, name: &str, since: Timestamp) -> Option<Schedule> {
         let job = Job { name, zone: &self.zone, since };
         Expression::parse(self.schedule.as_ref()?, job).ok().map(|read| read.schedule)
@@ -119,7 +119,7 @@ impl Jobs {
         &self.1
     }
 
-    /// How many there are.
+    /// Number of jobs.
     #[must_use]
     pub fn len(&self) -> usize {
         match &self.0 {
@@ -128,13 +128,13 @@ impl Jobs {
         }
     }
 
-    /// Whether there is none.
+    /// Whether there are no jobs.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// What a job asks for; none if there is no such job, or this version cannot read it.
+    /// The spec of a job; `None` if it does not exist or this version cannot parse it.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<Arc<JobSpec>> {
         match &self.0 {
@@ -151,7 +151,7 @@ impl Jobs {
         }
     }
 
-    /// The names of all, in no order.
+    /// All job names, in unspecified order.
     pub(crate) fn names(&self) -> Box<dyn Iterator<Item = &str> + '_> {
         match &self.0 {
             Source::Read(jobs, _) => Box::new(jobs.iter().map(|job| &*job.name)),
@@ -159,7 +159,7 @@ impl Jobs {
         }
     }
 
-    /// Those after this name, by name.
+    /// The job names that sort after `name`, in order.
     pub(crate) fn names_after<'a>(&'a self, name: &str) -> Box<dyn Iterator<Item = &'a str> + 'a> {
         match &self.0 {
             Source::Read(_, names) => {
@@ -170,12 +170,12 @@ impl Jobs {
         }
     }
 
-    /// What all of them ask for, in the order of the files.
+    /// The specs of all jobs: in file order, or by name if they were applied.
     pub fn iter(&self) -> impl Iterator<Item = Arc<JobSpec>> {
         self.names().filter_map(|name| self.get(name))
     }
 
-    /// What decides when a job is due. It takes a tenth of the time of [`Self::get`].
+    /// The scheduling fields of a job. About ten times faster than [`Self::get`].
     pub(crate) fn outline(&self, name: &str) -> Option<Outline<'_>> {
         match &self.0 {
             Source::Read(jobs, names) => {
@@ -192,7 +192,7 @@ impl Jobs {
         }
     }
 
-    /// Those that depend on others, and those that others depend on, the oldest first.
+    /// The jobs that have or are dependencies, oldest first.
     pub(crate) fn in_graphs(&self) -> Vec<Arc<JobSpec>> {
         match &self.0 {
             Source::Read(jobs, _) if jobs.iter().all(|job| job.depends_on.is_empty()) => Vec::new(),
@@ -216,7 +216,7 @@ impl Jobs {
         }
     }
 
-    /// Calls `see` with each job that is another one than before.
+    /// Calls `see` for each job that was added, changed or removed since `before`.
     pub(crate) fn compare<'a>(
         &'a self,
         before: &'a Self,

@@ -1,9 +1,9 @@
-//! Documents of jobs in fewer bytes: what most of them have is a byte in memory.
+//! Dictionary compression of job documents in memory.
 //!
-//! JSON has no control characters outside of escapes, so that these can stand for the words below. The form is
-//! never stored or sent: the list may change.
+//! JSON has no raw control characters, so these bytes can encode common substrings. The compressed
+//! form is never stored or sent, so the dictionary may change.
 
-/// What the bytes from 1 on stand for. Of those that fit, the first is taken.
+/// The dictionary: byte `n` encodes entry `n - 1`. The first matching entry wins.
 const WORDS: [&str; 31] = [
     r#"{"apiVersion":"corelane.dev/v1","kind":"ScheduledJob","metadata":{"#,
     r#""concurrencyPolicy":"Forbid""#,
@@ -38,15 +38,15 @@ const WORDS: [&str; 31] = [
     r#"","#,
 ];
 
-/// What comes after it is as it was.
+/// Leading byte of an uncompressed text.
 const PLAIN: u8 = 0;
 
-/// What a byte stands for, if that is a word.
+/// The dictionary entry that a byte encodes, if any.
 fn word(byte: u8) -> Option<&'static str> {
     usize::from(byte).checked_sub(1).and_then(|at| WORDS.get(at)).copied()
 }
 
-/// Appends the short form of a text.
+/// Appends the compressed form of a text.
 pub(crate) fn shorten(text: &str, out: &mut Vec<u8>) {
     if text.bytes().any(|byte| usize::from(byte) <= WORDS.len()) {
         out.push(PLAIN);
@@ -56,7 +56,7 @@ pub(crate) fn shorten(text: &str, out: &mut Vec<u8>) {
     let mut rest = text.as_bytes();
     while let Some((first, after)) = rest.split_first() {
         let begins = matches!(first, b'"' | b'{');
-        // Most words differ in their second letter, which is quicker to see.
+        // Most entries differ in their second byte, so compare that first.
         let is_here = |word: &str| {
             word.as_bytes().get(1) == after.first() && rest.starts_with(word.as_bytes())
         };
@@ -74,7 +74,7 @@ pub(crate) fn shorten(text: &str, out: &mut Vec<u8>) {
     }
 }
 
-/// The text that was made shorter.
+/// Decompresses a text.
 pub(crate) fn lengthen(short: &[u8]) -> String {
     if let Some((&PLAIN, text)) = short.split_first() {
         return String::from_utf8_lossy(text).into_owned();
@@ -86,11 +86,11 @@ pub(crate) fn lengthen(short: &[u8]) -> String {
             None => text.push(*byte),
         }
     }
-    // It was a text.
+    // Cannot fail: the input of `shorten` was UTF-8.
     String::from_utf8(text).unwrap_or_default()
 }
 
-/// How long that text is.
+/// The decompressed length of a text.
 pub(crate) fn long_length(short: &[u8]) -> usize {
     if let Some((&PLAIN, text)) = short.split_first() {
         return text.len();
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_come_back_as_they_were() {
+    fn compression_round_trips() {
         let job = r#"{"apiVersion":"corelane.dev/v1","kind":"ScheduledJob","metadata":{"name":"night"},"spec":{"command":{"argv":["true"]},"schedule":"H H * * *","successfulJobsHistoryLimit":0}}"#;
         let longest = "\u{1}\n\u{0}";
         for (text, most) in [(job, 32), ("", 0), ("\"ü😀\"", 8), (longest, 4), ("{\"a\":\"b\"}", 7)]

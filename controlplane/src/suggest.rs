@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_probably_meant() {
+    fn suggests_the_nearest_name() {
         let fields = ["name", "matches", "backendRefs", "timeouts"];
         for (word, expect) in [
             ("matchs", Some("matches")),
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn words_within_others() {
+    fn suggests_a_unique_substring_match() {
         let fields = ["hostnames", "name", "port", "parentRefs"];
         for (word, expect) in [
             ("host", Some("hostnames")),

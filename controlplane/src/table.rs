@@ -1,6 +1,6 @@
-//! Tables as command lines print them.
+//! Text tables for command-line output.
 
-/// Columns as wide as they have to be, two spaces apart.
+/// Formats rows as left-aligned columns, two spaces apart.
 #[must_use]
 pub fn table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or_default();

@@ -40,7 +40,7 @@ Examples:
   corelane apply -f shop.yaml               change the configuration of a running node
   corelane explain HTTPRoute                describe a part of the configuration";
 
-/// What the command line says; ends the process with a usage error when it cannot be understood.
+/// Parses the command line. Exits with a usage error if it is invalid.
 pub(crate) fn read() -> Command {
     let cli = Cli::parse();
     // `corelane` alone is `corelane serve`.
@@ -74,9 +74,9 @@ pub(crate) fn join_from_environment<T: std::str::FromStr<Err: std::fmt::Display>
     }))
 }
 
-/// What to do.
+/// The subcommands of `corelane`.
 #[derive(Debug, Subcommand)]
-#[allow(clippy::large_enum_variant, reason = "there is one of them, once")]
+#[allow(clippy::large_enum_variant, reason = "only one value is ever created")]
 pub(crate) enum Command {
     /// Run a node (the default).
     Serve(ServeOptions),
@@ -106,7 +106,7 @@ pub(crate) enum Command {
         #[arg(value_name = "KIND[.FIELD...]")]
         what: Option<String>,
     },
-    /// Become another user and then a program; the node starts commands by it.
+    /// Switch user and execute a program; the node starts commands with it.
     #[command(name = LAUNCH, hide = true)]
     Launch {
         #[arg(long)]
@@ -163,7 +163,7 @@ pub(crate) enum Command {
     },
 }
 
-/// What `corelane job` does.
+/// The subcommands of `corelane job`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum JobCommand {
     /// Print the next runs of a schedule. Needs no node.
@@ -307,7 +307,7 @@ pub(crate) struct NextOptions {
     pub(crate) output: Output,
 }
 
-/// How results are written.
+/// Output format of job commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
     /// A table.
@@ -441,7 +441,7 @@ pub(crate) struct ServeOptions {
     /// Address on which the sidecars of other clusters reach exported Services, such as 0.0.0.0:15443.
     #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", value_parser = address_as_in("0.0.0.0:15443"))]
     pub(crate) mesh_gateway: Option<SocketAddr>,
-    /// Address of this node's Redis port that Sentinel and cluster clients are told. Default: the address of
+    /// Address of this node's Redis port that is announced to Sentinel and cluster clients. Default: the address of
     /// --resp, with the host of the peer address if it listens on all addresses.
     #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::replication::parse_endpoint)]
     pub(crate) resp_announce: Option<shards::replication::Endpoint>,
@@ -516,7 +516,7 @@ pub(crate) const CONTROL: &str = "Control plane and jobs";
 const CPU: &str = "CPU and kernel";
 pub(crate) const LOG: &str = "Logs";
 
-/// What a crash may take back.
+/// Values of `--durability`: the writes that a crash can lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Durability {
     /// All keys. Nothing is stored.
@@ -528,28 +528,28 @@ pub(crate) enum Durability {
 }
 
 impl ServeOptions {
-    /// Whose word about clients is taken.
+    /// The proxies whose forwarding headers are trusted.
     pub(crate) fn trusted(&self) -> Arc<TrustedProxies> {
         let networks = self.trusted_proxy.clone();
         Arc::new(TrustedProxies { networks, send_header: self.proxy_protocol })
     }
 
-    /// Where clients of the proxies connect with TLS, if there is a certificate.
+    /// Address for HTTPS clients, if there is a certificate.
     pub(crate) fn https_address(&self) -> Option<SocketAddr> {
         self.secured(self.https, 8443)
     }
 
-    /// The same for Redis clients.
+    /// Address for Redis clients with TLS, if there is a certificate.
     pub(crate) fn resp_tls_address(&self) -> Option<SocketAddr> {
         self.secured(self.unless_off(self.resp_tls), 6380)
     }
 
-    /// Where the ports of the shards are to be.
+    /// The effective value of `--cluster`.
     pub(crate) fn cluster_flag(&self) -> Option<Listen> {
         self.unless_off(self.cluster)
     }
 
-    /// A flag for Redis clients: who wants none of them on the main port means the other ones, too.
+    /// Defaults another Redis port to `off` if `--resp` is off.
     fn unless_off(&self, flag: Option<Listen>) -> Option<Listen> {
         flag.or((self.resp == Listen::Off).then_some(Listen::Off))
     }
@@ -570,7 +570,7 @@ impl From<Durability> for persistence::Durability {
     }
 }
 
-/// Drivers by name.
+/// Values of `--driver`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum DriverFlag {
     /// io_uring if the kernel allows it, otherwise epoll.
@@ -581,12 +581,12 @@ pub(crate) enum DriverFlag {
     Epoll,
 }
 
-/// Where to listen.
+/// Value of a flag for a listening address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Listen {
-    /// Nowhere.
+    /// No listener.
     Off,
-    /// There; port 0 takes a free one.
+    /// Listen on this address; port 0 takes a free one.
     At(SocketAddr),
 }
 
@@ -599,7 +599,7 @@ impl Listen {
     }
 }
 
-/// Cores by number.
+/// A list of CPU core numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CpuList(pub(crate) Vec<usize>);
 
@@ -664,7 +664,7 @@ pub(crate) fn bytes(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("expected bytes, as in 100000, 512mb or 4Gi, not '{text}'"))
 }
 
-/// All commands and flags, for their page.
+/// The clap definition of all commands, for generating the reference page.
 #[cfg(test)]
 pub(crate) fn command() -> clap::Command {
     Cli::command()
@@ -680,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn where_to_listen() {
+    fn listen_flags_are_parsed() {
         let listen = listen_as_in("127.0.0.1:7000");
         assert_eq!(listen("off"), Ok(Listen::Off));
         assert_eq!(listen("[::1]:7"), Ok(Listen::At("[::1]:7".parse().unwrap())));
@@ -690,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn without_redis_clients() {
+    fn resp_off_closes_the_other_redis_ports() {
         let ports = |more: &[&str]| {
             let flags = ["corelane", "--tls-cert", "a", "--tls-key", "b"];
             let options = Cli::try_parse_from(flags.iter().chain(more)).expect("flags").serve;

@@ -1,4 +1,4 @@
-//! What the command line does with configurations: load, validate, explain, print.
+//! Configuration commands: load, validate, explain and print.
 
 use std::io::{self, ErrorKind, Write};
 use std::net::Ipv4Addr;
@@ -15,10 +15,10 @@ use crate::node::listeners::Listeners;
 
 const LOG_TARGET: &str = "corelane::config";
 
-/// Errors that are told one by one; more would hide what a log has beside them.
+/// Maximum number of errors to print. More would drown the rest of the log.
 const SHOWN: usize = 100;
 
-/// The configuration of a node, from its files and flags; at start, and anew when it is told to.
+/// Loads a node's configuration from its files and flags, at startup and on reload.
 pub(crate) fn load(
     compiler: &Compiler,
     options: &ServeOptions,
@@ -29,11 +29,11 @@ pub(crate) fn load(
     read.map_err(|rejected| rejected.errors)
 }
 
-/// Refuses files without a document: a running node does not give its configuration up for them, since
-/// most likely they are just being written.
+/// Rejects files without a document. They are probably being rewritten, so a running node keeps its
+/// configuration.
 ///
 /// # Errors
-/// In words.
+/// There are files, but no documents.
 pub(crate) fn refuse_empty(loaded: &Loaded, files: &[PathBuf]) -> Result<(), String> {
     match files {
         [first, ..] if loaded.summary.documents == 0 => {
@@ -46,10 +46,10 @@ pub(crate) fn refuse_empty(loaded: &Loaded, files: &[PathBuf]) -> Result<(), Str
     }
 }
 
-/// The configuration that commands have made.
+/// Compiles the stored configuration.
 ///
 /// # Errors
-/// When it is not right for this version, which has checked it if it has written it.
+/// The documents are invalid for this version, so another version wrote them.
 pub(crate) fn load_applied(
     compiler: &Compiler,
     state: &ConfigState,
@@ -58,7 +58,7 @@ pub(crate) fn load_applied(
     compiler.load_state(state, generation).map_err(|faults| described(&faults))
 }
 
-/// What flags name.
+/// The configuration sources that the flags name.
 fn sources(options: &ServeOptions) -> Result<Sources, Rejected> {
     let sources = Sources { paths: options.config.clone(), proxy: options.proxy.clone() };
     if sources.paths.iter().any(|path| path.as_os_str() == STDIN) {
@@ -69,17 +69,17 @@ fn sources(options: &ServeOptions) -> Result<Sources, Rejected> {
     Ok(sources)
 }
 
-/// Refuses certificates that nobody could be offered.
+/// Rejects listener certificates that TLS cannot use.
 fn with_certificates(loaded: Loaded) -> Result<Loaded, Rejected> {
     let errors = certificates::faults(&loaded.certificates);
     if errors.is_empty() { Ok(loaded) } else { Err(Rejected { errors, warnings: loaded.warnings }) }
 }
 
-/// Refuses endpoints that are the node's own listeners: RFC 9110 section 7.6 forbids forwarding
-/// a message to oneself without an end.
+/// Rejects endpoints that are the node's own listeners, since RFC 9110 section 7.6 forbids
+/// forwarding loops.
 ///
 /// # Errors
-/// All of them, a line each.
+/// One line for each such endpoint.
 pub(crate) fn refuse_own(loaded: &Loaded, listeners: &Listeners) -> Result<(), String> {
     let mut faults = Vec::new();
     for endpoint in (0..loaded.config.endpoints()).map(EndpointId) {
@@ -99,7 +99,7 @@ pub(crate) fn refuse_own(loaded: &Loaded, listeners: &Listeners) -> Result<(), S
             });
         }
     }
-    // Of all names this one is known at once.
+    // `localhost` is the only name that can be checked without DNS.
     let backends = (0..loaded.config.backends()).map(|n| loaded.config.backend(BackendId(n)));
     for (name, port) in backends.flat_map(|it| it.names()).filter(|(name, _)| *name == "localhost")
     {
@@ -121,8 +121,8 @@ pub(crate) fn refuse_own(loaded: &Loaded, listeners: &Listeners) -> Result<(), S
     if faults.is_empty() { Ok(()) } else { Err(described(&faults)) }
 }
 
-/// All that is wrong, a line each, and how much that is; in one line where that is no matter of
-/// lines.
+/// Formats errors as a count followed by one line each. A single error without a line number stands
+/// alone.
 pub(crate) fn described(faults: &[Diagnostic]) -> String {
     if let [one] = faults
         && one.location.line == 0
@@ -135,13 +135,13 @@ pub(crate) fn described(faults: &[Diagnostic]) -> String {
     format!("{} {errors} in the configuration{lines}{more}", grouped(faults.len()))
 }
 
-/// How many are not shown, if any.
+/// The `and N more` line, if errors were omitted.
 fn beyond_shown(faults: &[Diagnostic]) -> Option<String> {
     let more = faults.len().saturating_sub(SHOWN);
     (more > 0).then(|| format!("and {} more", grouped(more)))
 }
 
-/// As in 9,900.
+/// Formats a number with thousands separators, as in 9,900.
 pub(crate) fn grouped(number: usize) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -154,12 +154,12 @@ pub(crate) fn grouped(number: usize) -> String {
     text
 }
 
-/// As in `1 key` and `2 keys`.
+/// Formats a count as `1 key` or `2 keys`.
 pub(crate) fn keys(count: u64) -> String {
     if count == 1 { "1 key".into() } else { format!("{count} keys") }
 }
 
-/// Tells all that there is to warn of, whether the configuration is right or not.
+/// Reports the warnings of a valid or invalid configuration.
 fn warn(read: &Result<Loaded, Rejected>, tell: impl Fn(&str)) {
     let (Ok(Loaded { warnings, .. }) | Err(Rejected { warnings, .. })) = read;
     warnings.iter().take(SHOWN).for_each(|warning| tell(&warning.to_string()));
@@ -168,7 +168,7 @@ fn warn(read: &Result<Loaded, Rejected>, tell: impl Fn(&str)) {
     }
 }
 
-/// The same to standard error, for commands that have no log; and what is wrong as their error.
+/// Prints warnings to standard error, and formats errors, for commands without a log.
 fn checked(read: Result<Loaded, Rejected>) -> Result<Loaded, String> {
     warn(&read, |warning| eprintln!("warning: {warning}"));
     read.map_err(|rejected| described(&rejected.errors))
@@ -205,7 +205,7 @@ pub(crate) fn schema(kind: Option<&str>) -> Result<(), String> {
     })
 }
 
-/// To standard output; who has closed it wants no more.
+/// Writes to standard output. A broken pipe is not an error.
 pub(crate) fn say(text: &str) -> Result<(), String> {
     match io::stdout().lock().write_all(text.as_bytes()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.to_string()),

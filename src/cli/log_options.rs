@@ -22,7 +22,7 @@ pub(crate) struct LogOptions {
     pub(crate) format: LogFormat,
 }
 
-/// Forms of a line.
+/// Values of `--log-format`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
     /// Plain text.
@@ -33,7 +33,7 @@ pub(crate) enum LogFormat {
 }
 
 impl LogFormat {
-    /// A line that does not go through the log, since the log cannot take it.
+    /// Formats a line for direct output when the logger is unavailable.
     pub(crate) fn line(self, level: Level, message: &str) -> String {
         match self {
             Self::Text => format!("{message}\n"),
@@ -50,8 +50,8 @@ impl LogFormat {
         }
     }
 
-    /// Has a panic reported in this form. It ends the process, so that the log's thread could not
-    /// write it any more.
+    /// Installs a panic hook for this format. A panic ends the process before the log thread could
+    /// write it.
     pub(crate) fn report_panics(self) {
         if self == Self::Json {
             std::panic::set_hook(Box::new(move |panic| {
@@ -63,7 +63,7 @@ impl LogFormat {
     }
 }
 
-/// A level for all modules, and others for some: the grammar that `RUST_LOG` has made known.
+/// Parses a default level and per-module levels, in the syntax of `RUST_LOG`.
 fn levels(text: &str) -> Result<Targets, String> {
     // The Raft and DNS libraries log each of their steps. We log what a user has to know.
     let mut levels = ["openraft", "hickory_"]
@@ -72,7 +72,7 @@ fn levels(text: &str) -> Result<Targets, String> {
     let mut has_default = false;
     for part in text.split(',').map(str::trim) {
         let (module, level) = part.split_once('=').unwrap_or(("", part));
-        // Nothing and numbers are levels for tracing; nobody means them.
+        // tracing also accepts numbers and the empty string, which are surely mistakes here.
         let is_word = level.starts_with(|first: char| first.is_ascii_alphabetic());
         let level: LevelFilter = match level.parse() {
             Ok(level) if is_word => level,
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_for_all_and_for_some() {
+    fn default_and_per_module_levels() {
         for (text, module, most) in [
             ("info", "dataplane", LevelFilter::INFO),
             ("DEBUG", "dataplane", LevelFilter::DEBUG),

@@ -1,4 +1,4 @@
-//! `corelane salvage`: what a damaged data directory still gives, in a new one.
+//! `corelane salvage`: copies the readable data of a damaged directory into a new one.
 
 use std::fs::{DirBuilder, Metadata};
 use std::io;
@@ -18,9 +18,9 @@ use crate::node::data_dir;
 use crate::node::serve::random;
 use crate::node::storage::{now, open_directory};
 
-/// What nodes are told that want to use one of the directories meanwhile.
+/// Lock owner that is reported to a node that tries to use either directory meanwhile.
 const WHO: &str = "corelane salvage";
-/// What a directory has beside the keys. Its place in a cluster is its own.
+/// Files to copy besides the keys. Cluster membership is not copied.
 const BESIDE_KEYS: [&str; 3] = ["admin.token", "configuration", "jobs"];
 
 /// Flags of `corelane salvage`.
@@ -34,11 +34,11 @@ pub(crate) struct SalvageOptions {
     to: PathBuf,
 }
 
-/// Writes all keys that can still be read into a new directory, takes the configuration and jobs along,
-/// and says what is lost.
+/// Writes all readable keys into a new directory, copies the configuration and jobs, and reports
+/// the losses.
 ///
 /// # Errors
-/// One line that says what is wrong.
+/// A directory is unsuitable or locked, or the keys cannot be written.
 pub(crate) fn run(options: &SalvageOptions) -> Result<(), String> {
     let SalvageOptions { from, to } = options;
     if ![JOURNAL, SNAPSHOTS].iter().any(|folder| from.join(folder).is_dir()) {
@@ -68,7 +68,7 @@ pub(crate) fn run(options: &SalvageOptions) -> Result<(), String> {
     let saved = saved.map_err(|error| error.to_string())?;
     saved.damage.iter().for_each(|lost| println!("passed over: {lost}"));
     println!("{} saved: start the node with --data-dir {}", keys(saved.keys), to.display());
-    // The keys are there from here on: whatever else fails is no reason to end.
+    // The keys are saved, so later failures are only warnings.
     for name in BESIDE_KEYS {
         let file = from.path().join(name);
         if !matches!(file.try_exists(), Ok(false)) {
@@ -90,7 +90,7 @@ pub(crate) fn run(options: &SalvageOptions) -> Result<(), String> {
     Ok(())
 }
 
-/// Copies a file, or a folder with all that is in it. Warns of each file that is left out.
+/// Copies a file or directory recursively. Warns of each file that it cannot copy.
 fn copy(from: &Path, to: &Path) {
     if let Err(error) = try_copy(from, to) {
         eprintln!("warning: {} is not copied: {error}", from.display());
@@ -100,7 +100,7 @@ fn copy(from: &Path, to: &Path) {
 fn try_copy(from: &Path, to: &Path) -> io::Result<()> {
     let kind = from.metadata()?;
     if !kind.is_dir() {
-        // With its permissions. Half a file would be taken for a damaged one.
+        // `copy` keeps the permissions. Remove a partial file, which would look damaged.
         return std::fs::copy(from, to).map(drop).inspect_err(|_| drop(std::fs::remove_file(to)));
     }
     DirBuilder::new().mode(kind.mode()).create(to)?;
@@ -111,10 +111,10 @@ fn try_copy(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives a folder and all that is in it to the owner of something else.
+/// Recursively gives `path` the owner and group of `owner`.
 ///
 /// # Errors
-/// The first file that this fails for, and why: the others fail most likely, too.
+/// The first failure. The remaining files would probably fail too.
 fn give(path: &Path, owner: &Metadata) -> Result<(), String> {
     let failed = |error| format!("{}: {error}", path.display());
     let now = path.metadata().map_err(failed)?;
@@ -129,7 +129,7 @@ fn give(path: &Path, owner: &Metadata) -> Result<(), String> {
     Ok(())
 }
 
-/// Opens a directory that no node uses, and keeps nodes off it; `who` is what they are told.
+/// Opens and locks a data directory. Nodes that find it locked report `who`.
 pub(crate) fn open(path: &Path, who: &str) -> Result<DataDirectory, String> {
     open_directory(path, who).map_err(|error| data_dir::described(path, &error))
 }

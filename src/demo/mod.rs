@@ -87,7 +87,7 @@ fn start_and_supervise(options: &DemoOptions) -> Result<(), DemoError> {
     Ok(())
 }
 
-/// The demo continues if its output is closed.
+/// Prints to standard output, ignoring errors so that the demo survives a closed pipe.
 fn say(text: &str) {
     let _ = crate::cli::config::say(text);
 }

@@ -23,7 +23,7 @@ use super::DemoError;
 pub(crate) const CHILD_COMMAND: &str = "demo-child";
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Long enough to look at the failure in the console.
+/// Delay before a restart, long enough to see the failure in the console.
 const RESTART_DELAY: Duration = Duration::from_secs(20);
 
 /// The arguments of [`CHILD_COMMAND`].

@@ -1,4 +1,5 @@
-//! Has a node decide the sidecar's limits with `scope: cluster`, in batches on a connection of their own.
+//! Forwards the sidecar's `scope: cluster` limit decisions to a node, in batches on a dedicated
+//! connection.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ const MAX_BATCH: usize = 64;
 /// After a failed call the sidecar decides by itself for this long, so that requests do not wait.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Runs until the process ends.
+/// Forwards batches until the process ends.
 pub(super) fn forward(delegate: &Delegate, mut link: LimitLink) {
     let mut paused_until = Instant::now();
     loop {

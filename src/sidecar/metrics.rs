@@ -13,7 +13,7 @@ use dataplane::telemetry::{Metric, PROXY_METRICS, TCP_METRICS, TLS_METRICS};
 use super::proxy::MeshProxy;
 use crate::node::metrics::{family, show_requests};
 
-/// What the admin port of a sidecar shows.
+/// The sidecar state that its admin port exposes.
 pub(super) struct Status {
     name: MemberName,
     shard: Arc<ShardHandle>,

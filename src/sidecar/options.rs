@@ -94,7 +94,7 @@ pub(super) enum OptionsError {
 }
 
 impl SidecarOptions {
-    /// The token, and what the sidecar is to serve.
+    /// Validates the flags, and returns the join token and the sidecar's spec.
     pub(super) fn check(&self) -> Result<(LightJoin, SidecarSpec), OptionsError> {
         let join = self.join.clone().or_else(join_from_environment).ok_or(OptionsError::NoToken)?;
         if *join.token.role() != Role::Service {
@@ -123,7 +123,7 @@ impl SidecarOptions {
     }
 }
 
-/// Port 0 stands for that of `--inbound`.
+/// Parses `--advertise`. Port 0 means the port of `--inbound`.
 fn advertised(text: &str) -> Result<SocketAddr, &'static str> {
     let address = text.parse().or_else(|_| text.parse().map(|ip: IpAddr| (ip, 0).into()));
     address.map_err(|_| "expected an IP address, as in 10.0.0.7 or 10.0.0.7:15006")

@@ -26,14 +26,14 @@ use crate::node::logging::{self, Log, ShardLogs};
 use crate::node::serve::random;
 use crate::node::{node_settings, shard_threads};
 
-/// How long to wait for the shard to release older generations, and how often.
+/// Pause between attempts to publish while the shard still holds older generations.
 const PUBLISH_PAUSE: Duration = Duration::from_millis(5);
 const PUBLISH_ATTEMPTS: usize = 1_000;
 
 /// A listener of the proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ListenerKey {
-    /// One of the plan, with or without a socket.
+    /// A listener of the plan, with or without a socket.
     Planned(PortKey),
     /// A socket whose connections go to other listeners. The number tells such sockets apart.
     Dispatcher(u16),
@@ -83,7 +83,7 @@ impl ListenerTable {
     }
 }
 
-/// What a proxy starts with.
+/// Startup options of a [`MeshProxy`].
 pub(crate) struct ProxyOptions {
     pub(crate) thread_name: &'static str,
     pub(crate) driver: DriverFlag,
@@ -108,7 +108,7 @@ pub(crate) struct MeshProxy {
 
 impl MeshProxy {
     /// # Errors
-    /// One line for the operator.
+    /// The shard or its limit service cannot be started.
     pub(crate) fn start(options: ProxyOptions, log: &Log) -> Result<Self, String> {
         let config = ConfigInput::default().compile().map_err(|error| error.to_string())?;
         let mut endpoints = EndpointRegistry::new(1);
@@ -214,7 +214,7 @@ impl MeshProxy {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    /// Waits for the shard, which must have been told to end.
+    /// Waits for the shard's thread, which must have been ordered to stop.
     pub(crate) fn join(&mut self) -> Result<(), String> {
         let ended = self.thread.take().map_or(Ok(()), outcome);
         self.limits.close();

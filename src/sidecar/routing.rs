@@ -22,7 +22,8 @@ const INTERCEPTED: [u16; 2] = [1, 2];
 const DAY: Nanos = Nanos(86_400 * Nanos::SECOND.0);
 const YEAR: Nanos = Nanos(365 * DAY.0);
 
-/// The timeouts between two programs. They had none without the mesh, and a route can set some.
+/// Proxy settings for the mesh. Timeouts are practically off, since programs had none without a
+/// sidecar; routes can set their own.
 pub(crate) fn settings() -> ProxySettings {
     ProxySettings {
         body_timeout: YEAR,
@@ -45,7 +46,7 @@ fn server_names(spec: &SidecarSpec, view: &View, key: &PortKey) -> Vec<String> {
     }
 }
 
-/// See the module's text.
+/// Applies each view of the mesh to the sidecar's proxy.
 pub(super) struct Routing {
     pub(super) spec: SidecarSpec,
     pub(super) proxy: MeshProxy,
@@ -75,7 +76,7 @@ impl Routing {
     }
 
     /// # Errors
-    /// Why the previous configuration stays in force.
+    /// The view cannot be served. The previous configuration stays active.
     pub(super) fn serve(&mut self, snapshot: &Snapshot) -> Result<(), String> {
         let mut plan = Plan::of_sidecar(&self.spec, &snapshot.view)?;
         let (tls, _) =

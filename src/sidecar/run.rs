@@ -23,7 +23,7 @@ use crate::node::traces;
 
 /// How long a sidecar still accepts connections after it has deregistered, until all callers know.
 const GRACE: Duration = Duration::from_secs(2);
-/// How often the verdict of the program's health check is read, and the end of the proxy.
+/// Polling interval for the program's health and the proxy's exit.
 const TICK: Duration = Duration::from_millis(100);
 
 enum Event {
@@ -57,10 +57,10 @@ struct Sidecar {
     rejection: Option<String>,
 }
 
-/// Runs a sidecar until it is told to end, or its token is rejected.
+/// Runs a sidecar until a signal stops it or its token is rejected.
 ///
 /// # Errors
-/// One line for the operator.
+/// Startup fails, the proxy fails, or the token is rejected.
 pub(crate) fn run(options: &SidecarOptions, log: &Log) -> Result<(), String> {
     let (join, spec) = options.check().map_err(|error| error.to_string())?;
     let (sender, events) = mpsc::channel();

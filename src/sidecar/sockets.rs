@@ -9,7 +9,7 @@ use super::options::SidecarOptions;
 use crate::cli::args::Listen;
 use crate::node::sockets::address_of;
 
-/// Where `corelane intercept` redirects outbound connections, inbound ones, and DNS queries.
+/// Target port of `corelane intercept` for outbound connections.
 pub(super) const OUTBOUND_PORT: u16 = 15_001;
 pub(super) const INBOUND_PORT: u16 = 15_006;
 pub(super) const DNS_PORT: u16 = 15_053;
@@ -25,20 +25,20 @@ pub(super) struct ProxySockets {
     pub(super) intercepted: Vec<TcpListener>,
 }
 
-/// See the module's text.
+/// All bound sockets of a sidecar.
 pub(super) struct Sockets {
     pub(super) proxy: ProxySockets,
     pub(super) admin: Option<TcpListener>,
     pub(super) dns: Vec<UdpSocket>,
     /// The address to register. An unspecified IP address is completed by the node.
     pub(super) advertised: Option<SocketAddr>,
-    /// Lines that say where the sidecar listens.
+    /// Banner lines with the listening addresses.
     pub(super) described: Vec<String>,
 }
 
 impl Sockets {
     /// # Errors
-    /// One line for the operator.
+    /// A port cannot be bound, or conflicts with a port of the program.
     pub(super) fn open(options: &SidecarOptions, spec: &SidecarSpec) -> Result<Self, String> {
         let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let listen =

@@ -19,7 +19,7 @@ pub(crate) enum TlsError {
     Settings(#[from] MeshTlsError),
 }
 
-/// See the module's text.
+/// Cached mutual TLS settings of a sidecar.
 pub(crate) struct MeshTls {
     credentials: Arc<Credentials>,
     identity: Identity,

@@ -1,13 +1,12 @@
-//! Who may do what on the admin port: by the node's own token, or by a file of names.
+//! Authentication and roles on the admin port: the node's own token, or the `--admin-access` file.
 //!
 //! ```text
 //! # name       role   known by
 //! prometheus   read   sha256:5e884898da28047151d0e56f8dc6292773603d0d6aabbdd62a11ef721d1542d8
 //! alice        admin  certificate
 //! ```
-//! The file is read whenever somebody shows something else than the node's own token, so that a
-//! change of it counts at once. A wrong line then locks out nobody else. Tokens are not in the file, only
-//! their SHA-256.
+//! The file is read for every credential other than the node's own token, so edits take effect at
+//! once. An invalid line locks out only its own user. The file holds SHA-256 digests, never tokens.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -16,21 +15,21 @@ use aws_lc_rs::digest::{SHA256, digest};
 
 use crate::api::AdminToken;
 
-/// Before the sum of a token.
+/// Prefix of a token's digest in the access file.
 const SUM: &str = "sha256:";
-/// Who shows a certificate instead.
+/// Marks a user who authenticates with a client certificate.
 const CERTIFICATE: &str = "certificate";
-/// What the node's own token is called.
+/// User name of the node's own token.
 const OWN: &str = "admin token";
 
-/// What somebody may do; each may do what those before it may.
+/// A user's permissions. Each role includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// See configuration, jobs and figures, without secrets.
+    /// Read configuration, jobs and metrics, without secrets.
     Read,
     /// Change documents and run jobs.
     Write,
-    /// Change who belongs to the cluster; take and restore backups, which have secrets.
+    /// Change cluster membership; take and restore backups, which contain secrets.
     Admin,
 }
 
@@ -45,26 +44,26 @@ impl Role {
     }
 }
 
-/// See the module's text.
+/// Maps credentials to users and roles.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     own: Option<AdminToken>,
     file: Option<PathBuf>,
 }
 
-/// Somebody whom the file names.
+/// One line of the access file.
 struct Entry {
     name: String,
     role: Role,
-    /// The sum of a token; none for who has a certificate.
+    /// SHA-256 of the user's token; `None` for certificate users.
     sum: Option<String>,
 }
 
 impl Access {
-    /// By the node's own token, if it has one, and a file.
+    /// Accepts the node's own token, if any, and the users of `file`.
     ///
     /// # Errors
-    /// In words, when the file cannot be read, or has a wrong line.
+    /// The file is unreadable or has an invalid line.
     pub fn new(own: Option<AdminToken>, file: Option<PathBuf>) -> Result<Self, String> {
         let access = Self { own, file };
         access.entries()?.into_iter().collect::<Result<Vec<_>, _>>().map(|_| access)
@@ -75,7 +74,7 @@ impl Access {
         self.own.as_ref()
     }
 
-    /// Who shows this token, and what that one may do.
+    /// Returns the name and role of the user with this token.
     pub(super) fn by_token(&self, shown: &str) -> Option<(String, Role)> {
         if self.own.as_ref().is_some_and(|token| token.admits(shown)) {
             return Some((OWN.into(), Role::Admin));
@@ -84,7 +83,7 @@ impl Access {
         self.find(|entry| entry.sum.as_ref() == Some(&sum))
     }
 
-    /// The same for a certificate with these names, which TLS has checked.
+    /// Returns the name and role for the names of a client certificate that TLS has verified.
     pub(super) fn by_certificate(&self, names: &[String]) -> Option<(String, Role)> {
         if names.is_empty() {
             return None;
@@ -104,7 +103,7 @@ impl Access {
                 None
             }
         });
-        // All, so that a wrong line is told whoever is meant.
+        // Consume every line, so that invalid lines after the match are logged too.
         let found = good.filter(is_meant).collect::<Vec<_>>().into_iter().next();
         found.map(|entry| (entry.name, entry.role))
     }
@@ -117,7 +116,7 @@ impl Access {
     }
 }
 
-/// Who is in a file, and why lines are wrong.
+/// Parses an access file into one entry or error per line.
 fn read(text: &str) -> impl Iterator<Item = Result<Entry, String>> {
     text.lines().enumerate().filter_map(|(n, line)| {
         let line = line.split('#').next().unwrap_or_default();
@@ -158,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_in_the_file() {
+    fn parses_users_and_reports_invalid_lines() {
         let text = format!(
             "# comment\nbot read {SUM}{}\n\nalice.test admin certificate # also\n",
             sum("secret").to_uppercase()

@@ -18,11 +18,11 @@ use crate::api::{
 use crate::resources::{MAX_FILE, kind_called, unknown_kind};
 use crate::service::ControlPlane;
 
-/// How long a request for changes waits for one.
+/// Long-poll timeout of `/api/v1/changes`.
 const WATCH: Duration = Duration::from_secs(30);
 const CHANGES: &str = "/api/v1/changes";
 
-/// All of them.
+/// Builds the router of the `/api/v1` routes.
 pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
     let parts = [
         ("kind", "Of this kind, as in HTTPRoute.", false),
@@ -120,7 +120,7 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
     super::limits::describe(&mut routes);
     let routes = super::browse::add_routes(routes);
     let routes = routes.finish("/api/v1/openapi.json").route(CHANGES, get(changes));
-    // A file in JSON is longer than by itself, and there may be several.
+    // JSON escaping inflates files, and a request may carry several.
     routes.layer(DefaultBodyLimit::max(2 * MAX_FILE as usize)).with_state(control)
 }
 
@@ -146,7 +146,7 @@ async fn changes(
         let mut known = control.watch_known();
         // A node that was restarted or cut off may be behind what its client has seen elsewhere.
         let newer = async { known.wait_for(|state| state.revision() > after).await.map(drop) };
-        // When none has come, the answer says so.
+        // A timeout yields an empty list of changes.
         let _ = tokio::time::timeout(WATCH, newer).await;
     }
     answer(move || {

@@ -38,7 +38,7 @@ const LIMIT: Parameter = ("limit", "The size of the page: 50 by default, at most
 pub struct RoutePage {
     /// The number of matches that fit the search.
     pub total: usize,
-    /// The number of those with an unhealthy backend. They come first.
+    /// The number of matches with an unhealthy backend. They come first.
     pub unhealthy: usize,
     /// The matches on the page, once for each listener.
     pub routes: Vec<Route>,

@@ -10,7 +10,7 @@ const ROOT: &str = "/ui/";
 const ASSET_PREFIX: &str = "/ui/assets/";
 const PAGE: &str = include_str!("../../console/dist/index.html");
 
-/// File name, content type and content.
+/// File name, content type and body.
 const ASSETS: [(&str, &str, &str); 4] = [
     ("console.js", "text/javascript; charset=utf-8", include_str!("../../console/dist/console.js")),
     ("console.css", "text/css; charset=utf-8", include_str!("../../console/dist/console.css")),
@@ -40,7 +40,7 @@ pub(super) fn is_public(request: &Request) -> bool {
             || is_browser_at_root(request.uri(), request.headers()))
 }
 
-/// The redirect for a browser that asks for `/`.
+/// Redirects a browser from `/` to the console.
 pub(super) fn redirect(uri: &Uri, headers: &HeaderMap) -> Option<Response> {
     is_browser_at_root(uri, headers).then(|| Redirect::temporary(ROOT).into_response())
 }

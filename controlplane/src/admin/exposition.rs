@@ -8,7 +8,7 @@ use std::fmt::{Display, Write};
 /// The format's media type.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// A page being written, one family after the other.
+/// Builder of a metrics page, written family by family.
 #[derive(Debug, Default)]
 pub struct Page {
     text: String,
@@ -16,8 +16,8 @@ pub struct Page {
 }
 
 impl Page {
-    /// Begins a family; the samples that follow belong to it. Beginning the family that
-    /// was begun last goes on with it.
+    /// Starts a metric family for the following samples. Does nothing if it is already the current
+    /// family.
     pub fn family(&mut self, name: &str, kind: &str, help: &str) {
         if self.family == name {
             return;
@@ -40,7 +40,7 @@ impl Page {
         let _ = writeln!(self.text, "{close} {value}");
     }
 
-    /// The page.
+    /// Returns the rendered text.
     pub fn finish(self) -> String {
         self.text
     }

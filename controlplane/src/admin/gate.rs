@@ -1,7 +1,7 @@
-//! Who comes to the admin port, and whether that one gets in.
+//! Authentication middleware of the admin port.
 //!
-//! On the plain port, which is on loopback, reading is free. On the one with TLS everything but health
-//! checks needs a role. What a request needs beside that is for its handler to say.
+//! The plain loopback port allows anonymous reads. The TLS port requires a role for everything but
+//! health checks. Handlers check for higher roles themselves.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,16 +19,16 @@ use super::access::{Access, Role};
 use crate::api::{Refusal, USER_HEADER};
 use crate::configuration::Writer;
 
-/// Letters of that which are believed.
+/// Maximum length, in characters, of the user name that a client reports.
 const USER_LENGTH: usize = 64;
-/// What load balancers and supervisors ask for.
+/// Probe paths, which need no credentials.
 const HEALTH: [&str; 3] = ["/healthz", "/readyz", "/readyz/cache"];
 
-/// The other end of a connection.
+/// The peer of an admin connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Remote {
     pub(super) address: SocketAddr,
-    /// Names in the certificate that was shown; none where TLS is not spoken.
+    /// Names in the client certificate; `None` on the plain port.
     pub(super) names: Option<Arc<[String]>>,
 }
 
@@ -38,22 +38,22 @@ impl Connected<IncomingStream<'_, TcpListener>> for Remote {
     }
 }
 
-/// Who has sent a request.
+/// The authenticated sender of a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Visitor {
     pub(crate) writer: Writer,
-    /// None for who has shown nothing that is known.
+    /// `None` without valid credentials.
     pub(crate) role: Option<Role>,
 }
 
 impl Visitor {
-    /// Why a request is refused to who has another role.
+    /// Error message for a user whose role is too low.
     pub(crate) fn lacks(&self, role: Role, needed: Role) -> String {
         format!("{} has the role {role:?}, and this needs {needed:?}", self.writer.name)
     }
 }
 
-/// Lets a request in with its [`Visitor`], or answers it.
+/// Attaches a [`Visitor`] to the request, or rejects the request.
 pub(super) async fn admit(
     State(access): State<Arc<Access>>,
     ConnectInfo(remote): ConnectInfo<Remote>,
@@ -66,7 +66,7 @@ pub(super) async fn admit(
         .filter(|_| is_anonymous)
         .and_then(|request| reject_anonymous(request, is_remote))
         .or_else(|| reject_cross_site(&request));
-    // Handlers of jobs know the node's own token alone.
+    // The job handlers accept only the node's own token.
     if visitor.role >= Some(Role::Write)
         && let Some(own) = access.own()
         && let Ok(value) = HeaderValue::from_str(&own.header())
@@ -82,7 +82,7 @@ pub(super) async fn admit(
         None => next.run(request).await,
     };
     if is_anonymous && is_remote {
-        // Strangers must not hold the limited connections.
+        // Anonymous clients must not occupy the limited connections.
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     response

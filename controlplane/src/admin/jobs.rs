@@ -1,4 +1,4 @@
-//! The routes below `/api/v1/jobs`. Reading needs nothing, writing needs the token.
+//! The routes below `/api/v1/jobs`. Reads are anonymous; writes need the token.
 
 use std::sync::Arc;
 
@@ -59,7 +59,7 @@ struct Api {
     token: Option<AdminToken>,
 }
 
-/// The routes; without a token nobody writes.
+/// Builds the job routes. Without a token, all writes are rejected.
 pub fn router(jobs: &JobService, token: Option<AdminToken>) -> Router {
     Router::new()
         .route(JOBS, get(list).post(write))

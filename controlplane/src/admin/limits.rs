@@ -27,7 +27,7 @@ pub const TOP: &str = "/api/v1/limits/top";
 /// States the guarantee of a limit.
 pub const EXPLAIN: &str = "/api/v1/limits/explain";
 
-/// Asks for the most rejected buckets.
+/// Request for the most rejected buckets.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TopRequest {
@@ -76,7 +76,7 @@ pub struct BucketStatus {
 pub struct RejectedBucket {
     /// The name of the bucket.
     pub bucket: String,
-    /// An estimate.
+    /// Estimated number of rejections.
     pub rejected: u64,
 }
 
@@ -87,7 +87,7 @@ pub struct RejectedBuckets {
     pub items: Vec<RejectedBucket>,
 }
 
-/// The most that a limit admits for one key, in sentences.
+/// The maximum that a limit admits for one key, in sentences.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Guarantee {
@@ -99,22 +99,22 @@ pub struct Guarantee {
     pub node_loss: String,
     /// The bound in a network partition.
     pub partition: String,
-    /// What else affects the bounds.
+    /// Other factors that affect the bounds.
     pub notes: Vec<String>,
 }
 
-/// What to do to a bucket.
+/// An operation on a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BucketAction {
-    /// See [`CHECK`].
+    /// Take tokens ([`CHECK`]).
     Check,
-    /// See [`RELEASE`].
+    /// Return a concurrency slot ([`RELEASE`]).
     Release,
-    /// See [`RESET`].
+    /// Refill the bucket ([`RESET`]).
     Reset,
 }
 
-/// Why a call has failed.
+/// Error of a rate limit API call.
 #[derive(Debug, thiserror::Error)]
 pub enum LimitError {
     /// No policy has this limit.
@@ -167,7 +167,7 @@ pub trait Limits: Send + Sync + 'static {
 
 type Shared = State<Arc<dyn Limits>>;
 
-/// The routes.
+/// Builds the rate limit routes.
 pub fn router(limits: Arc<dyn Limits>) -> Router {
     let route = |action: BucketAction| {
         post(move |State(limits): Shared, headers: HeaderMap, body: Bytes| {

@@ -1,6 +1,4 @@
-//! `/config` and `/routes`: what the node has loaded, for people and for programs.
-//!
-//! Owns the two forms of each page. Secrets are in neither.
+//! `/config` and `/routes`: the loaded configuration as text or JSON, with secrets masked.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -21,17 +19,17 @@ use crate::resources::listed::masked;
 use crate::service::LoadedDocuments;
 use crate::table::table;
 
-/// Rows that `/routes` has at the most: a configuration may have a million.
+/// Row limit of `/routes`. A configuration may have a million routes.
 pub const MAX_ROUTES: usize = 10_000;
 
-/// The routing table in force.
+/// The active routing table.
 #[derive(Clone, Debug, Serialize)]
 pub struct RouteList {
-    /// The number of the configuration that it belongs to.
+    /// Generation of the configuration that produced the table.
     pub generation: u64,
-    /// Of those that a request fits, the first is used.
+    /// Routes in precedence order: the first match wins.
     pub routes: Vec<Route>,
-    /// How many there are beyond [`MAX_ROUTES`].
+    /// Number of routes beyond [`MAX_ROUTES`].
     pub omitted: usize,
 }
 
@@ -39,21 +37,21 @@ pub struct RouteList {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Route {
-    /// Where requests come in; none where the port is not open.
+    /// Address of the listener; null if its port is not open.
     pub listener: Option<SocketAddr>,
     /// `http` or `tcp`.
     pub protocol: &'static str,
     /// `example.com`, `*.example.com`, or `*` for all.
     pub host: String,
-    /// The path.
+    /// The path to match.
     pub path: String,
     /// `Exact`, or `PathPrefix` where paths below it match, too.
     pub path_type: &'static str,
-    /// The one method, or none for all.
+    /// The method to match; null for any.
     pub method: Option<String>,
     /// Headers that a request must have.
     pub headers: Vec<Field>,
-    /// Parameters that its query must have.
+    /// Query parameters that a request must have.
     pub query_params: Vec<Field>,
     /// `namespace/name` of the document.
     pub route: String,
@@ -61,11 +59,11 @@ pub struct Route {
     pub rule: String,
     /// Rate limits by name.
     pub limits: Vec<String>,
-    /// Where requests go.
+    /// Destinations of matching requests.
     pub backends: Vec<Backend>,
 }
 
-/// A name and its value.
+/// A header or query parameter to match.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Field {
     name: String,
@@ -73,7 +71,7 @@ pub struct Field {
 }
 
 impl Field {
-    /// Without the value if that is a secret.
+    /// Creates the pair, masking the value if the name denotes a secret.
     #[must_use]
     pub fn new(name: &str, value: &str) -> Self {
         Self { name: name.into(), value: masked(name, value).into() }
@@ -83,11 +81,11 @@ impl Field {
 /// A port of a Service.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Backend {
-    /// `namespace/name:port`; none where the reference leads nowhere.
+    /// `namespace/name:port`; null if the reference is unresolved.
     pub name: Option<String>,
-    /// Its share, compared with the other backends.
+    /// Weight relative to the rule's other backends.
     pub weight: u32,
-    /// Where it can be reached.
+    /// Addresses of the backend.
     pub endpoints: Vec<Endpoint>,
 }
 
@@ -95,17 +93,17 @@ pub struct Backend {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Endpoint {
-    /// Its address.
+    /// IP address and port.
     pub address: SocketAddr,
-    /// Whether it gets requests.
+    /// Whether the endpoint receives requests.
     pub state: EndpointState,
-    /// Requests that have failed since the last one that did not.
+    /// Number of consecutive failed requests.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub failures: u32,
-    /// How the last of them did, as in the access log.
+    /// Reason of the last failure, as in the access log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// Why its health checks fail, if they do.
+    /// Reason why the endpoint's health checks fail, if they do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_check: Option<String>,
 }
@@ -118,9 +116,9 @@ fn is_zero(number: &u32) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum EndpointState {
-    /// It does.
+    /// Receives requests.
     Ready,
-    /// Not for a while, since it has failed.
+    /// Temporarily excluded after failures.
     Ejected,
 }
 
@@ -133,7 +131,7 @@ impl EndpointState {
     }
 }
 
-/// How a page is written.
+/// Output format of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     Text,
@@ -161,7 +159,7 @@ fn page(
             Ok(form) => form,
             Err(why) => return (StatusCode::BAD_REQUEST, why).into_response(),
         };
-        // A large configuration takes its time, and health checks are not to wait for it.
+        // Rendering a large configuration is slow and must not delay health checks.
         match tokio::task::spawn_blocking(move || write(form)).await {
             Ok(text) => answer(form, text),
             Err(error) => {
@@ -180,7 +178,7 @@ fn answer(form: Form, text: String) -> Response {
     ([(header::CONTENT_TYPE, kind)], text).into_response()
 }
 
-/// `?format=` counts more than `Accept`.
+/// Selects the output format. `?format=` overrides `Accept`.
 fn form(query: Option<&str>, headers: &HeaderMap) -> Result<Form, &'static str> {
     let mut asked = query.unwrap_or_default().split('&');
     match asked.find_map(|pair| pair.strip_prefix("format=")) {
@@ -206,14 +204,14 @@ fn documents_json(loaded: &LoadedDocuments) -> String {
     json_text(&json!({"generation": loaded.generation, "documents": documents}))
 }
 
-/// A file that could be loaded, were it not for the secrets.
+/// Renders the documents as a YAML file that is loadable except for its masked secrets.
 fn documents_text(loaded: &LoadedDocuments) -> String {
     let documents = loaded.iter();
     let mut text =
         format!("# configuration {}, documents: {}\n", loaded.generation, documents.len());
     for (n, listed) in documents.enumerate() {
         let document = listed.document();
-        // YAML has JSON in it, so that what cannot be written nicely is written all the same.
+        // JSON is valid YAML, so it serves as the fallback.
         let yaml = serde_saphyr::to_string(&document).unwrap_or_else(|_| document.to_string());
         let end = if n == 0 { "" } else { "---\n" };
         // Writing to a string cannot fail.
@@ -249,7 +247,7 @@ fn routes_text(list: &RouteList) -> String {
     }
     let backends = list.routes.iter().flat_map(|route| &route.backends);
     let endpoints = backends.flat_map(|backend| &backend.endpoints);
-    // One may belong to many routes.
+    // Deduplicate: an endpoint may belong to many routes.
     let failing = endpoints.filter(|it| it.failure.is_some() || it.failed_check.is_some());
     let endpoints: BTreeMap<_, _> = failing.map(|it| (it.address, it)).collect();
     for (address, endpoint) in endpoints {
@@ -265,7 +263,7 @@ fn routes_text(list: &RouteList) -> String {
     text
 }
 
-/// What an empty cell has.
+/// Replaces an empty table cell with a dash.
 fn or_dash(text: String) -> String {
     if text.is_empty() { "-".into() } else { text }
 }

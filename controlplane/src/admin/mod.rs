@@ -1,7 +1,7 @@
-//! The admin port: health, readiness, metrics, what is loaded, and the API of `api`.
+//! The admin port: health, readiness, metrics, the loaded configuration and the `api` routes.
 //!
-//! Owns its own thread and runtime; reads the data path's counters and waits for none of
-//! its threads but for a moment's copy of a histogram.
+//! Runs on its own thread and runtime. It reads the data path's counters, and blocks on a shard
+//! only to copy a histogram.
 
 mod access;
 mod api;
@@ -39,7 +39,7 @@ pub(crate) use secure::serve as serve_tls;
 
 use crate::service::{ControlPlane, LoadedDocuments};
 
-/// What the admin port shows; the binary implements it over the data path.
+/// The node state that the admin port exposes. The binary implements it over the data path.
 pub trait Source: Send + Sync + 'static {
     /// Whether clients are served.
     fn ready(&self) -> bool;
@@ -47,31 +47,31 @@ pub trait Source: Send + Sync + 'static {
     fn is_waiting(&self) -> bool {
         false
     }
-    /// Why keys cannot be written though clients are served, if they cannot.
+    /// Reason why the cache rejects writes although the node serves clients, if any.
     fn cache_fault(&self) -> Option<&'static str>;
     /// The metrics page in Prometheus' text format.
     fn metrics(&self) -> String;
-    /// The documents in force.
+    /// The active documents.
     fn documents(&self) -> LoadedDocuments;
-    /// The routing table in force.
+    /// The active routing table.
     fn routes(&self) -> RouteList;
-    /// A page of the routing table in force.
+    /// A page of the active routing table.
     fn search_routes(&self, search: &browse::Search) -> browse::RoutePage;
-    /// What else is there.
+    /// Additional API routes.
     fn api(&self) -> Router {
         Router::new()
     }
 }
 
-/// Where the admin port is.
+/// Listeners and access rules of the admin port.
 pub struct AdminListeners {
-    /// On loopback.
+    /// Plain HTTP listener on loopback.
     pub plain: Option<TcpListener>,
-    /// For other machines, with TLS.
+    /// TLS listener for other machines.
     pub secure: Option<(TcpListener, TlsSource)>,
     /// For probes on other machines: only health checks and metrics.
     pub health: Option<TcpListener>,
-    /// Who gets in.
+    /// Users and their roles.
     pub access: Access,
 }
 
@@ -108,7 +108,7 @@ pub fn spawn(
     for listener in sockets {
         listener.set_nonblocking(true)?;
     }
-    // With its clock: axum rests where the process has no descriptor left for a connection.
+    // Timers are required: axum sleeps after an accept fails for lack of descriptors.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new().name("admin".into()).spawn(move || {
         let pages = router(source.clone(), control.clone());

@@ -1,5 +1,5 @@
-//! Routes and their OpenAPI document, from one list: the document says what the handlers take and
-//! give, since both have the same types.
+//! Builds the router and its OpenAPI document together, so that the documented types are those of
+//! the handlers.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,22 +24,22 @@ use crate::service::{ControlPlane, WriteError};
 
 /// `?name=value`
 pub(crate) type QueryPairs = HashMap<String, String>;
-/// Why there is no answer.
+/// Status and body of an error response.
 pub(crate) type Refused = (StatusCode, Refusal);
 type Control = State<Arc<ControlPlane>>;
-/// Answers a request that changes nothing.
+/// Handler of a read-only request.
 type Read<A> = fn(&Arc<ControlPlane>, &QueryPairs) -> Result<A, Refused>;
-/// Carries out one that does.
+/// Handler of a mutating request.
 type Write<R, A> = fn(&Arc<ControlPlane>, &Writer, &R) -> Result<A, WriteError>;
 
-/// See the module's text.
+/// Builder of API routes and their OpenAPI document.
 pub(crate) struct Routes {
     router: Router<Arc<ControlPlane>>,
     paths: Map<String, Value>,
     schemas: SchemaGenerator,
 }
 
-/// A parameter of a query, what it is, and whether it is needed.
+/// Name, description and `required` flag of a query parameter.
 pub(crate) type Parameter = (&'static str, &'static str, bool);
 
 impl Routes {
@@ -48,7 +48,7 @@ impl Routes {
         Self { router: Router::new(), paths: Map::new(), schemas }
     }
 
-    /// A route that only reads.
+    /// Adds a read-only GET route.
     pub(crate) fn read<A: Serialize + JsonSchema + 'static>(
         mut self,
         path: &str,
@@ -64,7 +64,7 @@ impl Routes {
         self
     }
 
-    /// One that changes something, for who has that role.
+    /// Adds a POST route that requires `role`.
     pub(crate) fn write<R, A>(
         mut self,
         path: &str,
@@ -80,7 +80,8 @@ impl Routes {
         self.post(path, role, move |_| role, write)
     }
 
-    /// One that changes documents, for who has the role `write`, or only says what would change, for readers.
+    /// Adds a POST route that changes documents. It requires the role `write`, or `read` for a dry
+    /// run.
     pub(crate) fn change<R, A>(
         mut self,
         path: &str,
@@ -99,7 +100,7 @@ impl Routes {
         self.post(path, Role::Read, role, write)
     }
 
-    /// `least` is what every request needs, and `needed` what one needs.
+    /// Adds a POST route. `least` is checked before the body is parsed, and `needed` afterwards.
     fn post<R, A>(
         mut self,
         path: &str,
@@ -127,7 +128,7 @@ impl Routes {
         self
     }
 
-    /// Says what a route is that is served elsewhere.
+    /// Adds a route to the OpenAPI document without registering a handler.
     pub(crate) fn describe<R: JsonSchema, A: JsonSchema>(
         &mut self,
         path: &str,
@@ -164,7 +165,7 @@ impl Routes {
         self.paths[path][method]["parameters"] = json!([header]);
     }
 
-    /// The router, which serves the document, too.
+    /// Returns the router, which also serves the OpenAPI document at `document_path`.
     pub(crate) fn finish(mut self, document_path: &str) -> Router<Arc<ControlPlane>> {
         let document = json!({
             "openapi": "3.0.3",
@@ -199,8 +200,8 @@ fn content(schema: Schema) -> Value {
     json!({"application/json": {"schema": schema}})
 }
 
-/// Compiling takes long, and so may other nodes: on a thread of its own, health checks and metrics
-/// go on meanwhile.
+/// Runs a handler on a blocking thread, so that compiling or waiting for other nodes does not stall
+/// health checks and metrics.
 pub(crate) async fn answer(
     work: impl FnOnce() -> Result<String, Refused> + Send + 'static,
 ) -> Response {
@@ -220,11 +221,11 @@ fn json_response(text: String) -> Response {
 }
 
 pub(crate) fn json_text(value: &impl Serialize) -> String {
-    // Types of the API have no maps but with texts as keys.
+    // Cannot fail: all maps of the API types have string keys.
     serde_json::to_string(value).unwrap_or_default() + "\n"
 }
 
-/// Whether somebody may change something.
+/// Checks that the node accepts changes and that the user has the `needed` role.
 fn check_writer(control: &ControlPlane, visitor: &Visitor, needed: Role) -> Result<(), Refused> {
     if let Some(why) = control.read_only() {
         return Err(refusal(StatusCode::CONFLICT, why.into()));

@@ -27,7 +27,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// What clients are offered now; none while there is no certificate.
+/// Returns the current TLS configuration, or `None` while there is no certificate.
 pub type TlsSource = Arc<dyn Fn() -> Option<Arc<ServerConfig>> + Send + Sync>;
 
 /// Serves `router` for as long as the runtime lives.
@@ -38,7 +38,7 @@ pub(crate) async fn serve(listener: TcpListener, tls: TlsSource, router: Router)
         let (stream, address) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "the admin port accepts no connection");
+                tracing::warn!(%error, "the admin port cannot accept a connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
@@ -70,7 +70,7 @@ async fn serve_connection(
     http.serve_connection(TokioIo::new(stream), service).await.map_err(io::Error::other)
 }
 
-/// Names of the client's certificate, if it has shown one.
+/// DNS and URI names of the client certificate, if one was presented.
 fn names(stream: &TlsStream<TcpStream>) -> Vec<String> {
     let certificates = stream.get_ref().1.peer_certificates();
     let first = certificates.and_then(|all| all.first());

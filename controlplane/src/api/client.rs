@@ -1,4 +1,4 @@
-//! One request to an admin port, and its answer.
+//! Blocking client of the admin API, with one connection per request.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -20,15 +20,15 @@ use super::{Refusal, Status};
 use crate::api::{USER_HEADER, read_token};
 use crate::http_client::{Connection, HttpError, tls_builder};
 
-/// How long an answer may take: a large configuration is compiled meanwhile.
+/// Response timeout. Generous, because the node may be compiling a large configuration.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Where an admin port is: `127.0.0.1:9901`, or `https://HOST:PORT` for one that speaks TLS.
+/// Address of an admin port: `127.0.0.1:9901`, or `https://HOST:PORT` for TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServerAddress {
-    /// In clear, for loopback.
+    /// Plain HTTP, for loopback.
     Plain(SocketAddr),
-    /// With TLS: host, and port.
+    /// Host and port of a TLS listener.
     Secure(String, u16),
 }
 
@@ -57,22 +57,22 @@ impl fmt::Display for ServerAddress {
     }
 }
 
-/// Who talks to a node.
+/// Blocking client of a node's admin API.
 #[derive(Debug)]
 pub struct Client {
     server: ServerAddress,
     runtime: tokio::runtime::Runtime,
-    /// What to show; without one, that of the node's data directory.
+    /// Bearer token. Without one, writes use the token file in the node's data directory.
     token: Option<String>,
     tls: Option<Arc<ClientConfig>>,
 }
 
-/// Why there is no answer.
+/// Error of an admin API call.
 #[derive(Debug)]
 pub enum CallError {
-    /// The node cannot be reached, or is none.
+    /// The server is unreachable, or is not a Corelane node.
     Connection(String),
-    /// It has refused.
+    /// The node rejected the request.
     Refused(Refusal),
 }
 
@@ -88,10 +88,10 @@ impl fmt::Display for CallError {
 impl std::error::Error for CallError {}
 
 impl Client {
-    /// A client of the node with that admin port. `tls` is for a port that speaks it.
+    /// Creates a client of the admin port at `server`. `tls` is required for `https://` addresses.
     ///
     /// # Errors
-    /// When the system gives no event queue.
+    /// The tokio runtime cannot be created.
     pub fn new(
         server: ServerAddress,
         token: Option<String>,
@@ -101,7 +101,7 @@ impl Client {
         Ok(Self { server, runtime, token, tls })
     }
 
-    /// Asks for something.
+    /// Sends a GET request and parses the JSON response.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -109,7 +109,7 @@ impl Client {
         self.call(Method::GET, path, self.token.as_deref(), Bytes::new())
     }
 
-    /// Has something done, with the token that was given, or that the node has put into its data
+    /// Sends a POST request with the configured token, or else with the token in the node's data
     /// directory.
     ///
     /// # Errors
@@ -126,7 +126,7 @@ impl Client {
         self.post_with(status.token_file, path, body)
     }
 
-    /// The same; the node has named the file of its token already.
+    /// Like [`Self::post`], for callers that already know the node's token file.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -226,11 +226,11 @@ impl Client {
     }
 }
 
-/// What a client of a port with TLS needs: whom it trusts, and a certificate with its key, in PEM, if
-/// it has one to show.
+/// Builds the client TLS configuration from trusted CAs and an optional PEM bundle with a client
+/// certificate and its key.
 ///
 /// # Errors
-/// In words.
+/// The client certificate or its key is invalid.
 pub fn tls_config(
     trusted: Arc<RootCertStore>,
     shown: Option<&[u8]>,

@@ -1,19 +1,19 @@
-//! Requests about jobs to an admin port, through the client that all commands use.
+//! Client calls of the jobs API.
 
 use serde::de::DeserializeOwned;
 
 use crate::api::Client;
 use crate::jobs::{JobAnswer, JobList, JobRequest};
 
-/// Asks a node for something.
+/// Sends a GET request to the node.
 ///
 /// # Errors
-/// In words: the node cannot be reached, or has refused.
+/// The node is unreachable or rejected the request.
 pub fn read<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
     client.get(path).map_err(|error| error.to_string())
 }
 
-/// Has a node do something, with the token in its data directory.
+/// Sends a job request, authenticated with the token in the node's data directory.
 ///
 /// # Errors
 /// As for [`read`].

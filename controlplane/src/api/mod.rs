@@ -1,6 +1,6 @@
 //! The admin port's HTTP/JSON API below `/api/v1`, and the client that the command line uses.
 //!
-//! Owns the bodies of requests and answers. Who may send them is for `admin` to say.
+//! Defines the request and response bodies. Authorization is in `admin`.
 
 mod client;
 pub mod jobs;
@@ -28,9 +28,9 @@ pub(crate) const USER_HEADER: &str = "x-corelane-user";
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ApplyRequest {
-    /// The files.
+    /// The configuration files to apply.
     pub files: Vec<SourceText>,
-    /// Only say what would change.
+    /// Report the changes without making them.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -39,13 +39,13 @@ pub struct ApplyRequest {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DeleteRequest {
-    /// Which document.
+    /// The document to delete.
     #[serde(flatten)]
     pub key: Key,
     /// More documents to delete in the same revision. Of several documents, missing ones are skipped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<Key>,
-    /// Only say whether it could be.
+    /// Validate the deletion without making it.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -54,12 +54,12 @@ pub struct DeleteRequest {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RollbackRequest {
-    /// Where to go back to.
+    /// The revision to restore.
     pub revision: u64,
     /// The `revision` in the response to a dry run. The rollback is rejected if there is a newer one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected_revision: Option<u64>,
-    /// Only say what would change.
+    /// Report the changes without making them.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -68,7 +68,7 @@ pub struct RollbackRequest {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MembersRequest {
-    /// What is to change.
+    /// The membership change.
     pub change: Management,
 }
 
@@ -83,80 +83,80 @@ pub struct Process {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Invitation {
-    /// What `--join` takes.
+    /// The value for `--join`.
     pub join: String,
-    /// What to change in it, if this node does not know its address.
+    /// How to correct `join` if this node does not know its own address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
 
-/// What a write has done, or would do.
+/// Result of a write or of its dry run.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Written {
-    /// The revision that is there now.
+    /// The current revision.
     pub revision: u64,
-    /// Documents that were given or are touched.
+    /// Documents that the request named or changed.
     pub documents: Vec<Outcome>,
-    /// What has no effect, and was probably meant to have one.
+    /// Probable mistakes that do not prevent the write.
     pub warnings: Vec<Fault>,
     /// The steps that a change of `spec.cluster.primaries` leads to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rebalancing: Vec<String>,
 }
 
-/// What becomes of a document.
+/// Effect of a write on one document.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Outcome {
-    /// Which.
+    /// The affected document.
     #[serde(flatten)]
     pub key: Key,
-    /// See [`Action`].
+    /// The effect on the document.
     pub action: Action,
-    /// The document as it was; for a dry run alone.
+    /// The previous document; only in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<serde_json::Value>,
-    /// The document as it would be; for a dry run alone.
+    /// The resulting document; only in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub after: Option<serde_json::Value>,
 }
 
-/// kubectl's words.
+/// Effect on a document, in kubectl's terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
-    /// It is new.
+    /// The document is new.
     Created,
-    /// It is another than before.
+    /// The document was modified.
     Configured,
-    /// It is as before.
+    /// The document is identical to the stored one.
     Unchanged,
-    /// It is gone.
+    /// The document was removed.
     Deleted,
 }
 
-/// Why a request has no effect.
+/// Body of an error response.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Refusal {
-    /// In words; empty where `errors` say all.
+    /// Error message; empty if `errors` has the details.
     pub message: String,
-    /// What is wrong with the documents.
+    /// Validation errors of the documents.
     #[serde(default)]
     pub errors: Vec<Fault>,
 }
 
-/// A [`Diagnostic`] on its way.
+/// Wire form of a [`Diagnostic`].
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Fault {
-    /// As the user has named it.
+    /// File name as the user gave it.
     pub file: String,
-    /// From 1; 0 for the file as a whole.
+    /// Line number from 1; 0 for the whole file.
     pub line: u32,
-    /// From 1.
+    /// Column number from 1.
     pub column: u32,
-    /// What is wrong.
+    /// The error or warning message.
     pub text: String,
 }
 
@@ -179,27 +179,27 @@ impl From<Fault> for Diagnostic {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DocumentList {
-    /// The revision they are of.
+    /// The revision of the listed documents.
     pub revision: u64,
-    /// Why there may be newer ones elsewhere.
+    /// Reason why this node may lag behind the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stale: Option<String>,
-    /// With `metadata.resourceVersion` and `status`.
+    /// The documents, with `metadata.resourceVersion` and `status`.
     pub items: Vec<Item>,
 }
 
-/// A document and what is known of it.
+/// A stored document with its rollout state.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Item {
-    /// Which.
+    /// Kind, namespace and name.
     #[serde(flatten)]
     pub key: Key,
-    /// When it was last changed, in milliseconds since 1970; none if that is forgotten.
+    /// Unix time of the last change in milliseconds; null if the history no longer has it.
     pub changed_at_ms: Option<u64>,
-    /// The revision that has changed it.
+    /// The revision that last changed the document.
     pub revision: u64,
-    /// Nodes that serve it, and nodes that there are.
+    /// Number of nodes that serve the document, and total number of nodes.
     pub programmed: (usize, usize),
     /// The document itself.
     pub document: serde_json::Value,
@@ -209,7 +209,7 @@ pub struct Item {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct History {
-    /// What is remembered.
+    /// The retained revisions.
     pub revisions: Vec<HistoryEntry>,
 }
 
@@ -217,22 +217,22 @@ pub struct History {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct HistoryEntry {
-    /// Its number.
+    /// Revision number.
     pub revision: u64,
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub at_ms: u64,
-    /// Who asked for it.
+    /// The user who made the change.
     pub by: String,
-    /// What was asked for.
+    /// The operation, such as `apply`.
     pub what: String,
-    /// What became of which document.
+    /// Effect on each document.
     pub changes: Vec<Outcome>,
 }
 
 /// `GET /api/v1/audit`: the newest first.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct AuditLog {
-    /// What is remembered.
+    /// The retained entries.
     pub entries: Vec<AuditEntry>,
 }
 
@@ -240,9 +240,9 @@ pub struct AuditLog {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Changes {
-    /// The newest revision, which the next request names.
+    /// The newest revision; pass it as `after` in the next request.
     pub revision: u64,
-    /// What has become of documents since, in order.
+    /// Document changes since the requested revision, in order.
     pub changes: Vec<DocumentEvent>,
 }
 
@@ -250,12 +250,12 @@ pub struct Changes {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DocumentEvent {
-    /// The revision.
+    /// The revision that made the change.
     pub revision: u64,
-    /// Which document.
+    /// The changed document.
     #[serde(flatten)]
     pub key: Key,
-    /// The document, without secrets; none if it was deleted.
+    /// The document, without secrets; null if it was deleted.
     pub document: Option<serde_json::Value>,
 }
 
@@ -263,17 +263,17 @@ pub struct DocumentEvent {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Status {
-    /// This version.
+    /// Corelane version of the node.
     pub version: String,
-    /// Where writers on the same machine find their token.
+    /// Path of the admin token file, for clients on the same machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<String>,
-    /// Why no documents are taken, if so.
+    /// Reason why the node rejects document changes, if it does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_only: Option<String>,
     /// The newest revision that this node knows.
     pub revision: u64,
-    /// Why there may be newer ones elsewhere.
+    /// Reason why this node may lag behind the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stale: Option<String>,
     /// This node and the others.

@@ -1,4 +1,4 @@
-//! What writers show to the admin port: a secret in the node's data directory, for its user alone.
+//! The admin token: a secret in the node's data directory that only the node's user can read.
 
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 /// The token's file in the data directory.
 pub const TOKEN_FILE: &str = "admin.token";
-/// What a token begins with, so that no other file is taken for one.
+/// Token prefix, which keeps other files from being mistaken for a token.
 const PREFIX: &str = "corelane-admin-";
 
-/// See the module's text.
+/// The node's admin token and the path of its file.
 #[derive(Clone)]
 pub struct AdminToken {
     file: PathBuf,
@@ -23,10 +23,10 @@ impl std::fmt::Debug for AdminToken {
 }
 
 impl AdminToken {
-    /// The one of a data directory; made of `random` if there is none.
+    /// Reads the token of a data directory, or creates one from `random`.
     ///
     /// # Errors
-    /// When it can neither be read nor written.
+    /// The token file cannot be read or written.
     pub fn open(directory: &Path, random: &str) -> io::Result<Self> {
         // Clients may be in another working directory.
         let path = directory.canonicalize()?.join(TOKEN_FILE);
@@ -44,7 +44,7 @@ impl AdminToken {
         Ok(Self { file: path, token })
     }
 
-    /// Where it is.
+    /// Absolute path of the token file.
     #[must_use]
     pub fn file(&self) -> &Path {
         &self.file
@@ -55,19 +55,20 @@ impl AdminToken {
         format!("Bearer {}", self.token)
     }
 
-    /// Whether somebody may write who shows this.
+    /// Whether the presented token matches.
     #[must_use]
     pub fn admits(&self, shown: &str) -> bool {
-        // The time it takes says nothing of where they differ.
+        // Constant-time comparison.
         let differ = self.token.bytes().zip(shown.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
         self.token.len() == shown.len() && differ == 0
     }
 }
 
-/// The token in a file that a node has named. Reads nothing but what is one.
+/// Reads the token file that a node named. Checks the file name and prefix, so that a server cannot
+/// make the client send an arbitrary file.
 ///
 /// # Errors
-/// In words.
+/// The file is misnamed, unreadable, or holds no token.
 pub fn read_token(file: &Path) -> Result<String, String> {
     let shown = file.display();
     if file.file_name().is_none_or(|name| name != TOKEN_FILE) {

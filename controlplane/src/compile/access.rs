@@ -1,4 +1,4 @@
-//! Which rules an AccessPolicy is for.
+//! Resolves the targets of AccessPolicies to route rules.
 
 use std::collections::HashMap;
 
@@ -11,12 +11,12 @@ use crate::resources::{Diagnostic, Known};
 /// A route's kind, the name of one rule or `None` for all, and the policy that applies there.
 type RouteAccess<'m> = (RouteKind, Option<String>, &'m Access);
 
-/// What policies say of routes.
+/// AccessPolicies, indexed by their targets.
 #[derive(Default)]
 pub(super) struct AccessRules<'m> {
-    /// Of each route: the rule or all, and what holds there.
+    /// Policies that target a route or one of its rules.
     targets: HashMap<Id, Vec<RouteAccess<'m>>>,
-    /// Of all routes of a namespace.
+    /// Policies that cover all routes of a namespace.
     namespaces: Vec<(&'m str, &'m Access)>,
 }
 
@@ -50,7 +50,7 @@ impl<'m> AccessRules<'m> {
         all
     }
 
-    /// What holds for a rule.
+    /// The policies that apply to a rule.
     pub(super) fn of_rule(&self, route: &HttpRoute, rule: &RouteRule) -> Vec<Access> {
         let own = self.targets.get(&route.id).into_iter().flatten();
         let own = own.filter(|(kind, section, _)| {

@@ -1,6 +1,6 @@
-//! Which ports of Services are spoken to over TLS, and whom to trust there.
+//! Resolves which Service ports use TLS, and their trust anchors.
 //!
-//! Owns the errors of such references. Whether certificates do is for who connects to say.
+//! Reports broken references. The certificates themselves are validated by the code that connects.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,21 +8,21 @@ use std::sync::Arc;
 use crate::resources::model::{BackendTlsPolicy, Id, Model, Service};
 use crate::resources::{Diagnostic, Known, SourceLocation};
 
-/// How a port of a Service is spoken to.
+/// TLS settings for connecting to one Service port.
 #[derive(Clone, Debug)]
 pub struct BackendTls {
-    /// Its name in the configuration.
+    /// Name of the backend in the compiled configuration.
     pub backend: String,
-    /// The name that its certificate has to be for; without one, the address of each endpoint.
+    /// Name that the server certificate must match; `None` for the address of each endpoint.
     pub hostname: Option<String>,
-    /// DNS names and URIs, of which it has to have one instead, if there are any.
+    /// Subject alternative names (DNS or URI). If not empty, the certificate must have one of them
+    /// instead of `hostname`.
     pub alternatives: Vec<String>,
-    /// Those who may vouch for it, in PEM, and where they are written; without, those whom the
-    /// system trusts.
+    /// CA certificates in PEM and their source location; `None` for the system's CAs.
     pub authorities: Option<(String, SourceLocation)>,
 }
 
-/// All that are spoken to over TLS.
+/// TLS settings of all backends that use TLS.
 pub(crate) fn backend_tls(
     model: &Model,
     known: &Known,
@@ -83,7 +83,7 @@ pub(crate) fn backend_tls(
 fn authorities(policy: &BackendTlsPolicy, model: &Model) -> Option<(String, SourceLocation)> {
     let id = Id { name: policy.authorities.as_ref()?.value.clone(), ..policy.id.clone() };
     let map = model.config_maps.iter().find(|map| map.id == id)?;
-    // One without is told: nobody is trusted instead.
+    // A missing ca.crt is reported separately. Until then no CA is trusted.
     Some((map.authorities.clone().unwrap_or_default(), map.location.clone()))
 }
 

@@ -1,4 +1,4 @@
-//! Ports of Services, with the endpoints that slices give them.
+//! Builds backends from Service ports and their EndpointSlices.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -12,14 +12,15 @@ use crate::resources::model::{
 use crate::resources::{Diagnostic, Known, Spanned};
 use crate::suggest::hint;
 
-/// Complains about Services that rely on somebody to find their pods, where nobody has.
+/// Reports Services that have a selector but no EndpointSlice, since Corelane does not discover
+/// pods here.
 fn check_selectors(model: &Model, partial: &Model, known: &Known, faults: &mut Vec<Diagnostic>) {
     if model.services.iter().all(|service| service.selector.is_none()) {
         return;
     }
     let slices: Vec<_> = model.slices.iter().chain(&partial.slices).collect();
     if slices.len() < known.count("EndpointSlice") {
-        return; // What one that cannot be read belongs to, nobody knows.
+        return; // An unparsable slice may belong to any Service.
     }
     let served: HashSet<_> =
         slices.iter().map(|slice| (&slice.id.namespace, &slice.service.value)).collect();
@@ -54,12 +55,12 @@ pub(crate) fn backend(name: String, policy: Option<&TrafficPolicy>) -> Backend {
 /// Ports of Services in the order of the files.
 pub(super) struct Backends<'m> {
     pub(super) inputs: Vec<Backend>,
-    /// The injected faults of each of them.
+    /// Injected faults, parallel to `inputs`.
     pub(super) faults: Vec<Option<Fault>>,
     /// Each Service, and the position of its first port.
     services: HashMap<&'m Id, (&'m Service, usize)>,
     grants: Vec<&'m ReferenceGrant>,
-    /// Whether all grants could be read: what others say, nobody knows.
+    /// Whether all ReferenceGrants parsed. Otherwise a missing grant is not reported.
     knows_grants: bool,
 }
 
@@ -96,7 +97,7 @@ impl<'m> Backends<'m> {
         all
     }
 
-    /// Gives the endpoints of a slice to the ports of its Service.
+    /// Adds the endpoints of a slice to the ports of its Service.
     fn fill(&mut self, slice: &EndpointSlice, known: &Known, faults: &mut Vec<Diagnostic>) {
         let label = &slice.service;
         let id = Id { namespace: slice.id.namespace.clone(), name: label.value.clone() };
@@ -138,7 +139,7 @@ impl<'m> Backends<'m> {
         }
     }
 
-    /// The position of what a reference of a route means; nothing when that is wrong.
+    /// Resolves a route's `backendRef` to a backend index; `None` if the reference is invalid.
     pub(super) fn resolve(
         &self,
         (kind, namespace): (&str, &str),

@@ -1,6 +1,7 @@
-//! Certificates of Gateways' listeners: which Secret each means.
+//! Resolves the certificate references of Gateway listeners to Secrets.
 //!
-//! Owns the errors of such references. Whether a certificate does is for who serves it to say.
+//! Reports broken references. The certificates themselves are validated by the code that serves
+//! them.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -11,24 +12,24 @@ use routing::config::Protocol;
 use crate::resources::model::{Gateway, GatewayListener, Id, Model, ReferenceGrant, Secret};
 use crate::resources::{Diagnostic, Known, SourceLocation};
 
-/// What a listener with TLS offers.
+/// Server certificate and client CAs of a TLS listener.
 #[derive(Clone)]
 pub struct ListenerCertificate {
-    /// Where it listens.
+    /// Port of the listener.
     pub port: u16,
-    /// What is spoken there within TLS.
+    /// The protocol inside TLS.
     pub protocol: Protocol,
-    /// For which names; without one, for all others.
+    /// SNI hostname; `None` for the default certificate.
     pub hostname: Option<String>,
-    /// The certificate and those that vouch for it, in PEM.
+    /// Certificate chain in PEM.
     pub certificate: Vec<u8>,
-    /// Its key, in PEM.
+    /// Private key in PEM.
     pub key: Vec<u8>,
-    /// The Secret that has both.
+    /// The Secret that holds the certificate and key.
     pub secret: Id,
-    /// Where the Secret is written.
+    /// Source location of the Secret.
     pub location: SourceLocation,
-    /// Those who vouch for clients, in PEM, where these need a certificate; and where that is written.
+    /// Client CAs in PEM and their source location, if clients need a certificate.
     pub clients: Option<(String, SourceLocation)>,
 }
 
@@ -38,7 +39,7 @@ impl fmt::Debug for ListenerCertificate {
     }
 }
 
-/// Those of all listeners, in the order of the files.
+/// Certificates of all listeners, in file order.
 pub(crate) fn certificates(
     model: &Model,
     known: &Known,
@@ -63,7 +64,7 @@ pub(crate) fn certificates(
                 model.grants.iter().any(allows)
             };
             if id.namespace != *own && !is_granted() {
-                // What a grant says that cannot be read, nobody knows.
+                // An unparsable grant might allow the reference.
                 if model.grants.len() == known.count("ReferenceGrant") {
                     wrong(format!(
                         "no ReferenceGrant of namespace {} lets a Gateway of {own} refer to Secret {}",
@@ -101,7 +102,7 @@ pub(crate) fn certificates(
                     });
                 }
                 Some(_) => wrong(format!("Secret {id} is not of type kubernetes.io/tls")),
-                // One that is wrong itself has been told.
+                // The Secret exists but is invalid, which is already reported.
                 None if known.has("Secret", &id) => {}
                 None => wrong(format!("there is no Secret {id}{}", known.hint("Secret", &id))),
             }
@@ -110,7 +111,8 @@ pub(crate) fn certificates(
     all
 }
 
-/// Who vouches for the clients of a listener, if they need a certificate; an error has been told.
+/// Resolves the client CAs of a listener, if it requires client certificates. `Err` means that the
+/// error is already reported.
 fn clients(
     gateway: &Gateway,
     listener: &GatewayListener,

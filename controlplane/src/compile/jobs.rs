@@ -1,4 +1,5 @@
-//! Jobs that follow others: each of those is there, none waits for itself, and one schedule counts.
+//! Validates job dependencies: each exists, there is no cycle, and each graph has one scheduled
+//! root.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use crate::resources::model::{Id, Model, ScheduledJob};
 use crate::resources::{Diagnostic, Known, job_name};
 use crate::schedule::{Dag, DagError, JobSpec, Node};
 
-/// All jobs, if those that they follow are right.
+/// Returns the specs of all jobs, and reports invalid dependencies.
 pub(crate) fn resolve(
     model: &Model,
     partial: &Model,
@@ -27,7 +28,7 @@ pub(crate) fn resolve(
     }
     let specs: Vec<_> = model.jobs.iter().filter_map(|job| job.spec.clone()).collect();
     let has_order = specs.iter().any(|spec| !spec.depends_on.is_empty());
-    // With one missing, the order cannot be told.
+    // The graph can be checked only if it is complete.
     if has_order && faults.len() == before && partial.jobs.is_empty() {
         check_order(model, &specs, faults);
     }
@@ -57,7 +58,7 @@ fn check_order(model: &Model, specs: &[Arc<JobSpec>], faults: &mut Vec<Diagnosti
     for spec in specs {
         spec.depends_on.iter().for_each(|on| followers.entry(on).or_default().push(spec));
     }
-    // From each first job on: who is reached from two of them would have two schedules.
+    // Walk from each root. A job reachable from two roots would have two schedules.
     let firsts = specs.iter().filter(|spec| spec.depends_on.is_empty());
     let mut open: Vec<(&str, &str)> = firsts.map(|spec| (&*spec.name, &*spec.name)).collect();
     let mut first_of: HashMap<&str, &str> = HashMap::new();

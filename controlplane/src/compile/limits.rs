@@ -1,4 +1,4 @@
-//! Limits of policies, and which rules take from them.
+//! Collects the limits of RateLimitPolicies and resolves their targets.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,12 +14,12 @@ type RuleLimit = (Option<String>, usize);
 /// Limits in the order of the files.
 pub(super) struct Limits {
     pub(super) inputs: Vec<Limit>,
-    /// Of each route: the rule or all, and a limit.
+    /// Limits by target route.
     targets: HashMap<RouteKind, HashMap<Id, Vec<RuleLimit>>>,
 }
 
 impl Limits {
-    /// Those of a model; what `partial` policies say is checked as theirs is.
+    /// Collects the limits of `model`. Policies in `partial` are only validated.
     pub(super) fn of(
         model: &Model,
         partial: &Model,
@@ -55,7 +55,7 @@ impl Limits {
         all
     }
 
-    /// The limits of a route, and of which of its rules; `None` is all of them.
+    /// The limits of a route, each with its rule name or `None` for all rules.
     pub(super) fn of_route(&self, route: &HttpRoute) -> &[(Option<String>, usize)] {
         self.targets
             .get(&route.kind)
@@ -64,8 +64,7 @@ impl Limits {
     }
 }
 
-/// Complains about a limit that is called as one of another policy; two of one policy have been
-/// told.
+/// Reports limit names that two policies share. Duplicates within one policy are already reported.
 fn check_names<'m>(
     policies: impl Iterator<Item = &'m RateLimitPolicy>,
     faults: &mut Vec<Diagnostic>,
@@ -90,7 +89,7 @@ fn check_names<'m>(
     }
 }
 
-/// Routes that policies may name; none where there is no policy to do so.
+/// Indexes the routes that policies can target. Empty unless `are_wanted`.
 pub(super) fn routes_by_id<'m>(
     model: &'m Model,
     partial: &'m Model,
@@ -103,7 +102,7 @@ pub(super) fn routes_by_id<'m>(
     routes.map(|route| ((route.kind, &route.id), &**route)).collect()
 }
 
-/// The route that a target of a policy means; nothing when that is wrong.
+/// Resolves a policy's `targetRef` to a route; `None` if the reference is invalid.
 pub(super) fn resolve(
     policy: &Id,
     target: &TargetRef,

@@ -1,4 +1,4 @@
-//! Listeners of Gateways, and which of them a route attaches to.
+//! Gateway listeners, and the attachment of routes to them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::suggest::hint;
 /// The Gateway that routes without a parent attach to.
 const DEFAULT: &str = "default";
 
-/// What attaching asks of a route, whatever its kind.
+/// The fields of any route kind that determine its attachment.
 #[derive(Clone, Copy)]
 pub(super) struct Attaching<'a> {
     id: &'a Id,
@@ -59,14 +59,14 @@ impl<'a> From<&'a TcpRoute> for Attaching<'a> {
 pub(super) struct Listeners {
     pub(super) inputs: Vec<Listener>,
     infos: Vec<ListenerInfo>,
-    /// Whether HTTPRoutes have the Gateway that nobody has written.
+    /// Whether the implicit default Gateway exists.
     pub(super) implicit: bool,
     gateways: Vec<Id>,
     /// Positions by port and hostname.
     places: HashMap<(u16, Option<String>), usize>,
 }
 
-/// What attaching asks about.
+/// The fields of a listener that determine which routes attach.
 struct ListenerInfo {
     gateway: Id,
     name: String,
@@ -174,14 +174,14 @@ impl Listeners {
         }
         attached.sort_unstable();
         attached.dedup();
-        // What a Gateway that is wrong itself would have, nobody knows.
+        // The listeners of an invalid Gateway are unknown.
         if route.parents.iter().all(|parent| self.gateway(route, parent).is_some()) {
             self.check_reached(route, &attached, faults);
         }
         attached
     }
 
-    /// Complains about hostnames whose requests all come to listeners that the route is not
+    /// Reports hostnames whose requests all go to a more specific listener that the route is not
     /// attached to.
     fn check_reached(
         &self,
@@ -214,7 +214,7 @@ impl Listeners {
         }
     }
 
-    /// The listener that all requests for a hostname come to.
+    /// The most specific listener for a hostname, which receives all its requests.
     fn deciding(&self, port: u16, hostname: &str) -> Option<usize> {
         let at = |name: Option<String>| self.places.get(&(port, name)).copied();
         let mut rest = hostname.trim_start_matches("*.");
@@ -307,7 +307,7 @@ impl Listeners {
         }
     }
 
-    /// The Gateway that a reference means. The one that nobody has written is in every namespace.
+    /// Resolves a `parentRef`. The implicit default Gateway is visible from every namespace.
     fn gateway(&self, route: &Attaching<'_>, parent: &ParentRef) -> Option<&Id> {
         let namespace = parent.namespace.as_ref().unwrap_or(&route.id.namespace);
         let is = |id: &&Id| {
@@ -318,8 +318,8 @@ impl Listeners {
     }
 }
 
-/// Whether there is a Gateway that nobody has written: where none speaks HTTP, or may do so, and
-/// none has its name. Without HTTPRoutes it would be for nothing beside others.
+/// Whether to add the implicit default Gateway: if there are no Gateways, or if there are HTTP
+/// routes while all Gateways are TCP-only and none is named `default`.
 fn has_default(model: &Model, partial: &Model, known: &Known) -> bool {
     let all = known.all("Gateway");
     let has_routes = model.routes.iter().chain(&partial.routes).any(|route| !route.is_mesh_only());
@@ -332,7 +332,7 @@ fn has_default(model: &Model, partial: &Model, known: &Known) -> bool {
     all.is_empty() || others == all.len() && has_routes && !named
 }
 
-/// What is wrong with a reference to a Gateway that is not there.
+/// Error message for a reference to a missing Gateway.
 fn unknown(route: &Attaching<'_>, path: &str, id: &Id, known: &Known) -> String {
     if route.is_default {
         let names: Vec<_> = known.all("Gateway").iter().map(ToString::to_string).collect();
@@ -341,15 +341,15 @@ fn unknown(route: &Attaching<'_>, path: &str, id: &Id, known: &Known) -> String 
     format!("{path}.name: there is no Gateway {id}{}", known.hint("Gateway", id))
 }
 
-/// Whether any name can be both the route's and the listener's.
+/// Whether the hostnames of the route and the listener intersect.
 fn fits(route: &Attaching<'_>, listener: &ListenerInfo) -> bool {
     let listener = listener.hostname.as_deref();
     route.hostnames.is_empty()
         || route.hostnames.iter().any(|name| common(&name.value, listener).is_some())
 }
 
-/// The names that a hostname and that of a listener have in common: of two that have any, one is
-/// within the other.
+/// Intersection of a route's and a listener's hostname. If they intersect, one contains the other,
+/// so the result is the more specific one.
 pub(crate) fn common<'n>(name: &'n str, listener: Option<&'n str>) -> Option<&'n str> {
     let within = |name: &str, pattern: &str| match pattern.strip_prefix('*') {
         Some(end) => name.trim_start_matches('*').ends_with(end) && name.len() > end.len(),
@@ -367,7 +367,7 @@ mod tests {
     use super::common;
 
     #[test]
-    fn names_in_common() {
+    fn hostname_intersection() {
         for (a, b, expect) in [
             ("a.com", "a.com", Some("a.com")),
             ("a.com", "b.com", None),

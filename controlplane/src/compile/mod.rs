@@ -1,9 +1,9 @@
-//! From the model to the compiled configuration: references are resolved, conflicts are found.
+//! Compiles the model: resolves references and detects conflicts.
 //!
-//! Owns the errors between documents. A reference to a document that is wrong by itself is no
-//! error of its own: that one is told already.
+//! Reports errors that involve several documents. A reference to an invalid document is not
+//! reported, because that document has its own error.
 //!
-//! The same documents in the same order have the same bytes.
+//! The output is deterministic: the same documents in the same order give the same bytes.
 
 mod access;
 mod backend_tls;
@@ -39,12 +39,14 @@ use crate::example::Example;
 use crate::resources::model::Model;
 use crate::resources::{Diagnostic, Known, SourceLocation};
 
-/// Resolves and compiles; of `partial` documents, which have errors of their own, it checks
-/// references from them, and to those that are targets. `resolved` has routes of earlier configurations;
-/// there is none where documents have errors.
+/// Resolves references and compiles `model`.
+///
+/// `partial` holds documents with errors of their own: their references are checked, and they can
+/// be targets. `resolved` caches the routes of earlier configurations; pass `None` if any document
+/// has errors.
 ///
 /// # Errors
-/// All that is wrong between documents.
+/// All errors between documents.
 pub(crate) fn compile(
     (model, partial): (&Model, &Model),
     known: &Known,
@@ -92,7 +94,7 @@ pub(crate) fn compile(
     let input = ConfigInput {
         generation,
         listeners: listeners.inputs,
-        routes: Vec::new(), // they may be kept, and are no copies
+        routes: Vec::new(), // borrowed from the cache, and passed separately
         backends,
         limits: limits.inputs,
     };
@@ -114,8 +116,7 @@ fn keep_proxy_protocol_for(tcp_routes: &[Route], backends: &mut [Backend]) {
     }
 }
 
-/// Complains about the first route for which the tables have no room. `routes` are those of the
-/// model in their order.
+/// Reports the first route that overflows the match tables. `routes` is parallel to `model.routes`.
 fn check_size(model: &Model, routes: &[&Route], faults: &mut Vec<Diagnostic>) {
     let mut sum = 0usize;
     for (route, laid_out) in model.routes.iter().zip(routes) {

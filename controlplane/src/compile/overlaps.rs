@@ -1,4 +1,5 @@
-//! HTTPRoutes that ask for the same requests: one of them does not get these, which nobody may have meant.
+//! Detects shadowed rules: HTTP routes with identical matches, of which only the first gets
+//! requests.
 
 use std::collections::BTreeSet;
 
@@ -7,22 +8,22 @@ use routing::config::{CompiledConfig, RouteRow, RuleView};
 use crate::resources::model::Id;
 use crate::resources::{Diagnostic, Known, PROXY_FLAG, SourceLocation};
 
-/// Requests that a rule does not get, since another one asks for the same and comes first.
+/// A rule that is shadowed by an earlier rule with the same match.
 #[derive(Clone, Debug)]
 pub(crate) struct Overlap {
-    /// The route of the rule without these requests.
+    /// The route of the shadowed rule.
     route: Id,
-    /// The route that gets them.
+    /// The route that gets the requests.
     first: Id,
     /// The kinds of `route` and `first`.
     kinds: [&'static str; 2],
-    /// The rules, where it is one route.
+    /// Names of both rules, if they belong to the same route.
     rules: Option<[String; 2]>,
-    /// As in `example.com/api`.
+    /// The shared match, such as `example.com/api`.
     requests: String,
 }
 
-/// One for each two rules that have any.
+/// Finds one overlap per pair of rules.
 pub(crate) fn overlaps(config: &CompiledConfig) -> Vec<Overlap> {
     let mut seen = BTreeSet::new();
     let rows = config.unreached_rows().filter(|(row, first)| seen.insert((row.rule, *first)));
@@ -49,7 +50,7 @@ impl Overlap {
         }
     }
 
-    /// The warning for whoever has written one of both routes.
+    /// The warning, if one of the two routes is among the `known` documents.
     pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         let [kind, first_kind] = self.kinds;
         let (own, first) = (known.place(kind, &self.route), known.place(first_kind, &self.first));

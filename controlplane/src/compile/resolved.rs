@@ -1,7 +1,7 @@
-//! Routes whose references were resolved for an earlier configuration.
+//! Cache of resolved routes across configurations.
 //!
-//! Owns when they still hold: their documents and everything that routes refer to are the same, which
-//! shared documents tell by their addresses.
+//! An entry stays valid while its document and everything that routes refer to are unchanged.
+//! Documents are shared, so pointer equality detects changes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::resources::model::{
     TrafficPolicy,
 };
 
-/// All that the references of a route depend on beside itself.
+/// All documents that route resolution depends on, other than the route itself.
 #[derive(Debug)]
 struct References {
-    /// Whether there is the Gateway that nobody has written.
+    /// Whether the implicit default Gateway exists.
     is_implicit: bool,
     gateways: Vec<Arc<Gateway>>,
     services: Vec<Arc<Service>>,
@@ -26,14 +26,14 @@ struct References {
     traffic: Vec<Arc<TrafficPolicy>>,
 }
 
-/// A route and its document, which is held so that no other one gets its address.
+/// A resolved route. Holding its document keeps the pointer from being reused.
 #[derive(Debug)]
 pub(super) struct Resolved {
     document: Arc<HttpRoute>,
     pub(super) route: Arc<Route>,
 }
 
-/// See the module's text.
+/// Resolved routes of the previous configuration.
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedRoutes {
     references: Option<References>,
@@ -59,8 +59,8 @@ fn are_same<T>(some: &[Arc<T>], others: &[Arc<T>]) -> bool {
 }
 
 impl ResolvedRoutes {
-    /// The routes of a configuration, in their order. `resolve` is asked for those that are new, or all if
-    /// something is new that routes refer to.
+    /// Returns the routes of `model` in order. Calls `resolve` for new routes, or for all routes if
+    /// a referenced document changed.
     pub(super) fn follow(
         &mut self,
         model: &Model,
@@ -79,7 +79,7 @@ impl ResolvedRoutes {
                 traffic: model.traffic.clone(),
             });
         }
-        // Most are before the first change, or behind the last one.
+        // Skip the unchanged prefix and suffix, which usually hold most routes.
         let (old, new) = (&self.routes, &model.routes);
         let is_same = |(one, it): &(&Resolved, &Arc<HttpRoute>)| Arc::ptr_eq(&one.document, it);
         let begin = old.iter().zip(new).take_while(is_same).count();
@@ -99,7 +99,7 @@ impl ResolvedRoutes {
         &self.routes
     }
 
-    /// Forgets all: something was wrong, and what depends on that is not certain.
+    /// Clears the cache. After an error, entries may be incompletely resolved.
     pub(super) fn forget(&mut self) {
         *self = Self::default();
     }

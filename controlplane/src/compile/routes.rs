@@ -1,4 +1,4 @@
-//! Routes with everything they refer to.
+//! Resolves the listeners, backends and policies of routes.
 
 use std::collections::HashMap;
 
@@ -11,7 +11,7 @@ use super::listeners::Listeners;
 use crate::resources::model::{BackendRef, HttpRoute, RouteKind, RouteRule, TcpRoute};
 use crate::resources::{Diagnostic, Known};
 
-/// What routes refer to.
+/// The lookup tables for resolving a route.
 pub(super) struct Context<'a> {
     pub(super) known: &'a Known,
     pub(super) listeners: &'a Listeners,
@@ -68,7 +68,8 @@ fn resolve_rule(
     Rule { limits: taken, filters, ..laid_out }
 }
 
-/// A rule without limits and AccessPolicies. `resolve` gives the position and the faults of a backend.
+/// Builds a rule without limits and AccessPolicies. `resolve` returns the index and injected faults
+/// of a backend.
 pub(crate) fn lay_out_rule(
     kind: RouteKind,
     rule: &RouteRule,
@@ -112,7 +113,8 @@ fn resolve_backends(
     backends
 }
 
-/// A route of connections: all of its listeners', so that each has one at most. TLSRoutes share theirs.
+/// Resolves a TCPRoute or TLSRoute. A TCPRoute needs its listeners for itself; TLSRoutes can share
+/// them.
 pub(super) fn resolve_tcp<'r>(
     route: &'r TcpRoute,
     context: &Context<'_>,

@@ -1,4 +1,4 @@
-//! Which Services a TrafficPolicy is for.
+//! Resolves the targets of TrafficPolicies to Services.
 
 use std::collections::HashMap;
 

@@ -1,6 +1,4 @@
-//! Who has changed what, when and from where.
-//!
-//! Owns how much of that is remembered. It names documents and never shows what is in them.
+//! The bounded audit log of changes. It names documents but never includes their bodies.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,51 +7,51 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Entries that are remembered.
+/// Number of retained entries.
 const KEPT: usize = 1_000;
-/// Documents that an entry names.
+/// Maximum number of documents that an entry names.
 const NAMED: usize = 10;
 
-/// Who asks for a change, and from where.
+/// The author of a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writer {
     /// The name of a token or a certificate.
     pub name: String,
-    /// An address.
+    /// IP address of the client.
     pub from: String,
 }
 
-/// One change.
+/// One entry of the audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AuditEntry {
-    /// Milliseconds since 1970, by the clock of the node that was asked.
+    /// Unix time in milliseconds, by the clock of the node that received the request.
     pub at_ms: u64,
-    /// Who has asked for it.
+    /// The user who made the change.
     pub by: String,
-    /// From which address.
+    /// IP address of the client.
     pub from: String,
-    /// What was asked for, as in `apply`.
+    /// The operation, such as `apply`.
     pub what: String,
-    /// The revision that it has made, if it was about documents.
+    /// The resulting revision, if the operation changed documents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// What has become of the first documents, as in `Service web created`.
+    /// Effect on the first documents, such as `Service web created`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub documents: Vec<String>,
-    /// Further documents.
+    /// Number of further documents.
     #[serde(default)]
     pub more: usize,
 }
 
 impl AuditEntry {
-    /// Something that has made no revision.
+    /// Creates an entry without a revision.
     pub fn new(writer: &Writer, at_ms: u64, what: impl Into<String>) -> Self {
         let Writer { name, from } = writer.clone();
         Self { at_ms, by: name, from, what: what.into(), ..Self::default() }
     }
 
-    /// The same with a revision and its documents.
+    /// Adds a revision and its documents to the entry.
     pub(super) fn of_revision(self, revision: u64, all: impl Iterator<Item = String>) -> Self {
         let mut all = all;
         let documents: Vec<String> = all.by_ref().take(NAMED).collect();
@@ -76,7 +74,7 @@ impl fmt::Display for AuditEntry {
     }
 }
 
-/// The last entries, the oldest first.
+/// The retained audit entries, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Audit(VecDeque<Arc<AuditEntry>>);
 

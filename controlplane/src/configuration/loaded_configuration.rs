@@ -1,5 +1,5 @@
-//! A configuration that is read a second time. A node has it in its own file and in the snapshot of its cluster,
-//! and to read a million jobs takes seconds.
+//! Avoids parsing a configuration twice at startup. A node has it both in its own file and in the
+//! cluster snapshot, and parsing a million jobs takes seconds.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -16,27 +16,28 @@ pub(crate) struct LoadedConfiguration {
     pub(crate) file: PathBuf,
 }
 
-/// What comes after documents and history. It is nowhere else, since quotes within texts have a backslash.
+/// The JSON key that follows documents and history. It occurs nowhere else, since quotes inside
+/// strings are escaped.
 const AUDIT: &[u8] = br#","audit":"#;
-/// The same JSON without both.
+/// JSON prefix of a state without documents and history.
 const EMPTY: &[u8] = br#"{"revision":0,"documents":[],"history":[]"#;
-/// Bytes that are compared at a time.
+/// Chunk size for comparing with the file.
 const PART: usize = 256 << 10;
 
 impl LoadedConfiguration {
-    /// The JSON of a value that has a configuration behind `begin`, without documents and history; none if
-    /// those are not byte for byte the ones that were read before.
+    /// Strips documents and history from `json`, whose configuration starts after the prefix
+    /// `begin`. Returns `None` unless they are byte for byte those that were already loaded.
     pub(crate) fn without_content(&self, begin: &[u8], json: &[u8]) -> Option<Vec<u8>> {
         let json = json.strip_prefix(begin)?;
         let length = json.windows(AUDIT.len()).rposition(|part| part == AUDIT)?;
-        // The node may have got another one meanwhile.
+        // The file may have been replaced by a later revision.
         let revision = format!(r#"{{"revision":{},"#, self.state.revision());
         let is_same = json.starts_with(revision.as_bytes())
             && self.begins_with(&json[..length + AUDIT.len()])?;
         is_same.then(|| [begin, EMPTY, &json[length..]].concat())
     }
 
-    /// Whether the file does. It is not in memory as a whole.
+    /// Whether the file's body starts with `json`. Reads it in chunks.
     fn begins_with(&self, json: &[u8]) -> Option<bool> {
         let (mut body, mut read) = (stored_file::body(&self.file).ok()?, vec![0; PART]);
         for part in json.chunks(PART) {

@@ -1,13 +1,12 @@
-//! The configuration that is written by commands instead of files: its documents and their
-//! revisions.
+//! The stored configuration, which commands write instead of files: its documents and revisions.
 //!
 //! ```text
 //! apply, delete, rollback --plan--> change --state--> revision N --> data path of each node
 //!                          |compile                      |
 //!                        errors                        history
 //! ```
-//! A change is checked whole before it is written. Everything here is plain computation, so that
-//! each node of a cluster comes to the same state.
+//! A change is validated as a whole before it is written. This module is deterministic, so all
+//! nodes of a cluster reach the same state.
 
 mod audit;
 mod loaded_configuration;

@@ -1,6 +1,4 @@
-//! What revisions have done to documents.
-//!
-//! Owns how that lies in memory: a revision may have made a hundred thousand jobs.
+//! Undo records of revisions, packed in memory because one revision may create 100,000 jobs.
 
 use std::fmt;
 
@@ -12,14 +10,14 @@ use crate::resources::set::serialized::{SerializedDocument, SerializedKey};
 use crate::resources::{JOB, Key, ReadOnce, Stored};
 use crate::short_text::{lengthen, shorten};
 
-/// What has become of one document.
+/// Undo record of one document in a revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recorded {
-    /// Which.
+    /// The changed document.
     pub key: Key,
-    /// What it was before; none if it was not there.
+    /// The previous version; `None` if the revision created the document.
     pub before: Option<Stored>,
-    /// Whether it is there since.
+    /// Whether the document exists after the revision.
     pub present: bool,
 }
 
@@ -35,14 +33,14 @@ impl fmt::Display for Recorded {
     }
 }
 
-/// What has become of several, in their order.
+/// An ordered, packed list of [`Recorded`].
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct RecordedList {
     packed: Vec<u8>,
     bytes: usize,
 }
 
-/// A [`Recorded`] as files and snapshots have it.
+/// Form of a [`Recorded`] in files and snapshots.
 #[derive(Deserialize)]
 struct SerializedRecord<'a> {
     #[serde(borrow)]
@@ -52,7 +50,7 @@ struct SerializedRecord<'a> {
     present: bool,
 }
 
-/// What the first byte of each says.
+/// Flag in the first byte of a packed record.
 const PRESENT: u8 = 1;
 const HAS_BEFORE: u8 = 2;
 const IS_JOB: u8 = 4;
@@ -65,7 +63,7 @@ impl fmt::Debug for RecordedList {
 }
 
 impl RecordedList {
-    /// Adds one at the end.
+    /// Appends a record.
     pub(super) fn push(&mut self, Recorded { key, before, present }: &Recorded) {
         let (key, before) = (key.into(), before.as_ref().map(Into::into));
         self.add(&SerializedRecord { key, before, present: *present });
@@ -98,7 +96,7 @@ impl RecordedList {
         }
     }
 
-    /// No more are going to be added.
+    /// Releases spare capacity after the last record.
     pub(super) fn close(&mut self) {
         self.packed.shrink_to_fit();
     }
@@ -108,7 +106,7 @@ impl RecordedList {
         self.bytes
     }
 
-    /// All of them.
+    /// Unpacks the records in order.
     pub fn iter(&self) -> impl Iterator<Item = Recorded> {
         let mut rest = &self.packed[..];
         std::iter::from_fn(move || take(&mut rest))
@@ -148,7 +146,7 @@ impl<'de> Deserialize<'de> for RecordedList {
             type Value = RecordedList;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("what has become of documents")
+                f.write_str("a list of document changes")
             }
 
             fn visit_seq<A: SeqAccess<'de>>(self, mut all: A) -> Result<RecordedList, A::Error> {

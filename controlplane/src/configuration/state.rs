@@ -1,7 +1,7 @@
-//! The documents of a configuration, and what each revision has changed.
+//! The stored documents and their revision history.
 //!
-//! Reads no clock and checks no document: a change brings its time with it and has been checked.
-//! The same changes in the same order give the same state on each node.
+//! A deterministic state machine: each change carries its timestamp and is already validated, so
+//! the same changes give the same state on every node.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use super::audit::{Audit, AuditEntry, Writer};
 use super::recorded::{Recorded, RecordedList};
 use crate::resources::{DocumentSet, Key, ReadOnce, Stored};
 
-/// Revisions that can be gone back to.
+/// Maximum number of revisions available for rollback.
 const KEPT_REVISIONS: usize = 100;
-/// Bytes of former documents that are kept for them.
+/// Maximum bytes of previous document versions in the history.
 const KEPT_BYTES: usize = 16 << 20;
 
-/// All documents and their history. Copies share what is in them.
+/// All documents and their history. Clones share their data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigState {
     revision: u64,
@@ -27,70 +27,71 @@ pub struct ConfigState {
     audit: Audit,
 }
 
-/// What is to be written, all or nothing.
+/// An atomic change of documents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// The revision that it was checked against.
+    /// The revision against which the change was validated.
     pub base: u64,
-    /// Random: by it who has had no answer finds out whether it was written.
+    /// Random ID, by which a writer that got no response finds out whether the change was
+    /// committed.
     #[serde(default)]
     pub id: u64,
-    /// Milliseconds since 1970, by the clock of the node that took it.
+    /// Unix time in milliseconds, by the clock of the node that received the request.
     pub at_ms: u64,
-    /// Who asked for it.
+    /// The user who made the change.
     pub by: String,
-    /// From which address.
+    /// IP address of the client.
     #[serde(default)]
     pub from: String,
-    /// What was asked for, as in `apply`.
+    /// The operation, such as `apply`.
     pub what: String,
-    /// The documents.
+    /// Documents to write or delete.
     pub documents: Vec<DocumentChange>,
 }
 
-/// What becomes of one document.
+/// A write or deletion of one document.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DocumentChange {
-    /// Which.
+    /// The document to change.
     pub key: Key,
     /// Canonical JSON; none to delete it.
     pub text: Option<Arc<str>>,
-    /// What it was read as, if it was.
+    /// Cached parse result of `text`.
     #[serde(skip)]
     pub read: ReadOnce,
 }
 
 impl DocumentChange {
-    /// It is to be this.
+    /// Creates or replaces a document.
     pub fn to(key: Key, text: Arc<str>) -> Self {
         Self { key, text: Some(text), read: ReadOnce::default() }
     }
 
-    /// It is to go.
+    /// Deletes a document.
     pub fn delete(key: Key) -> Self {
         Self { key, text: None, read: ReadOnce::default() }
     }
 }
 
-/// A change that was written.
+/// A committed change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revision {
-    /// Its number, from 1.
+    /// Revision number, from 1.
     pub number: u64,
     /// See [`Change::id`].
     #[serde(default)]
     pub id: u64,
     /// See [`Change::at_ms`].
     pub at_ms: u64,
-    /// Who asked for it.
+    /// The user who made the change.
     pub by: String,
-    /// What was asked for.
+    /// The operation, such as `apply`.
     pub what: String,
-    /// The documents.
+    /// Undo records of the changed documents.
     pub changes: RecordedList,
 }
 
-/// Another change came first, so that what was checked is no longer what is there.
+/// Error: another change was committed after this one was validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stale;
 
@@ -105,15 +106,15 @@ impl ConfigState {
         &self.documents
     }
 
-    /// The changes that are remembered, the oldest first.
+    /// The retained revisions, oldest first.
     pub fn history(&self) -> impl DoubleEndedIterator<Item = &Revision> {
         self.history.iter().map(|made| &**made)
     }
 
-    /// Writes a change; the revision that it has made.
+    /// Commits a change and returns its revision.
     ///
     /// # Errors
-    /// When it was checked against another revision. Nothing is written then.
+    /// The change was validated against another revision. Nothing is written.
     pub fn write(&mut self, change: Change) -> Result<u64, Stale> {
         if change.base != self.revision {
             return Err(Stale);
@@ -143,29 +144,29 @@ impl ConfigState {
         Ok(number)
     }
 
-    /// Takes over the documents and the history of another one, and shares them.
+    /// Shares the documents and history of `other`.
     pub(crate) fn share_content(&mut self, other: &Self) {
         self.revision = other.revision;
         self.documents = other.documents.clone();
         self.history = other.history.clone();
     }
 
-    /// The revision that a change has made, if it was written.
+    /// The revision of the change with this ID, if it was committed.
     pub fn revision_of(&self, id: u64) -> Option<u64> {
         self.history.iter().rev().find(|made| made.id == id).map(|made| made.number)
     }
 
-    /// Remembers a change that makes no revision.
+    /// Adds an audit entry for an operation that creates no revision.
     pub fn record(&mut self, entry: AuditEntry) {
         self.audit.push(entry);
     }
 
-    /// Who has changed what, the oldest first.
+    /// The audit log, oldest first.
     pub fn audit(&self) -> impl DoubleEndedIterator<Item = &AuditEntry> {
         self.audit.entries()
     }
 
-    /// The documents as they were after a revision; none when that is not remembered.
+    /// The documents as of `revision`; `None` if it is outside the history.
     pub fn documents_at(&self, revision: u64) -> Option<DocumentSet> {
         let oldest = self.history.front().map_or(self.revision, |first| first.number - 1);
         if !(oldest..=self.revision).contains(&revision) {
@@ -173,7 +174,7 @@ impl ConfigState {
         }
         let mut documents = self.documents.clone();
         let later = self.history.iter().rev().take_while(|made| made.number > revision);
-        // Each names a document once.
+        // A revision records each document at most once, so the order within it is irrelevant.
         for Recorded { key, before, .. } in later.flat_map(|made| made.changes.iter()) {
             match before {
                 Some(before) => documents.insert(&key, before),
@@ -183,14 +184,14 @@ impl ConfigState {
         Some(documents)
     }
 
-    /// What has become of documents since a revision, in order; none when that is not remembered.
+    /// Document changes since `revision`, in order; `None` if it is outside the history.
     pub fn changes_after(&self, revision: u64) -> Option<Vec<DocumentAfter>> {
         let oldest = self.history.front().map_or(self.revision, |first| first.number - 1);
         if !(oldest..=self.revision).contains(&revision) {
             return None;
         }
         let mut changes = Vec::new();
-        // What each document was before the revisions that were gone through already.
+        // Each document's version before the revisions visited so far (newest first).
         let mut before: HashMap<Key, Option<Stored>> = HashMap::new();
         for made in self.history.iter().rev().take_while(|made| made.number > revision) {
             let recorded: Vec<_> = made.changes.iter().collect();
@@ -207,7 +208,7 @@ impl ConfigState {
     fn forget(&mut self) {
         let size = |revision: &Arc<Revision>| revision.changes.bytes();
         let mut bytes: usize = self.history.iter().map(size).sum();
-        // The last one stays, however large: whoever has made a mistake wants to go back.
+        // Always keep the last revision, however large, so that a mistake can be rolled back.
         while self.history.len() > 1 && (self.history.len() > KEPT_REVISIONS || bytes > KEPT_BYTES)
         {
             bytes -= self.history.pop_front().map_or(0, |oldest| size(&oldest));
@@ -215,13 +216,13 @@ impl ConfigState {
     }
 }
 
-/// A document as a revision has left it.
+/// A document's version after a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DocumentAfter {
-    /// The revision.
+    /// The revision that made the change.
     pub revision: u64,
-    /// Which document.
+    /// The changed document.
     pub key: Key,
-    /// None if it was deleted.
+    /// The new version; `None` if it was deleted.
     pub document: Option<Stored>,
 }

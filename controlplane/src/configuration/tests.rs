@@ -1,4 +1,4 @@
-//! Changes, history and the file, each as a user would notice it.
+//! Tests of changes, history and the stored file.
 
 use raft::stored_file::{prepare, read};
 
@@ -44,7 +44,7 @@ fn names(state: &ConfigState) -> Vec<String> {
 }
 
 #[test]
-fn documents_come_beside_others_and_rollback_undoes() {
+fn apply_merges_documents_and_rollback_undoes_it() {
     let mut state = ConfigState::default();
     apply(&mut state, SERVICE);
     apply(&mut state, &route("shop", "web"));
@@ -62,7 +62,7 @@ fn documents_come_beside_others_and_rollback_undoes() {
 }
 
 #[test]
-fn errors_have_the_places_of_the_users_files() {
+fn errors_point_into_the_applied_file() {
     let mut state = ConfigState::default();
     apply(&mut state, SERVICE);
     let wrong = route("shop", "web").replace("port: 80", "prot: 80");
@@ -74,7 +74,7 @@ fn errors_have_the_places_of_the_users_files() {
 }
 
 #[test]
-fn what_is_in_use_stays_and_the_user_is_named() {
+fn deleting_a_referenced_document_fails_and_names_the_referrer() {
     let mut state = ConfigState::default();
     apply(&mut state, &(SERVICE.to_owned() + "---\n" + &route("shop", "web")));
     let service = state.documents().keys().find(|key| key.kind == "Service").unwrap();
@@ -115,7 +115,7 @@ fn lost_updates_are_refused() {
 }
 
 #[test]
-fn a_masked_secret_takes_no_secrets_place() {
+fn a_masked_secret_is_rejected() {
     let text = "apiVersion: v1\nkind: Secret\nmetadata: {name: a}\nstringData: {key: '***'}\n";
     let refused =
         plan_apply(&Compiler::default(), &ConfigState::default(), &source(text)).unwrap_err();
@@ -125,7 +125,7 @@ fn a_masked_secret_takes_no_secrets_place() {
 }
 
 #[test]
-fn what_servers_set_is_not_stored_and_equal_documents_are_equal_texts() {
+fn stored_text_is_canonical_and_omits_server_fields() {
     let text = "kind: Service\napiVersion: v1\nstatus: {a: 1}\nspec:\n  ports:\n  - port: 80\n    name: null\n\
         metadata:\n  uid: x\n  annotations: {note: \"a\\u0085\\x7f\"}\n  name: web\n";
     let read = |text: &str| Documents::default().read_to_store("a.yaml", text);
@@ -149,7 +149,7 @@ fn history_is_bounded_and_the_last_one_stays() {
 }
 
 #[test]
-fn a_file_is_read_as_it_was_written_or_not_at_all() {
+fn the_file_round_trips_and_damage_is_detected() {
     let folder = std::env::temp_dir().join(format!("corelane-file-{}", std::process::id()));
     std::fs::create_dir_all(&folder).unwrap();
     let path = folder.join("configuration");
@@ -178,7 +178,7 @@ fn a_file_is_read_as_it_was_written_or_not_at_all() {
     std::fs::remove_dir_all(folder).unwrap();
 }
 
-/// Whoever applies one of both is told, and nobody else.
+/// The warning appears only when one of the two routes is applied.
 #[test]
 fn routes_with_the_same_match_are_warned_of() {
     let mut state = ConfigState::default();

@@ -1,4 +1,4 @@
-//! The kinds of objects that the controllers watch, and their places in the API.
+//! The kinds of objects that the controllers watch, and their API paths.
 
 use crate::resources::model::Id;
 
@@ -34,7 +34,7 @@ pub(super) struct Resource {
     pub(super) name: &'static str,
     pub(super) plural: &'static str,
     pub(super) group: &'static str,
-    /// The first one that the API server has is used.
+    /// API versions in order of preference.
     pub(super) versions: &'static [&'static str],
 }
 

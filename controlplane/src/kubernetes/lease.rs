@@ -108,7 +108,8 @@ impl Lease {
         self.update(&lease, spec).await.map(|()| true)
     }
 
-    /// Ends the campaign. If the API server cannot be told, the Lease expires.
+    /// Ends the campaign and releases the Lease. If the API server is unreachable, the Lease
+    /// expires.
     pub(super) async fn release(&self) {
         self.is_released.store(true, Ordering::Release);
         let release = async {

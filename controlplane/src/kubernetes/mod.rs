@@ -43,7 +43,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Watch events that may wait for the store. At the limit, the watches stop reading.
 const MAX_QUEUED_EVENTS: usize = 1_024;
 
-/// What a controller does, and where it finds the API server.
+/// A controller's role, and the location of the API server.
 pub struct Options {
     /// Without a file, the controller uses the service account of its pod.
     pub kubeconfig: Option<PathBuf>,
@@ -69,7 +69,7 @@ pub enum StartError {
     Kubeconfig {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason for the failure.
         reason: String,
     },
     /// There is neither a kubeconfig file nor a service account.

@@ -22,7 +22,7 @@ pub(super) struct Attachment<'s> {
     first_limit: usize,
 }
 
-/// All policies that are in force.
+/// All active policies.
 #[derive(Default)]
 pub(super) struct Policies<'s> {
     /// By the kind and name of the target, oldest first.

@@ -9,7 +9,7 @@ use super::objects::{Content, EndpointSlice, Object, Service};
 use super::status::{Problem, StatusBook};
 use crate::resources::model::Id;
 
-/// What a watch reports.
+/// An event of a watch.
 pub(super) enum Event {
     /// All objects of a kind. Others are deleted.
     Listed(Kind, Vec<Object>),
@@ -17,7 +17,7 @@ pub(super) enum Event {
     Deleted(Kind, Id),
 }
 
-/// The effect of some events. A change of only the status is none.
+/// The effect of a batch of events. Status-only changes are omitted.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     /// The changed objects, except for EndpointSlices.

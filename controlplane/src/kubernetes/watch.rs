@@ -14,7 +14,7 @@ use super::objects::{Object, id_of, items};
 use super::store::Event;
 use crate::runtime::random;
 
-/// Seconds after which a watch is opened anew. This also ends a connection to a dead API server.
+/// Seconds after which a watch is reopened. This also ends a connection to a dead API server.
 const WATCH_TIMEOUT: u32 = 30;
 /// Rounds without the CRD after which its objects count as deleted. An API server that is starting
 /// can deny a CRD that exists, and that must not remove routes.

@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 use crate::light::{Backoff, LightClient, LightJoin, MemberName, calls};
 use crate::mesh::{AppProtocol, Instance, POLL_TIME, Poll, Update, View, Wanted};
 
-/// What the members have seen.
+/// Counters of the simulated members.
 #[derive(Debug, Default)]
 pub struct MemberCounts {
     /// Members whose registration the cluster has stored.
@@ -25,7 +25,7 @@ pub struct MemberCounts {
 /// Members that poll until this value is dropped.
 #[derive(Debug)]
 pub struct SimulatedMembers {
-    /// See [`MemberCounts`].
+    /// Counters shared with the members' tasks.
     pub counts: Arc<MemberCounts>,
     stop: Option<tokio::sync::oneshot::Sender<()>>,
 }
@@ -67,7 +67,7 @@ async fn poll(
     watched: MemberName,
     counts: Arc<MemberCounts>,
 ) {
-    // Nobody calls these instances.
+    // These addresses are never called.
     let address = (Ipv4Addr::from_bits(0x7f40_0000 + number), 1).into();
     let instance = Instance { address, ports: [(80, AppProtocol::Http)].into(), ready: true };
     let (mut view, mut backoff, mut is_registered) = (View::default(), Backoff::default(), false);

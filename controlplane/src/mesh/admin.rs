@@ -7,7 +7,7 @@ use axum::http::{StatusCode, header};
 use axum::routing::get;
 use tokio::net::TcpListener;
 
-/// What the admin port shows.
+/// The sidecar state that the admin port exposes.
 pub trait SidecarStatus: Send + Sync + 'static {
     /// Why the sidecar is not ready, or `None` if it is.
     fn unready(&self) -> Option<&'static str>;

@@ -25,7 +25,7 @@ const FILE: &str = "sidecar";
 /// Timeout of a call, beyond the time for which the node may hold it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the agent reports.
+/// An event that the agent reports to the sidecar.
 #[derive(Debug)]
 pub enum AgentEvent {
     /// A changed view or certificate.
@@ -36,7 +36,7 @@ pub enum AgentEvent {
     Rejected(String),
 }
 
-/// What survives a restart with `--data-dir`.
+/// The state that is saved in `--data-dir` across restarts.
 #[derive(Serialize, Deserialize)]
 struct Saved {
     /// The token in `--join`. With another one the file is ignored.

@@ -1,4 +1,4 @@
-//! Where the requests for each port of a service go: to its instances, or to another cluster.
+//! Backends of the mesh: the instances of each service port, and its failover cluster.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ pub struct MeshBackend {
     pub identities: BTreeSet<MemberName>,
     /// The ready instances; `None` if no instance, ready or not, has this port.
     pub instances: Option<Vec<SocketAddr>>,
-    /// The trust domain and the mesh gateways of the cluster that is the reserve.
+    /// Trust domain and mesh gateways of the failover cluster.
     pub failover: Option<(String, Vec<SocketAddr>)>,
 }
 

@@ -9,9 +9,9 @@ use super::{Common, View};
 /// A view, and the identity with which its holder calls and serves.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// See [`View`].
+    /// The current view of the mesh.
     pub view: View,
-    /// See [`Credentials`].
+    /// The sidecar's certificate and key.
     pub credentials: Arc<Credentials>,
 }
 
@@ -19,13 +19,13 @@ pub struct Snapshot {
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Credentials {
-    /// In PEM.
+    /// The certificate in PEM.
     pub certificate: String,
-    /// PKCS #8 in PEM.
+    /// The private key, as PKCS #8 in PEM.
     pub key: String,
     /// The certificate of the CA that has signed it, in PEM.
     signer: String,
-    /// When half of its life is over, in milliseconds since 1970.
+    /// Unix time in milliseconds at which half of the certificate's lifetime is over.
     renew_at_ms: u64,
 }
 
@@ -36,7 +36,7 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// What a node answers to a request for a certificate.
+/// A node's response to a certificate request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Signed {

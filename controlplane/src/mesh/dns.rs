@@ -33,7 +33,8 @@ pub(super) async fn serve(
 ) {
     let (socket, slots) = (Arc::new(socket), Arc::new(Semaphore::new(MAX_FORWARDED)));
     let mut buffer = vec![0; MAX_MESSAGE_BYTES];
-    // A program that starts with the sidecar should not hear that a Service does not exist.
+    // Wait for the first view, so that a program that starts with the sidecar gets no false
+    // NXDOMAIN.
     let _ = timeout(FORWARD_TIMEOUT, snapshots.wait_for(Option::is_some)).await;
     loop {
         let Ok((len, client)) = socket.recv_from(&mut buffer).await else { continue };

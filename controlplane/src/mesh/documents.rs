@@ -27,16 +27,17 @@ const OTHER_KINDS: [&str; 8] = [
 /// The documents of one Service.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceDocuments {
-    /// What its callers get.
+    /// The documents that the Service's callers receive.
     pub(crate) for_callers: Arc<Vec<ViewDocument>>,
     /// The Services that its routes send requests to.
     pub(crate) backends: BTreeSet<MemberName>,
     pub(crate) failover: Vec<String>,
     pub(crate) is_exported: bool,
-    /// The names of the limits that target it.
+    /// Names of the limits that target the Service.
     pub(crate) limits: Vec<String>,
     has_backend_tls: bool,
-    /// What only its own sidecars get: the overrides of a limit may contain API keys.
+    /// Policies sent only to the Service's own sidecars, since a limit's overrides may contain API
+    /// keys.
     policies: Vec<ViewDocument>,
 }
 

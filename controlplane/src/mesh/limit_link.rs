@@ -18,7 +18,7 @@ pub struct LimitCall {
     pub frame: Vec<u8>,
 }
 
-/// See the module's text. It connects at its first call.
+/// A sidecar's connection for cluster-scoped rate limits. It connects at the first call.
 #[derive(Debug)]
 pub struct LimitLink {
     pub(super) runtime: Handle,

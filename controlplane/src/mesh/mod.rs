@@ -1,4 +1,4 @@
-//! The service mesh, as a sidecar's control thread has it.
+//! The service mesh on a sidecar's control thread.
 //!
 //! ```text
 //! nodes --long poll--> agent --view, certificate--> plan --routes--> the proxy of a node

@@ -17,7 +17,7 @@ use crate::light::MemberName;
 use crate::resources::model::{BackendRef, Id, Model, Service, ServiceRef, TrafficPolicy};
 use crate::resources::{Documents, ReadOnce};
 
-/// What a listener of the configuration is for.
+/// The purpose of a listener in a sidecar's configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PortKey {
     /// Callers of this port of the sidecar's own Service.
@@ -41,7 +41,7 @@ pub enum PortKey {
 pub struct Plan {
     /// The configuration to compile.
     pub input: ConfigInput,
-    /// Ports in `input`. They are no ports of sockets.
+    /// The virtual port in `input` for each purpose. No socket is bound to these ports.
     pub ports: Vec<(PortKey, u16)>,
 }
 

@@ -23,7 +23,7 @@ use crate::resources::model::{Id, Model, ServicePort, ServiceRef};
 pub struct PodView {
     /// Where the sidecar calls the program, which need not listen on loopback. `None` until the pod has one.
     pub ip: Option<IpAddr>,
-    /// By the port on which the program listens.
+    /// The pod's ports, by the number on which the program listens.
     pub ports: BTreeMap<u16, PodPort>,
 }
 

@@ -13,7 +13,7 @@ pub struct LocalPort {
     pub service_port: u16,
     /// The program's port on 127.0.0.1.
     pub port: u16,
-    /// What the program speaks there.
+    /// The program's protocol on this port.
     pub protocol: AppProtocol,
 }
 
@@ -22,7 +22,7 @@ pub struct LocalPort {
 pub struct Upstream {
     /// The sidecar's port on 127.0.0.1.
     pub local_port: u16,
-    /// As written, since the default namespace is the sidecar's own.
+    /// The Service name as given; its namespace defaults to the sidecar's own.
     service: String,
     /// The Service's port; by default its first one.
     pub port: Option<u16>,
@@ -33,11 +33,11 @@ pub struct Upstream {
 pub struct SidecarSpec {
     /// The name in the token.
     pub name: MemberName,
-    /// See [`LocalPort`].
+    /// The program's ports (`--port`).
     pub ports: Vec<LocalPort>,
-    /// See [`Upstream`].
+    /// The Services that the program calls (`--upstream`).
     pub upstreams: Vec<Upstream>,
-    /// Whether it serves the virtual IPs of all Services.
+    /// Whether the sidecar serves the virtual IPs of all Services.
     pub is_transparent: bool,
     /// In a Kubernetes pod: the file with the token of its service account.
     pub token_file: Option<PathBuf>,

@@ -50,7 +50,7 @@ pub struct ViewDocument {
     pub text: Arc<str>,
 }
 
-/// What callers need to know of one Service.
+/// The part of a view that describes one Service to its callers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceView {
@@ -60,9 +60,9 @@ pub struct ServiceView {
     pub instances: Vec<Instance>,
     /// The address that stands for the Service in transparent mode.
     pub virtual_ip: Option<Ipv4Addr>,
-    /// The RemoteClusters of its TrafficPolicy.
+    /// The failover clusters from the Service's TrafficPolicy.
     pub failover: Vec<String>,
-    /// Whether it has a ServiceExport.
+    /// Whether the Service has a ServiceExport.
     pub is_exported: bool,
     /// In Kubernetes: the service accounts of its pods. Without any, instances have the Service's name.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -75,9 +75,9 @@ pub struct ServiceView {
 pub struct RemoteView {
     /// The only trust domain for which `authorities` count.
     pub trust_domain: String,
-    /// Its CA certificates in PEM.
+    /// The other cluster's CA certificates in PEM.
     pub authorities: String,
-    /// Its mesh gateways.
+    /// Addresses of the other cluster's mesh gateways.
     pub gateways: Vec<SocketAddr>,
     /// The ports of exported Services that have a ready instance.
     pub exports: BTreeMap<MemberName, BTreeSet<u16>>,
@@ -106,14 +106,14 @@ pub struct Version {
     pub mesh: u64,
 }
 
-/// Everything that a sidecar knows of the mesh.
+/// A sidecar's view of the mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     /// The newest state that this view is known to reflect.
     pub version: Version,
     /// The checksum of all parts, as the node has computed it.
     pub checksum: u64,
-    /// See [`Common`].
+    /// Trust domain, CAs, nodes and remote clusters.
     pub common: Arc<Common>,
     /// The AccessPolicies and RateLimitPolicies of the sidecar's own Service.
     pub policies: Arc<Vec<ViewDocument>>,
@@ -128,9 +128,9 @@ pub struct View {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Wanted {
-    /// All, in transparent mode.
+    /// All Services, in transparent mode.
     All,
-    /// Those of `--upstream`.
+    /// The Services that `--upstream` names.
     Named(BTreeSet<MemberName>),
 }
 
@@ -140,7 +140,7 @@ pub struct Poll {
     /// The sidecar's registration, if it serves a port. The node replaces an unspecified IP
     /// address with the one that the poll comes from.
     pub instance: Option<Instance>,
-    /// See [`Wanted`].
+    /// The Services that the view must contain.
     pub wanted: Wanted,
     /// The version of the sidecar's view. A node that is behind it does not answer.
     pub version: Version,

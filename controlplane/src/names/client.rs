@@ -24,7 +24,7 @@ pub(super) enum LookupError {
     NoSuchName,
     #[error("the name has no address")]
     NoAddress,
-    /// No server gave a definite answer. This is the failure of the last one.
+    /// No server gave a definite response. Holds the failure of the last one.
     #[error("the DNS server {server} {failure}")]
     Server { server: SocketAddr, failure: String },
 }

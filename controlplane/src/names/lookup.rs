@@ -172,7 +172,7 @@ impl Lookup {
 }
 
 impl Answer {
-    /// Makes the answer independent of the order of the records.
+    /// Makes the result independent of the order of the records.
     fn sorted(mut self) -> Self {
         let endpoint = |address: &NamedAddress| (address.ip, address.port);
         for list in [&mut self.first, &mut self.reserve] {

@@ -1,12 +1,12 @@
-//! Names of servers behind: what they stand for, followed as long as a configuration has them.
+//! Resolves the DNS names of backends for as long as a configuration uses them.
 //!
-//! Owns the last answer of each name, which stays when a look-up fails, and when it is asked for
-//! again: after the time that its records say. Runs on a thread of its own, which is there from the first
-//! name on; nobody else waits for a server of DNS, but for a start and a new configuration, a moment.
+//! Each name is refreshed after its TTL, and keeps its last addresses when a lookup fails. Lookups
+//! run on their own thread, which starts with the first name. Only startup and configuration
+//! changes wait for DNS, and only briefly.
 //!
 //! ```text
-//! follow(names) -> a task for each: look-up -> answer kept -> changed() -> sleep -> look-up ...
-//!                                        \-> failed: the last answer stays, again soon
+//! follow(names) -> one task each: lookup -> store -> changed() -> sleep -> lookup ...
+//!                                       \-> failed: keep the last addresses, retry soon
 //! ```
 
 #![forbid(unsafe_code)]
@@ -30,55 +30,55 @@ use lookup::Lookup;
 pub use lookup::{Answer, NamedAddress, is_service};
 pub(crate) use system::ResolvConf;
 
-/// An answer is believed for so long at least, and at the most.
+/// Lower bound of the refresh interval, whatever the TTL.
 const SHORTEST: Duration = Duration::from_secs(1);
 const LONGEST: Duration = Duration::from_secs(300);
-/// After a failure, and each time it doubles, up to the other.
+/// Retry delay after a failed lookup. It doubles up to [`LAST_RETRY`].
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(30);
 
-/// What is counted of look-ups.
+/// Counters of DNS lookups.
 #[derive(Debug, Default)]
 pub struct NameStats {
-    /// Those that had an answer.
+    /// Successful lookups.
     pub answered: AtomicU64,
-    /// The others.
+    /// Failed lookups.
     pub failed: AtomicU64,
-    /// Names that have never had an answer.
+    /// Names that have never been resolved.
     pub unresolved: AtomicU64,
 }
 
-/// What is known of a name.
+/// Resolution state of one name.
 #[derive(Default)]
 struct Known {
     answer: Option<Answer>,
-    /// Whether it has been looked up, however that went.
+    /// Whether the first lookup has finished, successfully or not.
     is_tried: bool,
-    /// Why the last look-up has failed, if it has.
+    /// Error of the last lookup, if it failed.
     failure: Option<LookupError>,
     task: Option<AbortHandle>,
 }
 
 struct Shared {
     names: Mutex<HashMap<String, Known>>,
-    /// Rung when a name has been looked up.
+    /// Notified after each lookup.
     tried: Condvar,
     stats: Arc<NameStats>,
     changed: Box<dyn Fn() + Send + Sync>,
 }
 
-/// See the module's text.
+/// Keeps a set of DNS names resolved in the background.
 pub struct Names {
     /// DNS servers to query instead of those of the system.
     servers: Vec<SocketAddr>,
     shared: Arc<Shared>,
-    /// Of the thread, once there is one.
+    /// Runtime of the resolver thread, once it has started.
     runtime: Option<Handle>,
 }
 
 impl Names {
-    /// Follows none yet. `servers` are asked instead of those of the system, if there are any; `changed`
-    /// is called whenever a name stands for something else than before.
+    /// Creates a resolver without names. `servers`, if not empty, replace the system's DNS servers.
+    /// `changed` is called whenever the addresses of a name change.
     #[must_use]
     pub fn new(servers: Vec<SocketAddr>, changed: Box<dyn Fn() + Send + Sync>) -> Self {
         let (names, tried, stats) = (Mutex::default(), Condvar::new(), Arc::default());
@@ -86,17 +86,17 @@ impl Names {
         Self { servers, shared, runtime: None }
     }
 
-    /// What is counted.
+    /// The shared lookup counters.
     #[must_use]
     pub fn stats(&self) -> Arc<NameStats> {
         self.shared.stats.clone()
     }
 
-    /// Follows these names, too, from now on. Waits until each of them has been looked up once, but not for
-    /// longer than `patience`.
+    /// Starts resolving these names too, and waits until each has been looked up once or the
+    /// timeout expires.
     ///
     /// # Errors
-    /// When there is no thread to be had.
+    /// The resolver thread cannot be started.
     pub fn follow(&mut self, wanted: &BTreeSet<String>, patience: Duration) -> io::Result<()> {
         if wanted.is_empty() && self.runtime.is_none() {
             return Ok(());
@@ -128,7 +128,7 @@ impl Names {
         Ok(())
     }
 
-    /// Follows no others than these any more.
+    /// Stops resolving all names except `wanted`.
     pub fn retain(&self, wanted: &BTreeSet<String>) {
         let mut names = self.shared.lock();
         names.retain(|name, known| {
@@ -141,7 +141,7 @@ impl Names {
         self.shared.count(&names);
     }
 
-    /// What the names that are followed stand for, as far as that is known.
+    /// The current addresses of all resolved names.
     #[must_use]
     pub fn answers(&self) -> HashMap<String, Answer> {
         let names = self.shared.lock();
@@ -149,7 +149,7 @@ impl Names {
     }
 }
 
-/// The thread that looks names up. It ends with the process.
+/// Starts the resolver thread, which runs until the process exits.
 fn start() -> io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
@@ -158,7 +158,7 @@ fn start() -> io::Result<Handle> {
     Ok(handle)
 }
 
-/// Looks a name up for as long as it is wanted.
+/// Resolves a name repeatedly until the task is aborted.
 async fn follow(shared: Arc<Shared>, mut lookup: Lookup, name: String) {
     let mut retry = FIRST_RETRY;
     loop {
@@ -191,7 +191,7 @@ impl Shared {
         self.stats.unresolved.store(unresolved as u64, Ordering::Relaxed);
     }
 
-    /// Notes what a look-up has come to, and says whether the name stands for something else now.
+    /// Records the outcome of a lookup, and returns whether the addresses changed.
     fn note(&self, name: &str, outcome: Result<Answer, LookupError>) -> bool {
         let mut names = self.lock();
         let Some(known) = names.get_mut(name) else { return false };
@@ -205,7 +205,7 @@ impl Shared {
                 }
                 let is_new = known.answer.as_ref() != Some(&answer);
                 if is_new {
-                    tracing::info!("the name {name} stands for {}", described(&answer));
+                    tracing::info!("{name} resolves to {}", described(&answer));
                 }
                 known.answer = Some(answer);
                 is_new
@@ -229,7 +229,7 @@ impl Shared {
     }
 }
 
-/// Addresses for the log, not all of very many.
+/// Formats the first addresses for the log.
 fn described(answer: &Answer) -> String {
     const SHOWN: usize = 8;
     let all = answer.first.iter().chain(&answer.reserve);
@@ -248,7 +248,7 @@ mod tests {
 
     use super::*;
 
-    /// A server that answers questions for addresses with one, or not at all.
+    /// Starts a DNS server that returns one A record, or SERVFAIL while `is_silent` is set.
     fn server(is_silent: Arc<AtomicBool>) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
         let at = socket.local_addr().expect("its address");

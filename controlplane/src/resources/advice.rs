@@ -1,13 +1,12 @@
-//! What to write instead of a value that a field does not take.
-//!
-//! Owns guesses only: each is offered in an error, and none is ever taken without being asked.
+//! Suggestions for invalid field values. They appear in error messages and are never applied
+//! automatically.
 
 use super::formats::{ADDRESS, DURATION, HOST, HOSTNAME, PATH, PATTERN};
 use super::schema::{FieldType, Format};
 use super::syntax::glued;
 use super::tree::{Node, Value, shortened};
 
-/// `; what to do`, or nothing.
+/// A suggestion as a `; ...` suffix for an error message, or an empty string.
 pub(super) fn advice(node: &Node, field_type: &FieldType) -> String {
     match (&node.value, field_type) {
         (Value::Text(text), _) if text.starts_with('$') => {
@@ -55,7 +54,8 @@ pub(super) fn advice(node: &Node, field_type: &FieldType) -> String {
     }
 }
 
-/// The same as `glued` for a text that begins with one of these fields: `shop:80` is no field.
+/// Like `glued`, but only if the text starts with one of these field names, so that `shop:80` does
+/// not count.
 pub(super) fn glued_field<'a>(
     text: &str,
     mut fields: impl Iterator<Item = &'a str>,
@@ -94,7 +94,7 @@ pub(super) fn of_format(text: &str, format: &'static Format) -> String {
     nearby(text, format).map_or_else(String::new, meant)
 }
 
-/// A path with parts such as `:id` or `{id}`, which are any text to other routers, as a regular expression.
+/// Converts a path with placeholders such as `:id` or `{id}` into a regular expression.
 pub(super) fn pattern_of(path: &str) -> Option<String> {
     let is_any = |part: &str| {
         part.len() > 1 && part.starts_with(':') || part.starts_with('{') && part.ends_with('}')
@@ -103,12 +103,12 @@ pub(super) fn pattern_of(path: &str) -> Option<String> {
     Some(parts.collect::<Vec<_>>().join("/")).filter(|pattern| pattern != path)
 }
 
-/// What stands around a text and is no part of it.
+/// Whether `c` is a quote or whitespace to trim from a value.
 fn is_quote(c: char) -> bool {
     c.is_whitespace() || "'\"“”„‘’".contains(c)
 }
 
-/// The text without what people copy along, as soon as the format takes it.
+/// Cleans up a pasted value step by step, until the format accepts it.
 fn nearby(text: &str, format: &'static Format) -> Option<String> {
     let mut word = text.trim_matches(is_quote).to_owned();
     let accepts = |word: &str| !word.is_empty() && (format.accepts)(word);
@@ -119,7 +119,7 @@ fn nearby(text: &str, format: &'static Format) -> Option<String> {
         let above = if is(format, &PATH) { word.trim_end_matches(['/', '*']) } else { &word };
         return Some(format!("/{above}")).filter(|path| accepts(path));
     }
-    // From a URL or an address with a port.
+    // Extract the host from a URL or from an address with a port.
     let host: [fn(&str) -> String; 4] = [
         |word| word.split_once("://").map_or(word, |(_, rest)| rest).into(),
         |word| word.split('/').next().unwrap_or_default().into(),
@@ -137,7 +137,7 @@ fn nearby(text: &str, format: &'static Format) -> Option<String> {
     None
 }
 
-/// What a duration would be in the words of Gateway API: `1.5 s` is 1s500ms.
+/// Rewrites a duration in Gateway API syntax: `1.5 s` becomes `1s500ms`.
 fn duration(text: &str) -> Option<String> {
     let lower = text.trim_matches(is_quote).to_lowercase();
     let mut rest = lower.strip_prefix("pt").unwrap_or(&lower);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_that_are_any_text() {
+    fn path_placeholders_become_patterns() {
         for (path, expect) in [
             ("/users/:id", Some("/users/[^/]+")),
             ("/users/{id}/posts", Some("/users/[^/]+/posts")),
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_were_meant() {
+    fn pasted_values_get_suggestions() {
         for (format, text, expect) in [
             (&HOSTNAME, "Shop.Example.com", Some("shop.example.com")),
             (&HOSTNAME, "shop.example.com.", Some("shop.example.com")),

@@ -1,7 +1,7 @@
-//! Values that say what another one says, written as that one.
+//! Normalizes equivalent spellings of values, so that later stages see only one.
 //!
-//! Owns three habits: Kubernetes prints what is not set as an empty text or 0, programs write whole numbers as
-//! 80.0, 8e1 or 0x50, and people write processors as 2 or 0.5. All that comes after knows none of them.
+//! Kubernetes prints unset fields as an empty string or 0, programs write integers as 80.0, 8e1 or
+//! 0x50, and people write CPU counts as 2 or 0.5.
 
 use std::borrow::Cow;
 
@@ -10,14 +10,14 @@ use super::kinds::kind;
 use super::schema::{Field, FieldType, Presence};
 use super::tree::{Node, Value};
 
-/// Kinds of Kubernetes itself. Its server takes what is empty in them for what is not there; the others
-/// refuse it.
+/// API versions of Kubernetes' own kinds, in which an empty value means unset. Other kinds reject
+/// it.
 const CORE: [&str; 2] = ["v1", "discovery.k8s.io/v1"];
 
-/// The field with processors: its digits look like those of other fields, and are a text.
+/// The CPU count field, whose numbers are normalized to strings.
 const CPU: &str = "cpu";
 
-/// The document in which each value is written the one way.
+/// Normalizes all values of a document.
 pub(super) fn canonical(document: Cow<'_, Node>) -> Cow<'_, Node> {
     let named = document.get("kind").and_then(Node::text);
     let Some(kind) = named.and_then(kind) else { return document };
@@ -30,7 +30,7 @@ pub(super) fn canonical(document: Cow<'_, Node>) -> Cow<'_, Node> {
     Cow::Owned(document)
 }
 
-/// Whether anything in it may have to be written in another way.
+/// Quick check whether any value may need normalizing.
 fn may_differ(node: &Node, has_empty: bool) -> bool {
     match &node.value {
         Value::Text(text) => has_empty && text.is_empty(),
@@ -88,7 +88,7 @@ fn rewrite(node: &mut Node, field_type: &FieldType, has_empty: bool) {
     }
 }
 
-/// Whether Kubernetes takes the value for none.
+/// Whether Kubernetes treats the value as unset.
 fn is_unset(node: &Node, field_type: &FieldType) -> bool {
     let is_empty = node.text() == Some("");
     match field_type {
@@ -98,9 +98,9 @@ fn is_unset(node: &Node, field_type: &FieldType) -> bool {
     }
 }
 
-/// The whole number that a number of YAML's core schema is, if it is one.
+/// Parses a number of YAML's core schema, if it is a non-negative integer.
 fn whole(text: &str) -> Option<u64> {
-    /// Larger ones may stand for several whole numbers.
+    /// 2^53: larger floats do not identify a single integer.
     const EXACT: f64 = 9_007_199_254_740_992.0;
     let digits = text.strip_prefix('+').unwrap_or(text);
     if let Some(digits) = digits.strip_prefix("0x") {
@@ -155,12 +155,12 @@ mod tests {
     }
 
     #[test]
-    fn what_kubernetes_prints_for_nothing() {
+    fn empty_values_of_core_kinds_are_unset() {
         check(
             "{kind: Service, spec: {type: '', ports: [{name: '', port: 8e1, protocol: '', targetPort: 0}]}}",
             r#"{"kind":"Service","spec":{"ports":[{"name":"","port":80}]}}"#,
         );
-        // An empty text is a value of these.
+        // In these kinds an empty string is a real value.
         check(
             "{kind: HTTPRoute, spec: {rules: [{backendRefs: [{group: '', name: '', port: 0x50}]}]}}",
             r#"{"kind":"HTTPRoute","spec":{"rules":[{"backendRefs":[{"group":"","name":"","port":80}]}]}}"#,

@@ -1,7 +1,6 @@
-//! Whether a document is as its schema says.
+//! Validates a document against its schema.
 //!
-//! Owns the errors about fields: unknown, missing, of the wrong type, not supported yet. Gathers
-//! all of them.
+//! Collects all field errors: unknown, missing, of the wrong type, or not supported yet.
 
 use std::fmt;
 
@@ -17,7 +16,7 @@ pub(crate) struct FieldError {
     pub(crate) text: String,
 }
 
-/// The way to a field: `spec.rules[0].name`.
+/// The path to a field, such as `spec.rules[0].name`.
 #[derive(Clone, Copy)]
 pub(crate) enum Path<'a> {
     Root,
@@ -36,7 +35,7 @@ impl fmt::Display for Path<'_> {
     }
 }
 
-/// All that is wrong with the document.
+/// Returns all schema errors of the document.
 pub(crate) fn check(document: &Node, kind: &Kind) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let fields: Vec<&Field> = kind.all_fields().collect();
@@ -58,7 +57,7 @@ fn value(node: &Node, field_type: &FieldType, path: &Path<'_>, errors: &mut Vec<
         (FieldType::Anything | FieldType::Unsupported { .. }, _) => {}
         (FieldType::Bool, Value::Bool(_)) => {}
         (FieldType::Text(format), Value::Text(text)) => ensure((format.accepts)(text)),
-        // Unquoted digits are a name as well, where a name may consist of digits.
+        // Unquoted digits were probably meant as a string, if the format accepts them.
         (FieldType::Text(format), Value::Number(text)) if (format.accepts)(text) => {
             let text = format!("{path}: expected text, not a number; write '{text}' in quotes");
             errors.push(FieldError { at: node.at, text });
@@ -70,7 +69,7 @@ fn value(node: &Node, field_type: &FieldType, path: &Path<'_>, errors: &mut Vec<
             ensure(node.whole().is_some_and(|number| (1..=65_535).contains(&number)));
         }
         (FieldType::PortOrName, Value::Text(text)) => {
-            // Digits in quotes are a name, as Kubernetes has it, whatever they look like.
+            // As in Kubernetes, quoted digits are a port name.
             ensure((super::formats::LABEL.accepts)(text));
         }
         (FieldType::Bytes, Value::Number(_)) => ensure(node.whole().is_some()),
@@ -108,7 +107,7 @@ fn value(node: &Node, field_type: &FieldType, path: &Path<'_>, errors: &mut Vec<
     }
 }
 
-/// Whether a value asks for nothing: it is empty, or has nothing but these words.
+/// Whether a value has no effect: it is empty, or consists only of `words`.
 fn is_neutral(node: &Node, words: &[&str]) -> bool {
     match &node.value {
         Value::Null => true,
@@ -175,7 +174,7 @@ fn object(
     for field in fields.iter().filter(|field| field.presence == Presence::Required) {
         let is_null = || node.entries().iter().any(|entry| entry.key == field.name);
         let may_miss = match field.field_type {
-            // What has no type, apiVersion and kind, is looked at where the kind is found.
+            // apiVersion and kind are checked where the kind is determined.
             FieldType::Anything => true,
             // Kubernetes prints null for an empty list.
             FieldType::List { least: 0, .. } => is_null(),

@@ -1,4 +1,4 @@
-//! What is wrong, and where; and which word was probably meant.
+//! Errors and warnings with their source locations.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,32 +6,32 @@ use std::sync::Arc;
 /// The file name reported for documents that `--proxy` generates.
 pub const PROXY_FLAG: &str = "--proxy";
 
-/// A place in a file; lines and columns count from 1, and 0 is the file as a whole.
+/// A position in a file. Lines and columns count from 1; line 0 denotes the whole file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceLocation {
-    /// As the operator named it.
+    /// File name as the user gave it.
     pub file: Arc<str>,
-    /// In lines.
+    /// Line number.
     pub line: u32,
-    /// In characters.
+    /// Column, in characters.
     pub column: u32,
 }
 
-/// A value and where it stands.
+/// A value with its source location.
 #[derive(Clone, Debug)]
 pub struct Spanned<T> {
     /// The value.
     pub value: T,
-    /// Where it stands.
+    /// Source location of the value.
     pub location: SourceLocation,
 }
 
-/// One thing that is wrong. The operator is to blame, and the text says what was expected.
+/// An error or warning about a user's document.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Diagnostic {
-    /// Where.
+    /// The position that the message refers to.
     pub location: SourceLocation,
-    /// The field and what is wrong with it.
+    /// The message, which names the field and the expected value.
     pub text: String,
 }
 
@@ -44,7 +44,7 @@ impl SourceLocation {
 }
 
 impl Diagnostic {
-    /// What is wrong at a place. Words of the file may be anything: it stays one line.
+    /// Creates a diagnostic. Control characters are escaped, so that it stays on one line.
     #[must_use]
     pub fn new(location: &SourceLocation, text: impl Into<String>) -> Self {
         let mut text = text.into();

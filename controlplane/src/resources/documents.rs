@@ -1,4 +1,4 @@
-//! From files to the model: each document is checked, named once, and read.
+//! Reads files into the model: validates each document, and checks that its name is unique.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -17,10 +17,10 @@ use super::{check, lookalikes, yaml};
 use crate::resources::{Document, JOB, JobDocuments, Key, PROXY_FLAG, job_name, split_name};
 use crate::suggest::{hint, nearest};
 
-/// Kinds that the design has and this version lacks.
+/// Kinds that are planned but not supported yet.
 const LATER: [&str; 2] = ["CachePolicy", "UDPRoute"];
 
-/// Kinds of Kubernetes that come in the same files, and what does their work here.
+/// Kubernetes kinds that often share a file with ours, each with advice for the user.
 const OTHERS: [(&str, &str); 12] = [
     ("CronJob", "`corelane job import FILE` converts it to a ScheduledJob"),
     ("DaemonSet", NO_CONTAINERS),
@@ -39,56 +39,56 @@ const OTHERS: [(&str, &str); 12] = [
 const NO_CONTAINERS: &str =
     "remove it; Corelane runs no containers, and an EndpointSlice lists their addresses";
 
-/// What was read so far.
+/// Accumulates parsed documents and their diagnostics.
 #[derive(Debug, Default)]
 pub(crate) struct Documents {
     /// Documents without an error of their own.
     pub(crate) model: Model,
-    /// The others, as far as they could be read: for references from and to them.
+    /// Invalid documents, as far as they could be read, for checking references from and to them.
     pub(crate) partial: Model,
-    /// What has no effect, and was probably meant to have one.
+    /// Probable mistakes that do not prevent loading.
     pub(crate) warnings: Vec<Diagnostic>,
-    /// All that is wrong.
+    /// Errors of individual documents.
     pub(crate) errors: Vec<Diagnostic>,
-    /// Where each document is, the wrong ones too.
+    /// Names and locations of all documents, including invalid ones.
     pub(crate) known: Known,
     /// Every document as it was written.
     pub(crate) listed: Vec<ListedDocument>,
     /// Files in the order in which they were read.
     pub(crate) files: Vec<Arc<str>>,
-    /// How many documents there were.
+    /// Number of documents read.
     pub(crate) count: usize,
-    /// The documents of the model once more, if somebody wants to keep them.
+    /// Copies of the valid documents, if the caller caches them.
     pub(super) kept: Option<Vec<KeptDocument>>,
 }
 
-/// A document without an error of its own. Copies share it.
+/// A valid document in cacheable form. Clones share it.
 #[derive(Clone, Debug)]
 pub(super) struct KeptDocument {
     pub(super) kind: &'static str,
     pub(super) id: Arc<Id>,
-    /// Where its name stands.
+    /// Source location of the document's name.
     pub(super) place: SourceLocation,
     pub(super) document: model::Document,
 }
 
-/// Made anew for each configuration, so that the hash function counts.
+/// Locations by name. Rebuilt for each configuration, so it uses a fast hasher.
 type PlacesOfKind = HashMap<Arc<Id>, SourceLocation, rapidhash::fast::RandomState>;
 
-/// Which documents there are, whether they are right or not.
+/// Index of all documents, valid or not.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
-    /// By their kinds.
+    /// Document locations by kind.
     places: HashMap<&'static str, PlacesOfKind>,
-    /// Jobs that are stored; not all of them have a place.
+    /// Stored jobs, not all of which are in `places`.
     jobs: JobDocuments,
-    /// How many suggestions were made.
+    /// Number of suggestions so far.
     hints: AtomicUsize,
 }
 
-/// Each suggestion looks at all names, so that one for each of 10,000 errors would take long.
+/// Maximum number of suggestions. Each scans all names, which is too slow for 10,000 errors.
 const MOST_HINTS: usize = 10;
-/// Names of stored jobs that one looks at.
+/// Maximum number of stored job names that one suggestion scans.
 const MOST_COMPARED: usize = 100_000;
 
 impl Known {
@@ -102,7 +102,7 @@ impl Known {
         self.jobs = jobs.clone();
     }
 
-    /// Where it is.
+    /// Source location of a document.
     pub(crate) fn place(&self, kind: &'static str, id: &Id) -> Option<&SourceLocation> {
         self.places.get(kind)?.get(id)
     }
@@ -111,17 +111,17 @@ impl Known {
         self.places.get_mut(kind).and_then(|of_kind| of_kind.remove(id));
     }
 
-    /// Remembers a document, unless there is one.
+    /// Records a document, unless one with this name exists.
     fn add(&mut self, kind: &'static str, id: Arc<Id>, place: SourceLocation) {
         self.places.entry(kind).or_default().entry(id).or_insert(place);
     }
 
-    /// How many of a kind there are.
+    /// Number of documents of a kind.
     pub(crate) fn count(&self, kind: &'static str) -> usize {
         self.places.get(kind).map_or(0, HashMap::len)
     }
 
-    /// All of a kind, in order.
+    /// The sorted names of all documents of a kind.
     pub(crate) fn all(&self, kind: &'static str) -> Vec<&Id> {
         let of_kind = self.places.get(kind).into_iter().flat_map(HashMap::keys);
         let mut all: Vec<&Id> = of_kind.map(|id| &**id).collect();
@@ -129,7 +129,8 @@ impl Known {
         all
     }
 
-    /// `; did you mean X?` for a name of a namespace, or what there is; for the first errors only.
+    /// Suggests similar names in the same namespace, as an error suffix. Empty after the first few
+    /// errors.
     pub(crate) fn hint(&self, kind: &'static str, id: &Id) -> String {
         if self.hints.fetch_add(1, Ordering::Relaxed) >= MOST_HINTS {
             return String::new();
@@ -161,15 +162,16 @@ impl Documents {
         }
     }
 
-    /// The same; the documents as they are stored, as far as they have a kind and a name.
+    /// Like [`Self::read`], and returns the stored form of each document that has a kind and a
+    /// name.
     pub(crate) fn read_to_store(&mut self, file: &str, text: &str) -> Vec<Document> {
         let mut stored = Vec::new();
         self.read_and(file, text, &mut |document| stored.extend(to_store(document)));
         stored
     }
 
-    /// The same; the names of documents with the lines and columns of these names, and each document to
-    /// look into.
+    /// Like [`Self::read`], and calls `see` for each document. Returns the documents' keys with the
+    /// line and column of their names.
     pub(super) fn read_and_see(
         mut self,
         file: &str,
@@ -218,14 +220,14 @@ impl Documents {
         self.document(file, &canonical(Cow::Borrowed(document)));
     }
 
-    /// Adds a document that was read elsewhere, and is not here already.
+    /// Adds a cached document that is not present yet.
     pub(super) fn add(&mut self, kept: &KeptDocument) {
         let KeptDocument { kind, id, place, document } = kept.clone();
         self.known.add(kind, id, place);
         self.model.add(document);
     }
 
-    /// Puts a document in the place of one that was added, which has the same name; without one that goes.
+    /// Replaces an added document with a new version, or removes it if `new` is `None`.
     pub(super) fn replace(&mut self, old: &KeptDocument, new: Option<&KeptDocument>) {
         self.model.replace(&old.document, new.map(|new| new.document.clone()));
         if new.is_none() {
@@ -234,7 +236,7 @@ impl Documents {
         }
     }
 
-    /// Forgets the jobs that were read, and what there was to say of them.
+    /// Removes the parsed jobs, and clears the warnings.
     pub(super) fn forget_jobs(&mut self) {
         self.model.jobs.clear();
         self.known.places.remove(JOB);
@@ -257,7 +259,7 @@ impl Documents {
         let there = yaml.whole.iter().filter(|document| !matches!(document.value, Value::Null));
         for document in &there.flat_map(members).map(canonical).collect::<Vec<_>>() {
             let source = match &**file {
-                PROXY_FLAG => SourceLocation::file(PROXY_FLAG), // nobody has written its lines
+                PROXY_FLAG => SourceLocation::file(PROXY_FLAG), // generated, so lines mean nothing
                 _ => location(file, document.at),
             };
             self.count += 1;
@@ -314,7 +316,7 @@ impl Documents {
                 }
                 self.model.add(read);
             }
-            // Names of another namespace than is meant are no references.
+            // With an invalid namespace, references cannot be checked.
             Some(read) if namespace_is_told(document, &wrong) => {
                 let parts = model::are_parts_valid(kind.name, document, &wrong);
                 let is_target = is_first && as_before && parts;
@@ -324,7 +326,8 @@ impl Documents {
         }
     }
 
-    /// Warns of what has no effect and looks as if it were meant to have one.
+    /// Warns about probable mistakes: misspelt metadata, unknown annotations and typographic
+    /// quotes.
     fn warn(&mut self, file: &Arc<str>, kind: &Kind, document: &Node, wrong: &HashSet<Mark>) {
         let mut warn = |at: Mark, text: String| {
             self.warnings.push(Diagnostic::new(&location(file, at), text));
@@ -354,7 +357,7 @@ impl Documents {
         }
     }
 
-    /// The kind of a document, if it can be told.
+    /// Determines the kind of a document, or reports why it cannot.
     fn kind(&mut self, file: &Arc<str>, document: &Node) -> Option<&'static Kind> {
         if !matches!(document.value, Value::Map(_)) {
             let text = "expected a document with apiVersion, kind and metadata, not ";
@@ -390,7 +393,7 @@ impl Documents {
                 format!("kind: there is no {name} here: {instead}")
             } else {
                 let names = || KINDS.iter().map(|kind| kind.name);
-                // References to it are right once its kind is.
+                // Register the intended kind, so that references to it cause no further errors.
                 if let (Some(meant), Some(id)) = (nearest(&name, names()), id(document)) {
                     self.known.add(meant, id.into(), location(file, document.at));
                 }
@@ -416,24 +419,23 @@ impl Documents {
     }
 }
 
-/// A document as it is stored, if it has a kind and a name. What is wrong with it is for
-/// [`Documents`] to say.
+/// The stored form of a document, if it has a kind and a name. [`Documents`] reports its errors.
 fn to_store(document: &Node) -> Option<Document> {
     let kind = document.get("kind").and_then(Node::text).and_then(kind)?;
     Some(Document::new(kind.name, id(document)?, document))
 }
 
-/// The name of a document, as far as there is one.
+/// The namespace and name of a document, if it has a name.
 fn id(document: &Node) -> Option<Id> {
     let metadata = document.get("metadata")?;
     let name = metadata.get("name")?.text()?.to_owned();
     let namespace = metadata.get("namespace").and_then(Node::text);
-    // Kubernetes, too, takes an empty one for the default.
+    // As in Kubernetes, an empty namespace means the default.
     let namespace = namespace.filter(|text| !text.is_empty()).unwrap_or("default").to_owned();
     Some(Id { namespace, name })
 }
 
-/// Whether a document's namespace is what it says.
+/// Whether the document's namespace is valid or absent.
 fn namespace_is_told(document: &Node, wrong: &HashSet<Mark>) -> bool {
     let namespace = document.get("metadata").and_then(|metadata| metadata.get("namespace"));
     namespace.is_none_or(|namespace| !wrong.contains(&namespace.at))

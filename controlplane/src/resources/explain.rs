@@ -1,4 +1,4 @@
-//! `corelane explain`: what a kind or a field is, from the schema.
+//! `corelane explain`: describes a kind or field from the schema.
 
 use std::fmt::Write as _;
 
@@ -6,10 +6,10 @@ use super::kinds::KINDS;
 use super::schema::{Field, FieldType, Kind, Presence, supported};
 use crate::suggest::hint;
 
-/// What `KIND[.field...]` is: type, whether it is needed, what is expected, its fields.
+/// Describes `KIND[.field...]`: its type, whether it is required, its format and its fields.
 ///
 /// # Errors
-/// One line when there is no such kind or field, with the nearest name.
+/// The kind or field does not exist. The message suggests the nearest name.
 pub fn explain(what: &str) -> Result<String, String> {
     let mut words = what.split('.');
     let named = words.next().unwrap_or_default();
@@ -65,7 +65,7 @@ pub(super) fn needed(field: &Field) -> String {
     }
 }
 
-/// What a value must be, and what of the API is not there yet; empty where that says nothing.
+/// Describes the accepted and the unsupported values of a field; empty if its type says enough.
 fn expectation(field: &Field) -> String {
     let mut text = match &field.field_type {
         FieldType::Anything
@@ -100,7 +100,7 @@ fn indented(text: &str) -> String {
     text.lines().map(|line| format!("    {line}\n")).collect()
 }
 
-/// All kinds, each with what it is, in one sentence.
+/// Lists all kinds, each with a one-sentence description.
 #[must_use]
 pub fn kinds() -> String {
     let mut page = String::new();
@@ -112,7 +112,7 @@ pub fn kinds() -> String {
     page
 }
 
-/// The kind of that name, in any case.
+/// Finds a kind by name, ignoring case.
 pub(super) fn kind_named(name: &str) -> Result<&'static Kind, String> {
     KINDS.into_iter().find(|kind| kind.name.eq_ignore_ascii_case(name)).ok_or_else(|| {
         let names = KINDS.iter().map(|kind| kind.name);

@@ -1,6 +1,5 @@
-//! Formats of text in documents.
-//!
-//! Owns what is a name, a path, a duration; the rules are those of Kubernetes and Gateway API.
+//! String formats in documents, such as names, paths and durations. The rules are those of
+//! Kubernetes and the Gateway API.
 
 use std::net::IpAddr;
 
@@ -10,7 +9,7 @@ use routing::config::{RoutePathError, route_path};
 
 use super::schema::Format;
 
-/// RFC 1123 section 2.1, as Kubernetes reads it: small letters only.
+/// Whether `text` is a DNS label (RFC 1123 section 2.1), in lowercase as Kubernetes requires.
 fn is_label(text: &str) -> bool {
     text.len() <= 63 && has_label_syntax(text)
 }
@@ -20,7 +19,7 @@ fn has_label_syntax(text: &str) -> bool {
     !text.is_empty() && text.chars().all(inner) && !text.starts_with('-') && !text.ends_with('-')
 }
 
-/// Bytes of a DNS name (RFC 1035 section 2.3.4, without the root).
+/// Maximum length of a DNS name (RFC 1035 section 2.3.4, without the root).
 const MAX_NAME: usize = 253;
 
 fn is_subdomain(text: &str) -> bool {
@@ -56,11 +55,11 @@ pub(crate) static LABEL: Format = Format {
     accepts: is_label,
 };
 
-/// The name of a port, or an empty one, which Kubernetes has for none.
+/// The name of a port, or empty for an unnamed port.
 pub(crate) static PORT_NAME: Format =
     Format { expect: LABEL.expect, accepts: |text| text.is_empty() || is_label(text) };
 
-/// A namespace, or an empty one, which Kubernetes has for the default.
+/// A namespace, or empty for the default one.
 pub(crate) static NAMESPACE: Format =
     Format { expect: NAME.expect, accepts: |text| text.is_empty() || is_subdomain(text) };
 
@@ -89,7 +88,7 @@ pub(crate) static ARGUMENT: Format = Format {
     accepts: |text| text.len() <= 131_072 && !text.contains('\0'),
 };
 
-/// What a run is about: it is sent in a header, and is a variable.
+/// An item of `withItems`. It must be valid as a header value and as an environment variable.
 pub(crate) static ITEM: Format = Format {
     expect: "a text of 1 to 1024 visible characters of ASCII, blanks within",
     accepts: |text| {
@@ -99,17 +98,17 @@ pub(crate) static ITEM: Format = Format {
     },
 };
 
-/// The content of a request.
+/// The body of an HTTP job's request.
 pub(crate) static BODY: Format =
     Format { expect: "a text of at most 1 MiB", accepts: |text| text.len() <= 1 << 20 };
 
-/// Where a program starts.
+/// The working directory of a command.
 pub(crate) static DIRECTORY: Format = Format {
     expect: "a path that begins with /, as in /srv/shop",
     accepts: |text| text.starts_with('/') && text.len() < 4_096 && !text.contains('\0'),
 };
 
-/// Thousandths of a processor, from ten on, as Kubernetes writes them: `2`, `0.5` or `500m`.
+/// Parses a CPU count (`2`, `0.5` or `500m`) into millicores, at least 10.
 #[must_use]
 pub fn processors(text: &str) -> Option<u32> {
     let thousandths = match text.strip_suffix('m') {
@@ -135,7 +134,7 @@ pub(crate) static USER: Format = Format {
     },
 };
 
-/// The value of a header as it is once it is received (RFC 9110 section 5.5).
+/// A header value without surrounding whitespace, as after parsing (RFC 9110 section 5.5).
 pub(crate) static HEADER_VALUE: Format = Format {
     expect: "a text of at most 4096 bytes without blanks at its ends and control characters, \
              which no header's value has once it is received",
@@ -154,20 +153,20 @@ pub(crate) static HEADER: Format =
 pub(crate) static PARAMETER: Format =
     Format { expect: "the name of a query parameter, as in version", accepts: is_token };
 
-/// The path of a match, as Gateway API allows it. What else is wrong with one, the model says.
+/// The path of a match, as the Gateway API allows it. The model makes further checks.
 pub(crate) static PATH: Format = Format {
     expect: "a path that begins with /, of at most 1024 bytes and 31 segments, none of them empty, \
              . or .., without %2F and #",
     accepts: |text| !matches!(route_path(text), Err(RoutePathError::Syntax)),
 };
 
-/// What a path becomes.
+/// The replacement of a whole path.
 pub(crate) static REPLACED_PATH: Format = Format {
     expect: "a path that begins with /, as in /shop, without ? and #",
     accepts: |text| text.starts_with('/') && is_path_part(text),
 };
 
-/// What the beginning of a path becomes.
+/// The replacement of a path prefix.
 pub(crate) static REPLACED_PREFIX: Format = Format {
     expect: "a path that begins with /, as in /shop, without ? and #; or nothing",
     accepts: |text| (text.is_empty() || text.starts_with('/')) && is_path_part(text),
@@ -178,7 +177,7 @@ fn is_path_part(text: &str) -> bool {
     text.len() <= 1024 && text.bytes().all(is_good)
 }
 
-/// Where a page comes from (the Fetch standard), perhaps with a `*` in its host.
+/// A CORS origin (Fetch standard), optionally with a `*` in its host.
 pub(crate) static ORIGIN: Format = Format {
     expect: "an origin as in https://example.com, https://*.example.com or http://localhost:3000; or *",
     accepts: |text| {
@@ -189,7 +188,7 @@ pub(crate) static ORIGIN: Format = Format {
     },
 };
 
-/// The path of a match, or a regular expression for it. What else is wrong with one, the model says.
+/// The path of a match, or a regular expression for it. The model makes further checks.
 pub(crate) static PATTERN: Format = Format {
     expect: "a path or a regular expression of at most 1024 bytes",
     accepts: |text| text.len() <= 1024,
@@ -204,13 +203,13 @@ pub(crate) static CHECKED_PATH: Format = Format {
     },
 };
 
-/// A path that is compared with those of requests.
+/// A path prefix to match requests against.
 pub(crate) static ROUTED_PATH: Format = Format {
     expect: "a path that begins with /, as in /admin, without ?, # and empty or dot segments",
     accepts: |text| route_path(text).is_ok(),
 };
 
-/// Where clients are.
+/// A client IP address or CIDR network.
 pub(crate) static NETWORK: Format = Format {
     expect: "an address, or a network from its beginning, as in 10.0.0.0/8",
     accepts: |text| text.parse::<Network>().is_ok(),
@@ -284,7 +283,7 @@ pub(crate) static IMAGE: Format = Format {
     },
 };
 
-/// The name of a limit: as it stands in RESP keys and in headers.
+/// The name of a limit, which appears in RESP keys and in headers.
 pub(crate) static LIMIT: Format = Format {
     expect: "at most 63 letters, digits, dashes, dots and underscores, as in per-client",
     accepts: |text| {
@@ -321,17 +320,17 @@ pub(crate) static LIMIT_PERIOD: Format = Format {
 /// The address or the name of an endpoint.
 pub(crate) static ADDRESS: Format = Format {
     expect: "an IP address that can be connected to, as in 10.0.0.7 or fd00::7, not multicast, \
-             broadcast or link-local in IPv6; or a DNS name in small letters",
+             broadcast or link-local in IPv6; or a DNS name in lowercase letters",
     accepts: |text| match text.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
         Ok(IpAddr::V4(v4)) => !v4.is_multicast() && !v4.is_broadcast(),
-        // Link-local ones are reached by an interface, for which there is no place.
+        // Link-local addresses need an interface, which the format cannot express.
         Ok(IpAddr::V6(v6)) => !v6.is_multicast() && !v6.is_unicast_link_local(),
         Err(_) => is_server_name(text),
     },
 };
 
-/// A name that servers may have in DNS, in small letters. Others than hosts' have underscores, too: of
-/// containers, and of services (RFC 2782). One that ends in a number is a mistyped address.
+/// Whether `text` is a lowercase DNS name of a backend. Underscores are allowed for containers and
+/// SRV names (RFC 2782). A numeric last label indicates a mistyped IP address.
 pub(crate) fn is_server_name(text: &str) -> bool {
     let text = text.strip_suffix('.').unwrap_or(text);
     let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c);
@@ -344,8 +343,8 @@ pub(crate) fn is_server_name(text: &str) -> bool {
         && text.rsplit('.').next().is_some_and(|last| !is_number(last))
 }
 
-/// Bytes as Redis writes them (512mb) and as Kubernetes does (512Mi), with a fraction and a space
-/// before the unit if need be; parts of a byte are left out.
+/// Parses a size in Redis (512mb) or Kubernetes (512Mi) notation. A fraction and a space before the
+/// unit are allowed. Rounds down to whole bytes.
 #[must_use]
 pub fn bytes(text: &str) -> Option<u64> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -359,7 +358,7 @@ pub fn bytes(text: &str) -> Option<u64> {
         unit => base::size::parse_bytes(&format!("1{unit}"))?,
     };
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    // More digits than these are less than a byte.
+    // A fraction with too many digits for a u64 is rejected.
     let parts = 10_u64.checked_pow(u32::try_from(fraction.len()).ok()?)?;
     let (whole, fraction): (u64, u64) = (whole.parse().ok()?, fraction.parse().ok()?);
     if fraction > 0 && one == 1 {
@@ -367,7 +366,7 @@ pub fn bytes(text: &str) -> Option<u64> {
     }
     let rest = u128::from(fraction) * u128::from(one) / u128::from(parts);
     let sum = whole.checked_mul(one)?.checked_add(u64::try_from(rest).ok()?)?;
-    // 0 stands for no limit, which has to be said.
+    // 0 means unlimited, so a tiny size must not round down to it.
     (sum > 0 || whole == 0 && fraction == 0).then_some(sum)
 }
 
@@ -418,7 +417,7 @@ mod tests {
             &["a.com", "*.a.com", "localhost"],
             &["", "*", "*a.com", "a.*.com", "A.com", "1.2.3.4", "a.com.", "a.com:80", "::1"],
         );
-        // A name has 253 bytes at most, and one that a wildcard has is longer than what it ends in.
+        // The 253-byte limit also applies to the shortest name that a wildcard matches.
         let longest = "a.".repeat(124) + "com";
         check(
             &HOSTNAME,

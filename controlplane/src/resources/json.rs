@@ -1,6 +1,4 @@
-//! What JSON has that YAML lacks: several values one after the other, without a line between them.
-//!
-//! Owns where each of them begins. What is in them is for `yaml`, which reads JSON as well.
+//! Splits concatenated JSON values, which YAML does not allow. `yaml` parses each of them.
 
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, error::Category};
@@ -14,7 +12,8 @@ fn is_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '['])
 }
 
-/// The JSON values that a text begins with, and the rest of it; the whole text if it is YAML.
+/// Splits a text into its leading JSON values and the rest, each with its start position. YAML
+/// stays in one piece.
 pub(super) fn values(text: &str) -> Vec<(&str, Mark)> {
     let (mut parts, mut begin, mut at) = (Vec::new(), 0, Mark { line: 1, column: 1 });
     if is_json(text) {
@@ -32,15 +31,14 @@ pub(super) fn values(text: &str) -> Vec<(&str, Mark)> {
     parts
 }
 
-/// Where a text ends, if it begins at 1:1.
+/// The position after a text that starts at 1:1.
 fn end(text: &str) -> Mark {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX - 1) + 1;
     let last = text.rsplit('\n').next().unwrap_or_default();
     Mark { line: count(text.matches('\n').count()), column: count(last.chars().count()) }
 }
 
-/// What is wrong with a text that was meant to be JSON, where YAML would misread it: a comment, or
-/// a comma before it.
+/// Detects JSON mistakes that YAML would misread: a comment, or a comma between documents.
 pub(super) fn mistake(text: &str) -> Option<(Mark, &'static str)> {
     let trimmed = text.trim_start();
     let at = || end(&text[..text.len() - trimmed.len()]);

@@ -1,6 +1,6 @@
-//! JSON Schema (draft 2020-12) for editors, from the schema.
+//! Generates a JSON Schema (draft 2020-12) for editors.
 //!
-//! It says less than the check does: formats of text are in words only.
+//! It is weaker than our own validation: string formats appear only in descriptions.
 
 use serde_json::{Map, Value, json};
 
@@ -10,17 +10,17 @@ use super::schema::{Field, FieldType, Kind, Presence};
 
 const DIALECT: &str = "https://json-schema.org/draft/2020-12/schema";
 
-/// For a document of any kind.
+/// The JSON Schema for a document of any kind.
 #[must_use]
 pub fn json_schema() -> String {
     let kinds: Vec<Value> = KINDS.into_iter().map(document).collect();
     pretty(&json!({ "$schema": DIALECT, "title": "Corelane", "oneOf": kinds }))
 }
 
-/// For a document of that kind.
+/// The JSON Schema for one kind.
 ///
 /// # Errors
-/// One line when there is no such kind, with the nearest name.
+/// The kind does not exist. The message suggests the nearest name.
 pub fn json_schema_of(kind: &str) -> Result<String, String> {
     let mut schema = document(kind_named(kind)?);
     schema["$schema"] = DIALECT.into();
@@ -44,8 +44,8 @@ fn document(kind: &Kind) -> Value {
     schema
 }
 
-/// Fields that are not supported yet are not there, so that editors mark them, but for those that
-/// have a value that changes nothing.
+/// The schema of an object. Unsupported fields are omitted so that editors flag them, unless they
+/// have a neutral value.
 fn object(fields: &[&Field], open: bool) -> Value {
     let there = || {
         fields

@@ -1,6 +1,5 @@
-//! Documents as they are shown to whoever asks what is in force.
-//!
-//! Owns what is a secret: such values are never shown. Nothing is read back from here.
+//! Documents for display, with their secrets masked. They are never parsed back into a
+//! configuration.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,20 +14,20 @@ use super::tree::{Node, Value};
 use crate::resources::Key;
 use crate::schedule::Variables;
 
-/// What stands in the place of a secret.
+/// Placeholder for a secret.
 pub(crate) const MASK: &str = "***";
 
-/// The same for a secret that a change would replace, and for the new one, as kubectl has it.
+/// Placeholder for the old value of a changed secret in a diff, as in kubectl.
 const MASK_BEFORE: &str = "*** (before)";
 const MASK_AFTER: &str = "*** (after)";
 
 /// An annotation in which kubectl keeps a second copy of the document, secrets included.
 const KUBECTL_COPY: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// A document and where it was written.
+/// A masked document with its source location.
 #[derive(Clone, Debug)]
 pub struct ListedDocument {
-    /// Its first line.
+    /// Location of the document's first line.
     pub source: SourceLocation,
     /// JSON takes a fraction of the memory that a tree does.
     text: Arc<str>,
@@ -41,14 +40,14 @@ impl ListedDocument {
         Self { source, text: json.to_string().into() }
     }
 
-    /// One that is stored, which has no lines.
+    /// Creates the listing of a stored document, which has no line numbers.
     pub(crate) fn stored(key: &Key, text: &str) -> Self {
         let source = SourceLocation { file: key.to_string().into(), line: 0, column: 0 };
         let document = node(serde_json::from_str(text).unwrap_or_default());
         Self::new(source, &canonical(Cow::Owned(document)))
     }
 
-    /// Its kind, namespace and name. This is much faster than [`Self::document`].
+    /// The document's kind, namespace and name. Much faster than [`Self::document`].
     pub(crate) fn key(&self) -> Option<Key> {
         #[derive(serde::Deserialize)]
         struct Head {
@@ -76,12 +75,12 @@ impl ListedDocument {
     }
 }
 
-/// The value of a header or a parameter, or what is shown instead.
+/// The value of a header or parameter, or the mask if its name denotes a secret.
 pub(crate) fn masked<'a>(name: &str, value: &'a str) -> &'a str {
     if is_secret(name) { MASK } else { value }
 }
 
-/// Parameters or values of a job as readers see them.
+/// Masks the secrets among a job's parameters or values.
 pub(crate) fn masked_variables(variables: &Variables) -> Variables {
     let shown = |(name, value): (&String, &String)| {
         (name.clone(), if is_job_secret(name) { MASK.into() } else { mask_url(value) })
@@ -89,7 +88,7 @@ pub(crate) fn masked_variables(variables: &Variables) -> Variables {
     variables.iter().map(shown).collect()
 }
 
-/// Puts [`MASK`] in the place of each secret.
+/// Replaces each secret in a document with [`MASK`].
 pub(crate) fn mask_document(document: &mut Json) {
     if document["kind"] == "Secret" {
         for field in ["data", "stringData"] {
@@ -98,7 +97,7 @@ pub(crate) fn mask_document(document: &mut Json) {
             }
         }
     }
-    // Here names are keys.
+    // In these objects the names are keys, not `name` fields.
     for fields in ["/spec/command/env", "/spec/http/headers", "/spec/parameters"] {
         if let Some(Json::Object(entries)) = document.pointer_mut(fields) {
             for (name, value) in entries {
@@ -126,7 +125,8 @@ pub(crate) fn mask_document(document: &mut Json) {
     mask_fields(document);
 }
 
-/// Masks a document before and after a change; null where there is none. Secrets that differ can be told apart.
+/// Masks both versions of a changed document, marking the secrets that differ. A missing version is
+/// null.
 pub(crate) fn mask_change(before: &mut Json, after: &mut Json) {
     let secrets = [before.clone(), after.clone()];
     mask_document(before);
@@ -151,7 +151,7 @@ fn mark_changed((secret, before): (&Json, &mut Json), (new, after): (&Json, &mut
         }
         (Json::Array(before), Json::Array(after)) => {
             for (n, before) in before.iter_mut().enumerate() {
-                // Another item may have come before it.
+                // Match by name, since insertions shift positions.
                 let name = before.get("name").cloned();
                 let is_it = |it: &Json| name.is_some() && it.get("name") == name.as_ref();
                 let at = after.iter().position(is_it).unwrap_or(n);
@@ -164,7 +164,7 @@ fn mark_changed((secret, before): (&Json, &mut Json), (new, after): (&Json, &mut
     }
 }
 
-/// Whether a text in JSON has a placeholder instead of a secret.
+/// Whether a JSON text contains a placeholder instead of a secret.
 pub(crate) fn has_mask(json: &str) -> bool {
     // As a whole value, or within a URL.
     let places = [('"', '"'), (':', '@'), ('=', '&'), ('=', '#'), ('=', '"')];
@@ -174,7 +174,7 @@ pub(crate) fn has_mask(json: &str) -> bool {
     json.contains(MASK) && [MASK, MASK_BEFORE, MASK_AFTER].iter().any(is_placed)
 }
 
-/// Masks `value` beside a `name` that says what it is, as lists of headers have it.
+/// Masks each `value` whose sibling `name` denotes a secret, as in header lists.
 fn mask_fields(json: &mut Json) {
     match json {
         Json::Array(items) => items.iter_mut().for_each(mask_fields),
@@ -190,16 +190,16 @@ fn mask_fields(json: &mut Json) {
     }
 }
 
-/// The documents of a text as they are, for who reads what is not ours.
+/// Unvalidated documents of a YAML text, for importing foreign kinds.
 pub(crate) struct PlainDocuments {
     pub(crate) whole: Vec<Json>,
-    /// What is wrong with the others, with its line.
+    /// Syntax errors, each with its line.
     pub(crate) errors: Vec<String>,
-    /// Whether any says its kind: a text of another format may look like YAML in parts.
+    /// Whether any document has a `kind`. Text in other formats can partly parse as YAML.
     pub(crate) have_kinds: bool,
 }
 
-/// See [`PlainDocuments`]; those in lists are among them.
+/// Parses a text into JSON documents, flattening lists.
 pub(crate) fn plain_documents(text: &str) -> PlainDocuments {
     let documents = super::yaml::documents(text);
     let mut all = documents.whole.iter().chain(&documents.broken);
@@ -221,7 +221,7 @@ fn json(node: &Node) -> Json {
     match &node.value {
         Value::Null => Json::Null,
         Value::Bool(value) => Json::Bool(*value),
-        // YAML has numbers that JSON has not; no field that is read takes them.
+        // YAML numbers that JSON cannot express become strings; no field accepts them.
         Value::Number(text) => {
             serde_json::from_str(text).map_or_else(|_| text.clone().into(), Json::Number)
         }

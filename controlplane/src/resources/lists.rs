@@ -1,5 +1,4 @@
-//! Lists of documents, as `kubectl get` prints them: the documents that one stands for, and what is wrong
-//! with the list itself.
+//! Expands and validates lists of documents, as `kubectl get` prints them.
 
 use std::borrow::Cow;
 
@@ -8,12 +7,13 @@ use super::kinds::kind;
 use super::tree::{Entry, Node, Value};
 use crate::suggest::nearest;
 
-/// What is in a list of that kind: a kind, or an empty name where each item names its own.
+/// The item kind of a list kind such as `ServiceList`; empty for `List`, whose items name their
+/// own.
 fn list_of(name: &str) -> Option<&str> {
     name.strip_suffix("List").filter(|of| of.is_empty() || kind(of).is_some())
 }
 
-/// What is wrong with a list beside its items.
+/// Validates a list's own fields, but not its items.
 pub(super) fn mistake(document: &Node, name: &str) -> Option<FieldError> {
     /// Fields of a list.
     const FIELDS: [&str; 4] = ["apiVersion", "kind", "metadata", "items"];
@@ -36,7 +36,7 @@ pub(super) fn mistake(document: &Node, name: &str) -> Option<FieldError> {
     Some(FieldError { at: unknown.at, text })
 }
 
-/// The documents that one stands for: those of a list, as `kubectl get` prints it, or itself.
+/// The items of a list, or the document itself if it is no list.
 pub(super) fn members(document: &Node) -> Vec<Cow<'_, Node>> {
     let is_map = |node: &Node| matches!(node.value, Value::Map(_));
     if let [_, ..] = document.items()
@@ -57,7 +57,7 @@ pub(super) fn members(document: &Node) -> Vec<Cow<'_, Node>> {
     items.iter().flat_map(members).collect()
 }
 
-/// An item of a list of one kind, with its kind and version.
+/// Adds the list's kind and version to an item that lacks them.
 fn typed(item: &Node, kind: &str, list: &Node) -> Node {
     let mut item = item.clone();
     let version = list.get("apiVersion").and_then(Node::text).unwrap_or_default();

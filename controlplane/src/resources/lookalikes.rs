@@ -1,5 +1,5 @@
-//! Characters that look like others and are none: copied from a web page or a chat, they are letters to
-//! YAML, and what is wrong because of them cannot be seen.
+//! Detects Unicode lookalikes of YAML punctuation and whitespace. Pasted from a web page or chat,
+//! they cause errors that are invisible in an editor.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use super::diagnostic::{Diagnostic, SourceLocation};
 use super::syntax::SYNTAX;
 use super::tree::{Mark, Node, Value};
 
-/// Nobody writes these on purpose.
+/// Invisible or space-like characters, which are almost never intended.
 const BLANKS: [(char, &str); 13] = [
     ('\u{a0}', "a non-breaking space"),
     ('\u{2007}', "a figure space"),
@@ -24,7 +24,7 @@ const BLANKS: [(char, &str); 13] = [
     ('\u{feff}', "a byte-order mark"),
 ];
 
-/// These are right in a text for people, and wrong in place of the ones that YAML knows.
+/// Punctuation that is fine in prose, but is not YAML syntax.
 const SIGNS: [(char, &str); 13] = [
     ('“', "a typographic quote"),
     ('”', "a typographic quote"),
@@ -41,9 +41,9 @@ const SIGNS: [(char, &str); 13] = [
     ('…', "an ellipsis"),
 ];
 
-/// The first of them in a line: its column, and what it is.
+/// The column and description of the first `known` character in a line.
 fn first_in(line: &str, known: &[(char, &str)]) -> Option<(usize, String)> {
-    // What a comment says is no reason for anything.
+    // Characters in comments cause no errors.
     let code = line.split(" #").next().filter(|_| !line.starts_with('#'))?;
     let named = |(n, c): (usize, char)| {
         let (_, name) = known.iter().find(|(one, _)| *one == c)?;
@@ -52,8 +52,8 @@ fn first_in(line: &str, known: &[(char, &str)]) -> Option<(usize, String)> {
     code.chars().enumerate().find_map(named)
 }
 
-/// Names them in the errors of a file: in those of the same line, or else, for those that cannot be seen, in
-/// one of their own.
+/// Adds a note about lookalikes to the errors on the same line. If there is none, reports the first
+/// invisible character as a separate error.
 pub(super) fn explain(file: &Arc<str>, text: &str, errors: &mut Vec<Diagnostic>) {
     if errors.is_empty() || text.is_ascii() {
         return;
@@ -70,7 +70,7 @@ pub(super) fn explain(file: &Arc<str>, text: &str, errors: &mut Vec<Diagnostic>)
             error.text += &format!("; column {column} has {what}: write a plain one");
             explained = true;
         } else if let Some((_, what)) = before.filter(|_| error.text.starts_with(SYNTAX)) {
-            // A wrong dash is told by the line after it.
+            // The parser reports a wrong dash on the following line.
             error.text += &format!("; the line before has {what}: write a plain one");
             explained = true;
         }
@@ -82,7 +82,7 @@ pub(super) fn explain(file: &Arc<str>, text: &str, errors: &mut Vec<Diagnostic>)
     }
 }
 
-/// Texts in typographic quotes, which are a part of them: where each is, and how it begins.
+/// Collects the position and opening quote of each string in typographic quotes.
 pub(super) fn quoted(document: &Node, found: &mut Vec<(Mark, char)>) {
     if let Value::Text(text) = &document.value {
         let (first, last) = (text.chars().next(), text.chars().next_back());
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_are_no_reason() {
+    fn lookalikes_in_comments_are_ignored() {
         let found = |line| first_in(line, &SIGNS).map(|(column, _)| column);
         assert_eq!(found("name: “shop”"), Some(7));
         assert_eq!(found("name: Shop # as in “shop”"), None);

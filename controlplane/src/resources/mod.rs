@@ -1,15 +1,15 @@
 //! The documents that operators write: Gateway, HTTPRoute, Service and so on.
 //!
-//! Owns one schema (`schema`, `kinds`) from which everything else is made: what is accepted, the
-//! errors, `corelane explain`, the JSON Schema for editors, docs/reference/configuration.md. Reads no file
-//! and resolves no reference between documents: that is `load` and `compile`.
+//! One schema (`schema`, `kinds`) drives validation, error messages, `corelane explain`, the JSON
+//! Schema and docs/reference/configuration.md. `load` reads the files, and `compile` resolves
+//! references between documents.
 //!
 //! ```text
-//!   text --yaml--> tree with places --check(schema)--> model --compile--> routing::config
+//!   text --yaml--> tree with positions --check(schema)--> model --compile--> routing::config
 //! ```
-//! Errors are gathered, never only the first: each says file, line, column, field, and what was
-//! expected. A document with an error is not compiled, but what it refers to is checked as far as that
-//! could be read, and its name is known, so that references to it are no errors of their own.
+//! All errors are collected, each with file, line, column, field and expected value. An invalid
+//! document is not compiled, but its references are checked as far as possible, and references to
+//! it cause no further errors.
 
 mod advice;
 mod canonical;

@@ -1,17 +1,17 @@
-//! Where documents stand in the files of a user, for faults that only a node finds.
+//! Maps a node's error messages back to positions in the user's files.
 //!
-//! The node knows documents by their names and no files; whoever has sent them knows both.
+//! The node knows documents only by name; the client that sent them also knows their files.
 
 use super::diagnostic::SourceLocation;
 use super::documents::Documents;
 use super::tree::Node;
 use crate::resources::{Key, SourceText};
 
-/// Words by which a node names a part of the configuration, and where that stands.
+/// Source locations by the phrase that names a document or listener in a node's errors.
 #[derive(Debug, Default)]
 pub struct Places(Vec<(String, SourceLocation)>);
 
-/// What the documents in these texts are known by, the last ones first, which may need the others.
+/// The keys of all documents in reverse order, so that referrers usually precede their targets.
 #[must_use]
 pub fn document_keys(texts: &[SourceText]) -> Vec<Key> {
     let keys = texts.iter().rev().flat_map(|SourceText { name, text }| {
@@ -23,7 +23,7 @@ pub fn document_keys(texts: &[SourceText]) -> Vec<Key> {
 }
 
 impl Places {
-    /// Those of the documents in these texts.
+    /// Indexes the documents in these texts.
     #[must_use]
     pub fn of(texts: &[SourceText]) -> Self {
         let mut places = Vec::new();
@@ -33,7 +33,7 @@ impl Places {
                 listeners.extend(ports(document));
             });
             let at = |(line, column)| SourceLocation { file: name.as_str().into(), line, column };
-            // What is more exact comes first.
+            // Listeners come first, since they are more specific than their Gateway.
             places.extend(
                 listeners
                     .into_iter()
@@ -46,7 +46,7 @@ impl Places {
         Self(places)
     }
 
-    /// A node's words, each line with the place of the first document that it names.
+    /// Prefixes each line of a node's error with the location of the first document that it names.
     #[must_use]
     pub fn explain(&self, words: &str) -> String {
         let lines = words.split('\n').map(|line| self.explain_line(line));
@@ -56,14 +56,14 @@ impl Places {
     fn explain_line(&self, line: &str) -> String {
         let named = self.0.iter().find_map(|(name, place)| Some((after(line, name)?, place)));
         let Some((end, place)) = named else { return line.to_owned() };
-        // Lines and columns of a document as the node stores it are nobody's.
+        // Drop the line and column within the stored document, which mean nothing to users.
         let rest = line[end..].trim_start_matches(|c: char| c == ':' || c.is_ascii_digit());
         let rest = if rest.len() < line.len() - end { format!(":{rest}") } else { rest.into() };
         format!("{place}: {}{rest}", &line[..end])
     }
 }
 
-/// The end of a name in a line, if it is there as a whole.
+/// The end offset of `name` in `line`, if it occurs as a whole word.
 fn after(line: &str, name: &str) -> Option<usize> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-./".contains(c);
     line.match_indices(name).map(|(at, _)| (at, at + name.len())).find_map(|(begin, end)| {
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_of_a_node_get_the_places_of_files() {
+    fn node_errors_get_file_locations() {
         let text = "kind: Service\napiVersion: v1\nmetadata: {name: web}\nspec: {ports: [{port: 1}]}\n\
             ---\nkind: Gateway\napiVersion: gateway.networking.k8s.io/v1\nmetadata: {name: edge}\nspec:\n  \
             listeners:\n  - {name: a, port: 81, protocol: HTTP}\n";

@@ -1,4 +1,4 @@
-//! docs/reference/configuration.md, from the schema.
+//! Generates docs/reference/configuration.md from the schema.
 
 use std::fmt::Write as _;
 
@@ -6,11 +6,11 @@ use super::explain::needed;
 use super::kinds::KINDS;
 use super::schema::{Field, FieldType};
 
-/// What is said before the kinds, and after them; prose that no schema has.
+/// Hand-written introduction of the page.
 const HEAD: &str = include_str!("reference/head.md");
 const TAIL: &str = include_str!("reference/tail.md");
 
-/// The page.
+/// Renders the configuration reference as Markdown.
 #[must_use]
 pub fn reference_markdown() -> String {
     let mut page = HEAD.to_owned();
@@ -35,7 +35,7 @@ fn is_there(field: &&Field) -> bool {
     !matches!(field.field_type, FieldType::Unsupported { .. })
 }
 
-/// The path to what is in a field.
+/// The path prefix for the children of a field.
 fn within(path: &str, field_type: &FieldType) -> String {
     match field_type {
         FieldType::List { .. } => format!("{path}[]."),
@@ -75,7 +75,7 @@ fn rows(page: &mut String, parent: &str, fields: &[Field]) {
     }
 }
 
-/// Rows of fields and words that the API has and this version lacks.
+/// Collects table rows for the API's fields and values that this version does not support.
 fn unsupported(missing: &mut Vec<String>, parent: &str, fields: &[Field]) {
     for field in fields {
         let path = format!("{parent}{}", field.name);
@@ -106,7 +106,7 @@ fn capital(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    /// `CORELANE_UPDATE=1 cargo test` writes the page anew.
+    /// `CORELANE_UPDATE=1 cargo test` regenerates the page.
     #[test]
     fn the_page_is_up_to_date() {
         let path = "../docs/reference/configuration.md";

@@ -1,108 +1,108 @@
-//! What a schema is made of. The schemas themselves are in `kinds`.
+//! The building blocks of schemas. The schemas themselves are in `kinds`.
 
 /// A kind of document.
 #[derive(Debug)]
 pub struct Kind {
-    /// `kind`.
+    /// Value of `kind`.
     pub name: &'static str,
-    /// `apiVersion`.
+    /// Preferred value of `apiVersion`.
     pub api: &'static str,
-    /// Earlier versions of it that say the same, and are accepted.
+    /// Older API versions that are accepted with the same schema.
     pub older: &'static [&'static str],
-    /// What it is for.
+    /// Description for `explain` and the reference.
     pub description: &'static str,
-    /// Beside apiVersion, kind, metadata and status.
+    /// Top-level fields other than apiVersion, kind, metadata and status.
     pub fields: &'static [Field],
-    /// A document that is accepted.
+    /// A valid example document.
     pub example: &'static str,
 }
 
 /// A field of an object.
 #[derive(Debug)]
 pub struct Field {
-    /// As it is written.
+    /// Key in the document.
     pub name: &'static str,
-    /// Whether it must be there.
+    /// Whether the field is required or has a default.
     pub presence: Presence,
-    /// What its value may be.
+    /// Type of the value.
     pub field_type: FieldType,
-    /// What it does.
+    /// Description for `explain` and the reference.
     pub description: &'static str,
 }
 
-/// Whether a field must be there.
+/// Whether a field is required.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// It must.
+    /// The field must be present.
     Required,
-    /// Without it there is none.
+    /// The field may be absent, and has no default.
     Optional,
-    /// Without it this holds.
+    /// The field may be absent, and then has this value.
     Default(&'static str),
 }
 
-/// What a value may be.
+/// The type of a field's value.
 #[derive(Clone, Copy, Debug)]
 pub enum FieldType {
-    /// Text of a format.
+    /// A string in this format.
     Text(&'static Format),
-    /// A whole number.
+    /// An integer within a range.
     Whole {
-        /// Or more.
+        /// Inclusive minimum.
         least: u64,
-        /// Or less.
+        /// Inclusive maximum.
         most: u64,
     },
     /// A port's number, or its name.
     PortOrName,
-    /// Bytes: a whole number, or text as in 512mb.
+    /// A size: an integer, or a string such as `512mb`.
     Bytes,
-    /// Processors: a number, or text as in 500m.
+    /// A CPU count: a number, or a string such as `500m`.
     Processors,
     /// `true` or `false`.
     Bool,
-    /// One of these words.
+    /// A string from a fixed set.
     OneOf {
-        /// That are accepted.
+        /// Accepted values.
         supported: &'static [&'static str],
-        /// That the API has and this version lacks.
+        /// Values that the API defines but this version does not support.
         unsupported: &'static [&'static str],
     },
     /// A list.
     List {
-        /// Of these.
+        /// Type of the items.
         of: &'static FieldType,
-        /// At least so many.
+        /// Minimum number of items.
         least: usize,
     },
     /// A map with these fields.
     Object(&'static [Field]),
     /// A map with these fields and any others.
     Open(&'static [Field]),
-    /// A map of names to texts.
+    /// A map of strings to strings.
     Texts,
-    /// Accepted as it is.
+    /// Any value, without validation.
     Anything,
-    /// The API has it and this version lacks it.
+    /// A field that the API defines but this version does not support.
     Unsupported {
-        /// Words that ask for nothing, which are accepted; so is what is empty.
+        /// Values without an effect, which are accepted like an empty value.
         neutral: &'static [&'static str],
-        /// What to do for all others.
+        /// Advice for the error about any other value.
         instead: &'static str,
     },
 }
 
-/// A format of text.
+/// A string format.
 #[derive(Debug)]
 pub struct Format {
-    /// For errors: `expected {expect}`.
+    /// Description that completes `expected ...` in errors.
     pub expect: &'static str,
-    /// Whether the text is one.
+    /// Whether a string has this format.
     pub accepts: fn(&str) -> bool,
 }
 
 impl Kind {
-    /// Versions that are accepted, the one to write first.
+    /// The accepted API versions, the preferred one first.
     pub(crate) fn versions(&self) -> impl Iterator<Item = &'static str> {
         [self.api].into_iter().chain(self.older.iter().copied())
     }
@@ -114,7 +114,7 @@ impl Kind {
 }
 
 impl FieldType {
-    /// For `explain`: `[]Object`, `string`.
+    /// Type name for `explain`, such as `[]object` or `string`.
     #[must_use]
     pub fn type_name(&self) -> String {
         match self {
@@ -131,7 +131,7 @@ impl FieldType {
         }
     }
 
-    /// For errors and `explain`: what is expected.
+    /// Describes the accepted values, for errors and `explain`.
     #[must_use]
     pub fn expected(&self) -> String {
         match self {
@@ -159,7 +159,7 @@ impl FieldType {
         }
     }
 
-    /// The fields of the object, or of those in the list.
+    /// The fields of an object, or of the objects in a list.
     #[must_use]
     pub fn fields(&self) -> &'static [Field] {
         match self {
@@ -170,12 +170,12 @@ impl FieldType {
     }
 }
 
-/// Those that are supported, in order.
+/// Comma-separated names of the supported fields.
 fn names(fields: &[Field]) -> String {
     supported(fields.iter()).collect::<Vec<_>>().join(", ")
 }
 
-/// What is said of fields that change nothing.
+/// Description of fields that are accepted but ignored.
 const UNUSED: &str = "Accepted without an effect.";
 
 /// Names of the fields that are supported and do something.
@@ -188,7 +188,7 @@ pub(crate) fn supported<'a>(
     fields.filter(is_told).map(|f| f.name)
 }
 
-/// `a, b or c`.
+/// Joins words as `a, b or c`.
 pub(crate) fn alternatives(words: &[&str]) -> String {
     match words {
         [] => String::new(),
@@ -197,7 +197,7 @@ pub(crate) fn alternatives(words: &[&str]) -> String {
     }
 }
 
-/// A field that must be there.
+/// A required field.
 pub(crate) const fn required(
     name: &'static str,
     field_type: FieldType,
@@ -206,7 +206,7 @@ pub(crate) const fn required(
     Field { name, presence: Presence::Required, field_type, description }
 }
 
-/// A field that may be there.
+/// An optional field without a default.
 pub(crate) const fn optional(
     name: &'static str,
     field_type: FieldType,
@@ -225,12 +225,13 @@ pub(crate) const fn with_default(
     Field { name, presence: Presence::Default(default), field_type, description }
 }
 
-/// A field that the API has and this version lacks.
+/// A field that the API defines but this version does not support.
 pub(crate) const fn unsupported(name: &'static str, instead: &'static str) -> Field {
     not_yet_but(name, &[], instead)
 }
 
-/// The same, with the values that change nothing: the API's defaults, which its tools print.
+/// An unsupported field that still accepts `neutral` values: the API's defaults, which its tools
+/// print.
 pub(crate) const fn not_yet_but(
     name: &'static str,
     neutral: &'static [&'static str],
@@ -240,12 +241,12 @@ pub(crate) const fn not_yet_but(
     Field { name, presence: Presence::Optional, field_type, description: instead }
 }
 
-/// A field whose value changes nothing here, whatever it is.
+/// A field that is accepted with any value, and ignored.
 pub(crate) const fn unused(name: &'static str) -> Field {
     optional(name, FieldType::Anything, UNUSED)
 }
 
-/// One word that is accepted.
+/// A string type with these accepted values.
 pub(crate) const fn one_of(supported: &'static [&'static str]) -> FieldType {
     FieldType::OneOf { supported, unsupported: &[] }
 }

@@ -18,7 +18,8 @@ const SECRET_PARTS: [&str; 13] = [
     "secret",
     "token",
 ];
-/// Last words of such names in jobs. Routes often match on harmless names such as `X-Shard-Key`.
+/// Last words that mark a secret in jobs only. Routes often match on harmless names such as
+/// `X-Shard-Key`.
 const JOB_SECRET_SUFFIXES: [&str; 7] = ["auth", "dsn", "key", "pass", "pw", "sig", "signature"];
 
 /// Whether the value of a header or parameter with this name is a secret.

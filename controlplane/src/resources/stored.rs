@@ -1,7 +1,7 @@
-//! Documents that are read once and kept, however often the configuration around them changes.
+//! Caches parsed documents across configurations.
 //!
-//! Owns when that is right: none of them has an error, and none is there already. All others are read
-//! anew each time, so that each error is told as for a first reading.
+//! Only valid documents with unique names are cached. All others are parsed each time, so that
+//! their errors are always reported in full.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -17,18 +17,18 @@ use super::tree::{Entry, Mark, Node, Value};
 use super::yaml::{self, MAX_VALUES};
 use crate::resources::Key;
 
-/// Documents without errors, as they were read.
+/// The cached parse result of valid documents.
 #[derive(Debug)]
 struct Part {
     documents: Box<[KeptDocument]>,
     listed: Box<[ListedDocument]>,
     warnings: Box<[Diagnostic]>,
-    /// Values in its text.
+    /// Number of YAML values in the source text.
     values: usize,
 }
 
 impl Part {
-    /// What was read apart from all others; none if anything is wrong with it.
+    /// Caches documents that were parsed in isolation; `None` if any has an error.
     fn of(read: Documents, values: usize) -> Option<Self> {
         let documents = read.kept.filter(|kept| kept.len() == read.count)?;
         read.errors.is_empty().then(|| Self {
@@ -40,7 +40,7 @@ impl Part {
     }
 }
 
-/// What a stored text was read as, shared by all who have the same document.
+/// Lazily cached parse result of a stored document, shared by its clones.
 #[derive(Clone, Default)]
 pub struct ReadOnce(Arc<OnceLock<Option<Arc<Part>>>>);
 
@@ -50,7 +50,7 @@ impl fmt::Debug for ReadOnce {
     }
 }
 
-/// It follows from the text, which is compared by itself.
+/// Always equal: the cache is derived from the text, which is compared separately.
 impl PartialEq for ReadOnce {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -60,15 +60,15 @@ impl PartialEq for ReadOnce {
 impl Eq for ReadOnce {}
 
 impl ReadOnce {
-    /// Takes over what an equal text was read as; whether both have the same now, since somebody else may have
-    /// read this one already.
+    /// Adopts the parse result of an equal text. Returns whether both share one now; another thread
+    /// may have parsed this one first.
     pub(super) fn share(&self, equal: &Self) -> bool {
         let Some(Some(read)) = equal.0.get() else { return false };
         let own = self.0.get_or_init(|| Some(read.clone()));
         own.as_ref().is_some_and(|own| Arc::ptr_eq(own, read))
     }
 
-    /// The document of a stored text, if it has no error by itself; read by whoever is first.
+    /// The parsed document, or `None` if it is invalid. The first caller parses it.
     pub(super) fn document(&self, key: &Key, text: &Arc<str>) -> Option<&KeptDocument> {
         self.part(key, text)?.documents.first()
     }
@@ -84,7 +84,7 @@ impl ReadOnce {
 }
 
 impl Documents {
-    /// None yet; those that will be read are to be kept.
+    /// Creates an empty set that retains its documents for caching.
     fn to_keep() -> Self {
         Self { kept: Some(Vec::new()), ..Self::default() }
     }
@@ -96,9 +96,9 @@ impl Documents {
         self.count += part.documents.len();
     }
 
-    /// Adds a document that is stored as canonical JSON, read by whoever is first.
+    /// Adds a document stored as canonical JSON, using its cached parse result.
     pub(crate) fn read_stored(&mut self, key: &Key, text: &Arc<str>, once: &ReadOnce) {
-        // Errors are told in the order of the files, and this is one by itself.
+        // Errors are sorted by file, and each stored document counts as a file.
         self.files.push(key.to_string().into());
         match once.part(key, text) {
             Some(part) => self.add_part(part),
@@ -108,7 +108,7 @@ impl Documents {
 
     fn read_text(&mut self, key: &Key, text: &Arc<str>) {
         let file: Arc<str> = key.to_string().into();
-        // Lines and columns of stored documents are nobody's.
+        // Stored documents need no positions, so the faster JSON parser suffices.
         match serde_json::from_str(text) {
             Ok(document) => self.read_document(&file, &node(document)),
             Err(_) => self.read(&file, text),
@@ -116,7 +116,7 @@ impl Documents {
     }
 }
 
-/// A document without places.
+/// Converts JSON to a tree without positions.
 pub(super) fn node(json: Json) -> Node {
     let value = match json {
         Json::Null => Value::Null,
@@ -132,18 +132,18 @@ pub(super) fn node(json: Json) -> Node {
     Node { at: Mark::default(), value }
 }
 
-/// A part of a file, and what it was read as.
+/// A segment of a file with its parse result.
 #[derive(Debug)]
 struct FilePart {
     text: Box<str>,
     part: Part,
 }
 
-/// What files were read as the last time, document by document: what has not changed, and has not moved
-/// to another line, is not read again.
+/// Per-document parse cache for files. A document is reused if its text and first line are
+/// unchanged.
 #[derive(Debug, Default)]
 pub(crate) struct FileParts {
-    /// By file and first line.
+    /// Segments of the previous round, by file and first line.
     last: HashMap<(Arc<str>, u32), FilePart>,
     now: HashMap<(Arc<str>, u32), FilePart>,
 }
@@ -167,12 +167,13 @@ impl FileParts {
         }
     }
 
-    /// Ends a round of reading: files and parts that were not among it are forgotten.
+    /// Ends a round of reading, and evicts the segments that it did not use.
     pub(crate) fn end_round(&mut self) {
         self.last = std::mem::take(&mut self.now);
     }
 
-    /// Where the parts of a file begin, if all of them can be read apart and have no errors.
+    /// Parses the segments of a file separately, and returns their first lines. `None` if that is
+    /// impossible or any has an error.
     fn read_parts(&mut self, file: &Arc<str>, text: &str, others: &Documents) -> Option<Vec<u32>> {
         let (mut lines, mut values) = (Vec::new(), 0);
         for (line, text) in parts(text)? {
@@ -202,17 +203,17 @@ impl FileParts {
     }
 }
 
-/// The documents of a text with their first lines; none if it is not certain where they begin.
+/// Splits a text into documents with their first lines; `None` if the boundaries are ambiguous.
 fn parts(text: &str) -> Option<Vec<(u32, &str)>> {
     let is_json = text.trim_start().starts_with(['{', '[']);
     let (mut parts, mut begin, mut first, mut at) = (Vec::new(), 0, 1, 0);
     for (line, number) in text.split_inclusive('\n').zip(1..) {
-        // Directives and explicit ends concern the document that comes after, and a lone \r ends a line.
+        // Directives and `...` affect the next document, and a lone \r is a line break.
         let is_whole = !line.trim_end_matches(['\r', '\n']).contains('\r');
         if is_json || !is_whole || line.starts_with('%') || line.starts_with("...") {
             return None;
         }
-        // Such a line is never within a text (YAML 1.2.2 section 9.1.2).
+        // A document marker never occurs inside a scalar (YAML 1.2.2 section 9.1.2).
         let is_marker = line
             .strip_prefix("---")
             .is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']));

@@ -1,21 +1,21 @@
-//! All stored documents of a configuration but its jobs, as they follow its changes. None of them has an error.
+//! The parsed model of all stored documents except jobs, updated incrementally.
 //!
-//! Owns that they are what a reading of all of them gives, in the same order. Where that is not certain, all are
-//! gone through again.
+//! It always equals the result of parsing all documents in order. If an update cannot guarantee
+//! that, the model is rebuilt.
 
 use super::documents::{Documents, KeptDocument};
 use crate::resources::{DocumentSet, JobDocuments, Key, Stored};
 
-/// Changes from which on it takes no longer to go through all documents: each looks for its place among them.
+/// Number of changes above which a rebuild is faster, since each change needs a linear search.
 const MOST_CHANGES: usize = 200;
 
-/// See the module's text.
+/// An incrementally updated model of valid stored documents.
 #[derive(Debug)]
 pub(crate) struct StoredDocuments {
-    /// Without jobs, which would stay in memory with it.
+    /// The source documents, without jobs, which this would otherwise keep alive.
     set: DocumentSet,
     read: Documents,
-    /// When the newest came. What is new has its place behind it.
+    /// Creating revision of the newest document. New documents are appended after it.
     newest: u64,
 }
 
@@ -26,7 +26,7 @@ impl Stored {
 }
 
 impl StoredDocuments {
-    /// Those of a configuration; none if one has an error.
+    /// Builds the model; `None` if a document is invalid.
     pub(crate) fn of(set: &DocumentSet) -> Option<Self> {
         let mut all = Self { set: set.without_jobs(), read: Documents::default(), newest: 0 };
         for (key, stored) in set.in_order() {
@@ -41,14 +41,14 @@ impl StoredDocuments {
         self.newest = created;
     }
 
-    /// The same for another configuration, which has most of them.
+    /// Updates the model to a mostly similar set; `None` if a document is invalid.
     pub(crate) fn follow(mut self, set: &DocumentSet) -> Option<Self> {
         let before = std::mem::replace(&mut self.set, set.without_jobs());
         let mut changes = Vec::new();
         set.compare_others(&before, |key, now, then| {
             let is_same = |(now, then): (&Stored, &Stored)| {
                 let is_equal = now.created == then.created && now.text == then.text;
-                // It may have come from another node since, and need not be read again.
+                // A copy from another node has no parse result yet, so share ours.
                 is_equal && now.read.share(&then.read)
             };
             if !now.zip(then).is_some_and(is_same) {
@@ -80,7 +80,8 @@ impl StoredDocuments {
         Some(self)
     }
 
-    /// Does something with all documents and these jobs. Those of `right` are known to have no errors together.
+    /// Runs `work` with `jobs` temporarily added. The jobs in `right` are known to be valid
+    /// together.
     pub(crate) fn with_jobs<T>(
         &mut self,
         jobs: &JobDocuments,

@@ -1,6 +1,5 @@
-//! Jobs that are stored, read one by one: there may be a million of them.
-//!
-//! Owns which of them have to be read. A job is right or wrong by itself, unless it depends on others.
+//! Parses as few stored jobs as possible, since there may be a million. A job can be validated
+//! alone unless it has dependencies.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -14,7 +13,7 @@ use crate::resources::{JobDifference, JobDocuments, Key, job_key, job_name};
 use crate::schedule::{JobName, JobSpec};
 
 impl Documents {
-    /// Adds the jobs of a configuration. Those of `right` are known to have no errors together.
+    /// Adds the jobs of a configuration. The jobs in `right` are known to be valid together.
     pub(crate) fn read_jobs(&mut self, jobs: &JobDocuments, right: &JobDocuments) {
         self.count += jobs.len();
         let (dependent, were_dependent) = (jobs.dependent(), right.dependent());
@@ -42,7 +41,7 @@ impl Documents {
         }
     }
 
-    /// Adds those that depend on others, or that others depend on, and returns which these were.
+    /// Adds all jobs that have or are dependencies, and returns their keys.
     pub(crate) fn read_dependent_jobs(&mut self, jobs: &JobDocuments) -> Vec<Key> {
         self.known.set_jobs(jobs);
         let mut open: Vec<JobName> = jobs.dependent().iter().cloned().collect();
@@ -78,7 +77,7 @@ fn names_before(job: &ScheduledJob) -> impl Iterator<Item = JobName> {
     job.depends_on.iter().map(move |(_, on)| job_name(namespace, &on.value).into())
 }
 
-/// What a stored job asks for; none where this version cannot read it.
+/// Parses the spec of a stored job; `None` if this version cannot read it.
 pub(crate) fn read_spec(name: &str, text: &str) -> Option<Arc<JobSpec>> {
     let document = canonical(Cow::Owned(node(serde_json::from_str(text).ok()?)));
     model::read_spec(job_key(name), &document)

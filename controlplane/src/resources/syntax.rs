@@ -1,14 +1,12 @@
-//! What is wrong with a text that is no YAML, in the words of whoever wrote it.
-//!
-//! Owns the causes that are common: a text without quotes, a tab, a template that was not rendered. The
-//! scanner knows only where it could not go on.
+//! Explains YAML syntax errors by their common causes, such as missing quotes, tabs or unrendered
+//! templates. The scanner reports only where it stopped.
 
 use super::tree::Mark;
 
-/// How errors of the scanner begin.
+/// Prefix of syntax error messages.
 pub(super) const SYNTAX: &str = "not valid YAML";
 
-/// Lines that another program has put there, by how they begin.
+/// Prefixes of lines that other tools insert, each with its error message.
 const STRANGERS: [(&str, &str); 5] = [
     ("```", "``` marks code in Markdown and is no YAML: remove this line"),
     (
@@ -29,7 +27,7 @@ const STRANGERS: [(&str, &str); 5] = [
 const NO_COLON: &str = "simple key expected ':'";
 const SECOND_COLON: &str = "mapping values are not allowed in this context";
 
-/// What the scanner says, and what that means.
+/// Scanner messages and their explanations.
 const WORDS: [(&str, &str); 6] = [
     (NO_COLON, "expected a key and a value, as in 'name: shop'"),
     ("did not find expected key", "expected a key that begins below those before it"),
@@ -42,14 +40,14 @@ const WORDS: [(&str, &str); 6] = [
     ("did not find expected <document start>", "expected a line with --- before another document"),
 ];
 
-/// The cause, as far as it can be told from the line, or what the scanner says.
+/// The error message for a syntax error: its likely cause, or else the scanner's message.
 pub(super) fn explained(text: &str, at: Mark, info: &str) -> String {
     let line = text.lines().nth(at.line as usize - 1).unwrap_or_default();
     if let Some(cause) = cause(line) {
         return cause;
     }
     let rest = |column: usize| line.chars().skip(column).collect::<String>();
-    // The scanner is at the sign, or just behind it.
+    // The scanner stops at the offending character or just after it.
     let column = at.column as usize - 1;
     for rest in [rest(column), rest(column.saturating_sub(1))] {
         if rest.starts_with(['*', '@', '`', '%']) {
@@ -75,8 +73,8 @@ pub(super) fn explained(text: &str, at: Mark, info: &str) -> String {
     format!("{SYNTAX}: {}", known.map_or(info, |(_, meaning)| meaning))
 }
 
-/// What to write where the space after a colon is missing: `port:80` is a text to YAML. The value may be a
-/// secret.
+/// Advice for a missing space after a colon: YAML reads `port:80` as one string. Omits the value,
+/// which may be a secret.
 pub(super) fn glued(code: &str) -> Option<String> {
     let (key, value) = code.split_once(':')?;
     let is_key = !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_alphabetic());
@@ -85,7 +83,7 @@ pub(super) fn glued(code: &str) -> Option<String> {
     (is_key && is_value).then(|| format!("write a space after '{key}:'"))
 }
 
-/// What is wrong with a line, whatever the scanner says.
+/// Detects common mistakes in a line, independently of the scanner's message.
 pub(super) fn cause(line: &str) -> Option<String> {
     let code = line.trim();
     if let Some((_, cause)) = STRANGERS.iter().find(|(begin, _)| code.starts_with(begin)) {

@@ -1,4 +1,4 @@
-//! A document as a tree in which everything has its place.
+//! A parsed document as a tree with source positions.
 
 /// Line and column, from 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -8,14 +8,14 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    /// The place in a file of what is here in a part of it, which begins at `start`.
+    /// Converts a position within a file segment that begins at `start` to a position in the file.
     pub(crate) fn after(self, start: Mark) -> Mark {
         let column = if self.line == 1 { self.column + start.column - 1 } else { self.column };
         Mark { line: self.line + start.line - 1, column }
     }
 }
 
-/// A value and where it begins.
+/// A value with its start position.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) at: Mark,
@@ -47,7 +47,7 @@ impl Node {
         self.entries().iter().find(|entry| entry.key == key).and_then(Entry::present)
     }
 
-    /// The text, if it is one.
+    /// The value as a string, if it is one.
     pub(crate) fn text(&self) -> Option<&str> {
         match &self.value {
             Value::Text(text) => Some(text),
@@ -55,7 +55,7 @@ impl Node {
         }
     }
 
-    /// The whole number, if it is one.
+    /// The value as a non-negative integer, if it is one.
     pub(crate) fn whole(&self) -> Option<u64> {
         match &self.value {
             Value::Number(text) => text.parse().ok(),
@@ -63,7 +63,7 @@ impl Node {
         }
     }
 
-    /// What is in the list; nothing when it is none.
+    /// The items of a list; empty for other values.
     pub(crate) fn items(&self) -> &[Node] {
         match &self.value {
             Value::List(items) => items,
@@ -71,7 +71,7 @@ impl Node {
         }
     }
 
-    /// What is in the map; nothing when it is none.
+    /// The entries of a map; empty for other values.
     pub(crate) fn entries(&self) -> &[Entry] {
         match &self.value {
             Value::Map(entries) => entries,
@@ -79,14 +79,14 @@ impl Node {
         }
     }
 
-    /// Whether this holds for the place of the value, or of anything within it.
+    /// Whether `holds` is true for the position of this value or of any nested one.
     pub(crate) fn any(&self, holds: &mut impl FnMut(Mark) -> bool) -> bool {
         holds(self.at)
             || self.items().iter().any(|item| item.any(holds))
             || self.entries().iter().any(|entry| holds(entry.at) || entry.value.any(holds))
     }
 
-    /// For errors: what this is instead of what was expected.
+    /// Describes the value for an `expected ..., not ...` error.
     pub(crate) fn described(&self) -> String {
         match &self.value {
             Value::Null => "nothing".into(),
@@ -107,7 +107,7 @@ impl Entry {
     }
 }
 
-/// Some of a text, on one line.
+/// Truncates and escapes a text for a one-line message.
 pub(crate) fn shortened(text: &str) -> String {
     const SHOWN: usize = 60;
     let shown: String = text.chars().take(SHOWN).collect();

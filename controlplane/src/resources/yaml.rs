@@ -1,8 +1,7 @@
-//! From text to trees: YAML 1.2 with several documents a file, of which JSON is a part.
+//! Parses multi-document YAML 1.2, including JSON, into trees, and enforces size limits.
 //!
-//! Owns the limits on what a file may contain. Knows no schema. The scanner is serde-saphyr's;
-//! its events are taken one by one, since every value needs its place, and since what is wrong
-//! with one document must not hide what is wrong with the next.
+//! It consumes the events of serde-saphyr's scanner directly, because every value needs its
+//! position and an error in one document must not hide errors in the next.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,45 +11,45 @@ use super::json;
 use super::syntax;
 use super::tree::{Entry, Mark, Node, Value};
 
-/// The longest file that is read, in bytes.
+/// Maximum file size in bytes.
 pub(crate) const MAX_FILE: u64 = 64 << 20;
 
-/// Values in a file: 10,000 routes have some 300,000. What aliases stand for counts each time,
-/// and so does each 64 bytes of a text, so that a small file cannot become a large one.
+/// Maximum number of values in a file; 10,000 routes have about 300,000. Each alias expansion
+/// counts, as does every 64 bytes of a string, so that a small file cannot expand into a large one.
 pub(super) const MAX_VALUES: usize = 2_000_000;
 
-/// Maps and lists within each other; the deepest document has twelve.
+/// Maximum nesting depth. The deepest valid document has twelve levels.
 const MAX_DEPTH: usize = 64;
 
 /// Fields that each document has once.
 const HEAD: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// Why one of them is there twice, most likely.
+/// Hint for a duplicate of one of the [`HEAD`] fields.
 const MISSING_LINE: &str = "; two documents need a line with --- between them";
 
-/// What is wrong with the text.
+/// A YAML syntax error with its position.
 #[derive(Debug)]
 pub(crate) struct SyntaxError {
     pub(crate) at: Mark,
     pub(crate) text: String,
 }
 
-/// What is in a text.
+/// The result of parsing a text.
 pub(crate) struct Documents {
     pub(crate) whole: Vec<Node>,
-    /// What there is of each other one before what is wrong with it.
+    /// The part of each invalid document that precedes its error.
     pub(crate) broken: Vec<Node>,
     pub(crate) errors: Vec<SyntaxError>,
-    /// Values in all of them: see [`MAX_VALUES`].
+    /// Total number of values; see [`MAX_VALUES`].
     pub(crate) values: usize,
 }
 
-/// The documents that could be read, and what is wrong with the others.
+/// Parses all documents of a text, continuing after errors.
 pub(crate) fn documents(text: &str) -> Documents {
     documents_at(text, Mark { line: 1, column: 1 })
 }
 
-/// The same for a part of a file that begins there.
+/// Like [`documents`], for a file segment that begins at `start`.
 pub(crate) fn documents_at(text: &str, start: Mark) -> Documents {
     let mut reader = Reader::default();
     for (part, own_start) in json::values(text) {
@@ -76,7 +75,7 @@ fn read(text: &str, start: Mark, reader: &mut Reader) {
             Ok((event, span)) => {
                 let at = mark(span.start.line(), span.start.col());
                 reader.take(event, at.after(start)).map_err(|wrong| {
-                    // Two braces are a map as a key, which nobody writes.
+                    // YAML reads `{{` as a map used as a key, but it is almost always a template.
                     let line = text.lines().nth(at.line as usize - 1).unwrap_or_default();
                     let cause =
                         Some(line).filter(|line| line.contains("{{")).and_then(syntax::cause);
@@ -98,7 +97,7 @@ fn read(text: &str, start: Mark, reader: &mut Reader) {
     }
 }
 
-/// The documents so far.
+/// Builds trees from scanner events.
 #[derive(Default)]
 struct Reader {
     documents: Vec<Node>,
@@ -115,10 +114,10 @@ struct Reader {
 struct Open {
     node: Node,
     anchor: usize,
-    /// Of a map, the key whose value comes next, and where keys were.
+    /// For a map: the key that awaits its value.
     key: Option<(String, Mark)>,
     keys: HashMap<String, Mark>,
-    /// How many values there were before it.
+    /// Value count when this collection was opened.
     before: usize,
 }
 
@@ -179,11 +178,12 @@ impl Reader {
         self.root = None;
     }
 
-    /// Notes what is wrong and gives the document up.
+    /// Records an error and abandons the current document.
     fn abandon(&mut self, wrong: SyntaxError) {
         self.errors.push(wrong);
         while let Some(Open { node, .. }) = self.open.pop() {
-            // What has just been put in counts already, and there may be no room for more.
+            // Attach partial values directly: they are already counted, and the limit may be
+            // reached.
             match self.open.last_mut() {
                 None => self.broken.push(node),
                 Some(outer) => match (&mut outer.node.value, outer.key.take()) {
@@ -237,7 +237,7 @@ impl Reader {
         Ok(())
     }
 
-    /// A whole value: into what is open, or as the document.
+    /// Adds a finished value to the open collection, or makes it the root.
     fn put(&mut self, node: Node, anchor: usize, size: usize) -> Result<(), SyntaxError> {
         self.nodes += size;
         if self.is_full() {
@@ -269,7 +269,7 @@ fn mark(line: usize, column: usize) -> Mark {
     Mark { line: count(line), column: count(column).saturating_add(1) }
 }
 
-/// What a tag of YAML's own says that a value is; others mean something to one program only.
+/// The type that a core schema tag denotes. Application-specific tags are errors.
 fn tag_kind(tag: Option<&Tag>, at: Mark) -> Result<Option<&str>, SyntaxError> {
     match tag.map(Tag::core_suffix) {
         Some(None) => Err(wrong(at, "tags are not supported; quote what is to be text")),
@@ -277,14 +277,14 @@ fn tag_kind(tag: Option<&Tag>, at: Mark) -> Result<Option<&str>, SyntaxError> {
     }
 }
 
-/// Puts the entries of other maps in the place of `<<` (YAML 1.1), as kubectl does: the map's own entries
-/// come first, then those of earlier maps.
+/// Expands the merge key `<<` (YAML 1.1) as kubectl does: the map's own entries win, then earlier
+/// maps.
 fn merge(entries: &mut Vec<Entry>) {
     let Some(at) = entries.iter().position(|entry| entry.key == "<<") else { return };
     let is_map = |node: &Node| matches!(node.value, Value::Map(_));
     let from = &entries[at].value;
     if !is_map(from) && (from.items().is_empty() || !from.items().iter().all(is_map)) {
-        return; // the schema refuses it
+        return; // the schema rejects it
     }
     let from = entries.remove(at).value;
     let maps = if is_map(&from) { vec![from] } else { from.items().to_vec() };
@@ -293,7 +293,7 @@ fn merge(entries: &mut Vec<Entry>) {
     entries.extend(theirs.filter(|entry| keys.insert(entry.key.clone())).cloned());
 }
 
-/// What an unquoted word means (YAML 1.2.2 section 10.3.2, core schema).
+/// Resolves the type of a scalar (YAML 1.2.2 section 10.3.2, core schema).
 fn scalar(text: String, style: ScalarStyle) -> Value {
     if style != ScalarStyle::Plain {
         return Value::Text(text);
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_has_its_place() {
+    fn every_value_has_a_position() {
         check(
             "a: 1\nb:\n  - x\n  - [y, 'z']\n",
             &["{a:the number 1@1:4 b:['x'@3:5 ['y'@4:6 'z'@4:9]@4:5]@3:3}@1:1"],
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn words_mean_what_the_core_schema_says() {
+    fn scalars_follow_the_core_schema() {
         check(
             "[0x1f, 0o17, -1, .5, 1e3, 1.2.3, '1', 127.0.0.1, ~, no, 1s, inf]",
             &["[the number 0x1f@1:2 the number 0o17@1:8 the number -1@1:14 the number .5@1:18 \

@@ -1,4 +1,4 @@
-//! `corelane audit`: who has changed what.
+//! `corelane audit`: prints the audit log.
 
 use clap::Args;
 use controlplane::api::{AuditEntry, AuditLog};

@@ -1,6 +1,6 @@
-//! `corelane certificate`: certificates for programs, from the authority of a cluster.
+//! `corelane certificate`: issues certificates for programs from the cluster's CA.
 //!
-//! The key is made here and never leaves the directory. Files are replaced whole.
+//! The key is generated locally and never leaves the directory. Files are replaced atomically.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -16,7 +16,7 @@ use controlplane::api::{
 use super::{Server, told};
 use crate::cli::config::say;
 
-/// Where the answer to a request comes from.
+/// API path for issuing certificates.
 const API: &str = "/api/v1/certificates";
 /// Flags of `corelane certificate`.
 #[derive(Debug, Args)]
@@ -25,7 +25,7 @@ pub(crate) struct CertificateOptions {
     command: CertificateCommand,
 }
 
-/// What it does.
+/// The subcommands of `corelane certificate`.
 #[derive(Debug, Subcommand)]
 enum CertificateCommand {
     /// Create a key and a certificate for a program. The certificate is valid for 72 hours, for clients and
@@ -80,7 +80,7 @@ pub(crate) fn certificate(options: &CertificateOptions) -> Result<(), String> {
     }
 }
 
-/// Whether it is time for another one.
+/// Whether the certificate is due for renewal, by age or because the CAs changed.
 fn is_old(options: &IssueOptions, issued: &Issued) -> Result<bool, String> {
     if now_ms() >= issued.renew_ms {
         return Ok(true);
@@ -90,10 +90,10 @@ fn is_old(options: &IssueOptions, issued: &Issued) -> Result<bool, String> {
     Ok(now.authorities != issued.authorities)
 }
 
-/// What was written last.
+/// Renewal state of the last issued certificate.
 struct Issued {
     authorities: String,
-    /// When half of its life is over.
+    /// Unix time in milliseconds at which half of the lifetime is over.
     renew_ms: u64,
 }
 

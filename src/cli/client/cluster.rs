@@ -1,4 +1,4 @@
-//! `corelane cluster`: who belongs to a cluster, and how others join.
+//! `corelane cluster`: membership, join tokens and backups.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ pub(crate) struct ClusterOptions {
     command: ClusterCommand,
 }
 
-/// What it does.
+/// The subcommands of `corelane cluster`.
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
     /// Print the command that starts a new node of the cluster. It is valid for a day. The first token
@@ -129,7 +129,7 @@ fn leave(directory: &Path, keeps: bool) -> Result<(), String> {
     if !directory.join("node").exists() {
         return Err(format!("{} is no data directory", directory.display()));
     }
-    // A node that runs has it open, and nobody else can.
+    // The lock fails while a node is running in the directory.
     let held = salvage::open(directory, "corelane cluster leave")?;
     let kept = leave_cluster(directory, keeps);
     let kept = kept.map_err(|why| format!("{}: {why}", directory.display()))?;

@@ -1,4 +1,4 @@
-//! Commands that talk to a running node through its admin port, in kubectl's words.
+//! Commands that call a running node's admin API, named as in kubectl.
 
 mod audit;
 mod certificate;
@@ -29,7 +29,7 @@ pub(crate) use limit::{LimitOptions, limit};
 pub(crate) use server::Server;
 pub(crate) use upgrade::{UpgradeOptions, upgrade};
 
-/// Which documents.
+/// The input files of `apply` and `diff`.
 #[derive(Debug, Args)]
 struct Files {
     /// Files, or directories with *.yaml, *.yml and *.json files; - for standard input.
@@ -157,7 +157,7 @@ pub(crate) fn apply(options: &ApplyOptions) -> Result<(), String> {
     report(&written, options.dry_run)
 }
 
-/// `corelane diff`; whether there are differences.
+/// Runs `corelane diff`, and returns whether there are differences.
 pub(crate) fn diff(options: &DiffOptions) -> Result<bool, String> {
     let written = send(&options.files, true, &options.server)?;
     say(&show::differences(&written)?)?;
@@ -244,7 +244,7 @@ fn delete_one(options: &DeleteOptions, key: Key) -> Result<(), String> {
     report(&written, options.dry_run)
 }
 
-/// Where each document refers to one that is to be deleted, a line each.
+/// Lists the fields that refer to a document being deleted, with one line per referring document.
 fn fields_by_document(errors: &[Fault]) -> String {
     const SHOWN: usize = 100;
     let mut documents: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -261,8 +261,8 @@ fn fields_by_document(errors: &[Fault]) -> String {
     lines.join("\n")
 }
 
-/// Deletes documents in one revision, and returns those that are left. They are missing, or the node is
-/// of a release that only deletes the first.
+/// Deletes documents in one revision, and returns the keys that were not deleted: they do not
+/// exist, or the node is of an older release that deletes only the first.
 fn delete_together(options: &DeleteOptions, mut keys: Vec<Key>) -> Result<Vec<Key>, String> {
     let [key, others @ ..] = &keys[..] else { return Ok(keys) };
     let request = DeleteRequest { key: key.clone(), others: others.to_vec(), dry_run: false };
@@ -308,7 +308,7 @@ fn delete_files(options: &DeleteOptions) -> Result<(), String> {
     }
 }
 
-/// `service/web` is `service web`.
+/// Splits `KIND/NAME`, so that `service/web` equals `service web`.
 fn kind_and_name<'a>(word: &'a str, name: Option<&'a str>) -> (&'a str, Option<&'a str>) {
     match (word.split_once('/'), name) {
         (Some((kind, name)), None) => (kind, Some(name)),
@@ -351,7 +351,7 @@ fn kind(word: &str) -> Result<&'static str, String> {
     kind_called(word).ok_or_else(|| unknown_kind(word))
 }
 
-/// As `validate` says it.
+/// Formats an API error, with document errors as `validate` prints them.
 fn told(error: CallError) -> String {
     match error {
         CallError::Refused(refusal) if !refusal.errors.is_empty() => {
@@ -362,7 +362,7 @@ fn told(error: CallError) -> String {
     }
 }
 
-/// A line for each document, and the revision.
+/// Prints one line for each document, and the new revision.
 fn report(written: &Written, dry_run: bool) -> Result<(), String> {
     let suffix = if dry_run { " (dry run)" } else { "" };
     let mut text = String::new();
@@ -385,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_refers_twice_is_named_once() {
+    fn references_are_grouped_by_document() {
         let error = |file: &str, text: &str| {
             let (file, text) = (file.into(), text.into());
             Fault { file, line: 0, column: 0, text }

@@ -1,4 +1,4 @@
-//! Which node a command talks to, and what it shows there.
+//! Flags that select the node of a command, and its credentials.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,10 +7,10 @@ use clap::Args;
 use controlplane::api::{Client, ServerAddress, tls_config};
 use dataplane::tls::{RootCertStore, authorities};
 
-/// Where a token is that no other user of the machine can see, unlike a flag.
+/// Environment variable for the token. Unlike a flag, it is hidden from other users.
 const TOKEN: &str = "CORELANE_TOKEN";
 
-/// Which node.
+/// Address and credentials of a node's admin port.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Server {
     /// Admin port of the node. https://HOST:PORT selects its --admin-tls.
@@ -48,7 +48,7 @@ impl Server {
             return roots.map_err(|why| format!("--ca {}: {why}", file.display()));
         }
         let mut roots = RootCertStore::empty();
-        // What cannot be read there vouches for nobody, which the handshake will tell.
+        // Unreadable system CAs are skipped; the handshake reports a missing one.
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         Ok(Arc::new(roots))
     }

@@ -1,4 +1,4 @@
-//! What a node answers, as people and programs read it.
+//! Formats API responses as tables, YAML or JSON.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -13,7 +13,7 @@ fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.map(str::to_owned).into()
 }
 
-/// Milliseconds since 1970 as people tell it.
+/// Formats the age of a Unix time in milliseconds, such as `5m`.
 fn age(at_ms: Option<u64>) -> String {
     let Some(at_ms) = at_ms else { return "-".into() };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
@@ -25,7 +25,7 @@ fn age(at_ms: Option<u64>) -> String {
     }
 }
 
-/// kubectl's words.
+/// The word that kubectl prints for an action.
 pub(super) fn action(action: Action) -> &'static str {
     match action {
         Action::Created => "created",
@@ -46,7 +46,7 @@ pub(super) fn documents(items: &[Item]) -> String {
             item.key.kind.clone(),
             item.key.namespace.clone(),
             item.key.name.clone(),
-            // Documents of files have none.
+            // Documents from files have no revision.
             if item.revision > 0 { item.revision.to_string() } else { "-".into() },
             format!("{}/{}", item.programmed.0, item.programmed.1),
             age(item.changed_at_ms),
@@ -61,7 +61,7 @@ pub(super) fn yaml(items: &[Item]) -> Result<String, String> {
     Ok(documents.collect::<Result<Vec<_>, _>>()?.join("---\n"))
 }
 
-/// `get -o json`: the same, several as a list.
+/// `get -o json`: a single document, or a `List`.
 pub(super) fn json(items: Vec<Item>, is_one: bool) -> String {
     let mut documents: Vec<Value> = items.into_iter().map(|item| item.document).collect();
     let value = match documents.pop() {
@@ -85,7 +85,7 @@ pub(super) fn json_of(value: &impl Serialize) -> Result<String, String> {
     serde_json::to_string_pretty(value).map(|text| text + "\n").map_err(|error| error.to_string())
 }
 
-/// `diff`: as the tool of that name says it.
+/// `diff`: a unified diff of each changed document.
 pub(super) fn differences(written: &Written) -> Result<String, String> {
     let mut text = String::new();
     for Outcome { key, action: done, before, after } in &written.documents {

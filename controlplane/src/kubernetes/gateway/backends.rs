@@ -25,7 +25,7 @@ impl BackendPorts {
         self.0.keys()
     }
 
-    /// The endpoints of those of `services` that are backends.
+    /// The endpoints of the given Services, skipping any that no route uses.
     pub(super) fn endpoints<'a>(
         &self,
         store: &Store,

@@ -10,7 +10,7 @@ use crate::kubernetes::store::Resolver;
 use crate::resources::formats::HOSTNAME;
 use crate::resources::model::Id;
 
-/// What a port speaks. It is the same for all its listeners.
+/// The protocol of a port, shared by all its listeners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transport {
     Http,
@@ -138,7 +138,7 @@ impl<'s> ListenerState<'s> {
             .filter(|it| self.rejected.is_none() && self.conflict.is_none() && !lacks_tls(it))
     }
 
-    /// TCP has no hostnames.
+    /// The listener's hostname, which is ignored for TCP.
     pub(super) fn hostname(&self) -> Option<&'s str> {
         self.spec.hostname.as_deref().filter(|_| self.transport != Some(Transport::Tcp))
     }

@@ -16,7 +16,7 @@ use crate::kubernetes::store::Resolver;
 use crate::resources::SourceLocation;
 use crate::resources::model::Id;
 
-/// Ports that Gateways can have had since the start. The node itself fails at 1,024.
+/// Maximum number of distinct Gateway ports since the start. The node itself fails at 1,024.
 const MAX_PORTS: usize = 1_000;
 
 /// One of our Gateways.
@@ -28,7 +28,7 @@ pub(super) struct GatewayState<'s> {
     pub(super) listeners: Vec<ListenerState<'s>>,
 }
 
-/// What the oldest listener of a port has decided for all of them.
+/// Port settings, fixed by the port's oldest listener.
 struct PortUse {
     transport: Transport,
     clients: Option<String>,

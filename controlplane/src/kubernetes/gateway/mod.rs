@@ -66,19 +66,19 @@ pub trait Proxy: Send {
     /// Checks that a certificate and its key, both in PEM, can be offered to clients.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// The certificate or key is invalid.
     fn check_key_pair(&self, certificate: &[u8], key: &[u8]) -> Result<(), ProxyError>;
 
     /// Checks CA certificates in PEM.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// The certificates are invalid.
     fn check_authorities(&self, pem: &str) -> Result<(), ProxyError>;
 
     /// Replaces the configuration and all endpoints.
     ///
     /// # Errors
-    /// Why the previous configuration stays in force.
+    /// The proxy rejects the configuration and keeps the previous one.
     fn serve(
         &self,
         loaded: Loaded,
@@ -89,7 +89,7 @@ pub trait Proxy: Send {
     /// Replaces the endpoints of some backends.
     ///
     /// # Errors
-    /// Why the previous endpoints stay in force.
+    /// The proxy rejects the endpoints and keeps the previous ones.
     fn serve_endpoints(&self, endpoints: Endpoints) -> Result<(), ProxyError>;
 
     /// Whether one of the [`UnavailablePorts`] has become free.
@@ -98,7 +98,7 @@ pub trait Proxy: Send {
 
 /// The settings of a gateway.
 pub struct GatewayOptions {
-    /// Where the routes are served.
+    /// The proxy that serves the routes.
     pub proxy: Box<dyn Proxy>,
     /// The Gateways to serve; empty for all of our GatewayClasses.
     pub only: Vec<Id>,
@@ -117,7 +117,7 @@ struct Settings {
     used_ports: HashSet<u16>,
 }
 
-/// What is known of the configuration in force.
+/// State of the active configuration.
 struct Served {
     /// The objects that the configuration refers to, whether they exist or not.
     targets: HashSet<(Kind, Id)>,

@@ -32,7 +32,7 @@ pub(super) struct Routes<'a, 's> {
     claimed: HashMap<usize, Kind>,
     /// The rows of the routing table so far.
     candidates: usize,
-    /// The same for each namespace.
+    /// Rows of the routing table by namespace.
     namespace_candidates: HashMap<&'s str, usize>,
 }
 

@@ -1,4 +1,4 @@
-//! The mesh's CA, which lies in a Secret, and the control plane's own certificates.
+//! The mesh's CA, which is stored in a Secret, and the control plane's own certificates.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

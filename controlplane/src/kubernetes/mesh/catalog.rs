@@ -64,7 +64,7 @@ impl<T: Serialize> Part<T> {
     }
 }
 
-/// What only the sidecar of one pod gets.
+/// The part of the view that is specific to one pod.
 pub(super) struct PodEntry {
     pub(super) service_account: String,
     pub(super) ports: Part<PodView>,
@@ -90,7 +90,7 @@ struct Builder<'s> {
     store: &'s Store,
     /// The pods with a sidecar by IP address, for endpoints without `targetRef`.
     pods_by_ip: HashMap<IpAddr, &'s Object>,
-    /// What EndpointSlices say of each pod.
+    /// The exposed ports of each pod, according to EndpointSlices.
     exposures: HashMap<&'s Id, BTreeSet<Exposure>>,
 }
 

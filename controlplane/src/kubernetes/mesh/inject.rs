@@ -16,7 +16,7 @@ const TOKEN_VOLUME: &str = "corelane-token";
 const TOKEN_DIRECTORY: &str = "/var/run/secrets/corelane.dev";
 const TOKEN_SECONDS: u32 = 12 * 3_600;
 
-/// Why a pod is refused.
+/// Why a pod is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum InjectError {
     #[error(
@@ -31,7 +31,8 @@ pub(super) enum InjectError {
     Port(u16),
 }
 
-/// In the host's network the rules would intercept the whole machine.
+/// Whether a pod gets a sidecar. Host-network pods do not, since the rules would intercept the
+/// whole machine.
 pub(super) fn needs_sidecar(pod: &Value) -> bool {
     pod["spec"]["hostNetwork"] != true
         && pod["metadata"]["labels"]["corelane.dev/inject"] != "false"

@@ -50,9 +50,9 @@ pub(super) const KINDS: [Kind; 9] = [
 
 /// The settings of the mesh's control plane.
 pub struct MeshOptions {
-    /// For sidecars. The published Service must have the same port.
+    /// Listener for sidecars. The published Service must have the same port.
     pub sidecar_listener: TcpListener,
-    /// For the API server's admission requests.
+    /// Listener for the API server's admission requests.
     pub webhook_listener: TcpListener,
     /// The container image of sidecars.
     pub image: String,
@@ -62,7 +62,7 @@ pub struct MeshOptions {
     pub trust_domain: String,
 }
 
-/// What the tasks of the mesh share.
+/// State shared by the mesh's tasks.
 struct MeshServer {
     client: ApiClient,
     /// The published Service. The CA's Secret and the webhook configuration have the same name.

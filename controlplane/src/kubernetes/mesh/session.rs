@@ -28,7 +28,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Age at which a connection is closed, so that the sidecar must show a valid token again.
 const MAX_SESSION_AGE: Duration = Duration::from_secs(3_600);
-/// Anyone can ask for a TokenReview, and that must not overload the API server.
+/// Limits concurrent TokenReviews, which unauthenticated clients can trigger.
 static REVIEWS: Semaphore = Semaphore::const_new(32);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The claim of a TokenReview that names the pod to which the token is bound.
@@ -153,7 +153,8 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// A connection that outlives its pod gets neither views nor certificates.
+    /// The catalog entry of the session's pod. A connection that outlives its pod gets neither
+    /// views nor certificates.
     fn own_pod<'c>(&self, catalog: &'c Catalog) -> Result<&'c PodEntry, LightError> {
         let entry =
             catalog.pods.get(&self.pod).filter(|it| it.service_account == self.identity.name());
@@ -192,7 +193,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// What a sidecar whose view has the checksum `known` needs to be current.
+    /// The update for a sidecar whose view has the checksum `known`.
     fn update(&mut self, known: u64) -> Result<Update, LightError> {
         let (certificates, catalog) = self.server.state().ok_or_else(not_ready)?;
         let PodEntry { ports, policies, .. } = self.own_pod(&catalog)?;

@@ -32,7 +32,7 @@ use crate::mesh::ViewDocument;
 use crate::resources::model::{Id, Model, ReferenceGrant};
 use crate::resources::{Documents, Key, ReadOnce};
 
-/// Errors of one object that its condition lists.
+/// Maximum number of errors in one condition's message.
 const MAX_ERRORS: usize = 5;
 
 pub(super) type Labels = BTreeMap<String, String>;
@@ -40,12 +40,12 @@ pub(super) type Labels = BTreeMap<String, String>;
 /// One object of the API server.
 pub(super) struct Object {
     pub(super) kind: Kind,
-    /// The namespace is empty for a kind that has none.
+    /// Namespace and name. The namespace is empty for cluster-scoped kinds.
     pub(super) id: Id,
     pub(super) generation: i64,
     /// `creationTimestamp` in microseconds since 1970.
     pub(super) created_us: i64,
-    /// Changes with everything that `content` depends on.
+    /// Hash of everything that `content` depends on.
     pub(super) checksum: u64,
     pub(super) content: Content,
     /// The object as a valid configuration document, for sidecars and `corelane get`.
@@ -234,7 +234,8 @@ fn read_settings(spec: &Value) -> Content {
     }
 }
 
-/// Entries for other API groups are meant for other controllers, and are no errors.
+/// Reads a ReferenceGrant, ignoring entries for other API groups, which belong to other
+/// controllers.
 fn read_grant(id: Id, spec: &Value) -> ReferenceGrant {
     let from = items(&spec["from"]).filter(|it| it["group"] == GATEWAY_GROUP);
     let from = from.map(|it| (text(&it["kind"]).into(), text(&it["namespace"]).into()));

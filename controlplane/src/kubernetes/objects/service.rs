@@ -36,7 +36,8 @@ impl Service {
     ) -> Content {
         let spec = &object["spec"];
         let ports: Vec<_> = items(&spec["ports"]).filter(is_tcp).collect();
-        // It could lead a route to any host, including those that network policies protect.
+        // ExternalName could lead a route to any host, including those that network policies
+        // protect.
         if spec["type"] == "ExternalName" {
             return Content::Invalid("the type ExternalName is not supported".into());
         }
@@ -112,7 +113,7 @@ pub(in crate::kubernetes) struct EndpointSlice {
 pub(in crate::kubernetes) struct Endpoint {
     pub(in crate::kubernetes) ip: IpAddr,
     pub(in crate::kubernetes) is_ready: bool,
-    /// Whether it is terminating, but still passes its readiness probe.
+    /// Whether the endpoint is terminating, but still passes its readiness probe.
     pub(in crate::kubernetes) is_draining: bool,
     pub(in crate::kubernetes) pod: Option<Box<str>>,
 }

@@ -64,9 +64,9 @@ pub(super) enum Status {
         addresses: Vec<String>,
         listeners: Vec<ListenerStatus>,
     },
-    /// Of a route. An empty list removes our earlier entries.
+    /// Status of a route. An empty list removes our earlier entries.
     Parents(Vec<ParentStatus>),
-    /// Of a BackendTLSPolicy.
+    /// Status of a BackendTLSPolicy.
     Ancestors(Vec<ParentStatus>),
 }
 

@@ -10,14 +10,14 @@ use crate::kubernetes::kind::GATEWAY_GROUP;
 use crate::kubernetes::objects::{Reference, items};
 use crate::resources::model::Id;
 
-/// The CRDs allow 32,768 characters, but nobody reads that many.
+/// Maximum length of a condition's message, far below the 32,768 that the CRDs allow.
 const MAX_MESSAGE_CHARS: usize = 2_000;
-/// The most addresses of a Gateway, and ancestors of a policy, that the CRDs allow.
+/// The CRDs' limit on the addresses of a Gateway and on the ancestors of a policy.
 const MAX_ENTRIES: usize = 16;
 /// The condition types that we write. Others belong to other programs.
 const OWN_CONDITIONS: [&str; 4] = ["Accepted", "Programmed", "ResolvedRefs", "Conflicted"];
 
-/// Tells which entries in the status of a route or policy are ours.
+/// Identifies our entries in the status of a route or policy.
 pub(in crate::kubernetes) struct StatusOwner {
     controller: &'static str,
     /// If not empty, the entries of other Gateways belong to other Deployments.

@@ -22,7 +22,7 @@ const MAX_CONCURRENT_WRITES: usize = 8;
 const MAX_IMMEDIATE_ATTEMPTS: u32 = 3;
 /// Objects that are compared before the watches get their turn again.
 const MAX_COMPARISONS: usize = 64;
-/// How often a replica without the Lease looks whether it has become the holder.
+/// How often a standby replica checks whether it has acquired the Lease.
 const STANDBY_INTERVAL: Duration = Duration::from_millis(200);
 /// The status with which the API server rejects a status that its CRD does not allow.
 const UNPROCESSABLE: u16 = 422;
@@ -41,7 +41,7 @@ pub(in crate::kubernetes) struct Observed {
 
 struct Entry {
     observed: Observed,
-    /// With the generation that it was computed for.
+    /// The desired status, with the generation that it was computed for.
     desired: Option<(i64, Status)>,
     /// Attempts to write `desired`.
     attempts: u32,

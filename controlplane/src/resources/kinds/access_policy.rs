@@ -1,4 +1,4 @@
-//! AccessPolicy: who may ask for what.
+//! The schema of AccessPolicy.
 
 use crate::resources::formats::{IDENTITY, NAME, NETWORK, ROUTED_PATH, SECTION, WORKLOAD};
 use crate::resources::schema::{FieldType, Kind, one_of, optional, required, with_default};

@@ -1,4 +1,4 @@
-//! BackendTLSPolicy and ConfigMap: whom to trust as a server behind.
+//! The schemas of BackendTLSPolicy and ConfigMap.
 
 use super::GATEWAY_API;
 use crate::resources::formats::{CERTIFICATE_URI, HOST, NAME, SECTION};

@@ -1,4 +1,4 @@
-//! Filters of HTTPRoutes: what is changed of requests and answers.
+//! The schema of HTTPRoute filters.
 
 use crate::resources::formats::{
     HEADER, HEADER_VALUE, HOSTNAME, NAME, ORIGIN, REPLACED_PATH, REPLACED_PREFIX,

@@ -1,4 +1,4 @@
-//! Gateway: where requests come in.
+//! The schema of Gateway.
 
 use super::GATEWAY_API;
 use crate::resources::formats::{ANY, HOSTNAME, NAME, SECTION};

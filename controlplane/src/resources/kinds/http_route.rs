@@ -1,4 +1,4 @@
-//! HTTPRoute: which requests go where.
+//! The schema of HTTPRoute.
 
 use super::GATEWAY_API;
 use super::filters::FILTER;
@@ -41,7 +41,7 @@ pub(super) static PARENT: FieldType = FieldType::Object(&[
 static TYPE: FieldType =
     FieldType::OneOf { supported: &["Exact"], unsupported: &["RegularExpression"] };
 
-/// Describes both types.
+/// Description of a match's `type` field.
 const PATTERNS: &str =
     "How to compare the value. A RegularExpression (RE2 syntax) must match the complete value.";
 

@@ -1,4 +1,4 @@
-//! Keyspace: what the cache may hold and for how long.
+//! The schema of Keyspace: memory, durability and replication of the cache.
 
 use base::replica_map::MAX_REPLICAS;
 

@@ -1,4 +1,4 @@
-//! The kinds of documents, and what each may say.
+//! The schemas of all document kinds.
 
 mod access_policy;
 mod backend_tls_policy;
@@ -50,7 +50,7 @@ pub static KINDS: [&Kind; 21] = [
 /// The API group of Gateway API.
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 
-/// What every document has.
+/// Fields that every document has.
 pub(super) static COMMON: &[Field] = &[
     required("apiVersion", FieldType::Anything, "API group and version of the kind."),
     required("kind", FieldType::Anything, "Kind of the document."),
@@ -62,7 +62,7 @@ pub(super) static COMMON: &[Field] = &[
     optional("status", FieldType::Anything, "Accepted without an effect."),
 ];
 
-/// The one object that may have more than what is named.
+/// Fields of `metadata`, the only object that accepts unknown fields.
 static METADATA: &[Field] = &[
     required(
         "name",
@@ -75,12 +75,12 @@ static METADATA: &[Field] = &[
     optional("annotations", FieldType::Texts, "Additional settings."),
 ];
 
-/// The kind of that name.
+/// Finds a kind by its exact name.
 pub(super) fn kind(name: &str) -> Option<&'static Kind> {
     KINDS.into_iter().find(|kind| kind.name == name)
 }
 
-/// Names that kubectl has for kinds, and for what ScheduledJobs take the place of.
+/// kubectl's short names, and the Kubernetes kinds that ScheduledJob replaces.
 const SHORT: [(&str, &str); 8] = [
     ("svc", "Service"),
     ("gtw", "Gateway"),
@@ -92,7 +92,8 @@ const SHORT: [(&str, &str); 8] = [
     ("cronjobs", "ScheduledJob"),
 ];
 
-/// The kind that a command line means: in any case, in the plural, and by kubectl's short names, too.
+/// Finds the kind that a command-line word names. Accepts any case, plurals and kubectl's short
+/// names.
 #[must_use]
 pub fn kind_called(word: &str) -> Option<&'static str> {
     let word = word.to_lowercase();
@@ -102,10 +103,10 @@ pub fn kind_called(word: &str) -> Option<&'static str> {
     KINDS.iter().map(|kind| kind.name).find(|name| forms(name).contains(&word))
 }
 
-/// What to say of a word that [`kind_called`] does not know.
+/// Error message for a word that [`kind_called`] does not know.
 #[must_use]
 pub fn unknown_kind(word: &str) -> String {
-    /// Shorter words are in too many names.
+    /// Minimum length for substring suggestions; shorter words match too many kinds.
     const LEAST: usize = 4;
     let names = || KINDS.iter().map(|kind| kind.name);
     let part = word.to_lowercase();
@@ -121,7 +122,7 @@ pub fn unknown_kind(word: &str) -> String {
     format!("there is no kind '{}'; {hint}", word.escape_debug())
 }
 
-/// A name in the singular and in the plural, in small letters.
+/// The lowercase singular and plural of a kind.
 fn forms(name: &str) -> [String; 2] {
     let name = name.to_lowercase();
     let plural = match name.strip_suffix('y') {

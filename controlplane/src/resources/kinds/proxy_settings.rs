@@ -1,4 +1,4 @@
-//! ProxySettings: how long clients and servers may take, and how much clients may send.
+//! The schema of ProxySettings: timeouts and size limits.
 
 use crate::resources::formats::DURATION;
 use crate::resources::schema::{Field, FieldType, Kind, required, with_default};

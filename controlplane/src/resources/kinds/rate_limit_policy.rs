@@ -1,4 +1,4 @@
-//! RateLimitPolicy: how much of something there may be.
+//! The schema of RateLimitPolicy.
 
 use base::rate::MOST_TOKENS;
 

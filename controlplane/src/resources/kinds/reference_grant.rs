@@ -1,4 +1,4 @@
-//! ReferenceGrant: who may refer to what is in another namespace.
+//! The schema of ReferenceGrant, which allows references across namespaces.
 
 use crate::resources::formats::NAME;
 use crate::resources::schema::{FieldType, Kind, one_of, optional, required, with_default};

@@ -1,4 +1,4 @@
-//! ScheduledJob: what runs at which times.
+//! The schema of ScheduledJob.
 
 use super::job_settings::{KEEP_RUNS_FOR, SECRET_KEY, WEBHOOKS};
 use crate::resources::formats::{

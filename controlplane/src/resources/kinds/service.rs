@@ -1,4 +1,4 @@
-//! Service and EndpointSlice: what requests go to, and where that is.
+//! The schemas of Service and EndpointSlice.
 
 use crate::resources::formats::{ADDRESS, PORT_NAME};
 use crate::resources::schema::{

@@ -1,4 +1,4 @@
-//! TCPRoute: where connections to a port go.
+//! The schemas of TCPRoute and TLSRoute.
 
 use super::GATEWAY_API;
 use super::http_route::PARENT;

@@ -1,4 +1,4 @@
-//! TrafficPolicy: how requests to a Service are treated.
+//! The schema of TrafficPolicy: health checks, retries and circuit breaking for a Service.
 
 use crate::resources::formats::{CHECKED_HOST, CHECKED_PATH, DURATION, GRPC_SERVICE, KEY, NAME};
 use crate::resources::schema::{Field, FieldType, Kind, one_of, optional, required, with_default};

@@ -7,16 +7,16 @@ use super::policy::targets;
 use super::{Id, Reader, ServiceRef, TargetRef, mesh};
 use crate::resources::tree::{Node, Value};
 
-/// Who may ask for what.
+/// An AccessPolicy: allow and deny rules for requests.
 #[derive(Clone, Debug)]
 pub struct AccessPolicy {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Whose requests it is for; none for all of its namespace.
+    /// Target routes; `None` for all routes of the namespace.
     pub targets: Option<Vec<TargetRef>>,
-    /// The Services whose sidecars enforce it.
+    /// The Services whose sidecars enforce the policy.
     pub services: Vec<ServiceRef>,
-    /// What it says.
+    /// The rules and the default action.
     pub access: Access,
 }
 

@@ -3,29 +3,30 @@
 use super::{Id, Reader, SourceLocation, Spanned};
 use crate::resources::tree::Node;
 
-/// How some Services are spoken to over TLS.
+/// A BackendTLSPolicy: TLS settings for connections to Services.
 #[derive(Clone, Debug)]
 pub struct BackendTlsPolicy {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Which Services, by name, and which of their ports; all without one.
+    /// Target Services, each with a port name or `None` for all ports.
     pub targets: Vec<(Spanned<String>, Option<Spanned<String>>)>,
-    /// The name that the certificate has to be for.
+    /// Name that the server certificate must match.
     pub hostname: String,
-    /// Names of which it has to have one instead, if there are any.
+    /// Subject alternative names. If not empty, the certificate must have one of them instead of
+    /// `hostname`.
     pub alternatives: Vec<String>,
-    /// The ConfigMap with those who may vouch for it; without one those whom the system trusts.
+    /// Name of the ConfigMap with the CA certificates; `None` for the system's CAs.
     pub authorities: Option<Spanned<String>>,
 }
 
-/// Texts by name, of which one is of use here.
+/// A ConfigMap, of which only `ca.crt` is used.
 #[derive(Clone, Debug)]
 pub struct ConfigMap {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Where its name stands.
+    /// Source location of the name.
     pub location: SourceLocation,
-    /// `ca.crt`.
+    /// CA certificates from `ca.crt`.
     pub authorities: Option<String>,
 }
 
@@ -52,7 +53,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Option<B
     Some(BackendTlsPolicy { id, targets, hostname, alternatives, authorities })
 }
 
-/// The name that an item of `subjectAltNames` stands for: that of its type, and no other.
+/// Reads an item of `subjectAltNames`, which must have exactly the field of its type.
 fn alternative(n: usize, node: &Node, reader: &mut Reader<'_>) -> Option<String> {
     let kind = node.get("type")?.text()?;
     let (field, other) = match kind {

@@ -6,32 +6,32 @@ use super::{Id, Reader, Spanned, is_misspelt};
 use crate::names::is_service;
 use crate::resources::tree::{Entry, Node, Value};
 
-/// The label that says whose endpoints a slice has.
+/// The label that names the Service of a slice.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
-/// Some endpoints of a Service.
+/// An EndpointSlice: endpoints of a Service.
 #[derive(Clone, Debug)]
 pub struct EndpointSlice {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
     /// The Service's name.
     pub service: Spanned<String>,
-    /// Those that are ready.
+    /// IP addresses of the ready endpoints.
     pub addresses: Vec<IpAddr>,
-    /// The same, where they are names.
+    /// DNS names of the ready endpoints.
     pub names: Vec<String>,
-    /// Where all of them listen.
+    /// Ports on which all endpoints listen.
     pub ports: Vec<SlicePort>,
 }
 
 /// A port of a slice.
 #[derive(Clone, Debug)]
 pub struct SlicePort {
-    /// As in errors: `ports[0]`.
+    /// Field path for errors, such as `ports[0]`.
     pub path: String,
-    /// That of the Service's port.
+    /// Name of the Service's port.
     pub name: String,
-    /// Where to connect; 0 where that is looked up with the names.
+    /// Port of the endpoints; 0 if it comes from SRV records.
     pub port: Spanned<u16>,
 }
 
@@ -50,11 +50,11 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Option<E
     Some(EndpointSlice { id, service, addresses, names, ports })
 }
 
-/// The name of the Service, which a label says.
+/// Reads the name of the Service from the slice's label.
 fn service(metadata: &Node, reader: &mut Reader<'_>) -> Option<Spanned<String>> {
     let labels = metadata.get("labels");
     let service = labels.and_then(|labels| reader.text(labels, SERVICE_NAME));
-    // One that is no text has been told.
+    // A label that is not a string is already reported.
     if service.is_none()
         && labels.is_none_or(|labels| matches!(labels.value, Value::Map(_)))
         && labels.and_then(|labels| labels.get(SERVICE_NAME)).is_none()
@@ -65,9 +65,9 @@ fn service(metadata: &Node, reader: &mut Reader<'_>) -> Option<Spanned<String>> 
     service
 }
 
-/// Addresses and names of those that are ready.
+/// Reads the addresses and DNS names of the ready endpoints.
 fn endpoints(document: &Node, reader: &mut Reader<'_>) -> (Vec<IpAddr>, Vec<String>) {
-    // A wrong one says nothing of the addresses.
+    // An invalid addressType cannot be compared with the addresses.
     let family = document.get("addressType").filter(|node| !reader.misspelt.contains(&node.at));
     let family = family.and_then(Node::text);
     let (mut addresses, mut names) = (Vec::new(), Vec::new());
@@ -109,7 +109,7 @@ fn endpoints(document: &Node, reader: &mut Reader<'_>) -> (Vec<IpAddr>, Vec<Stri
     (addresses, names)
 }
 
-/// Its ports. Without a number they are looked up with the names, where `has_ports`.
+/// Reads the ports. `has_ports` means that SRV records supply missing numbers.
 fn ports(items: &[Node], has_ports: bool, reader: &mut Reader<'_>) -> Vec<SlicePort> {
     let name = |node| reader.text(node, "name").map_or_else(String::new, |name| name.value);
     let named = items.iter().enumerate().map(|(n, node)| (n, node, name(node)));

@@ -7,7 +7,7 @@ use routing::config::route_path;
 use super::{BackendRef, Reader, http_route};
 use crate::resources::tree::Node;
 
-/// Which field has what a type needs.
+/// Each filter type, and the field that holds its settings.
 const FIELDS: [(&str, &str); 6] = [
     ("RequestMirror", "requestMirror"),
     ("RequestHeaderModifier", "requestHeaderModifier"),
@@ -38,7 +38,7 @@ const OWN_HEADERS: [&str; 17] = [
     "x-request-id",
 ];
 
-/// The filters of a rule with these matches; none where there is no filter.
+/// Reads the filters of a rule with these matches; `None` if it has none.
 pub(super) fn read(
     path: &str,
     list: &[Node],
@@ -89,7 +89,8 @@ pub(super) fn read(
     (!list.is_empty()).then_some(filters)
 }
 
-/// The RequestMirror among the filters of a rule. It is apart from them, since it refers to a Service.
+/// Reads the rule's RequestMirror, which is kept apart from the other filters because it refers to
+/// a Service.
 pub(super) fn mirror(
     path: &str,
     list: &[Node],
@@ -178,7 +179,7 @@ fn redirect(path: &str, node: &Node, matches: &[Match], reader: &mut Reader<'_>)
     }
 }
 
-/// What a path becomes. The prefix that is replaced is that of the one match.
+/// Reads a path change. A replaced prefix is that of the rule's single match.
 fn a_path(
     path: &str,
     node: &Node,

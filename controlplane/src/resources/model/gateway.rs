@@ -5,46 +5,46 @@ use routing::config::Protocol;
 use super::{Id, Reader, Spanned, named};
 use crate::resources::tree::Node;
 
-/// Where requests come in.
+/// A Gateway: a set of listeners.
 #[derive(Clone, Debug)]
 pub struct Gateway {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Ports and names.
+    /// The listeners, in document order.
     pub listeners: Vec<GatewayListener>,
-    /// Whether references to its listeners can be checked: it is right, or what is wrong is elsewhere.
+    /// Whether the listeners are valid, so that references to them can be checked.
     pub is_target: bool,
 }
 
-/// A port, and the names it is for.
+/// One listener of a Gateway.
 #[derive(Clone, Debug)]
 pub struct GatewayListener {
-    /// Unique within the Gateway.
+    /// Name, unique within the Gateway.
     pub name: String,
-    /// Where it listens.
+    /// Port to listen on.
     pub port: Spanned<u16>,
-    /// What is spoken there.
+    /// HTTP or TCP, inside TLS if there is a certificate.
     pub protocol: Protocol,
-    /// Without one, all names.
+    /// Hostname to match; `None` for any.
     pub hostname: Option<String>,
-    /// What it offers to clients that speak TLS, which all have to where there is one.
+    /// Server certificate, if the listener terminates TLS.
     pub certificate: Option<CertificateRef>,
-    /// Whether it routes by the server name without terminating TLS.
+    /// Whether the listener routes by the server name without terminating TLS.
     pub is_passthrough: bool,
-    /// The ConfigMap with those who vouch for its clients, if they need a certificate.
+    /// Name of the ConfigMap with the client CAs, if clients need a certificate.
     pub clients: Option<Spanned<String>>,
     /// Whether routes of other namespaces may attach.
     pub all_namespaces: bool,
 }
 
-/// A Secret of the Gateway's namespace.
+/// A listener's reference to a TLS Secret.
 #[derive(Clone, Debug)]
 pub struct CertificateRef {
-    /// As in errors.
+    /// Field path for errors.
     pub path: String,
-    /// That of the Gateway, where it says none.
+    /// Namespace of the Secret; `None` for the Gateway's own.
     pub namespace: Option<String>,
-    /// Its name.
+    /// Name of the Secret.
     pub name: Spanned<String>,
 }
 

@@ -37,28 +37,28 @@ impl RouteKind {
     }
 }
 
-/// Which requests go where.
+/// An HTTPRoute or GRPCRoute.
 #[derive(Clone, Debug)]
 pub struct HttpRoute {
     /// The kind of its document. Routes of different kinds can have the same name.
     pub kind: RouteKind,
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Where its name stands.
+    /// Source location of the name.
     pub location: SourceLocation,
-    /// When Kubernetes made it, in microseconds since 1970: of two that match alike the older wins.
+    /// `creationTimestamp` in microseconds since 1970. Of two equal matches, the older route wins.
     pub created_us: Option<i64>,
-    /// What it attaches to.
+    /// The Gateways that the route attaches to.
     pub parents: Vec<ParentRef>,
-    /// The Services whose callers apply it.
+    /// The Services whose callers apply the route.
     pub services: Vec<ServiceRef>,
-    /// Whether it names nothing to attach to, which is the Gateway named default.
+    /// Whether `parentRefs` is empty, which selects the Gateway named `default`.
     pub is_default: bool,
-    /// Names it is for; none is all.
+    /// Hostnames to match; empty for any.
     pub hostnames: Vec<Spanned<String>>,
-    /// In order of precedence.
+    /// Rules in order of precedence.
     pub rules: Vec<RouteRule>,
-    /// Whether references to its rules can be checked: it is right, or what is wrong is elsewhere.
+    /// Whether the rules are valid, so that references to them can be checked.
     pub is_target: bool,
 }
 
@@ -69,52 +69,52 @@ impl HttpRoute {
     }
 }
 
-/// A Gateway, or a part of it.
+/// A route's reference to a Gateway, or to some of its listeners.
 #[derive(Clone, Debug)]
 pub struct ParentRef {
-    /// As in errors: `spec.parentRefs[0]`.
+    /// Field path for errors, such as `spec.parentRefs[0]`.
     pub path: String,
-    /// That of the route, where it says none.
+    /// Namespace of the Gateway; `None` for the route's own.
     pub namespace: Option<String>,
     /// The Gateway's name.
     pub name: Spanned<String>,
-    /// One of its listeners.
+    /// Restricts the reference to the listener with this name.
     pub section: Option<Spanned<String>>,
-    /// Listeners of this port only.
+    /// Restricts the reference to the listeners on this port.
     pub port: Option<Spanned<u16>>,
 }
 
-/// What happens to requests that match.
+/// One rule of a route: its matches, filters and backends.
 #[derive(Clone, Debug)]
 pub struct RouteRule {
-    /// What policies call it by.
+    /// Name by which policies select the rule.
     pub name: Option<String>,
-    /// One must hold.
+    /// Alternative matches, of which one must hold.
     pub matches: Vec<Match>,
-    /// Where they go.
+    /// Weighted backends of matching requests.
     pub backends: Vec<BackendRef>,
-    /// For the whole request.
+    /// Timeout of the whole request (`timeouts.request`).
     pub request_timeout: Option<Nanos>,
-    /// For a try at a backend.
+    /// Timeout of one attempt (`timeouts.backendRequest`).
     pub backend_timeout: Option<Nanos>,
-    /// What it changes.
+    /// Modifications of requests and responses.
     pub filters: Option<Filters>,
-    /// The backend that gets copies, and of which share of the requests.
+    /// The mirror backend, and the share of requests that is copied to it.
     pub mirror: Option<(BackendRef, Share)>,
 }
 
-/// A port of a Service, and its share.
+/// A weighted reference to a Service port.
 #[derive(Clone, Debug)]
 pub struct BackendRef {
-    /// As in errors: `spec.rules[0].backendRefs[0]`.
+    /// Field path for errors, such as `spec.rules[0].backendRefs[0]`.
     pub path: String,
-    /// That of the route, where it says none.
+    /// Namespace of the Service; `None` for the route's own.
     pub namespace: Option<Spanned<String>>,
     /// The Service's name.
     pub name: Spanned<String>,
-    /// The Service's port; none where it could not be read.
+    /// The Service's port; `None` if it is invalid.
     pub port: Option<Spanned<u16>>,
-    /// 0 for no requests.
+    /// Relative weight; 0 for no requests.
     pub weight: u32,
 }
 
@@ -138,7 +138,7 @@ pub(super) fn read(
         let (value, location) = (node.text()?.to_owned(), reader.location(node.at));
         reader.is_valid(Some(Spanned { value, location }))
     });
-    // Where one is wrong, nobody knows which listeners they are among.
+    // With an invalid hostname, attachment by hostname cannot be checked.
     let hostnames = hostnames.collect::<Option<_>>().unwrap_or_default();
     reader.ensure_unique("spec.rules", "name", named(list("rules"), "name"));
     let mut rules = Vec::new();
@@ -146,7 +146,7 @@ pub(super) fn read(
         rules.push(rule(kind, &format!("spec.rules[{n}]"), node, reader));
     }
     if rules.is_empty() {
-        // Gateway API's default: everything, to nobody.
+        // The Gateway API's default rule matches everything and has no backend.
         rules.push(RouteRule {
             name: None,
             matches: Vec::new(),
@@ -171,7 +171,7 @@ pub(super) fn read(
     })
 }
 
-/// `metadata.creationTimestamp`, which is null in what has not been made yet.
+/// Reads `metadata.creationTimestamp`, which is null before Kubernetes has created the object.
 fn created(document: &Node, reader: &mut Reader<'_>) -> Option<i64> {
     let node = document.get("metadata")?.get("creationTimestamp")?;
     let time = node.text().and_then(|text| text.parse::<jiff::Timestamp>().ok());
@@ -235,7 +235,7 @@ fn rule(kind: RouteKind, path: &str, node: &Node, reader: &mut Reader<'_>) -> Ro
     }
 }
 
-/// Weights are summed up in 32 bits.
+/// Checks that the sum of a rule's weights fits in 32 bits.
 pub(super) fn check_weights(path: &str, backends: &[Node], reader: &mut Reader<'_>) {
     let mut sum = 0u32;
     for (n, node) in backends.iter().enumerate() {
@@ -286,7 +286,7 @@ fn is_pattern(node: &Node) -> bool {
     node.get("type").and_then(Node::text) == Some("RegularExpression")
 }
 
-/// Complains about a value that is no regular expression.
+/// Reports a value that is not a valid regular expression.
 fn pattern(path: &str, node: &Node, reader: &mut Reader<'_>) {
     let value = reader.text(node, "value");
     if let Some(Spanned { value, location }) = &value
@@ -297,7 +297,7 @@ fn pattern(path: &str, node: &Node, reader: &mut Reader<'_>) {
     }
 }
 
-/// The path of a match. It must be one that a request can have.
+/// Reads the path of a match, which must be one that a request can have.
 fn a_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> Path {
     let value = reader.text(node, "value");
     if is_pattern(node) {
@@ -341,7 +341,7 @@ fn a_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> Path {
     }
 }
 
-/// What is a wildcard to other routers and an ordinary text here, and what to write instead.
+/// A warning for a path that uses another router's wildcard syntax, which is literal here.
 fn ordinary(path: &str) -> Option<String> {
     if let Some((above, _)) = path.split_once('*') {
         let above = above.trim_end_matches('/');

@@ -7,14 +7,14 @@ use super::{Diagnostic, Id, Reader, SourceLocation};
 use crate::resources::formats::bytes;
 use crate::resources::tree::{Node, Value};
 
-/// What the cache may hold; what is not said stays as it is.
+/// The cache settings of a Keyspace. Absent fields leave the current value unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Keyspace {
     /// Bytes for keys and values; 0 for no limit.
     pub maxmemory: Option<u64>,
-    /// As CONFIG maxmemory-policy names it.
+    /// Eviction policy, named as in CONFIG maxmemory-policy.
     pub eviction: Option<String>,
-    /// What a crash may take back. Only a start applies it.
+    /// Durability mode, applied only at startup.
     pub durability: Option<Durability>,
     /// How the cache is replicated. The replica map applies it, not the settings.
     pub cluster: Option<ClusterSpec>,

@@ -11,7 +11,8 @@ use super::Reader;
 use crate::resources::tree::{Node, Value};
 use crate::schedule;
 
-/// A log has an entry for each request, and is copied to other nodes as a whole.
+/// Maximum rate of log-based limits. The log has one entry per request and is replicated as a
+/// whole.
 const MAX_LOG_ENTRIES: u32 = 10_000;
 
 fn word<'a>(node: &'a Node, field: &str) -> Option<&'a str> {

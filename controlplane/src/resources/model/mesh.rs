@@ -10,7 +10,7 @@ pub(crate) const LOCAL_WORKLOAD: &str = "local workload:";
 /// A Service as the parent of a route or as the target of a policy.
 #[derive(Clone, Debug)]
 pub struct ServiceRef {
-    /// As in errors: `spec.parentRefs[0]`.
+    /// Field path for errors, such as `spec.parentRefs[0]`.
     pub path: String,
     /// The Service's namespace.
     pub namespace: String,
@@ -23,7 +23,7 @@ pub struct ServiceRef {
 }
 
 impl ServiceRef {
-    /// The Service.
+    /// Namespace and name of the Service.
     pub fn id(&self) -> Id {
         Id { namespace: self.namespace.clone(), name: self.name.value.clone() }
     }
@@ -38,7 +38,7 @@ impl ServiceRef {
 /// Another cluster. Nodes read its other fields from the stored document.
 #[derive(Clone, Debug)]
 pub struct RemoteCluster {
-    /// Its name in `failover`.
+    /// The name that `failover` refers to.
     pub id: Id,
     /// The only trust domain for which its CAs count.
     pub trust_domain: Spanned<String>,

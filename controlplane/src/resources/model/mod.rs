@@ -1,8 +1,7 @@
-//! Documents as plain values, each checked by itself.
+//! Typed models of documents, each validated by itself.
 //!
-//! Owns the rules within one document that a schema cannot say: names that must differ, one value
-//! that depends on another. What is missing or not as the schema says has been told by `check` and
-//! is passed over here.
+//! Checks the rules that the schema cannot express, such as unique names and dependent fields.
+//! Schema errors are already reported by `check`, and are skipped here.
 
 mod access_policy;
 mod backend_tls_policy;
@@ -55,12 +54,12 @@ use crate::resources::Key;
 use crate::schedule::JobSpec;
 use crate::suggest::nearest;
 
-/// Who a document is, beside its kind.
+/// Namespace and name of a document.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Id {
-    /// `default` where it says none.
+    /// Namespace; `default` if the document has none.
     pub namespace: String,
-    /// Its name.
+    /// The document's `metadata.name`.
     pub name: String,
 }
 
@@ -70,42 +69,42 @@ impl fmt::Display for Id {
     }
 }
 
-/// All documents of a configuration, in the order of the files. Copies share them.
+/// All documents of a configuration, in file order. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
-    /// Where requests come in.
+    /// Gateways.
     pub gateways: Vec<Arc<Gateway>>,
-    /// Which go where.
+    /// HTTPRoutes and GRPCRoutes.
     pub routes: Vec<Arc<HttpRoute>>,
-    /// The same for connections.
+    /// TCPRoutes and TLSRoutes.
     pub tcp_routes: Vec<Arc<TcpRoute>>,
-    /// What they go to.
+    /// Services.
     pub services: Vec<Arc<Service>>,
-    /// Where that is.
+    /// EndpointSlices.
     pub slices: Vec<Arc<EndpointSlice>>,
-    /// How some of them are spoken to over TLS.
+    /// BackendTLSPolicies.
     pub backend_tls_policies: Vec<Arc<BackendTlsPolicy>>,
-    /// Who vouches for them.
+    /// ConfigMaps with CA certificates.
     pub config_maps: Vec<Arc<ConfigMap>>,
-    /// Certificates.
+    /// Secrets, for listeners and jobs.
     pub secrets: Vec<Arc<Secret>>,
-    /// Who may refer to what is in another namespace.
+    /// ReferenceGrants.
     pub grants: Vec<Arc<ReferenceGrant>>,
-    /// How much there may be.
+    /// RateLimitPolicies.
     pub policies: Vec<Arc<RateLimitPolicy>>,
-    /// Who may ask.
+    /// AccessPolicies.
     pub access: Vec<Arc<AccessPolicy>>,
-    /// How Services are treated.
+    /// TrafficPolicies.
     pub traffic: Vec<Arc<TrafficPolicy>>,
     /// The Services that other clusters may call.
     pub exports: Vec<Arc<Id>>,
     /// Other clusters.
     pub remote_clusters: Vec<Arc<RemoteCluster>>,
-    /// How long clients and servers may take; there is one.
+    /// The only ProxySettings, if present.
     pub proxy_settings: Option<ProxySettings>,
-    /// The cache; there is one.
+    /// The only Keyspace, if present.
     pub keyspace: Option<Keyspace>,
-    /// What runs at which times.
+    /// ScheduledJobs.
     pub jobs: Vec<Arc<ScheduledJob>>,
     /// Limits that jobs share.
     pub job_pools: Vec<Arc<JobPool>>,
@@ -113,7 +112,7 @@ pub struct Model {
     pub job_defaults: Vec<Arc<JobDefaults>>,
 }
 
-/// One of them. Copies share it.
+/// A parsed document of any kind. Clones share it.
 #[derive(Clone, Debug)]
 pub(super) enum Document {
     Gateway(Arc<Gateway>),
@@ -138,7 +137,7 @@ pub(super) enum Document {
 }
 
 impl Document {
-    /// What refers to a part of it is not to be checked, since that part may be what is wrong.
+    /// Disables checks of references to the document's parts, which may be invalid.
     pub(super) fn without_targets(mut self) -> Self {
         match &mut self {
             Self::Gateway(gateway) => Arc::make_mut(gateway).is_target = false,
@@ -150,7 +149,8 @@ impl Document {
     }
 }
 
-/// Where each kind is in a [`Model`]; of some there is only one.
+/// Generates `add` and `replace` from the [`Model`] field of each kind. Kinds after `;` are
+/// singletons.
 macro_rules! lists {
     ($($variant:ident $list:ident),*; $($single:ident $place:ident),*) => {
         impl Model {
@@ -161,7 +161,7 @@ macro_rules! lists {
                 }
             }
 
-            /// Puts a document in the place of one of its kind; without one that goes.
+            /// Replaces `old` with `new`, or removes it if `new` is `None`.
             pub(super) fn replace(&mut self, old: &Document, new: Option<Document>) {
                 match (old, new) {
                     $((Document::$variant(old), Some(Document::$variant(new))) => {
@@ -195,8 +195,8 @@ fn put<T>(all: &mut Vec<Arc<T>>, old: &Arc<T>, new: Option<Arc<T>>) {
     }
 }
 
-/// Reads a document. One with faults is read as far as that goes: for further ones, and for what
-/// it refers to.
+/// Reads a document. An invalid one is read as far as possible, to find further errors and its
+/// references.
 pub(super) fn read(
     kind: &str,
     id: Id,
@@ -242,7 +242,7 @@ pub(super) fn read(
     })
 }
 
-/// What a job without errors asks for.
+/// Reads the spec of a job; `None` if it has errors.
 pub(super) fn read_spec(key: Key, document: &Node) -> Option<Arc<JobSpec>> {
     let (file, misspelt) = ("".into(), HashSet::new());
     let (mut errors, mut warnings) = (Vec::new(), Vec::new());
@@ -254,12 +254,12 @@ pub(super) fn read_spec(key: Key, document: &Node) -> Option<Arc<JobSpec>> {
     job.spec.filter(|_| reader.errors.is_empty())
 }
 
-/// What reading a document needs beside it.
+/// Context for reading one document: its file name and diagnostics.
 pub(super) struct Reader<'a> {
     pub(super) file: &'a Arc<str>,
     pub(super) errors: &'a mut Vec<Diagnostic>,
     pub(super) warnings: &'a mut Vec<Diagnostic>,
-    /// Where the document is not as its schema says.
+    /// Positions of the document's schema errors.
     pub(super) misspelt: &'a HashSet<Mark>,
 }
 
@@ -282,7 +282,7 @@ impl Reader<'_> {
         Some(Spanned { value: node.text()?.to_owned(), location: self.location(node.at) })
     }
 
-    /// The whole number of a field, which the schema has kept below `u32::MAX`.
+    /// The integer value of a field; `None` if it does not fit a `u32`.
     fn number(&self, node: &Node, field: &str) -> Option<Spanned<u32>> {
         let node = node.get(field)?;
         Some(Spanned {
@@ -291,7 +291,7 @@ impl Reader<'_> {
         })
     }
 
-    /// The port of a field, which the schema has kept below 65,536.
+    /// The port in a field; `None` if it does not fit a `u16`.
     fn port(&self, node: &Node, field: &str) -> Option<Spanned<u16>> {
         let node = node.get(field)?;
         Some(Spanned {
@@ -300,16 +300,16 @@ impl Reader<'_> {
         })
     }
 
-    /// What has no fault that has been told.
+    /// Filters out a value that has a schema error.
     fn is_valid<T>(&self, value: Option<Spanned<T>>) -> Option<Spanned<T>> {
         let at = |location: &SourceLocation| Mark { line: location.line, column: location.column };
         value.filter(|value| !self.misspelt.contains(&at(&value.location)))
     }
 
-    /// Whether these fields are there as texts without a fault, or not there and not misspelt
-    /// either: what they refer to would be another thing than is meant.
+    /// Whether each field is either a valid string, or absent and not misspelt. Otherwise a
+    /// reference would resolve to the wrong target.
     fn are_valid(&self, node: &Node, fields: &[&str]) -> bool {
-        // A document that is as its schema says has neither.
+        // Without schema errors, no field is invalid or misspelt.
         self.misspelt.is_empty()
             || fields.iter().all(|field| match node.get(field) {
                 Some(_) => self.is_valid(self.text(node, field)).is_some(),
@@ -317,7 +317,7 @@ impl Reader<'_> {
             })
     }
 
-    /// Complains about the second of two in a list that are called the same.
+    /// Reports duplicate names in a list.
     fn ensure_unique<'n>(
         &mut self,
         path: &str,
@@ -337,7 +337,7 @@ impl Reader<'_> {
     }
 }
 
-/// Whether a document of that kind has no fault where others refer to a part of it.
+/// Whether the parts that other documents refer to (listeners, rules or ports) are valid.
 pub(super) fn are_parts_valid(kind: &str, document: &Node, wrong: &HashSet<Mark>) -> bool {
     let field = match kind {
         "Gateway" => "listeners",
@@ -351,13 +351,13 @@ pub(super) fn are_parts_valid(kind: &str, document: &Node, wrong: &HashSet<Mark>
     spec.get(field).map_or(field == "rules" && !is_misspelt(spec, field), is_sound)
 }
 
-/// Whether a map has a key that is meant to be this field, which it lacks.
+/// Whether a map lacks `field` but has a key that looks like a typo of it.
 fn is_misspelt(node: &Node, field: &str) -> bool {
     let is_close = |key: &str| key != field && nearest(key, [field]).is_some();
     node.get(field).is_none() && node.entries().iter().any(|entry| is_close(&entry.key))
 }
 
-/// The lists of a document, each item with its position and the text of a field.
+/// Each list item with its index and the text of `field`.
 fn named<'n>(
     items: &'n [Node],
     field: &'static str,

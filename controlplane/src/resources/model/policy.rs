@@ -13,31 +13,31 @@ use crate::resources::tree::Node;
 
 const DAY: Nanos = Nanos(86_400 * Nanos::SECOND.0);
 
-/// How much there may be.
+/// A RateLimitPolicy: limits and their targets.
 #[derive(Clone, Debug)]
 pub struct RateLimitPolicy {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Whose requests take tokens.
+    /// The routes whose requests take tokens.
     pub targets: Vec<TargetRef>,
-    /// The Services whose sidecars enforce it.
+    /// The Services whose sidecars enforce the policy.
     pub services: Vec<ServiceRef>,
-    /// All must have tokens left.
+    /// The limits, all of which a request must pass.
     pub limits: Vec<Limit>,
-    /// Names of all limits, with their positions: of those too that could not be read.
+    /// Index and name of every limit, including invalid ones.
     pub names: Vec<(usize, Spanned<String>)>,
 }
 
-/// A route, or a rule of it.
+/// A policy's reference to a route or to one of its rules.
 #[derive(Clone, Debug)]
 pub struct TargetRef {
-    /// As in errors: `spec.targetRefs[0]`.
+    /// Field path for errors, such as `spec.targetRefs[0]`.
     pub path: String,
     /// The route's kind.
     pub kind: RouteKind,
     /// The route's name.
     pub name: Spanned<String>,
-    /// One of its rules.
+    /// Restricts the reference to the rule with this name.
     pub section: Option<Spanned<String>>,
 }
 
@@ -60,7 +60,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> RateLimi
     RateLimitPolicy { id, targets, services, limits, names }
 }
 
-/// What `spec.targetRefs` names.
+/// Reads the routes in `spec.targetRefs`.
 pub(super) fn targets(items: &[Node], reader: &Reader<'_>) -> Vec<TargetRef> {
     let targets = items.iter().enumerate().filter_map(|(n, node)| {
         let path = format!("spec.targetRefs[{n}]");
@@ -80,7 +80,7 @@ fn limit(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Limit> {
     let fits = |n| (1..=MOST_TOKENS.0).contains(&n);
     let wrong = |field: &&str| node.get(field).is_some() && !number(field).is_some_and(fits);
     if ["rate", "burst", "cost"].iter().any(wrong) {
-        return None; // told already, and nothing can be said about what depends on it
+        return None; // already reported; the remaining checks depend on these numbers
     }
     let burst = number("burst").unwrap_or(tokens);
     let cost = number("cost").unwrap_or(1);
@@ -129,7 +129,7 @@ fn limit(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Limit> {
     })
 }
 
-/// What has a bucket of its own.
+/// Reads the key parts that select a limit's bucket.
 fn keys(path: &str, node: &Node, name: &str, address: &Key, reader: &mut Reader<'_>) -> Vec<Key> {
     let Some(list) = node.get("key") else { return Vec::new() };
     let keys = list.items();

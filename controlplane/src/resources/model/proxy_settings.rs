@@ -7,9 +7,9 @@ use super::{Diagnostic, Id, Reader, SourceLocation};
 use crate::resources::formats::{bytes, duration};
 use crate::resources::tree::{Node, Value};
 
-/// A shorter time is nothing that a shard can keep to.
+/// Minimum timeout that a shard can honor.
 const SHORTEST: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
-/// Beyond these, heads are no longer read in one step of a shard's work.
+/// Allowed `maxHeadSize`. A larger head could not be parsed in one step of a shard.
 const HEAD_BYTES: std::ops::RangeInclusive<u64> = 4 << 10..=1 << 20;
 
 pub(super) fn read(
@@ -41,7 +41,7 @@ pub(super) fn read(
                 reader.error(node.at, format!("spec.{field}: expected at least 10ms"));
             }
             Some(span) => *place = span,
-            None => {} // it has been told
+            None => {} // already reported
         }
     }
     let size = |field: &str| {

@@ -3,19 +3,19 @@
 use super::{Id, Reader};
 use crate::resources::tree::Node;
 
-/// Who may refer to documents of its namespace.
+/// A ReferenceGrant: allows references from other namespaces into its own.
 #[derive(Clone, Debug)]
 pub struct ReferenceGrant {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Kinds and namespaces of those who refer.
+    /// Kind and namespace of the documents that may refer.
     pub from: Vec<(String, String)>,
-    /// Kinds, and one name of each or all.
+    /// Kind of the allowed targets, with one name or `None` for all.
     pub to: Vec<(String, Option<String>)>,
 }
 
 impl ReferenceGrant {
-    /// Whether it lets a document of that kind and namespace refer to another.
+    /// Whether the grant lets a document of this kind and namespace refer to `to`.
     pub(crate) fn allows(&self, (kind, namespace): (&str, &str), to: (&str, &Id)) -> bool {
         let (to_kind, id) = to;
         self.id.namespace == id.namespace

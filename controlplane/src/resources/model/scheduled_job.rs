@@ -18,22 +18,22 @@ use crate::schedule::{
     Retries, Strategy, TriggerRule, Url, Variables, check_header_value, check_variable,
 };
 
-/// What runs at which times.
+/// A parsed ScheduledJob.
 #[derive(Clone, Debug)]
 pub struct ScheduledJob {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Where its name stands.
+    /// Source location of the name.
     pub location: SourceLocation,
-    /// Jobs that it follows, with their positions.
+    /// Index and name of each entry of `dependsOn`.
     pub depends_on: Vec<(usize, Spanned<String>)>,
-    /// All of it, unless something is wrong.
+    /// The job's specification; `None` if it is invalid.
     pub spec: Option<Arc<JobSpec>>,
 }
 
 const MAX_PARAMETERS: usize = 64;
 
-/// What the requests of a job say themselves.
+/// Headers that the node sets itself in a job's requests.
 pub(super) const RESERVED: [&str; 4] =
     ["host", "content-length", "transfer-encoding", "connection"];
 
@@ -137,7 +137,7 @@ fn launch_policy(name: &str, node: &Node) -> LaunchPolicy {
             Some("all") => MissedRuns::All,
             _ => MissedRuns::Latest,
         },
-        // Nobody starts at the very instant, so that 0 would be never.
+        // No run starts exactly on time, so 0 would mean never.
         deadline: deadline
             .map(|seconds| SignedDuration::from_secs(seconds.clamp(1, 1 << 40) as i64)),
         delay: schedule::jitter(name, jitter),
@@ -188,7 +188,7 @@ fn length(node: &Node, field: &str) -> Option<Duration> {
     duration(node.get(field)?.text()?).map(|length| Duration::from_nanos(length.0))
 }
 
-/// The zone whose clock counts; none where it has been told to be wrong.
+/// Reads the job's time zone; `None` if it is invalid.
 fn zone(node: &Node, reader: &mut Reader<'_>) -> Option<TimeZone> {
     let Some(name) = node.get("timeZone") else { return Some(TimeZone::UTC) };
     let read = schedule::zone(name.text()?);
@@ -309,7 +309,7 @@ fn command_of(node: &Node, reader: &mut Reader<'_>) -> Option<CommandSpec> {
     })
 }
 
-/// A word of a command that a shell would read, and a program does not.
+/// Finds an argument that only a shell would interpret, such as a pipe.
 fn for_a_shell<'a>(argv: &[&'a str]) -> Option<(usize, &'a str)> {
     const SIGNS: [&str; 8] = ["|", "||", "&", "&&", "<", ">", ">>", "2>&1"];
     if let [line] = argv

@@ -14,9 +14,9 @@ const TLS: &str = "kubernetes.io/tls";
 /// Values for jobs, or a certificate and its key.
 #[derive(Clone)]
 pub struct Secret {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Where its name stands.
+    /// Source location of the name.
     pub location: SourceLocation,
     /// `tls.crt` and `tls.key`; none for a Secret of another type.
     pub pair: Option<(Vec<u8>, Vec<u8>)>,

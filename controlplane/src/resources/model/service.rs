@@ -6,10 +6,10 @@ use super::{Id, Reader, SourceLocation, Spanned, named};
 use crate::resources::tree::Node;
 use crate::suggest::nearest;
 
-/// The annotation that says how endpoints are chosen.
+/// The annotation that selects the load balancing algorithm.
 pub(in crate::resources) const BALANCE: &str = "corelane.dev/balance";
 
-/// Its words.
+/// Values of the balance annotation.
 const BALANCES: [(&str, Balance); 4] = [
     ("least-request", Balance::LeastRequest),
     ("round-robin", Balance::RoundRobin),
@@ -17,37 +17,37 @@ const BALANCES: [(&str, Balance); 4] = [
     ("consistent-hash", Balance::ConsistentHash),
 ];
 
-/// What requests go to.
+/// A Service: a named group of backend ports.
 #[derive(Clone, Debug)]
 pub struct Service {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Where its name stands.
+    /// Source location of the name.
     pub location: SourceLocation,
-    /// How endpoints are chosen.
+    /// Load balancing algorithm.
     pub balance: Balance,
-    /// What routes call it by.
+    /// The ports that routes refer to.
     pub ports: Vec<ServicePort>,
-    /// Where it says which pods it has, which somebody else must look for.
+    /// Source location of a non-empty `selector`. Outside Kubernetes, nothing evaluates it.
     pub selector: Option<SourceLocation>,
-    /// Whether references to its ports can be checked: it is right, or what is wrong is elsewhere.
+    /// Whether the ports are valid, so that references to them can be checked.
     pub is_target: bool,
 }
 
 /// A port of a Service.
 #[derive(Clone, Debug)]
 pub struct ServicePort {
-    /// Empty where it says none.
+    /// Port name; empty if it has none.
     pub name: String,
-    /// What routes call it by.
+    /// Port number that routes refer to.
     pub port: u16,
-    /// Whether it is spoken to over TLS.
+    /// Whether the endpoints speak TLS.
     pub is_https: bool,
-    /// Whether its endpoints speak HTTP/2.
+    /// Whether the endpoints speak HTTP/2.
     pub is_http2: bool,
     /// Whether `appProtocol` declares plain HTTP/1 or HTTP/2; `None` without the field.
     pub is_http: Option<bool>,
-    /// The number that slices must have.
+    /// Numeric `targetPort`, which EndpointSlices must match.
     pub target: Option<Spanned<u16>>,
 }
 
@@ -90,7 +90,7 @@ pub(super) fn read(
     Service { id, location, balance: balance(document, reader), ports, selector, is_target: true }
 }
 
-/// Kubernetes prints an empty name where there is none.
+/// Whether a port has no name. Kubernetes prints that as an empty string.
 fn is_nameless(port: &Node) -> bool {
     port.get("name").is_none_or(|name| name.text() == Some(""))
 }

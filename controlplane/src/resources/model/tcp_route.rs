@@ -4,24 +4,24 @@ use super::http_route::{backend, check_weights, parent};
 use super::{BackendRef, Id, ParentRef, Reader, ServiceRef, SourceLocation, Spanned, mesh};
 use crate::resources::tree::Node;
 
-/// Where connections go.
+/// A TCPRoute or TLSRoute.
 #[derive(Clone, Debug)]
 pub struct TcpRoute {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Where its name stands.
+    /// Source location of the name.
     pub spot: SourceLocation,
-    /// What it attaches to.
+    /// The Gateways that the route attaches to.
     pub parents: Vec<ParentRef>,
-    /// The Services whose callers apply it.
+    /// The Services whose callers apply the route.
     pub services: Vec<ServiceRef>,
-    /// Whether it is a TLSRoute.
+    /// Whether the document is a TLSRoute.
     pub is_tls: bool,
-    /// The server names of a TLSRoute; none is all.
+    /// Server names of a TLSRoute; empty for any.
     pub hostnames: Vec<Spanned<String>>,
-    /// For people.
+    /// Name of the only rule, for display.
     pub rule: Option<String>,
-    /// Where they go.
+    /// Weighted backends of the connections.
     pub backends: Vec<BackendRef>,
 }
 

@@ -8,28 +8,28 @@ use super::{Id, Reader, Spanned};
 use crate::resources::formats::duration;
 use crate::resources::tree::Node;
 
-/// How requests to Services are treated.
+/// A TrafficPolicy: health checks, retries and circuit breaking for Services.
 #[derive(Clone, Debug)]
 pub struct TrafficPolicy {
-    /// Who it is.
+    /// Namespace and name.
     pub id: Id,
-    /// Names of Services, each with its way for errors.
+    /// Target Services, each with its field path for errors.
     pub targets: Vec<(String, Spanned<String>)>,
-    /// How their endpoints are asked whether they are well.
+    /// Active health check of the endpoints.
     pub health_check: Option<HealthCheck>,
-    /// Requests that the node has under way at one of them.
+    /// Maximum concurrent requests from this node to one Service port.
     pub most_requests: Option<u32>,
-    /// Which requests beyond them wait.
+    /// Queue for requests beyond the concurrency limit.
     pub queue: Option<RequestQueue>,
-    /// When requests are sent again.
+    /// Retry policy.
     pub retry: Option<Retry>,
-    /// How servers of TCP routes are told who a client is.
+    /// PROXY protocol version for the backends of TCP routes.
     pub announces: Option<Announcement>,
-    /// When they get no requests for a while.
+    /// Error rate at which the circuit breaker opens.
     pub trip: Option<Trip>,
-    /// How long new endpoints get fewer requests than the others.
+    /// Ramp-up time of new endpoints.
     pub slow_start: Option<Nanos>,
-    /// What endpoints are chosen by.
+    /// Key for consistent hashing.
     pub hash_key: Option<Key>,
     /// RemoteClusters, in the order in which they are tried.
     pub failover: Vec<Spanned<String>>,
@@ -74,7 +74,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> TrafficP
     }
 }
 
-/// Complains about fields of a circuit breaker that need another one, which is not there.
+/// Reports circuit breaker fields that require the missing field `needed`.
 fn need(node: &Node, needed: &str, fields: &[&str], reader: &mut Reader<'_>) {
     for field in fields {
         if let Some(there) = node.get(field) {

@@ -1,4 +1,4 @@
-//! One document as it is stored: canonical JSON, and the name it is known by.
+//! The stored form of a document: its key and its canonical JSON.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,23 +11,23 @@ use crate::resources::ReadOnce;
 use crate::resources::model::Id;
 use crate::resources::tree::{Node, Value};
 
-/// Fields of `metadata` that a server sets. They say nothing of what is wanted.
+/// Fields of `metadata` that the API server sets. They are not part of the desired state.
 const SET_BY_SERVERS: [&str; 6] =
     ["creationTimestamp", "generation", "managedFields", "resourceVersion", "selfLink", "uid"];
 
 /// An annotation in which kubectl keeps a second copy of the document.
 const KUBECTL_COPY: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// What a document is known by.
+/// Kind, namespace and name of a document.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
 pub struct Key {
-    /// As in HTTPRoute.
+    /// The kind, such as HTTPRoute.
     pub kind: String,
-    /// `default` where the document names none.
+    /// The namespace; `default` if the document has none.
     pub namespace: String,
-    /// Its name.
+    /// The document's `metadata.name`.
     pub name: String,
 }
 
@@ -51,7 +51,7 @@ pub struct SourceText {
     pub text: String,
 }
 
-/// A document and the revisions that made it.
+/// A stored document with its revisions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stored {
     /// Canonical JSON.
@@ -65,14 +65,15 @@ pub struct Stored {
     pub read: ReadOnce,
 }
 
-/// A document that was read from a text.
+/// A parsed document, ready to store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Document {
-    /// What it is known by.
+    /// Kind, namespace and name.
     pub key: Key,
-    /// The revision that the writer has seen, if the document names one.
+    /// `metadata.resourceVersion`: the revision that the writer has seen.
     pub seen: Option<String>,
-    /// Keys in order, no spaces, nothing that servers set: equal documents are equal texts.
+    /// Canonical JSON: sorted keys, no spaces and no server-set fields, so that equal documents
+    /// have equal texts.
     pub text: Arc<str>,
 }
 
@@ -98,12 +99,12 @@ impl Document {
     }
 }
 
-/// A null in a map counts as absent, as in Kubernetes.
+/// Converts a node to JSON. A null in a map counts as absent, as in Kubernetes.
 fn to_json(node: &Node) -> Json {
     match &node.value {
         Value::Null => Json::Null,
         Value::Bool(value) => Json::Bool(*value),
-        // Numbers that JSON cannot write are in fields that nobody reads.
+        // Numbers that JSON cannot express occur only in ignored fields.
         Value::Number(text) => match serde_json::from_str::<serde_json::Number>(text) {
             Ok(number) => Json::Number(number),
             Err(_) => Json::String(text.clone()),
@@ -118,7 +119,7 @@ fn to_json(node: &Node) -> Json {
     }
 }
 
-/// The same JSON without characters that YAML forbids in a text. They can only be in strings.
+/// Escapes the characters that YAML forbids. In JSON they can occur only inside strings.
 fn escaped(json: &str) -> String {
     let mut text = String::with_capacity(json.len());
     for letter in json.chars() {

@@ -1,6 +1,6 @@
 //! All documents of a configuration by kind, namespace and name.
 //!
-//! Jobs are apart from the others, in less memory, and are given out as copies.
+//! Jobs are stored separately in compressed form, and are returned as copies.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::serialized::{SerializedDocument, SerializedKey};
 use super::shared_map::SharedMap;
 use crate::resources::Stored;
 
-/// See the module's text. Copies share the documents.
+/// The stored documents of one revision. Clones share their data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DocumentSet {
     others: SharedMap<Arc<Key>, Stored>,
@@ -22,19 +22,19 @@ pub struct DocumentSet {
 }
 
 impl DocumentSet {
-    /// How many there are.
+    /// Number of documents, including jobs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.others.len() + self.jobs.len()
     }
 
-    /// Whether there is none.
+    /// Whether the set has no documents.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// A document.
+    /// Returns a copy of the document with this key.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<Stored> {
         match &*key.kind {
@@ -52,22 +52,22 @@ impl DocumentSet {
         }
     }
 
-    /// All but the jobs.
+    /// All documents except jobs.
     pub(crate) fn others(&self) -> impl Iterator<Item = (&Key, &Stored)> {
         self.others.iter().map(|(key, stored)| (&**key, stored))
     }
 
-    /// The same in the order in which they are compiled: the oldest first, then by name, as Gateway API has
-    /// it for routes that match alike.
+    /// All documents except jobs in compilation order: oldest first, then by name. The Gateway API
+    /// breaks ties between routes this way.
     pub(crate) fn in_order(&self) -> Vec<(&Key, &Stored)> {
         let mut all: Vec<_> = self.others().collect();
-        // They are in the order of their names, and those of one age stay so.
+        // The sort is stable, so documents of equal age stay ordered by name.
         all.sort_by_key(|(_, stored)| stored.created);
         all
     }
 
-    /// Calls `see` with documents that are no jobs: all that have changed since, and some others. The document
-    /// now, and then.
+    /// Calls `see(key, new, old)` for every changed document other than a job, and possibly for
+    /// unchanged ones.
     pub(crate) fn compare_others<'a>(
         &'a self,
         before: &'a Self,
@@ -76,18 +76,18 @@ impl DocumentSet {
         self.others.compare(&before.others, |key, now, then| see(key, now, then));
     }
 
-    /// The others alone.
+    /// A copy of the set without its jobs.
     pub(crate) fn without_jobs(&self) -> Self {
         Self { others: self.others.clone(), jobs: JobDocuments::default() }
     }
 
-    /// The jobs.
+    /// The ScheduledJob documents.
     #[must_use]
     pub fn jobs(&self) -> &JobDocuments {
         &self.jobs
     }
 
-    /// Whether both make the same configuration: the same texts in the same order.
+    /// Whether both sets compile to the same configuration: the same texts in the same order.
     pub(crate) fn compiles_as(&self, other: &Self) -> bool {
         let mut is_same = self.others.len() == other.others.len();
         self.compare_others(other, |_, own, theirs| {
@@ -98,7 +98,7 @@ impl DocumentSet {
         is_same && self.jobs.has_texts_of(&other.jobs)
     }
 
-    /// Which documents there are, by kind.
+    /// The keys of all documents, ordered by kind.
     pub fn keys(&self) -> impl Iterator<Item = Arc<Key>> {
         let jobs = self.jobs.names().map(|name| job_key(name).into());
         let [before, after] = self.around_jobs();
@@ -113,7 +113,7 @@ impl DocumentSet {
         before.map(copy).chain(jobs).chain(after.map(copy))
     }
 
-    /// The documents whose kinds come before that of jobs, and the others.
+    /// The documents that sort before the jobs, and after them.
     fn around_jobs(&self) -> [impl Iterator<Item = (&Arc<Key>, &Stored)>; 2] {
         let of = |is_before: bool| {
             self.others.iter().filter(move |(key, _)| (*key.kind < *JOB) == is_before)
@@ -138,7 +138,7 @@ impl DocumentSet {
     }
 }
 
-/// JSON's keys are texts, and ours have three parts: a list of pairs.
+/// Serializes as a list of pairs, since JSON keys cannot be structured.
 impl Serialize for DocumentSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.iter())
@@ -151,7 +151,7 @@ impl<'de> Deserialize<'de> for DocumentSet {
     }
 }
 
-/// Takes one after the other, since all of them as they were written would need much memory.
+/// Deserializes the pairs one by one, to avoid holding all uncompressed jobs in memory.
 struct Pairs;
 
 impl<'de> Visitor<'de> for Pairs {

@@ -1,6 +1,5 @@
-//! The documents of jobs: a million of them has to fit into the memory of each node.
-//!
-//! Owns their short form. Nobody reads one before it is needed.
+//! Compressed job documents, so that a million of them fit into each node's memory. They are parsed
+//! only on demand.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -13,30 +12,30 @@ use crate::resources::{ReadOnce, Stored};
 use crate::schedule::JobName;
 use crate::short_text::{lengthen, long_length, shorten};
 
-/// The kind of these documents.
+/// The `kind` of job documents.
 pub(crate) const JOB: &str = "ScheduledJob";
 
-/// See the module's text. Copies share them.
+/// The compressed documents of all jobs. Clones share their data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobDocuments {
-    /// By the names that people call jobs by: when each came, when it was last changed, and its short text.
+    /// By job name: the creating revision, the last changing revision, and the compressed text.
     documents: PackedMap,
     /// Jobs that depend on others.
     dependent: Arc<BTreeSet<JobName>>,
-    /// Bytes of all texts.
+    /// Total size of the uncompressed texts.
     bytes: usize,
 }
 
-/// What has become of a job since another configuration.
+/// How a job differs from an earlier configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JobDifference {
-    /// It is new, or has another text.
+    /// The job is new, or its text has changed.
     Changed,
-    /// It is no more.
+    /// The job was deleted.
     Removed,
 }
 
-/// The name that people call a job by: `backup`, or `ops/backup` in another namespace than `default`.
+/// The user-facing name of a job: `backup`, or `ops/backup` outside the `default` namespace.
 pub(crate) fn job_name<'a>(namespace: &str, name: &'a str) -> Cow<'a, str> {
     match namespace {
         "default" => name.into(),
@@ -49,7 +48,7 @@ pub(crate) fn split_name(name: &str) -> (&str, &str) {
     name.split_once('/').unwrap_or(("default", name))
 }
 
-/// The document that has this name.
+/// The document key of the job with this name.
 pub(crate) fn job_key(name: &str) -> Key {
     let (namespace, name) = split_name(name);
     Key { kind: JOB.into(), namespace: namespace.into(), name: name.into() }
@@ -67,19 +66,19 @@ fn short_text(mut packed: &[u8]) -> &[u8] {
 }
 
 impl JobDocuments {
-    /// How many there are.
+    /// Number of jobs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.documents.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no jobs.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.documents.is_empty()
     }
 
-    /// Bytes of all of them.
+    /// Total size of the uncompressed texts.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -88,7 +87,7 @@ impl JobDocuments {
         self.documents.get(name).map(stored)
     }
 
-    /// The text of one.
+    /// The uncompressed text of a job.
     pub(crate) fn text(&self, name: &str) -> Option<String> {
         self.documents.get(name).map(|packed| lengthen(short_text(packed)))
     }
@@ -97,12 +96,12 @@ impl JobDocuments {
         self.documents.get(name).is_some()
     }
 
-    /// The names of all.
+    /// All job names in order.
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.documents.iter().map(|(name, _)| name)
     }
 
-    /// Those after this name.
+    /// The job names that sort after `name`.
     pub(crate) fn names_after<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         self.documents.iter_after(name).map(|(name, _)| name)
     }
@@ -128,7 +127,7 @@ impl JobDocuments {
         self.forget(name);
         self.bytes += document.text.len();
         self.documents.insert(name, &packed);
-        // Who has these words elsewhere depends on nobody, and is looked at for nothing.
+        // A false positive only costs an unnecessary parse.
         if document.text.contains(r#""dependsOn":["#) {
             Arc::make_mut(&mut self.dependent).insert(name.into());
         }
@@ -148,14 +147,14 @@ impl JobDocuments {
         }
     }
 
-    /// Whether both have the same jobs, whenever these came.
+    /// Whether both have the same job texts, regardless of revisions.
     pub(crate) fn has_texts_of(&self, other: &Self) -> bool {
         let mut is_equal = true;
         self.compare(other, |_, _| is_equal = false);
         is_equal
     }
 
-    /// Calls `see` with each job that is another one than before.
+    /// Calls `see` for each job that was added, changed or removed since `before`.
     pub(crate) fn compare<'a>(
         &'a self,
         before: &'a Self,

@@ -1,5 +1,5 @@
-//! Documents as files and snapshots have them. There may be a million jobs among them, which borrow from the
-//! text until they have their short form.
+//! Documents in files and snapshots. They borrow from the input until they are compressed, since
+//! there may be a million jobs.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::document::Key;
 use crate::resources::{ReadOnce, Stored};
 
-/// A [`Key`].
+/// Borrowing form of a [`Key`].
 #[derive(Deserialize)]
 pub(crate) struct SerializedKey<'a> {
     #[serde(borrow)]
@@ -19,7 +19,7 @@ pub(crate) struct SerializedKey<'a> {
     pub(crate) name: Cow<'a, str>,
 }
 
-/// A [`Stored`].
+/// Borrowing form of a [`Stored`].
 #[derive(Deserialize)]
 pub(crate) struct SerializedDocument<'a> {
     #[serde(borrow)]

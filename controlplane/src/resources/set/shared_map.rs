@@ -1,21 +1,21 @@
-//! A sorted map whose copies share what is equal in them.
+//! A sorted copy-on-write map.
 //!
-//! Owns how: entries lie in parts, and a change copies the part that it is in. So a change of one document
-//! among ten thousand costs what some dozens do, and so does finding out what has changed.
+//! Entries are split into shared parts, and a write copies only its own part. Changing one of ten
+//! thousand documents, or finding that change, therefore touches only a few dozen entries.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// Entries of a part. A change copies so many at most, and a pointer to each other part.
+/// Maximum entries per part. A write copies one part, and a pointer to each other part.
 const MOST_ENTRIES: usize = 128;
 
 type Part<K, V> = Arc<Vec<(K, V)>>;
 
-/// See the module's text.
+/// A sorted map whose clones share their unchanged parts.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedMap<K, V> {
-    /// None is empty.
+    /// The parts in key order. No part is empty.
     parts: Arc<Vec<Part<K, V>>>,
     len: usize,
 }
@@ -43,7 +43,7 @@ impl<K: Ord, V> SharedMap<K, V> {
         self.len
     }
 
-    /// The part that a key belongs to, and where it is there, or would be.
+    /// The part for `key`, and the key's index or insertion point within it.
     fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (usize, Result<usize, usize>)
     where
         K: Borrow<Q>,
@@ -70,8 +70,7 @@ impl<K: Ord, V> SharedMap<K, V> {
         self.parts.iter().flat_map(|part| part.iter()).map(|(key, value)| (key, value))
     }
 
-    /// Calls `see` with the keys that are in one of both, the own value, and that of `before`. What is in parts
-    /// that both share is equal, and passed over.
+    /// Calls `see(key, new, old)` for each key of either map. Skips shared parts, which are equal.
     pub(crate) fn compare<'a>(
         &'a self,
         before: &'a Self,
@@ -97,7 +96,7 @@ impl<K: Ord, V> SharedMap<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
-    /// Puts a value in; the one that was there.
+    /// Inserts a value, and returns the previous one.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         let (at_part, found) = self.find(&key);
         let parts = Arc::make_mut(&mut self.parts);
@@ -113,7 +112,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         part.insert(at, (key, value));
         self.len += 1;
         if part.len() > MOST_ENTRIES {
-            // Keys that come in order leave full parts behind.
+            // For sorted inserts, split at the end so that the parts stay full.
             let is_at_end = is_last && at + 1 == part.len();
             let rest = part.split_off(if is_at_end { at } else { part.len() / 2 });
             parts.insert(at_part + 1, Arc::new(rest));
@@ -121,7 +120,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         None
     }
 
-    /// Takes a key out; the value that was there.
+    /// Removes a key, and returns its value.
     pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -139,7 +138,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 }
 
-/// A place in a map: parts from its own on, and the entry there.
+/// An iteration position: the remaining parts, and an index into the first.
 struct Cursor<'a, K, V>(&'a [Part<K, V>], usize);
 
 impl<'a, K, V> Cursor<'a, K, V> {
@@ -156,7 +155,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
         Some(entry)
     }
 
-    /// Whether both are at the beginning of the same part.
+    /// Whether both cursors are at the start of the same shared part.
     fn is_where(&self, other: &Self) -> bool {
         let both = self.0.first().zip(other.0.first());
         (self.1, other.1) == (0, 0) && both.is_some_and(|(one, it)| Arc::ptr_eq(one, it))
@@ -169,15 +168,15 @@ mod tests {
 
     use super::*;
 
-    /// Changes at random do what they do to a map of the standard library, and copies stay as they are.
+    /// Random operations match a `BTreeMap`, and do not affect earlier clones.
     #[test]
-    fn it_is_a_map() {
+    fn behaves_like_a_btree_map() {
         let mut rng = fastrand::Rng::with_seed(7);
         let (mut map, mut model) = (SharedMap::default(), BTreeMap::new());
         let mut copies = vec![(map.clone(), model.clone())];
         for step in 0..20_000 {
             let key = rng.u32(..2_000);
-            // It grows, and becomes empty again.
+            // Inserts dominate at first, removals at the end.
             if rng.u32(..20_000) > step {
                 let value = rng.u8(..4);
                 assert_eq!(map.insert(key, value), model.insert(key, value));
