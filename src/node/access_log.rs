@@ -1,6 +1,4 @@
-//! The access log's file, and the life of the thread that writes it.
-//!
-//! Owns how the file is opened, which never waits. Lines and their order are `dataplane`'s.
+//! Opening never blocks. `dataplane` formats and orders the lines.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io;
@@ -15,20 +13,20 @@ use rustix::io::Errno;
 
 use crate::stdout::Stdout;
 
-/// A thread that writes lines of the shards; writes what is left when it is dropped.
+/// A thread that writes the shards' access log lines or spans. Flushes on drop.
 pub(crate) struct LogThread {
     handle: LogHandle,
-    /// Hears when its thread has ended.
+    /// Disconnects when the thread exits.
     ended: Receiver<()>,
 }
 
-/// Standard output, instead of a file's name.
+/// The file name that selects standard output.
 const STDOUT: &str = "-";
 
-/// How long the last lines may take: a pipe that nobody reads may take none for ever.
+/// Timeout of the final flush. A pipe without a reader could block forever.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
-/// Starts the access log if the user wants it; with the shards' ends.
+/// Starts the access log thread if `path` is given, and returns it with a sender for each shard.
 ///
 /// # Errors
 /// One line for the operator.
@@ -43,7 +41,7 @@ pub(crate) fn start(
         let thread = LogThread::start("access-log", writer, handle, Stdout::open);
         return Ok((Some(thread.map_err(failed)?), senders));
     }
-    // A wrong name is known at once, and a pipe's reader sees no end before the first line.
+    // Open now, so that a bad path fails the start and a pipe's reader sees no early EOF.
     let mut first = Some(open(path).map_err(failed)?);
     let path: PathBuf = path.to_owned();
     let shown = path.display().to_string();
@@ -58,7 +56,7 @@ pub(crate) fn start(
 }
 
 impl LogThread {
-    /// Starts one that writes to what `open` opens.
+    /// Starts a thread that writes to the sink that `open` returns.
     pub(crate) fn start<W: LogSink>(
         name: &str,
         writer: Writer,
@@ -73,7 +71,7 @@ impl LogThread {
         Ok(Self { handle, ended })
     }
 
-    /// What opens the file anew after it has been moved away.
+    /// A handle that reopens the file after log rotation.
     pub(crate) fn handle(&self) -> LogHandle {
         self.handle.clone()
     }
@@ -82,7 +80,7 @@ impl LogThread {
 impl Drop for LogThread {
     fn drop(&mut self) {
         self.handle.close();
-        // Disconnected, which is its end, or too late.
+        // Returns when the thread exits or the timeout expires.
         let _ = self.ended.recv_timeout(LAST_LINES);
     }
 }
@@ -94,7 +92,7 @@ pub(crate) fn is_stdout(path: Option<&Path>) -> bool {
 
 impl LogSink for Stdout {
     fn truncate_last(&mut self, _: u64) -> io::Result<()> {
-        // A shell's `>` opens a file whose next byte would still go to its old place.
+        // A file opened by a shell's `>` keeps its offset after truncation.
         Err(io::ErrorKind::Unsupported.into())
     }
 
@@ -103,8 +101,7 @@ impl LogSink for Stdout {
     }
 }
 
-/// Opens it to add to its end. A named pipe must have a reader: without one, opening would wait
-/// until it comes.
+/// Opens `path` for appending. Fails for a named pipe without a reader, instead of blocking.
 fn open(path: &Path) -> io::Result<File> {
     let without_waiting = OFlags::NONBLOCK.bits() as i32; // all flags are low bits
     let file = OpenOptions::new()
@@ -113,7 +110,7 @@ fn open(path: &Path) -> io::Result<File> {
         .custom_flags(without_waiting)
         .open(path)
         .map_err(|error| explain(path, error))?;
-    // Writes may wait: the thread is there for that.
+    // Writes may block, since they run on the log thread.
     fcntl_setfl(&file, fcntl_getfl(&file)? - OFlags::NONBLOCK)?;
     Ok(file)
 }

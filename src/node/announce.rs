@@ -1,6 +1,4 @@
-//! The first lines of a node: what listens where, and commands to try.
-//!
-//! With `--log-format json` they are lines of the log, without the commands.
+//! With `--log-format json` the banner goes to the log, without the commands.
 
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
@@ -16,21 +14,21 @@ use crate::node::sockets::Addresses;
 
 const LOG_TARGET: &str = "corelane::announce";
 
-/// What the first lines tell besides the addresses.
+/// The details of the startup banner other than the addresses.
 pub(crate) struct Announcement<'a> {
     pub(crate) choice: &'a DriverChoice,
     pub(crate) shards: &'a [Placement],
-    /// How many clients there may be.
+    /// The effective `maxclients`.
     pub(crate) clients: u32,
-    /// The file that has the password, if clients have to give one.
+    /// The path of `--requirepass-file`, if given.
     pub(crate) password: Option<&'a Path>,
     pub(crate) format: LogFormat,
-    /// Standard output is for something else.
+    /// Print to standard error, because the access log uses standard output.
     pub(crate) to_stderr: bool,
 }
 
 impl Addresses {
-    /// Says that the node is ready, and for what.
+    /// Prints the startup banner, ending with `ready`.
     pub(crate) fn announce(&self, node: &Announcement<'_>) {
         let facts = self.facts(node);
         match node.format {
@@ -100,7 +98,7 @@ impl Addresses {
         lines
     }
 
-    /// Each works when it is pasted into a shell on this machine.
+    /// Example commands that work when pasted into a shell on this machine.
     fn commands(&self, password: Option<&Path>) -> Vec<String> {
         let flags = |address| redis_flags(address, password);
         let resp = self.resp.map(flags);
@@ -121,7 +119,7 @@ impl Addresses {
     }
 }
 
-/// Where Redis' tools are to connect, and with which password.
+/// The host, port and password flags for `redis-cli` and `redis-benchmark`.
 fn redis_flags(address: SocketAddr, password: Option<&Path>) -> String {
     let host = match address.ip() {
         IpAddr::V4(ip) if ip.is_loopback() || ip.is_unspecified() => String::new(),

@@ -60,7 +60,7 @@ impl BootstrapOptions {
 }
 
 impl Bootstrap {
-    /// Reads the files of the flags. Discovery ends when `shard` is told to stop.
+    /// Reads the files of the flags. Discovery ends when `shard` shuts down.
     pub(crate) fn read(
         options: &ServeOptions,
         shard: Arc<ShardHandle>,

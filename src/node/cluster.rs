@@ -1,6 +1,4 @@
-//! The node as a cluster: a port for each shard, and who the nodes behind them are.
-//!
-//! Owns which ports are taken, all or none, and the words about them.
+//! Either all ports are bound or none.
 
 use std::fmt::Write;
 use std::net::{SocketAddr, TcpListener};
@@ -11,27 +9,27 @@ use crate::cli::args::Listen;
 use crate::node::serve::random_hex;
 use crate::node::sockets::{PortRegistry, address_of};
 
-/// Where the first shard's port is unless the user says otherwise; the others follow it.
+/// The first shard's default address. The other shards use the following ports.
 pub(crate) const DEFAULT: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 7000);
 
-/// The ports of the shards as nodes of a cluster.
+/// The Redis Cluster listeners of the shards.
 pub(crate) struct Cluster {
-    /// One a shard, or none.
+    /// One listener per shard, or none.
     pub(crate) listeners: Vec<TcpListener>,
-    /// Where they listen.
+    /// The bound address of each listener.
     pub(crate) addresses: Vec<SocketAddr>,
-    /// Why there are none although nobody said so.
+    /// Why the default ports could not be bound.
     pub(crate) missing: Option<String>,
 }
 
 impl Cluster {
     const NONE: Self = Self { listeners: Vec::new(), addresses: Vec::new(), missing: None };
 
-    /// Listens for all shards or for none. What was not asked for by name may fail.
+    /// Binds a port for every shard, or none. Busy default ports are not an error.
     ///
     /// # Errors
-    /// One line, when ports that were asked for cannot be had.
+    /// If ports that `--cluster` names cannot be bound.
     pub(crate) fn open(
         flag: Option<Listen>,
         shards: u16,
@@ -40,10 +38,10 @@ impl Cluster {
         Self::open_for("--cluster", flag, shards, taken)
     }
 
-    /// The same for clients with TLS, where the user wants that.
+    /// Binds the TLS cluster ports if `--cluster-tls` is given.
     ///
     /// # Errors
-    /// As there.
+    /// If a port cannot be bound.
     pub(crate) fn open_tls(
         address: Option<SocketAddr>,
         shards: u16,
@@ -77,8 +75,7 @@ impl Cluster {
     }
 }
 
-/// The nodes at these addresses, each under identities of its own. There may be addresses of one kind
-/// alone.
+/// One Redis Cluster node with random IDs per shard. Either address list may be empty.
 pub(crate) fn nodes(
     plain: &[SocketAddr],
     secured: &[SocketAddr],
@@ -111,7 +108,7 @@ fn listen(
     Ok(listeners)
 }
 
-/// `127.0.0.1:7000-7003`; ports that do not follow each other with commas.
+/// Formats addresses as port ranges, such as `127.0.0.1:7000,7002-7003`.
 pub(crate) fn described(addresses: &[SocketAddr]) -> String {
     let Some(first) = addresses.first() else { return String::new() };
     let mut text = first.to_string();
@@ -134,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_in_few_words() {
+    fn consecutive_ports_are_shown_as_ranges() {
         for (ports, expected) in [
             (&[7000][..], "127.0.0.1:7000"),
             (&[7000, 7001, 7002], "127.0.0.1:7000-7002"),
@@ -147,9 +144,8 @@ mod tests {
     }
 
     #[test]
-    fn all_or_none() {
-        // A port that is taken, with one before it that nobody has.
-        // Below those that the system gives to connections.
+    fn a_busy_port_releases_the_others() {
+        // Find a busy port whose predecessor is free, below the ephemeral range.
         let first = 20_000 + (std::process::id() % 5_000) as u16 * 2;
         let pair = (first..32_000).find_map(|port| {
             let taken = TcpListener::bind(SocketAddr::new(DEFAULT.ip(), port + 1)).ok()?;

@@ -1,4 +1,4 @@
-//! The node's side of the control plane: where a configuration that commands have made is kept.
+//! Decides where the node's configuration comes from and where applied changes are stored.
 
 use std::path::PathBuf;
 
@@ -12,17 +12,18 @@ use crate::node::data_dir;
 
 const LOG_TARGET: &str = "corelane::control";
 
-/// The configuration that commands have made before this start, unless flags name another one.
+/// Loads the configuration stored by `corelane apply`. `None` if there is none or flags override
+/// it.
 ///
 /// # Errors
-/// When it is damaged or cannot be read.
+/// If the stored configuration is damaged or unreadable.
 pub(crate) fn applied(options: &ServeOptions) -> Result<Option<ConfigState>, String> {
     let path = data_dir::path(options);
     if !flags_of(options).is_empty() {
         if path.as_deref().is_some_and(data_dir::is_of_cluster) {
             tell_absent(options);
         }
-        // A damaged file is no reason not to serve what the flags name.
+        // A damaged file must not prevent serving the configuration from flags.
         if let Some(state) = path.and_then(|path| last_served(&path).ok().flatten()) {
             tell_hidden(options, &state);
         }
@@ -31,7 +32,7 @@ pub(crate) fn applied(options: &ServeOptions) -> Result<Option<ConfigState>, Str
     let Some(path) = path else { return Ok(None) };
     match last_served(&path) {
         Ok(state) => Ok(state),
-        // Nothing says that there is one: the node may run without a data directory.
+        // No sign of a stored configuration: the node may run without a data directory.
         Err(FileError::Io(..))
             if options.data_dir.is_none() && !data_dir::may_have_files(&path) =>
         {
@@ -45,7 +46,7 @@ pub(crate) fn applied(options: &ServeOptions) -> Result<Option<ConfigState>, Str
     }
 }
 
-/// Says that the other nodes of a cluster miss this one.
+/// Warns that this cluster member was started outside its cluster.
 fn tell_absent(options: &ServeOptions) {
     let flags = flags_of(options).join(" and ");
     tracing::warn!(
@@ -54,7 +55,7 @@ fn tell_absent(options: &ServeOptions) {
     );
 }
 
-/// Says that documents of earlier commands are not served.
+/// Warns that flags hide the documents stored by `corelane apply`.
 fn tell_hidden(options: &ServeOptions, state: &ConfigState) {
     let documents = match state.documents().len() {
         0 => return,
@@ -79,7 +80,7 @@ fn flags_of(options: &ServeOptions) -> Vec<&'static str> {
     flags.into_iter().filter_map(|(flag, is_given)| is_given.then_some(flag)).collect()
 }
 
-/// Where commands change the configuration of this node, or why they cannot.
+/// The store for applied configuration, or the reason why the configuration is read-only.
 pub(crate) fn home(
     options: &ServeOptions,
     directory: Option<PathBuf>,
@@ -103,7 +104,7 @@ pub(crate) fn home(
     }
 }
 
-/// What to do instead of applying documents beside those of flags.
+/// The error message that explains how to switch from flags to `corelane apply`.
 fn how_to_move(options: &ServeOptions) -> String {
     let mut commands = Vec::new();
     if !options.config.is_empty() {

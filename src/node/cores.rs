@@ -1,4 +1,4 @@
-//! How many shards there are, and whether each keeps to a core of its own.
+//! Chooses the number of shards and their CPU pinning.
 
 use std::num::NonZero;
 
@@ -9,25 +9,24 @@ use crate::cli::args::{ServeOptions, parse_cpus};
 
 const LOG_TARGET: &str = "corelane::cores";
 
-/// Shards for each core at the most. More wait for each other all the same, and cost memory: 5 MB
-/// each, and 33 KB for each other one, since any two have parcels for each other.
+/// Maximum shards per core. More only contend for the CPU and cost memory: 5 MB each, plus 33 KB of
+/// message batches for each pair of shards.
 const MAX_SHARDS_PER_CORE: usize = 8;
 
-/// On so few cores the clients and servers of the same machine need one themselves. Measured on two:
-/// one shard answers 1.5 times as many GETs a second as two do beside their clients.
+/// With this many cores or fewer, one shard is the default, leaving a core to local clients.
+/// Measured on two cores, one shard serves 1.5 times the GETs of two.
 const FEW_CORES: usize = 2;
 
 /// Where a shard's thread runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placement {
-    /// On this core alone.
+    /// Pinned to this core.
     Pinned(CoreId),
-    /// Where the system puts it. A thread that keeps to a core waits whenever another program is on it.
+    /// Scheduled by the kernel. On shared cores this beats pinning, which waits for other programs.
     Floating,
 }
 
-/// Where each shard runs: on the cores of `--cpus`, on those that the system keeps free for this
-/// process, or else anywhere.
+/// Places each shard: pinned to `--cpus` or to isolated cores, otherwise unpinned.
 ///
 /// # Errors
 /// One line that says what is wrong and what to do.
@@ -41,7 +40,7 @@ pub(crate) fn choose(options: &ServeOptions) -> Result<Vec<Placement>, String> {
     let machine = Machine {
         online: system_list("online").map_or(allowed.len(), |list| list.len()),
         allowed: allowed.len(),
-        // Affinity and the control groups' quotas, whole cores.
+        // CPU affinity and cgroup quota, in whole cores.
         quota: std::thread::available_parallelism().map_or(allowed.len(), NonZero::get),
         owned,
     };
@@ -65,7 +64,7 @@ pub(crate) fn choose(options: &ServeOptions) -> Result<Vec<Placement>, String> {
     Ok((0..shards).map(place).collect())
 }
 
-/// Says how many shards there are and where they run, as in `2 shards on cores 0,1`.
+/// Describes the shards and their placement, as in `2 shards on cores 0,1`.
 pub(crate) fn described(shards: &[Placement]) -> String {
     let count =
         if shards.len() == 1 { "one shard".into() } else { format!("{} shards", shards.len()) };
@@ -81,34 +80,34 @@ pub(crate) fn described(shards: &[Placement]) -> String {
     }
 }
 
-/// A list of cores that the system keeps.
+/// Reads a CPU list from sysfs.
 fn system_list(name: &str) -> Option<Vec<usize>> {
     let list = std::fs::read_to_string(format!("/sys/devices/system/cpu/{name}")).ok()?;
     Some(parse_cpus(list.trim()).ok()?.0)
 }
 
-/// What the operator should know.
+/// A log message about the number of shards.
 #[derive(Debug)]
 enum Notice {
-    /// Why there are so many.
+    /// Explains the chosen default.
     Choice(String),
-    /// That what was asked for is not wise.
+    /// Warns about an unwise flag value.
     Warning(String),
 }
 
-/// Cores, by who gives them.
+/// Core counts: online, allowed by the affinity mask, and allowed by the cgroup quota.
 #[derive(Clone, Copy, Debug)]
 struct Machine {
     online: usize,
     allowed: usize,
     quota: usize,
-    /// Whether no other program runs on the cores that are allowed.
+    /// Whether all allowed cores are isolated (`isolcpus`).
     owned: bool,
 }
 
 impl Machine {
-    /// How many shards to run, and what to say about it. `asked` is
-    /// `--shards`, `listed` the number of cores in `--cpus`.
+    /// The number of shards, with messages to log. `asked` is `--shards`, and `listed` is the
+    /// number of cores in `--cpus`.
     fn shards(
         self,
         asked: Option<usize>,
@@ -180,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_shards_as_cores_unless_told_or_held_back() {
+    fn shard_count_follows_cores_flags_and_quota() {
         let machine = |online, allowed, quota| Machine { online, allowed, quota, owned: false };
         let isolated = Machine { owned: true, ..machine(2, 2, 2) };
         for (machine, asked, listed, shards, said) in [
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn more_shards_than_there_is_room_for_are_refused() {
+    fn too_many_shards_are_rejected() {
         let refused = |cores, asked, listed| {
             let machine = Machine { online: cores, allowed: cores, quota: cores, owned: false };
             machine.shards(Some(asked), listed).expect_err("refused")

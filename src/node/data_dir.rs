@@ -1,4 +1,4 @@
-//! Where a node keeps what outlives it, and what to do when the system refuses that.
+//! Locates the data directory, and explains I/O errors about it.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -10,13 +10,13 @@ use rustix::io::Errno;
 
 use crate::cli::args::{Listen, ServeOptions};
 
-/// Has a data directory for each port of Redis clients, for nodes that are given none.
+/// Parent of the default data directories, which are named after the Redis port.
 const DEFAULT: &str = "corelane-data";
 
-/// What the directory of a cluster's node has.
+/// The subdirectory that marks a cluster member.
 const CLUSTER: &str = "cluster";
 
-/// Folders of a data directory that have no files but the node's.
+/// Subdirectories that contain only the node's own files.
 const FOLDERS: [&str; 7] =
     ["journal", "snapshots", CLUSTER, "raft", "raft/config", "raft/jobs", "jobs"];
 
@@ -26,7 +26,7 @@ pub(crate) fn path(options: &ServeOptions) -> Option<PathBuf> {
         return options.data_dir.clone();
     }
     let name = match options.resp {
-        // Nobody would find it again.
+        // The port differs at each start, so the directory would not be found again.
         Listen::At(address) if address.port() == 0 => return None,
         Listen::At(address) => address.port().to_string(),
         Listen::Off => "off".into(),
@@ -34,7 +34,7 @@ pub(crate) fn path(options: &ServeOptions) -> Option<PathBuf> {
     Some(Path::new(DEFAULT).join(name))
 }
 
-/// Where nodes with another port of Redis clients keep keys, if this is the directory of such a port, too.
+/// Sibling default directories that contain keys. Empty unless `directory` is a default one.
 pub(crate) fn with_keys_beside(directory: &Path) -> Vec<PathBuf> {
     let folder = Path::new(DEFAULT);
     if directory.parent() != Some(folder) {
@@ -46,7 +46,7 @@ pub(crate) fn with_keys_beside(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// A path that still says where it is when the node runs in another directory next time.
+/// Makes `path` absolute for messages, so that it does not depend on the working directory.
 pub(crate) fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
@@ -56,8 +56,8 @@ pub(crate) fn is_of_cluster(directory: &Path) -> bool {
     directory.join(CLUSTER).exists()
 }
 
-/// Whether a directory that cannot be used has files, as far as anybody can tell: who started empty
-/// in its place would believe them lost.
+/// Whether an unusable directory may contain files, which would appear lost if the node started
+/// empty.
 pub(crate) fn may_have_files(directory: &Path) -> bool {
     match fs::read_dir(directory) {
         Ok(mut files) => files.next().is_some(),
@@ -66,8 +66,8 @@ pub(crate) fn may_have_files(directory: &Path) -> bool {
     }
 }
 
-/// The first of a node's files that its user may not use, although the directory is its own. Without this
-/// each would be an error of its own, some of them only while the node runs.
+/// The first file or subdirectory that the node's user cannot access. Checking at startup avoids
+/// separate errors later, some of them at run time.
 pub(crate) fn unusable(directory: &Path) -> Option<PathBuf> {
     let refuses = |path: &Path, rights| access(path, rights) == Err(Errno::ACCESS);
     FOLDERS.iter().map(|name| directory.join(name)).find_map(|folder| {
@@ -79,7 +79,7 @@ pub(crate) fn unusable(directory: &Path) -> Option<PathBuf> {
     })
 }
 
-/// Why a directory cannot be used, and what to do.
+/// An error message for an unusable directory, with a remedy.
 pub(crate) fn described(directory: &Path, error: &DirectoryError) -> String {
     match error {
         DirectoryError::Io { path, error } => explained(directory, path, error),
@@ -87,7 +87,7 @@ pub(crate) fn described(directory: &Path, error: &DirectoryError) -> String {
     }
 }
 
-/// What the system refuses about a file of a data directory, and what to do.
+/// An error message for a failed operation on `file`, with a remedy.
 pub(crate) fn explained(directory: &Path, file: &Path, error: &io::Error) -> String {
     let what = format!("{}: {error}", file.display());
     let elsewhere = "select another directory with --data-dir DIR";
@@ -116,8 +116,8 @@ pub(crate) fn explained(directory: &Path, file: &Path, error: &io::Error) -> Str
     }
 }
 
-/// What has to belong to the node's user: the data directory, or the folder of all of them where only
-/// its owner may look into that. None if there is neither.
+/// The directory to `chown`: the data directory, or the default parent if that hides it. `None` if
+/// neither exists.
 fn owned(directory: &Path) -> Option<&Path> {
     let folder = Path::new(DEFAULT);
     let is_default = directory.parent() == Some(folder);

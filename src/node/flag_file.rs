@@ -1,20 +1,20 @@
-//! Files that flags name, and those among them that are looked at again and again.
+//! Reads and watches the files that flags name.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-/// What is in the file of a flag.
+/// Reads the file of a flag.
 ///
 /// # Errors
-/// In words, with the flag and the file.
+/// A message with the flag and the path.
 pub(crate) fn read(flag: &str, path: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(path).map_err(|error| unreadable(flag, path, &error))
 }
 
-/// Whether files have changed since they were last looked at. One may be seen while it is being written, so
-/// that what is wrong with it is told only when it is still so at the next look.
+/// Detects changes in polled files. A file may be read while half written, so an error is reported
+/// only if it persists at the next poll.
 pub(crate) struct WatchedFiles<C> {
-    /// What was in them, or why they could not be read.
+    /// The contents at the last poll, or the read error.
     seen: Result<C, String>,
     outcome: Outcome,
 }
@@ -22,7 +22,7 @@ pub(crate) struct WatchedFiles<C> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     InUse,
-    /// For the first time.
+    /// Failed once, and not yet reported.
     Doubtful,
     Refused {
         looks: u64,
@@ -33,13 +33,12 @@ enum Outcome {
 const RETRY_AFTER_LOOKS: u64 = 2;
 
 impl<C: PartialEq> WatchedFiles<C> {
-    /// With what is in use.
+    /// Starts watching, with `seen` as the contents in use.
     pub(crate) fn new(seen: Result<C, String>) -> Self {
         Self { seen, outcome: Outcome::InUse }
     }
 
-    /// Has what is in the files now taken into use if that is new. Says what has come of it, if that is to be
-    /// told.
+    /// Calls `take` if the contents `now` are new. Returns the outcome if it should be logged.
     pub(crate) fn look(
         &mut self,
         now: Result<C, String>,
@@ -68,19 +67,19 @@ impl<C: PartialEq> WatchedFiles<C> {
         Some(taken).filter(|_| self.outcome != Outcome::Doubtful)
     }
 
-    /// What was taken last could not be put to use; the next look has it taken again.
+    /// Makes the next poll call `take` again, because the last contents could not be activated.
     pub(crate) fn try_again(&mut self) {
         self.outcome = Outcome::Doubtful;
     }
 }
 
-/// Why a file cannot be read, and for whom.
+/// The message for an unreadable file. A permission error names the node's user.
 fn unreadable(flag: &str, path: &Path, error: &io::Error) -> String {
     let what = format!("{flag} {}: {error}", path.display());
     if error.kind() != ErrorKind::PermissionDenied {
         return what;
     }
-    // Who starts a service as root does not think of the user that it runs as.
+    // An operator who starts a service as root easily forgets that it runs as another user.
     let user = rustix::process::geteuid().as_raw();
     format!("{what}; the node runs as user {user}, who must be able to read this file")
 }
@@ -90,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_is_told_once_and_only_if_it_stays() {
+    fn only_a_persistent_error_is_reported_and_only_once() {
         let mut files = WatchedFiles::new(Ok(1));
         let mut look = |now: Result<i32, String>| {
             let take = |n: &i32| if *n > 0 { Ok(()) } else { Err(format!("{n}")) };

@@ -1,4 +1,4 @@
-//! `serve --kubernetes`: its flags, and the node's proxy as the controller sees it.
+//! `serve --kubernetes`: its flags, and the adapter between the controller and the node's proxy.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ use crate::node::reload::Reload;
 use crate::node::signals::Orders;
 
 const HEADING: &str = "Kubernetes";
-/// The port of `--http` without that flag.
+/// The default port of `--http`.
 const DEFAULT_HTTP_PORT: u16 = 8080;
 
 /// The flags of `corelane serve` for Kubernetes.

@@ -1,7 +1,5 @@
-//! Where clients of the proxies connect: the default listener, and those of Gateways on its host.
-//!
-//! Owns which sockets are open, what each is in a configuration, and whether an address leads
-//! back to one of them. One socket is both where a Gateway names the default listener's port.
+//! Tracks the open sockets, maps them to configured ports and detects backends that loop back to
+//! them. A Gateway that names the default port shares that socket.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
@@ -15,33 +13,33 @@ use crate::cli::args::Listen;
 use crate::node::sockets::{PortRegistry, address_of};
 use crate::node::upgrade::SharedSocket;
 
-/// Where the default listener is when nobody says.
+/// The default listener's address without `--http`.
 const DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
 
-/// Addresses that a node listens on in its life: each has a number of its own, and all are gone
-/// through when one comes or goes.
+/// Maximum distinct listener addresses in a process's lifetime. Listener numbers are never reused,
+/// and each change scans all of them.
 const MOST: usize = 1_024;
 
-/// Why a configuration without Gateways is none for a node whose HTTP port is off.
+/// The error for routes without a Gateway when `--http` is off.
 const DEFAULT_IN_USE: &str = "--http off: the routes have no port; remove this flag, or add a \
     Gateway";
 
-/// What becomes of a configuration when a part of it cannot be served on this node.
+/// How to handle a configuration that this node can serve only in part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnFault {
-    /// Nothing of it is served.
+    /// Reject the whole configuration.
     Refuse,
-    /// The rest is.
+    /// Serve the rest of the configuration.
     LeaveOut,
 }
 
-/// Where clients connect.
+/// One listening address of the proxy.
 #[derive(Clone, Debug)]
 struct Listener {
     address: SocketAddr,
     protocol: Protocol,
     is_default: bool,
-    /// Whether its clients speak TLS.
+    /// Whether the listener terminates TLS.
     is_secured: bool,
     state: State,
 }
@@ -50,10 +48,10 @@ struct Listener {
 enum State {
     /// To be bound.
     Wanted,
-    /// It could not be, and why.
+    /// Binding failed with this error.
     Refused(String),
     Open(Arc<OwnedFd>),
-    /// Its number stays that of its address, since clients that came to it may still be there.
+    /// Closed. The listener number stays reserved because its connections may still be open.
     Closed,
 }
 
@@ -69,7 +67,7 @@ impl Listener {
         matches!(self.state, State::Closed)
     }
 
-    /// On whose behalf it is there.
+    /// The flag or Gateway that owns the listener, for messages.
     fn what(&self) -> String {
         match (self.is_default, self.is_secured) {
             (true, false) => "--http".into(),
@@ -79,14 +77,13 @@ impl Listener {
     }
 }
 
-/// All that there are or have been, in the order of their numbers.
+/// All current and former listeners, indexed by listener number.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Listeners(Vec<Listener>);
 
 impl Listeners {
-    /// Those of the first configuration, and why there is no default one. Nobody has to have the
-    /// default port free who has not asked for it, and who has switched it off has Gateways'
-    /// ports alone.
+    /// Binds the listeners of the first configuration. A busy default port is an error only if
+    /// `--http` names it. Otherwise the reason is returned as the second value.
     ///
     /// # Errors
     /// One line for the operator.
@@ -101,7 +98,7 @@ impl Listeners {
         listeners.bind(taken, on_fault)?;
         let mut missing = None;
         if http != Some(Listen::Off) && !listeners.has_default() {
-            // After the others, so that a port 0 takes none of theirs.
+            // After the Gateways, so that port 0 cannot take one of their ports.
             listeners.want(default_of(http), true, (Protocol::Http, false))?;
             match listeners.bind(taken, OnFault::Refuse) {
                 Err(why) if http.is_some() => return Err(why),
@@ -116,14 +113,14 @@ impl Listeners {
                 listeners.bind(taken, OnFault::Refuse)?;
             }
         }
-        // Which are told first.
+        // The banner lists the default listeners first.
         listeners.0.sort_by_key(|listener| (!listener.is_default, listener.is_secured));
         Ok((listeners, missing))
     }
 
-    /// What another configuration wants: ports of Gateways that have gone are closed, and new
-    /// ones are to be bound, on the host of `http`. The default one, once open, stays. `https` is
-    /// where one with TLS is to be beside it, or in its place.
+    /// Plans the listeners of a new configuration: closes the ports of removed Gateways, and marks
+    /// new ones for binding on the host of `http`. The default listener stays once it is open.
+    /// `https` is the address of the default TLS listener.
     ///
     /// # Errors
     /// One line for the operator.
@@ -190,10 +187,10 @@ impl Listeners {
         Ok(())
     }
 
-    /// Binds all that are wanted, and those that could not be before.
+    /// Binds the new listeners and, with [`OnFault::LeaveOut`], retries those that failed earlier.
     ///
     /// # Errors
-    /// One line for the operator; nothing stays bound that was not when this is dropped.
+    /// If a port cannot be bound. Dropping `self` closes the newly bound sockets.
     pub(crate) fn bind(
         &mut self,
         taken: &mut PortRegistry,
@@ -221,7 +218,7 @@ impl Listeners {
         Ok(())
     }
 
-    /// Why some of them are not open.
+    /// The errors of the listeners that failed to bind.
     pub(crate) fn faults(&self) -> Vec<String> {
         let refused = self.0.iter().filter_map(|listener| match &listener.state {
             State::Refused(why) => Some(why.clone()),
@@ -238,7 +235,7 @@ impl Listeners {
         })
     }
 
-    /// Whether one of those could be opened by now.
+    /// Whether a port that failed to bind has become free.
     pub(crate) fn could_open_more(&self) -> bool {
         let mut refused = self.0.iter().filter(|one| matches!(one.state, State::Refused(_)));
         refused.any(|listener| PortRegistry::default().listen("", listener.address).is_ok())
@@ -248,7 +245,7 @@ impl Listeners {
         self.0.iter().any(|listener| listener.is_default && !listener.is_secured)
     }
 
-    /// Where requests of jobs go whose host is a name: the default one, or else a Gateway's.
+    /// The plaintext listener for job requests to host names: the default one, or else a Gateway's.
     pub(crate) fn for_names(&self) -> Option<SocketAddr> {
         let is_http = |one: &&Listener| one.protocol == Protocol::Http && !one.is_secured;
         let open = self.0.iter().filter(|one| one.socket().is_some()).filter(is_http);
@@ -267,12 +264,12 @@ impl Listeners {
         self.0.iter().filter_map(share).collect()
     }
 
-    /// Where they are, or are going to be.
+    /// The addresses of all listeners that are open or planned.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.0.iter().filter(|listener| !listener.is_closed()).map(|listener| listener.address)
     }
 
-    /// Where clients reach a port of the configuration, if it is open; none is the default one.
+    /// The bound address of a configured port. `None` selects the default listener.
     pub(crate) fn at(&self, port: Option<u16>) -> Option<SocketAddr> {
         let is = |one: &&Listener| match port {
             Some(port) => one.address.port() == port,
@@ -281,17 +278,17 @@ impl Listeners {
         self.0.iter().filter(|one| one.socket().is_some()).find(is).map(|one| one.address)
     }
 
-    /// Whether clients speak TLS to that address.
+    /// Whether the listener at `address` terminates TLS.
     pub(crate) fn is_secured(&self, address: SocketAddr) -> bool {
         self.0.iter().any(|one| one.address == address && one.is_secured)
     }
 
-    /// The same as people read it: `http listening on http://127.0.0.1:8080`.
+    /// One banner line per open listener: `http listening on http://127.0.0.1:8080`.
     pub(crate) fn described(&self) -> Vec<String> {
         self.each("listening on")
     }
 
-    /// Those that the others have not, in the same form.
+    /// Log lines for the open listeners that `others` lacks, with `what` as their verb.
     pub(crate) fn beyond(&self, others: &Self, what: &str) -> Vec<String> {
         let theirs = others.each(what);
         self.each(what).into_iter().filter(|own| !theirs.contains(own)).collect()
@@ -308,7 +305,7 @@ impl Listeners {
         open.map(describe).collect()
     }
 
-    /// A generation to serve on them.
+    /// Activates `config` on these listeners.
     ///
     /// # Errors
     /// As for [`EndpointRegistry::activate`].
@@ -328,17 +325,17 @@ impl Listeners {
         Ok(served.listening(sockets).securing(self.secured()))
     }
 
-    /// Which of them have TLS, in the order of their numbers.
+    /// Whether each listener terminates TLS, by listener number.
     fn secured(&self) -> Vec<bool> {
         self.0.iter().map(|listener| listener.is_secured).collect()
     }
 
-    /// The same with their ports.
+    /// The port of each TLS listener, by listener number. `None` for plaintext.
     pub(crate) fn secured_ports(&self) -> Vec<Option<u16>> {
         self.0.iter().map(|one| one.is_secured.then(|| one.address.port())).collect()
     }
 
-    /// The listener that connections to an address come to, if one of them does.
+    /// The listener that a connection to `address` would reach, if any.
     pub(crate) fn reached_by(&self, address: SocketAddr) -> Option<SocketAddr> {
         self.addresses().find(|at| at.port() == address.port() && accepts(at.ip(), address.ip()))
     }
@@ -351,10 +348,10 @@ fn default_of(http: Option<Listen>) -> SocketAddr {
     }
 }
 
-/// Whether a listener on one address accepts connections to the other.
+/// Whether a socket bound to `listener` accepts connections to `called`.
 fn accepts(listener: IpAddr, called: IpAddr) -> bool {
     let listener = listener.to_canonical();
-    // Who connects to no address in particular gets to the loopback.
+    // A connection to the unspecified address goes to loopback.
     let called = match called.to_canonical() {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => IpAddr::V6(Ipv6Addr::LOCALHOST),
@@ -369,7 +366,7 @@ fn accepts(listener: IpAddr, called: IpAddr) -> bool {
 
 /// Whether an address is one of this machine's.
 fn is_local(address: IpAddr) -> bool {
-    // The kernel sends from an address to itself and to no other. Nothing is sent here: any port.
+    // The source address equals the destination only for a local address. No packet is sent.
     let source = || {
         let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any).ok()?;
@@ -390,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_ask_a_port_without_tls() {
+    fn jobs_use_a_plaintext_listener() {
         let listener = |port: u16, is_default: bool, is_secured: bool| Listener {
             address: SocketAddr::from(([127, 0, 0, 1], port)),
             protocol: Protocol::Http,
@@ -407,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn who_hears_what() {
+    fn wildcard_listeners_accept_only_local_addresses() {
         check("127.0.0.1", "127.0.0.1", true);
         check("127.0.0.1", "127.0.0.2", false);
         check("127.0.0.1", "0.0.0.0", true);

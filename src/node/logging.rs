@@ -1,7 +1,5 @@
-//! One thread writes all log lines, so that no other waits for the reader of standard error.
-//!
-//! Owns the bounded channel to that thread. A line is dropped when the channel is full, and the
-//! next line says how many were. Shards send theirs by `dataplane::offload`, since a channel locks.
+//! The channel to that thread is bounded. Lines are dropped when it is full, and their count is
+//! logged later. Shards use `dataplane::offload` instead, because the channel takes a lock.
 
 use std::cell::RefCell;
 use std::io::{self, IsTerminal, Write};
@@ -19,38 +17,38 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::cli::log_options::{LogFormat, LogOptions};
 
-/// Lines that may wait.
+/// Capacity of the log queue, in lines.
 const MAX_QUEUED: usize = 1024;
-/// How long anybody waits until they are written: the reader of standard error may have stopped.
+/// Timeout of a flush. The reader of standard error may have stalled.
 const FLUSH_TIME: Duration = Duration::from_secs(1);
 
-/// Something for the thread that writes.
+/// A message for the log thread.
 pub(crate) enum Message {
     Line(Vec<u8>),
-    /// So many lines of shards were dropped.
+    /// The number of lines that shards have dropped.
     Dropped(u64),
-    /// Everything before it is out.
+    /// Acknowledged once all earlier lines are written.
     Flush(Sender<()>),
 }
 
 thread_local! {
-    /// On a shard's thread, where its lines go.
+    /// The lock-free log sender of a shard thread.
     static SENDER: RefCell<Option<OffloadSender<Message>>> = const { RefCell::new(None) };
 }
 
-/// The lines of this thread, a shard's, leave by that sender from now on.
+/// Routes the calling shard thread's log lines through `sender`.
 pub(crate) fn send_by(sender: OffloadSender<Message>) {
     SENDER.set(Some(sender));
 }
 
-/// What tracing writes to.
+/// The `MakeWriter` for `tracing`, which queues lines for the log thread.
 #[derive(Clone)]
 struct Queue {
     lines: Sender<Message>,
     dropped: Arc<AtomicU64>,
 }
 
-/// One line being written; leaves when it is dropped.
+/// One log line, which is queued on drop.
 struct Line {
     text: Vec<u8>,
     queue: Queue,
@@ -91,20 +89,20 @@ impl MakeWriter<'_> for Queue {
     }
 }
 
-/// The log; lets the last lines out when it is dropped.
+/// Handle of the log thread. Flushes on drop.
 pub(crate) struct Log(Sender<Message>);
 
-/// Forwards the lines of shards; the last ones when it is dropped.
+/// The thread that forwards the shards' log lines. Forwards the remaining ones on drop.
 pub(crate) struct ShardLogs {
     close: CloseHandle,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Log {
-    /// Channels for the lines of so many shards, and the thread that forwards them.
+    /// Creates a log channel per shard and starts the thread that forwards their lines.
     ///
     /// # Errors
-    /// In words, when the system has no thread or descriptor for it.
+    /// If the thread or its file descriptor cannot be created.
     pub(crate) fn shard_channels(
         &self,
         shards: usize,
@@ -123,7 +121,7 @@ impl Log {
 impl Drop for ShardLogs {
     fn drop(&mut self) {
         self.close.close();
-        // It never waits for anybody, so it ends.
+        // The thread never blocks on a send, so the join returns.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
@@ -163,7 +161,7 @@ pub(crate) fn start(options: &LogOptions) -> Log {
             let colours = io::stderr().is_terminal();
             log.with(lines_of.with_ansi(colours).with_target(false)).init();
         }
-        // Without spans: nobody opens one.
+        // The node opens no spans.
         LogFormat::Json => {
             let objects = lines_of.json().flatten_event(true);
             log.with(objects.with_current_span(false).with_span_list(false)).init();

@@ -1,4 +1,4 @@
-//! Gathers what the data path counts into the metrics page.
+//! Serves the node's metrics page, readiness and routes to the admin port.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,7 +34,7 @@ const PATIENCE: Duration = Duration::from_millis(500);
 const QUANTILES: [(f64, &str); 5] =
     [(0.5, "0.5"), (0.9, "0.9"), (0.99, "0.99"), (0.999, "0.999"), (1.0, "1")];
 
-/// What shards have counted of their mesh.
+/// Name, help text and reader of a metric of the channels between shards.
 type MeshMetric = (&'static str, &'static str, fn(&MeshStats) -> u64);
 const MESH_METRICS: [MeshMetric; 5] = [
     ("mesh_requests", "Requests forwarded to the shard of their keys.", |mesh| mesh.requests.get()),
@@ -53,7 +53,7 @@ pub(crate) struct NodeView {
     pub(crate) node: Arc<[Arc<ShardHandle>]>,
     pub(crate) wakers: Vec<Waker>,
     pub(crate) driver: DriverKind,
-    /// What crossing costs, of each shard; empty where there is one alone.
+    /// Statistics of each shard's channels to the other shards. Empty with one shard.
     pub(crate) mesh: Vec<Arc<MeshStats>>,
     pub(crate) config: Arc<ConfigStats>,
     pub(crate) journal: Arc<JournalView>,
@@ -64,7 +64,7 @@ pub(crate) struct NodeView {
     pub(crate) limits: Arc<crate::node::limits::NodeLimits>,
     pub(crate) served: Publisher<ActiveConfig>,
     pub(crate) jobs: Arc<JobService>,
-    /// What who writes to the admin port shows.
+    /// The token that authorizes writes on the admin port.
     pub(crate) token: Option<AdminToken>,
 }
 
@@ -107,7 +107,7 @@ impl Source for NodeView {
     }
 
     fn metrics(&self) -> String {
-        // Asked first, since answering brings the gauges up to date.
+        // Histograms first, because a shard updates its gauges when it responds.
         let stages: Vec<_> = self.node.iter().zip(&self.wakers).map(ask).collect();
         let mut page = Page::default();
         page.family("corelane_info", "gauge", "Version and driver of the node.");
@@ -177,7 +177,7 @@ impl NodeView {
         }
     }
 
-    /// A table of metrics, each with a sample of every shard.
+    /// Writes each of `metrics` with one sample per shard.
     fn table<S>(&self, page: &mut Page, metrics: &[Metric<S>], of: fn(&ShardHandle) -> &S) {
         for metric in metrics {
             family(page, metric.name, metric.counter, metric.help);
@@ -255,7 +255,7 @@ fn show_names(page: &mut Page, stats: &NameStats) {
     page.sample("", &[], stats.unresolved.load(Ordering::Relaxed));
 }
 
-/// Of the node that schedules: on others they are 0.
+/// Writes the job metrics. They are 0 except on the node that runs the scheduler.
 fn show_jobs(page: &mut Page, Figures { jobs, running, workers, counts }: &Figures) {
     let gauges = [
         ("jobs", "Scheduled jobs.", *jobs),
@@ -292,7 +292,7 @@ fn show_jobs(page: &mut Page, Figures { jobs, running, workers, counts }: &Figur
     page.sample("_count", &[], lateness.count);
 }
 
-/// What requests of each route or service have come to, over all shards.
+/// Writes the request metrics of each route or service, summed over all shards.
 pub(crate) fn show_requests<'n>(
     page: &mut Page,
     label: &str,

@@ -1,6 +1,4 @@
-//! Names of servers behind: which a configuration has, and which endpoints they stand for.
-//!
-//! Owns that no name leads back to this node, whatever DNS says.
+//! Addresses that lead back to this node are dropped, whatever DNS returns.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -14,22 +12,22 @@ use crate::node::listeners::Listeners;
 
 const LOG_TARGET: &str = "corelane::names";
 
-/// How long a start or a new configuration waits for names that have not been looked up before.
+/// How long startup or a reload waits for the first lookup of a new name.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 
-/// The same by name and port, as the data path has it.
+/// Resolved addresses by host name and port.
 pub(crate) type ResolvedNames = HashMap<(String, u16), ResolvedName>;
 
 fn all(config: &CompiledConfig) -> impl Iterator<Item = (&str, u16)> {
     (0..config.backends()).flat_map(|n| config.backend(BackendId(n)).names())
 }
 
-/// The names that a configuration has.
+/// The backend host names in `config`.
 pub(crate) fn of(config: &CompiledConfig) -> BTreeSet<String> {
     all(config).map(|(name, _)| name.to_owned()).collect()
 }
 
-/// What they stand for. A listener of the node itself is none: requests would go round.
+/// The addresses of each backend name, without the node's own listeners, where requests would loop.
 pub(crate) fn resolved(
     config: &CompiledConfig,
     answers: &HashMap<String, Answer>,
@@ -44,7 +42,7 @@ pub(crate) fn resolved(
                 let own = listeners.reached_by(*at);
                 if let Some(own) = own {
                     tracing::warn!(
-                        target: LOG_TARGET, "the name {name} stands for {at}, too, which leads back to this node, which \
+                        target: LOG_TARGET, "{name} also resolves to {at}, which leads back to this node, which \
                          listens on {own}: it gets no requests"
                     );
                 }

@@ -1,5 +1,4 @@
-//! What the shards are told of their node: its settings, from flags, files and the system's limits,
-//! and the facts that INFO shows.
+//! Builds the shards' settings from flags, files and system limits, and the node details for INFO.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,11 +16,11 @@ use crate::node::serve::random_hex;
 
 const LOG_TARGET: &str = "corelane::node_settings";
 
-/// Fewer clients than this are not worth starting for.
+/// The node refuses to start if its file limit allows fewer clients than this.
 const FEWEST_CLIENTS: u64 = 32;
 
-/// Descriptors that the node needs besides those of clients: for files, listeners and the admin
-/// port, and for each shard its ring or poll set, its doorbell, its cluster port and one to spare.
+/// File descriptors reserved for the node itself: files, listeners and the admin port, plus for
+/// each shard its ring or epoll set, its eventfd, its cluster port and a spare.
 const fn own_descriptors(shards: usize) -> u64 {
     60 + 4 * shards as u64
 }
@@ -50,7 +49,7 @@ pub(crate) fn apply_keyspace(
     Ok(())
 }
 
-/// The settings of the first start. A flag counts more than a Keyspace.
+/// The initial settings. Flags take precedence over the Keyspace.
 ///
 /// # Errors
 /// One line for the operator.
@@ -73,11 +72,10 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
     Ok(settings)
 }
 
-/// Allows no more clients than there are open files for, after those of the node itself. Returns how
-/// many files are left for connections.
+/// Caps `maxclients` at the open-file limit. Returns the descriptors left for connections.
 ///
 /// # Errors
-/// One line for the operator, when hardly any are left.
+/// If fewer than 32 descriptors are left.
 pub(crate) fn limit_clients(settings: &mut Settings, shards: usize) -> Result<u64, String> {
     let own = own_descriptors(shards);
     let files = net::raise_file_limit();
@@ -118,10 +116,10 @@ fn password(path: &Path) -> Result<Vec<u8>, String> {
     Ok(line.as_bytes().to_vec())
 }
 
-/// The facts that INFO shows of this process.
+/// The details of this process that INFO reports.
 ///
 /// # Errors
-/// When the system gives no random numbers.
+/// If the system's random number generator fails.
 pub(crate) fn info(
     port: u16,
     shards: u16,

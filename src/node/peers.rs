@@ -25,7 +25,7 @@ const ASK_ATTEMPTS: usize = 6;
 pub(crate) struct ClusterBridge {
     pub(crate) links: PeerLinks,
     pub(crate) limits: Arc<crate::node::limits::NodeLimits>,
-    /// Where snapshots of the mesh go, and who is told.
+    /// The inbox for mesh snapshots, and the control thread that serves them.
     pub(crate) mesh: (Arc<MeshInbox>, Orders),
     pub(crate) replication: Arc<Replication>,
     pub(crate) stats: Arc<crate::node::stats::NodeStatsSource>,
@@ -82,7 +82,7 @@ impl DataPlane for ClusterBridge {
         let (handles, wakers) = &self.shards;
         let (mut has_keys, mut has_other_databases) = (false, false);
         for shard in handles.iter().zip(wakers) {
-            // An answer brings the shard's gauges up to date.
+            // A shard updates its gauges when it responds.
             (0..ASK_ATTEMPTS).find_map(|_| metrics::ask(shard))?;
             has_keys |= shard.0.shard_stats.keys.get() > 0;
             has_other_databases |= shard.0.has_other_databases.load(Ordering::Relaxed);

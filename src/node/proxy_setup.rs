@@ -1,4 +1,4 @@
-//! The proxy's part of starting a node: what each shard's proxy begins with.
+//! Builds each shard's proxy setup at startup.
 
 use std::sync::Arc;
 
@@ -11,14 +11,14 @@ use routing::config::CompiledConfig;
 
 use crate::node::listeners::Listeners;
 
-/// What serves the shards' proxies and outlives them.
+/// The published proxy configuration, and the setups not yet handed to shards.
 pub(crate) struct ProxySetups {
     pub(crate) served: Publisher<ActiveConfig>,
     setups: std::vec::IntoIter<Setup>,
 }
 
 impl ProxySetups {
-    /// One proxy for each shard.
+    /// Creates one proxy setup per shard.
     pub(crate) fn new(
         listeners: &Listeners,
         (config, inputs): (CompiledConfig, &ActiveInputs),
@@ -42,7 +42,7 @@ impl ProxySetups {
         Ok(Self { served, setups: setups.into_iter() })
     }
 
-    /// The next shard's.
+    /// Takes the setup for the next shard.
     pub(crate) fn next(&mut self) -> Option<Setup> {
         self.setups.next()
     }

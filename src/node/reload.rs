@@ -1,8 +1,5 @@
-//! The configuration is read anew at SIGHUP, or comes from a command, and is published or refused
-//! whole.
-//!
-//! Owns what has to be remembered between two generations. What is wrong is told, each error with
-//! its place, and the node goes on with what it has.
+//! Holds the state that carries over between generations. Errors are logged with their source
+//! location, and the previous configuration stays active.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,33 +32,33 @@ use crate::node::upstream_tls::UpstreamCertificates;
 
 const LOG_TARGET: &str = "corelane::reload";
 
-/// How long shards may take to let go of old generations.
+/// How long to wait for the shards to release old generations.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How often they are looked at meanwhile.
+/// Poll interval while waiting for the shards.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// What the metrics page shows of configurations.
+/// Configuration state for the metrics page and the admin API.
 #[derive(Debug, Default)]
 pub(crate) struct ConfigStats {
     pub(crate) generation: AtomicU64,
     pub(crate) published: AtomicU64,
     pub(crate) refused: AtomicU64,
     pub(crate) kubernetes: Arc<controlplane::kubernetes::Stats>,
-    /// What is in force; no shard looks at it.
+    /// The active documents. Shards never take this lock.
     loaded: Mutex<LoadedDocuments>,
-    /// What of it is not served, and why.
+    /// Errors for the parts of the configuration that are not served.
     faults: Mutex<Vec<String>>,
     /// The expiry of each certificate, in Unix seconds.
     expiries: Mutex<BTreeMap<String, u64>>,
 }
 
 impl ConfigStats {
-    /// The documents in force.
+    /// The active documents.
     pub(crate) fn loaded(&self) -> LoadedDocuments {
         self.loaded.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What of the configuration in force is not served, and why.
+    /// Errors for the parts of the active configuration that are not served.
     pub(crate) fn faults(&self) -> Vec<String> {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -79,7 +76,7 @@ impl ConfigStats {
         *self.expiries.lock().unwrap_or_else(PoisonError::into_inner) = all;
     }
 
-    /// Says what is not served, if that has changed.
+    /// Records the listener and certificate errors, and logs the new ones.
     pub(crate) fn set_faults(&self, listeners: &Listeners, certificates: &CertificateStore) {
         let now = [listeners.faults(), certificates.faults().to_vec()].concat();
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
@@ -89,7 +86,7 @@ impl ConfigStats {
         *faults = now;
     }
 
-    /// Another configuration is in force.
+    /// Records that a new generation is active.
     pub(crate) fn load(&self, generation: u64, source: DocumentSource) {
         self.generation.store(generation, Ordering::Relaxed);
         let loaded = LoadedDocuments { generation, source };
@@ -97,7 +94,7 @@ impl ConfigStats {
     }
 }
 
-/// See the module's text.
+/// The control thread's state for building and publishing configuration generations.
 pub(crate) struct Reload {
     pub(crate) options: ServeOptions,
     pub(crate) compiler: Arc<Compiler>,
@@ -107,24 +104,24 @@ pub(crate) struct Reload {
     pub(crate) listeners: Listeners,
     pub(crate) names: Names,
     pub(crate) mesh: crate::node::mesh::NodeMesh,
-    /// What the generation in force was made of beside its configuration.
+    /// The active generation's inputs other than the documents, such as DNS results.
     pub(crate) inputs: ActiveInputs,
     pub(crate) taken: PortRegistry,
-    /// How many there were in the last one.
+    /// Number of documents in the active configuration.
     pub(crate) documents: usize,
-    /// The last one that was applied.
+    /// The Keyspace that was last applied.
     pub(crate) keyspace: Keyspace,
     pub(crate) certificates: CertificateStore,
     pub(crate) upstream_certificates: UpstreamCertificates,
     pub(crate) access_log: Option<LogHandle>,
     pub(crate) stats: Arc<ConfigStats>,
     pub(crate) wakers: Vec<Waker>,
-    /// What commands have made, if the configuration comes from them.
+    /// The state applied through the admin API. `None` if the configuration comes from files.
     pub(crate) applied: Option<Arc<ConfigState>>,
     pub(crate) jobs: Arc<JobService>,
 }
 
-/// What a reading has come to.
+/// A validated configuration that is ready to publish.
 struct Read {
     served: ActiveConfig,
     listeners: Listeners,
@@ -134,14 +131,14 @@ struct Read {
     certificates: Vec<ListenerCertificate>,
     backend_tls: Vec<BackendTls>,
     jobs: Jobs,
-    /// The revision of what commands have made; 0 for files.
+    /// The revision of the applied state; 0 for files.
     revision: u64,
     summary: Summary,
     source: DocumentSource,
 }
 
 impl Reload {
-    /// Serves what a command has made, or says why not.
+    /// Validates and publishes a configuration that was applied through the admin API.
     pub(crate) fn serve(&mut self, state: Arc<ConfigState>) -> Result<(), String> {
         let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
         let loaded = config::load_applied(&self.compiler, &state, generation);
@@ -179,7 +176,7 @@ impl Reload {
             .map(|_| tracing::debug!(target: LOG_TARGET, "configuration {generation} is published"))
     }
 
-    /// Reads and publishes, or says why not.
+    /// Handles SIGHUP: reloads and publishes the configuration, or logs the error.
     pub(crate) fn reload(&mut self) {
         if let Some(log) = &self.access_log {
             log.reopen();
@@ -203,7 +200,7 @@ impl Reload {
         }
     }
 
-    /// Reads the files, and checks all that could be against them.
+    /// Loads and validates the configuration.
     fn read(&mut self, generation: u64) -> Result<Read, String> {
         if let Some(state) = &self.applied {
             let state = state.clone();
@@ -222,8 +219,8 @@ impl Reload {
         self.check(loaded, OnFault::Refuse, None)
     }
 
-    /// Checks it against what this node is, and opens its ports. `applied` is what it was compiled from, if
-    /// that were no files.
+    /// Validates `loaded` against this node and binds its ports. `applied` is its source state,
+    /// unless it came from files.
     fn check(
         &mut self,
         loaded: Loaded,
@@ -247,7 +244,7 @@ impl Reload {
         let mut copy = self.settings.subscribe().get().clone();
         apply_keyspace(&loaded.keyspace, &mut copy)
             .map_err(|why| format!("Keyspace default: {why}"))?;
-        // Last: who connects to a port that is taken back is reset.
+        // Bind last: closing a port after a failed check would reset clients that had connected.
         let mut taken = self.taken.clone();
         listeners.bind(&mut taken, on_fault)?;
         let tls = self.upstream_certificates.of(&loaded.backend_tls)?;
@@ -278,13 +275,13 @@ impl Reload {
     }
 
     fn publish(&mut self, read: Read, generation: u64) -> Result<String, String> {
-        // First: the routes say who has TLS.
+        // Certificates first, because the new routes may enable TLS on a listener.
         let are_from_files = matches!(read.source, DocumentSource::Files(_));
         let secured = read.listeners.secured_ports();
         self.certificates.follow(secured, read.certificates, are_from_files)?;
         let wanted = names::of(read.served.config());
         self.serve_next(read.served)?;
-        // A generation has been seen from here on, whatever becomes of the rest.
+        // The generation is now visible, even if the remaining steps fail.
         self.stats.load(generation, read.source);
         self.names.retain(&wanted);
         self.upstream_certificates.follow(read.backend_tls);
@@ -302,11 +299,11 @@ impl Reload {
         Ok(read.summary.to_string())
     }
 
-    /// Publishes a generation once there is room for it, and wakes the shards for it.
+    /// Publishes a generation, waiting while too many are live, and wakes the shards.
     fn serve_next(&self, next: ActiveConfig) -> Result<(), String> {
         let mut next = Some(next);
         let end = Instant::now() + PATIENCE;
-        // The value is taken only when there is room for it, and nobody else publishes.
+        // `next` is taken only when the update can succeed. This thread is the only publisher.
         while let Err(error) = self.served.update(|_| next.take().ok_or(())) {
             if !matches!(error, UpdateError::TooManyLive) || Instant::now() > end {
                 return Err("the configuration stays as it was: earlier ones have not reached \
@@ -319,7 +316,7 @@ impl Reload {
         Ok(())
     }
 
-    /// Serves the same configuration with the endpoints that its names stand for now.
+    /// Republishes the active configuration if its host names resolve to other addresses.
     pub(crate) fn follow_names(&mut self) {
         let config = self.served.subscribe().get().config().clone();
         let resolved = names::resolved(&config, &self.names.answers(), &self.listeners);
@@ -328,11 +325,11 @@ impl Reload {
         }
         let inputs = ActiveInputs { resolved, ..self.inputs.clone() };
         if let Err(why) = self.serve_with(config, inputs) {
-            tracing::error!(target: LOG_TARGET, "names of servers behind: {why}");
+            tracing::error!(target: LOG_TARGET, "cannot update the addresses of backends: {why}");
         }
     }
 
-    /// Looks for changed certificates.
+    /// Reloads certificate files that have changed.
     pub(crate) fn renew_certificates(&mut self) {
         if self.certificates.renew() {
             self.stats.set_faults(&self.listeners, &self.certificates);
@@ -351,7 +348,7 @@ impl Reload {
         }
     }
 
-    /// Serves the configuration in force with something else beside it.
+    /// Republishes the active configuration with new inputs.
     pub(crate) fn serve_with(
         &mut self,
         config: CompiledConfig,
@@ -363,7 +360,7 @@ impl Reload {
         Ok(())
     }
 
-    /// Opens ports that could not be opened before, as when another program has had them.
+    /// Retries the ports that failed to bind, for example because another program held them.
     pub(crate) fn retry_listeners(&mut self) {
         let Some(state) = self.applied.clone().filter(|_| self.listeners.could_open_more()) else {
             return;
@@ -373,7 +370,7 @@ impl Reload {
         }
     }
 
-    /// Frees generations that no shard holds any more, some time after the last one has come.
+    /// Frees the generations that no shard references any more.
     pub(crate) fn collect(&self) {
         let live = self.served.live();
         if live > 1 {
@@ -384,8 +381,8 @@ impl Reload {
         }
     }
 
-    /// Says what has changed. Sockets that are no more are closed when no shard holds the
-    /// generation before.
+    /// Switches to `next` and logs the differences. Removed sockets close when the shards release
+    /// the previous generation.
     fn change_listeners(&mut self, next: Listeners) {
         for opened in next.beyond(&self.listeners, "listening on") {
             tracing::info!(target: LOG_TARGET, "{opened}");
@@ -410,7 +407,7 @@ impl Reload {
         }
     }
 
-    /// What documents say of the cache, where they say something else than before.
+    /// Applies the Keyspace fields that changed since the last configuration.
     fn apply_keyspace(&mut self, keyspace: Keyspace) -> Result<(), String> {
         let flagged = self.options.maxmemory.is_some();
         let mut changes = changes(&self.keyspace, &keyspace);
@@ -418,7 +415,7 @@ impl Reload {
             tracing::warn!(target: LOG_TARGET, "Keyspace default: spec.maxmemory is left as --maxmemory says");
         }
         if changes.durability.take().is_some() && self.options.durability.is_none() {
-            tracing::warn!(target: LOG_TARGET, "Keyspace default: spec.durability holds from the next start on");
+            tracing::warn!(target: LOG_TARGET, "Keyspace default: spec.durability takes effect at the next start");
         }
         if changes != Keyspace::default() {
             self.set(&changes)?;
@@ -445,7 +442,7 @@ impl Reload {
     }
 }
 
-/// Where the documents are that are in force.
+/// The origin of the active documents: files or the admin API.
 pub(crate) fn source(
     listed: Vec<ListedDocument>,
     applied: Option<&Arc<ConfigState>>,
@@ -456,7 +453,7 @@ pub(crate) fn source(
     }
 }
 
-/// The fields that say something else than before.
+/// A Keyspace with only the fields that differ from `before`.
 fn changes(before: &Keyspace, now: &Keyspace) -> Keyspace {
     let Keyspace { maxmemory, eviction, durability, .. } = now.clone();
     Keyspace {

@@ -1,4 +1,4 @@
-//! The node's part in a replicated cache: how it starts, and what `status` and metrics show of it.
+//! Starts the node's replication, and converts its state for `status` and the metrics.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<Endpoint, &'static str> {
     endpoint.ok_or("expected HOST:PORT, such as cache-1.example.com:6379")
 }
 
-/// Where Sentinel and cluster clients are told that this node is. The host is empty if it listens on all addresses.
+/// The endpoint announced to Sentinel and cluster clients. The host is empty for a wildcard
+/// address.
 pub(crate) fn announced(options: &ServeOptions, addresses: &Addresses) -> Endpoint {
     options.resp_announce.clone().unwrap_or_else(|| {
         let resp = addresses.resp.or(addresses.resp_tls);

@@ -1,4 +1,4 @@
-//! The routing table in force, with the state of its endpoints, as the admin port shows it.
+//! The active routing table and the state of its endpoints, for the admin API.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use controlplane::stats::BackendHealth;
 use dataplane::proxy::{ActiveConfig, EndpointView};
 use routing::config::{BackendId, Protocol, RouteRow, RuleId};
 
-/// What a generation routes where.
+/// Lists the routes of a generation.
 pub(crate) fn of(served: &ActiveConfig) -> RouteList {
     let config = served.config();
     RouteList {
@@ -75,7 +75,7 @@ pub(crate) fn unhealthy_backends(served: &ActiveConfig) -> BTreeMap<u32, Backend
 
 fn routes<'a>(served: &ActiveConfig, rows: impl Iterator<Item = RouteRow<'a>>) -> Vec<Route> {
     let config = served.config();
-    // The default port has one with TLS beside it, or in its place.
+    // The default port can have two listeners: plaintext and TLS.
     let mut listeners: HashMap<_, Vec<SocketAddr>> = HashMap::new();
     for (port, address) in served.addresses() {
         listeners.entry(port).or_default().push(address);

@@ -1,4 +1,4 @@
-//! What the scheduler gets of its node: a folder, the node's HTTP port, and word of its end.
+//! Connects the job scheduler to its node: data directory, HTTP listeners, capacity and shutdown.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -13,16 +13,16 @@ use crate::node::listeners::Listeners;
 use crate::node::serve::{random, random_hex};
 use crate::node::{data_dir, upstream_tls};
 
-/// Programs that run at a time.
+/// Maximum concurrent command jobs.
 const COMMANDS: u32 = 256;
-/// The same where nothing is started.
+/// Maximum concurrent command jobs with `--worker-dry-run`.
 const COMMANDS_DRY: u32 = 100 * COMMANDS;
-/// Requests that are under way at a time.
+/// Maximum concurrent HTTP jobs.
 const REQUESTS: u32 = 1_024;
 
 fn machine_memory() -> u64 {
     let machine = rustix::system::sysinfo();
-    // Its type depends on the processor.
+    // The type of `totalram` depends on the architecture.
     (machine.totalram as u64).saturating_mul(u64::from(machine.mem_unit))
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn machine_offer() -> Offer {
     }
 }
 
-/// What this node offers to jobs: all that the machine has, unless flags say otherwise.
+/// The capacity that this node offers to jobs: the whole machine, unless flags limit it.
 fn offer(options: &ServeOptions) -> Offer {
     let machine = machine_offer();
     Offer {
@@ -75,22 +75,22 @@ fn offer(options: &ServeOptions) -> Offer {
     }
 }
 
-/// The node's jobs, and when it began to end.
+/// The node's job service and its shutdown state.
 pub(crate) struct Jobs {
     pub(crate) service: Arc<JobService>,
-    /// What who writes to the admin port shows.
+    /// The token that authorizes writes on the admin port.
     pub(crate) token: Option<AdminToken>,
     node: Arc<[Arc<ShardHandle>]>,
-    /// How long runs may go on once the node is told to end, as for requests.
+    /// How long running jobs may continue after shutdown begins (`--drain-timeout`).
     patience: Duration,
     ending: Arc<OnceLock<Instant>>,
 }
 
 impl Jobs {
-    /// None yet. `directory` is the node's data directory, if it has one.
+    /// Creates the job service, without jobs. `directory` is the node's data directory, if any.
     ///
     /// # Errors
-    /// When there is no random number to be had.
+    /// If the admin token cannot be created or read.
     pub(crate) fn new(
         options: &ServeOptions,
         directory: Option<&Path>,
@@ -133,7 +133,7 @@ impl Jobs {
         self.service.close(|| !is_forced() && since.elapsed() < self.patience);
     }
 
-    /// The shards have ended: lets runs end, too, and then ends them.
+    /// Waits up to the drain timeout for running jobs, then kills them. Call after the shards stop.
     pub(crate) fn close(&self) {
         let since = *self.ending.get_or_init(Instant::now);
         let is_asked = || self.node.iter().all(|shard| shard.run_state() == RunState::Drain);

@@ -1,9 +1,9 @@
-//! `corelane serve`: binds, starts the threads, says what runs, waits for the end.
+//! `corelane serve`: binds the ports, starts the threads, prints the banner and waits for shutdown.
 //!
 //! ```text
-//! Prepared        what flags and files say, checked, and the sockets that they name
+//! Prepared        validated flags and files, and the bound sockets
 //! NodeStorage     the data directory, if there is one
-//! ShardThreads    the shards; their clients are told to wait for the keys
+//! ShardThreads    the shards; Redis clients get LOADING until the keys are loaded
 //! Control         the admin port, signals, and changes of the configuration
 //! ```
 
@@ -59,7 +59,7 @@ use crate::node::upstream_tls::UpstreamCertificates;
 
 const LOG_TARGET: &str = "corelane::serve";
 
-/// Runs a node until it is told to end.
+/// Runs a node until it is shut down.
 ///
 /// # Errors
 /// One line that says what is wrong and what to do.
@@ -114,7 +114,7 @@ fn serve(
         &mut control.endpoints,
         &shards.handles,
         (log_senders, tracers),
-        // The seed of the keys stays with them: names of requests would repeat after each start.
+        // Not the stored hash seed, with which request IDs would repeat after a restart.
         (max_connections, u64::from_ne_bytes(random()?)),
     )?;
     let served = proxies.served.clone();
@@ -151,7 +151,7 @@ fn serve(
     if let Some(why) = &addresses.no_cluster {
         tracing::warn!(target: LOG_TARGET, "no cluster ports: {why}");
     }
-    dataplane::trim::trim_heap(); // many times what stays of the documents
+    dataplane::trim::trim_heap(); // parsing needs far more memory than the result
     let journal = match storage.keys.take() {
         Some(keys) => keys.load(
             &shards.wakers,
@@ -162,11 +162,11 @@ fn serve(
         None => None,
     };
     import.map_or(Ok(()), |homes| inherited.load_keys(homes))?;
-    // First: in a cluster, other nodes have their say about jobs.
+    // Before the jobs start, because in a cluster the leader decides where they run.
     control.plane.start()?;
     jobs.service.begin(control.jobs, control.revision)?;
     inherited.take_over(&shards, &mesh, &control.orders);
-    // Who reads `ready` finds all that was said about the start before it.
+    // Flush so that all startup messages precede `ready`.
     log.flush();
     addresses.announce(&Announcement {
         choice: &shards.driver,
@@ -224,7 +224,7 @@ fn start_limits(
     Ok(service)
 }
 
-/// What flags and files say, checked, and the sockets that they name.
+/// The validated flags and configuration, and the bound sockets.
 struct Prepared {
     shards: ShardSetup,
     control: ControlSetup,
@@ -237,7 +237,7 @@ struct Prepared {
     mesh_gateway: Option<TcpListener>,
 }
 
-/// What is for the control side.
+/// Everything needed to start the control plane and the control thread.
 struct ControlSetup {
     links: PeerLinks,
     compiler: Arc<Compiler>,
@@ -253,12 +253,12 @@ struct ControlSetup {
     endpoints: EndpointRegistry,
     names: Names,
     inputs: ActiveInputs,
-    /// What changes the configuration, and who hears of it.
+    /// Both ends of the control thread's queue.
     orders: (Orders, OrderQueue),
     stats: Arc<ConfigStats>,
-    /// What commands have made, if the configuration comes from them.
+    /// The state applied through the admin API. `None` if the configuration comes from files.
     applied: Option<Arc<ConfigState>>,
-    /// How many documents there are.
+    /// Number of configuration documents.
     documents: usize,
     listed: Vec<ListedDocument>,
     keyspace: Keyspace,
@@ -281,7 +281,7 @@ impl Prepared {
         let mut names = Names::new(options.dns.clone(), Box::new(move || renamed.follow_names()));
         let cores = cores::choose(options)?;
         let max_connections = node_settings::limit_clients(&mut settings, cores.len())?;
-        // What commands have made is served as far as that goes: nobody may be there to mend it.
+        // Serve as much of an applied configuration as possible: a restart may be unattended.
         let on_fault = if applied.is_some() { OnFault::LeaveOut } else { OnFault::Refuse };
         let (sockets, addresses) =
             sockets::open(options, &loaded, cores.len() as u16, on_fault, &inherited.sockets)?;
@@ -297,7 +297,7 @@ impl Prepared {
         let mesh = mesh::passthrough_inputs(&loaded.passthrough_ports);
         let inputs = ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh };
         let cluster = cluster::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
-        // As in Valkey, port 0 is none.
+        // As in Valkey, port 0 means that the listener is off.
         settings.port = addresses.resp.map_or(0, |resp| resp.port());
         settings.bind = addresses.resp.map_or_else(String::new, |resp| resp.ip().to_string());
         settings.is_reachable = addresses.for_keys().any(|address| !address.ip().is_loopback());
@@ -358,7 +358,7 @@ impl Prepared {
     }
 }
 
-/// The configuration to begin with: the one that commands have made, or the one that flags name.
+/// Loads the initial configuration: the applied state, or the files and flags.
 fn load(
     options: &ServeOptions,
     compiler: &Compiler,
@@ -374,11 +374,11 @@ fn load(
     Ok((applied, loaded))
 }
 
-/// A node whose shards run, as the control side needs it.
+/// The parts of a running node that the control plane uses.
 struct Node<'a> {
     options: &'a ServeOptions,
     shards: &'a ShardThreads,
-    /// What their proxies serve.
+    /// The configuration that the shards' proxies serve.
     served: &'a Publisher<ActiveConfig>,
     jobs: &'a Jobs,
     storage: &'a NodeStorage,
@@ -388,13 +388,13 @@ struct Node<'a> {
     upgrades: &'a Requester,
 }
 
-/// The control side of a node that runs.
+/// The running control plane, admin server and control thread.
 struct Control {
     plane: Arc<ControlPlane>,
     admin: AdminHandle,
     orders: Orders,
     kubernetes: Option<Controller>,
-    /// The jobs to begin with, and the revision of the configuration that they are from.
+    /// The initial jobs. `revision` is the configuration revision that defines them.
     jobs: KnownJobs,
     revision: u64,
 }
@@ -511,7 +511,7 @@ impl ControlSetup {
 }
 
 impl Node<'_> {
-    /// What the admin port shows.
+    /// Builds the view that the admin port serves.
     fn view(
         &self,
         config: Arc<ConfigStats>,
@@ -537,7 +537,7 @@ impl Node<'_> {
     }
 }
 
-/// Random bytes of the system's.
+/// Random bytes from `getrandom`.
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], String> {
     let mut bytes = [0; N];
     rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())
@@ -545,7 +545,7 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N], String> {
     Ok(bytes)
 }
 
-/// Forty hexadecimal digits.
+/// A random ID of 40 hexadecimal digits.
 pub(crate) fn random_hex() -> Result<String, String> {
     let id: [u8; 20] = random()?;
     Ok(id.iter().map(|byte| format!("{byte:02x}")).collect())

@@ -1,4 +1,4 @@
-//! The shards' threads: what each one begins with, which driver it runs on, and how it ends.
+//! Starts the shard threads, selects their I/O driver and reports their exit.
 
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
@@ -32,27 +32,27 @@ use crate::node::storage::NodeStorage;
 
 const LOG_TARGET: &str = "corelane::shard_threads";
 
-/// What flags and files say of the shards of a node.
+/// Everything needed to start the shards of a node.
 pub(crate) struct ShardSetup {
-    /// Where each of them runs.
+    /// The CPU placement of each shard.
     pub(crate) cores: Vec<Placement>,
     pub(crate) driver: DriverFlag,
-    /// How long to look for work before sleeping.
+    /// How long a shard polls for work before it sleeps.
     pub(crate) spin: Nanos,
     pub(crate) handles: Arc<[Arc<ShardHandle>]>,
     pub(crate) info: NodeInfo,
     pub(crate) settings: Settings,
-    /// Where Redis clients connect.
+    /// The listener for Redis clients.
     pub(crate) resp: Option<TcpListener>,
-    /// Where those connect that speak TLS.
+    /// The listener for Redis clients with TLS.
     pub(crate) resp_tls: Option<TcpListener>,
     /// The Unix socket for Redis clients.
     pub(crate) resp_socket: Option<UnixListener>,
-    /// Where Envoy asks about rate limits.
+    /// The listener for Envoy's rate limit service protocol.
     pub(crate) rls: Option<TcpListener>,
-    /// Where clients of a cluster connect: one a shard, or none.
+    /// The Redis Cluster listeners: one per shard, or none.
     pub(crate) cluster: Vec<TcpListener>,
-    /// The same for those that speak TLS.
+    /// The Redis Cluster listeners with TLS: one per shard, or none.
     pub(crate) cluster_tls: Vec<TcpListener>,
     pub(crate) certificates: Publisher<TlsConfigs>,
     /// One for each shard.
@@ -63,25 +63,25 @@ pub(crate) struct ShardSetup {
     pub(crate) replication: Vec<ReplicationPort>,
 }
 
-/// The shards that run.
+/// The running shard threads.
 pub(crate) struct ShardThreads {
     threads: Vec<JoinHandle<Result<(), String>>>,
     pub(crate) handles: Arc<[Arc<ShardHandle>]>,
     pub(crate) wakers: Vec<Waker>,
-    /// The driver of the first, and why it was chosen.
+    /// The first shard's driver, and why it was chosen.
     pub(crate) driver: DriverChoice,
     pub(crate) settings: Publisher<Settings>,
-    /// What they count of the links between them; empty where there is one alone.
+    /// Statistics of each shard's channels to the other shards. Empty with one shard.
     pub(crate) mesh: Vec<Arc<MeshStats>>,
-    /// Takes the last lines when it is dropped.
+    /// Flushes the shards' remaining log lines on drop.
     _logs: ShardLogs,
 }
 
-/// What one shard's thread begins with.
+/// The setup of one shard thread.
 struct ThreadSetup {
     shard: Setup,
     certificates: Publisher<TlsConfigs>,
-    /// Where it accepts Redis clients that speak TLS, and as what it serves them.
+    /// The shard's TLS listeners for Redis clients, each with its server mode.
     tls_listeners: Vec<(OwnedFd, Listener)>,
     storage: Option<ShardStorage>,
     import: Option<LoadPort>,
@@ -90,12 +90,12 @@ struct ThreadSetup {
     replication: Option<ReplicationPort>,
 }
 
-/// What a shard's thread says once it runs, or why it does not.
+/// A shard thread's startup result: its waker and driver, or the error.
 type Started = Result<(Waker, DriverChoice), String>;
 
 impl ShardSetup {
-    /// Starts one thread a shard, one after the other. All run on the driver of the first unless the
-    /// kernel refuses it to them.
+    /// Starts the shard threads one by one. All use the first shard's driver, unless the kernel
+    /// denies it.
     ///
     /// # Errors
     /// One line for the operator.
@@ -141,7 +141,7 @@ impl ShardSetup {
         Ok(ShardThreads { threads, handles, wakers, driver, settings, mesh, _logs: logs })
     }
 
-    /// What each thread begins with. The first shard gets the sockets that the node has one of.
+    /// Builds the setup of each thread. Listeners that exist once per node go to the first shard.
     fn threads(
         self,
         settings: Publisher<Settings>,
@@ -229,7 +229,7 @@ pub(crate) fn preference(flag: DriverFlag) -> DriverPreference {
     }
 }
 
-/// What a further shard asks for: epoll where the first has that, or else what it can get.
+/// The driver preference of later shards: epoll if the first shard uses it, otherwise `preferred`.
 fn like(first: &DriverChoice, preferred: DriverPreference) -> DriverPreference {
     match first.kind {
         DriverKind::Epoll => DriverPreference::Only(DriverKind::Epoll),
@@ -237,7 +237,7 @@ fn like(first: &DriverChoice, preferred: DriverPreference) -> DriverPreference {
     }
 }
 
-/// A shard's thread, from its start to its end.
+/// The main function of a shard thread.
 fn run_thread(
     preferred: DriverPreference,
     mut setup: ThreadSetup,

@@ -1,5 +1,5 @@
-//! SIGTERM and SIGINT: the first drains the node, the second ends it at once. SIGHUP, and
-//! configurations that commands have changed: see `reload`. SIGUSR2: see `upgrade`.
+//! Signal handling and the control thread. The first SIGTERM or SIGINT drains the node, and the
+//! second stops it at once. See `reload` for SIGHUP and `upgrade` for SIGUSR2.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,24 +19,24 @@ use crate::node::upgrade::requests::Requester;
 
 const LOG_TARGET: &str = "corelane::signals";
 
-/// The control thread's nice value, above that of shards. At 15 it got a fortieth of a core that others
-/// used, too, and a change among many routes took seconds.
+/// The control thread's nice value. At 15 it got only 1/40 of a contended core, and a change among
+/// many routes took seconds.
 const CONTROL_NICE: i32 = 5;
 
-/// Orders that may wait for the control thread.
+/// Capacity of the control thread's queue.
 const WAITING_ORDERS: usize = 16;
 
-/// Looks after a change, two seconds apart, at which free memory is given back: at once, and while the change goes
-/// from the log to a snapshot, which takes up to a minute.
+/// The idle ticks (2 s apart) after a configuration change at which the heap is trimmed: at once,
+/// and while the change moves from the Raft log to a snapshot, which takes up to a minute.
 const TRIMS: [usize; 4] = [0, 15, 27, 40];
 
-/// What the control thread is asked for.
+/// A request to the control thread.
 enum Order {
     /// SIGHUP.
     ReadAnew,
     /// An upgrade needs the proxy's listeners. With `is_last`, the thread ends afterwards.
     ShareListeners { response: mpsc::SyncSender<Vec<SharedSocket>>, is_last: bool },
-    /// A configuration that a command has changed; the answer says why it is not served.
+    /// Publish a configuration from the admin API, and send back the result.
     Serve(Arc<ConfigState>, mpsc::SyncSender<Result<(), String>>),
     /// The addresses of backends' host names, or the instances of services, have changed.
     FollowNames,
@@ -44,22 +44,22 @@ enum Order {
     Run(Box<dyn FnOnce(&mut Reload) + Send>),
 }
 
-/// Who asks the control thread for something.
+/// Sends requests to the control thread.
 #[derive(Clone)]
 pub(crate) struct Orders {
     to: mpsc::SyncSender<Order>,
-    /// Whether a reading is waiting already: it will do for several signals.
+    /// Whether a reload is already queued, so that repeated signals coalesce.
     read_anew: Arc<AtomicBool>,
-    /// The same for names.
+    /// Whether an address update is already queued.
     follow_names: Arc<AtomicBool>,
     ending: Arc<AtomicBool>,
     stats: Arc<ConfigStats>,
 }
 
-/// Their other end.
+/// The control thread's end of [`Orders`].
 pub(crate) struct OrderQueue(mpsc::Receiver<Order>, Orders);
 
-/// Both ends.
+/// Creates the control thread's queue.
 pub(crate) fn orders(stats: Arc<ConfigStats>) -> (Orders, OrderQueue) {
     let (to, queue) = mpsc::sync_channel(WAITING_ORDERS);
     let (read_anew, follow_names, ending) = (Arc::default(), Arc::default(), Arc::default());
@@ -70,7 +70,7 @@ pub(crate) fn orders(stats: Arc<ConfigStats>) -> (Orders, OrderQueue) {
 impl Orders {
     fn read_anew(&self) {
         if !self.read_anew.swap(true, Ordering::AcqRel) {
-            // Commands wait for their answers, so that the queue has room again soon.
+            // Blocks only briefly: other senders wait for their results, so the queue drains.
             let _ = self.to.send(Order::ReadAnew);
         }
     }
@@ -108,7 +108,7 @@ impl Orders {
         result.recv().map_err(|_| "the node is ending".into())
     }
 
-    /// Has the endpoints changed that names stand for.
+    /// Asks the control thread to serve changed DNS results and mesh instances.
     pub(crate) fn follow_names(&self) {
         if !self.follow_names.swap(true, Ordering::AcqRel) {
             let _ = self.to.send(Order::FollowNames);
@@ -142,13 +142,13 @@ impl DataPath for Orders {
     }
 }
 
-/// Whether SIGHUP has come before the node could reload.
+/// Records a SIGHUP that arrives before the node can reload.
 pub(crate) struct EarlyHangup(Arc<AtomicBool>);
 
-/// From here on SIGHUP and SIGUSR2 do not end the process.
+/// Installs handlers so that SIGHUP and SIGUSR2 do not terminate the process during startup.
 ///
 /// # Errors
-/// In words, when signals cannot be caught.
+/// If the signal handlers cannot be installed.
 pub(crate) fn catch_hangup() -> Result<EarlyHangup, String> {
     let early = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(SIGHUP, early.clone())
@@ -157,11 +157,11 @@ pub(crate) fn catch_hangup() -> Result<EarlyHangup, String> {
     Ok(EarlyHangup(early))
 }
 
-/// Listens on a thread of its own, and carries out orders on another: reading anew may take its time,
-/// and nothing else is to wait for it.
+/// Starts the signal thread and the control thread. They are separate so that a slow reload cannot
+/// delay shutdown.
 ///
 /// # Errors
-/// In words, when signals cannot be caught.
+/// If the signal handlers cannot be installed or a thread cannot start.
 pub(crate) fn spawn(
     node: Arc<[Arc<ShardHandle>]>,
     wakers: Vec<Waker>,
@@ -176,7 +176,7 @@ pub(crate) fn spawn(
     let patience = reload.options.drain_timeout;
     thread("control", move || carry_out(&queue, &own, reload, trimmer))?;
     if early.0.load(Ordering::Acquire) {
-        orders.read_anew(); // perhaps once more than it was asked for
+        orders.read_anew(); // at worst one redundant reload
     }
     let order = move |order: RunState| {
         node.iter().zip(&wakers).for_each(|(control, waker)| control.order(order, waker));
@@ -184,19 +184,19 @@ pub(crate) fn spawn(
     thread("signals", move || follow_signals(signals, &orders, &upgrades, patience, order))
 }
 
-/// Carries out one order after the other. Signals that come meanwhile ask for one more reading, together.
+/// The control thread's main loop. SIGHUPs that arrive during a reload coalesce into one more.
 fn carry_out(
     queue: &mpsc::Receiver<Order>,
     orders: &Orders,
     mut reload: Reload,
     mut trimmer: MemoryTrimmer,
 ) {
-    // What it does takes long, and shards that share its core are not to wait for it.
+    // Compiling is slow, and must not delay a shard on the same core.
     if let Err(error) = rustix::process::nice(CONTROL_NICE) {
         tracing::warn!(target: LOG_TARGET, %error, "the control thread keeps its priority");
     }
-    // Looks since the last change. Memory of former configurations may be free: several times what stays of
-    // them. It is given back once there is nothing else to do, since the next one would only take it again.
+    // Idle ticks since the last change. Compiling leaves much free heap. It is trimmed only when
+    // idle, because the next change would allocate it again.
     let mut idle_looks = usize::MAX;
     loop {
         match queue.recv_timeout(trim::INTERVAL) {
@@ -220,7 +220,7 @@ fn carry_out(
                 idle_looks = 0;
             }
             Ok(Order::Serve(state, answer)) => {
-                // Who has asked may have gone.
+                // The requester may have given up.
                 let _ = answer.send(reload.serve(state));
                 idle_looks = 0;
             }

@@ -1,4 +1,4 @@
-//! The sockets of a node: bound before anything else is started.
+//! Binds the node's listening sockets, before anything else starts.
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::AsFd;
@@ -14,12 +14,12 @@ use crate::node::cluster::{self, Cluster};
 use crate::node::listeners::{Listeners, OnFault};
 use crate::node::upgrade::SharedSocket;
 
-/// See the module's text.
+/// All listening sockets of a node.
 pub(crate) struct BoundSockets {
     pub(crate) resp: Option<TcpListener>,
     pub(crate) resp_tls: Option<TcpListener>,
     pub(crate) resp_socket: Option<UnixListener>,
-    /// One a shard, or none.
+    /// One listener per shard, or empty if the cluster ports are off.
     pub(crate) cluster: Vec<TcpListener>,
     pub(crate) cluster_tls: Vec<TcpListener>,
     pub(crate) http: Listeners,
@@ -56,19 +56,19 @@ impl BoundSockets {
     }
 }
 
-/// Where they are, for who reads the first lines.
+/// The bound addresses and hints that the startup banner prints.
 pub(crate) struct Addresses {
     pub(crate) resp: Option<SocketAddr>,
     pub(crate) resp_tls: Option<SocketAddr>,
     pub(crate) cluster: Vec<SocketAddr>,
     pub(crate) cluster_tls: Vec<SocketAddr>,
-    /// Why there is none although nobody said so.
+    /// Why the default cluster ports are not open, unless the user turned them off.
     pub(crate) no_cluster: Option<String>,
     /// A line for each listener of the proxies.
     pub(crate) http: Vec<String>,
-    /// What is configured, and how that can be changed.
+    /// Banner lines that summarize the configuration and how to change it.
     pub(crate) configured: Vec<String>,
-    /// A command that reaches a route.
+    /// An example command that reaches a configured route.
     pub(crate) request: Option<String>,
     pub(crate) no_http: Option<String>,
     pub(crate) rls: Option<SocketAddr>,
@@ -77,14 +77,14 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
-    /// Where clients reach the keys.
+    /// All addresses that serve Redis clients.
     pub(crate) fn for_keys(&self) -> impl Iterator<Item = &SocketAddr> {
         let cluster = self.cluster.iter().chain(&self.cluster_tls);
         self.resp.iter().chain(&self.resp_tls).chain(cluster)
     }
 }
 
-/// Binds all of them, except those that are `inherited` from the previous process.
+/// Binds all listeners, reusing those `inherited` from the previous process.
 ///
 /// # Errors
 /// One line that says what is wrong and what to do.
@@ -106,7 +106,7 @@ pub(crate) fn open(
     let health = taken.listen_for_flag("--health", options.health)?;
     let mesh_gateway = taken.listen_for_flag("--mesh-gateway", options.mesh_gateway)?;
     let cluster_tls = Cluster::open_tls(options.cluster_tls, shards, &mut taken)?;
-    // Last, so that the default ports of this are nobody's whom the user has named.
+    // Last, so that the default cluster ports cannot take a port that the user has named.
     let cluster = Cluster::open(options.cluster_flag(), shards, &mut taken)?;
     let resp_socket = options.resp_socket.as_deref().map(|path| {
         let socket = inherited.iter().find(|socket| socket.label == SharedSocket::UNIX);
@@ -156,7 +156,7 @@ pub(crate) fn open(
     Ok((sockets, addresses))
 }
 
-/// How many routes and jobs there are, and how to get others.
+/// Banner lines with the number of routes and jobs, and how to change them.
 fn configured(options: &ServeOptions, summary: &Summary) -> Vec<String> {
     let count = |n: usize, what: &str| format!("{n} {what}{}", if n == 1 { "" } else { "s" });
     let mut lines = Vec::new();
@@ -181,7 +181,7 @@ fn configured(options: &ServeOptions, summary: &Summary) -> Vec<String> {
     lines
 }
 
-/// What this node listens on so far, and on whose behalf.
+/// The addresses that this node has bound, each with the flag or listener that owns it.
 #[derive(Clone, Default)]
 pub(crate) struct PortRegistry {
     bound: Vec<(String, SocketAddr)>,
@@ -190,7 +190,7 @@ pub(crate) struct PortRegistry {
 }
 
 impl PortRegistry {
-    /// Binds and listens for a flag, or whatever else `what` names.
+    /// Binds a listener on behalf of `what`, a flag or a Gateway listener.
     ///
     /// # Errors
     /// One line for the operator; it says so when the port is taken by this node itself.
@@ -224,12 +224,12 @@ impl PortRegistry {
         self.inherited.remove(index).fd.try_clone().ok().map(Into::into)
     }
 
-    /// It listens there no more.
+    /// Removes the entry of a listener that was closed.
     pub(crate) fn forget(&mut self, address: SocketAddr) {
         self.bound.retain(|(_, there)| *there != address);
     }
 
-    /// Who has that port on that address, or on one that is both.
+    /// The registered listener whose address conflicts with `at`, including wildcard addresses.
     fn holder(&self, at: SocketAddr) -> Option<&(String, SocketAddr)> {
         let both = |other: &SocketAddr| {
             let any = other.ip().is_unspecified() || at.ip().is_unspecified();
@@ -239,7 +239,7 @@ impl PortRegistry {
     }
 }
 
-/// Beyond loopback nobody gets in without a password, as in Redis' protected mode.
+/// Rejects non-loopback Redis listeners without a password, like Redis' protected mode.
 pub(crate) fn require_password(options: &ServeOptions, settings: &Settings) -> Result<(), String> {
     if let Listen::At(resp) = options.resp
         && !resp.ip().is_loopback()

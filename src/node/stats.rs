@@ -17,7 +17,7 @@ use hdrhistogram::Histogram;
 use crate::node::reload::ConfigStats;
 use crate::node::{metrics, route_list};
 
-/// Unhealthy backends, and jobs with failures, that a node names.
+/// Maximum number of unhealthy backends, and of failing jobs, that the statistics list.
 const MAX_NAMED: usize = 20;
 /// How long the first shard may take to copy its slow commands.
 const SLOW_LOG_TIMEOUT: Duration = Duration::from_millis(500);

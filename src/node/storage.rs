@@ -1,7 +1,5 @@
-//! The node's data directory: opens it, has the shards load their keys, and starts the journal.
-//!
-//! Owns the order of a start. While keys are loaded the ports are open: the proxy serves, and Redis
-//! clients are told to wait.
+//! Determines the startup order. The ports are open while keys load: the proxy serves, and Redis
+//! clients get `LOADING`.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -37,30 +35,30 @@ use crate::node::serve::random;
 
 const LOG_TARGET: &str = "corelane::storage";
 
-/// How often a long start says how far it is.
+/// Interval of progress messages while keys load.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What counts on the directory of such a node, even without keys.
+/// Error context for a cluster member, which needs its directory even if it stores no keys.
 const OF_CLUSTER: &str = "a node of a cluster needs its data directory";
 
 /// The wakers of the shards, once they run.
 type Wakers = Arc<[OnceLock<Waker>]>;
 
-/// What a node keeps from one start to the next.
+/// The node's persistent state and the shards' connections to it.
 pub(crate) struct NodeStorage {
     /// The data directory, if there is one: jobs and the configuration are kept there, too.
     pub(crate) path: Option<PathBuf>,
-    /// What a crash may take back.
+    /// The effective durability of writes.
     pub(crate) durability: Durability,
-    /// The seed of hashes. Cursors and snapshots depend on it, so it stays with the keys.
+    /// The hash seed. SCAN cursors and snapshots depend on it, so it is stored with the keys.
     pub(crate) seed: u64,
-    /// The keys, where they are stored.
+    /// The stored keys, or `None` if keys are not persisted.
     pub(crate) keys: Option<StoredKeys>,
-    /// What each shard begins with; empty where keys are not stored.
+    /// Each shard's storage ports. Empty if keys are not persisted.
     pub(crate) shards: Vec<ShardStorage>,
     /// For each shard, where the keys of the previous process come from; empty without any.
     pub(crate) imports: Vec<LoadPort>,
-    /// Whether the cache takes writes.
+    /// Reports whether the journal accepts writes.
     pub(crate) journal: Arc<JournalView>,
     /// Keeps the lock of a directory without keys.
     pub(crate) without_keys: Option<DataDirectory>,
@@ -76,20 +74,20 @@ pub(crate) struct StoredKeys {
     always: bool,
 }
 
-/// The journal of a node that runs.
+/// The running journal and snapshot threads.
 pub(crate) struct Journal {
     journal: JournalHandle<RealDisk>,
     thread: JoinHandle<()>,
     snapshots: (SnapshotHandle, JoinHandle<()>),
-    /// Keeps the lock.
+    /// Holds the directory lock.
     _directory: DataDirectory,
 }
 
-/// Whether the cache takes writes, for the admin port.
+/// Read-only view of the journal's state, for the readiness probes.
 pub(crate) struct JournalView {
-    /// Whether there is to be a journal.
+    /// Whether keys are persisted.
     stored: bool,
-    /// It, once the keys have been loaded.
+    /// Set once the keys have been loaded.
     journal: OnceLock<JournalHandle<RealDisk>>,
 }
 
@@ -103,7 +101,7 @@ impl JournalView {
         self.journal.get().and_then(|_| self.fault())
     }
 
-    /// Why it takes none, if it does not.
+    /// Why the cache cannot accept writes, or `None` if it can.
     pub(crate) fn fault(&self) -> Option<&'static str> {
         match self.journal.get().map(JournalHandle::state) {
             None if self.stored => Some("keys are being loaded"),
@@ -116,24 +114,24 @@ impl JournalView {
     }
 }
 
-/// What flags and documents say of what is to be stored.
+/// The storage settings that the flags and documents request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wanted {
-    /// What a crash may take back.
+    /// The requested durability.
     pub(crate) durability: Durability,
-    /// Whether somebody counts on that: it is more than the default.
+    /// Whether the user chose the durability, so that a missing directory is an error.
     pub(crate) is_explicit: bool,
-    /// Whether commands have made the configuration. They must be able to change it again, also when
-    /// it says that no keys are stored.
+    /// Whether the configuration was applied through the admin API. It then needs the directory
+    /// even if keys are not persisted.
     pub(crate) has_configuration: bool,
 }
 
 impl NodeStorage {
-    /// Opens the directory that the node is to use, if any. Where nothing is to be stored there is
-    /// none unless it was named.
+    /// Opens the data directory. A node that stores nothing opens one only if `--data-dir` is
+    /// given.
     ///
     /// # Errors
-    /// When it was named and cannot be used, another node uses it, or somebody counts on it.
+    /// If the directory is required but unusable or locked by another node.
     pub(crate) fn open(
         options: &ServeOptions,
         wanted: Wanted,
@@ -202,10 +200,11 @@ impl NodeStorage {
     }
 }
 
-/// Why a directory cannot be used, if the node may run without it. `needs` says what counts on it.
+/// Returns the warning to log if the node may run without its unusable directory. `needs` names the
+/// setting that requires the directory, if any.
 ///
 /// # Errors
-/// The same, when something does, or when its files may have keys: they would seem to be lost.
+/// If the directory is required, or may contain keys that would appear lost.
 fn why_not_without(
     path: &Path,
     error: &DirectoryError,
@@ -225,12 +224,12 @@ fn needs_directory(durability: Durability) -> String {
     format!("durability {} needs a data directory", durability.name())
 }
 
-/// Opens a data directory, or makes one. `user` is what others are told who find it in use.
+/// Opens or creates a data directory. `user` identifies this node to processes that find it locked.
 ///
 /// # Errors
 /// When it cannot be used, or is in use.
 pub(crate) fn open_directory(path: &Path, user: &str) -> Result<DataDirectory, DirectoryError> {
-    // A new directory takes two numbers, another one none.
+    // Only a new directory consumes the two random numbers.
     let numbers = random::<16>().map_err(|why| {
         let error = io::Error::other(why);
         DirectoryError::Io { path: path.to_owned(), error }
@@ -245,7 +244,7 @@ pub(crate) fn open_directory(path: &Path, user: &str) -> Result<DataDirectory, D
 }
 
 impl StoredKeys {
-    /// The directory of a node of so many shards, and what each of them begins with.
+    /// Creates the loader and each shard's storage ports.
     fn new(
         directory: DataDirectory,
         durability: Durability,
@@ -267,11 +266,11 @@ impl StoredKeys {
         (Self { directory, homes, journals, wakers, snapshots, always }, shards)
     }
 
-    /// Sends all keys to the shards, which run by now, and starts the journal. None when the node
-    /// was told to end meanwhile.
+    /// Loads all keys into the running shards and starts the journal. Returns `None` if the node is
+    /// shut down meanwhile.
     ///
     /// # Errors
-    /// When something that was stored cannot be read, or nothing can be stored.
+    /// If stored data cannot be read or the journal cannot be written.
     pub(crate) fn load(
         mut self,
         shards: &[Waker],
@@ -280,7 +279,7 @@ impl StoredKeys {
         replication: &Replication,
     ) -> Result<Option<Journal>, String> {
         for (place, waker) in self.wakers.iter().zip(shards) {
-            // Set here alone.
+            // Cannot fail: this is the only writer.
             let _ = place.set(waker.clone());
         }
         let (path, identity) = (self.directory.path().to_owned(), self.directory.identity());
@@ -326,10 +325,10 @@ impl StoredKeys {
             .map_err(|error| format!("the journal's thread cannot be started: {error}"))?;
         ports.pop().into_iter().for_each(|port| replication.set_journal(port));
         journal.set_always(self.always);
-        // Set here alone.
+        // Cannot fail: this is the only writer.
         let _ = view.journal.set(journal.clone());
         for (sender, port) in self.journals.iter_mut().zip(ports) {
-            // The ring takes one, and this is it.
+            // Cannot fail: the ring has capacity 1 and is empty.
             let _ = sender.push(Box::new(port));
         }
         shards.iter().for_each(Waker::wake);
@@ -343,7 +342,7 @@ impl StoredKeys {
 }
 
 impl Journal {
-    /// The shards have ended: brings all that they have changed to the disk.
+    /// Flushes all changes to disk. Call after the shards have stopped.
     pub(crate) fn close(self) {
         let (snapshots, thread) = self.snapshots;
         snapshots.close();
@@ -375,7 +374,7 @@ fn announce(path: &Path, found: &Recovered, took: Duration) {
     }
 }
 
-/// Reads through io_uring where there is one.
+/// Creates the bulk file reader, with io_uring if it is available.
 fn bulk() -> Bulk<RealDisk> {
     match Ring::start() {
         Ok((ring, _)) => Bulk::through(RealDisk, ring),

@@ -1,19 +1,19 @@
-//! Gives memory back to the system after bursts and large deletions. Lives on the control side, since that takes its
-//! time.
+//! Returns heap memory to the system after bursts and large deletions. Runs on the control thread
+//! because trimming is slow.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::shard::ShardHandle;
 
-/// How often shards are looked at.
+/// Interval between checks of the shards' burst counters.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
 
-/// See the module's text.
+/// Trims the heap after the shards report bursts or large deletions.
 pub(crate) struct MemoryTrimmer {
     node: Arc<[Arc<ShardHandle>]>,
     bursts: u64,
-    /// Looks to be left out, so that it is not done over and over.
+    /// Checks left to skip after a trim, which limits the trim rate.
     looks_to_skip: u32,
 }
 
@@ -22,7 +22,7 @@ impl MemoryTrimmer {
         Self { node, bursts: 0, looks_to_skip: 0 }
     }
 
-    /// Gives memory back if a shard has had a burst since the last look.
+    /// Trims the heap if a shard has had a burst since the last check.
     pub(crate) fn look(&mut self) {
         if self.looks_to_skip > 0 {
             self.looks_to_skip -= 1;

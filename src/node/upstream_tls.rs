@@ -1,7 +1,5 @@
-//! Whom the proxy trusts as a server behind that speaks TLS, and as whom it comes to one.
-//!
-//! Owns the files of the flags, which are read again whenever they change. What is wrong then leaves
-//! everything as it is.
+//! The `--upstream-*` files are reloaded when they change. Invalid files leave the previous
+//! settings in use.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -16,15 +14,15 @@ use crate::node::flag_file::{self, WatchedFiles};
 
 const LOG_TARGET: &str = "corelane::upstream_tls";
 
-/// How backends are spoken to that have TLS, by name.
+/// TLS client settings by backend name.
 pub(crate) type UpstreamsByName = HashMap<String, UpstreamTls>;
 
-/// See the module's text.
+/// Loads and watches the CAs and the client certificate for TLS backends.
 pub(crate) struct UpstreamCertificates {
     files: Files,
     /// None until a backend has TLS.
     loaded: Option<(WatchedFiles<FileContents>, Trust)>,
-    /// Those that have it.
+    /// The active backends that use TLS.
     backends: Vec<BackendTls>,
 }
 
@@ -41,17 +39,17 @@ struct FileContents {
     own: Option<(Vec<u8>, Vec<u8>)>,
 }
 
-/// What the files and the system say.
+/// The parsed trust roots and client certificate.
 struct Trust {
-    /// Those whom the system trusts, and those of the file, in PEM.
+    /// The system's CAs plus those of `--upstream-ca`.
     roots: Arc<RootCertStore>,
     authorities: Option<Vec<u8>>,
-    /// Who the node is for servers that ask.
+    /// The client certificate for backends that request one.
     own: Option<Identity>,
 }
 
 impl Files {
-    /// What these backends need of them.
+    /// Reads the files that `backends` need.
     fn read(&self, backends: &[BackendTls]) -> Result<FileContents, String> {
         let read = flag_file::read;
         let is_needed = backends.iter().any(|backend| backend.authorities.is_none());
@@ -78,14 +76,14 @@ impl Files {
 }
 
 impl UpstreamCertificates {
-    /// Reads no file yet.
+    /// Creates the loader without reading any file.
     pub(crate) fn new(options: &ServeOptions) -> Self {
         let own = options.upstream_cert.clone().zip(options.upstream_key.clone());
         let files = Files { authorities: options.upstream_ca.clone(), own };
         Self { files, loaded: None, backends: Vec::new() }
     }
 
-    /// How these backends are spoken to, by what the files and the system say now.
+    /// Builds the TLS settings of `backends` from the current files and system CAs.
     ///
     /// # Errors
     /// One line for the operator.
@@ -106,12 +104,12 @@ impl UpstreamCertificates {
         Some((path.display().to_string(), trust.own.as_ref()?.validity().not_after))
     }
 
-    /// These are in use from here on.
+    /// Records the TLS backends of the configuration that is now active.
     pub(crate) fn follow(&mut self, backends: Vec<BackendTls>) {
         self.backends = backends;
     }
 
-    /// How the backends in use are spoken to, if the files have changed.
+    /// Returns new TLS settings for the active backends if the files have changed.
     pub(crate) fn renewed(&mut self) -> Option<UpstreamsByName> {
         let (watched, trust) = self.loaded.as_mut()?;
         let mut renewed = None;
@@ -127,7 +125,7 @@ impl UpstreamCertificates {
         renewed
     }
 
-    /// What was renewed last could not be served: the next look gives it again.
+    /// Makes the next check return the last renewal again, because it could not be activated.
     pub(crate) fn try_again(&mut self) {
         if let Some((watched, _)) = &mut self.loaded {
             watched.try_again();
@@ -148,7 +146,7 @@ impl Trust {
                 let roots = roots.map_err(|why| format!("{location}: data.ca.crt: {why}"))?;
                 (Some(pem.clone().into_bytes()), roots)
             }
-            // Another file makes other servers of them.
+            // The file is part of the server identity, so a changed file gets new connections.
             None => (self.authorities.clone(), self.roots.clone()),
         };
         let (name, alternatives) = (backend.hostname.clone(), backend.alternatives.clone());
@@ -158,8 +156,8 @@ impl Trust {
     }
 }
 
-/// Whom requests of jobs trust that speak TLS: the same as the proxy. The file is read for each request
-/// that opens a connection. What it says counts until it says something else that can be used.
+/// Trust roots for the HTTPS requests of jobs, the same as the proxy's. The file is read for each
+/// new connection. If it becomes invalid, its last valid contents stay in use.
 pub(crate) fn trusted(file: Option<PathBuf>) -> Trusted {
     let known = Mutex::new(None);
     Arc::new(move || {
@@ -182,10 +180,10 @@ pub(crate) fn trusted(file: Option<PathBuf>) -> Trusted {
     })
 }
 
-/// Whom the system trusts, and what is in the file besides.
+/// The system's CAs plus those in `file`.
 fn with_system(file: Option<(&Path, &[u8])>) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
-    // What cannot be read there vouches for nobody, which the handshake will tell.
+    // Unreadable system certificates are skipped. A handshake that needs one reports the error.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if let Some((path, pem)) = file {
         let wrong = |why: String| format!("--upstream-ca {}: {why}", path.display());

@@ -1,5 +1,5 @@
-//! What a spare of a sharded cache does by itself: it begins a missing replica set, or takes over
-//! one whose nodes have all been removed.
+//! The spare role in a sharded cache: starts a missing replica set, or takes over one whose nodes
+//! have all been removed.
 
 use super::context::{Action, Context, PROPOSAL_RETRY, StoreMode};
 use super::message::Health;

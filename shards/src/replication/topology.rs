@@ -1,4 +1,4 @@
-//! What commands know about replication: for WAIT, ROLE, INFO and SENTINEL.
+//! The replication topology that WAIT, ROLE, INFO and SENTINEL report.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +8,7 @@ use super::replicator::{Progress, ReplicaState};
 use crate::journal::Position;
 use crate::replica_map::{Acknowledge, MAX_REPLICAS};
 
-/// Where Redis clients reach a node.
+/// The announced address of a node for Redis clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Endpoint {
     /// An IP address or a host name.
@@ -19,14 +19,14 @@ pub struct Endpoint {
     pub tls_port: Option<u16>,
     /// The cluster port of each shard; empty if the node announces none.
     pub shard_ports: Vec<u16>,
-    /// The same with TLS.
+    /// The TLS cluster port of each shard; empty if the node announces none.
     pub shard_tls_ports: Vec<u16>,
 }
 
 /// One replica of the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaInfo {
-    /// Where clients reach the replica's node.
+    /// The announced address of the replica's node.
     pub endpoint: Endpoint,
     /// The replica's progress.
     pub state: ReplicaState,
@@ -35,7 +35,7 @@ pub struct ReplicaInfo {
 /// The replica set as its primary sees it. Offsets are a fraction of a second old.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
-    /// Where clients reach the primary.
+    /// The announced address of the primary.
     pub primary: Endpoint,
     /// The primary's state.
     pub progress: Progress,
@@ -48,7 +48,7 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// The same with TLS ports, if a client has connected to one.
+    /// A copy of the topology, with the TLS ports if the client connected to the TLS port `port`.
     pub(crate) fn for_client_of(&self, port: Option<u16>) -> Self {
         let mut topology = self.clone();
         let mut nodes = self.sentinels.iter().chain([&self.primary]);
@@ -96,6 +96,6 @@ pub struct ShardReplication {
     pub confirmed: Arc<ConfirmedPositions>,
     /// Counts how often the shard has numbered its changes.
     pub batch_ends: u64,
-    /// The node's last batch at the latest of those times.
+    /// The node's journal position when the shard last ended a batch.
     pub end: Position,
 }

@@ -22,7 +22,7 @@ const MOVE_DATA: u64 = 8;
 const MOVE_ACK: u64 = 9;
 const PUBLISH: u64 = 10;
 
-/// Stands for an absent offset, epoch or cursor.
+/// Encodes an absent offset, epoch or cursor.
 const NONE: u64 = u64::MAX;
 /// Larger offsets are rejected, so that arithmetic on them cannot overflow.
 const MAX_OFFSET: u64 = 1 << 62;
@@ -92,7 +92,7 @@ impl Message {
     /// Reads a whole message.
     ///
     /// # Errors
-    /// When the bytes are no message of this version.
+    /// If the message is truncated, inconsistent or of an unknown kind.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut reader = Reader(Bytes(bytes));
         let epoch = reader.word()?;

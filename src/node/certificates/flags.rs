@@ -1,6 +1,5 @@
-//! The certificates of `--tls-cert`, and who vouches for clients by `--tls-client-ca`.
-//!
-//! Each pair of files is read for itself, so that a broken one keeps no other from being renewed.
+//! Each certificate and key pair is read separately, so that a broken pair does not block the
+//! renewal of others.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use dataplane::tls::{self, Certificates, Identity, InnerProtocol, ServerOptions,
 use crate::cli::args::ServeOptions;
 use crate::node::flag_file::{self, WatchedFiles};
 
-/// A certificate and its key; with the first one the file of `--tls-client-ca`, too.
+/// The paths of a certificate and its key. The first pair also has the `--tls-client-ca` path.
 #[derive(Clone)]
 pub(super) struct Files {
     certificate: PathBuf,
@@ -18,7 +17,7 @@ pub(super) struct Files {
     clients: Option<PathBuf>,
 }
 
-/// What is in the files.
+/// The contents of [`Files`].
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct FileContents {
     certificate: Vec<u8>,
@@ -26,29 +25,30 @@ pub(super) struct FileContents {
     clients: Option<Vec<u8>>,
 }
 
-/// Files of a certificate, and what was in them last.
+/// A certificate's files and their contents at the last poll.
 pub(super) struct WatchedCertificate {
     pub(super) files: Files,
     pub(super) watched: WatchedFiles<FileContents>,
 }
 
-/// Who vouches for clients, and the PEM that says so.
+/// The client CAs, as PEM and parsed.
 type Authorities = (Vec<u8>, Arc<tls::RootCertStore>);
 
-/// What the flags stand for.
+/// The certificates and client CAs from the `--tls-*` flags.
 #[derive(Clone)]
 pub(super) struct NodeCertificate {
     /// The certificates in the order of the flags; the first is the default. `None` for one that
     /// has not been valid since the start.
     identities: Vec<Option<Identity>>,
-    /// Where clients need a certificate.
+    /// The client CAs, if clients must present a certificate.
     clients: Option<Authorities>,
-    /// A session says what has been checked of its client, so that these go with `clients`.
+    /// Session ticket keys. They change with `clients`, because resumption skips client
+    /// verification.
     http: Tickets,
     resp: Tickets,
 }
 
-/// Reads all files that the flags name, if they do.
+/// Reads the files of the `--tls-*` flags, if any.
 ///
 /// # Errors
 /// One line that says which file is wrong, and why.
@@ -94,7 +94,7 @@ pub(super) fn open(
 }
 
 impl Files {
-    /// The certificate's, as the log names it.
+    /// The certificate's path, for log messages.
     pub(super) fn path(&self) -> &Path {
         &self.certificate
     }
@@ -109,7 +109,7 @@ impl Files {
         })
     }
 
-    /// Checks what has been read, and gives it its place. `before` is what is in use.
+    /// Parses `contents` and returns `before` with the certificate at index `place` replaced.
     pub(super) fn understand(
         &self,
         contents: &FileContents,
@@ -179,17 +179,18 @@ impl NodeCertificate {
         self.clients.as_ref().map(|(pem, _)| pem) == contents.clients.as_ref()
     }
 
-    /// For clients of HTTP.
+    /// The TLS configuration for HTTP clients.
     pub(super) fn http(&self) -> Result<Arc<tls::ServerConfigs>, String> {
         self.config(InnerProtocol::Http, self.http.clone(), false)
     }
 
-    /// For those of the Redis server.
+    /// The TLS configuration for Redis clients.
     pub(super) fn resp(&self) -> Result<Arc<tls::ServerConfigs>, String> {
         self.config(InnerProtocol::Redis, self.resp.clone(), false)
     }
 
-    /// On the admin port a certificate is one way to say who one is, and a token the other.
+    /// The TLS configuration of the admin port. Client certificates are optional, since a token
+    /// also authenticates.
     pub(super) fn admin(&self) -> Result<Arc<tls::ServerConfig>, String> {
         let configs = self.config(InnerProtocol::Http, Tickets::new()?, true)?;
         // The admin server speaks no HTTP/2.

@@ -1,7 +1,5 @@
-//! What clients are offered that speak TLS: the certificates of `--tls-cert`, and those of Gateways.
-//!
-//! Files with certificates are read again whenever they change. One that is broken, or only half
-//! written, leaves the certificate in use as it is.
+//! Certificate files are reloaded when they change. A broken or half-written file leaves the
+//! current certificate in use.
 
 mod flags;
 mod secret_files;
@@ -25,18 +23,19 @@ use secret_files::SecretFile;
 
 const LOG_TARGET: &str = "corelane::certificates";
 
-/// See the module's text.
+/// Loads and renews server certificates, and publishes the TLS configurations to the shards.
 pub(crate) struct CertificateStore {
     published: Publisher<TlsConfigs>,
-    /// Those that flags name, in their order.
+    /// The files of the `--tls-cert` flags, in flag order.
     files: Vec<WatchedCertificate>,
     node: Option<NodeCertificate>,
-    /// Those of Gateways as they were written, and the files that they are from, if they are from any.
+    /// The Gateways' certificates as the documents define them.
     documents: Vec<ListenerCertificate>,
     secret_files: Vec<SecretFile>,
-    /// The same by port.
+    /// The parsed Gateway certificates by port.
     gateways: BTreeMap<u16, GatewayPort>,
-    /// By those who vouch for clients; none where these need no certificate.
+    /// Session ticket keys by client CA bundle. The key is `None` for ports without client
+    /// verification.
     gateway_tickets: HashMap<Option<String>, Tickets>,
     /// The port of each listener that has TLS, by number.
     secured: Vec<Option<u16>>,
@@ -48,12 +47,12 @@ pub(crate) struct CertificateStore {
     admin: Arc<Mutex<Option<Arc<tls::ServerConfig>>>>,
 }
 
-/// What a port of Gateways offers.
+/// The TLS settings of one Gateway port.
 struct GatewayPort {
     within: InnerProtocol,
-    /// Certificates, each for a hostname or all others.
+    /// The certificates, each for one host name or as the fallback.
     identities: Vec<OfferedIdentity>,
-    /// Who vouches for clients, in PEM, where they need a certificate.
+    /// The client CAs in PEM, if clients must present a certificate.
     clients: Option<String>,
 }
 
@@ -66,7 +65,7 @@ struct OfferedIdentity {
 }
 
 impl CertificateStore {
-    /// Reads the files that the flags name, if they do.
+    /// Reads the files of the `--tls-*` flags, if any.
     ///
     /// # Errors
     /// One line that says which file is wrong, and why.
@@ -87,20 +86,20 @@ impl CertificateStore {
         })
     }
 
-    /// Where shards find what they offer.
+    /// The TLS configurations that the shards subscribe to.
     pub(crate) fn published(&self) -> Publisher<TlsConfigs> {
         self.published.clone()
     }
 
-    /// What the admin port offers to other machines, now and later.
+    /// A source of the admin port's current TLS configuration, which follows renewals.
     pub(crate) fn for_admin(&self) -> TlsSource {
         let offered = self.admin.clone();
         Arc::new(move || offered.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
 
-    /// Publishes what the listeners of a configuration need. `secured` has the port of each that has
-    /// TLS, by number. Certificates that nobody could be offered are left out, and `faults` has them.
-    /// The files that `documents` are from are watched, if they are from files.
+    /// Publishes the TLS configurations for a new generation. `secured` has the port of each TLS
+    /// listener, by listener number. Unusable certificates are skipped and listed in
+    /// [`Self::faults`]. With `are_from_files`, the source files of `documents` are watched.
     ///
     /// # Errors
     /// One line for the operator.
@@ -115,7 +114,7 @@ impl CertificateStore {
         self.offer()
     }
 
-    /// Publishes the certificates of documents as they are now.
+    /// Parses and publishes the Gateways' current certificates.
     fn offer(&mut self) -> Result<(), String> {
         let previous = std::mem::take(&mut self.gateways);
         let mut future_starts = Vec::new();
@@ -141,7 +140,7 @@ impl CertificateStore {
             }
         }
         self.next_valid = future_starts.into_iter().min();
-        // A session says what has been checked of its client.
+        // Resumption skips client verification, so each CA bundle has its own ticket keys.
         let used: HashSet<_> = self.gateways.values().map(|port| port.clients.clone()).collect();
         self.gateway_tickets.retain(|clients, _| used.contains(clients));
         for clients in used {
@@ -224,8 +223,7 @@ impl CertificateStore {
         published.map(drop).map_err(|_| "shards still hold earlier certificates; try again".into())
     }
 
-    /// Looks whether files have changed, and publishes what they have now. Says whether `faults` may be
-    /// others.
+    /// Publishes changed certificate files. Returns whether [`Self::faults`] may have changed.
     pub(crate) fn renew(&mut self) -> bool {
         self.renew_own();
         let has_become_valid = self.next_valid.is_some_and(|start| start <= unix_now());
@@ -300,7 +298,7 @@ fn unix_now() -> u64 {
     std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
-/// What is wrong with the certificates of documents.
+/// The errors in the Gateways' certificates and client CAs.
 pub(crate) fn faults(certificates: &[ListenerCertificate]) -> Vec<Diagnostic> {
     let mut faults: Vec<Diagnostic> = Vec::new();
     for one in certificates {
@@ -321,7 +319,7 @@ pub(crate) fn faults(certificates: &[ListenerCertificate]) -> Vec<Diagnostic> {
     faults
 }
 
-/// What is wrong with the certificate of a Secret.
+/// The diagnostic for an invalid certificate or key in a Secret.
 fn fault(secret: &SourceLocation, error: &IdentityError) -> Diagnostic {
     let part = if error.in_key() { "tls.key" } else { "tls.crt" };
     Diagnostic::new(secret, format!("data.{part}: {error}"))

@@ -1,6 +1,4 @@
-//! Which files have the certificates of Gateways, and whether they have been written since.
-//!
-//! Of what is in them only Secrets count here: everything else changes with SIGHUP.
+//! Only Secrets are reloaded from these files. All other documents need SIGHUP.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -12,7 +10,7 @@ use dataplane::tls::Identity;
 
 use crate::node::flag_file::WatchedFiles;
 
-/// Errors of a file that are told.
+/// Maximum errors logged per file.
 const SHOWN: usize = 3;
 
 /// Identity, size and times of a file, which may be large: it is read again only if these change.
@@ -31,8 +29,8 @@ pub(super) struct SecretFile {
 }
 
 impl SecretFile {
-    /// Those that certificates are from. Each is read once more, since it may have been written after the
-    /// certificates were read. A pipe has nothing to read twice.
+    /// Watchers for the source files of `certificates`, except pipes. The first poll rereads each
+    /// file, since it may have changed after loading.
     pub(super) fn of(certificates: &[ListenerCertificate]) -> Vec<Self> {
         let mut paths: Vec<_> = certificates.iter().map(|it| it.location.file.clone()).collect();
         paths.sort_unstable();
@@ -57,20 +55,20 @@ pub(super) fn stamp(path: &Path) -> Result<FileStamp, String> {
     })
 }
 
-/// What a file has now.
+/// The result of reloading a file's Secrets.
 pub(super) struct Renewed {
-    /// All certificates in use, with those of the file as they are there.
+    /// All certificates in use, updated from the file.
     pub(super) documents: Vec<ListenerCertificate>,
     /// The names of Secrets that have changed.
     pub(super) changed: Vec<String>,
-    /// What is wrong with others, whose certificates stay as they were.
+    /// Errors of invalid Secrets, whose previous certificates stay in use.
     pub(super) faults: Vec<String>,
 }
 
 /// Reads the Secrets of a file again.
 ///
 /// # Errors
-/// What is wrong with the file.
+/// If the file cannot be read or parsed.
 pub(super) fn renewed(path: &Path, in_use: &[ListenerCertificate]) -> Result<Renewed, String> {
     let secrets = controlplane::read_secrets(path).map_err(|faults| {
         let texts: Vec<_> = faults.iter().take(SHOWN).map(ToString::to_string).collect();
@@ -91,7 +89,7 @@ pub(super) fn renewed(path: &Path, in_use: &[ListenerCertificate]) -> Result<Ren
     Ok(Renewed { documents, changed, faults })
 }
 
-/// Takes over what the Secret of a certificate has now. Says whether that is another one.
+/// Updates `one` from its Secret. Returns whether the certificate or key changed.
 fn renew(
     one: &mut ListenerCertificate,
     path: &Path,

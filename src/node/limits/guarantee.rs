@@ -12,7 +12,8 @@ fn period(rule: &LimitRule) -> String {
     rule.calendar.as_ref().map_or_else(duration, |calendar| calendar.describe())
 }
 
-/// What `deciders` independent buckets admit, whose tokens are spent up to `delay` after the grant.
+/// The admission bound of `deciders` independent buckets whose tokens are spent up to `delay` after
+/// the grant.
 fn bound(rule: &LimitRule, deciders: u64, delay: Nanos) -> String {
     let (rate, period) = (u64::from(rule.quota.rate) * deciders, period(rule));
     match rule.algorithm {

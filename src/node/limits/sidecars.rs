@@ -15,7 +15,8 @@ use super::NodeLimits;
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl NodeLimits {
-    /// A response frame for each call. One without an outcome lets the sidecar decide.
+    /// Returns a response frame for each call. A frame without an outcome makes the sidecar decide
+    /// locally.
     pub(crate) fn decide_for_sidecar(&self, calls: Vec<LimitCall>) -> Vec<Vec<u8>> {
         let partition = Partition::new(self.wakers.len() as u16).unwrap_or(Partition::SINGLE);
         let submit = |LimitCall { bucket, frame }| {

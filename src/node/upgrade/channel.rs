@@ -14,7 +14,7 @@ use rustix::net::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Has the ID of the old process, if standard input is the channel to it.
+/// Environment variable with the old process's PID. If set, standard input is the upgrade channel.
 pub(super) const PARENT_VARIABLE: &str = "CORELANE_UPGRADE_FROM";
 const MAX_MESSAGE_BYTES: usize = 128 << 10;
 
@@ -31,18 +31,18 @@ impl SharedSocket {
     pub(crate) const UNIX: &str = "--resp-socket";
 }
 
-/// What a new process is started for.
+/// The reason for starting a new process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Purpose {
-    /// It checks flags and configuration, and exits.
+    /// Validate flags and configuration, then exit.
     Check,
     Upgrade,
-    /// It runs the previous binary, since the new one has failed.
+    /// Run the previous binary because the new one has failed.
     Rollback,
 }
 
-/// What the new process must know about the old one.
+/// The state that the old process passes to the new one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Offer {

@@ -29,7 +29,7 @@ const MESH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Characters of an error that fit into one message.
 const MAX_REASON_CHARS: usize = 8_000;
 
-/// What this process has inherited. It is empty unless an upgrade has started the process.
+/// Sockets and keys inherited from the previous process. Empty unless an upgrade started this one.
 #[derive(Debug, Default)]
 pub(crate) struct Inheritance {
     predecessor: Option<(Channel, Offer)>,
@@ -147,7 +147,7 @@ impl Inheritance {
         if self.predecessor.is_none()
             && let Err(error) = sd_notify::notify(&[NotifyState::Ready])
         {
-            tracing::warn!(target: "corelane::serve", %error, "the service manager cannot be told that the node is ready");
+            tracing::warn!(target: "corelane::serve", %error, "cannot notify the service manager that the node is ready");
         }
         self.report(&Message::Ready { pid: std::process::id() });
         *self = Self::default();

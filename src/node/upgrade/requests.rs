@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::UpgradeError;
 
-/// What a client sends on the socket.
+/// The request that `corelane upgrade` sends on the socket.
 pub(crate) const REQUEST: &[u8; 8] = b"upgrade\n";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -26,7 +26,7 @@ pub(crate) enum Response {
     Failed { reason: String },
 }
 
-/// What the main thread of a running node waits for.
+/// An event for the main thread of a running node.
 pub(super) enum Event {
     /// An upgrade is requested, by this client or by a signal.
     Upgrade(Option<UnixStream>),

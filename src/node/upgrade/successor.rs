@@ -25,12 +25,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Bytes of a failed check's standard error that the error message quotes.
 const MAX_QUOTED_BYTES: usize = 1_024;
 
-/// What a new process is given.
+/// The state, sockets and keys to pass to a new process.
 pub(super) struct Launch<'a> {
     pub(super) offer: Offer,
     pub(super) sockets: &'a [SharedSocket],
     pub(super) keys: &'a [Arc<File>],
-    /// Whether the node has been told to shut down.
+    /// Whether the node is shutting down.
     pub(super) is_interrupted: &'a dyn Fn() -> bool,
 }
 

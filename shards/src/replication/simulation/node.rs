@@ -23,11 +23,11 @@ pub(super) const KEYS: u8 = 12;
 const DB: DbId = DbId(0);
 const ALL_SLOTS: SlotRange = SlotId::FIRST..=SlotId::LAST;
 
-/// What outlives a process.
+/// A node's persistent state, which survives a crash.
 #[derive(Debug, Default)]
 pub(super) struct Disk {
     pub(super) journal: Vec<Vec<u8>>,
-    /// Batches that a crash keeps for sure.
+    /// Number of batches that are synced and survive a crash.
     pub(super) synced: usize,
     checkpoint: Checkpoint,
 }
@@ -44,13 +44,13 @@ pub(super) struct Process {
     pub(super) health: Health,
     store: Store,
     mode: Option<StoreMode>,
-    /// The walks through the remaining ranges of slots, the last one first.
+    /// The resync ID and the walks over the remaining slot ranges, in reverse order.
     walk: Option<(u64, Vec<Walk>)>,
     /// The plan that the shards follow, with the journal's length when they had reached it.
     slots: Option<(SlotPlan, usize)>,
     /// The epoch whose clients are connected here.
     clients_of: Option<Epoch>,
-    /// Replies with the journal's end when they were made.
+    /// Held replies, each with the journal position at its execution.
     held: VecDeque<(Position, Reply)>,
 }
 
@@ -196,7 +196,7 @@ impl Process {
         Ok(())
     }
 
-    /// Lets the replies go that the gate and the disk allow.
+    /// Releases the held replies that the gate and the durability allow.
     pub(super) fn release(
         &mut self,
         disk: &Disk,

@@ -10,7 +10,7 @@ use crate::replication::simulation::checker::Violation;
 use crate::replication::simulation::node::KEYS;
 use crate::slot::slot_of;
 
-/// What happens to one side of a move: 0 is the source, and 1 the target.
+/// A fault during a slot move. The index is the side: 0 for the source, 1 for the target.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::replication::simulation) enum MoveFault {
     Crash(usize),
