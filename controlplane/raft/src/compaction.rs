@@ -1,5 +1,5 @@
-//! Keeps the log short in bytes, in memory and on the disk. openraft counts entries alone, and one may
-//! have megabytes.
+//! Bounds the Raft log's size in bytes, in memory and on disk. openraft counts only entries, and
+//! one entry may have megabytes.
 
 use std::time::Duration;
 
@@ -9,23 +9,23 @@ use super::log_store::LogStore;
 use super::machine::Machine;
 use super::network::Raft;
 
-/// Bytes of entries from which on a snapshot takes their place, unless that is larger itself: it would be
-/// written again and again.
+/// Log size that triggers a snapshot. A larger snapshot raises the limit to its own size, so that
+/// it is not rewritten constantly.
 pub(super) const MOST_BYTES: usize = 32 << 20;
-/// Bytes that stay for followers that are a little behind.
+/// Log bytes retained after a snapshot, for followers that lag slightly.
 const KEPT_BYTES: usize = 8 << 20;
-/// Bytes from which on a log becomes short that has hardly grown for a while: it is in memory, and nobody waits.
+/// Log size above which an idle log is compacted, to free its memory.
 const IDLE_BYTES: usize = 2 * KEPT_BYTES;
 const IDLE: Duration = Duration::from_secs(20);
-/// A log that grows by less than this part of itself meanwhile. A few jobs that run each second are no reason to
-/// keep a hundred megabytes, and they cause the next snapshot in ten minutes at the soonest.
+/// A log is idle if it grows by less than 1/64 within [`IDLE`]. A few jobs per second then do not
+/// keep 100 MB in memory, and cause a snapshot at most every ten minutes.
 const IDLE_GROWTH: usize = 64;
-/// How often to look whether the snapshot is there.
+/// Poll interval while waiting for a snapshot.
 const REST: Duration = Duration::from_millis(50);
-/// How long it may take.
+/// Timeout of building a snapshot.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Cuts the log whenever it has become too long.
+/// Compacts the log whenever it exceeds its size limit.
 pub(super) async fn keep_short(raft: Raft, log: LogStore, machine: Machine) {
     loop {
         log.set_limit(machine.snapshot_bytes().max(MOST_BYTES));
@@ -44,7 +44,7 @@ pub(super) async fn keep_short(raft: Raft, log: LogStore, machine: Machine) {
                 }
             }
         };
-        // Entries that are not agreed on stay: without a majority nothing new comes either.
+        // Uncommitted entries stay. Without a majority, the log does not grow either.
         let covered = tokio::time::timeout(PATIENCE, covered).await;
         if covered.is_ok() && raft.trigger().purge_log(last).await.is_err() {
             return;
@@ -53,7 +53,7 @@ pub(super) async fn keep_short(raft: Raft, log: LogStore, machine: Machine) {
     }
 }
 
-/// Waits until the log has to become shorter, or may.
+/// Waits until the log exceeds its limit, or is large and idle.
 async fn wait(log: &LogStore) {
     let mut bytes = log.bytes();
     while tokio::time::timeout(IDLE, log.is_long()).await.is_err() {
@@ -65,7 +65,7 @@ async fn wait(log: &LogStore) {
     }
 }
 
-/// Whether a log is long and hardly grows, by its bytes at the begin and at the end of [`IDLE`].
+/// Whether a log is large and hardly grows, given its size at the start and end of [`IDLE`].
 fn is_idle(before: usize, now: usize) -> bool {
     now > IDLE_BYTES && now.abs_diff(before) <= now / IDLE_GROWTH
 }

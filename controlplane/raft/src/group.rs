@@ -26,39 +26,38 @@ use crate::storage_health::StorageHealth;
 const HEARTBEAT_MS: u64 = 290;
 /// Timeout for handling a call other than a snapshot, so that a stalled disk does not collect connections.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Followers wait for a random time between both until they want to lead.
+/// The range of the randomized election timeout.
 pub(super) const ELECTION_MS: (u64, u64) = (300, 600);
-/// How long a change of members waits for another one, and how often it looks.
+/// Timeout and poll interval of a membership change that waits for an earlier one.
 const MEMBERS_PATIENCE: Duration = Duration::from_secs(5);
 const MEMBERS_REST: Duration = Duration::from_millis(20);
 /// How long a leader waits for its successor.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A snapshot may be hundreds of megabytes.
 const SNAPSHOT_MS: u64 = 60_000;
-/// Entries from one snapshot to the next, and entries that stay for followers that are a little
-/// behind.
+/// Entries between snapshots, and entries retained for followers that lag slightly.
 const SNAPSHOT_ENTRIES: u64 = 5_000;
 const KEPT_ENTRIES: u64 = 500;
 
-/// What a group is started with.
+/// The settings of a Raft group on one node.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// This node.
     pub node: NodeId,
-    /// Where log and snapshot are; nobody else writes there.
+    /// The directory of the log and snapshot, which only this group writes to.
     pub folder: PathBuf,
-    /// Its number among a node's services, the same on all nodes.
+    /// The group's RPC service number, the same on all nodes.
     pub service: u8,
-    /// The number of the data directory, which its files repeat.
+    /// The ID of the data directory, which is repeated in the files' headers.
     pub directory: u64,
-    /// Random; for the checksums of new files.
+    /// A random salt for the checksums of new files.
     pub salt: u64,
 }
 
-/// See the module's text.
+/// One Raft group on this node: a replicated log with its state machine.
 pub struct Group {
     raft: Raft,
-    /// Told of each message of the leader.
+    /// Tracks the time of the leader's last message.
     heard: Arc<Heard>,
     log_health: StorageHealth,
     snapshot_health: StorageHealth,
@@ -70,14 +69,15 @@ pub struct Group {
 /// Tells whether a node was removed from the cluster.
 pub type IsRemoved = Arc<dyn Fn(NodeId) -> bool + Send + Sync>;
 
-/// Why a command has no answer.
+/// Why a proposal has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposeError {
-    /// This one leads, and takes commands.
+    /// Another node is the leader: its number and address.
     Elsewhere(NodeId, String),
-    /// Nobody leads just now. If the leader has changed meanwhile, the command may have been carried out.
+    /// There is no leader. If leadership changed during the call, the command may still have
+    /// committed.
     NoLeader,
-    /// In words. The command may have been carried out all the same.
+    /// Any other failure, with its message. The command may still have committed.
     Failed(String),
 }
 
@@ -91,28 +91,28 @@ impl fmt::Display for ProposeError {
     }
 }
 
-/// Who belongs to a group and who leads it, as this node knows it.
+/// This node's view of a Raft group's membership and leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// Who leads, if anybody does.
+    /// The current leader, if one is known.
     pub leader: Option<NodeId>,
-    /// Whose agreement counts.
+    /// The members that count towards a quorum.
     pub voters: BTreeSet<NodeId>,
-    /// All, with their addresses.
+    /// All members, with their addresses.
     pub members: BTreeMap<NodeId, String>,
-    /// How far each is behind the leader, in entries; the leader alone knows.
+    /// Log entries that each member lacks. Known only on the leader.
     pub behind: BTreeMap<NodeId, u64>,
-    /// Since when the leader has not heard of a majority; the leader alone knows.
+    /// Time since a majority last acknowledged the leader. Known only on the leader.
     pub unconfirmed: Option<Duration>,
-    /// Why this node takes part no more.
+    /// The fatal error that has stopped the group on this node.
     pub failed: Option<String>,
 }
 
 impl Group {
-    /// Starts it on the current runtime, with what is on the disk.
+    /// Starts the group on the current runtime, from its log and snapshot on disk.
     ///
     /// # Errors
-    /// In words, when the disk holds what cannot be read.
+    /// If the stored log or snapshot is unreadable.
     pub async fn start(
         settings: Settings,
         endpoint: Arc<Endpoint>,
@@ -183,10 +183,10 @@ impl Group {
         metrics.last_quorum_acked.map_or_else(|| self.silence(), |acked| acked.elapsed())
     }
 
-    /// Makes this node the first member and the only voter; no change if there are members.
+    /// Bootstraps the group with this node as its only voter. Does nothing if it is initialized.
     ///
     /// # Errors
-    /// In words.
+    /// If Raft has stopped.
     pub async fn found(&self, node: NodeId, address: &str) -> Result<(), String> {
         if self.raft.is_initialized().await.map_err(|error| error.to_string())? {
             return Ok(());
@@ -195,8 +195,8 @@ impl Group {
         self.raft.initialize(members).await.map_err(|error| error.to_string())
     }
 
-    /// Has a command carried out on all members; the state machine's answer. Waits for as long as
-    /// there is no majority: callers set a limit.
+    /// Commits a command and returns the state machine's response. Waits indefinitely without a
+    /// majority, so callers must set a timeout.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -205,8 +205,8 @@ impl Group {
         written.map(|written| written.data.0).map_err(refused)
     }
 
-    /// The same, once a majority has said that it is there: what is refused for want of one is not
-    /// carried out later, when the others are back.
+    /// Like [`Self::propose`], but confirms the majority first, so that a command rejected for lack
+    /// of a quorum cannot commit later.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -215,12 +215,12 @@ impl Group {
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
                 Err(ProposeError::NoLeader)
             }
-            // Who else leads, the proposal itself says.
+            // If another node leads, the proposal returns that.
             _ => self.propose(command).await,
         }
     }
 
-    /// Adds a member without a vote, or changes its address.
+    /// Adds a non-voting member, or changes its address.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -229,7 +229,7 @@ impl Group {
         self.change_members(ChangeMembers::AddNodes(nodes), true).await
     }
 
-    /// Changes where others reach a member.
+    /// Changes a member's address.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -238,7 +238,7 @@ impl Group {
         self.change_members(change, true).await
     }
 
-    /// Gives votes to these members and takes them from all others, who stay members.
+    /// Replaces the set of voters. Former voters remain members.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -255,7 +255,8 @@ impl Group {
         self.change_members(change, false).await
     }
 
-    /// One change at a time: others wait for it, as when several nodes join at once.
+    /// Changes the membership, waiting for any change in progress, as when several nodes join at
+    /// once.
     async fn change_members(
         &self,
         change: ChangeMembers<NodeId, BasicNode>,
@@ -275,10 +276,10 @@ impl Group {
         }
     }
 
-    /// Asks a voter to lead. Nothing happens unless this node leads.
+    /// Transfers the leadership to a voter. Does nothing unless this node leads.
     ///
     /// # Errors
-    /// In words.
+    /// If Raft has stopped.
     pub async fn transfer(&self, to: NodeId) -> Result<(), String> {
         self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())
     }
@@ -310,7 +311,7 @@ impl Group {
         let _ = tokio::join!(written, tokio::task::spawn_blocking(move || machine.close()));
     }
 
-    /// Since when no leader has sent anything to this node. Nobody sends to the leader itself.
+    /// Time since the last message from a leader. Not meaningful on the leader itself.
     pub fn silence(&self) -> Duration {
         self.heard.silence()
     }
@@ -320,7 +321,7 @@ impl Group {
         openraft::async_runtime::WatchReceiver::borrow_watched(&self.raft.metrics()).clone()
     }
 
-    /// What this node knows just now.
+    /// This node's current view of the group.
     pub fn status(&self) -> GroupStatus {
         use openraft::async_runtime::WatchReceiver;
         let metrics = self.raft.metrics().borrow_watched().clone();
@@ -340,11 +341,10 @@ impl Group {
     }
 }
 
-/// Brings a machine to the state that snapshot and log of a stopped node give, all entries included
-/// that it has.
+/// Restores `machine` from a stopped node's snapshot and log, including uncommitted entries.
 ///
 /// # Errors
-/// In words, when they cannot be read.
+/// If the snapshot or log is unreadable.
 pub fn replay(
     folder: &Path,
     directory: u64,
@@ -402,7 +402,7 @@ fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Propos
             Some((id, node)) => ProposeError::Elsewhere(id, node.addr),
             None => ProposeError::NoLeader,
         },
-        // As when the answer of another leader was lost: it may have been carried out all the same.
+        // Like a lost response from another leader: the command may still have committed.
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => ProposeError::NoLeader,
         error => ProposeError::Failed(error.to_string()),
     }

@@ -1,4 +1,4 @@
-//! The clock of a group while all is well: a leader says that it lives, and the others listen for it.
+//! Sends the leader's heartbeats and watches for them, so that openraft's tick can stay off.
 //!
 //! openraft's own clock ticks 25 times a second in each group, which is most of what an idle node would cost. It
 //! runs only while nobody leads or the leader is silent: elections are openraft's matter.
@@ -18,15 +18,15 @@ use tokio::time::{Instant, sleep_until};
 use super::group::ELECTION_MS;
 use super::network::Raft;
 
-/// From one heartbeat to the next: well below the time after which somebody else wants to lead.
+/// The heartbeat interval, well below the election timeout.
 const BEAT: Duration = Duration::from_millis(240);
 const SILENCE: Duration = Duration::from_millis(ELECTION_MS.0);
-/// No deadline: a message or a change of state comes first.
+/// In effect no deadline: a message or a state change comes first.
 const LONG: Duration = Duration::from_secs(3_600);
 
 const _: () = assert!(BEAT.as_millis() < SILENCE.as_millis());
 
-/// What a follower hears of its leader.
+/// Tracks the leader's last message on a follower.
 #[derive(Debug)]
 pub(super) struct Heard {
     last: Mutex<Instant>,
@@ -40,7 +40,7 @@ impl Default for Heard {
 }
 
 impl Heard {
-    /// The leader has sent something.
+    /// Records a message from the leader.
     pub(super) fn receive(&self) {
         self.reset();
         self.message.notify_one();
@@ -50,13 +50,13 @@ impl Heard {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    /// Since when it has sent nothing, or since the start.
+    /// Time since the leader's last message, or since the start.
     pub(super) fn silence(&self) -> Duration {
         self.last.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 }
 
-/// Runs until the group ends.
+/// Drives heartbeats and openraft's tick until the group stops.
 pub(super) async fn keep(raft: Raft, heard: Arc<Heard>) {
     let mut server = raft.server_metrics();
     let (mut leads, mut until) = (false, Instant::now());

@@ -1,4 +1,4 @@
-//! A replicated log under any state machine: what several nodes agree on, one after the other.
+//! Raft for any state machine, built on openraft: log storage, snapshots and transport.
 //!
 //! ```text
 //! propose --> openraft --> log_store --> log_file (one sync a batch)

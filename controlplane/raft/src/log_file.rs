@@ -1,11 +1,11 @@
-//! The log on disk, written and synced by a thread of its own: one sync for all that came during
+//! The Raft log on disk. A dedicated thread writes it, with one sync for all that arrived during
 //! the last one. Segments and frames are those of `base::file`; docs/storage-format.md draws
 //! them.
 //!
 //! ```text
 //! batch  u64 length | kind u8 | index u64 | body
 //! ```
-//! Each write begins a frame. What was not acknowledged may be torn at the end, and is left out.
+//! Each write begins a frame. An unacknowledged write at the end may be torn, and is dropped.
 //! Damage before that means that acknowledged entries are gone: the node must not vote any more.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -32,24 +32,24 @@ const SEGMENT_BYTES: usize = 8 << 20;
 const MIN_SEGMENT_BYTES: usize = 64 << 10;
 /// Bytes that are joined into one write.
 const WRITE_BYTES: usize = 1 << 20;
-/// The most that one frame carries.
+/// Maximum payload of one frame.
 const PAYLOAD_BYTES: usize = MAX_FRAME_BYTES - FRAME_HEAD_BYTES;
 /// Length, kind and index.
 const BATCH_HEAD_BYTES: usize = 8 + 1 + 8;
 
-/// What a record is about. Numbers are stored.
+/// The type of a log record. The numbers are stored on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(super) enum Kind {
     /// An entry of the log at its index.
     Entry = 1,
-    /// Whom this node has voted for.
+    /// This node's vote.
     Vote = 2,
-    /// Entries from this index on are gone.
+    /// Entries from this index on are deleted.
     Truncate = 3,
     /// Entries up to this index are in a snapshot.
     Purge = 4,
-    /// Entries up to this index are agreed on.
+    /// Entries up to this index are committed.
     Committed = 5,
 }
 
@@ -60,13 +60,14 @@ impl Kind {
             .find(|kind| *kind as u8 == number)
     }
 
-    /// Whether the newest one counts alone. It opens each segment, so that older ones can go.
+    /// Whether only the newest record of this kind matters. Each segment repeats it, so that older
+    /// segments can be deleted.
     fn is_latest_only(self) -> bool {
         matches!(self, Self::Vote | Self::Purge | Self::Committed)
     }
 }
 
-/// See [`Kind`].
+/// One record of the log file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) kind: Kind,
@@ -74,12 +75,12 @@ pub(super) struct Record {
     pub(super) body: Vec<u8>,
 }
 
-/// Called when records are on the disk, or cannot be.
+/// Called when records have been synced, or have failed.
 pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// Where records go. They are kept in the order in which they were given.
+/// An ordered, durable sink for log records.
 pub(super) trait Journal: Send + Sync + 'static {
-    /// Without `done` nobody waits: the records are written with the next ones.
+    /// Appends records. Without `done`, they are only written together with later ones.
     fn append(&self, records: Vec<Record>, done: Option<Done>);
 }
 
@@ -88,7 +89,7 @@ struct Order {
     done: Option<Done>,
 }
 
-/// The thread's other end. The thread ends when this is gone.
+/// The handle of the log's writer thread, which ends when this is dropped.
 pub(super) struct FileJournal(flume::Sender<Order>, pub(super) StorageHealth);
 
 impl Journal for FileJournal {
@@ -101,20 +102,20 @@ impl Journal for FileJournal {
     }
 }
 
-/// Where a log is, and whose.
+/// The location and owner of a log.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
     pub(super) folder: PathBuf,
-    /// The number of the data directory.
+    /// The ID of the data directory.
     pub(super) directory: u64,
-    /// Random; new segments have it in their checksums.
+    /// A random salt for the checksums of new segments.
     pub(super) salt: u64,
 }
 
-/// Opens a log, or makes it; also returns all records that are in it.
+/// Opens or creates a log, and returns its records and writer thread.
 ///
 /// # Errors
-/// When it is damaged, or the system refuses.
+/// If the log is damaged or unreadable.
 pub(super) fn open(place: Place) -> io::Result<(FileJournal, Vec<Record>, JoinHandle<()>)> {
     let (segments, records) = Segments::open(place)?;
     let (to, from) = flume::unbounded();
@@ -144,12 +145,12 @@ fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>, health: &
         waiting.drain(..).for_each(|done| done(Ok(())));
     }
     if !records.is_empty() {
-        // Nobody waits for these; without them a restart has more to do.
+        // No caller waits for these records. Losing them only makes a restart slower.
         let _ = segments.write(&records);
     }
 }
 
-/// A segment that is written no more, and the highest index of an entry in it.
+/// A closed segment, with the highest entry index in it.
 #[derive(Debug)]
 struct Closed {
     number: u64,
@@ -158,7 +159,7 @@ struct Closed {
     valid_bytes: usize,
 }
 
-/// The files, and where the next frame goes.
+/// The segment files and the current write position.
 struct Segments {
     place: Place,
     number: u64,
@@ -273,7 +274,7 @@ impl Segments {
         (bytes, starts)
     }
 
-    /// The same in frames; they have their numbers from here on.
+    /// Packs encoded records into frames, and advances the frame and batch numbers.
     fn frames(&mut self, (bytes, starts): &(Vec<u8>, Vec<usize>)) -> Vec<u8> {
         let (salt, synced) = (Salt::new(self.place.salt), self.frame - 1);
         let (mut frames, mut starts) = (Vec::new(), starts.iter().peekable());
@@ -313,12 +314,12 @@ impl Segments {
     }
 }
 
-/// What the frames of some bytes take in a file, at most.
+/// An upper bound on the file space that these batches need.
 fn written_bytes((bytes, _): &(Vec<u8>, Vec<usize>)) -> usize {
     bytes.len().div_ceil(PAYLOAD_BYTES) * (FRAME_HEAD_BYTES + BLOCK_BYTES) + bytes.len()
 }
 
-/// What was there at the start.
+/// The log as read at startup.
 struct Found {
     records: Vec<Record>,
     closed: VecDeque<Closed>,
@@ -402,7 +403,7 @@ fn read_segment(scan: &mut Scan<'_>, found: &mut Found) -> Result<usize, &'stati
     }
 }
 
-/// The next whole one.
+/// Decodes the next record. `None` if it is incomplete.
 fn next_record(bytes: &mut &[u8]) -> Result<Option<Record>, &'static str> {
     let newer = "was written by a newer release";
     let Some((length, rest)) = bytes.split_first_chunk::<8>() else { return Ok(None) };
@@ -456,8 +457,8 @@ fn create_fitting(
     }
 }
 
-/// A segment under its name has its header and all its zeros: appending to a file would cost more at
-/// each sync.
+/// Creates a zero-filled segment with its header. Preallocation makes each sync cheaper than
+/// appending would.
 fn create(
     place: &Place,
     number: u64,

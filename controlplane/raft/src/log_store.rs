@@ -1,5 +1,5 @@
-//! openraft's view of the log. All entries that are not in a snapshot are in memory; the disk is
-//! read at the start only.
+//! openraft's log storage. All entries after the snapshot are in memory, and the disk is read only
+//! at startup.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -24,7 +24,7 @@ struct Memory {
     committed: Option<LogId>,
     purged: Option<LogId>,
     entries: BTreeMap<u64, Entry>,
-    /// What they take, about.
+    /// Approximate memory of `entries`.
     bytes: usize,
 }
 
@@ -51,7 +51,7 @@ impl Memory {
 }
 
 fn size(entry: &Entry) -> usize {
-    /// Of an entry without its command.
+    /// Approximate memory of an entry without its command.
     const HEAD: usize = 128;
     match &entry.payload {
         EntryPayload::Normal(command) => HEAD + command.0.len(),
@@ -59,22 +59,22 @@ fn size(entry: &Entry) -> usize {
     }
 }
 
-/// See the module's text.
+/// The Raft log in memory, backed by a [`Journal`].
 #[derive(Clone)]
 pub(super) struct LogStore {
     memory: Arc<Mutex<Memory>>,
     journal: Arc<dyn Journal>,
-    /// Bytes of entries that may be there.
+    /// The log size above which compaction is due.
     limit: Arc<AtomicUsize>,
-    /// Told when there are more.
+    /// Notified when the log exceeds `limit`.
     grown: Arc<Notify>,
 }
 
 impl LogStore {
-    /// A log with the records that its journal has had.
+    /// Rebuilds the log from the records in its journal.
     ///
     /// # Errors
-    /// When a record is none of ours.
+    /// If a record does not decode.
     pub(super) fn new(journal: Arc<dyn Journal>, records: Vec<Record>) -> io::Result<Self> {
         let mut memory = Memory::default();
         for Record { kind, index, body } in records {
@@ -104,23 +104,23 @@ impl LogStore {
         Ok(Self { memory: Arc::new(Mutex::new(memory)), journal, limit, grown })
     }
 
-    /// How many bytes of entries may be there.
+    /// Sets the log size above which compaction is due.
     pub(super) fn set_limit(&self, bytes: usize) {
         self.limit.store(bytes, Ordering::Relaxed);
     }
 
-    /// Waits until there are more bytes than that.
+    /// Waits until the log exceeds its size limit.
     pub(super) async fn is_long(&self) {
         loop {
             self.grown.notified().await;
-            // It may have been cut since then.
+            // The log may have been compacted since the notification.
             if self.exceeds_limit() {
                 return;
             }
         }
     }
 
-    /// Bytes of the entries that are there.
+    /// Approximate memory of the log's entries.
     pub(super) fn bytes(&self) -> usize {
         self.memory().bytes
     }
@@ -129,7 +129,7 @@ impl LogStore {
         self.memory().bytes > self.limit.load(Ordering::Relaxed)
     }
 
-    /// The last entry before the newest ones that have so many bytes together.
+    /// The last index to purge so that about `bytes` of the newest entries remain.
     pub(super) fn last_before(&self, bytes: usize) -> Option<u64> {
         let memory = self.memory();
         let mut sum = 0;
@@ -141,7 +141,7 @@ impl LogStore {
         found.map(|(index, _)| *index)
     }
 
-    /// Values are replaced whole, so that a panic elsewhere leaves nothing half done.
+    /// Ignores poisoning: values are replaced whole, so a panic leaves them consistent.
     fn memory(&self) -> MutexGuard<'_, Memory> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -194,7 +194,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.memory().committed = committed;
         if let Some(committed) = committed {
-            // Awaited for each batch that commits: a sync of its own would halve the speed.
+            // openraft awaits this for each committed batch, so a separate sync would halve the
+            // throughput.
             self.record(Kind::Committed, committed.index, committed.to_bytes(), None);
         }
         Ok(())
@@ -228,7 +229,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let first = last.map_or(0, |last| last.index + 1);
         let mut memory = self.memory();
         memory.truncate(first);
-        // Nobody waits: what is appended or voted next lies behind it in the same journal.
+        // No sync is needed: the next entry or vote follows in the same journal.
         self.record(Kind::Truncate, first, Vec::new(), None);
         Ok(())
     }

@@ -16,22 +16,22 @@ use super::wire::Wire;
 use crate::storage_health::StorageHealth;
 use crate::stored_file;
 
-/// Bytes of a command that is carried out on a thread of its own, so that heartbeats go on.
+/// Commands above this size are applied on a blocking thread, so that heartbeats continue.
 const LONG_COMMAND: usize = 64 << 10;
 
-/// What a group agrees on. The same commands in the same order must give the same state and the
-/// same answers on each node: no clock, no randomness, no file.
+/// The state machine of a Raft group. It must be deterministic: no clock, randomness or file
+/// access.
 pub trait StateMachine: Send + 'static {
-    /// Carries out a command; the answer goes to who has proposed it.
+    /// Applies a committed command. The result goes to the proposer.
     fn apply(&mut self, command: &[u8]) -> Vec<u8>;
 
-    /// The state as it is now. What is returned writes it down later, on another thread.
+    /// Captures the current state. The returned closure serializes it later, on another thread.
     fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send>;
 
-    /// Takes over a state that was written down.
+    /// Replaces the state with a snapshot.
     ///
     /// # Errors
-    /// When the bytes are none of this machine's.
+    /// If the snapshot does not decode.
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String>;
 }
 
@@ -40,7 +40,7 @@ struct State {
     machine: Box<dyn StateMachine>,
 }
 
-/// See the module's text.
+/// Adapts a [`StateMachine`] to openraft, and stores its snapshots.
 #[derive(Clone)]
 pub(super) struct Machine {
     state: Arc<Mutex<State>>,
@@ -128,7 +128,7 @@ impl Machine {
         drop(self.writing.lock());
     }
 
-    /// Carries out what comes after the snapshot.
+    /// Applies the entries that follow the snapshot.
     pub(super) fn replay(&self, entries: Vec<Entry>) {
         let last = self.state().meta.last_log_id.map_or(0, |last| last.index + 1);
         for entry in entries.into_iter().filter(|entry| entry.log_id.index >= last) {
@@ -166,7 +166,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
             (state.meta.clone(), state.machine.snapshot())
         };
         let machine = self.clone();
-        // Heartbeats go on meanwhile.
+        // On a blocking thread, so that heartbeats continue.
         let built = tokio::task::spawn_blocking(move || {
             let snapshot = Snapshot { meta, snapshot: write() };
             machine.save(&snapshot);

@@ -1,4 +1,4 @@
-//! openraft's calls to other nodes, and theirs to this one.
+//! openraft's RPCs: the client side, and the handler for incoming calls.
 
 use std::collections::HashMap;
 use std::io;
@@ -29,7 +29,7 @@ const PRE_VOTE: u8 = 3;
 pub(super) const SNAPSHOT: u8 = 4;
 const TRANSFER: u8 = 5;
 
-/// Reaches the same group on other nodes.
+/// Creates clients for the same Raft group on other nodes.
 pub(super) struct Dialer {
     pub(super) endpoint: Arc<Endpoint>,
     /// The group's number among a node's services.
@@ -66,7 +66,7 @@ impl Member {
     ) -> Result<A, RPCError<TypeConfig>> {
         let answer = decode_response(self.0.call(call, request.to_bytes()).await);
         answer.map_err(|error| match error.kind() {
-            // After `Unreachable` nothing is sent for a while; a slow answer is waited for again.
+            // openraft backs off after `Unreachable`, but retries a timeout at once.
             io::ErrorKind::TimedOut => RPCError::Network(NetworkError::new(&error)),
             _ => RPCError::Unreachable(Unreachable::new(&error)),
         })
@@ -92,7 +92,7 @@ impl RaftNetworkV2<TypeConfig> for Member {
         self.ask(VOTE, &request).await
     }
 
-    /// Without this a node that was cut off would depose a good leader when it comes back.
+    /// Pre-vote keeps a node that was partitioned from deposing a healthy leader when it returns.
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
@@ -111,7 +111,7 @@ impl RaftNetworkV2<TypeConfig> for Member {
         let unreachable = |error: io::Error| StreamingError::Unreachable(Unreachable::new(&error));
         let send = async {
             self.0.check_reachable().await.map_err(unreachable)?;
-            // Heartbeats go on meanwhile.
+            // On a blocking thread, so that heartbeats continue.
             let encoded = tokio::task::spawn_blocking(move || encode_snapshot(vote, snapshot));
             let body =
                 encoded.await.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
@@ -149,7 +149,7 @@ fn decode_snapshot(body: Vec<u8>) -> Option<(Vote, SnapshotHandle)> {
     Some((vote, SnapshotHandle { meta, snapshot: SnapshotData::Received(state) }))
 }
 
-/// Answers a call of another member. `heard` is told of those of the leader.
+/// Handles a Raft RPC from another member. Messages from the leader are recorded in `heard`.
 pub(super) async fn answer(
     raft: &Raft,
     heard: &Heard,

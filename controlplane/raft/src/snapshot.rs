@@ -12,7 +12,7 @@ use crate::stored_file;
 use crate::types::TypeConfig;
 use crate::wire::Wire;
 
-/// The name of the snapshot's file in the group's folder, and its kind.
+/// The snapshot's file name in the group's directory, which is also its file kind.
 pub(crate) const FILE: &str = "snapshot";
 
 /// A snapshot in memory.

@@ -3,7 +3,7 @@
 //! ```text
 //! corelane configuration 1 8c5d3a10 1234\n{"revision":7,...}
 //! ```
-//! A crash leaves the old file or the new one. Damage is found, never read over.
+//! A crash leaves the old file or the new one. Damage is detected by the checksum.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -14,21 +14,21 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// What the first line begins with, before the version.
+/// The first word of the header line.
 const MAGIC: &str = "corelane";
 /// The only version so far.
 const VERSION: &str = "1";
-/// Bytes that are written at once.
+/// Size of the write buffer.
 const BUFFER: usize = 64 << 10;
 
 /// Why a file cannot be read.
 #[derive(Debug)]
 pub enum FileError {
-    /// The system refuses.
+    /// An I/O error.
     Io(PathBuf, io::Error),
-    /// It is not what was written.
+    /// The file's header, length or checksum is wrong.
     Damaged(PathBuf, &'static str),
-    /// This version cannot read it.
+    /// A newer release has written the file.
     Newer(PathBuf),
 }
 
@@ -50,38 +50,38 @@ impl fmt::Display for FileError {
 
 impl std::error::Error for FileError {}
 
-/// A file beside the one that it is to replace, on the disk already.
+/// A synced temporary file that [`PreparedFile::commit`] renames into place.
 #[derive(Debug)]
 pub struct PreparedFile {
     new: PathBuf,
     path: PathBuf,
 }
 
-/// Writes a value as JSON beside `path`. What `kind` names is checked when it is read.
+/// Writes `value` as JSON to a temporary file beside `path`. `kind` is checked on reading.
 ///
 /// # Errors
-/// When the system refuses.
+/// If the file cannot be written.
 pub fn prepare(path: &Path, kind: &str, value: &impl Serialize) -> io::Result<PreparedFile> {
     prepare_with(path, kind, |body| serde_json::to_writer(body, value).map_err(Into::into))
 }
 
-/// The same for what `write` writes. It may be hundreds of megabytes, and is not in memory as a whole.
+/// Like [`prepare`], but streams the content from `write`, since it may have hundreds of megabytes.
 ///
 /// # Errors
-/// When the system refuses.
+/// If the file cannot be written.
 pub fn prepare_with(
     path: &Path,
     kind: &str,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<PreparedFile> {
-    // Sum and length are known at the end, and take the same place whatever they are.
+    // Checksum and length have a fixed width, so the header can be filled in at the end.
     let head = |sum: u32, length: u64| format!("{MAGIC} {kind} {VERSION} {sum:08x} {length:012}\n");
     let new = path.with_extension("new");
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     let file = options.open(&new)?;
     (&file).write_all(head(0, 0).as_bytes())?;
-    // JSON comes in pieces of some bytes, and a checksum of each would take longer than the JSON.
+    // Buffer first: checksumming each tiny JSON write would cost more than serializing.
     let mut body = BufWriter::with_capacity(BUFFER, Body { to: &file, sum: 0, length: 0 });
     // A partial file would hold the last free space of a full disk.
     write(&mut body)
@@ -93,7 +93,7 @@ pub fn prepare_with(
     Ok(PreparedFile { new, path: path.to_owned() })
 }
 
-/// What comes after the first line.
+/// Writes the file's content and computes its checksum and length.
 struct Body<'a> {
     to: &'a File,
     sum: u32,
@@ -114,33 +114,33 @@ impl Write for Body<'_> {
 }
 
 impl PreparedFile {
-    /// Puts it in the other's place.
+    /// Renames the file into place and syncs its directory.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// If the rename or the sync fails.
     pub fn commit(self) -> io::Result<()> {
         std::fs::rename(&self.new, &self.path)?;
-        // That of a name alone is empty.
+        // The parent of a bare file name is empty.
         let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
         let folder = folder.unwrap_or(Path::new("."));
         File::open(folder)?.sync_all()
     }
 }
 
-/// Reads a value; none if there is no such file.
+/// Reads a JSON value. `None` if the file does not exist.
 ///
 /// # Errors
-/// When it is damaged, or the system refuses.
+/// If the file is damaged or unreadable.
 pub fn read<T: DeserializeOwned>(path: &Path, kind: &str) -> Result<Option<T>, FileError> {
     let Some((bytes, body)) = read_checked(path, kind)? else { return Ok(None) };
     let damaged = || FileError::Damaged(path.to_owned(), "its content does not decode");
     serde_json::from_slice(&bytes[body..]).map(Some).map_err(|_| damaged())
 }
 
-/// Reads bytes; none if there is no such file.
+/// Reads a file's content. `None` if the file does not exist.
 ///
 /// # Errors
-/// When it is damaged, or the system refuses.
+/// If the file is damaged or unreadable.
 pub fn read_bytes(path: &Path, kind: &str) -> Result<Option<Vec<u8>>, FileError> {
     let read = read_checked(path, kind)?;
     Ok(read.map(|(mut bytes, body)| {
@@ -149,10 +149,10 @@ pub fn read_bytes(path: &Path, kind: &str) -> Result<Option<Vec<u8>>, FileError>
     }))
 }
 
-/// What comes after the first line of a file, which is not checked.
+/// A reader of the content after the header line, without verifying the checksum.
 ///
 /// # Errors
-/// When the system refuses.
+/// If the file cannot be opened.
 pub fn body(path: &Path) -> io::Result<impl Read> {
     let mut file = BufReader::new(File::open(path)?);
     file.skip_until(b'\n')?;

@@ -1,4 +1,4 @@
-//! The log on disk, and the whole of it under openraft's own tests.
+//! Tests of the Raft log on disk, including openraft's storage test suite.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -16,7 +16,7 @@ use super::log_store::LogStore;
 use super::machine::{Machine, StateMachine};
 use super::types::TypeConfig;
 
-/// A folder that goes with the value.
+/// A temporary directory that is removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -35,7 +35,7 @@ impl Drop for Folder {
     }
 }
 
-/// Remembers all that it was told.
+/// A state machine that concatenates all commands.
 #[derive(Default)]
 struct Memory(Vec<u8>);
 
@@ -82,7 +82,7 @@ fn entry(index: u64) -> Record {
     Record { kind: Kind::Entry, index, body: vec![index as u8; 5_000] }
 }
 
-/// Appends records, each waited for, and closes the log.
+/// Appends records, waiting for each to be synced, and closes the log.
 fn append(folder: &Path, records: Vec<Record>) {
     let (journal, _, thread) = log_file::open(place(folder)).unwrap();
     for record in records {
@@ -103,13 +103,14 @@ fn read(folder: &Path) -> std::io::Result<Vec<Record>> {
     })
 }
 
-/// Frames begin at 4096, 12288 and 20480, and take two blocks each; what is left after the harm.
+/// Writes three entries, damages the segment and returns how many entries survive. The frames start
+/// at 4096, 12288 and 20480, and take two blocks each.
 fn after(harm: impl Fn(&File)) -> std::io::Result<usize> {
     let folder = Folder::new();
     append(&folder.0, (1..=3).map(entry).collect());
     harm(&OpenOptions::new().write(true).open(folder.0.join("0000000001")).unwrap());
     let left = read(&folder.0)?.len();
-    // What is written next is found again, and nothing of what was torn.
+    // A later write is readable, and the torn entry does not reappear.
     append(&folder.0, vec![entry(9)]);
     let found = read(&folder.0)?;
     assert_eq!((found.len(), found.last()), (left + 1, Some(&entry(9))));
@@ -128,7 +129,7 @@ fn a_torn_end_is_left_out_and_damage_before_it_is_refused() {
     assert!(after(|file| file.write_all_at(&[9], 30).unwrap()).is_err());
 }
 
-/// One that is longer than a frame, and than a segment.
+/// Entries that are longer than a frame, and longer than a segment.
 #[test]
 fn long_entries() {
     let folder = Folder::new();

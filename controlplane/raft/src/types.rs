@@ -1,18 +1,17 @@
-//! The types that openraft is told to use. Commands and answers are bytes: their meaning is the
-//! state machine's.
+//! The openraft type configuration. Commands and responses are opaque bytes for the state machine.
 
 use std::fmt;
 
 use openraft::type_config::alias;
 
-/// The number of a node in its cluster, from 1. It is never given twice.
+/// The number of a node in its cluster, from 1. Numbers are never reused.
 pub type NodeId = u64;
 
-/// What is proposed.
+/// An encoded command for the state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Command(pub(crate) Vec<u8>);
 
-/// What the state machine says to it.
+/// The state machine's encoded response to a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Answer(pub(crate) Vec<u8>);
 
@@ -23,7 +22,7 @@ impl fmt::Display for Command {
 }
 
 openraft::declare_raft_types!(
-    /// See the module's text.
+    /// The openraft types of all Raft groups.
     pub(crate) TypeConfig:
         D = Command,
         R = Answer,

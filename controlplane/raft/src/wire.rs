@@ -1,5 +1,5 @@
-//! How everything that Raft stores or sends is written: the fields in their order, numbers
-//! little-endian, lists and texts after their length, variants after their number.
+//! The binary encoding of everything that Raft stores or sends: fields in order, little-endian
+//! numbers, length-prefixed lists and strings, and tagged variants.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +15,11 @@ use super::types::{
     Answer, Command, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
 
-/// A type with a written form.
+/// A type with a binary encoding.
 pub(crate) trait Wire: Sized {
     fn put(&self, out: &mut Vec<u8>);
 
-    /// Takes it from the front; none for anything short or unknown.
+    /// Decodes a value from the front of `bytes`. `None` if the input is truncated or unknown.
     fn take(bytes: &mut &[u8]) -> Option<Self>;
 
     fn to_bytes(&self) -> Vec<u8> {
@@ -28,7 +28,7 @@ pub(crate) trait Wire: Sized {
         out
     }
 
-    /// The value that is all of these bytes.
+    /// Decodes a value that must span all of `bytes`.
     fn from_bytes(mut bytes: &[u8]) -> Option<Self> {
         Self::take(&mut bytes).filter(|_| bytes.is_empty())
     }
@@ -61,7 +61,7 @@ macro_rules! lists {
                 self.iter().for_each(|item| item.put(out));
             }
             fn take(bytes: &mut &[u8]) -> Option<Self> {
-                // Memory comes with the bytes: nothing is reserved for a claimed length.
+                // Grow with the input instead of reserving for an untrusted length.
                 (0..u64::take(bytes)?).map(|_| Wire::take(bytes)).collect()
             }
         }
@@ -179,7 +179,7 @@ impl<T: Wire> Wire for Option<T> {
     }
 }
 
-// These have no public fields.
+// These types have no public fields.
 
 impl Wire for Membership<u64, BasicNode> {
     fn put(&self, out: &mut Vec<u8>) {
@@ -195,7 +195,7 @@ impl Wire for Membership<u64, BasicNode> {
         let count = u64::take(bytes)?;
         let node = |_| Some((u64::take(bytes)?, BasicNode::new(String::take(bytes)?)));
         let nodes = (0..count).map(node).collect::<Option<BTreeMap<_, _>>>()?;
-        // `new` refuses one without voters, which is what a fresh node has.
+        // `new` rejects a membership without voters, which a fresh node has.
         if voters.is_empty() { Some(Self::default()) } else { Self::new(voters, nodes).ok() }
     }
 }

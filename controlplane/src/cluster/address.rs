@@ -1,16 +1,18 @@
-//! The address by which other machines most likely reach this one: that of the network card with the
-//! default route, or of the only one. Read from the kernel's tables; nothing is sent.
+//! Guesses this machine's address for other machines: that of the interface with the default route,
+//! or of the only one. Reads `/proc/net` and sends no packet.
 
 use std::net::Ipv4Addr;
 
-/// None without a network, and where several have no default route.
+/// This machine's IPv4 address. `None` without a network, or with several interfaces and no default
+/// route.
 pub(crate) fn own_address() -> Option<Ipv4Addr> {
     let read = |name: &str| std::fs::read_to_string(format!("/proc/net/{name}")).ok();
     find(&read("route")?, &read("fib_trie")?)
 }
 
 fn find(routes: &str, trie: &str) -> Option<Ipv4Addr> {
-    // Interface, destination, gateway, flags, two counters, metric, mask; as the processor has them.
+    // Columns: interface, destination, gateway, flags, two counters, metric, mask. Native byte
+    // order.
     let routes: Vec<Vec<&str>> =
         routes.lines().skip(1).map(|line| line.split_whitespace().collect()).collect();
     let number = |route: &[&str], column: usize| u32::from_str_radix(route.get(column)?, 16).ok();
@@ -32,7 +34,7 @@ fn find(routes: &str, trie: &str) -> Option<Ipv4Addr> {
     local_addresses(trie).find(is_near)
 }
 
-/// `|-- ADDRESS`, and below it `/32 host LOCAL`.
+/// The local addresses in `fib_trie`: each `|-- ADDRESS` line that is followed by `/32 host LOCAL`.
 fn local_addresses(trie: &str) -> impl Iterator<Item = Ipv4Addr> {
     let mut last = None;
     trie.lines().filter_map(move |line| {
@@ -49,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_card_with_the_default_route() {
+    fn the_interface_with_the_default_route_is_chosen() {
         let routes = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n\
             docker0 000011AC 00000000 0001 0 0 0 0000FFFF 0 0 0\n\
             eth0 00000000 0102000A 0003 0 0 0 00000000 0 0 0\n\

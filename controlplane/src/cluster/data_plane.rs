@@ -1,4 +1,4 @@
-//! What the data plane learns about the cluster: its members, and how to open data links to them.
+//! Publishes the cluster's members, TLS settings and replica map to the data plane.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -35,7 +35,7 @@ pub trait DataPlane: LinkHandler {
     fn mesh_gateway(&self) -> Option<SocketAddr>;
 }
 
-/// Where a member's peer port is.
+/// The address of a member's peer port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
     /// An IP address or a host name.

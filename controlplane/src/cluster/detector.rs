@@ -1,17 +1,17 @@
-//! Whether a node that was heard regularly has gone: phi-accrual failure detection (Hayashibara and
-//! others, 2004), which learns how regular a node is instead of asking for a time-out.
+//! Phi-accrual failure detection (Hayashibara et al., 2004), which learns a node's reporting
+//! intervals instead of using a fixed timeout.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Intervals that are remembered.
+/// Number of intervals in the sliding window.
 const REMEMBERED: usize = 64;
-/// The chance of a mistake is one in ten to the power of this.
+/// The phi threshold: the probability of a false positive is 10 to the minus this.
 const SUSPICION: f64 = 8.0;
-/// A busy machine is late by this much without being gone.
+/// Minimum standard deviation in seconds, so that a busy machine is not declared dead.
 const LEAST_DEVIATION: f64 = 0.2;
 
-/// What is known of one node's regularity. Times are since any fixed moment.
+/// The failure detector of one node. Times are relative to any fixed instant.
 #[derive(Clone, Debug)]
 pub(super) struct Detector {
     last: Duration,
@@ -19,15 +19,15 @@ pub(super) struct Detector {
 }
 
 impl Detector {
-    /// A node that was heard for the first time, and is expected to say something so often.
+    /// Starts at a node's first report. `expected` is its nominal reporting interval.
     pub(super) fn new(now: Duration, expected: Duration) -> Self {
         Self { last: now, intervals: VecDeque::from([expected.as_secs_f64()]) }
     }
 
-    /// It was heard.
+    /// Records a report from the node.
     pub(super) fn heard(&mut self, now: Duration) {
         let interval = now.saturating_sub(self.last).as_secs_f64();
-        // A long silence is no new habit.
+        // An outage must not enter the interval statistics.
         if !self.is_gone(now) {
             self.intervals.push_back(interval);
         }
@@ -37,17 +37,17 @@ impl Detector {
         self.last = now;
     }
 
-    /// How long it has been silent.
+    /// Time since the node's last report.
     pub(super) fn silent(&self, now: Duration) -> Duration {
         now.saturating_sub(self.last)
     }
 
-    /// Whether its silence is no accident.
+    /// Whether the node is considered dead.
     pub(super) fn is_gone(&self, now: Duration) -> bool {
         self.phi(now) > SUSPICION
     }
 
-    /// Minus the logarithm of the chance that it is still to be heard.
+    /// The negative decimal logarithm of the probability that a report is still coming.
     fn phi(&self, now: Duration) -> f64 {
         let count = self.intervals.len() as f64;
         let mean = self.intervals.iter().sum::<f64>() / count;
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_counts_by_what_is_usual() {
+    fn the_timeout_adapts_to_the_reporting_intervals() {
         let ms = Duration::from_millis;
         let mut regular = Detector::new(ms(0), ms(1_000));
         let mut unsteady = regular.clone();
@@ -82,7 +82,7 @@ mod tests {
         assert!(regular.is_gone(ms(49_000 + 3_000)));
         assert!(!unsteady.is_gone(ms(49_900 + 3_000)));
         assert!(unsteady.is_gone(ms(49_900 + 20_000)));
-        // Who comes back after an hour is judged as before.
+        // An hour of silence does not change the node's threshold.
         regular.heard(ms(3_600_000));
         assert!(!regular.is_gone(ms(3_600_500)) && regular.is_gone(ms(3_603_000)));
     }

@@ -171,7 +171,7 @@ impl Discovery {
 }
 
 impl Cluster {
-    /// Tells nodes with the secret about this cluster, and admits them.
+    /// Responds to probes from nodes with the cluster secret, and admits them.
     pub(crate) fn enable_discovery(&self, discovery: &Discovery) {
         let member = Arc::downgrade(&self.member);
         self.member.endpoint.set_probe_responder(discovery.responder(move || {

@@ -1,5 +1,4 @@
-//! What a member keeps in `cluster` of its data directory: who it is, and the authority's key if it
-//! has a vote.
+//! The files in a member's `cluster` directory: its identity and, on a voter, the CA keys.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,15 +15,15 @@ const FOLDER: &str = "cluster";
 const NODE: &str = "node";
 const AUTHORITIES: &str = "authorities";
 
-/// Who a node is, and where.
+/// A member's stored identity and addresses.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Saved {
     pub(crate) identity: Identity,
-    /// Where it listens for other nodes.
+    /// The bound address of the peer port.
     pub(crate) listen: SocketAddr,
-    /// Where they reach it.
+    /// The peer address advertised to other nodes.
     pub(crate) address: String,
-    /// The last change of whom the cluster trusts that it has followed.
+    /// The number of the last CA rotation step that the node has applied.
     #[serde(default)]
     pub(crate) trust: u64,
     /// The host name in `--peer`.
@@ -32,19 +31,19 @@ pub(crate) struct Saved {
     pub(crate) host: Option<String>,
 }
 
-/// See the module's text.
+/// The `cluster` subdirectory of a data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Files(PathBuf);
 
 impl Files {
-    /// Those of a data directory; the folder is made if it is not there.
+    /// Opens the `cluster` subdirectory, creating it if necessary.
     pub(crate) fn new(directory: &Path) -> io::Result<Self> {
         let folder = directory.join(FOLDER);
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
         Ok(Self(folder))
     }
 
-    /// Removes those of a data directory; whether there were any.
+    /// Removes the `cluster` subdirectory. Returns whether it existed.
     pub(super) fn remove(directory: &Path) -> io::Result<bool> {
         match std::fs::remove_dir_all(directory.join(FOLDER)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -52,7 +51,7 @@ impl Files {
         }
     }
 
-    /// Who this node is, if it belongs to a cluster.
+    /// Reads the node's identity. `None` if it belongs to no cluster.
     ///
     /// # Errors
     /// When the file is damaged.
@@ -74,7 +73,7 @@ impl Files {
     }
 }
 
-/// The number of a data directory, which its files repeat.
+/// The random ID of a data directory, which is repeated in its files' headers.
 pub(super) fn number(directory: &Path) -> io::Result<u64> {
     let bytes = std::fs::read(directory.join("node"))?;
     let header = FileHeader::decode(&bytes, FileKind::Node).map_err(io::Error::other)?;

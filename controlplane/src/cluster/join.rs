@@ -1,4 +1,5 @@
-//! How a node comes to a cluster: it shows a token or proves the shared secret, and gets a number and a certificate.
+//! Joining a cluster: a node presents a token or proves the shared secret, and gets a number and a
+//! certificate.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
@@ -23,9 +24,10 @@ use crate::light::LightJoin;
 
 /// How long the cluster may take to admit a node.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long a cluster may take to show that it is another one. A node with an old token waits so long at its start.
+/// Timeout of checking whether a token belongs to another cluster. It delays the start of a member
+/// with an old token.
 const SHORT_PATIENCE: Duration = Duration::from_secs(2);
-/// Nodes that are asked one after the other until one leads.
+/// Maximum nodes contacted while following redirections to the leader.
 const HOPS: usize = 4;
 
 /// `TOKEN@HOST:PORT`, as `corelane cluster token` prints it.
@@ -42,7 +44,7 @@ impl Join {
     }
 }
 
-/// A log never has the token.
+/// Hides the token from logs.
 impl fmt::Debug for Join {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "...@{}", self.address)
@@ -69,13 +71,13 @@ impl FromStr for Join {
     }
 }
 
-/// What a new node says.
+/// A new node's request to join.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct JoinRequest {
     token: String,
     public_key: Vec<u8>,
-    /// The address that others are to use; none for the one that it calls from.
+    /// The address to advertise; `None` for the source address of the connection.
     ip: Option<IpAddr>,
     port: u16,
     /// The name that others are to use instead of an IP address.
@@ -96,33 +98,33 @@ impl JoinRequest {
     }
 }
 
-/// What entitles a node to join.
+/// The credential with which a node joins.
 pub(super) enum Credential<'a> {
     Token(&'a JoinToken),
     Secret(&'a SharedSecret),
 }
 
-/// What it is told.
+/// The response to a [`JoinRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Admission {
-    /// It belongs to the cluster.
+    /// The node is now a member.
     Admitted {
-        /// Without its key.
+        /// The new node's number.
         node: u64,
         authorities: Vec<Vec<u8>>,
         certificate: Vec<u8>,
         until_ms: u64,
         address: String,
-        /// The last change of the authorities.
+        /// The number of the last CA rotation step.
         trust: u64,
     },
-    /// This one leads, and decides.
+    /// Redirects to the leader at this address.
     Ask(String),
 }
 
 impl Member {
-    /// Admits a new node, if this one leads.
+    /// Admits a new node, or redirects it to the leader.
     pub(super) async fn admit(
         &self,
         caller: Caller,
@@ -160,7 +162,7 @@ impl Member {
         let name = if request.proof.is_some() { "cluster secret" } else { "join token" };
         let writer = Writer { name: name.into(), from: caller.from.to_string() };
         let entry = AuditEntry::new(&writer, now_ms(), format!("cluster join {node} at {address}"));
-        // It is a member already, so it gets its certificate in any case.
+        // The node is already a member, so it gets its certificate even if this fails.
         if let Err(error) = self.decide_soon(&Command::Record(entry)).await {
             tracing::warn!("cannot write the join of node {node} to the audit log: {error}");
         }
@@ -185,7 +187,8 @@ impl Member {
         }
     }
 
-    /// The founder learns from the first who joins which of its addresses others use.
+    /// Sets the first node's advertised address to `ip`, such as the one that the first joining
+    /// node dialled.
     pub(super) async fn take_address(&self, ip: IpAddr) -> Result<(), String> {
         let saved = {
             let mut saved = lock(&self.saved);
@@ -204,17 +207,17 @@ impl Member {
     }
 }
 
-/// What a node does with a token that belongs to a cluster already: nothing, since the line that it was first
-/// started with stays valid for restarts.
+/// Checks `--join` on a node that is already a member. The flag is ignored, so that restarts can
+/// keep the first command line.
 ///
 /// # Errors
-/// If the token is of another cluster, which answers.
+/// If the token belongs to another cluster that is reachable.
 pub(crate) fn check_join(directory: &Path, join: &Join, saved: &Saved) -> Result<(), String> {
     let is_ours = |authority: &Vec<u8>| fingerprint(authority) == join.token.authority;
     if saved.identity.authorities.iter().any(is_ours) {
         return Ok(());
     }
-    // Either it is another cluster's, or the CA was replaced since.
+    // The token is from another cluster, or from before a CA rotation.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let leave = format!("corelane cluster leave {}", directory.display());
@@ -231,11 +234,10 @@ pub(crate) fn check_join(directory: &Path, join: &Join, saved: &Saved) -> Result
     Ok(())
 }
 
-/// Asks to belong to a cluster, and keeps what it says. `listener` is where others will reach this
-/// node.
+/// Joins a cluster and stores the new identity. `listener` is this node's peer port.
 ///
 /// # Errors
-/// In words.
+/// If the cluster is unreachable or rejects the token.
 pub(crate) fn join(
     directory: &Path,
     join: &Join,

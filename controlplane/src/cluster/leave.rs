@@ -1,5 +1,5 @@
-//! How the directory of a stopped node comes out of a cluster: to begin anew with what it knows when
-//! the majority is lost, or to join another one.
+//! Takes a stopped node's data directory out of its cluster: to recover from a lost majority, or to
+//! join another cluster.
 
 use std::io;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::jobs::take_jobs_along;
 /// The newest configuration in the log of a member: the last change may not have been acknowledged.
 ///
 /// # Errors
-/// In words, when it is damaged.
+/// If the log is damaged.
 pub(crate) fn newest_in_log(directory: &Path) -> Result<Option<ConfigState>, String> {
     let folder = directory.join(CONFIG_FOLDER);
     if !folder.exists() {
@@ -28,10 +28,10 @@ pub(crate) fn newest_in_log(directory: &Path) -> Result<Option<ConfigState>, Str
     Ok(Some(ConfigState::clone(&state)))
 }
 
-/// Keeps the runs of jobs that a member knows.
+/// Copies the job runs from the Raft log into the node's own job store.
 ///
 /// # Errors
-/// In words.
+/// If the log is unreadable or the runs cannot be stored.
 pub(crate) fn keep_jobs(directory: &Path) -> Result<(), String> {
     let folder = directory.join(JOBS_FOLDER);
     let saved = Files::read(directory).map_err(|error| error.to_string())?;
@@ -42,17 +42,17 @@ pub(crate) fn keep_jobs(directory: &Path) -> Result<(), String> {
     })
 }
 
-/// Removes everything by which a directory belongs to a cluster; whether it did.
+/// Removes the cluster identity and Raft logs from a directory. Returns whether there were any.
 ///
 /// # Errors
-/// When the system refuses. Doing it again goes on with it.
+/// If a file cannot be removed. A repeated call continues.
 pub(crate) fn forget_cluster(directory: &Path) -> io::Result<bool> {
-    // The identity first: without it the node is alone, whatever else is there.
+    // The identity first: without it the node is standalone, whatever else remains.
     let was_member = Files::remove(directory)?;
     let mut had_log = false;
     for folder in [CONFIG_FOLDER, JOBS_FOLDER] {
         let folder = directory.join(folder);
-        // Nodes that are alone have the folders, too.
+        // Standalone nodes have these directories too, but empty.
         had_log |= std::fs::read_dir(&folder).is_ok_and(|mut files| files.next().is_some());
         match std::fs::remove_dir_all(&folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -1,4 +1,5 @@
-//! What the group `config` agrees on: the configuration, and who belongs to the cluster.
+//! The state machine of the Raft group `config`: the configuration, the membership and the replica
+//! map.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use super::light::{MeshCommand, MeshState};
 use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration, Stale};
 use crate::placement;
 
-/// What is proposed, as JSON.
+/// A Raft command, encoded as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Command {
@@ -20,13 +21,13 @@ pub(super) enum Command {
     Write(Change),
     /// The configuration of the first node, from before there was a cluster.
     Adopt(ConfigState),
-    /// A number for a new node.
+    /// Allocates a number for a new node.
     NewNode,
-    /// The node is to be believed no more.
+    /// Marks a node as removed, so that its calls are rejected.
     Removed(NodeId),
-    /// Something was changed that is no document.
+    /// Adds an audit entry for an operation that changes no document.
     Record(AuditEntry),
-    /// Whom members are to trust from here on; the next number, or it is refused.
+    /// Sets the trusted CAs. Rejected unless its number is the next one.
     Trust(Trust),
     /// Members must have at least this feature level from here on.
     RaiseFeatureLevel(u32),
@@ -38,23 +39,23 @@ pub(super) enum Command {
     Mesh(MeshCommand),
 }
 
-/// What the others say to it, as JSON.
+/// The result of a [`Command`], encoded as JSON.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Answer {
-    /// The revision that there is now.
+    /// The current revision.
     Revision(u64),
     /// Another change came first.
     Stale,
     /// The new node's number.
     Node(NodeId),
-    /// Nothing to say.
+    /// The command succeeded and has no result.
     Done,
-    /// The command is none of this version's.
+    /// This version does not know the command.
     Unknown,
 }
 
-/// The state, as snapshots have it.
+/// The replicated state, in the form that snapshots store.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Replicated {
@@ -92,29 +93,29 @@ impl Replicated {
     }
 }
 
-/// Whom members trust to sign certificates.
+/// The CAs that members trust, and which of them signs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Trust {
-    /// Counts its changes; members say which one they have followed.
+    /// Counts the rotation steps. Members report the last one that they have applied.
     pub(super) number: u64,
-    /// The position of who signs.
+    /// The index of the signing CA in `authorities`.
     pub(super) signer: usize,
     /// Certificates, DER; none before the first change.
     pub(super) authorities: Vec<Vec<u8>>,
 }
 
-/// See the module's text.
+/// Applies Raft commands to [`Replicated`] and publishes each new state.
 #[derive(Debug)]
 pub(super) struct ConfigMachine {
     state: Replicated,
-    /// Those who act on it see the newest state, not each.
+    /// Subscribers see the newest state and may skip intermediate ones.
     watched: watch::Sender<Replicated>,
-    /// What the node has served, until the first snapshot is read.
+    /// The configuration loaded at startup, whose memory the first snapshot can share.
     served: Option<LoadedConfiguration>,
 }
 
-/// What a [`Replicated`] begins with as JSON.
+/// The prefix of a [`Replicated`] in JSON.
 const BEGIN: &[u8] = br#"{"configuration":"#;
 
 impl ConfigMachine {
@@ -123,7 +124,8 @@ impl ConfigMachine {
         (Self { state: Replicated::default(), watched, served }, watch)
     }
 
-    /// A snapshot, if its documents are those that the node has served.
+    /// Decodes a snapshot that has the already loaded documents, sharing their memory. Otherwise
+    /// `None`.
     fn read_served(&mut self, snapshot: &[u8]) -> Option<Replicated> {
         let served = self.served.take()?;
         let rest = served.without_content(BEGIN, snapshot)?;
@@ -142,7 +144,7 @@ impl ConfigMachine {
                 let is_done = state.replica_map.as_mut().is_some_and(|map| map.commit(proposal));
                 if is_done { Answer::Done } else { Answer::Stale }
             }
-            // Once: whoever founds a cluster may be interrupted, and does it again.
+            // Idempotent, because an interrupted bootstrap is repeated.
             Command::Adopt(configuration) => {
                 if state.configuration.revision() == 0 {
                     state.configuration = configuration.into();
@@ -218,9 +220,9 @@ mod tests {
         Change { base, id: 0, at_ms: 0, by, from, what, documents }
     }
 
-    /// Whatever the node has served, a snapshot is read as it was written.
+    /// A snapshot restores the same state, whatever configuration the node had loaded.
     #[test]
-    fn a_snapshot_that_is_known_in_part() {
+    fn a_snapshot_shares_loaded_documents_only_if_they_match() {
         let mut configuration = ConfigState::default();
         configuration.write(change(0, "a")).expect("the next");
         let served = configuration.clone();

@@ -1,4 +1,4 @@
-//! A member of a cluster: what it asks of others, and what others ask of it.
+//! A cluster member: its RPCs to other nodes, and its handlers for theirs.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -27,7 +27,7 @@ use super::renewing_programs::RenewingPrograms;
 use super::{NODES, NodeStatus, stats};
 use crate::cluster::{CertificateRequest, IssuedCertificate};
 
-/// Calls of one node to another. Numbers are part of the protocol.
+/// RPC numbers, which are part of the protocol between nodes.
 pub(super) const JOIN: u8 = 1;
 const DECIDE: u8 = 2;
 pub(super) const REPORT: u8 = 3;
@@ -46,24 +46,24 @@ pub(super) const RENEW_LEASES: u8 = 40;
 
 /// How long a write waits for a leader: an election takes about a second.
 const PATIENCE: Duration = Duration::from_secs(4);
-/// How long another node may take for a short answer.
+/// Timeout of a small RPC to another node.
 pub(super) const SHORT: Duration = Duration::from_secs(1);
-/// How long to rest before a leader is looked for again.
+/// Delay between attempts to reach a leader.
 const REST: Duration = Duration::from_millis(50);
-/// A leader that has not heard of a majority for so long may be none.
+/// A leader without an acknowledgement from a majority for this long may have been deposed.
 const UNCONFIRMED: Duration = Duration::from_secs(1);
 
-/// What a node says that was removed.
+/// The message on a node that was removed from its cluster.
 const REMOVED: &str = "this node was removed from its cluster: it goes on with the configuration that it \
     has, and gets no changes. To let it join again, stop it, and run `corelane cluster leave` with its data \
     directory";
 
-/// Why nothing is decided.
+/// Why a command was not committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ClusterError {
-    /// Too few voters are there. In words: who is missing.
+    /// Too few voters are reachable. The message names the missing ones.
     NoQuorum(String),
-    /// In words.
+    /// Any other failure, with its message.
     Failed(String),
 }
 
@@ -75,34 +75,34 @@ impl fmt::Display for ClusterError {
     }
 }
 
-/// What can be changed of who belongs to a cluster.
+/// A change of the cluster's membership, leader or CA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Management {
     /// Give a member a vote.
     Promote(NodeId),
-    /// It belongs to the cluster no more.
+    /// Remove a member from the cluster.
     Remove(NodeId),
-    /// Let it lead.
+    /// Make a voter the leader.
     Transfer(NodeId),
     /// Replace the authority that signs the nodes' certificates.
     Rotate,
 }
 
-/// See the module's text.
+/// The state of this node as a cluster member, shared by its tasks and RPC handlers.
 pub(super) struct Member {
     pub(super) files: Files,
     pub(super) endpoint: Arc<Endpoint>,
     pub(super) group: Arc<Group>,
-    /// Whose keys this node has; none without a vote.
+    /// The CAs whose private keys this node holds. Empty unless it is a voter.
     pub(super) authorities: Mutex<Vec<Authority>>,
     pub(super) replicated: watch::Receiver<Replicated>,
     pub(super) reports: Mutex<MemberReports>,
     pub(super) own: OwnState,
     pub(super) saved: Mutex<Saved>,
-    /// Others have said that this node was removed.
+    /// Whether other nodes have reported that this node was removed.
     pub(super) is_removed: AtomicBool,
-    /// Those that renew their certificates here.
+    /// The programs that renew their certificates on this node.
     pub(super) programs: Mutex<RenewingPrograms>,
     pub(super) traffic: Mutex<super::edges::TrafficReports>,
     /// A random number of this process.
@@ -111,7 +111,7 @@ pub(super) struct Member {
     pub(super) leases: super::light::Leases,
 }
 
-/// Values are replaced whole, so that a panic elsewhere leaves nothing half done.
+/// Ignores poisoning: guarded values are replaced whole, so a panic leaves them consistent.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -127,7 +127,7 @@ impl Member {
         status.leader == Some(self.id()) && (is_confirmed || status.voters.len() == 1)
     }
 
-    /// What this node says of itself.
+    /// This node's status report for the leader.
     pub(super) fn report(&self) -> Report {
         let (certified_until_ms, trust, host_address) = {
             let saved = lock(&self.saved);
@@ -152,7 +152,7 @@ impl Member {
         }
     }
 
-    /// Asks another node.
+    /// Makes an RPC to another node, with JSON bodies.
     pub(super) async fn ask<A: DeserializeOwned>(
         &self,
         (node, address): (NodeId, &str),
@@ -177,7 +177,7 @@ impl Member {
         serde_json::from_slice(&answer).map_err(|error| error.to_string())
     }
 
-    /// Has a command carried out, here or by the leader.
+    /// Commits a command through Raft, forwarding it to the leader if necessary.
     pub(super) async fn decide(&self, command: &Command) -> Result<Answer, ProposeError> {
         self.decide_bytes(&encoded(command)?).await
     }
@@ -188,21 +188,22 @@ impl Member {
             Ok(answer) => serde_json::from_slice(&answer).map_err(text),
             Err(ProposeError::Elsewhere(node, address)) => {
                 let answer = self.call((node, &address), DECIDE, command, PATIENCE).await;
-                // It may have ceased to lead just now.
+                // The node may just have lost its leadership.
                 answer.map_err(|_| ProposeError::NoLeader)
             }
             Err(error) => Err(error),
         }
     }
 
-    /// The same, through an election; who is missing when there is no majority.
+    /// Like [`Self::decide`], but retries through an election. Without a quorum, the error names
+    /// the unreachable voters.
     pub(super) async fn decide_soon(&self, command: &Command) -> Result<Answer, ClusterError> {
         let command = encoded(command).map_err(|error| ClusterError::Failed(error.to_string()))?;
         let end = Instant::now() + PATIENCE + time_for(command.len());
         while Instant::now() < end {
             let status = self.group.status();
-            // Else the command would wait in the log of a leader that is cut off, and be carried
-            // out some day although it was refused.
+            // An isolated leader would append the command to its log, where it could commit later
+            // although the caller got an error.
             let is_cut_off = status.leader == Some(self.id()) && !self.leads(&status);
             if !is_cut_off {
                 match tokio::time::timeout_at(end, self.decide_bytes(&command)).await {
@@ -217,7 +218,7 @@ impl Member {
         Err(self.missing().await)
     }
 
-    /// Which voters cannot be reached.
+    /// The error for a failed command, which names the unreachable voters.
     async fn missing(&self) -> ClusterError {
         if self.is_removed.load(Ordering::Relaxed) {
             return ClusterError::Failed(REMOVED.into());
@@ -243,7 +244,8 @@ impl Member {
         ))
     }
 
-    /// All nodes as the leader sees them; else as this one does, and why that may be old.
+    /// The status of all nodes from the leader. Without a leader, this node's own view and the
+    /// reason why it may be stale.
     pub(super) async fn nodes(&self) -> (Vec<NodeStatus>, Option<String>) {
         let status = self.group.status();
         if self.leads(&status) {
@@ -256,7 +258,7 @@ impl Member {
         {
             return (nodes, None);
         }
-        // Whoever has led last leads no more, as far as this node can tell.
+        // The last known leader is unreachable, so do not show it as the leader.
         let status = GroupStatus { leader: None, ..status };
         let mut nodes: Vec<NodeStatus> =
             status.members.iter().map(|(node, address)| plain(*node, address, &status)).collect();
@@ -279,7 +281,8 @@ impl Member {
         (nodes, Some(why.into()))
     }
 
-    /// All members, as their leader knows them. It need not wait for its own first report.
+    /// The status of all members, on the leader. Includes its own report even before the first one
+    /// is due.
     fn describe(&self, status: &GroupStatus) -> Vec<NodeStatus> {
         let own = self.report();
         let mut reports = lock(&self.reports);
@@ -301,8 +304,8 @@ impl Member {
         }
     }
 
-    /// Calls other members to learn whether this node was removed. It knows no leader then, since nobody sends
-    /// anything to a node that was removed.
+    /// Pings other members to learn whether this node was removed. A removed node gets no Raft
+    /// messages, so it knows no leader.
     pub(super) async fn check_removal(&self, status: &GroupStatus) {
         let own = self.id();
         for (node, address) in status.members.iter().filter(|(node, _)| **node != own) {
@@ -315,7 +318,7 @@ impl Member {
         }
     }
 
-    /// The line for new nodes.
+    /// Creates the `TOKEN@HOST:PORT` value for `--join`.
     pub(super) async fn token(&self) -> Result<String, String> {
         let authority = self
             .signer()
@@ -324,7 +327,8 @@ impl Member {
         Ok(format!("{token}@{}", self.address_for_others().await?))
     }
 
-    /// Carries out a change of members, here or by the leader.
+    /// Runs a membership change on the leader. A running node's cache role is drained before its
+    /// removal.
     pub(super) async fn manage_soon(&self, change: Management) -> Result<(), ClusterError> {
         let Management::Remove(node) = change else { return self.manage_by_leader(change).await };
         let is_drained = self.drain(node).await.map_err(ClusterError::Failed)?;
@@ -387,7 +391,7 @@ impl Member {
                  or stop the node first to give its keys up"
             )),
             Management::Remove(_) => {
-                // First, so that it is not given its vote back.
+                // First, so that the leader does not make the node a voter again.
                 self.decide(&Command::Removed(node)).await.map_err(text)?;
                 if voters.remove(&node) {
                     self.group.set_voters(voters).await.map_err(text)?;
@@ -483,7 +487,7 @@ impl Member {
         }
     }
 
-    /// Whose key signs certificates now, if this node has it.
+    /// The CA that currently signs certificates, if this node holds its key.
     pub(super) fn signer(&self) -> Option<Authority> {
         let trust = self.replicated.borrow().trust.clone();
         let keys = lock(&self.authorities);
@@ -493,7 +497,7 @@ impl Member {
         keys.iter().find(is_meant).cloned()
     }
 
-    /// A certificate and its end, for a node's public key.
+    /// Signs a node's public key. Returns the certificate and its expiry in Unix milliseconds.
     pub(super) fn certify(&self, node: NodeId, key: &[u8]) -> Result<(Vec<u8>, u64), String> {
         self.signer().ok_or("this node has no authority's key")?.sign(node, key)
     }
@@ -521,8 +525,8 @@ impl Member {
         request.sign(&authority, &self.trusted())
     }
 
-    /// Certificates of the authorities that this node trusts. That of who signs comes first, so that
-    /// programs see when it is another one.
+    /// The trusted CA certificates. The signing CA comes first, so that programs notice when it
+    /// changes.
     pub(super) fn trusted(&self) -> Vec<Vec<u8>> {
         let mut all = lock(&self.saved).identity.authorities.clone();
         let trust = self.replicated.borrow().trust.clone();

@@ -1,4 +1,4 @@
-//! What the leader has heard of each member.
+//! The leader's record of each member's status reports.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -13,27 +13,27 @@ use super::NodeStatus;
 use super::detector::Detector;
 use crate::instance_guard::{InstanceGuard, Verdict};
 
-/// How often members report when nothing happens.
+/// Interval of status reports while nothing changes.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
-/// Clocks that differ by more are told.
+/// Smallest clock offset that `status` shows.
 const NOTABLE_OFFSET_MS: i64 = 500;
 
-/// What a node says of itself.
+/// A node's status report to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Report {
-    /// The revision that it serves.
+    /// The revision that the node serves.
     pub(crate) serves: u64,
-    /// The revision that it has refused, and why.
+    /// The revision that the node has rejected, with the error.
     pub(crate) refused: Option<(u64, String)>,
-    /// Its clock, in milliseconds since 1970.
+    /// The node's clock, in Unix milliseconds.
     pub(crate) clock_ms: u64,
-    /// When its certificate ends, by the same clock.
+    /// The expiry of the node's certificate, in Unix milliseconds.
     pub(crate) certified_until_ms: u64,
-    /// What of that revision it does not serve, and why.
+    /// Errors for the parts of the served revision that the node does not serve.
     #[serde(default)]
     pub(crate) faults: Vec<String>,
-    /// The last change of whom the cluster trusts that it has followed.
+    /// The number of the last CA rotation step that the node has applied.
     #[serde(default)]
     pub(crate) trust: u64,
     /// Background tasks that do not work, and why.
@@ -50,7 +50,7 @@ pub(crate) struct Report {
     pub(crate) feature_level: u32,
 }
 
-/// Where a node finds what it says of itself.
+/// The sources of this node's [`Report`].
 pub(crate) struct OwnState {
     pub(crate) served: watch::Receiver<Report>,
     pub(crate) faults: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
@@ -65,7 +65,7 @@ struct Heard {
     detector: Detector,
 }
 
-/// See the module's text.
+/// The latest report of each member, with its failure detector.
 #[derive(Debug)]
 pub(super) struct MemberReports {
     began: Instant,
@@ -88,7 +88,7 @@ impl Default for MemberReports {
 }
 
 impl MemberReports {
-    /// A member has reported; `clock_ms` is the own clock.
+    /// Records a member's report. `clock_ms` is this node's clock.
     pub(super) fn receive(&mut self, node: NodeId, report: Report, clock_ms: u64) {
         let now = self.began.elapsed();
         let offset_ms = report.clock_ms as i64 - clock_ms as i64;
@@ -122,18 +122,18 @@ impl MemberReports {
         self.heard.get(&node).filter(|_| self.is_here(node))?.report.host_address.clone()
     }
 
-    /// Whether a member was heard, and not too long ago.
+    /// Whether a member has reported recently enough to count as alive.
     pub(super) fn is_here(&self, node: NodeId) -> bool {
         let now = self.began.elapsed();
         self.heard.get(&node).is_some_and(|heard| !heard.detector.is_gone(now))
     }
 
-    /// The last change of whom the cluster trusts that a member has followed.
+    /// The number of the last CA rotation step that a member has applied.
     pub(super) fn trust_of(&self, node: NodeId) -> u64 {
         self.heard.get(&node).map_or(0, |heard| heard.report.trust)
     }
 
-    /// All members, for people.
+    /// The status of all members, for `corelane status`.
     pub(super) fn describe(&self, group: &GroupStatus, feature_level: u32) -> Vec<NodeStatus> {
         let now = self.began.elapsed();
         let describe = |(node, address): (&NodeId, &String)| {
@@ -166,7 +166,7 @@ impl MemberReports {
     }
 }
 
-/// A member of whom nothing else is known.
+/// The status of a member without a report: only its address and Raft role.
 pub(super) fn plain(node: NodeId, address: &str, group: &GroupStatus) -> NodeStatus {
     let role = match () {
         () if group.leader == Some(node) => "leader",
@@ -181,14 +181,14 @@ pub(super) fn plain(node: NodeId, address: &str, group: &GroupStatus) -> NodeSta
     }
 }
 
-/// The members that should vote: those who do, and others until there are three.
+/// The new set of voters, if live members can be promoted to reach three. Otherwise `None`.
 pub(super) fn voters_wanted(
     group: &GroupStatus,
     is_here: impl Fn(NodeId) -> bool,
 ) -> Option<std::collections::BTreeSet<NodeId>> {
-    /// One may fail then; more are for those who ask for them.
+    /// Three voters tolerate one failure. More need `cluster promote`.
     const WANTED: usize = 3;
-    /// Entries that a new voter may lack: it would hold up the others.
+    /// Maximum log entries that a new voter may lack, since it would delay commits.
     const BEHIND: u64 = 100;
     let is_ready = |node: &NodeId| {
         let behind = group.behind.get(node).copied().unwrap_or(u64::MAX);
@@ -196,12 +196,12 @@ pub(super) fn voters_wanted(
     };
     let missing = WANTED.saturating_sub(group.voters.len());
     let new: Vec<NodeId> = group.members.keys().copied().filter(is_ready).take(missing).collect();
-    // Two voters are worse than one: either's end stops both.
+    // Two voters are worse than one: the failure of either loses the quorum.
     let is_better = !new.is_empty() && group.voters.len() + new.len() >= WANTED;
     is_better.then(|| group.voters.iter().copied().chain(new).collect())
 }
 
-/// Members by number, as messages name them.
+/// Formats a member for messages: `node 2 at HOST:PORT`.
 pub(super) fn named(members: &BTreeMap<NodeId, String>, node: NodeId) -> String {
     match members.get(&node) {
         Some(address) => format!("node {node} at {address}"),
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_second_and_third_vote_when_the_third_is_there() {
+    fn members_become_voters_only_when_three_are_alive() {
         let mut group = GroupStatus { leader: Some(1), ..GroupStatus::default() };
         let mut expect = |members: &[u64], voters: &[u64], gone: u64, wanted: Option<&[u64]>| {
             group.members = members.iter().map(|node| (*node, String::new())).collect();

@@ -1,11 +1,11 @@
-//! Several nodes with one configuration: who belongs to them, how they join, and what each serves.
+//! A cluster of nodes with one configuration: membership, joining, and status reports.
 //!
 //! ```text
 //! write on any node --> leader --Raft--> every member --> its data path
 //!                          ^                                  |
 //!                          +------- report: serves N, or why not
 //! ```
-//! Up to three voters decide, without being told to; other members receive what was decided. The
+//! Up to three members become voters automatically; the others only receive committed entries. The
 //! data path of a node never waits for any of this.
 
 mod address;
@@ -75,31 +75,32 @@ pub(crate) use stats::{ByNode, NodeStats, SlowCommand, StatsSource, gateway_edge
 pub(crate) use workload::authorities as authorities_pem;
 pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 
-/// The number of who has founded the cluster.
+/// The node number of the member that bootstraps the cluster.
 const FIRST_NODE: NodeId = 1;
-/// The groups' folders in the data directory.
+/// The Raft groups' subdirectories in the data directory.
 const JOBS_FOLDER: &str = "raft/jobs";
 const CONFIG_FOLDER: &str = "raft/config";
-/// Rests after work that is not urgent, in times of the work.
+/// Pause after background work, as a multiple of the work's duration.
 const LONG_REST: u32 = 4;
-/// Values that keep coming are written after so many rests at the latest.
+/// Maximum delay of a value that keeps changing, in debounce intervals.
 const LONGEST_RESTS: u32 = 10;
-/// How long to rest before a port is tried again, or a state is looked at again.
+/// Delay before binding the peer port again, and timeout of waiting for a revision.
 const REST: Duration = Duration::from_secs(1);
 
-/// What a node begins with.
+/// The inputs for starting a cluster member.
 pub(crate) struct Start<'a> {
-    /// Its data directory.
+    /// The node's data directory.
     pub(crate) directory: &'a Path,
     /// The port for other nodes, if it is open already.
     pub(crate) listener: Option<TcpListener>,
-    /// The configuration that it serves, if that was read from a file.
+    /// The served configuration, if it was read from a file.
     pub(crate) served: Option<LoadedConfiguration>,
     /// The address in `--join`, where a member looks for its cluster if all known addresses are silent.
     pub(crate) seed: Option<String>,
 }
 
-/// A node's part in its cluster. It runs on a thread of its own until the process ends.
+/// The handle of this node's cluster membership, which runs on its own thread until the process
+/// ends.
 pub(crate) struct Cluster {
     runtime: Handle,
     member: Arc<Member>,
@@ -108,10 +109,10 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Makes this node the first of a cluster, with the configuration that it has.
+    /// Bootstraps a cluster with this node as its first member and `state` as its configuration.
     ///
     /// # Errors
-    /// In words.
+    /// If the CA cannot be created or the state cannot be stored.
     pub(crate) fn found(
         directory: &Path,
         listener: TcpListener,
@@ -147,16 +148,16 @@ impl Cluster {
             let adopt = Command::Adopt(state.clone());
             member.decide_soon(&adopt).await.map(drop).map_err(|error| error.to_string())
         })?;
-        // Last: without this file the node is alone, and may begin again.
+        // Last: without this file the node is standalone, and can bootstrap again.
         files.save(&saved).map_err(|error| error.to_string())?;
         Ok(cluster)
     }
 
-    /// Takes part in the cluster that this node belongs to. Without a listener it opens the port
-    /// that others know, as soon as that is free.
+    /// Starts this node as a member of its cluster. Without a listener, it binds its saved peer
+    /// address as soon as that is free.
     ///
     /// # Errors
-    /// In words, when the disk holds what cannot be read.
+    /// If the stored Raft state is unreadable.
     pub(crate) fn start(
         Start { directory, listener, served, seed }: Start<'_>,
         files: &Files,
@@ -220,13 +221,14 @@ impl Cluster {
         Ok(Self { runtime, member, listener: duplicate })
     }
 
-    /// The newest configuration that this node knows, and each newer one.
+    /// Calls `act` with the newest configuration, and again after each change.
     pub(crate) fn watch(&self, act: impl Fn(Arc<ConfigState>) + Send + Sync + 'static) {
         let replicated = self.member.replicated.clone();
         self.act_on(replicated, move |state| act(state.configuration.clone()));
     }
 
-    /// Acts on a value and on newer ones, but for those that are replaced meanwhile.
+    /// Calls `act` with the current value and each later one, skipping values that are replaced
+    /// meanwhile.
     fn act_on<T: Clone + Send + Sync + 'static>(
         &self,
         mut values: watch::Receiver<T>,
@@ -237,7 +239,7 @@ impl Cluster {
             loop {
                 let value = values.borrow_and_update().clone();
                 let act = act.clone();
-                // It takes long, and heartbeats go on meanwhile.
+                // `act` is slow, and must not block Raft heartbeats.
                 if tokio::task::spawn_blocking(move || act(&value)).await.is_err()
                     || values.changed().await.is_err()
                 {
@@ -247,19 +249,19 @@ impl Cluster {
         });
     }
 
-    /// Like [`Self::act_on`], but on a thread of its own with a low priority. A newer value has to be the newest
-    /// for so long, and the thread rests before it if the last one took long. Values that keep coming wait for
-    /// [`LONGEST_RESTS`] times as long.
+    /// Like [`Self::act_on`], but debounced by `rest` and on a low-priority thread that pauses
+    /// after slow calls. A value that keeps changing is delayed by at most [`LONGEST_RESTS`] times
+    /// `rest`.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// If the thread cannot be started.
     pub(crate) fn act_later<T: Clone + Send + Sync + 'static>(
         &self,
         mut values: watch::Receiver<T>,
         rest: Duration,
         act: impl Fn(&T) + Send + 'static,
     ) -> io::Result<()> {
-        /// Behind the thread that compiles configurations.
+        /// Lower priority than the thread that compiles configurations.
         const NICE: i32 = 10;
         let runtime = self.runtime.clone();
         let run = move || {
@@ -285,7 +287,7 @@ impl Cluster {
         std::thread::Builder::new().name("config-store".into()).spawn(run).map(drop)
     }
 
-    /// Remembers a change that is none of the configuration.
+    /// Commits an audit entry for an operation that changes no document.
     ///
     /// # Errors
     /// See [`ClusterError`].
@@ -293,7 +295,7 @@ impl Cluster {
         self.runtime.block_on(self.member.decide_soon(&Command::Record(entry))).map(drop)
     }
 
-    /// Takes over a configuration with its history, where there is none yet.
+    /// Installs a configuration with its history in a cluster that has none.
     ///
     /// # Errors
     /// See [`ClusterError`].
@@ -302,7 +304,7 @@ impl Cluster {
         self.runtime.block_on(self.member.decide_soon(&adopt)).map(drop)
     }
 
-    /// Writes a change; the revision, or none when another change came first.
+    /// Commits a change. Returns the new revision, or `None` if a concurrent change came first.
     ///
     /// # Errors
     /// See [`ClusterError`].
@@ -328,22 +330,22 @@ impl Cluster {
         self.member.replicated.borrow().configuration.clone()
     }
 
-    /// Waits until this node knows a revision, for a while at most.
+    /// Waits up to a second until this node has applied `revision`.
     pub(crate) fn wait_for(&self, revision: u64) {
         let mut replicated = self.member.replicated.clone();
         let known = replicated.wait_for(|state| state.configuration.revision() >= revision);
         let _ = self.runtime.block_on(async { tokio::time::timeout(REST, known).await.is_ok() });
     }
 
-    /// The line for new nodes: token and address.
+    /// Creates the `TOKEN@HOST:PORT` value for `--join`.
     ///
     /// # Errors
-    /// In words, when this node may not invite others.
+    /// If this node is not a voter, or has no address.
     pub(crate) fn token(&self) -> Result<String, String> {
         self.runtime.block_on(self.member.token())
     }
 
-    /// Changes who belongs to the cluster, and how.
+    /// Promotes or removes a member, transfers the leadership, or rotates the CA.
     ///
     /// # Errors
     /// See [`ClusterError`].
@@ -354,13 +356,13 @@ impl Cluster {
     /// Signs the certificate of a workload.
     ///
     /// # Errors
-    /// In words.
+    /// If the request is invalid or no node with the CA key is reachable.
     pub(crate) fn issue(&self, request: &CertificateRequest) -> Result<IssuedCertificate, String> {
         lock(&self.member.programs).note_request(Instant::now());
         self.runtime.block_on(self.member.issue_soon(request))
     }
 
-    /// The certificates of the authorities that nodes trust, in PEM, for a program that asks.
+    /// The trusted CA certificates in PEM, for a program that renews its certificate.
     pub(crate) fn authorities(&self) -> String {
         lock(&self.member.programs).note_request(Instant::now());
         workload::authorities(&self.member.trusted())
@@ -371,13 +373,13 @@ impl Cluster {
         (self.member.id(), &self.member.group)
     }
 
-    /// All nodes as the leader sees them, or as this one does, and then why.
+    /// The status of all nodes, and the reason why it may be stale.
     pub(crate) fn nodes(&self) -> (Vec<NodeStatus>, Option<String>) {
         self.runtime.block_on(self.member.nodes())
     }
 }
 
-/// Answers other nodes. A port that is taken is tried again: what is served does not depend on it.
+/// Serves the peer port. A busy port is retried, since serving clients does not depend on it.
 async fn listen(
     bound: Option<TcpListener>,
     address: SocketAddr,

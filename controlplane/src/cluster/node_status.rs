@@ -3,38 +3,38 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What is known of one node.
+/// The status of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
-    /// Its name in the cluster; `this node` where it is alone or starts.
+    /// The node's name in the cluster; `this node` while it is alone or starting.
     pub name: String,
-    /// Where other nodes reach it.
+    /// The node's peer address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
     /// `alone`, `leader`, `voter` or `member`; `starting` before a member has reached its cluster.
     pub role: String,
-    /// The revision that it serves.
+    /// The revision that the node serves.
     pub serves: u64,
-    /// The revision that it has refused, and why.
+    /// The revision that the node has refused, and why.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<(u64, String)>,
-    /// What of that revision it does not serve, and why.
+    /// Errors for the parts of that revision that the node does not serve.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faults: Vec<String>,
     /// Background tasks that do not work, and why: the Raft groups, the scheduler and the journal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<String>,
-    /// For how long nothing was heard of it, if that is too long.
+    /// How long the node has not reported, if it counts as down.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub silent: Option<String>,
-    /// How far its clock is ahead of the leader's, if that is much.
+    /// How far the node's clock is ahead of the leader's, if they differ by 500 ms or more.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock_offset_ms: Option<i64>,
-    /// When its certificate ends, in milliseconds since 1970.
+    /// The expiry of the node's certificate, in milliseconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certified_until_ms: Option<u64>,
-    /// Its part in the cache, if that is replicated and the node answers.
+    /// The node's cache status, if the cache is replicated and the node responds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cache: Option<crate::placement::CacheStatus>,
 }

@@ -48,7 +48,7 @@ impl std::fmt::Display for PeerPort {
 }
 
 impl PeerPort {
-    /// The host name that other nodes are told.
+    /// The host name advertised to other nodes.
     pub(crate) fn host(&self) -> Option<String> {
         match self {
             Self::Ip(_) => None,

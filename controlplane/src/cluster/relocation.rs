@@ -5,7 +5,7 @@
 //! leader that hears no member --LOCATE--> that member                     |
 //!                                          leader: writes the new address for all
 //! ```
-//! Nobody takes over an address by hearsay: the node has to answer there with its certificate. Where all
+//! A new address is accepted only if the node responds there with its certificate. Where all
 //! addresses change at the same time, nodes find each other by host names or by the address in `--join`.
 
 use std::collections::BTreeMap;
@@ -21,17 +21,18 @@ use serde::{Deserialize, Serialize};
 use super::member::{LOCATE, Member, PING, SHORT, lock};
 use super::{NODES, advertised, own_address};
 
-/// How long a member hears nothing before it looks for the others: well over an election.
+/// Time without a leader's message after which a member searches for the others. Well over an
+/// election.
 const SILENCE: Duration = Duration::from_secs(3);
-/// How often it does so.
+/// Interval of the search for silent members.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The other node calls two addresses meanwhile.
+/// Timeout of a `LOCATE` call, during which the other node probes two addresses.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Where the caller listens.
+/// The request of `LOCATE`: the caller's peer address.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Location {
-    /// None for the address that it calls from.
+    /// `None` for the source address of the connection.
     ip: Option<IpAddr>,
     port: u16,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -41,7 +42,7 @@ pub(super) struct Location {
     instance: Option<u64>,
 }
 
-/// Asks others for their addresses and tells them the own one, for as long as some of them are silent.
+/// Exchanges addresses with silent members until they respond again.
 pub(super) async fn look_for_silent(member: Arc<Member>, seed: Option<String>) {
     let mut told = None;
     loop {
@@ -67,7 +68,7 @@ pub(super) async fn look_for_silent(member: Arc<Member>, seed: Option<String>) {
 }
 
 impl Member {
-    /// Who may have another address, or may not know that this node has one.
+    /// The silent members, which may have moved or may not know this node's address.
     fn silent(&self, status: &GroupStatus) -> Vec<(NodeId, String)> {
         let own = self.id();
         let leads = status.leader == Some(own);
@@ -79,7 +80,8 @@ impl Member {
         others.filter(|(node, _)| is_silent(**node)).map(|(id, at)| (*id, at.clone())).collect()
     }
 
-    /// An error, when the other node answers and cannot reach this one.
+    /// Sends this node's address to `node` and adopts the addresses that it returns. Fails if that
+    /// node responds but cannot reach this one.
     async fn exchange_addresses(&self, node: NodeId, address: &str) -> Result<(), String> {
         let (listen, host) = {
             let saved = lock(&self.saved);
@@ -99,14 +101,14 @@ impl Member {
             if node == own {
                 self.endpoint.set_address(own, &address);
             } else {
-                // Whoever is silent at both is looked for again.
+                // A node that is silent at both addresses is tried again in the next round.
                 let _ = self.locate(node, address).await;
             }
         }
         Ok(())
     }
 
-    /// Answers a member that does not hear from others: where all are.
+    /// Handles `LOCATE`: verifies the caller's address, and returns those of all members.
     pub(super) async fn answer_location(
         &self,
         node: NodeId,
@@ -130,12 +132,12 @@ impl Member {
         Ok(members.map(newest).collect())
     }
 
-    /// Calls a node at another address from here on, if it answers there alone.
+    /// Switches to `address` for `node`, if the node responds there and not at its known address.
     async fn locate(&self, node: NodeId, address: String) -> Result<(), String> {
         let status = self.group.status();
         let written = status.members.get(&node).cloned();
         let known = self.endpoint.address_of(node).or(written).unwrap_or_default();
-        // The leader alone knows that a node should hear from it.
+        // Only the leader knows that a node should be receiving its messages.
         if known == address && !self.leads(&status) || self.answers_at(node, &known).await {
             return Ok(());
         }
@@ -155,8 +157,8 @@ impl Member {
         peer.call(NODES, PING, b"null", SHORT).await.is_ok()
     }
 
-    /// Follows addresses that were written, and writes those that were found, if this node leads. `seen` are
-    /// those that were written before.
+    /// Adopts addresses committed in Raft. The leader also commits newly found ones. `seen` holds
+    /// the committed addresses of the previous call.
     pub(super) async fn follow_addresses(
         &self,
         status: &GroupStatus,
@@ -189,8 +191,8 @@ impl Member {
         }
     }
 
-    /// The address in a join token. The first node of a cluster may have got another one since, which nobody
-    /// could tell it.
+    /// The address for a join token. A cluster's only node may have moved without another node to
+    /// notice.
     pub(super) async fn address_for_others(&self) -> Result<String, String> {
         let status = self.group.status();
         let (own, listen, saved, has_name) = {

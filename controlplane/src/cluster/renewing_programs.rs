@@ -1,34 +1,33 @@
-//! Programs that renew their certificates here (`certificate issue --renew`), while the CA is replaced.
-//!
-//! They follow each step by asking a node whom to trust, and nobody knows when all have. So a node that
-//! some of them ask gives them time before it says that it has followed a step itself. Otherwise those that
-//! ask first would have certificates that the others do not trust yet.
+//! These programs follow each rotation step by polling a node for the CAs, and the cluster cannot
+//! tell when all have. A polled node therefore delays reporting a step as applied. Otherwise early
+//! programs would get certificates that the others do not trust yet.
 
 use std::time::{Duration, Instant};
 
-/// How often `corelane certificate issue --renew` asks whom to trust.
+/// How often `corelane certificate issue --renew` polls for the trusted CAs.
 pub const ASK_INTERVAL: Duration = Duration::from_secs(10);
-/// What programs need for a step: to ask, and to read the changed files.
+/// Time that programs need for a rotation step: to poll, and to reload the changed files.
 const STEP: Duration = Duration::from_secs(2 * ASK_INTERVAL.as_secs());
-/// Who has not asked for so long asks no more.
+/// Time without a poll after which no program is assumed to exist.
 const GONE: Duration = Duration::from_secs(6 * ASK_INTERVAL.as_secs());
 
-/// See the module's text.
+/// Delays this node's report of CA rotation steps while programs poll it.
 #[derive(Debug, Default)]
 pub(super) struct RenewingPrograms {
-    /// When one of them has asked last.
+    /// The time of the last request from a program.
     asked: Option<Instant>,
     /// The last step that the node itself has followed, and when it was seen first.
     step: Option<(u64, Instant)>,
 }
 
 impl RenewingPrograms {
-    /// One of them asks for a certificate, or whom to trust.
+    /// Records a program's request for a certificate or the CAs.
     pub(super) fn note_request(&mut self, now: Instant) {
         self.asked = Some(now);
     }
 
-    /// The last step that the node and these have followed, where the node has followed `own`.
+    /// The last rotation step that both the node and its programs have applied. `own` is the node's
+    /// step.
     pub(super) fn followed(&mut self, own: u64, now: Instant) -> u64 {
         let since = match self.step {
             Some((step, since)) if step == own => since,

@@ -26,12 +26,12 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(8);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What a new or changed `spec.cluster` leads to.
+/// The consequences of a new or changed `spec.cluster`.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicationPlan {
     /// The set that the map begins with, if there is no map yet.
     pub(crate) first_set: Option<ReplicaSet>,
-    /// The steps of the rebalancing, for people.
+    /// The rebalancing steps, one line each for the user.
     pub(crate) steps: Vec<String>,
     /// Whether keys have to move, which can take long.
     pub(crate) moves_keys: bool,
@@ -67,7 +67,8 @@ impl Member {
         self.decide(&Command::Place(proposal)).await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Has other nodes take the role of a running node, before it is removed. `false` if there is nothing to do.
+    /// Moves a running node's cache role to other nodes before its removal. Returns `false` if it
+    /// has none.
     pub(super) async fn drain(&self, node: NodeId) -> Result<bool, String> {
         let (Some(map), group) = (self.replica_map(), self.group.status()) else {
             return Ok(false);
@@ -113,7 +114,7 @@ impl Member {
         tokio::task::spawn_blocking(move || data_plane.cache_report()).await.ok()?
     }
 
-    /// The answers of all members to a call; `own` is this node's.
+    /// The response of each member to `call`, or `None` if it fails. `own` is this node's.
     pub(super) async fn ask_all<A: DeserializeOwned>(
         &self,
         call: u8,
@@ -132,7 +133,7 @@ impl Member {
 }
 
 impl Cluster {
-    /// Adds what each node says about the replicated cache just now. This needs no leader.
+    /// Adds each node's current cache status. This needs no leader.
     pub(crate) fn add_cache_status(&self, nodes: &mut [NodeStatus]) {
         let member = &self.member;
         let Some(own) = member.cache_status() else { return };

@@ -1,4 +1,4 @@
-//! How the cluster's authority is replaced by a new one, with an overlap in which both are believed.
+//! Rotation of the cluster's CA, with an overlap in which both CAs are trusted.
 //!
 //! ```text
 //! rotate --> all voters have the new key --> all trust both --> all have certificates of the new one
@@ -26,14 +26,14 @@ impl Trust {
         })
     }
 
-    /// The certificate of who signs; none before the first rotation.
+    /// The certificate of the signing CA; `None` before the first rotation.
     pub(super) fn signer(&self) -> Option<&[u8]> {
         self.authorities.get(self.signer).map(|certificate| &**certificate)
     }
 }
 
 impl Member {
-    /// Begins it, if this node leads.
+    /// Starts a CA rotation. Call this on the leader.
     pub(super) async fn rotate(&self, status: &GroupStatus) -> Result<(), String> {
         let trust = self.replicated.borrow().trust.clone();
         if trust.authorities.len() > 1 {
@@ -51,7 +51,7 @@ impl Member {
             keys.push(new.clone());
             keys
         };
-        // Each may lead tomorrow.
+        // Any voter may become the leader, so all need the key first.
         for node in status.voters.iter().filter(|node| **node != self.id()) {
             let address = status.members.get(node).ok_or("a voter has no address")?;
             let held = self.ask::<()>((*node, address), HOLD, &keys, SHORT).await;
@@ -64,7 +64,7 @@ impl Member {
         self.agree(Trust { number: trust.number + 1, signer: 0, authorities }).await
     }
 
-    /// Takes over the keys of authorities.
+    /// Stores the CA keys and starts using them.
     pub(super) fn hold(&self, keys: Vec<Authority>) -> Result<(), String> {
         self.files.save_authorities(&keys).map_err(|error| error.to_string())?;
         *lock(&self.authorities) = keys;
@@ -73,7 +73,7 @@ impl Member {
 
     async fn agree(&self, trust: Trust) -> Result<(), String> {
         match self.decide(&Command::Trust(trust)).await {
-            Ok(Answer::Stale) => Err("somebody else has begun one".into()),
+            Ok(Answer::Stale) => Err("another rotation has already begun".into()),
             decided => decided.map(drop).map_err(|error| error.to_string()),
         }
     }
@@ -93,18 +93,19 @@ impl Member {
         };
         let is_last = next.authorities.len() == 1;
         match self.agree(next).await {
-            Ok(()) if is_last => tracing::info!("the cluster's old authority is trusted no more"),
+            Ok(()) if is_last => tracing::info!("the cluster's old authority is no longer trusted"),
             Ok(()) => tracing::info!("the cluster's new authority signs from now on"),
             Err(why) => tracing::warn!("the authority's rotation does not go on yet: {why}"),
         }
     }
 
-    /// Trusts whom the cluster trusts, and has a certificate of who signs that is not old.
+    /// Adopts the cluster's trusted CAs, and renews this node's certificate if it is old or the
+    /// signing CA has changed.
     pub(super) async fn renew(&self, status: &GroupStatus) -> Result<(), String> {
         let trust = self.replicated.borrow().trust.clone();
         let mut saved = lock(&self.saved).clone();
         let has_changed = trust.number > saved.trust;
-        // At half of its life.
+        // Renew at half of the certificate's lifetime.
         let half_ms = VALID.whole_milliseconds().unsigned_abs() as u64 / 2;
         let is_old = now_ms() + half_ms >= saved.identity.until_ms;
         if !has_changed && !is_old {
@@ -134,7 +135,7 @@ impl Member {
         Ok(())
     }
 
-    /// Connections that are open go on.
+    /// Gets a certificate for a new key. Open connections are not affected.
     async fn certify_again(&self, saved: &mut Saved, status: &GroupStatus) -> Result<(), String> {
         let (own, key) = (saved.identity.node, NodeKey::create()?);
         let signed = self.certify(own, &key.public());

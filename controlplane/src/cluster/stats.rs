@@ -59,7 +59,7 @@ pub struct NodeStats {
 pub struct ShardLoad {
     /// CPU time of its thread in microseconds.
     pub cpu_us: u64,
-    /// Its keys.
+    /// The number of the shard's keys.
     pub keys: u64,
 }
 
@@ -121,11 +121,11 @@ pub struct BackendHealth {
 pub struct SlowCommand {
     /// When the command ended, in Unix time.
     pub at: u64,
-    /// Its duration in microseconds.
+    /// The command's duration in microseconds.
     pub duration_us: u64,
-    /// Its name.
+    /// The command's name.
     pub command: String,
-    /// Its arguments, shortened. They hold user data, so they need the role `write`.
+    /// The command's arguments, shortened. They hold user data, so they need the role `write`.
     pub arguments: Option<Vec<String>>,
     /// The client's address, under the same condition.
     pub client: Option<String>,

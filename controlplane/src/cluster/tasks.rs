@@ -1,4 +1,5 @@
-//! What a member does by itself: it reports, and renews its certificate. The leader gives votes.
+//! A member's background tasks: status reports, certificate renewal and, on the leader, promotion
+//! of voters.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -13,7 +14,7 @@ use super::member_reports::{INTERVAL, voters_wanted};
 use super::relocation::look_for_silent;
 use super::{FIRST_NODE, NODES};
 
-/// Starts all of it.
+/// Spawns the background tasks.
 pub(super) fn start(runtime: &Handle, member: &Arc<Member>, seed: Option<String>) {
     let endpoint = &member.endpoint;
     runtime.spawn(endpoint.until_closed(report(member.clone())));
@@ -26,7 +27,8 @@ pub(super) fn start(runtime: &Handle, member: &Arc<Member>, seed: Option<String>
     }
 }
 
-/// Tells the leader what this node serves: at once when that changes, and else regularly.
+/// Sends this node's report to the leader: periodically, and at once when the served revision
+/// changes.
 async fn report(member: Arc<Member>) {
     let mut served = member.own.served.clone();
     let mut leader: Option<(NodeId, String, Peer)> = None;
@@ -63,7 +65,7 @@ async fn report(member: Arc<Member>) {
             }
             None => {}
         }
-        // Also while no leader is known: one will be.
+        // Keep looping without a leader too, since one will be elected.
         if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, served.changed()).await {
             return; // the node ends
         }
@@ -106,11 +108,11 @@ async fn give_votes(member: &Member, status: &GroupStatus) {
     let names: Vec<String> = voters.iter().map(NodeId::to_string).collect();
     match member.group.set_voters(voters).await {
         Ok(()) => tracing::info!("nodes {} vote from now on", names.join(", ")),
-        Err(error) => tracing::warn!("votes could not be given: {error}"),
+        Err(error) => tracing::warn!("cannot change the Raft voters: {error}"),
     }
 }
 
-/// Every voter can admit nodes and renew certificates, so that the loss of one harms nobody.
+/// Fetches the CA keys on a new voter, so that any voter can admit nodes and renew certificates.
 async fn fetch_authorities(member: &Member, status: &GroupStatus) -> Result<(), String> {
     let own = member.id();
     if !lock(&member.authorities).is_empty() || !status.voters.contains(&own) {

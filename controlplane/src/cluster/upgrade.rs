@@ -1,4 +1,4 @@
-//! How a member leaves its identity, Raft logs and peer port to a new process of the same node.
+//! Hands a member's identity, Raft logs and peer port to a new process of the same node.
 
 use std::net::TcpListener;
 

@@ -1,6 +1,4 @@
-//! Certificates of workloads: programs that are no nodes, and show each other who they are.
-//!
-//! A workload makes its key itself and sends the public half. Its name is a SPIFFE ID
+//! A workload generates its own key pair and sends the public key. Its name is a SPIFFE ID
 //! (github.com/spiffe/spiffe, standards/SPIFFE-ID.md section 2).
 
 use base64::Engine;
@@ -11,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::resources::is_server_name;
 
-/// The longest SPIFFE ID.
+/// Maximum length of a SPIFFE ID, in bytes.
 const LONGEST: usize = 2_048;
-/// What the public key of a P-256 pair begins with in DER (RFC 5480 section 2).
+/// The DER prefix of a P-256 public key (RFC 5480 section 2).
 const P256: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
     0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
@@ -36,11 +34,11 @@ pub struct CertificateRequest {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct IssuedCertificate {
-    /// In PEM.
+    /// The certificate in PEM.
     pub certificate: String,
     /// The CA certificates that the cluster trusts, in PEM.
     pub authorities: String,
-    /// When it expires, in milliseconds since 1970.
+    /// The certificate's expiry, in milliseconds since 1970.
     pub until_ms: u64,
 }
 
@@ -56,7 +54,7 @@ pub struct AuthorityList {
 pub struct WorkloadKey {
     /// PKCS #8 in PEM.
     pub private: String,
-    /// In PEM.
+    /// The public key in PEM.
     pub public: String,
 }
 
@@ -67,10 +65,10 @@ impl std::fmt::Debug for WorkloadKey {
 }
 
 impl WorkloadKey {
-    /// A new one.
+    /// Generates a P-256 key pair.
     ///
     /// # Errors
-    /// In words, when there is no randomness.
+    /// If the random number generator fails.
     pub fn create() -> Result<Self, String> {
         let (private, public) = NodeKey::create()?.to_pem();
         Ok(Self { private, public })
@@ -78,10 +76,10 @@ impl WorkloadKey {
 }
 
 impl CertificateRequest {
-    /// Signs what is asked for. `trusted` are the certificates of all authorities, DER.
+    /// Issues the requested certificate. `trusted` has all CA certificates in DER.
     ///
     /// # Errors
-    /// What is wrong with the request.
+    /// If the name, a DNS name or the public key is invalid.
     pub(crate) fn sign(
         &self,
         authority: &Authority,
@@ -105,12 +103,12 @@ impl CertificateRequest {
     }
 }
 
-/// Certificates in PEM.
+/// Encodes DER certificates as a PEM bundle.
 pub(crate) fn authorities(trusted: &[Vec<u8>]) -> String {
     trusted.iter().map(|certificate| pem("CERTIFICATE", certificate)).collect()
 }
 
-/// Whether a workload may have that name.
+/// Checks that `name` is a SPIFFE ID that is not reserved for nodes.
 fn check_name(name: &str) -> Result<(), String> {
     let expected = "expected a SPIFFE ID, as in spiffe://example.org/shop";
     let rest = name.strip_prefix("spiffe://").filter(|_| name.len() <= LONGEST).ok_or(expected)?;
@@ -169,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_signed() {
+    fn only_valid_requests_are_signed() {
         let authority = Authority::create().unwrap();
         let trusted = [authority.certificate().to_vec()];
         let public_key = WorkloadKey::create().unwrap().public;

@@ -29,7 +29,7 @@ pub(crate) const OK: u8 = 0;
 pub(crate) const FAILED: u8 = 1;
 /// The token is not accepted; the body says why.
 pub(crate) const REJECTED: u8 = 2;
-/// Another node may be able to answer; the body says why this one cannot.
+/// Another node may be able to serve the call; the body says why this one cannot.
 pub(crate) const UNAVAILABLE: u8 = 3;
 
 /// The request of [`HELLO`].

@@ -34,7 +34,7 @@ pub enum LightError {
     Failed(String),
 }
 
-/// What a member gets when it connects.
+/// The token and node list that a light member receives when it connects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
     /// A token without an expiry, so that a running member outlives the one that it joined with.

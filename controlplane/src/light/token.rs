@@ -21,7 +21,7 @@ pub const JOIN_VARIABLE: &str = "CORELANE_JOIN";
 const PREFIX: &str = "role-";
 const SIGNATURE_BYTES: usize = 16;
 
-/// What a light member may do.
+/// The role that a token grants to a light member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Role {
@@ -186,12 +186,12 @@ pub struct LightJoin {
 /// The text is no [`LightJoin`].
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidJoin {
-    /// It is cut, or something else.
+    /// The text is truncated or is not a token.
     #[error(
         "the token is invalid: expected TOKEN@HOST:PORT, as `corelane cluster token -q` prints it"
     )]
     Malformed,
-    /// It lets a full node join.
+    /// The token is for joining a full node.
     #[error(
         "this token is for a node; `corelane cluster token --service NAME` or `--worker` makes one with a role"
     )]

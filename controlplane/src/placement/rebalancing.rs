@@ -1,4 +1,4 @@
-//! What a change of `spec.cluster.primaries` or the removal of a node would do, and whether it can.
+//! Plans and validates a change of `spec.cluster.primaries` or the removal of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,7 @@ pub(crate) fn describe_plan(map: &ReplicaMap) -> Vec<String> {
     added.chain(moves).chain(removed).collect()
 }
 
-/// Why a node's role cannot go elsewhere.
+/// A node cannot be removed because no other node can take over its copy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "node {0} has {1} and no spare can replace it; add a node or lower `spec.cluster.primaries` \

@@ -1,4 +1,4 @@
-//! What a node reports about its part in the replicated cache.
+//! The cache status that a node reports.
 
 use base::replica_map::Incarnation;
 use schemars::JsonSchema;
@@ -95,14 +95,14 @@ pub struct CacheMove {
     pub waits_for: Option<String>,
 }
 
-/// What `apply` asks each node before it turns replication or sharding on.
+/// A node's report to `apply` before replication or sharding is turned on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CacheReport {
     /// Whether the node holds any key.
     pub has_keys: bool,
-    /// Whether it holds keys outside database 0.
+    /// Whether the node holds keys outside database 0.
     pub has_other_databases: bool,
-    /// The incarnation under which it would become the first primary.
+    /// The incarnation under which the node would become the first primary.
     pub incarnation: Incarnation,
 }

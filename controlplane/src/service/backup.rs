@@ -1,5 +1,5 @@
-//! The control state in one file: to keep it elsewhere, and to begin anew with it when all nodes are
-//! lost. Documents are in it with their secrets.
+//! Backup and restore of the control state, for recovery after the loss of all nodes. The file
+//! contains the documents with their secrets.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,14 +18,14 @@ use crate::plan::{PlanError, plan_documents};
 use crate::resources::Key;
 use crate::schedule::JobName;
 
-/// What the file's first line says.
+/// The file kind in the header line.
 const KIND: &str = "backup";
 
-/// See the module's text.
+/// A backup of the control state.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Backup {
-    /// When it was made, in milliseconds since 1970.
+    /// The time of the backup, in milliseconds since 1970.
     pub at_ms: u64,
     /// Documents, history and who has changed what.
     #[schemars(with = "serde_json::Value")]
@@ -37,30 +37,30 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// The revision that it is of.
+    /// The configuration revision in the backup.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.state.revision()
     }
 
-    /// How many documents it has.
+    /// The number of documents in the backup.
     #[must_use]
     pub fn documents(&self) -> usize {
         self.state.documents().len()
     }
 
-    /// Writes it into a file for its user alone; a file of that name is replaced whole.
+    /// Atomically writes the backup to `path`, readable only by its owner.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// If the file cannot be written.
     pub fn save(&self, path: &Path) -> std::io::Result<()> {
         stored_file::prepare(path, KIND, self)?.commit()
     }
 
-    /// Reads a file.
+    /// Reads a backup file.
     ///
     /// # Errors
-    /// When it is damaged, is none, or cannot be read.
+    /// If the file is missing, damaged or not a backup.
     pub fn read(path: &Path) -> Result<Self, FileError> {
         let missing = || FileError::Io(path.to_owned(), std::io::ErrorKind::NotFound.into());
         stored_file::read(path, KIND)?.ok_or_else(missing)
@@ -68,7 +68,7 @@ impl Backup {
 }
 
 impl ControlPlane {
-    /// What this node knows, whether a majority is there or not.
+    /// Creates a backup of this node's newest state. Works without a quorum.
     pub(crate) fn backup(&self, writer: &Writer) -> Result<Backup, WriteError> {
         self.record_request(writer, "cluster backup");
         Ok(Backup {
@@ -115,8 +115,8 @@ impl ControlPlane {
         Ok(written)
     }
 
-    /// Has the documents of a backup, and no others: as a new revision, or with all revisions where
-    /// there is none yet.
+    /// Replaces all documents with those of `backup`: as a new revision, or with its whole history
+    /// if there is no revision yet.
     fn restore_documents(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
         const WHAT: &str = "cluster restore";
         if self.known().revision() > 0 {

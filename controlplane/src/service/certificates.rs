@@ -22,7 +22,7 @@ impl ControlPlane {
         Ok(issued)
     }
 
-    /// Whom workloads are to trust; nobody without a cluster.
+    /// The CA bundle that workloads should trust. Empty without a cluster.
     pub(crate) fn authorities(&self) -> AuthorityList {
         let authorities = self.cluster.get().map_or_else(String::new, Cluster::authorities);
         AuthorityList { authorities }

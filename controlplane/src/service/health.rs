@@ -13,7 +13,7 @@ use crate::jobs::JobService;
 /// Time without a working leader after which a group counts as having no quorum. An election takes less.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Tells why the journal of the cache refuses writes, if it does.
+/// Returns the reason why the cache's journal rejects writes, if it does.
 pub(super) type JournalFailure = Arc<dyn Fn() -> Option<&'static str> + Send + Sync>;
 
 /// The background tasks of a node, except for the Raft group of the configuration.

@@ -1,4 +1,4 @@
-//! Where a configuration is kept and who may change it.
+//! The stored configuration file, and leaving a cluster.
 
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -14,17 +14,17 @@ use crate::jobs;
 /// The configuration's file in the data directory.
 const FILE: &str = "configuration";
 
-/// A data directory, or why documents are not taken.
+/// Where applied configuration is stored, or why the configuration is read-only.
 #[derive(Debug)]
 pub enum Home {
-    /// The data directory, which is this node's alone.
+    /// Changes are stored in the node's data directory.
     Directory {
-        /// Where it is.
+        /// The data directory.
         path: PathBuf,
-        /// What writers show.
+        /// The token that authorizes writes.
         token: AdminToken,
     },
-    /// Why documents are not taken, and what to do.
+    /// Changes are rejected with this message, which names the remedy.
     ReadOnly(String),
 }
 
@@ -36,29 +36,29 @@ pub fn last_served(directory: &Path) -> Result<Option<ConfigState>, FileError> {
     stored_file::read(&directory.join(FILE), FILE)
 }
 
-/// Where that is.
+/// The path of the stored configuration.
 pub(super) fn served_file(directory: &Path) -> PathBuf {
     directory.join(FILE)
 }
 
-/// What a node begins with that has left its cluster.
+/// The configuration that a node is left with after leaving its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaveOutcome {
-    /// This revision of the configuration.
+    /// The node keeps this revision.
     With(u64),
-    /// This revision of the configuration, which removed `spec.cluster` from the Keyspace.
+    /// The node keeps this revision, which removed `spec.cluster` from the Keyspace.
     WithoutReplication(u64),
     /// No configuration: the other nodes have it.
     Empty,
-    /// No configuration. It was in no cluster, and nobody else has what was in this file, which was renamed.
+    /// No configuration. The node was in no cluster, so its only copy was renamed to this path.
     Renamed(PathBuf),
 }
 
-/// Takes the directory of a stopped node out of its cluster, if it is in one, with the configuration that it knows or
-/// without one.
+/// Removes a stopped node's data directory from its cluster. With `keeps`, the newest known
+/// configuration is retained.
 ///
 /// # Errors
-/// In words.
+/// If the directory belongs to no cluster, or its files cannot be read or changed.
 pub fn leave_cluster(directory: &Path, keeps: bool) -> Result<LeaveOutcome, String> {
     let text = |error: io::Error| format!("{}: {error}", directory.display());
     let path = directory.join(FILE);
@@ -71,7 +71,7 @@ pub fn leave_cluster(directory: &Path, keeps: bool) -> Result<LeaveOutcome, Stri
         let (was_replicated, newest) = (unreplicated.is_some(), unreplicated.unwrap_or(newest));
         prepare(directory, &newest).and_then(PreparedFile::commit).map_err(text)?;
         keep_jobs(directory)?;
-        // Root may do this for a service that runs as another user, who has to read it.
+        // Root may run this for a service with another user, who must be able to read the files.
         let owner = std::fs::metadata(directory).map_err(text)?;
         let jobs = directory.join(jobs::FOLDER);
         let files = std::fs::read_dir(&jobs).into_iter().flatten().flatten();
@@ -101,7 +101,7 @@ pub fn leave_cluster(directory: &Path, keeps: bool) -> Result<LeaveOutcome, Stri
     }
 }
 
-/// Writes what is to be served beside what is served.
+/// Writes `state` to a temporary file that can then replace the stored configuration.
 pub(super) fn prepare(directory: &Path, state: &ConfigState) -> io::Result<PreparedFile> {
     stored_file::prepare(&directory.join(FILE), FILE, state)
 }
@@ -115,7 +115,7 @@ impl Home {
         }
     }
 
-    /// Where writers on the same machine find their token.
+    /// The path of the admin token, for clients on the same machine.
     pub(super) fn token_file(&self) -> Option<String> {
         match self {
             Self::Directory { token, .. } => Some(token.file().display().to_string()),

@@ -1,10 +1,10 @@
-//! The node's configuration as commands change it: checked, given to the data path, kept on disk.
+//! Applies configuration changes: validates them, publishes them to the data path and stores them.
 //!
 //! ```text
-//! alone       change --> file beside the old one --> data path serves it --> file takes the old one's place
-//! in cluster  change --> cluster agrees --> data path of each node serves it --> file
+//! alone       change --> temporary file --> data path serves it --> rename
+//! in cluster  change --> Raft commits it --> data path of each node serves it --> file
 //! ```
-//! What was acknowledged is on the disk: in the file, or in the cluster's log. The data path never
+//! An acknowledged change is on disk, in the file or in the Raft log. The data path never
 //! waits for anything here.
 
 mod backup;
@@ -49,35 +49,35 @@ pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
 pub(crate) use stats::SlowCommands;
 
-/// How often a change is checked anew since others came first.
+/// Maximum attempts of a change that conflicts with concurrent changes.
 const ATTEMPTS: usize = 10;
 
-/// What serves clients; the binary implements it.
+/// The node's data path, which serves a configuration to clients. The binary implements it.
 pub trait DataPath: Send + Sync + 'static {
-    /// Serves a configuration from here on, or goes on with what it has. Listeners that cannot be
-    /// opened here are left out, and `faults` has them.
+    /// Activates a configuration. Listeners that cannot be opened are skipped and listed in
+    /// `faults`.
     ///
     /// # Errors
-    /// Why it goes on with what it has.
+    /// If the configuration is rejected. The previous one stays active.
     fn publish(&self, state: Arc<ConfigState>) -> Result<(), String>;
 
-    /// What of the configuration in force is not served here, and why.
+    /// Errors for the parts of the active configuration that this node does not serve.
     fn faults(&self) -> Vec<String>;
 
-    /// The documents in force, without their secrets.
+    /// The active documents, without their secrets.
     fn documents(&self) -> LoadedDocuments;
 }
 
 /// Why nothing was written.
 #[derive(Debug)]
 pub(crate) enum WriteError {
-    /// The user is to blame.
+    /// The request is invalid or conflicts with the configuration.
     Plan(PlanError),
-    /// This node takes no documents, or could not serve them.
+    /// This node is read-only, or rejects the change.
     Refused(String),
-    /// Too few nodes are there.
+    /// The cluster has no quorum, or this node is starting or being upgraded.
     Unavailable(String),
-    /// The disk is to blame.
+    /// The configuration cannot be stored.
     Disk(io::Error),
 }
 
@@ -101,24 +101,24 @@ impl From<ClusterError> for WriteError {
     }
 }
 
-/// See the module's text.
+/// A node's control plane: owns the configuration and the cluster membership.
 pub struct ControlPlane {
     data_path: Arc<dyn DataPath>,
     compiler: Arc<Compiler>,
     home: Home,
-    /// The newest that is known, served or not.
+    /// The newest known configuration, whether or not it is served.
     known: watch::Sender<Arc<ConfigState>>,
     served: watch::Sender<Report>,
-    /// What is served in a cluster; its file follows it.
+    /// The configuration served in a cluster, which is written to the file after a delay.
     to_keep: watch::Sender<Arc<ConfigState>>,
-    /// The revision in that file.
+    /// The revision in the configuration file.
     kept: Mutex<u64>,
     /// Held from the check of a change until it is written.
     writing: Mutex<()>,
-    /// Held while what the cluster has agreed on is given to the data path.
+    /// Held while a committed configuration is published to the data path.
     following: Mutex<()>,
     cluster: OnceLock<Cluster>,
-    /// Whether this node belongs to a cluster that it does not hear yet.
+    /// Whether this node belongs to a cluster whose Raft group it has not started yet.
     is_starting: AtomicBool,
     /// Whether an upgrade has given the data directory to a new process.
     is_released: AtomicBool,
@@ -134,8 +134,8 @@ impl std::fmt::Debug for ControlPlane {
 }
 
 impl ControlPlane {
-    /// The control plane of a node that serves `state`. The data path compiles with the same compiler,
-    /// so that what was checked here is not compiled again.
+    /// Creates the control plane of a node that serves `state`. It shares `compiler` with the data
+    /// path, so a validated configuration is not compiled twice.
     pub fn new(
         compiler: Arc<Compiler>,
         home: Home,
@@ -145,7 +145,7 @@ impl ControlPlane {
         jobs: Arc<JobService>,
     ) -> Self {
         let served = Report { serves: state.revision(), ..Report::default() };
-        // The admin port is open before the node has read its keys, and only then it calls others.
+        // The admin port opens before the node has loaded its keys and contacted the cluster.
         let is_member = |path: &Path| {
             peer.join.is_some()
                 || peer.discovery.is_some()
@@ -171,7 +171,7 @@ impl ControlPlane {
         }
     }
 
-    /// Why nobody may write.
+    /// The reason why the configuration is read-only, if it is.
     pub(crate) fn read_only(&self) -> Option<&str> {
         self.home.directory().err()
     }
@@ -219,7 +219,7 @@ impl ControlPlane {
         })
     }
 
-    /// The newest configuration, and each newer one.
+    /// Subscribes to the newest known configuration.
     pub(crate) fn watch_known(&self) -> watch::Receiver<Arc<ConfigState>> {
         self.known.subscribe()
     }
@@ -242,7 +242,7 @@ impl ControlPlane {
         let before = self.known().revision();
         for _ in 0..ATTEMPTS {
             let state = self.known();
-            // The answer may have been lost with a leader: it is not written twice.
+            // The response may have been lost with a leader, so do not write the change twice.
             if let Some((revision, written)) = state.revision_of(id).zip(sent.take()) {
                 return Ok(self.written(revision, written));
             }
@@ -304,7 +304,7 @@ impl ControlPlane {
         })
     }
 
-    /// The answer to a change that has made this revision.
+    /// Completes the response to a change that created `revision`.
     fn written(&self, revision: u64, planned: Written) -> Written {
         self.log_change(revision);
         let Written { documents, mut warnings, rebalancing, .. } = planned;
@@ -312,13 +312,14 @@ impl ControlPlane {
         Written { revision, documents, warnings, rebalancing }
     }
 
-    /// Why this node does not serve a revision, or not all of it.
+    /// Warnings for a revision that this node does not serve, or serves only in part.
     fn warnings(&self, revision: u64) -> Vec<Fault> {
         let faults = self.data_path.faults().into_iter().map(not_served);
         self.refusal(revision).into_iter().chain(faults).collect()
     }
 
-    /// The cluster, if this node belongs to one. What changes while it starts would be unknown to the others.
+    /// This node's cluster, if any. Fails while a member is starting, since a local change would
+    /// not reach the other nodes.
     fn cluster(&self) -> Result<Option<&Cluster>, WriteError> {
         self.require_unreleased()?;
         match self.cluster.get() {
@@ -334,7 +335,7 @@ impl ControlPlane {
         self.is_starting.load(Ordering::Acquire)
     }
 
-    /// Takes over a configuration with its history, where there is none yet.
+    /// Installs a configuration with its history on a node or cluster that has none.
     fn adopt(&self, state: &Arc<ConfigState>) -> Result<(), WriteError> {
         let _one_at_a_time = lock(&self.writing);
         if let Some(cluster) = self.cluster()? {
@@ -348,7 +349,7 @@ impl ControlPlane {
         self.serve(directory, state)
     }
 
-    /// The new revision; none when another change came first.
+    /// Commits a change. Returns the new revision, or `None` if a concurrent change came first.
     fn commit(
         &self,
         state: &ConfigState,
@@ -357,7 +358,7 @@ impl ControlPlane {
     ) -> Result<Option<u64>, WriteError> {
         if let Some(cluster) = self.cluster()? {
             let written = cluster.write(change, first_set)?;
-            // Else the next check would be against the old one again.
+            // Otherwise the next attempt would be planned against the old revision again.
             cluster.wait_for(written.unwrap_or(state.revision() + 1));
             self.follow(cluster.newest());
             return Ok(written);
@@ -370,7 +371,8 @@ impl ControlPlane {
         Ok(Some(revision))
     }
 
-    /// On the disk first, so that a full one refuses what clients would see otherwise.
+    /// Stores and publishes `state`. The file is written first, so that a full disk fails the
+    /// change before clients see it.
     fn serve(&self, directory: &Path, state: &Arc<ConfigState>) -> Result<(), WriteError> {
         let file = home::prepare(directory, state).map_err(WriteError::Disk)?;
         self.publish(state).map_err(WriteError::Refused)?;
@@ -384,7 +386,7 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// For who reads the log instead of `corelane audit`.
+    /// Copies the audit entry of `revision` to the log.
     fn log_change(&self, revision: u64) {
         let known = self.known();
         let made = |entry: &&AuditEntry| entry.revision == Some(revision);
@@ -394,7 +396,7 @@ impl ControlPlane {
     }
 }
 
-/// Why this node cannot run the command of a new job. The first one stands for all.
+/// A warning for the first new job whose user this node cannot run commands as.
 fn refused_user(changes: &[DocumentChange]) -> Option<Fault> {
     let jobs = changes.iter().filter(|change| change.key.kind == JOB);
     let refused =
@@ -403,12 +405,12 @@ fn refused_user(changes: &[DocumentChange]) -> Option<Fault> {
     Some(not_served(format!("{job}: {why}")))
 }
 
-/// What of the configuration is not served on this node, beside what a command has done.
+/// A warning about a part of the configuration that this node does not serve.
 fn not_served(text: String) -> Fault {
     Fault { file: "this node".into(), line: 0, column: 0, text }
 }
 
-/// A thread that panicked has left nothing half done: values are replaced whole.
+/// Ignores poisoning: guarded values are replaced whole, so a panic leaves them consistent.
 fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -422,7 +424,7 @@ mod tests {
     use crate::resources::SourceText;
     use raft::peer::Identity;
 
-    /// Serves nobody.
+    /// A data path that serves nothing.
     struct Silent;
 
     impl DataPath for Silent {
@@ -456,9 +458,9 @@ mod tests {
         ControlPlane::new(Arc::default(), home, peer, state, Arc::new(Silent), Arc::new(jobs))
     }
 
-    /// The admin port answers before the node has read its keys and called the others.
+    /// The admin port opens before the node has loaded its keys and contacted the cluster.
     #[test]
-    fn a_member_that_starts_says_so_and_changes_nothing() {
+    fn a_starting_member_reports_it_and_rejects_changes() {
         let path = std::env::temp_dir().join(format!("corelane-starting-{}", random()));
         std::fs::create_dir_all(&path).expect("a folder");
         let text =

@@ -1,4 +1,5 @@
-//! The node's part in a cluster: it founds one, joins one, and serves what was agreed on.
+//! Cluster membership of the control plane: bootstraps or joins a cluster, and serves its committed
+//! configuration.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -18,15 +19,15 @@ use crate::cluster::{
 use crate::configuration::{AuditEntry, ConfigState, LoadedConfiguration, Writer};
 use crate::resources::SourceText;
 
-/// Where other nodes reach a node that is told nothing. All traffic there is authenticated, so that
-/// it may be open to the network.
+/// The peer address without `--peer`. All traffic on it is authenticated, so it may be open to the
+/// network.
 const DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7900);
 
-/// How long the file of a configuration waits for a newer one, so that it delays neither other nodes nor the next
-/// change. The cluster's log has the configuration already.
+/// Delay before a served configuration is written to its file, so that the write slows neither
+/// other nodes nor the next change. The Raft log already has the configuration.
 const KEEP: Duration = Duration::from_secs(2);
 
-/// What the command line says of other nodes.
+/// The command-line options for joining or forming a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct PeerOptions {
     /// `--peer`
@@ -56,10 +57,10 @@ impl PeerOptions {
 }
 
 impl ControlPlane {
-    /// Takes part in the cluster that this node belongs to, or is to join; nothing happens without.
+    /// Rejoins, joins or bootstraps the node's cluster. Does nothing on a standalone node.
     ///
     /// # Errors
-    /// In words, when it cannot join, or the disk holds what cannot be read.
+    /// If joining fails or the stored cluster state is unreadable.
     pub fn start(self: &Arc<Self>) -> Result<(), String> {
         self.take_part()?;
         self.is_starting.store(false, Ordering::Release);
@@ -82,7 +83,7 @@ impl ControlPlane {
                     cluster::check_join(directory, join, &saved)
                         .map_err(|why| format!("--join: {why}"))?;
                 }
-                // Port 0 took a free one, and others know it by now.
+                // Port 0 chose a free port at the first start, and the other nodes know that one.
                 let asked = self.peer.listen().filter(|address| address.port() != 0);
                 saved.listen = asked.unwrap_or(saved.listen);
                 if self.peer.address.is_some() {
@@ -119,7 +120,7 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// What this node says of itself to others.
+    /// The sources of the status that this node reports to the others.
     fn own_state(&self) -> OwnState {
         let data_path = self.data_path.clone();
         let tasks = self.tasks.clone();
@@ -131,7 +132,7 @@ impl ControlPlane {
         }
     }
 
-    /// The line that a new node is started with. The first one makes a cluster of this node.
+    /// Creates the `--join` value for a new node. The first call turns this node into a cluster.
     pub(crate) fn invite(self: &Arc<Self>, writer: &Writer) -> Result<Invitation, WriteError> {
         let cluster = self.cluster_or_found()?;
         let join = cluster.token().map_err(WriteError::Refused)?;
@@ -139,7 +140,7 @@ impl ControlPlane {
         Ok(self.invitation(join))
     }
 
-    /// The cluster of this node, which is founded if there is none.
+    /// This node's cluster, which is bootstrapped if there is none.
     pub(super) fn cluster_or_found(self: &Arc<Self>) -> Result<&Cluster, WriteError> {
         let _no_change_meanwhile = lock(&self.writing);
         if self.cluster()?.is_none() {
@@ -163,7 +164,7 @@ impl ControlPlane {
 
     fn found(self: &Arc<Self>, directory: &Path, listener: TcpListener) -> Result<(), String> {
         let listen = listener.local_addr().map_err(|error| error.to_string())?;
-        // Without a network others can only be on this machine.
+        // Without a default route, other nodes can only be on this machine.
         let own = || cluster::own_address().unwrap_or(Ipv4Addr::LOCALHOST).into();
         let ip = if listen.ip().is_unspecified() { own() } else { listen.ip() };
         let address = cluster::advertised(self.peer.host().as_deref(), ip, listen.port());
@@ -206,17 +207,18 @@ impl ControlPlane {
                 "the configuration is stored in the cluster's log alone: no thread: {error}"
             );
         }
-        // Set here alone, and once: callers hold `writing`, or nothing runs yet.
+        // Cannot fail: callers hold `writing`, or no other thread runs yet.
         let _ = self.cluster.set(cluster);
     }
 
-    /// Serves what the cluster has agreed on, or stays with the last good one and says why.
+    /// Serves a committed configuration. If that fails, keeps the last good one and reports the
+    /// error.
     pub(super) fn follow(&self, state: Arc<ConfigState>) {
         let _one_at_a_time = lock(&self.following);
         let revision = state.revision();
         let served = self.served.borrow().clone();
         let refused = served.refused.as_ref().map_or(0, |(revision, _)| *revision);
-        // After a start the log is gone through from the last snapshot on.
+        // After a restart, Raft replays older revisions from the last snapshot on.
         if revision <= served.serves.max(refused) || self.require_unreleased().is_err() {
             return;
         }
@@ -231,7 +233,8 @@ impl ControlPlane {
         }
     }
 
-    /// What a restart begins with. What it lacks is in the cluster's log.
+    /// Writes the configuration file that a restart begins with. Later revisions are in the Raft
+    /// log.
     fn keep(&self, state: &Arc<ConfigState>) {
         let Ok(directory) = self.home.directory() else { return };
         let (mut kept, revision) = (lock(&self.kept), state.revision());
@@ -246,13 +249,13 @@ impl ControlPlane {
         }
     }
 
-    /// Stores a change of the last seconds before the node ends.
+    /// Writes the newest served configuration to disk at shutdown.
     pub fn close(&self) {
         let newest = self.to_keep.borrow().clone();
         self.keep(&newest);
     }
 
-    /// Why this node does not serve what was written.
+    /// A warning if this node has rejected `revision` or a later one.
     pub(super) fn refusal(&self, revision: u64) -> Option<Fault> {
         let (refused, why) = self.served.borrow().refused.clone()?;
         (refused >= revision).then(|| {
@@ -294,7 +297,7 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Remembers a change that was none of documents.
+    /// Writes an operation that changes no document to the cluster's audit log.
     pub(super) fn record(
         &self,
         cluster: &Cluster,

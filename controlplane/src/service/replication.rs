@@ -1,4 +1,4 @@
-//! What a change of `spec.cluster` needs before it is written, and what it warns of.
+//! Checks and warnings for changes of `spec.cluster`.
 
 use base::replica_map::{Acknowledge, ClusterSpec};
 
@@ -12,7 +12,7 @@ pub(super) fn warning(text: &str) -> Fault {
     Fault { file: "Keyspace default".into(), line: 0, column: 0, text: text.into() }
 }
 
-/// What a user may not expect of a spec.
+/// A warning for a spec that cannot survive the failure of one node.
 pub(super) fn advice(spec: ClusterSpec) -> Option<Fault> {
     (spec.replicas == 1 && spec.acknowledge == Acknowledge::Replicas).then(|| {
         warning(
@@ -23,7 +23,7 @@ pub(super) fn advice(spec: ClusterSpec) -> Option<Fault> {
 }
 
 impl ControlPlane {
-    /// Checks what some changes do to `spec.cluster`. `spec` is its new value, if they change it.
+    /// Validates the effect of `changes` on `spec.cluster`. `spec` is its new value, if it changes.
     pub(super) fn plan_replication(
         &self,
         spec: Option<ClusterSpec>,

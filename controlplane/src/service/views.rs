@@ -1,4 +1,4 @@
-//! What the API shows of a configuration and of the nodes that serve it.
+//! The admin API's views of the configuration, its history and the nodes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::resources::listed::{mask_change, mask_document};
 use crate::resources::{Key, Stored};
 
 impl ControlPlane {
-    /// The documents that are wanted, as far as this node knows them.
+    /// The documents whose key matches `wanted`, from this node's newest known revision.
     pub(crate) fn documents(&self, wanted: impl Fn(&Key) -> bool) -> DocumentList {
         if self.read_only().is_some() {
             return self.documents_of_files(wanted);
@@ -42,7 +42,7 @@ impl ControlPlane {
         DocumentList { revision: state.revision(), stale, items }
     }
 
-    /// The same for documents that files and flags have, which are in no revision.
+    /// Like [`Self::documents`] for a configuration from files or flags, which has no revisions.
     fn documents_of_files(&self, wanted: impl Fn(&Key) -> bool) -> DocumentList {
         let loaded = self.data_path.documents();
         let item = |document: Value| {
@@ -61,17 +61,17 @@ impl ControlPlane {
         DocumentList { revision: 0, stale: None, items }
     }
 
-    /// Who has changed what, the newest first.
+    /// The audit log, newest entry first.
     pub(crate) fn audit(&self) -> Vec<AuditEntry> {
-        // Some changes are none of documents, and make no new revision to know.
+        // Entries that change no document create no revision, so only the Raft state has them.
         let state = self.cluster.get().map_or_else(|| self.known(), Cluster::newest);
         state.audit().rev().cloned().collect()
     }
 
-    /// What has become of documents since a revision.
+    /// The document changes after revision `after`.
     ///
     /// # Errors
-    /// In words, when that revision is not known.
+    /// If the history no longer has that revision.
     pub(crate) fn changes(&self, after: u64) -> Result<Changes, String> {
         let state = self.known();
         let revision = state.revision();
@@ -122,7 +122,7 @@ impl ControlPlane {
         }
     }
 
-    /// All nodes, and why what is known of them may be old.
+    /// The status of all nodes, and the reason why it may be stale.
     fn nodes(&self) -> (Vec<NodeStatus>, Option<String>) {
         if let Some(cluster) = self.cluster.get() {
             return cluster.nodes();
@@ -144,7 +144,8 @@ impl ControlPlane {
     }
 }
 
-/// What a change does to a document; the document itself for who asks what would change.
+/// The effect of a change on one document. With `is_whole` it includes both versions, for a dry
+/// run.
 pub(super) fn outcome(state: &ConfigState, change: &DocumentChange, is_whole: bool) -> Outcome {
     let stored = state.documents().get(&change.key);
     let action = action(stored.is_some(), change.text.is_some());
@@ -168,13 +169,13 @@ pub(super) fn action(before: bool, after: bool) -> Action {
 
 /// The document without its secrets.
 fn value(text: &str) -> Value {
-    // It was written from such a value.
+    // Cannot fail: the text was serialized from JSON.
     let mut document = serde_json::from_str(text).unwrap_or_default();
     mask_document(&mut document);
     document
 }
 
-/// With the revision that the next writer shows to have seen, and Gateway API's conditions.
+/// The document with its `resourceVersion` and Gateway API status conditions.
 fn shown(stored: &Stored, nodes: &[NodeStatus], serving: usize) -> Value {
     let mut document = value(&stored.text);
     document["metadata"]["resourceVersion"] = stored.changed.to_string().into();

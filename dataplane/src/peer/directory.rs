@@ -15,20 +15,20 @@ use crate::tls::ServerConfigs;
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The host of its peer address, as an IP address or a name.
+    /// The host of the node's peer address, as an IP address or a name.
     pub host: String,
-    /// Its peer port; `None` while the host name is not resolved.
+    /// The node's peer address; `None` while the host name is not resolved.
     pub address: Option<SocketAddr>,
-    /// The name in its certificate.
+    /// The name in the node's certificate.
     pub server_name: ServerName<'static>,
 }
 
 /// This node's TLS settings for data links.
 #[derive(Clone, Debug)]
 pub struct LinkSecurity {
-    /// For links that this node dials.
+    /// TLS configuration for links that this node dials.
     pub client: Arc<ClientConfig>,
-    /// For links that it accepts.
+    /// TLS configuration for links that this node accepts.
     pub server: Arc<ServerConfig>,
     /// Finds the node that a verified certificate names.
     pub node_of: fn(&[u8]) -> Option<MemberId>,

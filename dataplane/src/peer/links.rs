@@ -50,7 +50,7 @@ impl std::fmt::Debug for PeerLinks {
 }
 
 impl PeerLinks {
-    /// Both ends for a node with so many shards.
+    /// Creates the control plane's end and one end for each shard.
     pub fn new(shards: usize) -> (Self, Vec<ShardPeers>) {
         let directory = publication(PeerDirectory::default());
         let end = |_| {

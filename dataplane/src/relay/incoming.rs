@@ -15,7 +15,7 @@ const MAX_HEADER_BYTES: usize = 256;
 
 type Addresses = (Option<SocketAddr>, Option<SocketAddr>);
 
-/// A client of another node, on a link that is secured and authenticated.
+/// A client of another node, on an authenticated TLS link.
 pub(crate) struct RelayedClient {
     pub(crate) key: ConnKey,
     pub(crate) id: ClientId,
@@ -28,7 +28,7 @@ fn takes_clients<D: Driver>(cx: &Context<'_, D>) -> bool {
 }
 
 impl Relay {
-    /// Another node wants to relay a client. It dials again if this closes the link.
+    /// Accepts a relay link. If this node cannot serve it, the link is closed and the peer redials.
     pub(crate) fn accept<D: Driver>(&mut self, cx: &mut Context<'_, D>, link: IncomingLink) {
         link.socket.keep_alive(cx.shard.settings.tcp_keepalive);
         if takes_clients(cx)

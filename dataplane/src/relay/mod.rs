@@ -1,4 +1,4 @@
-//! The relay: on a node that is not the primary, it passes each Redis client on as bytes.
+//! The relay: a node that is not the primary forwards each Redis client to it as raw bytes.
 //!
 //! Each client gets its own data link. Nothing is read from the client until the primary has
 //! accepted the link, so dialling can be repeated and no command is ever sent twice.
@@ -39,7 +39,7 @@ const WAIT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = millis(50);
 /// How long a client may take to read its last bytes and close.
 const LINGER: Nanos = Nanos::SECOND;
-/// Clients that are dialled in one turn.
+/// Maximum links dialled per event-loop turn.
 const DIALS_PER_TURN: usize = 16;
 const TIMERS_PER_TURN: usize = 256;
 
@@ -107,7 +107,7 @@ impl Relay {
         self.waiting.push_back(Waiting { conn, deadline: cx.now.mono.after(WAIT_TIMEOUT) });
     }
 
-    /// The primary has changed. Relayed clients are closed, and the others start again.
+    /// Handles a change of primary: closes relayed clients, and redials for the waiting ones.
     pub(crate) fn reroute<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let is_routed = |conn: &&Conn| matches!(conn.state, State::Dialling(_) | State::Piping(_));
         let keys: Vec<ConnKey> = self.conns.iter().filter(is_routed).map(|conn| conn.key).collect();
@@ -198,7 +198,8 @@ impl Relay {
         }
     }
 
-    /// Closes a connection with its counterpart. The client of an unanswered link waits again.
+    /// Closes a connection and its counterpart. The client of a link that was not yet accepted
+    /// waits again.
     fn close<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.conns.take(key) else { return };
         cx.driver.close(key);
@@ -269,7 +270,7 @@ impl Relay {
         }
     }
 
-    /// The node is shutting down. The primary answers what each client has sent, and then closes.
+    /// Drains at shutdown: the primary replies to what each client has sent, and then closes.
     pub(crate) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let is_dialling = |conn: &&Conn| matches!(conn.state, State::Dialling(_));
         let links: Vec<ConnKey> =

@@ -82,7 +82,7 @@ impl Relay {
         }
     }
 
-    /// Nothing more is passed on from this connection. Its counterpart learns that after the rest.
+    /// Stops forwarding from `key`. Its counterpart is shut down after the buffered bytes.
     pub(super) fn end_input<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(other) = self.pipe(key).map(|pipe| pipe.other) else { return };
         if let Some(target) = self.pipe(other) {

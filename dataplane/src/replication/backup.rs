@@ -28,7 +28,8 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    /// `fields_expire` says whether a hash has fields that expire, which decides the RDB version.
+    /// Starts the backup thread. `fields_expire`, whether any hash field has a TTL, selects the RDB
+    /// version.
     pub(super) fn start(path: PathBuf, shards: usize, fields_expire: bool) -> io::Result<Self> {
         let (chunks, queue) = flume::unbounded();
         let target = path.clone();

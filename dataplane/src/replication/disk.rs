@@ -122,7 +122,7 @@ impl Disk {
     /// Passes the gathered batches on.
     pub(super) fn flush(&mut self) {
         if !self.gathered.is_empty() {
-            // The thread ends only with this value.
+            // Cannot fail: the thread runs until this value is dropped.
             let _ = self.jobs.send(Job::Append(std::mem::take(&mut self.gathered)));
         }
     }

@@ -22,7 +22,7 @@ const MAX_FRAME_BYTES: usize = 1 << 20;
 /// Queued bulk bytes from which messages of PUBLISH are dropped.
 const MAX_BULK_BYTES: usize = 32 << 20;
 
-/// What a node says when a link opens, and again when something of it changes.
+/// The greeting that a node sends when a link opens, and again whenever it changes.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Hello {
     pub(super) map_id: u64,
@@ -86,7 +86,7 @@ fn put_frame(out: &mut Vec<u8>, kind: u8, write_body: impl FnOnce(&mut Vec<u8>))
     out[start..start + 4].copy_from_slice(&len.to_le_bytes());
 }
 
-/// What waits to be sent on a link. The protocol's window limits the bulk messages.
+/// The send queue of a link. The protocol's window limits the bulk messages.
 #[derive(Default)]
 pub(super) struct Outbox {
     control: Vec<u8>,
@@ -147,7 +147,7 @@ impl Outbox {
     }
 }
 
-/// Reassembles what comes over a link.
+/// Reassembles the frames received on a link.
 #[derive(Default)]
 pub(super) struct Inbox {
     unread: Vec<u8>,

@@ -21,9 +21,9 @@ use crate::storage::port::{JournalPort, Wake};
 /// Incoming links that may wait for the thread.
 const WAITING_LINKS: usize = 64;
 
-/// What the replication thread needs of its node.
+/// The inputs of the replication thread.
 pub struct ReplicationSetup {
-    /// Its end of the rings to the shards.
+    /// The thread's end of the rings to the shards.
     pub ports: ThreadPorts,
     /// The shards, with their wakers.
     pub shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),
@@ -37,11 +37,11 @@ pub struct ReplicationSetup {
     pub seed: u64,
     /// A random number for this process.
     pub incarnation: Incarnation,
-    /// The address that clients are told. An empty host stands for that of the peer address.
+    /// The address announced to clients. An empty host means the host of the peer address.
     pub announced: Endpoint,
 }
 
-/// What the control plane has committed.
+/// The committed replica map and membership, from the control plane.
 #[derive(Clone)]
 pub struct ClusterUpdate {
     /// `None` if the cache is not replicated.
@@ -69,7 +69,7 @@ pub struct ReplicationStatus {
     pub share: Option<ShareStatus>,
     /// The node's memory.
     pub capacity: Capacity,
-    /// What an operator should know, one sentence each.
+    /// Problems for the operator, one sentence each.
     pub problems: Vec<String>,
     /// The file with the keys that the node had before it replicated.
     pub saved_keys: Option<PathBuf>,
@@ -78,9 +78,9 @@ pub struct ReplicationStatus {
 /// A node's place in a sharded cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShareStatus {
-    /// The index of its replica set; `None` for a spare.
+    /// The index of the node's replica set; `None` for a spare.
     pub set: Option<usize>,
-    /// The slots of that set.
+    /// The number of slots that the node's replica set owns.
     pub slots: usize,
     /// Slots of the whole cache that are still to move.
     pub unbalanced_slots: usize,
@@ -127,14 +127,14 @@ impl std::fmt::Debug for Replication {
 }
 
 impl Replication {
-    /// Starts nothing yet.
+    /// Creates the handle without starting the thread.
     pub fn new(setup: ReplicationSetup) -> Self {
         let (shared, incarnation) = (setup.ports.shared.clone(), setup.incarnation);
         let thread = Mutex::new(Thread { setup: Some(setup), ..Thread::default() });
         Self { shared, incarnation, mailbox: Arc::default(), thread }
     }
 
-    /// How the journal wakes the thread.
+    /// A waker with which the journal wakes the replication thread.
     pub fn waker(&self) -> Wake {
         let shared = self.shared.clone();
         Box::new(move || shared.wake_thread())
@@ -150,7 +150,7 @@ impl Replication {
         self.incarnation
     }
 
-    /// Passes on what the control plane knows, and starts the thread when it is first needed.
+    /// Passes an update from the control plane to the thread, starting it when first needed.
     pub fn update(&self, update: ClusterUpdate) {
         let mut thread = lock(&self.thread);
         let is_needed =
@@ -169,7 +169,7 @@ impl Replication {
                 }
             }
         }
-        // Also while the node closes: a handover needs the news.
+        // Also during shutdown, because a handover needs the updates.
         if thread.setup.is_none() {
             lock(&self.mailbox).update = Some(update);
             self.shared.wake_thread();
@@ -190,7 +190,8 @@ impl Replication {
         lock(&self.mailbox).status.clone()
     }
 
-    /// The shards have ended. Waits until a primary has handed over, for a few seconds at most.
+    /// Stops the thread after the shards have ended. Waits a few seconds at most for a primary's
+    /// handover.
     pub fn close(&self) {
         let running = {
             let mut thread = lock(&self.thread);

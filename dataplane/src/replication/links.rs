@@ -15,7 +15,7 @@ use crate::driver::{ConnKey, Driver, Event, Payload, Tls, Wait, Waker};
 use crate::peer::{IncomingLink, PeerDirectory};
 
 const PREFACE: Preface = Preface { kind: LinkKind::REPLICATION, version: 1 };
-/// A link that has brought nothing for this long is closed. Nodes send a status four times a second.
+/// A link that receives nothing for this long is closed. Nodes send a status four times a second.
 const SILENCE_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = millis(100);
 /// How long a node with another password is not dialled. It is reported for three times as long.
@@ -23,7 +23,7 @@ const REJECTION_INTERVAL: Nanos = Nanos::SECOND;
 /// Links that may be in their handshake at once, beyond one for each member.
 const MAX_PENDING_LINKS: usize = 64;
 
-/// What the links tell the protocol.
+/// An event from the links for the replicator.
 pub(super) enum LinkEvent {
     Message(MemberId, Message),
     /// The link to this node is new or has broken.
@@ -75,7 +75,7 @@ impl Links {
         self.driver.waker()
     }
 
-    /// Sets what this node says about itself. Another map closes all links.
+    /// Sets this node's greeting. A different map ID closes all links.
     pub(super) fn set_hello(&mut self, hello: Option<Hello>) {
         if hello == self.hello {
             return;

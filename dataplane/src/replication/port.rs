@@ -16,29 +16,30 @@ use crate::mesh::ring::{Receiver, Sender, ring};
 /// Commands that may wait for one shard, and buffers that may wait for the thread.
 const RING_SLOTS: usize = 64;
 
-/// Who changes a shard's store.
+/// The source of changes to a shard's store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// The cache is not replicated.
     Standalone,
-    /// Clients do. Batches go to the replication thread, and replies wait at the gate.
+    /// Clients change the store. Batches go to the replication thread, and replies wait at the
+    /// gate.
     Primary,
-    /// As `Primary`, but clients are gone and the shard finishes what they had begun.
+    /// Like `Primary`, but clients are disconnected and the shard finishes their commands.
     Fencing,
-    /// Only the replication thread does.
+    /// Only the replication thread changes the store.
     Replica,
 }
 
 /// Where Redis clients are served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// On this node.
+    /// Clients are served on this node.
     Local,
-    /// On the primary of this epoch.
+    /// Clients are relayed to the primary of this epoch.
     Remote(MemberId, Epoch),
-    /// Nowhere yet: new clients wait.
+    /// There is no primary yet, so new clients wait.
     Wait,
-    /// On the primaries of a sharded cache. This node takes clients and redirects them.
+    /// Clients are redirected to the primaries of a sharded cache.
     Redirect,
 }
 
@@ -49,7 +50,7 @@ impl Route {
     }
 }
 
-/// What the shards of a sharded cache do with the slots.
+/// The slot plan and routing for the shards of a sharded cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SlotDirective {
     /// Rises with each change of the plan or the route.
@@ -74,7 +75,7 @@ pub(crate) struct Directive {
     pub(crate) slots: Option<SlotDirective>,
 }
 
-/// From the thread to a shard.
+/// A command from the replication thread to a shard.
 #[derive(Debug)]
 pub(crate) enum Command {
     Direct(Directive),
@@ -90,7 +91,7 @@ pub(crate) enum Command {
     Dump(bool),
 }
 
-/// From a shard to the thread: batches, or one chunk of a walk or dump.
+/// A shard's output for the replication thread: batches, or one chunk of a walk or dump.
 #[derive(Debug, Default)]
 pub(crate) struct StreamBuffer {
     /// The batches, each as its length and records.
@@ -104,38 +105,38 @@ pub(crate) struct StreamBuffer {
     pub(crate) published: Vec<u8>,
 }
 
-/// What one shard and the thread tell each other outside the rings.
+/// Atomic state shared by one shard and the replication thread.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(crate) struct ShardFlags {
     /// The last directive that the shard has read.
     pub(crate) seen: AtomicU64,
-    /// The last directive whose mode it has reached.
+    /// The last directive whose mode the shard has reached.
     pub(crate) settled: AtomicU64,
-    /// Its keys at that time.
+    /// The shard's key count when it settled.
     pub(crate) keys: AtomicU64,
-    /// Whether hashes among them have fields that expire.
+    /// Whether any of those keys is a hash with expiring fields.
     pub(crate) fields_expire: AtomicBool,
-    /// Chunks that it may still send.
+    /// Chunks that the shard may still send.
     pub(crate) chunk_credit: AtomicU32,
-    /// Whether it sleeps with replies at the gate.
+    /// Whether the shard sleeps while replies wait at the gate.
     pub(crate) awaits_gate: AtomicBool,
-    /// Whether it could not apply a batch.
+    /// Whether the shard failed to apply a batch.
     pub(crate) has_failed: AtomicBool,
     pub(crate) has_ended: AtomicBool,
-    /// The last [`SlotDirective`] whose plan it follows.
+    /// The last [`SlotDirective`] whose plan the shard follows.
     pub(crate) slots_settled: AtomicU64,
     /// Whether the slots that this plan discards are empty.
     pub(crate) is_clean: AtomicBool,
     /// Whether imported keys did not fit into `maxmemory`.
     pub(crate) import_is_full: AtomicBool,
-    /// Whether it could not apply imported records.
+    /// Whether the shard failed to apply imported records.
     pub(crate) import_has_failed: AtomicBool,
     pub(crate) used_bytes: AtomicU64,
     pub(crate) has_dumps: AtomicBool,
 }
 
-/// What all shards share with the thread.
+/// State shared by all shards and the replication thread.
 #[derive(Debug)]
 pub(crate) struct Shared {
     /// Replies may leave before this time on the lease clock.
@@ -153,9 +154,9 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Wakes the thread if it sleeps. Call this after the news is in its ring or flag.
+    /// Wakes the thread if it sleeps. Call this after writing to its ring or flag.
     pub(crate) fn notify_thread(&self) {
-        // Either the thread sees the news before it sleeps, or this sees that it sleeps.
+        // Either the thread sees the write before it sleeps, or this sees that it sleeps.
         fence(Ordering::SeqCst);
         if self.thread_sleeps.load(Ordering::Relaxed)
             && self.thread_sleeps.swap(false, Ordering::Relaxed)
@@ -169,7 +170,7 @@ impl Shared {
     }
 }
 
-/// One shard's end.
+/// One shard's connection to the replication thread.
 pub struct ReplicationPort {
     pub(crate) shared: Arc<Shared>,
     pub(crate) shard: usize,
@@ -208,8 +209,8 @@ pub struct ThreadPorts {
 }
 
 impl ThreadPorts {
-    /// Both ends. With `starts_as_replica` the node may be part of a replica set, so Redis clients wait
-    /// until the control plane has said whether it is.
+    /// Creates both ends. With `starts_as_replica` the node may belong to a replica set, so Redis
+    /// clients wait for the control plane's first update.
     pub fn new(shards: usize, starts_as_replica: bool) -> (Self, Vec<ReplicationPort>) {
         let shared = Arc::new(Shared {
             lease_until: AtomicU64::new(0),

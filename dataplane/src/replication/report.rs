@@ -1,4 +1,4 @@
-//! What the replication thread tells commands, `status` and the log.
+//! Builds the replication thread's reports for commands, `status` and the log.
 
 use shards::replication::{Endpoint, MoveObstacle, MoveProgress, ReplicaInfo, Role, Topology};
 use shards::time::Nanos;

@@ -57,7 +57,7 @@ pub(super) struct Service {
     hello: Hello,
     domain: FailureDomain,
     next_housekeeping: Nanos,
-    /// Whether the control plane has said anything yet.
+    /// Whether the control plane has sent its first update.
     has_cluster_state: bool,
     leaving_since: Option<Nanos>,
     /// When the current session began.
@@ -159,7 +159,7 @@ impl Service {
         is_closing
     }
 
-    /// Begins, continues or ends the session, as the replica map says.
+    /// Starts, updates or ends the session to match the replica map.
     fn follow(&mut self, update: ClusterUpdate) {
         let map_id = update.map.as_ref().map(|map| map.id);
         let is_first = !std::mem::replace(&mut self.has_cluster_state, true);
@@ -217,7 +217,7 @@ impl Service {
         }
     }
 
-    /// Does all that is due, and says how long the thread may sleep.
+    /// Runs one iteration of the loop. Returns how long the thread may sleep.
     fn turn(&mut self) -> Wait {
         let now = now();
         if self.shards[0].is_leaving() {
@@ -244,7 +244,7 @@ impl Service {
         }
     }
 
-    /// Gives the keys back to this node's clients.
+    /// Returns the shards to standalone mode while the cache is not replicated.
     fn stand_alone(&mut self, now: Nanos) -> Wait {
         let stores = &mut self.node.stores;
         self.node.links.events.clear();

@@ -1,4 +1,5 @@
-//! One replica map's lifetime on this node: carries out the replicator's actions on stores and disk.
+//! A replication session, which lasts as long as one replica map: runs the replicator's actions on
+//! the stores and the disk.
 
 use std::path::{Path, PathBuf};
 
@@ -19,12 +20,12 @@ use super::stores::{Output, Stores};
 
 /// Batches are gathered up to this size before the shards and the journal get them.
 const GATHER_BYTES: usize = 128 << 10;
-/// How long they are gathered, unless the primary waits for this node's disk.
+/// Maximum time that batches are gathered, unless the primary waits for this node's disk.
 pub(super) const GATHER_TIME: Nanos = millis(5);
-/// How long a node rests after it could not apply a batch or save its keys.
+/// How long a node reports itself as faulted after it fails to apply a batch or to save its keys.
 const FAULT_TIME: Nanos = Nanos(10 * Nanos::SECOND.0);
 
-/// As the first unconfirmed batch: every reply waits, or none does.
+/// Values of the first unconfirmed batch that hold every reply (closed) or none (open).
 const GATE_CLOSED: Position = Position(0);
 const GATE_OPEN: Position = Position(u64::MAX);
 
@@ -46,7 +47,7 @@ pub(super) struct Session {
     /// Whether the stores may hold keys from before this map, which a full resync would destroy.
     has_own_keys: bool,
     backup: Option<Backup>,
-    /// The file with those keys.
+    /// The RDB file with the keys from before this map.
     pub(super) saved_keys: Option<PathBuf>,
     pub(super) fault: Option<Fault>,
     /// Bytes that wait for the next flush.
@@ -105,7 +106,7 @@ impl Session {
         (self.unbalanced_slots, self.cluster) = (unbalanced_slots(&cluster), cluster);
     }
 
-    /// Gives the replicator what the shards have produced.
+    /// Passes the shards' output to the replicator.
     pub(super) fn collect(&mut self, node: &mut Resources, now: Nanos) {
         let (outputs, has_discarded) = node.stores.collect();
         for output in outputs {

@@ -43,7 +43,7 @@ impl SlotControl {
         (is_collected && is_stored).then_some((plan, is_clean))
     }
 
-    /// What the shards must be told. `None` ends the control, because the cache is not sharded.
+    /// The slot directive for the shards. `None` if the cache is not sharded.
     pub(super) fn directive(
         &mut self,
         plan: Option<SlotPlan>,
@@ -102,7 +102,7 @@ impl SlotControl {
         }
     }
 
-    /// Whether clients can be told the address of every primary.
+    /// Whether the address of every primary is known.
     pub(super) fn knows_all_primaries(&self) -> bool {
         let knows_all = |it: &Arc<ClusterTopology>| {
             it.map.sets.iter().all(|set| it.nodes.contains_key(&set.primary))

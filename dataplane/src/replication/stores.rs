@@ -28,9 +28,9 @@ const KEPT_BUFFER_BYTES: usize = 256 << 10;
 /// Commands that may wait for a shard before messages of PUBLISH are dropped.
 const MAX_WAITING_PUBLISHES: usize = 4_096;
 
-/// What the shards have produced, in the order of the stream.
+/// Output of the shards, in stream order.
 pub(super) enum Output {
-    /// So many batches, each as its length and records.
+    /// Encoded batches, each as its length and records, and their count.
     Batches(Vec<u8>, u64),
     Chunk(ResyncChunk),
     Dump(Result<DumpChunk, DumpError>),
@@ -248,7 +248,7 @@ impl Stores {
             || !is_idle && !self.is_congested() && now.since(self.directed_at) >= DIRECTIVE_INTERVAL
     }
 
-    /// Tells the shards their state. `end` is the node's last batch.
+    /// Sends a directive to all shards. `end` is the node's last batch.
     pub(super) fn direct(
         &mut self,
         mode: Mode,
@@ -385,7 +385,7 @@ impl Stores {
         }
     }
 
-    /// Merges what the shards have sent. The flag says that batches outside the stream were dropped.
+    /// Merges the shards' output. The flag is set if batches outside the stream were dropped.
     pub(super) fn collect(&mut self) -> (Vec<Output>, bool) {
         let mut published = Vec::new();
         self.receive(&mut published);

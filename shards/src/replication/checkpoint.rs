@@ -1,7 +1,4 @@
-//! The checkpoint: what a node stores to find its log position again after a restart.
-//!
-//! A member journals each batch of the stream as one batch of its own, so a single anchor maps
-//! journal positions to offsets. The journal itself needs no record of replication.
+//! The checkpoint, from which a node recovers its log position after a restart.
 
 use super::log::{History, LogPosition, MAX_EPOCHS, Offset};
 use crate::journal::{Bytes, Position};
@@ -92,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_tail_takes_its_epochs_along() {
+    fn recovery_drops_the_epochs_of_a_lost_tail() {
         let at = |epoch, offset| LogPosition { epoch, offset };
         let anchor = Anchor { position: Position(100), offset: 10 };
         let history = History { starts: vec![at(1, 0), at(2, 15)], end: 20 };

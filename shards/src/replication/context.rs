@@ -19,7 +19,7 @@ use crate::time::Nanos;
 /// Time after which a proposal is made again. The earlier one may still commit.
 pub(super) const PROPOSAL_RETRY: Nanos = millis(100);
 
-/// What identifies a node's copy of the keys when its process starts.
+/// The identity of a node's copy of the keys at process start.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeIdentity {
     /// The node's number in the cluster.
@@ -32,7 +32,7 @@ pub struct NodeIdentity {
     pub databases: u8,
 }
 
-/// What the control plane has committed, as far as this node knows it.
+/// This node's view of the committed replica map and cluster membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterView {
     pub(super) map: Arc<ReplicaMap>,
@@ -69,30 +69,31 @@ impl ClusterView {
     }
 }
 
-/// Who changes a node's stores.
+/// The source of changes to a node's stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreMode {
-    /// Clients, expiry and eviction do. The host passes each batch to the replicator.
+    /// Clients, expiry and eviction change the stores. The host passes each batch to the
+    /// replicator.
     Primary,
-    /// Only the replicator's actions do.
+    /// Only the replicator's actions change the stores.
     Replica,
 }
 
-/// What the host knows about its node.
+/// The node's state, which the host passes to each tick.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LocalState {
     /// The mode that all shards have reached; `None` while they change it.
     pub mode: Option<StoreMode>,
-    /// The last batch that the node vouches for: on disk with `durability: always`, otherwise in
+    /// The last batch that the node confirms: on disk with `durability: always`, otherwise in
     /// memory. The host holds it back to slow the primary down.
     pub confirmed: Option<Offset>,
     /// The last batch that a restart would find. A node without a journal reports its end.
     pub durable: Option<Offset>,
     /// Whether the journal or the shards are too far behind for more of a full resync.
     pub is_congested: bool,
-    /// The replicator adds the result of its clock check.
+    /// The node's health. The replicator adds the result of its clock check.
     pub health: Health,
-    /// Where the node runs.
+    /// The node's zone and host.
     pub domain: FailureDomain,
     /// The node's memory.
     pub capacity: Capacity,
@@ -102,7 +103,8 @@ pub struct LocalState {
     pub is_clean: bool,
 }
 
-/// What the host must do, in this order. It publishes the [`super::Gate`] first.
+/// An action for the host. The host publishes the [`super::Gate`] first, then runs the actions in
+/// order.
 #[derive(Debug)]
 pub enum Action {
     /// Send a message, or drop it if there is no link.
@@ -136,7 +138,7 @@ pub(super) struct Context {
     pub(super) seed: u64,
     pub(super) databases: u8,
     pub(super) view: ClusterView,
-    /// The highest epoch heard of. Messages can be ahead of the view.
+    /// The highest epoch seen. Messages can be ahead of the view.
     pub(super) epoch: Epoch,
     pub(super) log: Log,
     pub(super) local: LocalState,
@@ -213,13 +215,14 @@ impl Context {
         self.actions.push(Action::Apply(block));
     }
 
-    /// The stores now hold everything up to the log's end.
+    /// Marks the log as complete: the stores hold everything up to its end.
     pub(super) fn complete_log(&mut self) {
         self.log.is_complete = true;
         self.actions.push(Action::Anchor(self.log.end(), self.log.history().clone()));
     }
 
-    /// The stores no longer match the log. The new incarnation takes this node out of the in-sync set.
+    /// Discards a log that the stores no longer match. The new incarnation takes this node out of
+    /// the in-sync set.
     pub(super) fn invalidate_log(&mut self) {
         self.log = Log::new(None);
         self.incarnation = self.incarnation.wrapping_add(1);

@@ -116,7 +116,7 @@ impl Feed {
         cx.now.since(self.progress_at) >= timeout.after(Nanos(outstanding * NANOS_PER_BYTE))
     }
 
-    /// Whether the follower answers and makes progress.
+    /// Whether the follower acknowledges and makes progress.
     pub(super) fn is_working(&self, cx: &Context) -> bool {
         self.ack.health.can_replicate() && !self.is_silent(cx.now) && !self.is_stuck(cx)
     }

@@ -130,7 +130,7 @@ impl Follower {
         }
     }
 
-    /// Tells the primary whatever has changed since the last acknowledgement.
+    /// Sends an acknowledgement if anything has changed since the last one.
     fn acknowledge(&mut self, cx: &mut Context) {
         let (Some((primary, _)), Some(heartbeat)) = (self.primary, self.granted) else { return };
         let reported = self.last_ack.map(|ack| ack.resync);

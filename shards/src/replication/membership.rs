@@ -10,7 +10,7 @@ use crate::time::Nanos;
 
 /// Absence after which a spare replaces a member. A restart should not cause a full resync.
 const REPLACE_AFTER: Nanos = millis(30_000);
-/// How long a new primary waits to hear from all spares before it chooses among some.
+/// How long a new primary waits for the status of all spares before it chooses among those it has.
 const DISCOVERY: Nanos = millis(1_000);
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl Membership {
         Self { since: now, last_fit: BTreeMap::new() }
     }
 
-    /// Whether all reachable nodes have had time to answer this primary.
+    /// Whether all reachable nodes have had time to report to this primary.
     pub(super) fn is_settled(&self, now: Nanos) -> bool {
         now.since(self.since) >= DISCOVERY
     }

@@ -7,17 +7,17 @@ use crate::replica_map::{Epoch, Incarnation};
 use crate::store::ScanCursor;
 use crate::time::{Nanos, UnixMs};
 
-/// How fit a node is to hold a copy, best first.
+/// A node's ability to hold a copy, ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
-    /// Nothing is wrong.
+    /// The node has no known problem.
     #[default]
     Good,
-    /// Its wall clock is far from the majority's: a good replica, but a bad primary.
+    /// The node's wall clock is far from the majority's: a good replica, but a bad primary.
     ClockSkewed,
-    /// Its disk or memory takes no more changes.
+    /// The node's disk or memory accepts no more changes.
     Faulted,
-    /// It is shutting down.
+    /// The node is shutting down.
     Leaving,
 }
 
@@ -27,12 +27,12 @@ impl Health {
     }
 }
 
-/// Hashes of what nodes may fail together with. A replica set spreads over both.
+/// Hashes of a node's zone and host. A replica set spreads its members over both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FailureDomain {
-    /// Of the setting `availability-zone`.
+    /// Hash of the setting `availability-zone`.
     pub zone: u64,
-    /// Of the host in the node's peer address.
+    /// Hash of the host in the node's peer address.
     pub host: u64,
 }
 
@@ -46,11 +46,11 @@ impl FailureDomain {
 /// Whether a node can take more keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
-    /// Bytes that its keys use.
+    /// Bytes that the node's keys use.
     pub used: u64,
     /// `maxmemory`, or else the machine's memory. 0 if neither is known.
     pub limit: u64,
-    /// Whether an export is reading its keys.
+    /// Whether an export is reading the node's keys.
     pub is_exporting: bool,
 }
 
@@ -75,25 +75,26 @@ pub struct Message {
 /// The kinds of messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// From every node to every other one.
+    /// A node's periodic status, sent to all other nodes.
     Status(Status),
-    /// From the primary to all nodes, including spares.
+    /// The primary's lease request, sent to its replicas and the spares.
     Heartbeat(Heartbeat),
-    /// From a follower to the primary.
+    /// A follower's acknowledgement, sent to the primary.
     Ack(Ack),
     /// A new primary asks for the batches after its own position.
     Fetch(LogPosition),
     /// Batches, with the position that precedes them.
     Batches(LogPosition, Block),
-    /// The follower is to drop its keys. Chunks and batches follow in one order.
+    /// Starts a full resync: the follower drops its keys. Chunks and batches follow in a single
+    /// order.
     Resync(ResyncStart),
     /// Keys of a full resync.
     Chunk(ResyncChunk),
-    /// From the source of a move to its target.
+    /// Records of a slot move, sent from its source to its target.
     MoveData(MoveData),
-    /// From the target of a move to its source.
+    /// The target's acknowledgement of a slot move's records.
     MoveAck(MoveAck),
-    /// Messages of PUBLISH, from any node to all others.
+    /// Pub/Sub messages, sent from any node to all others.
     Publish(Arc<Vec<u8>>),
 }
 
@@ -104,7 +105,7 @@ pub(super) enum MoveStage {
     Copying,
     /// All keys have been sent. Changes still follow.
     Copied,
-    /// Nothing follows.
+    /// The stream is complete.
     Sealed,
 }
 
@@ -119,7 +120,7 @@ pub struct MoveData {
     pub(super) records: Vec<u8>,
 }
 
-/// How far the target of a move is. The first one says that its slots are empty.
+/// The progress of a move's target. The first one confirms that the target's slots are empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MoveAck {
     pub(super) id: u64,
@@ -131,7 +132,7 @@ pub struct MoveAck {
     pub(super) is_full: bool,
 }
 
-/// What a node says about itself, for elections, the choice of members and the clock check.
+/// A node's periodic report, used for elections, member selection and the clock check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
     /// Version of the replica set that the node knows.
@@ -146,10 +147,10 @@ pub struct Status {
     pub(super) capacity: Capacity,
 }
 
-/// Asks for a lease.
+/// The primary's periodic request for a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// On the primary's clock.
+    /// Send time on the primary's clock.
     pub(super) sent_at: Nanos,
     pub(super) end: Offset,
     /// Whether the primary takes clients.
@@ -169,7 +170,7 @@ pub struct Ack {
     pub(super) health: Health,
 }
 
-/// How much of its latest full resync a follower has processed, for flow control.
+/// A follower's progress in its latest full resync, for flow control.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ResyncProgress {
     pub(super) id: u64,
@@ -186,10 +187,10 @@ pub struct ResyncStart {
     pub(super) position: LogPosition,
 }
 
-/// One step of a primary's shard through its keys.
+/// A part of one primary shard's keys in a full resync.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResyncChunk {
-    /// The resync that it belongs to.
+    /// The ID of the resync.
     pub resync: u64,
     /// The primary's shard.
     pub shard: u16,

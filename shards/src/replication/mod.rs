@@ -52,14 +52,14 @@ pub const fn millis(count: u64) -> Nanos {
 }
 
 const HEARTBEAT_INTERVAL: Nanos = millis(100);
-/// An answered heartbeat lets the primary reply for this long, counted from its sending.
+/// How long an acknowledged heartbeat lets the primary reply, counted from its send time.
 const LEASE: Nanos = millis(800);
 /// Silence after which a replica takes over. The margin over [`LEASE`] covers clock drift.
 const FAILOVER_TIMEOUT: Nanos = millis(1_000);
 /// Time without a working primary after which clients are disconnected, so that they try elsewhere.
 const CLIENT_TIMEOUT: Nanos = millis(2_000);
 
-/// A safety rule that the simulation breaks on purpose, to prove that it notices.
+/// A safety rule that the simulation breaks on purpose, to prove that the checker detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mutant {
     ServesWithoutLease,

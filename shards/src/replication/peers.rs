@@ -12,7 +12,7 @@ pub(super) const STATUS_INTERVAL: Nanos = millis(250);
 const STATUS_TIMEOUT: Nanos = millis(1_000);
 /// A wall clock that is further from the median of all nodes is skewed.
 const MAX_CLOCK_SKEW_MS: i64 = 2_000;
-/// Clock readings that are kept of each node. More than a link buffers while this node is paused.
+/// Clock samples kept per node: more than a link buffers while this node is paused.
 const CLOCK_SAMPLES: usize = 20;
 
 #[derive(Debug)]

@@ -27,7 +27,7 @@ const MEMBERSHIP_INTERVAL: Nanos = millis(20);
 pub struct Gate {
     /// A reply may leave only before this time, read after its command was executed.
     pub lease_until: Nanos,
-    /// A reply may leave only if the log ended here or earlier when it was made. `None` for no limit.
+    /// A reply may leave only if its command saw no batch after this offset. `None` for no limit.
     pub confirmed: Option<Offset>,
     /// Whether in-sync replicas are so far behind that clients which write must wait.
     pub is_behind: bool,
@@ -39,7 +39,7 @@ enum Phase {
     Recovering { leases_expire: Nanos, fetch_until: Nanos },
     /// The epoch begins at this offset.
     Active(Offset),
-    /// Has stopped serving for good, and names a successor.
+    /// The primary has stopped serving this epoch and proposes a successor.
     HandingOver { deadline: Nanos },
 }
 
@@ -250,7 +250,7 @@ impl Primary {
         }
     }
 
-    /// The feed of a listed copy, if that process still answers under this incarnation.
+    /// The feed of a listed copy, if the node still acknowledges under this incarnation.
     fn feed_of(&self, node: MemberId, incarnation: Incarnation) -> Option<&Feed> {
         let feed = self.feeds.get(&node);
         let listed = feed.filter(|feed| feed.ack.incarnation == incarnation);
@@ -266,7 +266,7 @@ impl Primary {
         replicas.map(|(node, incarnation)| (*node, self.feed_of(*node, *incarnation)))
     }
 
-    /// All replicas that are in sync or may become so. `None` stands for a copy that is gone.
+    /// All replicas that are in sync or may become so. `None` is a copy that is gone.
     fn awaited<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = Option<&'a Feed>> {
         let listed = self.in_sync(cx).map(|(_, feed)| feed);
         let is_heard = |feed: &Option<&Feed>| feed.is_none_or(|feed| !feed.is_silent(cx.now));
@@ -303,7 +303,7 @@ impl Primary {
         }
     }
 
-    /// Proposes the members and the in-sync set that fit what the followers do.
+    /// Proposes new members and a new in-sync set when the followers' state requires it.
     fn update_set(&mut self, cx: &mut Context, epoch_start: Offset) {
         if cx.now >= self.next_membership_check {
             self.next_membership_check = cx.now.after(MEMBERSHIP_INTERVAL);
@@ -358,7 +358,7 @@ impl Primary {
         self.successors(cx).next().is_some()
     }
 
-    /// Whether the set is as whole without this node as it can become.
+    /// Whether the set has all wanted members in sync and enough copies without this node.
     fn is_replaced(&self, cx: &Context) -> bool {
         let set = &cx.view.set;
         let is_complete = self.wanted_members.iter().all(|node| set.in_sync.contains_key(node));

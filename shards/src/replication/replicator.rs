@@ -15,7 +15,8 @@ use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation, epoch_number, set_id};
 use crate::time::{Nanos, Now};
 
-/// A gap between two ticks that shows that this node was paused. Others are not to blame for it.
+/// A gap between ticks that indicates a pause of this node, which must not count as silence of
+/// others.
 const PAUSE: Nanos = super::millis(200);
 
 /// A node's part in the replica set.
@@ -34,11 +35,11 @@ pub enum Role {
 pub struct Counters {
     /// Times that this node became the primary.
     pub promotions: u64,
-    /// Full resyncs that it has begun to send.
+    /// Full resyncs that this node has started to send.
     pub full_resyncs: u64,
-    /// Streams that it has resumed from its backlog.
+    /// Streams that this node has resumed from its backlog.
     pub partial_resyncs: u64,
-    /// Moves of slots that it has finished as their source.
+    /// Slot moves that this node has finished as their source.
     pub moves: u64,
     /// Moves from this node that were cancelled.
     pub cancelled_moves: u64,
@@ -51,9 +52,9 @@ pub struct ReplicaState {
     pub node: MemberId,
     /// Whether the map lists this copy as in sync.
     pub is_in_sync: bool,
-    /// Whether the replica answers.
+    /// Whether the replica acknowledges heartbeats.
     pub is_connected: bool,
-    /// The last batch that it has confirmed.
+    /// The last batch that the replica has confirmed.
     pub confirmed: Option<Offset>,
 }
 
@@ -62,21 +63,21 @@ pub struct ReplicaState {
 pub struct Progress {
     /// The node's role.
     pub role: Role,
-    /// The highest epoch that it knows, as a count of its set's primaries.
+    /// The highest known epoch, as a count of the set's primaries.
     pub epoch: u64,
-    /// Whether the map lists its copy as in sync.
+    /// Whether the map lists this node's copy as in sync.
     pub is_in_sync: bool,
-    /// The end of its log; `None` without a complete copy.
+    /// The end of this node's log; `None` without a complete copy.
     pub offset: Option<Offset>,
-    /// Batches that it lacked at the primary's last heartbeat.
+    /// Batches that this node lacked at the primary's last heartbeat.
     pub lag: u64,
-    /// How far a full resync of this node is.
+    /// Progress of this node's full resync, during one.
     pub resync_percent: Option<u8>,
     /// Memory of the backlog.
     pub backlog_bytes: u64,
     /// How far the wall clock is ahead of the majority's, if that is too far.
     pub clock_skew_ms: Option<i64>,
-    /// Events so far.
+    /// Event counters since replication started.
     pub counters: Counters,
     /// The slots that this primary is sending, or cannot send.
     pub moving: Option<MoveProgress>,
@@ -105,7 +106,7 @@ pub struct Replicator {
 }
 
 impl Replicator {
-    /// A node with the log that it has recovered.
+    /// Creates the state machine with the log history recovered from disk.
     pub fn new(
         identity: NodeIdentity,
         history: Option<History>,
@@ -143,7 +144,8 @@ impl Replicator {
         replicator
     }
 
-    /// The control plane has news. Call [`Replicator::tick`] before the gate is used again.
+    /// Applies a new view from the control plane. Call [`Replicator::tick`] before using the gate
+    /// again.
     pub fn set_view(&mut self, view: ClusterView, now: Nanos) {
         let has_changed_set = view.set.id() != self.cx.view.set.id();
         if has_changed_set || view.set.version >= self.cx.view.set.version {
@@ -244,7 +246,7 @@ impl Replicator {
         self.mover.import_failed(is_full);
     }
 
-    /// What the shards must do with the slots; `None` if the cache has never been sharded.
+    /// The slot plan for the shards; `None` if the cache has never been sharded.
     pub fn wanted_slots(&self) -> Option<SlotPlan> {
         self.cx.view.map.slots.as_ref()?;
         let is_primary = self.wanted_mode() == StoreMode::Primary;
@@ -275,7 +277,7 @@ impl Replicator {
         self.update_role();
     }
 
-    /// Sends what is due and makes proposals.
+    /// Advances timers, sends due messages and makes proposals.
     pub fn tick(&mut self, local: LocalState, now: Now) {
         (self.cx.local, self.cx.now) = (local, now.mono);
         self.update_role();
@@ -313,7 +315,8 @@ impl Replicator {
         }
     }
 
-    /// Takes what the host must do. It must be done before the next [`LocalState`] is determined.
+    /// Takes the pending actions. The host must run them before it computes the next
+    /// [`LocalState`].
     pub fn take_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.cx.actions)
     }
@@ -326,7 +329,7 @@ impl Replicator {
         }
     }
 
-    /// When replies may leave this node.
+    /// The conditions under which replies may leave this node.
     pub fn gate(&self) -> Gate {
         match &self.state {
             State::Follower(_) => Gate::default(),
@@ -395,7 +398,7 @@ impl Replicator {
         }
     }
 
-    /// The node's state, for people.
+    /// The node's state, for `status` and metrics.
     pub fn progress(&self) -> Progress {
         let cx = &self.cx;
         let role = self.role();

@@ -11,7 +11,7 @@ use crate::ids::{DbId, SlotId};
 use crate::journal::Record;
 use crate::store::{Hasher, ScanCursor};
 
-/// What has come from one shard of the primary.
+/// The resync progress of one of the primary's shards.
 #[derive(Debug, Default)]
 struct ShardProgress {
     loaded: Option<(ScanCursor, ScanCursor)>,

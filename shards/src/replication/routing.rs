@@ -1,4 +1,4 @@
-//! What a shard knows about a sharded cache: which slots it serves, and where the others are.
+//! Slot routing in a sharded cache: the slots that a shard serves, and the addresses of the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::stripes::StripeSet;
 /// A node whose address has been learned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownNode {
-    /// Where clients reach it.
+    /// The node's announced address.
     pub endpoint: Endpoint,
     /// Whether this node has a link to it.
     pub is_connected: bool,
@@ -31,7 +31,7 @@ pub struct ClusterTopology {
     pub nodes: BTreeMap<MemberId, KnownNode>,
 }
 
-/// The kind of port that a client has connected to. It is told the same kind of the other nodes.
+/// The kind of port that a client connected to. Redirections name the same kind on other nodes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PortKind {
     is_per_shard: bool,
@@ -115,7 +115,7 @@ impl ClusterTopology {
 /// is admitted only while all shards of the node execute it.
 #[derive(Debug)]
 pub struct SlotRouting {
-    /// Where the slots are.
+    /// The owners of the slots and their addresses.
     pub topology: Arc<ClusterTopology>,
     /// Slots whose new commands run.
     pub admitted: StripeSet,

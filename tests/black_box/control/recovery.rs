@@ -324,7 +324,7 @@ fn the_authority_is_replaced() {
     });
     others[2].signal(Signal::CONT);
     eventually("the old one is gone", SOON, || {
-        said(&all, "the cluster's old authority is trusted no more")
+        said(&all, "the cluster's old authority is no longer trusted")
     });
     for node in all {
         eventually("each has a new certificate", SOON, || {

@@ -1,8 +1,5 @@
-//! The cluster's certificate authority, and the certificates of its nodes.
-//!
-//! A node makes its key itself and sends the public half. Its certificate names it
-//! `spiffe://corelane/node/N`, for servers that check clients, and `node-N.corelane.internal`, for
-//! clients that check servers.
+//! A node generates its own key pair and sends the public key. Its certificate names it
+//! `spiffe://corelane/node/N` as a client, and `node-N.corelane.internal` as a server.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -14,32 +11,32 @@ use time::{Duration, OffsetDateTime};
 
 use crate::NodeId;
 
-/// What every node of a cluster is called: who joins does not know yet whom it talks to.
+/// A DNS name in every node's certificate, for joining nodes that do not know the server's number.
 pub const ANY_NODE: &str = "corelane.internal";
 /// The SPIFFE ID of the CA (X509-SVID, section 3.2).
 const TRUST_DOMAIN: &str = "spiffe://corelane";
-/// Before a node's number in its certificate.
+/// The prefix of a node's SPIFFE ID, before its number.
 pub const SPIFFE: &str = "spiffe://corelane/node/";
 
-/// How long a node's certificate holds. It is renewed at half of that, so that a day without the
-/// control plane harms nobody.
+/// Lifetime of a node's certificate. It is renewed at half of that, so a day without the control
+/// plane does no harm.
 pub const VALID: Duration = Duration::hours(72);
-/// Clocks may differ by this much: people set them to another time zone's time.
+/// Tolerated clock skew, which covers a clock set to another time zone's time.
 const SKEW: Duration = Duration::hours(26);
-/// How long the authority's own certificate holds.
+/// Lifetime of the CA certificate.
 const AUTHORITY_VALID: Duration = Duration::days(3_650);
 
-/// A text says what could not be done with a key or a certificate.
+/// Formats an error from generating a key or certificate.
 fn text(error: rcgen::Error) -> String {
     format!("a certificate cannot be made: {error}")
 }
 
-/// Who signs. The key never leaves the voters.
+/// The cluster's CA: its certificate and private key. Only voters hold it.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Authority {
-    /// DER.
+    /// The CA certificate, in DER.
     certificate: Vec<u8>,
-    /// PKCS #8 in PEM.
+    /// The private key, as PKCS #8 in PEM.
     key: String,
 }
 
@@ -50,10 +47,10 @@ impl std::fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// A new one.
+    /// Generates a self-signed CA.
     ///
     /// # Errors
-    /// In words, when there is no randomness.
+    /// If the random number generator fails.
     pub fn create() -> Result<Self, String> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(text)?;
         let mut parameters = authority_parameters();
@@ -62,20 +59,20 @@ impl Authority {
         Ok(Self { certificate: certificate.der().to_vec(), key: key.serialize_pem() })
     }
 
-    /// Its own certificate, which every node trusts.
+    /// The CA certificate, which every node trusts.
     pub fn certificate(&self) -> CertificateDer<'static> {
         self.certificate.clone().into()
     }
 
-    /// What tokens are signed with.
+    /// The HMAC key for tokens, which is the CA's private key.
     pub fn secret(&self) -> &[u8] {
         self.key.as_bytes()
     }
 
-    /// The certificate of a node with that public key, and when it ends, in milliseconds since 1970.
+    /// Issues a node's certificate. Returns it with its expiry in Unix milliseconds.
     ///
     /// # Errors
-    /// In words, when the key is none.
+    /// If `public_key` is not a P-256 key.
     pub fn sign(&self, node: NodeId, public_key: &[u8]) -> Result<(Vec<u8>, u64), String> {
         let names = [server_name(node), ANY_NODE.into()];
         let title = format!("corelane node {node}");
@@ -85,7 +82,7 @@ impl Authority {
     /// A certificate for a SPIFFE name and these DNS names.
     ///
     /// # Errors
-    /// In words, when the key is none.
+    /// If `public_key` is not a P-256 key, or a name is invalid.
     pub fn sign_names(
         &self,
         (uri, dns): (&str, &[String]),
@@ -129,25 +126,25 @@ fn authority_parameters() -> CertificateParams {
 pub struct NodeKey(KeyPair);
 
 impl NodeKey {
-    /// A new one.
+    /// Generates a P-256 key pair.
     ///
     /// # Errors
-    /// In words, when there is no randomness.
+    /// If the random number generator fails.
     pub fn create() -> Result<Self, String> {
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(Self).map_err(text)
     }
 
-    /// The half that others may see.
+    /// The public key, as an uncompressed point.
     pub fn public(&self) -> Vec<u8> {
         self.0.public_key_raw().to_vec()
     }
 
-    /// PKCS #8.
+    /// The private key, as PKCS #8 in DER.
     pub fn to_der(&self) -> Vec<u8> {
         self.0.serialize_der()
     }
 
-    /// Both halves in PEM: the private one in PKCS #8, and the public one.
+    /// The private key (PKCS #8) and the public key, both in PEM.
     pub fn to_pem(&self) -> (String, String) {
         (self.0.serialize_pem(), self.0.public_key_pem())
     }
@@ -169,7 +166,7 @@ fn server_name(node: NodeId) -> String {
     format!("node-{node}.{ANY_NODE}")
 }
 
-/// What a client expects of the certificate of a node, or of any.
+/// The TLS server name of `node`, or of any node for `None`.
 pub(super) fn expected_name(node: Option<NodeId>) -> ServerName<'static> {
     let name = node.map_or_else(|| ANY_NODE.to_owned(), server_name);
     // Letters, digits, dots and a hyphen.

@@ -1,4 +1,4 @@
-//! The calling side of connections between nodes.
+//! The client side of connections between nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use super::token::TokenError;
 use super::{LONGEST, receive, send};
 use crate::NodeId;
 
-/// Another node. It is dialled when there is something to say.
+/// An RPC client for another node, which connects on first use.
 #[derive(Debug)]
 pub struct Peer {
     endpoint: Arc<Endpoint>,
     node: NodeId,
     address: String,
-    /// Whether it is dialled there whatever the endpoint knows.
+    /// Whether to dial `address` even if the endpoint knows a newer one.
     is_fixed: bool,
     connection: Option<TlsStream<TcpStream>>,
 }
@@ -32,7 +32,7 @@ impl Peer {
         Self { endpoint, node, address: address.into(), is_fixed: false, connection: None }
     }
 
-    /// The node at this address alone, to find out whether it is there.
+    /// A client that dials only `address`, to probe whether the node is there.
     pub fn at(endpoint: Arc<Endpoint>, node: NodeId, address: &str) -> Self {
         Self { is_fixed: true, ..Self::new(endpoint, node, address) }
     }
@@ -48,12 +48,11 @@ impl Peer {
         dial(newer.as_ref().unwrap_or(&self.address), client, Some(self.node)).await
     }
 
-    /// Asks a service of the node for something. `limit` is for a short request; a long one has
-    /// more time.
+    /// Makes an RPC. `limit` is the timeout of a small request, and grows with the body's size.
     ///
     /// # Errors
-    /// `TimedOut` when it takes too long, `Other` with its own words when the node refuses, which
-    /// [`is_removed`] looks into, and else whatever happened to the connection.
+    /// `TimedOut` after the timeout, `Other` with the node's message if it rejects the call (see
+    /// [`is_removed`]), or the connection's error.
     pub async fn call(
         &mut self,
         service: u8,
@@ -64,8 +63,8 @@ impl Peer {
         if self.endpoint.is_closed() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
-        // Callers may give up midway: the connection comes back only after a whole answer, or the
-        // next one would read the old answer.
+        // The future may be dropped midway. Reuse the connection only after a complete response, or
+        // the next call would read the old one.
         let connection = self.connection.take();
         let exchange = async {
             if let Some(mut connection) = connection
@@ -73,7 +72,7 @@ impl Peer {
             {
                 return io::Result::Ok((connection, answer));
             }
-            // The node may have been started anew since.
+            // The idle connection failed: the node may have restarted.
             let mut connection = self.connect().await?;
             let answer = exchange(&mut connection, service, call, body).await?;
             Ok((connection, answer))
@@ -85,7 +84,7 @@ impl Peer {
     }
 }
 
-/// Another node has refused a call since the caller was removed from the cluster; in its words.
+/// The rejection of a call from a node that was removed from the cluster.
 #[derive(Debug)]
 struct Removed(String);
 
@@ -102,8 +101,7 @@ pub fn is_removed(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|why| why.is::<Removed>())
 }
 
-/// What so many bytes take on their way and on the other node's disk, where both are slow: 1 MiB a
-/// second.
+/// Extra timeout for sending and storing `bytes` on a slow link or disk, at 1 MiB/s.
 pub fn time_for(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 >> 10)
 }
@@ -118,7 +116,7 @@ async fn dial(
     TlsConnector::from(client).connect(expected_name(node), stream).await
 }
 
-/// The answer, or the node's own words for its refusal.
+/// Sends a request and reads the response. The inner error is the node's rejection.
 async fn exchange(
     connection: &mut TlsStream<TcpStream>,
     service: u8,
@@ -141,7 +139,7 @@ pub(super) fn has_other_authority(error: &io::Error) -> bool {
     matches!(why, Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))
 }
 
-/// Whether a node answers there whose authority has that fingerprint.
+/// Whether the node at `address` has a certificate from the CA with this fingerprint.
 pub async fn is_cluster_at(address: &str, authority: Fingerprint, limit: Duration) -> bool {
     let Ok(client) = pinned(authority) else { return false };
     tokio::time::timeout(limit, dial(address, client, None))
@@ -149,10 +147,10 @@ pub async fn is_cluster_at(address: &str, authority: Fingerprint, limit: Duratio
         .is_ok_and(|dialled| dialled.is_ok())
 }
 
-/// One call of who has no certificate yet, to a node whose authority has that fingerprint.
+/// Makes one RPC without a client certificate, to a node whose CA has the fingerprint `authority`.
 ///
 /// # Errors
-/// As for [`Peer::call`]; the authority's fingerprint comes from a token, which is told if it is another one.
+/// As for [`Peer::call`]. A node with another CA is reported as an unknown token.
 pub async fn call_before_joining(
     address: &str,
     authority: Fingerprint,

@@ -14,17 +14,17 @@ use crate::NodeId;
 
 /// Takes over a data link after its preface. The peer is not authenticated yet.
 pub trait LinkHandler: std::fmt::Debug + Send + Sync {
-    /// Must not block. The socket is non-blocking.
+    /// Takes a non-blocking socket. Must not block.
     fn accept_link(&self, preface: Preface, socket: std::net::TcpStream);
 }
 
 /// This node's current certificate and trusted authorities, for both ends of a data link.
 #[derive(Clone, Debug)]
 pub struct LinkTls {
-    /// For links that this node dials.
+    /// TLS configuration for links that this node dials.
     pub client: Arc<ClientConfig>,
-    /// For links that it accepts. It admits clients without a certificate, and programs with one
-    /// of the same authority, so [`LinkTls::node_of`] must check each client.
+    /// TLS configuration for accepted links. It admits clients without a certificate, and programs
+    /// with one from the same CA, so [`LinkTls::node_of`] must check each client.
     pub server: Arc<ServerConfig>,
 }
 

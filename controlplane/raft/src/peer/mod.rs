@@ -3,9 +3,9 @@
 //! ```text
 //! request  length u32, service u8, call u8, body      answer  length u32, outcome u8, body
 //! ```
-//! The outcome is 0, or 1 for a refusal in words, or 2 if the caller was removed from the cluster.
-//! One request at a time on a connection. Who has no certificate yet may ask for one thing, to join.
-//! What calls mean is the services' matter.
+//! The outcome is 0, 1 for an error message, or 2 if the caller was removed from the cluster.
+//! One request at a time on a connection. A client without a certificate may only join.
+//! The services define the calls.
 
 mod certificate;
 mod dial;
@@ -29,12 +29,12 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The longest message: a snapshot of a large configuration with its history fits.
+/// Maximum message size. A snapshot of a large configuration with its history fits.
 const LONGEST: u32 = 512 << 20;
 /// Bytes of a body that are copied to share a write with the header. Copying a whole snapshot would stall the thread.
 const MAX_COPIED_BYTES: usize = 64 << 10;
 
-/// Two bytes, and a body.
+/// A message with `HEAD` header bytes and a body.
 struct Message<const HEAD: usize> {
     head: [u8; HEAD],
     body: Vec<u8>,
@@ -67,7 +67,7 @@ async fn receive<const HEAD: usize>(
     }
     let mut head = [0; HEAD];
     stream.read_exact(&mut head).await?;
-    // Memory comes with the bytes.
+    // Grow with the input instead of reserving for an untrusted length.
     let mut body = Vec::new();
     stream.take(u64::from(length)).read_to_end(&mut body).await?;
     if body.len() != length as usize {

@@ -30,14 +30,14 @@ type Nonce = [u8; 32];
 #[derive(Clone, Debug)]
 pub struct SharedSecret(hmac::Key);
 
-/// What a node reports about its data directory.
+/// The state of its data directory that a node reports to a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerState {
-    /// It has neither a cluster nor a configuration.
+    /// The node has neither a cluster nor a configuration.
     Empty,
-    /// It is joining or bootstrapping a cluster, or has a configuration of its own.
+    /// The node is joining or bootstrapping a cluster, or has a configuration of its own.
     Occupied,
-    /// It belongs to the cluster whose CA has this fingerprint.
+    /// The node belongs to the cluster whose CA has this fingerprint.
     Member(Fingerprint),
 }
 

@@ -1,4 +1,4 @@
-//! The answering side of connections between nodes.
+//! The server side of connections between nodes.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,32 +19,32 @@ use crate::NodeId;
 
 const LOG_TARGET: &str = "controlplane::peer::serve";
 
-/// How long a handshake may take, and a stranger's request.
+/// Timeout of the handshake, and of a request from a client without a certificate.
 const STRANGERS: Duration = Duration::from_secs(10);
-/// The longest request of a stranger.
+/// Maximum request size from a client without a certificate.
 const STRANGERS_LONGEST: u32 = 4 << 10;
-/// Connections at a time. Each other node has a few.
+/// Maximum concurrent connections. Each other node opens a few.
 const MOST_CONNECTIONS: usize = 1_024;
-/// How long to rest when no connection can be accepted.
+/// Delay after a failed `accept`.
 const REST: Duration = Duration::from_millis(100);
 
-/// Who calls.
+/// The origin of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// Its number; none for who has no certificate of this cluster.
+    /// The caller's node number; `None` without a node certificate of this cluster.
     pub node: Option<NodeId>,
-    /// Where it calls from.
+    /// The caller's IP address.
     pub from: IpAddr,
-    /// The address of this node that it has used.
+    /// The local IP address that the caller connected to.
     pub reached: IpAddr,
 }
 
-/// Why a call has no answer.
+/// The error response to an RPC.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallRefusal {
-    /// The caller was removed from the cluster. In words.
+    /// The caller was removed from the cluster. Holds the message.
     Removed(String),
-    /// In words.
+    /// Any other error, with its message.
     Other(String),
 }
 
@@ -54,9 +54,9 @@ impl<T: Into<String>> From<T> for CallRefusal {
     }
 }
 
-/// What answers calls of one number.
+/// Handles the RPCs of one service number.
 pub trait Service: Send + Sync + 'static {
-    /// The answer, or why there is none.
+    /// Handles one call and returns the response body.
     fn answer(
         &self,
         caller: Caller,
@@ -65,7 +65,7 @@ pub trait Service: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>>;
 }
 
-/// All that a node answers, by number.
+/// The RPC services of a node, by service number.
 pub type Services = HashMap<u8, Arc<dyn Service>>;
 
 /// Accepts connections for as long as the runtime lives.
@@ -76,7 +76,7 @@ pub async fn serve(listener: TcpListener, endpoint: Arc<Endpoint>, services: Arc
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(target: LOG_TARGET, %error, "no connection of another node can be accepted");
+                tracing::warn!(target: LOG_TARGET, %error, "cannot accept a connection on the peer port");
                 tokio::time::sleep(REST).await;
                 continue;
             }

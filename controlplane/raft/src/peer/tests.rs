@@ -1,4 +1,4 @@
-//! Nodes on loopback: who is let in, and what they hear.
+//! Tests of authentication and RPCs between nodes on loopback.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::*;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Says who has called.
+/// Responds with the caller's node number and the request body.
 struct Echo;
 
 impl Service for Echo {
@@ -47,7 +47,7 @@ pub(crate) fn endpoint(authority: &Authority, node: u64) -> Arc<Endpoint> {
 }
 
 #[test]
-fn members_and_strangers() {
+fn only_members_and_joining_nodes_get_responses() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let authority = Authority::create().unwrap();
@@ -68,7 +68,7 @@ fn members_and_strangers() {
         let absent = member.call(9, 0, b"", LIMIT).await.unwrap_err();
         assert!(absent.to_string().contains("no service 9"));
 
-        // Another node than was meant, and another cluster.
+        // A wrong node number, and a certificate of another cluster.
         assert!(
             Peer::new(endpoint(&authority, 2), 5, &address).call(3, 0, b"", LIMIT).await.is_err()
         );

@@ -1,4 +1,4 @@
-//! What TLS needs of a node: who it is, whom it trusts, and how both are checked.
+//! Mutual TLS between nodes: a node's identity, its trusted CAs and the rustls configurations.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,18 +21,18 @@ use crate::NodeId;
 /// The SHA-256 of an authority's certificate.
 pub type Fingerprint = [u8; 32];
 
-/// Who a node is.
+/// A node's certificate, private key and trusted CAs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Its number.
+    /// The node's number.
     pub node: NodeId,
-    /// Certificates of the authorities that it trusts, DER.
+    /// The trusted CA certificates, in DER.
     pub authorities: Vec<Vec<u8>>,
-    /// Its own, DER.
+    /// The node's certificate, in DER.
     pub certificate: Vec<u8>,
-    /// When that ends, in milliseconds since 1970.
+    /// The certificate's expiry, in Unix milliseconds.
     pub until_ms: u64,
-    /// PKCS #8.
+    /// The private key, in PKCS #8.
     pub key: Vec<u8>,
 }
 
@@ -42,12 +42,12 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// Both sides of TLS for one node; none for one that is in no cluster yet. A renewed certificate
-/// holds for new connections.
+/// A node's TLS configurations and peer addresses, shared by all its connections. A renewed
+/// certificate applies to new connections.
 #[derive(Debug, Default)]
 pub struct Endpoint {
     sides: RwLock<Option<Arc<Sides>>>,
-    /// Where other nodes are. A long-lived [`super::Peer`] may have been made with an older address.
+    /// The current address of each node. A long-lived [`super::Peer`] may hold an older one.
     addresses: RwLock<HashMap<NodeId, String>>,
     pub(super) link_handler: OnceLock<Arc<dyn LinkHandler>>,
     pub(super) light_handler: OnceLock<LightHandler>,
@@ -62,10 +62,10 @@ pub(super) struct Sides {
 }
 
 impl Endpoint {
-    /// Is this node from here on, or has a renewed certificate.
+    /// Sets or renews this node's identity.
     ///
     /// # Errors
-    /// In words, when key and certificates do not fit; all stays as it was.
+    /// If the key and certificates do not match. The previous identity stays in use.
     pub fn identify(&self, identity: &Identity) -> Result<(), String> {
         let sides = sides(identity).map_err(|error| error.to_string())?;
         *self.sides.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(sides));
@@ -93,28 +93,28 @@ impl Endpoint {
         }
     }
 
-    /// New connections to this node go to this address.
+    /// Sets the address for new connections to `node`.
     pub fn set_address(&self, node: NodeId, address: &str) {
         let mut addresses = self.addresses.write().unwrap_or_else(PoisonError::into_inner);
         addresses.insert(node, address.into());
     }
 
-    /// Where connections to a node go, if that was said.
+    /// The address set by [`Self::set_address`], if any.
     pub fn address_of(&self, node: NodeId) -> Option<String> {
         self.addresses.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
 
-    /// Sets who gets the data links of the peer port. Only the first call counts.
+    /// Sets the handler of data links on the peer port. Only the first call has an effect.
     pub fn set_link_handler(&self, handler: Arc<dyn LinkHandler>) {
         let _ = self.link_handler.set(handler);
     }
 
-    /// Sets who gets the connections of light members. Only the first call counts.
+    /// Sets the handler of light members' connections. Only the first call has an effect.
     pub fn set_light_handler(&self, handler: LightHandler) {
         let _ = self.light_handler.set(handler);
     }
 
-    /// Sets who responds to probes. Only the first call counts.
+    /// Sets the responder to probes. Only the first call has an effect.
     pub fn set_probe_responder(&self, responder: ProbeResponder) {
         let _ = self.probe_responder.set(responder);
     }
@@ -146,14 +146,14 @@ fn sides(identity: &Identity) -> Result<Sides, Error> {
         roots.add(authority.clone().into())?;
     }
     let roots = Arc::new(roots);
-    // The authority goes with it, for who knows its fingerprint alone.
+    // The chain includes the CA, for joining nodes that know only its fingerprint.
     let chain: Vec<CertificateDer<'static>> = std::iter::once(&identity.certificate)
         .chain(&identity.authorities)
         .map(|certificate| certificate.clone().into())
         .collect();
     let key = || PrivateKeyDer::Pkcs8(identity.key.clone().into());
     let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto())
-        .allow_unauthenticated() // who joins has no certificate yet
+        .allow_unauthenticated() // a joining node has no certificate yet
         .build()
         .map_err(|error| Error::General(error.to_string()))?;
     let server = ServerConfig::builder_with_provider(crypto())
@@ -167,7 +167,7 @@ fn sides(identity: &Identity) -> Result<Sides, Error> {
     Ok(Sides { client: Arc::new(client), server: Arc::new(server) })
 }
 
-/// What is known of a cluster before one belongs to it.
+/// Verifies a server by the fingerprint of its CA, for clients that are not members.
 #[derive(Debug)]
 struct PinnedAuthority {
     fingerprint: Fingerprint,
@@ -181,7 +181,7 @@ pub fn fingerprint(certificate: &[u8]) -> Fingerprint {
     sum
 }
 
-/// For a client without a certificate that knows the authority's fingerprint.
+/// A client configuration without a certificate that trusts only the CA with `fingerprint`.
 pub(super) fn pinned(fingerprint: Fingerprint) -> Result<Arc<ClientConfig>, Error> {
     let verifier = PinnedAuthority { fingerprint, crypto: crypto() };
     let client = ClientConfig::builder_with_provider(crypto())

@@ -1,7 +1,4 @@
-//! What a new node shows to join: until when it may, signed by the authority, and the authority's
-//! fingerprint, by which the new node knows that it talks to the right cluster.
-//!
-//! Nobody stores tokens: every holder of the authority's key can check them.
+//! Tokens are not stored: any holder of the CA key can verify them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,17 +8,17 @@ use aws_lc_rs::hmac;
 use super::certificate::Authority;
 use super::tls::{Fingerprint, fingerprint};
 
-/// How long a token holds.
+/// Lifetime of a token.
 const VALID_HOURS: u32 = 24;
 /// Bytes of the signature.
 const SIGNATURE: usize = 16;
-/// Bytes of all.
+/// Length of an encoded token, in bytes.
 const LENGTH: usize = 4 + SIGNATURE + 32;
 
-/// See the module's text.
+/// A token that lets a node join a cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct JoinToken {
-    /// Hours since 1970.
+    /// The expiry, in hours since the Unix epoch.
     until: u32,
     signature: [u8; SIGNATURE],
     /// The fingerprint of the CA that signed the token.
@@ -31,9 +28,9 @@ pub struct JoinToken {
 /// Why a token is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenError {
-    /// Its time is over.
+    /// The token has expired.
     Expired,
-    /// It is another cluster's or another authority's, or was changed.
+    /// The token is from another cluster or CA, or was modified.
     Unknown,
 }
 
@@ -52,17 +49,17 @@ impl fmt::Display for TokenError {
 }
 
 impl JoinToken {
-    /// One that holds for a day.
+    /// Creates a token that is valid for a day.
     pub fn create(authority: &Authority, now_ms: u64) -> Self {
         let until = hours(now_ms) + VALID_HOURS;
         let fingerprint = fingerprint(&authority.certificate());
         Self { until, signature: sign(authority, until), authority: fingerprint }
     }
 
-    /// Whether who shows it may join.
+    /// Verifies the token's signature and expiry.
     ///
     /// # Errors
-    /// Why not.
+    /// If the token has expired or `authority` did not sign it.
     pub fn check(&self, authority: &Authority, now_ms: u64) -> Result<(), TokenError> {
         let expected = sign(authority, self.until);
         let differ = expected.iter().zip(&self.signature).fold(0, |sum, (a, b)| sum | (a ^ b));
@@ -93,7 +90,7 @@ impl fmt::Display for JoinToken {
     }
 }
 
-/// A log never has a whole one.
+/// Hides the signature from logs.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "JoinToken until hour {}", self.until)

@@ -1,4 +1,4 @@
-//! What operators do with light members: create tokens, revoke them, and list instances.
+//! Admin operations on light members: creating and revoking tokens, and listing instances.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -72,7 +72,7 @@ pub struct InstanceStatus {
     pub address: SocketAddr,
     /// The ports of the Service that it serves.
     pub ports: BTreeMap<u16, AppProtocol>,
-    /// Whether its program passes the health check.
+    /// Whether the instance's program passes the health check.
     pub ready: bool,
 }
 

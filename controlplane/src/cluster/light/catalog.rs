@@ -29,7 +29,7 @@ impl<T: Serialize> Part<T> {
     }
 }
 
-/// See the module's text.
+/// The current mesh view of every Service, from which each sidecar's updates are computed.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     pub(super) version: Version,
@@ -43,7 +43,7 @@ pub(super) struct Catalog {
     services_checksum: u64,
 }
 
-/// What one connection has been sent.
+/// Checksums of the view that was last sent on one connection.
 #[derive(Debug, Default)]
 pub(super) struct Sent {
     checksum: u64,
@@ -108,7 +108,7 @@ impl Catalog {
         &self.documents.remotes
     }
 
-    /// This cluster, as others see it.
+    /// The view of this cluster that other clusters get.
     pub(super) fn exports(&self) -> RemoteView {
         let exported = self.services.iter().filter(|(_, part)| part.content.is_exported);
         let exports = exported.map(|(name, part)| (name.clone(), part.content.ready_ports()));
@@ -152,7 +152,7 @@ impl Catalog {
         &sent.current_policies.get_or_insert_with(read).1
     }
 
-    /// What a sidecar whose view has the checksum `known` needs to be current.
+    /// The update for a sidecar whose current view has the checksum `known`.
     pub(super) fn update(
         &self,
         (own, wanted): (&MemberName, &Wanted),
@@ -189,7 +189,7 @@ impl Catalog {
     }
 }
 
-/// The other clusters: what the leader has last heard of each, or else what its document says.
+/// The view of each remote cluster: its last report, or else the contents of its RemoteCluster.
 fn remotes(documents: &DocumentIndex, mesh: &MeshState) -> BTreeMap<String, RemoteView> {
     let view = |(name, spec): (&String, &RemoteSpec)| {
         let heard = mesh.remotes.get(name).filter(|it| it.trust_domain == spec.trust_domain);

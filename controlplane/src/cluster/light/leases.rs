@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// After a longer pause between two checks, renewals may be waiting unread.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
 
-/// When each instance was last heard of.
+/// The time of each instance's last lease renewal.
 #[derive(Debug, Default)]
 pub(in crate::cluster) struct Leases(Mutex<HashMap<u64, Instant>>);
 

@@ -24,7 +24,7 @@ const MAX_ISOLATION: Duration = Duration::from_secs(3);
 /// Attempts to create Services while other changes of the configuration come first.
 const WRITE_ATTEMPTS: usize = 10;
 
-/// See the module's text.
+/// Batches this node's registrations and lease renewals for the leader.
 #[derive(Debug, Default)]
 pub(super) struct Registrar {
     pending: Mutex<HashMap<(MemberName, u64), Registration>>,
@@ -83,7 +83,7 @@ impl Registrar {
     }
 }
 
-/// Returns whether a leader has got them.
+/// Sends lease renewals to the leader. Returns whether it has accepted them.
 async fn send_renewals(member: &Member, instances: &[u64]) -> bool {
     let status = member.group.status();
     if status.leader == Some(member.id()) {

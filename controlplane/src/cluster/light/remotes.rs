@@ -105,7 +105,7 @@ impl LightServer {
 }
 
 impl Session<'_> {
-    /// What another cluster learns of this one.
+    /// Serves `EXPORTS`: this cluster's CAs, gateways and exported services.
     pub(super) fn exports(&self) -> Result<RemoteView, LightError> {
         lock(&self.server.member.programs).note_request(std::time::Instant::now());
         let catalog = self.server.catalog.borrow().clone();

@@ -25,12 +25,12 @@ const MAX_CONNECTIONS: u64 = 16_384;
 const NICE: i32 = 5;
 /// Time between two catalogs. Each one wakes all polls.
 const CATALOG_PAUSE: Duration = Duration::from_millis(50);
-/// How often the catalog follows what is not in the Raft state: trusted CAs and isolation.
+/// How often the catalog polls the inputs outside the Raft state: trusted CAs and isolation.
 const CATALOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Age at which the node's certificate for light members is replaced.
 const ACCEPTOR_LIFETIME: Duration = Duration::from_secs(3_600);
 
-/// What all sessions of a node share.
+/// State shared by all light-member sessions of a node.
 pub(super) struct LightServer {
     pub(super) member: Arc<Member>,
     pub(super) catalog: watch::Sender<Arc<Catalog>>,
@@ -75,7 +75,8 @@ pub(in crate::cluster) fn start(runtime: &Handle, member: &Arc<Member>, workers:
 }
 
 impl LightServer {
-    /// At the limit the connection is closed, and the member tries another node.
+    /// Starts a session. At the connection limit the socket is closed, and the member tries another
+    /// node.
     fn accept(self: &Arc<Self>, socket: std::net::TcpStream) {
         let Ok(permit) = self.connections.clone().try_acquire_owned() else { return };
         let Some(runtime) = self.runtime() else { return };
@@ -109,7 +110,7 @@ impl LightServer {
         self.runtime.get_or_init(start).as_ref()
     }
 
-    /// Without an anchor the node shows a certificate that no token matches.
+    /// The TLS acceptor for light members. Without an anchor, its certificate matches no token.
     pub(super) fn acceptor(&self) -> io::Result<LightAcceptor> {
         let mesh = self.member.replicated.borrow().mesh.clone();
         let has_anchor = !mesh.is_unused();

@@ -22,7 +22,7 @@ const MAX_INSTANCES_PER_SERVICE: usize = 10_000;
 pub(in crate::cluster) enum MeshCommand {
     /// Sets the anchor and the trust domain, unless they are set.
     Begin(Authority, String),
-    /// Notes that a name has tokens. The answer is its generation.
+    /// Records that a name has tokens. The response is its generation.
     Invite(MemberName),
     /// Raises a name's generation, and removes its instances.
     Revoke(MemberName),
@@ -30,7 +30,7 @@ pub(in crate::cluster) enum MeshCommand {
     Register(Vec<Registration>),
     /// Gives virtual IPs to the first Services, and takes them from the second ones.
     Allocate(Vec<MemberName>, Vec<MemberName>),
-    /// Stores what another cluster has reported, or forgets it.
+    /// Stores a remote cluster's report, or removes it.
     Remote(String, Option<RemoteView>),
 }
 
@@ -60,7 +60,7 @@ impl ServiceState {
     }
 }
 
-/// See the module's text. Copies share the instances of each Service.
+/// The mesh's part of the Raft state. Clones share the instances of each Service.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(in crate::cluster) struct MeshState {
@@ -72,7 +72,7 @@ pub(in crate::cluster) struct MeshState {
     /// The oldest valid generation of the tokens of each name.
     generations: BTreeMap<MemberName, u64>,
     pub(super) services: BTreeMap<MemberName, Arc<ServiceState>>,
-    /// What other clusters have reported, by the name of their RemoteCluster.
+    /// The reports of remote clusters, by the name of their RemoteCluster.
     pub(super) remotes: BTreeMap<String, RemoteView>,
     /// The host part of the last virtual IP. Counting on delays the reuse of a released address.
     last_virtual_ip: u16,

@@ -30,10 +30,10 @@ const MAX_STRIPES: usize = 32;
 /// The pause after a cancelled move.
 const RETRY_DELAY: Nanos = millis(500);
 
-/// What a primary's shards do with the slots.
+/// The slots that a primary's shards execute, hold and discard.
 ///
-/// A plan is *reached* when every shard follows it, all commands that were admitted before have
-/// ended, and the replicator has all batches up to then.
+/// A plan is *reached* when every shard follows it, all commands admitted earlier have finished,
+/// and the replicator has all batches up to that point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotPlan {
     /// Slots whose keys commands, expiry and eviction may use. All other keys are hidden.
@@ -221,7 +221,7 @@ impl Mover {
         }
     }
 
-    /// Looks at batches that this node's shards have written.
+    /// Passes batches that this node's shards have written to the current move.
     pub(super) fn observe(&mut self, block: &Block) {
         self.source.iter_mut().for_each(|source| source.observe(block));
         self.target.iter_mut().for_each(|target| target.observe(block));

@@ -1,4 +1,4 @@
-//! The primary that gives slots away.
+//! The source of a slot move: the primary that sends the slots.
 
 use std::collections::VecDeque;
 
@@ -28,7 +28,7 @@ const MAX_QUEUED_BYTES: u64 = WINDOW_BYTES;
 const PROGRESS_TIMEOUT: Nanos = millis(30_000);
 /// Time after which writers are slowed down, if the target has all keys but not the latest changes.
 const CATCH_UP_TIME: Nanos = millis(1_000);
-/// How long clients wait at most, unless the outcome is up to Raft.
+/// Maximum time that commands are held, unless the outcome depends on Raft.
 const HOLD_TIMEOUT: Nanos = millis(2_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,10 +60,10 @@ pub(super) struct Source {
     /// How much memory the keys need, if the target has run out of it.
     pub(super) needed_bytes: Option<u64>,
     phase: Phase,
-    /// When the phase began. For all phases that hold commands, when the first of them began.
+    /// Start of the phase. The phases that hold commands share the start of the first one.
     since: Nanos,
     is_walking: bool,
-    /// Knows which keys the walk has passed.
+    /// Tracks which keys the walk has passed.
     walked: IncomingResync,
     stream: Stream,
     ack: Option<MoveAck>,
@@ -123,7 +123,7 @@ impl Source {
         }
     }
 
-    /// Differs from the ids of full resyncs.
+    /// The ID of the move's walk, which differs from the IDs of full resyncs.
     pub(super) fn walk_id(&self) -> u64 {
         !self.moving.id
     }
@@ -144,7 +144,7 @@ impl Source {
         self.stream = Stream::default();
     }
 
-    /// A full resync that has begun meanwhile has replaced the walk already.
+    /// Stops the move's walk, unless a full resync has already replaced it.
     pub(super) fn stop_walk(&mut self, cx: &mut Context, primary: &Primary) {
         if std::mem::take(&mut self.is_walking) && !primary.is_resyncing() {
             cx.actions.push(Action::Walk(None));

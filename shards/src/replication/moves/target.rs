@@ -1,4 +1,4 @@
-//! The primary that gets slots.
+//! The target of a slot move: the primary that receives the slots.
 
 use super::{SlotPlan, changes_database, is_replicated};
 use crate::journal::Record;
@@ -45,7 +45,8 @@ impl Target {
         }
     }
 
-    /// The keys stay until the map shows the outcome, even after an abort.
+    /// Adds the move to `plan`. Imported keys stay until the map shows the outcome, even after an
+    /// abort.
     pub(super) fn adjust(&self, plan: &mut SlotPlan) {
         plan.move_id = self.moving.id;
         let Some(stage) = self.stage else { return };
@@ -56,7 +57,8 @@ impl Target {
         }
     }
 
-    /// A failure before the slots were empty belongs to an earlier attempt.
+    /// Records a failed import. A failure before the slots were empty belongs to an earlier
+    /// attempt.
     pub(super) fn import_failed(&mut self, is_full: bool) {
         if self.stage.is_some() {
             self.ack.is_full |= is_full;
@@ -64,7 +66,7 @@ impl Target {
         }
     }
 
-    /// A flush has removed the imported keys, too.
+    /// Aborts the move if a flush or swap has affected the imported keys.
     pub(super) fn observe(&mut self, block: &Block) {
         for mut rest in block.batches().filter(|_| self.stage.is_some()) {
             while let Ok(Some(record)) = Record::next(&mut rest) {

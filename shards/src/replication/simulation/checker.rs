@@ -1,4 +1,4 @@
-//! Judges the replies that leave the simulated nodes.
+//! Checks the replies of the simulated nodes for linearizability.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub(super) struct Reply {
     pub(super) key: u8,
     pub(super) list: Vec<u8>,
     pub(super) epoch: Epoch,
-    /// What clients knew when the command ran: the list's length, and the newest epoch.
+    /// The list's acknowledged length and the newest replying epoch when the command ran.
     pub(super) known: (usize, Epoch),
 }
 

@@ -1,7 +1,5 @@
-//! A seeded simulation of a replica set with real stores.
-//!
-//! Each node has its own clock and journal. Raft is a register whose proposals and news can be
-//! late. Clients append to lists, which shows every lost, repeated or reordered write.
+//! Each node has its own clock and journal. Raft is a register whose proposals and updates can be
+//! delayed. Clients append to lists, which reveals every lost, repeated or reordered write.
 
 mod checker;
 mod node;
