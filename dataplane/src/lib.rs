@@ -1,4 +1,4 @@
-//! What touches sockets and disks: the event loop of a shard, the codecs, the servers.
+//! The I/O layer: each shard's event loop, the protocol codecs, the servers and storage.
 
 pub use lock_free::{mesh, publish};
 

@@ -1,13 +1,13 @@
-//! Messages from the shards to the threads of control and storage.
+//! Passes messages from the shards to the control and storage threads.
 //!
-//! Shards touch rings only; those threads have channels (`flume`, which locks inside). Owns a
-//! ring from every shard and the thread that empties them into one channel. A shard never waits:
-//! what finds its ring full is dropped and counted, and so is what finds the channel full.
+//! Shards must not use the locking `flume` channels of those threads. So each shard has a ring, and
+//! a bridge thread drains the rings into one channel. Messages that find a ring or the channel full
+//! are dropped and counted.
 //!
 //! ```text
 //! shard 0 --ring--+
-//! shard 1 --ring--+--> receiver's thread --flume--> whoever reads
-//!     \--doorbell, only while the receiver sleeps
+//! shard 1 --ring--+--> bridge thread --flume--> consumer
+//!     \--doorbell, only while the bridge sleeps
 //! ```
 
 #![forbid(unsafe_code)]
@@ -20,17 +20,17 @@ use crate::driver::EventFd;
 use crate::mesh::doorbell::{Notifier, Parker, doorbell};
 use crate::mesh::ring::{Receiver, Sender, ring};
 
-/// Messages of one shard that may wait.
+/// Capacity of each shard's ring.
 const MAX_QUEUED: usize = 256;
 
-/// One shard's end. Belongs to its thread.
+/// A shard's sender, used only on its thread.
 pub struct OffloadSender<T> {
     ring: Sender<T>,
     ringer: Notifier,
     shared: Arc<Shared>,
 }
 
-/// What all ends have in common.
+/// The state shared by the senders and the receiver.
 struct Shared {
     eventfd: EventFd,
     dropped: AtomicU64,
@@ -44,7 +44,7 @@ impl<T> std::fmt::Debug for OffloadSender<T> {
 }
 
 impl<T: Send> OffloadSender<T> {
-    /// Sends something over, or drops and counts it when too much waits already.
+    /// Sends a message, or drops and counts it if the ring is full.
     pub fn send(&mut self, message: T) {
         if self.ring.push(Box::new(message)).is_err() {
             self.shared.dropped.fetch_add(1, Ordering::Relaxed);
@@ -56,29 +56,29 @@ impl<T: Send> OffloadSender<T> {
     }
 }
 
-/// Tells the receiver to end once all has been forwarded.
+/// Stops the receiver once it has forwarded all messages.
 #[derive(Clone)]
 pub struct CloseHandle(Arc<Shared>);
 
 impl CloseHandle {
-    /// The shards have ended.
+    /// Signals that the shards have stopped.
     pub fn close(&self) {
         self.0.closed.store(true, Ordering::Release);
         self.0.eventfd.ring();
     }
 }
 
-/// The other end; belongs to a thread of its own.
+/// Drains the shards' rings on a dedicated thread.
 pub struct OffloadReceiver<T> {
     rings: Vec<Receiver<T>>,
     sleeper: Parker,
     shared: Arc<Shared>,
 }
 
-/// Channels from so many shards: their senders, the receiver, and what closes it.
+/// Creates one sender per shard, their receiver, and the handle that stops it.
 ///
 /// # Errors
-/// When the kernel has no eventfd for us.
+/// If no eventfd can be created.
 pub fn channels<T: Send>(
     shards: usize,
 ) -> io::Result<(Vec<OffloadSender<T>>, OffloadReceiver<T>, CloseHandle)> {
@@ -98,10 +98,11 @@ pub fn channels<T: Send>(
 }
 
 impl<T: Send> OffloadReceiver<T> {
-    /// Forwards messages until it is closed. `dropped` makes a message of how many were lost.
+    /// Forwards messages until closed. `dropped` builds a message that reports the number of lost
+    /// ones.
     pub fn run(mut self, to: &flume::Sender<T>, dropped: impl Fn(u64) -> T) {
         loop {
-            // Read first: what was sent before the closing is in a ring by then.
+            // Read the flag first, so that all messages sent before the close are drained below.
             let closed = self.shared.closed.load(Ordering::Acquire);
             self.forward(to);
             let lost = self.shared.dropped.swap(0, Ordering::Relaxed);
@@ -140,7 +141,7 @@ mod tests {
     /// All messages of two shards arrive, each shard's in its order, whether the receiver slept or
     /// not.
     #[test]
-    fn all_comes_over_in_order() {
+    fn messages_arrive_in_order() {
         const NOTES_EACH: u64 = 20_000;
         let (senders, bridge, closer) = channels(2).unwrap();
         let (to, from) = flume::unbounded();
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_is_counted_and_the_rest_comes() {
+    fn overflow_is_dropped_and_counted() {
         let (mut senders, bridge, closer) = channels(1).unwrap();
         let (to, from) = flume::bounded(MAX_QUEUED + 1);
         for n in 0..MAX_QUEUED as u64 + 10 {

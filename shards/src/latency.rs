@@ -1,7 +1,7 @@
-//! How long commands take: a histogram for each command, and the moments when one took too long.
+//! Per-command latency histograms, and the spikes of the LATENCY monitor.
 //!
-//! Owns the form of the histograms. A shard's thread writes them and others read them, like all
-//! counters. An octave has 16 parts, so that a time is known to 6 %.
+//! A shard's thread writes its histograms and any thread may read them. Each power of two has 16
+//! buckets, so durations are accurate to 6 %.
 
 #![forbid(unsafe_code)]
 
@@ -13,11 +13,11 @@ use crate::stats::Counter;
 use crate::time::Nanos;
 
 const PART_BITS: u32 = 4;
-/// Times from here on count as this one: 137 s.
+/// Longer durations are clamped to this value: 137 s.
 const LONGEST: u64 = (1 << 37) - 1;
 const BUCKETS: usize = part_of(LONGEST) + 1;
 
-/// The part that a time in nanoseconds belongs to.
+/// The histogram bucket of a duration in nanoseconds.
 const fn part_of(ns: u64) -> usize {
     if ns < 1 << PART_BITS {
         return ns as usize;
@@ -26,7 +26,7 @@ const fn part_of(ns: u64) -> usize {
     ((shift as usize + 1) << PART_BITS) + (ns >> shift) as usize - (1 << PART_BITS)
 }
 
-/// The longest time of a part.
+/// The largest duration in a bucket.
 const fn end_of(part: usize) -> u64 {
     let (shift, rest) = (part >> PART_BITS, part as u64 & ((1 << PART_BITS) - 1));
     match shift {
@@ -35,7 +35,7 @@ const fn end_of(part: usize) -> u64 {
     }
 }
 
-/// The histograms of a shard. One takes 4 KiB from the first call of its command on.
+/// A shard's latency histograms. Each allocates 4 KiB at the first call of its command.
 #[derive(Debug)]
 pub struct Latencies(Box<[OnceLock<Box<[Counter]>>]>);
 
@@ -46,7 +46,7 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// So many calls have taken this long each. Only the owning thread may call this.
+    /// Records `calls` calls that took `time` each. Only the owning thread may call this.
     pub(crate) fn record(&self, spec: &'static CommandSpec, time: Nanos, calls: u64) {
         let parts = self.0[spec.number()]
             .get_or_init(|| (0..BUCKETS).map(|_| Counter::default()).collect());
@@ -59,7 +59,7 @@ impl Latencies {
     }
 }
 
-/// How long the calls of a command have taken, on one shard or on several.
+/// A command's latency histogram, summed over shards.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
     parts: Vec<u64>,
@@ -73,12 +73,12 @@ impl Histogram {
         self.parts.iter_mut().zip(parts).for_each(|(sum, part)| *sum += part.get());
     }
 
-    /// How many calls there were.
+    /// Total number of calls.
     pub(crate) fn calls(&self) -> u64 {
         self.parts.iter().sum()
     }
 
-    /// The time in microseconds within which so many percent of the calls ended.
+    /// The given percentile of the call durations, in microseconds.
     pub(crate) fn percentile(&self, percent: f64) -> f64 {
         let wanted = (self.calls() as f64 * percent / 100.0).ceil().max(1.0) as u64;
         let mut seen = 0;
@@ -89,10 +89,11 @@ impl Histogram {
         part.map_or(0.0, |part| end_of(part) as f64 / 1_000.0)
     }
 
-    /// Times in microseconds, each twice the one before, and how many calls ended within them;
-    /// those that add no call are left out.
+    /// Cumulative call counts at power-of-two bounds in microseconds, for LATENCY HISTOGRAM. Bounds
+    /// that add no calls are omitted.
     pub(crate) fn doubling(&self) -> Vec<(u64, u64)> {
-        /// The first time is 2^10 ns. From there on Valkey's are higher by the width of its parts.
+        /// The first bound is 2^10 ns. Valkey's bounds exceed the powers of two by its bucket
+        /// width.
         const FIRST: u32 = 10;
         const VALKEY_PART_BITS: u32 = 7;
         let (mut found, mut before, mut sum, mut from) = (Vec::new(), 0, 0, 0);
@@ -110,36 +111,36 @@ impl Histogram {
     }
 }
 
-/// Something that took too long (`latency-monitor-threshold`).
+/// An event that exceeded `latency-monitor-threshold`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spike {
-    /// What it was, as LATENCY names it.
+    /// The event name that LATENCY shows.
     pub event: &'static str,
-    /// When, in seconds since 1970.
+    /// Unix time in seconds.
     pub at: u64,
-    /// How long it took.
+    /// Duration in milliseconds.
     pub ms: u64,
 }
 
-/// Spikes of one kind.
+/// The spike history of one event.
 #[derive(Debug, Default)]
 pub(crate) struct SpikesOfEvent {
-    /// The latest, one a second: when, and the longest of that second.
+    /// Recent samples: the Unix second, and the longest spike in it.
     pub(crate) latest: VecDeque<(u64, u64)>,
-    /// The longest ever.
+    /// The longest spike, in milliseconds.
     pub(crate) longest: u64,
-    /// All of them, added up.
+    /// Total duration of all spikes, in milliseconds.
     pub(crate) sum: u64,
-    /// How many there were.
+    /// Number of spikes.
     pub(crate) count: u64,
 }
 
-/// What LATENCY tells of spikes. The first shard has those of the whole node.
+/// The data of the LATENCY monitor. Shard 0 holds it for the whole node.
 #[derive(Debug, Default)]
 pub(crate) struct Spikes(BTreeMap<&'static str, SpikesOfEvent>);
 
 impl Spikes {
-    /// Seconds with spikes that are kept of each event, as in Valkey.
+    /// Samples kept per event, as in Valkey.
     const KEPT: usize = 160;
 
     pub(crate) fn add(&mut self, Spike { event, at, ms }: Spike) {
@@ -161,7 +162,7 @@ impl Spikes {
         &self.0
     }
 
-    /// Forgets the spikes of some events, or of all; returns how many events had any.
+    /// Removes the events that match `of`, and returns their number.
     pub(crate) fn reset(&mut self, of: impl Fn(&str) -> bool) -> usize {
         let before = self.0.len();
         self.0.retain(|event, _| !of(event));
@@ -174,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_follow_each_other_without_gaps() {
+    fn buckets_are_contiguous() {
         for part in 1..BUCKETS {
             assert_eq!(part_of(end_of(part - 1) + 1), part);
             assert_eq!(part_of(end_of(part)), part);
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_of_a_second_stays() {
+    fn the_longest_spike_per_second_is_kept() {
         let mut spikes = Spikes::default();
         let spike = |at, ms| Spike { event: "command", at, ms };
         [(7, 20), (7, 50), (7, 30), (9, 10)]

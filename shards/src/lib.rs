@@ -1,7 +1,7 @@
-//! What one core owns and decides.
+//! The data and command logic of one shard, without I/O.
 //!
-//! No sockets, no threads, no clocks and no randomness of its own: bytes, the time and
-//! a seed come in, bytes and effects go out, so that whole shards can be simulated.
+//! This crate has no sockets, threads, clocks or entropy. Bytes, the time and a seed come in, and
+//! bytes and effects go out, so whole shards can be simulated.
 
 pub mod acl;
 pub mod blocking;

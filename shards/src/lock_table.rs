@@ -1,26 +1,23 @@
-//! The locks of one shard: slots reserved for operations that span shards.
+//! A shard's slot locks for multi-shard operations.
 //!
-//! Owns which operation has locked which of the shard's slots, and which requests wait. Requests
-//! are served in order of arrival: one waits for every earlier one that it shares a slot with,
-//! granted or waiting, and for no other. Never runs an operation, sends nothing and knows no other
-//! shard. No two operations wait for each other as long as each asks its shards in ascending order,
-//! one after the other.
+//! Requests are granted in arrival order: each waits for exactly those earlier requests, granted or
+//! waiting, that share a slot with it. Operations cannot deadlock as long as they lock shards one
+//! at a time, in ascending order.
 //!
 //! ```text
-//! request ---- shares a slot with an earlier one ----> waiting
-//!    | shares none                                       | the last of those is released
-//!    v                                                   v
-//! granted <------------------------------------------ granted
-//!    | release                             release, given up |
-//!    v                                                       v
-//!   gone
+//! request --- conflicts with an earlier request ---> waiting --- withdrawn ---> removed
+//!    | no conflict                                      | last conflict released
+//!    v                                                  |
+//! granted <---------------------------------------------+
+//!    | release
+//!    v
+//! removed
 //! ```
 //!
-//! Every slot that is asked for has a queue; a request is granted when it heads those of all
-//! its slots. A pipeline asks for as many slots as it has keys, and seldom meets another there: who
-//! heads a queue lies in a table by slot, and only those behind it are kept apart. A request for all
-//! slots is a *barrier*: it waits for all that came before, and all that come after it wait behind
-//! it, outside the queues, until it is gone.
+//! Each slot has a queue, and a request is granted when it heads the queues of all its slots.
+//! Conflicts are rare, so heads are stored in a table by slot and only the waiters in a map. A
+//! request for all slots is a *barrier*: it waits for all earlier requests, and later ones wait
+//! behind it, outside the queues.
 
 #![forbid(unsafe_code)]
 
@@ -35,21 +32,21 @@ use std::sync::Arc;
 use crate::fault;
 use crate::ids::{SLOTS, ShardId, SlotId};
 
-/// An operation, or a single command that asks for its slots like one: unique in the node.
+/// The node-wide ID of an operation, or of a single command's lock request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId {
-    /// The shard that runs it.
+    /// The coordinating shard.
     pub shard: ShardId,
-    /// Never given twice by that shard.
+    /// A sequence number that is unique on that shard.
     pub number: u64,
 }
 
-/// The slots that an operation asks of one shard.
+/// The slots that an operation locks on one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockRequest {
-    /// Whatever the shard has, as for FLUSHALL.
+    /// All slots of the shard, as for FLUSHALL.
     All,
-    /// Some.
+    /// Only the listed slots.
     Slots(SlotSet),
 }
 
@@ -63,53 +60,52 @@ impl LockRequest {
     }
 }
 
-/// Slots in ascending order, each once, at least one.
+/// A non-empty, sorted set of slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotSet(Arc<[SlotId]>);
 
 impl SlotSet {
-    /// Of slots in any order; `None` when there are none.
+    /// Creates a set from slots in any order. Returns `None` if there are none.
     pub fn new(mut slots: Vec<SlotId>) -> Option<Self> {
         slots.sort_unstable();
         slots.dedup();
         if slots.is_empty() { None } else { Some(Self(slots.into())) }
     }
 
-    /// Of slots that are in ascending order already, each once; there is at least one.
+    /// Creates a set from non-empty, strictly ascending slots.
     pub(crate) fn of_ascending(slots: &[SlotId]) -> Self {
         debug_assert!(!slots.is_empty() && slots.is_sorted_by(|a, b| a < b));
         Self(slots.into())
     }
 
-    /// The slots.
+    /// The slots in ascending order.
     pub fn as_slice(&self) -> &[SlotId] {
         &self.0
     }
 }
 
-/// By numbers of this node's own, or of 16,384 slots: what hashes them need not withstand anybody.
+/// The keys are internal IDs or slots, so the hasher need not resist collision attacks.
 type HashMap<K, V> = std::collections::HashMap<K, V, rapidhash::fast::RandomState>;
 
-/// See the module's text.
+/// The granted and waiting lock requests of one shard.
 #[derive(Debug, Default)]
 pub struct LockTable {
     granted: usize,
     /// Slots of granted requests.
     locked: Bitmap,
-    /// Granted or in a queue, by number; those behind a barrier are not. None where a number is free.
+    /// A slab of granted and queued requests. Those behind a barrier are not in it.
     requests: Vec<Option<Request>>,
     free: Vec<u32>,
     numbers: HashMap<OpId, u32>,
-    /// Requests ever made: their order of arrival.
+    /// Counts requests, to record their arrival order.
     arrivals: u64,
-    /// Who heads the queue of each slot, as 1 + its number; 0 where nobody asks. Empty until
-    /// something is asked for.
+    /// Per slot, 1 + the slab index of its queue's head, or 0. Allocated on first use.
     heads: Vec<u32>,
-    /// Who stands behind the head, in order, where somebody does.
+    /// The waiters behind the head of each contended slot, in order.
     behind: HashMap<SlotId, VecDeque<u32>>,
     /// At most one request for all slots; it is granted once `requests` is empty.
     barrier: Option<Barrier>,
-    /// What came after the barrier, in order.
+    /// Requests that arrived after the barrier, in order.
     after_barrier: VecDeque<(OpId, LockRequest)>,
 }
 
@@ -118,7 +114,7 @@ struct Request {
     op: OpId,
     arrival: u64,
     slots: SlotSet,
-    /// Queues that another one heads; 0 when it is granted.
+    /// Number of this request's queues with a different head. 0 means granted.
     blocked_queues: usize,
 }
 
@@ -129,7 +125,7 @@ struct Barrier {
 }
 
 impl LockTable {
-    /// Whether nothing is granted: the one test on the path of a single key.
+    /// Whether no lock is granted. This is the only check on the single-key fast path.
     #[inline]
     pub fn is_idle(&self) -> bool {
         self.granted == 0
@@ -151,24 +147,24 @@ impl LockTable {
         }
     }
 
-    /// Requests that are granted.
+    /// Number of granted requests.
     pub fn granted(&self) -> usize {
         self.granted
     }
 
-    /// Requests that wait.
+    /// Number of waiting requests.
     pub fn waiting(&self) -> usize {
         self.numbers.len() + usize::from(self.barrier.is_some()) + self.after_barrier.len()
             - self.granted
     }
 
-    /// Asks for slots: granted at once, or (`false`) waiting until a release grants it. Panics when
-    /// the operation has asked this shard before and not released.
+    /// Requests a lock. Returns `true` if it is granted immediately, and otherwise a later release
+    /// grants it. Panics if `op` already has a request here.
     pub fn request(&mut self, op: OpId, set: LockRequest) -> bool {
         if fault::is_active("locks_ignored") {
             return true;
         }
-        debug_assert!(!self.knows(op), "an operation asks a shard once");
+        debug_assert!(!self.knows(op), "duplicate lock request");
         if self.barrier.is_some() {
             self.after_barrier.push_back((op, set));
             return false;
@@ -176,14 +172,14 @@ impl LockTable {
         self.admit(op, set)
     }
 
-    /// Asks for slots before all that wait: for who uses them already, and holds them until now or has
-    /// found them free. Granted at once, or (`false`) with the next release.
+    /// Requests a lock ahead of all waiters, for a command that is already using the slots. Returns
+    /// `false` if it is granted only by the next release.
     pub fn seize(&mut self, op: OpId, set: LockRequest) -> bool {
         let LockRequest::Slots(slots) = set else {
-            debug_assert!(self.is_idle(), "who uses all of it has found it idle");
+            debug_assert!(self.is_idle(), "seizing all slots needs an idle table");
             return self.admit(op, set);
         };
-        // Before all that are there, as far as their order matters.
+        // Arrival 0 sorts before all waiting requests.
         let number =
             self.enter(Request { op, arrival: 0, slots: slots.clone(), blocked_queues: 0 });
         let mut blocked_queues = 0;
@@ -209,8 +205,8 @@ impl LockTable {
         blocked_queues == 0
     }
 
-    /// Releases a lock, or withdraws a request that waits (in time linear in the queue); appends
-    /// the requests that this grants, in order of arrival. One that is not known is ignored.
+    /// Releases a lock or withdraws a waiting request, and appends the newly granted requests in
+    /// arrival order. Withdrawing is linear in the queue length. An unknown `op` is ignored.
     pub fn release(&mut self, op: OpId, granted: &mut Vec<OpId>) {
         if let Some(number) = self.numbers.remove(&op) {
             self.leave_queues(number, granted);
@@ -223,7 +219,7 @@ impl LockTable {
         }
     }
 
-    /// Whether a request asks for a slot for which `is_wanted` holds.
+    /// Whether the request of `op` covers a slot that matches `is_wanted`.
     pub fn asks_for(&self, op: OpId, is_wanted: impl Fn(SlotId) -> bool) -> bool {
         let any = |slots: &SlotSet| slots.0.iter().any(|slot| is_wanted(*slot));
         let behind = || self.after_barrier.iter().find(|(other, _)| *other == op);
@@ -243,7 +239,7 @@ impl LockTable {
             || self.after_barrier.iter().any(|(other, _)| *other == op)
     }
 
-    /// Takes a request in that no barrier keeps out; `true` when it is granted.
+    /// Enqueues a request that is not behind a barrier. Returns `true` if it is granted.
     fn admit(&mut self, op: OpId, set: LockRequest) -> bool {
         let granted = match set {
             LockRequest::All => {
@@ -269,25 +265,25 @@ impl LockTable {
         granted
     }
 
-    /// Gives a request its number.
+    /// Stores a request in the slab and returns its index.
     fn enter(&mut self, request: Request) -> u32 {
         let op = request.op;
         let number = self.free.pop().unwrap_or_else(|| {
             self.requests.push(None);
-            u32::try_from(self.requests.len() - 1).expect("memory ends before that")
+            u32::try_from(self.requests.len() - 1).expect("fewer than 2^32 requests")
         });
         self.requests[number as usize] = Some(request);
         let before = self.numbers.insert(op, number);
-        assert!(before.is_none(), "an operation asks a shard once");
+        assert!(before.is_none(), "duplicate lock request");
         number
     }
 
     fn numbered(&self, number: u32) -> &Request {
-        self.requests[number as usize].as_ref().expect("who is in a queue has a request")
+        self.requests[number as usize].as_ref().expect("a queued index is in use")
     }
 
     fn numbered_mut(&mut self, number: u32) -> &mut Request {
-        self.requests[number as usize].as_mut().expect("who is in a queue has a request")
+        self.requests[number as usize].as_mut().expect("a queued index is in use")
     }
 
     fn head(&self, slot: SlotId) -> Option<u32> {
@@ -301,7 +297,7 @@ impl LockTable {
         self.heads[usize::from(slot.get())] = number.map_or(0, |number| number + 1);
     }
 
-    /// Puts a request into a slot's queue; `true` when it does not head it.
+    /// Appends a request to a slot's queue. Returns `true` if it is not the head.
     fn enqueue(&mut self, slot: SlotId, number: u32) -> bool {
         let is_behind = self.head(slot).is_some();
         if is_behind {
@@ -312,7 +308,7 @@ impl LockTable {
         is_behind
     }
 
-    /// The first behind a slot's head leaves its place there.
+    /// Removes the first waiter behind a slot's head.
     fn pop_behind(&mut self, slot: SlotId) -> Option<u32> {
         if self.behind.is_empty() {
             return None;
@@ -326,8 +322,7 @@ impl LockTable {
     }
 
     fn leave_queues(&mut self, number: u32, granted: &mut Vec<OpId>) {
-        let request =
-            self.requests[number as usize].take().expect("who has a number has a request");
+        let request = self.requests[number as usize].take().expect("the index is in use");
         self.free.push(number);
         let held = request.blocked_queues == 0;
         self.granted -= usize::from(held);
@@ -337,7 +332,7 @@ impl LockTable {
                 self.locked.clear(*slot);
             }
             if self.head(*slot) != Some(number) {
-                let behind = self.behind.get_mut(slot).expect("it stands behind the head");
+                let behind = self.behind.get_mut(slot).expect("the request is queued");
                 behind.retain(|other| *other != number);
                 if behind.is_empty() {
                     self.behind.remove(slot);
@@ -357,25 +352,25 @@ impl LockTable {
         ready.sort_unstable_by_key(|number| self.numbered(*number).arrival);
         self.granted += ready.len();
         for number in ready {
-            let request = self.requests[number as usize].as_ref().expect("it is granted now");
+            let request = self.requests[number as usize].as_ref().expect("the index is in use");
             request.slots.as_slice().iter().for_each(|slot| self.locked.set(*slot));
             granted.push(request.op);
         }
     }
 
-    /// The barrier is granted when nothing is left before it.
+    /// Grants the barrier once no earlier request is left.
     fn grant_barrier(&mut self, granted: &mut Vec<OpId>) {
         if let Some(barrier) = &mut self.barrier
             && self.numbers.is_empty()
         {
-            debug_assert!(!barrier.granted, "it was granted when nothing was before it");
+            debug_assert!(!barrier.granted, "the barrier was still waiting");
             barrier.granted = true;
             self.granted += 1;
             granted.push(barrier.op);
         }
     }
 
-    /// The barrier is gone: those behind it come in, up to the next one.
+    /// Admits the requests behind a released barrier, up to the next barrier.
     fn admit_after_barrier(&mut self, granted: &mut Vec<OpId>) {
         while self.barrier.is_none()
             && let Some((op, set)) = self.after_barrier.pop_front()

@@ -15,7 +15,7 @@ use crate::time::{Nanos, Now};
 const CANDIDATE_TTL: Nanos = Nanos::SECOND;
 
 #[derive(Debug, Default)]
-#[repr(align(128))] // a line of its own, and the neighbour that is fetched along with it
+#[repr(align(128))] // avoids false sharing, even with adjacent-line prefetch
 struct Usage {
     bytes: Counter,
     keys: Counter,

@@ -1,37 +1,37 @@
-//! Which events about keys are told (`notify-keyspace-events`).
+//! The classes of keyspace notifications (`notify-keyspace-events`).
 
 #![forbid(unsafe_code)]
 
-/// A class of events, or where they are told.
+/// A class of keyspace events, or a kind of channel on which they are published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventClass {
-    /// Commands on any key.
+    /// Commands that apply to any type, such as DEL and EXPIRE.
     Generic,
-    /// Strings.
+    /// String commands.
     String,
-    /// Lists.
+    /// List commands.
     List,
-    /// Sets.
+    /// Set commands.
     Set,
-    /// Hashes.
+    /// Hash commands.
     Hash,
-    /// Sorted sets.
+    /// Sorted set commands.
     SortedSet,
-    /// Keys whose time has come.
+    /// Key expiry.
     Expired,
-    /// Keys removed for want of memory.
+    /// Eviction under `maxmemory`.
     Evicted,
-    /// Streams, of which there are none.
+    /// Stream commands.
     Stream,
     /// Bloom filters and Count-Min sketches, which are modules in Redis.
     Module,
-    /// On the channel of the key.
+    /// Publish on `__keyspace@<db>__:<key>`.
     KeySpace,
-    /// On the channel of the event.
+    /// Publish on `__keyevent@<db>__:<event>`.
     KeyEvent,
-    /// Keys that there were none of before.
+    /// Creation of a key.
     New,
-    /// Reads of keys that there are none of.
+    /// Reads of missing keys.
     KeyMiss,
 }
 
@@ -53,17 +53,17 @@ const LETTERS: [(u8, EventClass); 14] = [
     (b'm', EventClass::KeyMiss),
 ];
 
-/// Some of them.
+/// A set of [`EventClass`]es.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EventClasses(u16);
 
 impl EventClasses {
     /// The classes that the letter A stands for.
     const ALL: u16 = (1 << 10) - 1;
-    /// Where they are told.
+    /// The two channel kinds, `K` and `E`.
     const PLACES: u16 = 1 << EventClass::KeySpace as u16 | 1 << EventClass::KeyEvent as u16;
 
-    /// Reads letters; none where one is unknown.
+    /// Parses the setting's letters. Returns `None` if one is unknown.
     pub fn parse(letters: &[u8]) -> Option<Self> {
         let mut classes = 0;
         for letter in letters {
@@ -76,17 +76,17 @@ impl EventClasses {
         Some(Self(classes))
     }
 
-    /// Whether events of a class are told, or told there.
+    /// Whether `class` is enabled.
     pub fn has(self, class: EventClass) -> bool {
         self.0 >> class as u16 & 1 != 0
     }
 
-    /// Whether anything is told anywhere.
+    /// Whether at least one event class and one channel kind are enabled.
     pub fn any(self) -> bool {
         self.0 & !Self::PLACES != 0 && self.0 & Self::PLACES != 0
     }
 
-    /// As letters. Behind A, Valkey leaves `n` out, too.
+    /// Formats the set as letters. Like Valkey, omits `n` after `A`.
     pub fn letters(self) -> String {
         let all = self.0 & Self::ALL == Self::ALL;
         let hidden = if all { Self::ALL | 1 << EventClass::New as u16 } else { 0 };

@@ -1,7 +1,7 @@
-//! Until when the clients of a node wait (CLIENT PAUSE).
+//! The node-wide state of CLIENT PAUSE.
 //!
-//! Owns one word that all shards of the node share. Any of them may change it at any time, so that a
-//! pause can be ended however busy the others are.
+//! It is one atomic word that any shard may change, so a pause can be ended however busy the others
+//! are.
 
 #![forbid(unsafe_code)]
 
@@ -9,27 +9,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::time::{Nanos, Now};
 
-/// Until when clients wait.
+/// An active CLIENT PAUSE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pause {
-    /// When they go on.
+    /// When the pause ends.
     pub until: Nanos,
-    /// Whether only those wait that may change something.
+    /// Whether only commands that may write are postponed.
     pub writes_only: bool,
 }
 
-/// The pause of a node: twice its end in nanoseconds, and 1 if only writes wait; 0 for none.
+/// The node's pause, packed as `end in nanoseconds << 1 | writes_only`. 0 means none.
 #[derive(Debug, Default)]
 pub struct SharedPause(AtomicU64);
 
 impl SharedPause {
-    /// The pause that clients are in, if they are.
+    /// The pause in effect at `now`, if any.
     #[inline]
     pub fn at(&self, now: Now) -> Option<Pause> {
         decode(self.0.load(Ordering::Acquire)).filter(|pause| now.mono < pause.until)
     }
 
-    /// Begins a pause. It never ends earlier than one that has begun.
+    /// Starts a pause. It never shortens an active one.
     pub fn begin(&self, pause: Pause, now: Now) {
         let later = |word| {
             let earlier = decode(word).filter(|earlier| now.mono < earlier.until);
@@ -39,7 +39,7 @@ impl SharedPause {
         let _ = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, later);
     }
 
-    /// Ends it.
+    /// Ends the pause.
     pub fn end(&self) {
         self.0.store(0, Ordering::Release);
     }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_ends_by_time_or_word_and_never_earlier_than_the_one_before() {
+    fn a_pause_expires_or_is_ended_but_never_shortened() {
         let shared = SharedPause::default();
         let at = |ns| Now { mono: Nanos(ns), wall_us: 0 };
         let pause = |until, writes_only| Pause { until: Nanos(until), writes_only };

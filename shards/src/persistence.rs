@@ -1,7 +1,6 @@
-//! What a node stores of its keys, and how far it is: for BGSAVE, LASTSAVE and INFO.
+//! The snapshot status of a node, for BGSAVE, LASTSAVE and INFO.
 //!
-//! Owns the state of snapshots, which all shards and the thread that takes them share. One is taken
-//! at a time, whoever has asked for it. Takes none itself.
+//! All shards share it with the thread that takes snapshots. At most one snapshot runs at a time.
 
 #![forbid(unsafe_code)]
 
@@ -12,13 +11,13 @@ use crate::time::UnixMs;
 
 pub use base::durability::Durability;
 
-/// No snapshot is asked for or being taken. Otherwise these are bits.
+/// No snapshot is requested or running. The following constants are flags.
 const IDLE: u64 = 0;
 const ASKED: u64 = 1;
 const RUNNING: u64 = 2;
-/// It was asked for to truncate the journal.
+/// The snapshot was requested in order to truncate the journal.
 const TRUNCATES: u64 = 4;
-/// Another one that truncates the journal comes after it.
+/// A snapshot that truncates the journal follows the current one.
 const SCHEDULED: u64 = 8;
 /// The low bits of the state are the flags above. The other bits count the snapshots that have ended.
 const FLAG_BITS: u32 = 4;
@@ -34,33 +33,33 @@ fn ended(state: u64) -> u64 {
 
 type Wake = Box<dyn Fn() + Send + Sync>;
 
-/// What becomes of the wish to truncate the journal.
+/// The outcome of a request to truncate the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Truncation {
-    /// A snapshot begins for it.
+    /// A snapshot has been started.
     Started,
-    /// It follows the snapshot under way, which lacks the latest changes.
+    /// A snapshot will follow the running one, which lacks the latest changes.
     Scheduled,
-    /// One is under way already.
+    /// A truncating snapshot is already running.
     Running,
 }
 
-/// See the module's text.
+/// The node-wide snapshot state and statistics.
 #[derive(Default)]
 pub struct Persistence {
     /// The flags of the current snapshot, and the number of snapshots that have ended, stored or not.
     /// They share a word so that a client whose SAVE has ended can start the next snapshot at once.
     state: AtomicU64,
-    /// Snapshots that were stored.
+    /// Number of successful snapshots.
     saves: AtomicU64,
-    /// The number that the last stored one had when it began.
+    /// The shard-side number of the last successful snapshot.
     stored: AtomicU64,
     has_failed: AtomicBool,
-    /// When the one under way began, or the last one.
+    /// Start time of the current or last snapshot.
     began_ms: AtomicU64,
-    /// When the last one ended.
+    /// End time of the last snapshot.
     ended_ms: AtomicU64,
-    /// When the last one was stored.
+    /// End time of the last successful snapshot.
     saved_ms: AtomicU64,
     wake: OnceLock<Wake>,
 }
@@ -72,13 +71,14 @@ impl std::fmt::Debug for Persistence {
 }
 
 impl Persistence {
-    /// How the thread that takes snapshots is woken.
+    /// Sets the callback that wakes the snapshot thread.
     pub fn wake_by(&self, wake: Wake) {
         // Set once, by that thread's start.
         let _ = self.wake.set(wake);
     }
 
-    /// Asks for a snapshot; its number among those that end. None while one is being taken.
+    /// Requests a snapshot, and returns its number for [`Self::has_ended`]. Returns `None` if one
+    /// is already running.
     pub fn ask(&self) -> Option<u64> {
         let next = |state| (flags(state) == IDLE).then_some(state | ASKED);
         let before = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).ok()?;
@@ -86,7 +86,7 @@ impl Persistence {
         Some(ended(before) + 1)
     }
 
-    /// Asks for a snapshot that truncates the journal, after the one under way if there is one.
+    /// Requests a snapshot that truncates the journal, after the running one if there is one.
     pub fn ask_to_truncate(&self) -> Truncation {
         let next = |state| match flags(state) {
             IDLE => Some(state | ASKED | TRUNCATES),
@@ -103,38 +103,38 @@ impl Persistence {
         }
     }
 
-    /// Before the thread runs nobody is woken: it looks when it starts.
+    /// Wakes the snapshot thread. If that has not started yet, it checks the state when it does.
     fn wake(&self) {
         self.wake.get().into_iter().for_each(|wake| wake());
     }
 
-    /// Whether somebody waits for a snapshot to begin.
+    /// Whether a snapshot has been requested and has not started.
     pub fn is_asked(&self) -> bool {
         self.state.load(Ordering::Acquire) & ASKED != 0
     }
 
-    /// Whether another one follows the one under way.
+    /// Whether another snapshot is scheduled after the running one.
     pub fn is_scheduled(&self) -> bool {
         self.state.load(Ordering::Acquire) & SCHEDULED != 0
     }
 
-    /// Whether one is being taken, or about to be.
+    /// Whether a snapshot is requested or running.
     pub fn is_busy(&self) -> bool {
         flags(self.state.load(Ordering::Acquire)) != IDLE
     }
 
-    /// A snapshot begins.
+    /// Records the start of a snapshot.
     pub fn begin(&self, now: UnixMs) {
         self.began_ms.store(now.0, Ordering::Relaxed);
         let running = |state| match flags(state) {
-            IDLE => Some(state | RUNNING | TRUNCATES), // nobody has asked: the journal has grown
+            IDLE => Some(state | RUNNING | TRUNCATES), // triggered by the journal's growth
             _ => Some(state & !ASKED | RUNNING),
         };
-        // It changes the state whatever that is.
+        // The closure always returns `Some`.
         let _ = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, running);
     }
 
-    /// It has ended; with the number that it had at the shards if it was stored.
+    /// Records the end of a snapshot. `stored` is its shard-side number if it succeeded.
     pub fn end(&self, stored: Option<u64>, now: UnixMs) {
         self.ended_ms.store(now.0, Ordering::Relaxed);
         self.has_failed.store(stored.is_none(), Ordering::Relaxed);
@@ -159,7 +159,7 @@ impl Persistence {
         ended(self.state.load(Ordering::Acquire)) >= number
     }
 
-    /// Whether the last one could not be stored.
+    /// Whether the last snapshot failed.
     pub fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
     }
@@ -169,48 +169,48 @@ impl Persistence {
         self.saves.load(Ordering::Relaxed)
     }
 
-    /// When the last one was stored, in seconds since 1970; none if none was since the start.
+    /// Unix time in seconds of the last successful snapshot since the node started.
     pub fn last_save(&self) -> Option<u64> {
         (self.saves() > 0).then(|| self.saved_ms.load(Ordering::Relaxed) / 1_000)
     }
 
-    /// Seconds that the last one took, if there was one.
+    /// Duration of the last snapshot, in seconds.
     pub fn last_took(&self) -> Option<u64> {
         let (began, ended) = (&self.began_ms, &self.ended_ms);
         let took = ended.load(Ordering::Relaxed).saturating_sub(began.load(Ordering::Relaxed));
         (self.has_ended(1) && !self.is_busy()).then_some(took / 1_000)
     }
 
-    /// Seconds since the one under way has begun.
+    /// Seconds since the running snapshot started.
     pub fn running_for(&self, now: UnixMs) -> Option<u64> {
         let running = self.state.load(Ordering::Acquire) & RUNNING != 0;
         running.then(|| now.0.saturating_sub(self.began_ms.load(Ordering::Relaxed)) / 1_000)
     }
 }
 
-/// How many changes of a shard no snapshot holds.
+/// Counts a shard's changes since the last successful snapshot.
 #[derive(Debug, Default)]
 pub struct Changes {
     all: u64,
-    /// The number of the last snapshot begun, and the changes until then.
+    /// The number of the last started snapshot, and the change count at its start.
     begun: (u64, u64),
-    /// Changes that were in the last one stored before it.
+    /// The change count at the last successful snapshot before that one.
     stored: u64,
 }
 
 impl Changes {
-    /// So much has changed.
+    /// Counts `changes` more changes.
     #[inline]
     pub(crate) fn add(&mut self, changes: u64) {
         self.all += changes;
     }
 
-    /// The last change was part of the one before it.
+    /// Uncounts the last change, which was part of the previous one.
     pub(crate) fn take_back(&mut self) {
         self.all -= 1;
     }
 
-    /// A snapshot of this number begins.
+    /// Records the start of snapshot `number`.
     pub(crate) fn snapshot_begins(&mut self, number: u64, node: &Persistence) {
         self.stored = self.stored(node);
         self.begun = (number, self.all);
@@ -221,7 +221,7 @@ impl Changes {
         if node.stored.load(Ordering::Relaxed) == number { changes } else { self.stored }
     }
 
-    /// Those that the last snapshot stored does not hold.
+    /// Number of changes that are not in the last successful snapshot.
     pub(crate) fn unsaved(&self, node: &Persistence) -> u64 {
         self.all - self.stored(node)
     }

@@ -1,10 +1,9 @@
-//! Who listens to which channel.
+//! A shard's Pub/Sub subscriptions.
 //!
-//! Owns the subscriptions that a shard knows: those of its own clients, those of all clients to
-//! channels that are at home here, and all patterns. A channel is at home where a key of its name
-//! would be; its home counts who hears a message and sets the order of messages, and every shard
-//! with a subscriber hands them on to its own clients. Events of keys are published where the key is
-//! at home, so that they keep their order. Knows no connection.
+//! A shard knows the subscriptions of its own clients, all subscriptions to channels that it is the
+//! home of, and all patterns. A channel's home is that of a key with the same name. The home counts
+//! the receivers and orders the messages, and each subscriber's shard delivers them. Keyspace
+//! events are published by the key's home, which keeps them in order.
 
 #![forbid(unsafe_code)]
 
@@ -16,7 +15,7 @@ use crate::ids::ShardId;
 use crate::reply::{Protocol, Reply};
 use crate::store::{Blob, Value};
 
-/// What is subscribed to.
+/// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topic {
     /// A channel (SUBSCRIBE).
@@ -28,11 +27,11 @@ pub enum Topic {
 }
 
 impl Topic {
-    /// All of them.
+    /// All kinds of subscription.
     pub const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::Sharded];
 
-    /// Whether every shard knows who listens to it, and not its home alone: a pattern, or a channel
-    /// of key events, which the home of the key publishes.
+    /// Whether a subscription must be registered on every shard. That holds for patterns and for
+    /// keyspace channels, on which any shard may publish.
     pub fn is_known_everywhere(self, name: &[u8]) -> bool {
         match self {
             Self::Pattern => true,
@@ -42,16 +41,16 @@ impl Topic {
     }
 }
 
-/// A client, by its shard and that shard's number of its connection.
+/// Identifies a subscribed client within the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Subscriber {
-    /// The shard that serves it.
+    /// The shard that serves the client.
     pub shard: ShardId,
     /// See [`crate::session::Session::connection`].
     pub connection: u64,
 }
 
-/// What is said on a channel.
+/// A published message.
 #[derive(Clone, Debug)]
 pub struct Publication {
     /// `Channel` or `Sharded`.
@@ -64,22 +63,22 @@ pub struct Publication {
 
 type Audience = BTreeMap<Box<[u8]>, BTreeSet<Subscriber>>;
 
-/// See the module's text.
+/// The subscribers of each channel and pattern that a shard knows.
 #[derive(Debug, Default)]
 pub struct Subscriptions([Audience; 3]);
 
 impl Subscriptions {
-    /// Whether nobody listens to anything.
+    /// Whether there are no subscriptions.
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(BTreeMap::is_empty)
     }
 
-    /// All names of one kind, with who listens to each.
+    /// All channels or patterns of one kind, with their subscribers.
     pub fn all(&self, topic: Topic) -> impl Iterator<Item = (&[u8], &BTreeSet<Subscriber>)> {
         self.0[topic as usize].iter().map(|(name, subscribers)| (&**name, subscribers))
     }
 
-    /// A client listens from now on.
+    /// Adds a subscription.
     pub fn add(&mut self, topic: Topic, name: &[u8], subscriber: Subscriber) {
         let audience = &mut self.0[topic as usize];
         match audience.get_mut(name) {
@@ -88,7 +87,7 @@ impl Subscriptions {
         }
     }
 
-    /// A client listens no more.
+    /// Removes a subscription.
     pub fn remove(&mut self, topic: Topic, name: &[u8], subscriber: Subscriber) {
         let audience = &mut self.0[topic as usize];
         if let Some(subscribers) = audience.get_mut(name) {
@@ -99,7 +98,7 @@ impl Subscriptions {
         }
     }
 
-    /// A client listens to several from now on, or no more.
+    /// Subscribes to `names` if `listens` is set, and otherwise unsubscribes.
     pub fn change(
         &mut self,
         listens: bool,
@@ -113,13 +112,13 @@ impl Subscriptions {
         });
     }
 
-    /// Who listens to a channel or pattern.
+    /// The subscribers of a channel or pattern.
     pub fn of(&self, topic: Topic, name: &[u8]) -> impl Iterator<Item = Subscriber> + '_ {
         self.0[topic as usize].get(name).into_iter().flatten().copied()
     }
 
-    /// Whoever hears a message, each with the pattern by which; somebody may hear it more than
-    /// once.
+    /// Visits the subscribers of a message's channel and of each matching pattern. A client may be
+    /// visited more than once.
     pub fn hearers(
         &self,
         said: &Publication,
@@ -139,8 +138,8 @@ impl Subscriptions {
 }
 
 impl Publication {
-    /// The message as a subscriber gets it. `payload` is the same bytes where they lie in the
-    /// shard's store, if they are too long to be copied for each.
+    /// Encodes the message for a subscriber. `payload` is a shared copy of a large payload, which
+    /// is referenced instead of copied.
     pub fn encode(
         &self,
         pattern: Option<&[u8]>,

@@ -1,7 +1,7 @@
-//! Who refreshes which key (CL.FETCH).
+//! Leases that let one client at a time refresh a key (CL.FETCH).
 //!
-//! Owns the promises of clients to bring a new value, each with an end. They are no data: a restart
-//! forgets them, and where there are too many a key may be refreshed by two.
+//! Leases are not persisted. After a restart, or above the limit, two clients may refresh the same
+//! key.
 
 #![forbid(unsafe_code)]
 
@@ -10,18 +10,18 @@ use std::collections::HashMap;
 use crate::ids::DbId;
 use crate::time::Nanos;
 
-/// Promises at a time; those that have ended make room.
+/// Maximum number of leases. Expired ones are removed when it is reached.
 const MOST: usize = 65_536;
 
-/// See the module's text.
+/// The expiry time of each key's refresh lease.
 #[derive(Debug, Default)]
 pub struct Refreshes(HashMap<(DbId, Box<[u8]>), Nanos>);
 
 impl Refreshes {
-    /// Lets a client refresh a key for so long, unless another one does.
+    /// Takes the lease of a key for the duration `lease`.
     ///
     /// # Errors
-    /// Until when the other one has promised to.
+    /// The expiry time of another client's active lease.
     pub fn take(
         &mut self,
         (db, key): (DbId, &[u8]),
@@ -41,7 +41,7 @@ impl Refreshes {
         Ok(())
     }
 
-    /// A key has a new value.
+    /// Ends the lease of a key that has been refreshed.
     pub fn end(&mut self, db: DbId, key: &[u8]) {
         if !self.0.is_empty() {
             self.0.remove(&(db, Box::from(key)));
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_at_a_time_and_not_for_ever() {
+    fn a_lease_is_exclusive_until_it_expires() {
         let (mut refreshes, key) = (Refreshes::default(), (DbId(0), &b"k"[..]));
         assert_eq!(refreshes.take(key, Nanos(10), Nanos(5)), Ok(()));
         assert_eq!(refreshes.take(key, Nanos(10), Nanos(14)), Err(Nanos(15)));
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn many_take_no_more_than_their_room() {
+    fn the_number_of_leases_is_bounded() {
         let mut refreshes = Refreshes::default();
         for n in 0..MOST as u32 + 10 {
             let key = n.to_be_bytes();

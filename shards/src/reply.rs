@@ -1,9 +1,8 @@
-//! Encodes replies: RESP2 or RESP3, as the client has chosen.
+//! Encodes replies in RESP2 or RESP3.
 //!
-//! Owns a byte buffer that its user lends, and the long values that belong between its
-//! bytes, which are referred to and never copied. Types follow
-//! <https://github.com/redis/redis-specifications/blob/master/protocol/RESP3.md>; RESP2 has
-//! no maps, sets, doubles or booleans and gets arrays, bulks and integers instead.
+//! Large values are referenced between the encoded bytes, not copied. Types follow
+//! <https://github.com/redis/redis-specifications/blob/master/protocol/RESP3.md>. RESP2 gets
+//! arrays, bulk strings and integers in place of maps, sets, doubles and booleans.
 
 #![forbid(unsafe_code)]
 
@@ -13,24 +12,24 @@ use std::ops::Range;
 
 use crate::store::{Blob, Value};
 
-/// Parts of values longer than this are referred to: copying takes 10 us up to here, and a
-/// reference holds the whole value while it is sent.
+/// Longer slices of a value are referenced instead of copied. Copying this much takes 10 us, while
+/// a reference keeps the whole value alive.
 const SPLICED_FROM: usize = 64 << 10;
 
-/// The protocol a client speaks.
+/// The RESP version of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// Every client's start.
+    /// The default of a new connection.
     #[default]
     Resp2,
     /// After `HELLO 3`.
     Resp3,
 }
 
-/// Replies to one client, encoded one after the other.
+/// A buffer of encoded replies for one client.
 #[derive(Debug, Default)]
 pub struct Reply {
-    /// What has been encoded.
+    /// The encoded replies, without the bytes of large values.
     pub bytes: Vec<u8>,
     /// Long values, and the offset in `bytes` before which each belongs.
     pub blobs: Vec<(usize, Blob)>,
@@ -38,7 +37,7 @@ pub struct Reply {
     pub protocol: Protocol,
 }
 
-/// How far a reply had come; see [`Reply::rewind`].
+/// A position in a [`Reply`]. See [`Reply::rewind`].
 #[derive(Clone, Copy, Debug)]
 pub struct Mark {
     bytes: usize,
@@ -56,17 +55,17 @@ impl Reply {
         self.bytes.is_empty()
     }
 
-    /// Bytes that will go out.
+    /// Total size in bytes, including large values.
     pub fn len(&self) -> usize {
         self.bytes.len() + self.blobs.iter().map(|(_, blob)| blob.len()).sum::<usize>()
     }
 
-    /// Where it stands.
+    /// The current position, for [`Self::rewind`].
     pub fn mark(&self) -> Mark {
         Mark { bytes: self.bytes.len(), blobs: self.blobs.len() }
     }
 
-    /// Bytes that will go out and were encoded since the mark.
+    /// Bytes encoded since `mark`, including large values.
     #[inline]
     pub fn len_since(&self, mark: Mark) -> usize {
         let bytes = self.bytes.len() - mark.bytes;
@@ -91,13 +90,13 @@ impl Reply {
         self.blobs[mark.blobs..].iter_mut().for_each(|(at, _)| *at += added);
     }
 
-    /// Forgets everything and keeps its memory.
+    /// Clears the buffer and keeps its capacity.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.blobs.clear();
     }
 
-    /// Copies long values to where they belong, for somebody who reads all of it at once.
+    /// Copies large values into `bytes`, for readers that need one contiguous slice.
     pub fn flatten(&mut self) {
         if self.blobs.is_empty() {
             return;
@@ -151,7 +150,8 @@ impl Reply {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// An error; the first word is its code. Line ends at its ends go, others become spaces.
+    /// An error whose first word is its code. Leading and trailing line breaks are removed, and
+    /// others become spaces.
     pub fn error(&mut self, text: &[u8]) {
         let line_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
         let start = text.iter().position(|byte| !line_end(byte)).unwrap_or(text.len());
@@ -168,7 +168,7 @@ impl Reply {
         self.number(b':', n);
     }
 
-    /// A count, which fits an integer on this side of 2^63.
+    /// A count as an integer. It must be below 2^63.
     pub fn count(&mut self, n: usize) {
         self.number(b':', n as i64);
     }
@@ -180,7 +180,7 @@ impl Reply {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// A stored value: a long one goes out from where it lies.
+    /// A stored value as a bulk string. A large one is referenced, not copied.
     pub fn value(&mut self, value: Value<'_>) {
         match value {
             Value::Inline(bytes) => self.bulk(bytes),
@@ -192,7 +192,7 @@ impl Reply {
         }
     }
 
-    /// Part of a stored value: a long one goes out from where it lies.
+    /// A slice of a stored value as a bulk string. A large one is referenced, not copied.
     pub fn part(&mut self, value: Value<'_>, range: Range<usize>) {
         match value {
             Value::Blob(blob) if range.len() > SPLICED_FROM => {
@@ -210,7 +210,7 @@ impl Reply {
         }
     }
 
-    /// A bulk of something that can be written out.
+    /// A bulk string with the `Display` output of `text`.
     pub fn text(&mut self, text: impl Display) {
         let start = self.bytes.len();
         // Writing to a vector cannot fail.
@@ -255,12 +255,13 @@ impl Reply {
         if self.resp3() { self.number(b'%', len as i64) } else { self.array(len * 2) }
     }
 
-    /// The head of `len` members, `with` what belongs to them: RESP3 has an array for each pair.
+    /// The header of `len` members, each paired with a value if `with` is set. RESP3 nests each
+    /// pair in an array.
     pub fn pairs(&mut self, len: usize, with: bool) {
         self.array(if with && !self.resp3() { len * 2 } else { len });
     }
 
-    /// The head of one of [`Reply::pairs`].
+    /// The header of one element of [`Reply::pairs`].
     pub fn pair(&mut self, with: bool) {
         if with && self.resp3() {
             self.array(2);
@@ -272,12 +273,12 @@ impl Reply {
         self.number(if self.resp3() { b'~' } else { b'*' }, len as i64);
     }
 
-    /// The head of something that nobody has asked for, or that has no reply of its own.
+    /// The header of a push message, which is an array in RESP2.
     pub fn push(&mut self, len: usize) {
         self.number(if self.resp3() { b'>' } else { b'*' }, len as i64);
     }
 
-    /// Text for people: RESP3 says that it is plain.
+    /// A verbatim plain-text string, which is a bulk string in RESP2.
     pub fn verbatim(&mut self, text: &[u8]) {
         if !self.resp3() {
             return self.bulk(text);
@@ -288,14 +289,14 @@ impl Reply {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// Puts a copy of encoded replies behind these; long values are shared.
+    /// Appends a copy of `other`. Large values are shared.
     pub fn append_copy(&mut self, other: &Reply) {
         let offset = self.bytes.len();
         self.bytes.extend_from_slice(&other.bytes);
         self.blobs.extend(other.blobs.iter().map(|(at, blob)| (at + offset, blob.clone())));
     }
 
-    /// Puts the encoded replies of another buffer behind these.
+    /// Appends the replies of `other`.
     pub fn append(&mut self, mut other: Reply) {
         let offset = self.bytes.len();
         self.bytes.append(&mut other.bytes);
@@ -303,10 +304,10 @@ impl Reply {
     }
 }
 
-/// Bytes of a number with its kind and its line end.
+/// Maximum size of a type byte, a number and a CRLF.
 const LONGEST_NUMBER: usize = 23;
 
-/// Writes a kind, a number and a line end, and says how many bytes that took.
+/// Writes a type byte, a number and a CRLF, and returns their length.
 #[inline]
 fn spell(text: &mut [u8], kind: u8, n: i64) -> usize {
     let digit = |n: i64| b'0' + n as u8;

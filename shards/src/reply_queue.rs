@@ -1,16 +1,14 @@
-//! The replies of one connection, in the order of its requests.
+//! Keeps a connection's replies in request order.
 //!
-//! A request that is sent to another shard leaves a *pending reply*; the replies of later requests
-//! are kept behind it until it is completed. Owns the replies that are kept and those that came
-//! early. Never encodes a reply and never knows which shard owes one. Has no limits of its own: its
-//! user counts [`ReplyQueue::len`] as pending output, and [`ReplyQueue::pending`] as requests under
-//! way.
+//! A forwarded request leaves a *pending reply*, and later replies are held behind it until it
+//! completes. The queue has no limits of its own: the caller counts [`ReplyQueue::len`] as pending
+//! output, and [`ReplyQueue::pending`] as requests in flight.
 //!
 //! ```text
 //! requests:   GET a     GET b      PING      GET c     GET d      PING
-//!             here      there      here      there     there      here
-//! replies:   `ready` | pending0 |  kept   | pending1| pending2 |  kept
-//!                       ^                              ^ completed early: kept aside
+//!             local     remote     local     remote    remote     local
+//! replies:   `ready` | pending0 |  held   | pending1| pending2 |  held
+//!                       ^                              ^ completed early: set aside
 //!                       completed: it and all up to the next one go to `ready`
 //! ```
 
@@ -24,24 +22,23 @@ use std::collections::VecDeque;
 use crate::reply::{Protocol, Reply};
 use crate::store::Blob;
 
-/// A buffer is moved together when that many of its bytes, and half of them, are dead.
+/// A buffer is compacted once this many of its bytes, and at least half of them, are dead.
 const COMPACT_FROM: usize = 4096;
 
-/// Buffers that a queue without pending replies keeps for the next ones: those of a thousand
-/// requests.
+/// Buffer capacity that an empty queue keeps for reuse: enough for a thousand requests.
 const RETAINED_BYTES: usize = 64 << 10;
 
-/// The number of a pending reply in its queue; it wraps.
+/// The wrapping sequence number of a pending reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seq(u32);
 
 impl Seq {
-    /// The pending reply of that number, for callers that number answers without a queue.
+    /// Wraps a raw number, for callers that number replies without a queue.
     pub fn numbered(number: u32) -> Self {
         Self(number)
     }
 
-    /// Its number.
+    /// The raw sequence number.
     pub fn number(self) -> u32 {
         self.0
     }
@@ -50,7 +47,7 @@ impl Seq {
 /// A reply that was encoded elsewhere.
 #[derive(Debug, Default)]
 pub struct EncodedReply<'a> {
-    /// What was encoded.
+    /// The encoded reply, without the bytes of large values.
     pub bytes: &'a [u8],
     /// Long values, and the offset in `bytes` before which each belongs, ascending.
     pub blobs: Vec<(usize, Blob)>,
@@ -68,14 +65,14 @@ impl EncodedReply<'_> {
     }
 }
 
-/// See the module's text.
+/// Reorders local and remote replies into request order.
 #[derive(Debug, Default)]
 pub struct ReplyQueue {
-    /// The pending reply that all others wait for.
+    /// Sequence number of the oldest pending reply.
     first: u32,
     /// The next pending reply to be reserved; the same as `first` when there is none.
     next: u32,
-    /// Made with the first pending reply.
+    /// Allocated with the first pending reply.
     waiting: Option<Box<Waiting>>,
 }
 
@@ -88,12 +85,12 @@ impl ReplyQueue {
         self.first == self.next
     }
 
-    /// Replies that have not come yet, or came early.
+    /// Number of pending replies, including those that completed early.
     pub fn pending(&self) -> usize {
         self.next.wrapping_sub(self.first) as usize
     }
 
-    /// Bytes kept behind pending replies, and of those that came early.
+    /// Bytes held behind pending replies, including replies that completed early.
     pub fn len(&self) -> usize {
         self.waiting.as_ref().map_or(0, |waiting| waiting.encoded.len() + waiting.early.pending)
     }
@@ -108,9 +105,9 @@ impl ReplyQueue {
         seq
     }
 
-    /// Where the next reply is to be encoded. It is the client's protocol that it has, and a
-    /// change of it (HELLO) reaches `ready`; marks in it are good until the next reply is
-    /// completed.
+    /// The buffer for the next local reply: `ready`, or the queue's own while replies are pending.
+    /// A protocol change in it (HELLO) propagates to `ready`. Marks stay valid until the next
+    /// [`Self::complete`].
     #[inline]
     pub fn buffer<'a>(&'a mut self, ready: &'a mut Reply) -> &'a mut Reply {
         if self.is_empty() {
@@ -121,8 +118,8 @@ impl ReplyQueue {
         &mut encoded.reply
     }
 
-    /// Completes a pending reply; all that is in order by now moves to `ready`. Panics when no such
-    /// reply is pending.
+    /// Completes a pending reply, and moves all replies that are now in order to `ready`. Panics if
+    /// `seq` is not pending.
     pub fn complete(&mut self, seq: Seq, part: EncodedReply<'_>, ready: &mut Reply) {
         let index = seq.0.wrapping_sub(self.first) as usize;
         assert!(index < self.pending(), "a pending reply is completed once");
@@ -138,8 +135,7 @@ impl ReplyQueue {
         }
     }
 
-    /// Gives the buffers back that a queue without pending replies has kept, as of a connection
-    /// that has become idle.
+    /// Frees the buffers of an empty queue, as for an idle connection.
     pub fn release(&mut self) {
         if self.is_empty() {
             self.waiting = None;
@@ -147,7 +143,7 @@ impl ReplyQueue {
     }
 }
 
-/// What exists only while replies are pending.
+/// The state that is needed only while replies are pending.
 #[derive(Debug, Default)]
 struct Waiting {
     pending: VecDeque<PendingReply>,
@@ -157,9 +153,9 @@ struct Waiting {
 
 #[derive(Debug)]
 struct PendingReply {
-    /// What is kept between the pending reply before it and this one.
+    /// The local replies between the previous pending reply and this one.
     before: Extent,
-    /// Its reply, while it is not the first.
+    /// The reply, if it completed before its turn.
     early: Option<EarlyReply>,
 }
 
@@ -184,8 +180,8 @@ impl Waiting {
         pending.early = Some(self.early.put(part));
     }
 
-    /// Removes the first pending reply and those behind it that came early, and moves what is in
-    /// order then. Returns how many were removed.
+    /// Removes the first pending reply and the completed ones after it, and moves their output to
+    /// `ready`. Returns how many were removed.
     fn complete_first(&mut self, ready: &mut Reply) -> u32 {
         let mut closed = 0;
         loop {
@@ -209,11 +205,11 @@ impl Waiting {
     }
 }
 
-/// What was encoded here behind pending replies: a queue in one buffer.
+/// Local replies held behind pending ones, as a queue in one buffer.
 #[derive(Debug, Default)]
 struct EncodedReplies {
     reply: Reply,
-    /// Bytes at its start that have moved on.
+    /// Length of the prefix that has been moved to `ready`.
     moved: usize,
     /// Where the last pending reply lies.
     last_cut: Extent,
@@ -226,7 +222,7 @@ impl EncodedReplies {
         self.reply.len() - self.moved
     }
 
-    /// A reply is pending from here on: what has been encoded since the last.
+    /// Marks the position of a new pending reply, and returns the extent since the previous one.
     fn cut(&mut self) -> Extent {
         let last = self.last_cut;
         self.last_cut = Extent { bytes: self.reply.bytes.len(), blobs: self.reply.blobs.len() };
@@ -255,7 +251,7 @@ impl EncodedReplies {
         (self.moved, self.last_cut) = (0, Extent::default());
     }
 
-    /// Whichever of the two has changed its protocol since it was given is right.
+    /// Synchronizes the protocol with `ready`. The side that has changed it wins.
     fn agree_on_protocol(&mut self, ready: &mut Reply) {
         if self.reply.protocol == self.last_protocol {
             self.reply.protocol = ready.protocol;
@@ -270,9 +266,9 @@ impl EncodedReplies {
 #[derive(Debug, Default)]
 struct EarlyReplies {
     bytes: Vec<u8>,
-    /// Of which this many still belong to a pending reply.
+    /// Bytes of `bytes` that still belong to a pending reply.
     live: usize,
-    /// The same with long values.
+    /// Like `live`, including large values.
     pending: usize,
 }
 
@@ -281,7 +277,7 @@ impl EarlyReplies {
         let len = part.bytes.len();
         self.pending += part.len();
         self.live += len;
-        // One without bytes lies at 0, where it is in bounds whatever happens to the others.
+        // An empty reply gets offset 0, which stays in bounds after compaction.
         let at = if len > 0 { self.bytes.len() } else { 0 };
         self.bytes.extend_from_slice(part.bytes);
         EarlyReply { at, len, blobs: part.blobs }
@@ -295,7 +291,7 @@ impl EarlyReplies {
         splice(ready, part.bytes, part.blobs);
     }
 
-    /// Moves the living together when they are the lesser part.
+    /// Compacts the buffer once most of it is dead.
     fn compact(&mut self, pending: &mut VecDeque<PendingReply>) {
         let (len, dead) = (self.bytes.len(), self.bytes.len() - self.live);
         if self.live == 0 {

@@ -1,6 +1,6 @@
-//! What the protocol knows of one client: database, names, transaction, modes.
+//! The protocol state of one client: database, names, transaction and modes.
 //!
-//! Owns no socket and no buffer. Small, since twenty thousand idle ones are normal.
+//! Kept small, since tens of thousands of idle clients are normal.
 
 #![forbid(unsafe_code)]
 
@@ -19,18 +19,18 @@ use crate::time::Now;
 /// Whether a client wants replies (CLIENT REPLY).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplyMode {
-    /// All of them.
+    /// All replies are sent.
     #[default]
     On,
-    /// None.
+    /// No replies are sent.
     Off,
-    /// Not the next one's; that comes after `CLIENT REPLY SKIP` itself.
+    /// Set by `CLIENT REPLY SKIP`: the next command's reply is suppressed.
     SkipNext,
-    /// Not this one's.
+    /// The current command's reply is suppressed.
     Skip,
 }
 
-/// As which kind of server the node answers a client; the port decides.
+/// Whether the node acts as a standalone server or a cluster node. The client's port decides.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ServerMode {
     /// One server with all keys.
@@ -43,9 +43,9 @@ pub enum ServerMode {
 /// Commands queued between MULTI and EXEC.
 #[derive(Debug, Default)]
 pub struct Transaction {
-    /// In order.
+    /// The queued commands, in order.
     pub queue: Vec<(&'static CommandSpec, OwnedArgs)>,
-    /// Whether one was refused, so that EXEC will refuse all.
+    /// Whether a command was rejected while queueing, so that EXEC fails.
     pub refused: bool,
     /// Bytes that the queued arguments hold.
     pub bytes: usize,
@@ -56,7 +56,7 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Bytes of the queue and all that it holds.
+    /// Memory used by the queue and its arguments, in bytes.
     pub fn memory(&self) -> usize {
         self.bytes + self.queue.capacity() * size_of::<(&CommandSpec, OwnedArgs)>()
     }
@@ -75,24 +75,24 @@ pub struct Labels {
     pub unix_socket: Option<Box<str>>,
 }
 
-/// See the module's text.
+/// The protocol state of a Redis client.
 #[derive(Debug)]
 pub struct Session {
     /// `CLIENT ID`.
     pub id: ClientId,
-    /// Which kind of server the node is to it.
+    /// Whether the client uses the standalone or a cluster port.
     pub mode: ServerMode,
     /// The selected database.
     pub db: DbId,
-    /// The protocol its replies use.
+    /// The protocol version of the client's replies.
     pub protocol: Protocol,
     /// Boxed, since most connections have none and idle ones should be small.
     labels: Option<Box<Labels>>,
-    /// Whether it may run commands.
+    /// Whether the client has authenticated, or needs no password.
     pub authenticated: bool,
-    /// The name of its ACL user; `None` is the default user.
+    /// The name of the client's ACL user. `None` is the default user.
     pub user: Option<Arc<[u8]>>,
-    /// Whether it has sent MONITOR.
+    /// Whether the client has sent MONITOR.
     pub is_monitor: bool,
     /// Open transaction.
     pub transaction: Option<Box<Transaction>>,
@@ -108,29 +108,29 @@ pub struct Session {
     pub readonly: bool,
     /// `CLIENT CAPA redirect`.
     pub follows_redirects: bool,
-    /// Peer's address, where it has one.
+    /// The client's address. `None` on a Unix socket.
     pub peer: Option<SocketAddr>,
-    /// Own address.
+    /// The address that the client connected to.
     pub local: Option<SocketAddr>,
-    /// When it connected and when it last sent a command.
+    /// When the client connected.
     pub created: Now,
-    /// See `created`.
+    /// When the client was last active.
     pub last_seen: Now,
-    /// For CLIENT LIST.
+    /// The last command, for CLIENT LIST.
     pub last_command: Option<&'static CommandSpec>,
-    /// Commands so far.
+    /// Number of commands that the client has sent.
     pub commands: u64,
     /// Whether the client is connected through the relay of another node.
     pub is_relayed: bool,
-    /// Whether it stands for a client of another shard.
+    /// Whether this is a proxy session for clients of other shards.
     pub is_remote: bool,
-    /// What it listens to; none for nothing.
+    /// The client's subscriptions, if it has any.
     pub topics: Option<Box<Topics>>,
-    /// The server's number of its connection.
+    /// The server's number for the client's connection.
     pub connection: u64,
-    /// Where that client is, while this stands for one: its shard, and its connection there.
+    /// In a proxy session: the real client's shard and connection number.
     pub stands_for: Option<(ShardId, u64)>,
-    /// A command that goes on in steps, as the slow log would show it.
+    /// The slow-log entry of a running incremental command.
     pub underway: Option<Box<SlowCommand>>,
 }
 
@@ -139,7 +139,7 @@ pub struct Session {
 pub struct Topics(pub [BTreeSet<Box<[u8]>>; 3]);
 
 impl Topics {
-    /// How many there are of one kind.
+    /// Number of subscriptions of one kind.
     pub fn count(&self, topic: Topic) -> usize {
         self.0[topic as usize].len()
     }
@@ -195,12 +195,12 @@ impl Session {
         }
     }
 
-    /// Stands for a client of another shard while a command of it runs here.
+    /// Creates a proxy session, for running the commands of other shards' clients.
     pub fn remote(now: Now) -> Self {
         Self { is_remote: true, ..Self::new(ClientId(0), true, now) }
     }
 
-    /// Acts for a client of another shard from now on.
+    /// Makes a proxy session act for the given client.
     pub fn impersonate(&mut self, client: ClientId, protocol: Protocol, db: DbId, no_touch: bool) {
         debug_assert!(self.is_remote, "a local client acts for itself");
         (self.id, self.protocol, self.db, self.no_touch) = (client, protocol, db, no_touch);
@@ -208,7 +208,8 @@ impl Session {
         self.watched.clear();
     }
 
-    /// Whether a command may run with no more ado.
+    /// Whether commands can take the fast path: authenticated, replies on, and no transaction or
+    /// subscription.
     pub fn is_plain(&self) -> bool {
         self.authenticated
             && self.transaction.is_none()
@@ -216,17 +217,17 @@ impl Session {
             && self.topics.is_none()
     }
 
-    /// The name of its ACL user.
+    /// The name of the client's ACL user.
     pub fn username(&self) -> &[u8] {
         self.user.as_deref().unwrap_or(DEFAULT_USER)
     }
 
-    /// Whether it gets messages without asking, so that the limits of subscribers apply.
+    /// Whether the client is a subscriber or monitor, so that the Pub/Sub output limit applies.
     pub fn is_listening(&self) -> bool {
         self.is_subscriber() || self.is_monitor
     }
 
-    /// Whether it listens to anything.
+    /// Whether the client has any subscription.
     pub fn is_subscriber(&self) -> bool {
         self.topics.is_some()
     }

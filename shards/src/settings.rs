@@ -1,6 +1,6 @@
-//! What operators may set while a node runs.
+//! The runtime settings of the cache, with their defaults.
 //!
-//! Owns the values, with their defaults. `parameters` has their names and texts for CONFIG.
+//! `parameters` maps them to the names and values of CONFIG.
 
 #![forbid(unsafe_code)]
 
@@ -20,24 +20,23 @@ pub(crate) use parameters::percentiles;
 pub use parameters::{PARAMETERS, Parameter, Refusal, parameter};
 pub use unused::{UNUSED, Unused};
 
-/// When a client's pending output gets it closed; 0 is never.
+/// Limits on a client's pending output (`client-output-buffer-limit`). 0 disables a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutputLimit {
-    /// At once, in bytes.
+    /// Bytes above which the client is closed immediately.
     pub hard: u64,
-    /// After `soft_seconds` in which the client took nothing, in bytes. From here on no
-    /// further commands of it are executed.
+    /// Bytes above which the client's commands are suspended.
     pub soft: u64,
-    /// See `soft`.
+    /// Seconds without progress above `soft`, after which the client is closed.
     pub soft_seconds: u32,
 }
 
 /// Which requests or replies COMMANDLOG shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimit {
-    /// From how many bytes on; negative for never.
+    /// Size threshold in bytes. Negative disables the log.
     pub larger_than: i64,
-    /// How many it keeps.
+    /// Maximum number of entries.
     pub max_len: u64,
 }
 
@@ -52,12 +51,12 @@ pub struct AclSettings {
     pub password_changes: u64,
 }
 
-/// A word of `bind`.
+/// One address of the `bind` setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BindAddress {
     /// The address.
     pub ip: IpAddr,
-    /// Whether the node does without it where the machine does not have it.
+    /// Whether the address is skipped if it cannot be bound.
     pub is_optional: bool,
 }
 
@@ -74,14 +73,14 @@ impl BindAddress {
     }
 }
 
-/// See the module's text.
+/// The cache settings that CONFIG GET and CONFIG SET expose.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Maximum memory of keys and values in bytes. 0 is no limit.
     pub maxmemory: u64,
-    /// What goes when the limit is reached.
+    /// The eviction policy (`maxmemory-policy`).
     pub policy: EvictionPolicy,
-    /// Keys looked at for each eviction.
+    /// Keys sampled per eviction.
     pub samples: u8,
     /// Password of the default user. Empty is no password.
     pub requirepass: Vec<u8>,
@@ -95,27 +94,27 @@ pub struct Settings {
     pub timeout: u32,
     /// Seconds between keep-alive probes; 0 for none.
     pub tcp_keepalive: u32,
-    /// Clients at a time.
+    /// Maximum number of connected clients.
     pub maxclients: u32,
-    /// Longest argument.
+    /// Maximum length of an argument, in bytes.
     pub proto_max_bulk_len: u32,
-    /// Bytes of a client that may wait to be executed.
+    /// Maximum unexecuted input of a client, in bytes.
     pub client_query_buffer_limit: u64,
-    /// Up to which size collections are packed.
+    /// Size limits of the packed collection encodings.
     pub packing: Packing,
     /// `list-compress-depth`, which changes nothing.
     pub list_compress_depth: u32,
-    /// Pending output.
+    /// The output limit of normal clients.
     pub output_limit: OutputLimit,
-    /// The same of clients that listen to channels.
+    /// The output limit of subscribers and monitors.
     pub pubsub_limit: OutputLimit,
-    /// Events about keys that are told.
+    /// The enabled keyspace notifications.
     pub notify: EventClasses,
-    /// Milliseconds after which a script keeps nobody waiting any more; 0 for never.
+    /// Milliseconds after which commands waiting for a script get BUSY. 0 is never.
     pub busy_reply_threshold: u64,
     /// Bytes that a script may allocate, in addition to an allowance for stored data; 0 is no limit.
     pub script_memory_limit: u64,
-    /// Microseconds from which on a command is in the slow log; negative for never.
+    /// Threshold of the slow log, in microseconds. Negative disables it.
     pub slowlog_slower_than: i64,
     /// Commands that the slow log keeps.
     pub slowlog_max_len: u64,
@@ -123,33 +122,33 @@ pub struct Settings {
     pub large_request: LogLimit,
     /// Long replies that are logged.
     pub large_reply: LogLimit,
-    /// Milliseconds from which on LATENCY notes what took so long; 0 for never.
+    /// Threshold of the LATENCY monitor, in milliseconds. 0 disables it.
     pub latency_threshold: u64,
-    /// Whether there are histograms of how long commands take.
+    /// Whether per-command latency histograms are recorded.
     pub latency_tracking: bool,
-    /// Percentiles that INFO shows of them.
+    /// The latency percentiles that INFO shows.
     pub latency_percentiles: String,
-    /// How rare it becomes that a further use of a key counts, the more have counted.
+    /// The logarithm factor of the LFU counter. Higher values make it grow more slowly.
     pub lfu_log_factor: u32,
-    /// Minutes without use after which a key has one use less; 0 for never.
+    /// Idle minutes after which a key's LFU counter is decremented. 0 is never.
     pub lfu_decay_time: u32,
-    /// What [`UNUSED`] lists.
+    /// The values of the [`UNUSED`] parameters.
     pub unused: [u32; UNUSED.len()],
     /// Logical databases; fixed while the node runs.
     pub databases: u8,
     /// Buckets of rate limits of the node; fixed while the node runs.
     pub limit_buckets: u32,
-    /// What a crash may take back; fixed while the node runs.
+    /// When changes are synced to disk; fixed while the node runs.
     pub durability: Durability,
     /// `save`, which changes nothing.
     pub save: String,
-    /// Where the node is, for clients that prefer a near one.
+    /// The node's availability zone, for clients that prefer a nearby node.
     pub availability_zone: Vec<u8>,
     /// Port of the RESP listener; fixed while the node runs.
     pub port: u16,
     /// Addresses of the RESP listener.
     pub bind: String,
-    /// Whether clients of the keys have, or may have had, a port beyond this machine.
+    /// Whether a Redis port is, or may have been, reachable from other machines.
     pub is_reachable: bool,
 }
 
@@ -219,9 +218,9 @@ impl Settings {
         self.is_reachable || !self.is_on_loopback()
     }
 
-    /// What these settings together must not be; `changed` are the parameters that were set.
+    /// Validates the combination of settings. `changed` lists the parameters that were set.
     pub(crate) fn check(&self, changed: &[&str]) -> Result<(), (&'static str, Refusal)> {
-        // Refused at start, too: whoever reaches the port would own the data.
+        // Also rejected at startup: any host that reaches the port would own the data.
         let open = self.requirepass.is_empty() && self.needs_password();
         match ["requirepass", "bind"].into_iter().find(|name| changed.contains(name)) {
             Some(name) if open => {

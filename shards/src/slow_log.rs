@@ -1,8 +1,7 @@
-//! Commands that took long, or have long arguments or replies, as SLOWLOG and COMMANDLOG show them.
+//! The entries of SLOWLOG and COMMANDLOG: slow commands, large requests and large replies.
 //!
-//! Owns their shortened arguments and their numbers. The first shard has the log of the whole node:
-//! a slow command goes by way of its client's shard, which knows the client's name, and nothing of
-//! this happens to commands that are fast enough.
+//! Shard 0 holds the logs of the whole node. An entry travels there through its client's shard,
+//! which adds the client's name and address.
 
 #![forbid(unsafe_code)]
 
@@ -32,7 +31,7 @@ pub enum CommandLog {
 }
 
 impl CommandLog {
-    /// All of them, as COMMANDLOG names them.
+    /// Each log with its name in COMMANDLOG.
     pub const NAMES: [(&str, Self); 3] = [
         ("slow", Self::Slow),
         ("large-request", Self::LargeRequest),
@@ -40,29 +39,30 @@ impl CommandLog {
     ];
 }
 
-/// A command that took long, or has much to say.
+/// An entry of SLOWLOG or COMMANDLOG.
 #[derive(Clone, Debug)]
 pub struct SlowCommand {
-    /// Where it is to be shown.
+    /// The log that the entry belongs to.
     pub log: CommandLog,
-    /// Length of its request or reply, where that is why.
+    /// Size of the request or reply, in the logs of large ones.
     pub bytes: usize,
-    /// When it ended, in seconds since 1970.
+    /// When the command ended, in Unix seconds.
     pub at: u64,
-    /// How long it ran.
+    /// The command's execution time.
     pub took: Nanos,
-    /// What is shown of its arguments.
+    /// The truncated and redacted arguments.
     pub args: ShownArgs,
     /// The client's address, where it has one.
     pub peer: Option<SocketAddr>,
     /// The client's name.
     pub name: Box<[u8]>,
-    /// Where its client is to be asked for, if that is another shard's.
+    /// The client's shard and connection, while its name and address are still to be filled in
+    /// there.
     pub client_at: Option<(ShardId, u64)>,
 }
 
 impl SlowCommand {
-    /// A command of this client, or of the one that the session stands for.
+    /// Creates a slow-log entry for the client that `session` is or represents.
     pub fn new(session: &Session, args: ShownArgs, took: Nanos, at: u64) -> Self {
         let Session { peer, stands_for, .. } = *session;
         let (log, bytes) = (CommandLog::Slow, 0);
@@ -78,13 +78,13 @@ impl SlowCommand {
         }
     }
 
-    /// The same in the log of long requests, or of long replies.
+    /// Retargets the entry to the log of large requests or replies.
     pub fn with_bytes(self, log: CommandLog, bytes: usize) -> Self {
         Self { log, bytes, ..self }
     }
 }
 
-/// What the log shows of a call: not all of long ones, and no passwords.
+/// A command's arguments for a log: truncated, and with passwords redacted.
 #[derive(Clone, Debug, Default)]
 pub struct ShownArgs {
     bytes: Vec<u8>,
@@ -92,9 +92,9 @@ pub struct ShownArgs {
 }
 
 impl ShownArgs {
-    /// Of a call of this command.
+    /// Truncates and redacts the arguments of a call.
     pub fn of(spec: &CommandSpec, args: &Args<'_>) -> Self {
-        // Between shards a command is known by its number. Most clients write names in capitals.
+        // Forwarded commands carry no name, so use the spec's, in capitals as most clients do.
         let name = spec.parent().unwrap_or(spec.name).to_ascii_uppercase();
         let shown = if args.len() > MAX_ARGS { MAX_ARGS - 1 } else { args.len() };
         let mut all = Self { bytes: Vec::with_capacity(64), ends: Vec::with_capacity(shown + 1) };
@@ -122,7 +122,7 @@ impl ShownArgs {
         let _ = self.bytes.write_fmt(text);
     }
 
-    /// Each of them.
+    /// Iterates over the arguments.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         let start = |n: usize| if n == 0 { 0 } else { self.ends[n - 1] };
         (0..self.ends.len()).map(move |n| &self.bytes[start(n)..self.ends[n]])
@@ -151,7 +151,7 @@ pub(crate) struct SlowLog {
 }
 
 impl SlowLog {
-    /// Adds one and keeps so many at most.
+    /// Adds an entry, and keeps only the newest `most`.
     pub(crate) fn add(&mut self, command: SlowCommand, most: usize) {
         self.entries.push_front((self.next, command));
         self.next += 1;
@@ -162,7 +162,7 @@ impl SlowLog {
         self.entries.iter()
     }
 
-    /// Forgets all; the numbers go on.
+    /// Removes all entries. Entry IDs keep counting.
     pub(crate) fn reset(&mut self) {
         self.entries.clear();
     }

@@ -29,41 +29,41 @@ impl Counter {
         self.0.store(n, Ordering::Relaxed);
     }
 
-    /// The value now; any thread.
+    /// The current value. Any thread may call this.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Where INFO begins to count: at the start, or the last CONFIG RESETSTAT. The counters
-/// themselves never go back, since those who scrape them take that for a restart.
+/// The counter values at the last CONFIG RESETSTAT, which INFO subtracts. The counters themselves
+/// never decrease, since scrapers would take that for a restart.
 #[derive(Debug, Default)]
 pub struct Baseline {
-    /// The shard's counts then.
+    /// The shard's counters at the reset.
     pub stats: ShardStats,
-    /// Connections accepted until then.
+    /// Accepted connections at the reset.
     pub accepted: u64,
-    /// Connections refused until then.
+    /// Rejected connections at the reset.
     pub refused: u64,
 }
 
 /// One count of a shard, as metrics and INFO show it.
 #[derive(Clone, Copy)]
 pub struct Metric {
-    /// In snake case, without prefix and `_total`.
+    /// The metric name in snake case, without prefix and `_total`.
     pub name: &'static str,
-    /// One sentence.
+    /// A one-sentence description.
     pub help: &'static str,
-    /// Whether it only grows.
+    /// Whether the metric is a counter rather than a gauge.
     pub counter: bool,
-    /// Reads it.
+    /// Reads the metric's value.
     pub read: fn(&ShardStats) -> u64,
 }
 
 /// Declares the counts once: the fields, and the table that shows them.
 macro_rules! shard_stats {
     ($($kind:ident $name:ident: $help:literal;)*) => {
-        /// What one shard counts.
+        /// The counters and gauges of one shard.
         #[derive(Debug, Default)]
         pub struct ShardStats {
             $(#[doc = $help] pub $name: Counter,)*
@@ -71,20 +71,20 @@ macro_rules! shard_stats {
             pub calls: CommandCounts,
             /// Calls of each command that ended in an error.
             pub failed_calls: CommandCounts,
-            /// Those of them that were refused before they began.
+            /// Calls of each command that were rejected before execution.
             pub rejected_calls: CommandCounts,
             /// Nanoseconds that each command has taken: see [`is_timed`].
             pub command_ns: CommandCounts,
-            /// Calls that those stand for whose duration was taken.
+            /// Calls that the sampled durations represent.
             covered_calls: CommandCounts,
-            /// How long each command takes.
+            /// The latency histogram of each command.
             pub latencies: Latencies,
             /// Error replies by their code.
             pub error_codes: ErrorCounts,
         }
 
         impl ShardStats {
-            /// What has been counted so far.
+            /// A snapshot of the current counts.
             pub fn copy(&self) -> Self {
                 let copy = Self::default();
                 $(copy.$name.set(self.$name.get());)*
@@ -159,7 +159,7 @@ impl ShardStats {
         counter.add(1);
     }
 
-    /// A call has taken this long. It stands for those before it whose duration was not taken.
+    /// Records a sampled duration, which also represents the unsampled calls since the last sample.
     pub(crate) fn record_call(&self, spec: &'static CommandSpec, spent: Nanos, histogram: bool) {
         let covered = self.covered_calls.of(spec);
         let calls = self.calls.of(spec).get();
@@ -171,36 +171,36 @@ impl ShardStats {
         }
     }
 
-    /// Counts a call whose duration is taken where its parts run.
+    /// Counts a call whose duration is measured on the shards that run its parts.
     pub(crate) fn count_call_elsewhere(&self, spec: &'static CommandSpec) {
         self.calls.of(spec).add(1);
         self.covered_calls.of(spec).add(1);
     }
 
-    /// Forgets how long commands took, also those whose duration was not taken.
+    /// Resets the latency histograms, and discards the calls not yet covered by a sample.
     pub(crate) fn reset_latencies(&self) {
         self.latencies.reset();
         let covered = self.covered_calls.all().iter().zip(self.calls.all());
         covered.for_each(|(covered, calls)| covered.set(calls.get()));
     }
 
-    /// The call that goes on is the first whose duration is of interest.
+    /// Restarts sampling, so that the next sample represents only the current call.
     pub(crate) fn count_again(&self, spec: &'static CommandSpec) {
         self.covered_calls.of(spec).set(self.calls.of(spec).get().saturating_sub(1));
     }
 
-    /// A client or a script was told of an error, which begins with its code.
+    /// Counts an error reply to a client or script, by its leading code.
     pub fn count_error(&self, text: impl AsRef<[u8]>) {
         self.errors.add(1);
         self.error_codes.of(code_of(text.as_ref())).add(1);
     }
 }
 
-/// Calls of a command whose duration is taken each time; of later ones, one in as many.
+/// The first this many calls of a command are all timed, and then one in this many.
 const TIMED_CALLS: u64 = 64;
 
-/// Whether the duration of a command's latest call is taken, after so many of them: to read the
-/// clock for each would cost a tenth of a GET.
+/// Whether a command's call number `calls` is timed. Timing every call would add a tenth to the
+/// cost of a GET.
 #[inline]
 pub(crate) fn is_timed(calls: u64) -> bool {
     calls <= TIMED_CALLS || calls.is_multiple_of(TIMED_CALLS)
@@ -227,9 +227,9 @@ pub const ERROR_CODES: [&str; 17] = [
     "WRONGTYPE",
 ];
 
-/// Codes of scripts' own errors that are counted apart; with ours, as many as in Valkey.
+/// Maximum distinct codes of scripts' own errors. With ours, the total is that of Valkey.
 const OTHER_CODES: usize = 128 - ERROR_CODES.len();
-/// As what all further ones count.
+/// The code under which all further codes are counted.
 const OVERFLOW: &str = "ERRORSTATS_OVERFLOW";
 /// Longest code.
 const CODE_BYTES: usize = 32;
@@ -240,11 +240,11 @@ fn code_of(text: &[u8]) -> &[u8] {
     start.iter().position(|byte| *byte == b' ').map_or(&b"ERR"[..], |end| &text[..end])
 }
 
-/// A counter for each code that has been met.
+/// A counter for each error code seen.
 #[derive(Debug)]
 pub struct ErrorCounts {
     known: [Counter; ERROR_CODES.len()],
-    /// In the order in which they were met.
+    /// Other codes, in order of first occurrence.
     others: Box<[(OnceLock<Box<str>>, Counter)]>,
     overflow: Counter,
 }
@@ -262,7 +262,7 @@ impl ErrorCounts {
         if let Some(number) = ERROR_CODES.iter().position(|known| known.as_bytes() == code) {
             return &self.known[number];
         }
-        // What would end a line of INFO, or the name in it, is no part of one.
+        // Replace the characters that would break an INFO line.
         let clean =
             |byte: &u8| if matches!(byte, b'#' | b':' | b'\r' | b'\n') { b'_' } else { *byte };
         let code: Vec<u8> = code.iter().map(clean).collect();
@@ -280,7 +280,7 @@ impl ErrorCounts {
         self.known.iter().chain(others).chain([&self.overflow])
     }
 
-    /// Codes and their counters; those that were never met have no name.
+    /// All codes and their counters. Unused entries have an empty name.
     pub fn all(&self) -> impl Iterator<Item = (&str, &Counter)> {
         let others = self.others.iter().map(|(name, _)| name.get().map_or("", |name| &**name));
         ERROR_CODES.into_iter().chain(others).chain([OVERFLOW]).zip(self.counters())

@@ -24,7 +24,7 @@ pub enum TrackingMode {
     OptIn,
     /// All reads except those after `CLIENT CACHING NO`.
     OptOut,
-    /// No reads: the client hears of all keys with its prefixes.
+    /// No reads: the client is notified of all keys with its prefixes.
     Broadcast,
 }
 

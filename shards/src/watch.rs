@@ -1,11 +1,8 @@
-//! Who watches which keys, and whose watch has been broken (WATCH, MULTI, EXEC); and which keys
-//! have changed that blocked commands wait for.
+//! The keys that are watched (WATCH) or awaited by blocked commands, and their changes.
 //!
-//! Owns the marks only; queues of commands are the session's, and who waits is
-//! [`crate::blocking`]'s. A key is known by its
-//! database, slot and tag: a write to another key of the same three breaks a watch in
-//! vain, which costs a retry once in 2^39 writes and never misses a change. Its tables are
-//! ordered ones: they need no randomness of their own, and no client can make them slow.
+//! Keys are identified by database, slot and tag. A collision breaks a watch spuriously about once
+//! in 2^39 writes, and a change is never missed. The tables are B-trees, which need no random seed
+//! and cannot be degraded by a client.
 
 #![forbid(unsafe_code)]
 
@@ -19,13 +16,13 @@ use crate::store::{Key, KeyHash};
 /// Database, slot and tag, and the key itself.
 type WatchedKey = (DbId, u64, Box<[u8]>);
 
-/// See the module's text.
+/// The watched and awaited keys of one shard.
 #[derive(Debug, Default)]
 pub struct WatchTable {
     watchers: BTreeMap<(DbId, u64), BTreeSet<ClientId>>,
     watched: BTreeMap<ClientId, BTreeSet<WatchedKey>>,
     broken: BTreeSet<ClientId>,
-    /// Keys that somebody waits for, by database, slot and tag.
+    /// Keys that blocked commands wait for.
     awaited: BTreeSet<AwaitedKey>,
     /// The number of XREADGROUP clients on each awaited key. Deleting the key unblocks them.
     group_readers: BTreeMap<AwaitedKey, usize>,
@@ -33,8 +30,7 @@ pub struct WatchTable {
     ready: ReadyKeys,
 }
 
-/// Keys in the order in which they have changed: whoever waits for the first is served first, and
-/// may change another.
+/// Changed keys with waiters, in the order of their changes. Serving one may change another.
 #[derive(Debug, Default)]
 pub struct ReadyKeys {
     places: BTreeMap<AwaitedKey, u64>,
@@ -43,7 +39,7 @@ pub struct ReadyKeys {
 }
 
 impl ReadyKeys {
-    /// Adds a key at the end, unless it has its place already.
+    /// Appends a key, unless it is already listed.
     fn insert(&mut self, key: AwaitedKey) {
         if let Entry::Vacant(place) = self.places.entry(key) {
             place.insert(self.next);
@@ -58,14 +54,13 @@ impl ReadyKeys {
         }
     }
 
-    /// The key that has changed first; it is forgotten.
+    /// Removes and returns the key that changed first.
     pub fn pop_first(&mut self) -> Option<AwaitedKey> {
         let (_, key) = self.order.pop_first()?;
         self.places.remove(&key);
         Some(key)
     }
 
-    /// How many there are.
     pub(crate) fn len(&self) -> usize {
         self.order.len()
     }
@@ -103,7 +98,7 @@ impl WatchTable {
         }
     }
 
-    /// Whether nobody watches anything.
+    /// Whether no key is watched.
     pub fn is_empty(&self) -> bool {
         self.watched.is_empty() && self.watchers.is_empty() && self.broken.is_empty()
     }
@@ -119,12 +114,12 @@ impl WatchTable {
         self.broken.contains(&client)
     }
 
-    /// Somebody waits for a key from now on.
+    /// Marks a key as awaited by a blocked command.
     pub fn expect(&mut self, key: AwaitedKey) {
         self.awaited.insert(key);
     }
 
-    /// How many keys somebody waits for.
+    /// Number of awaited keys.
     pub fn awaited(&self) -> usize {
         self.awaited.len()
     }
@@ -149,13 +144,13 @@ impl WatchTable {
         self.group_readers.len()
     }
 
-    /// Nobody waits for a key any more.
+    /// Removes a key's mark after its last waiter has left.
     pub fn expect_no_more(&mut self, key: AwaitedKey) {
         self.awaited.remove(&key);
         self.ready.remove(&key);
     }
 
-    /// Moves the keys that have changed and that somebody waits for into the list of effects.
+    /// Moves the changed, awaited keys to `effects`.
     #[inline]
     pub(crate) fn collect_ready(&mut self, effects: &mut ReadyKeys) {
         if self.ready.len() != 0 {
@@ -163,14 +158,14 @@ impl WatchTable {
         }
     }
 
-    /// A key is to be looked at again, if anybody waits for it.
+    /// Schedules a retry of the key's waiters, if it has any.
     pub fn make_ready(&mut self, key: AwaitedKey) {
         if self.awaited.contains(&key) {
             self.ready.insert(key);
         }
     }
 
-    /// A key has changed. Two tests when nobody watches or awaits anything.
+    /// Records a change of a key. Costs two checks if no key is watched or awaited.
     #[inline]
     pub fn touch(&mut self, db: DbId, at: KeyHash) {
         if !(self.awaited.is_empty() && self.watchers.is_empty()) {
@@ -207,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_looked_at_in_the_order_of_their_changes() {
+    fn ready_keys_are_in_the_order_of_their_changes() {
         let mut table = WatchTable::default();
         let key = |n| (DbId(0), n);
         [1, 2, 3, 4].map(key).into_iter().for_each(|key| table.expect(key));

@@ -1,7 +1,7 @@
-//! How threads pass messages and configurations on without locks.
+//! Lock-free channels and configuration publishing between threads.
 //!
-//! Everything here is checked by models of all interleavings and by a thread sanitizer. It is a crate
-//! of its own so that they build nothing else.
+//! All of it is checked with loom models and a thread sanitizer. It is a separate crate so that
+//! those checks build nothing else.
 
 pub mod mesh;
 pub mod publish;

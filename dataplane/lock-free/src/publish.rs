@@ -1,26 +1,23 @@
-//! Publication of an immutable value to all shards.
+//! Publishes generations of an immutable value to all shards.
 //!
-//! Owns the generations of the value. Never blocks, and never drops a value on a subscriber's
-//! thread: publishers do that, who live on the control side.
+//! Nothing blocks, and values are never dropped on a subscriber's thread. Publishers, on the
+//! control plane, drop them.
 //!
 //! ```text
 //!              update                  an epoch passes                no users, collect
 //!   current ------------> unlinked --------------------> retired ---------------------> freed
-//!                        (deferred)    (on whoever pins)          (in a list: `retired`)
+//!                        (deferred)   (on any pinning thread)     (in a list: `retired`)
 //! ```
 //!
-//! A subscriber looks at one word a turn. Only when that names another generation than its own
-//! does it pin an epoch (crossbeam-epoch), for as long as it takes to count itself as a user of
-//! the new one. The epoch answers one question: has everybody who found a node while it was
-//! current counted himself by now? From then on the count says when it can go. Crossbeam runs
-//! what waits for an epoch on whatever thread pins, a shard's too; so all that is done there is
-//! to push the node on a list, which publishers empty.
+//! A subscriber loads one pointer per turn. Only if the generation has changed does it pin an epoch
+//! (crossbeam-epoch), just long enough to increment the new generation's reference count. Once the
+//! epoch has passed, every thread that found the old node has counted itself, so the count alone
+//! decides when it can be freed. Crossbeam runs deferred work on any pinning thread, including
+//! shards, so that work only pushes the node onto a list that publishers drain.
 //!
-//! The collector is our own, not crossbeam's global one: nobody else's pins delay us, nobody
-//! else runs our deferred work, and what is outstanding at the end is run by the last publisher.
-//! A pin registers anew each time, since a registration cannot move between threads and a
-//! subscriber can: with news a shard allocates some 4 KiB of crossbeam's bookkeeping, and may
-//! free as much for others.
+//! The collector is private: foreign pins cannot delay it, and the last publisher runs its
+//! remaining work. Each pin registers again, since a subscriber can move between threads and a
+//! registration cannot. So a refresh with a new generation allocates about 4 KiB.
 
 mod current;
 mod retired;
@@ -31,32 +28,32 @@ use std::fmt;
 use crate::mesh::sync::Arc;
 use current::{Current, Guard};
 
-/// Generations of one value that may exist at a time: the current one, and old ones that a shard
-/// still holds. A shard looks for news every turn, so that more than two at once means that one
-/// is stuck; eight leave room for that to be noticed before configuration stops.
+/// Maximum live generations: the current one, and old ones that shards still hold. Shards refresh
+/// every turn, so more than two indicate a stuck shard. Eight leave time to notice that before
+/// updates fail.
 pub const GENERATIONS: usize = 8;
 
-/// Counts the values published; the first is 1.
+/// The sequence number of a published value, starting at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u64);
 
-/// Why nothing was published.
+/// The error of [`Publisher::update`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpdateError<E> {
-    /// [`GENERATIONS`] exist. A shard is to blame that does not move on; or, for a moment only,
-    /// other publishers that are about to publish or to free.
+    /// [`GENERATIONS`] generations are live, because a shard is stuck or, briefly, because of
+    /// concurrent publishers.
     TooManyLive,
-    /// What the change itself said.
+    /// The `change` closure failed.
     Change(E),
 }
 
-/// The control side's end: makes generations and frees them. Clones are equals.
+/// Publishes new generations and frees old ones. Clones are equivalent.
 ///
-/// The last one frees everything but what a subscriber holds at that time. That is leaked: it
-/// would be freed on a shard otherwise. So publishers are to outlive their subscribers.
+/// Publishers should outlive their subscribers. When the last one drops, generations that
+/// subscribers still hold are leaked, since they would otherwise be freed on a shard.
 pub struct Publisher<T: Send + Sync + 'static>(Arc<Root<T>>);
 
-/// A shard's end: holds one generation and asks for newer ones.
+/// A shard's handle on a published value. It holds one generation until it is refreshed.
 pub struct Subscriber<T: Send + Sync + 'static> {
     guard: Guard<T>,
     current: Arc<Current<T>>,
@@ -76,12 +73,12 @@ impl<T: Send + Sync + 'static> Publisher<T> {
         Subscriber { guard: current.acquire(), current }
     }
 
-    /// Publishes what `change` makes of the current value. Other publishers may be at the same:
-    /// when one was faster, `change` is called again with what that one has made.
+    /// Publishes the result of applying `change` to the current value. If another publisher wins
+    /// the race, `change` is called again on the newer value.
     ///
     /// # Errors
-    /// [`UpdateError::TooManyLive`] if there is no room for another generation, or what `change`
-    /// answered; either way nothing has been published.
+    /// [`UpdateError::TooManyLive`] if too many generations are live, or the error of `change`.
+    /// Nothing is published in either case.
     pub fn update<E>(
         &self,
         mut change: impl FnMut(&T) -> Result<T, E>,
@@ -100,13 +97,12 @@ impl<T: Send + Sync + 'static> Publisher<T> {
         }
     }
 
-    /// Frees the generations that are neither current nor held. `update` does so first; called
-    /// besides, it gives memory back before the next one.
+    /// Frees the generations that are neither current nor held. `update` also does this first.
     pub fn collect(&self) {
         self.current().collect();
     }
 
-    /// How many generations exist, with those that an `update` is about to publish.
+    /// Number of live generations, including those that an `update` is about to publish.
     #[must_use]
     pub fn live(&self) -> usize {
         self.current().live()
@@ -130,13 +126,14 @@ impl<T: Send + Sync + 'static> Subscriber<T> {
         &self.guard.value
     }
 
-    /// Which generation is held.
+    /// The generation that this subscriber holds.
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.guard.generation
     }
 
-    /// Moves on to the current generation, and says whether that is another. One load if not.
+    /// Switches to the current generation, and returns whether it is a new one. Costs one load if
+    /// not.
     pub fn refresh(&mut self) -> bool {
         if self.current.is_current(&self.guard) {
             return false;
@@ -146,7 +143,7 @@ impl<T: Send + Sync + 'static> Subscriber<T> {
     }
 }
 
-/// What publishers share among themselves; goes with the last of them.
+/// The state shared by all publishers, dropped with the last one.
 struct Root<T: Send + Sync + 'static>(Arc<Current<T>>);
 
 impl<T: Send + Sync + 'static> Drop for Root<T> {

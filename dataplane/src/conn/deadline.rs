@@ -1,14 +1,14 @@
-//! A deadline that mostly moves away.
+//! A deadline that is cheap to postpone.
 //!
-//! Its timer is left alone then, fires early and is set anew, so that a steady stream of requests
-//! sets none.
+//! Postponing leaves the timer in place. It fires early and is re-armed, so a steady stream of
+//! requests needs no timer operations.
 
 #![forbid(unsafe_code)]
 
 use shards::time::Nanos;
 use shards::timer_wheel::{TimerId, TimerWheel};
 
-/// When a connection is to be looked at, and the timer that does so no later.
+/// A connection's deadline, and a timer that fires no later.
 #[derive(Debug, Default)]
 pub(crate) struct Deadline {
     at: Nanos,
@@ -16,12 +16,12 @@ pub(crate) struct Deadline {
 }
 
 impl Deadline {
-    /// When it is.
+    /// The current deadline.
     pub(crate) fn at(&self) -> Nanos {
         self.at
     }
 
-    /// Moves it, and sets a timer when the one there is would be too late.
+    /// Moves the deadline, and re-arms the timer only if it would fire too late.
     #[inline]
     pub(crate) fn set<K: Copy>(&mut self, wheel: &mut TimerWheel<K>, key: K, at: Nanos) {
         self.at = at;
@@ -36,7 +36,8 @@ impl Deadline {
         self.armed = Some((wheel.insert(at.0, key), at));
     }
 
-    /// Its timer has fired: whether it has come. If not, the timer is set anew.
+    /// Handles the timer firing. Returns whether the deadline has passed, and otherwise re-arms the
+    /// timer.
     pub(crate) fn has_come<K: Copy>(
         &mut self,
         wheel: &mut TimerWheel<K>,
@@ -50,7 +51,7 @@ impl Deadline {
         self.armed.is_none()
     }
 
-    /// No timer names the connection any more.
+    /// Cancels the timer.
     pub(crate) fn disarm<K: Copy>(&mut self, wheel: &mut TimerWheel<K>) {
         if let Some((timer, _)) = self.armed.take() {
             wheel.cancel(timer);

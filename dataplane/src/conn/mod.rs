@@ -1,8 +1,7 @@
-//! What every server on the event loop needs for its connections.
+//! Protocol-independent building blocks for the connections of a server.
 //!
-//! Owns the table by key (`table`), buffers kept for reuse (`pool`), who has something to send
-//! (`send_list`), how one payload after the other leaves (`send_state`) and a deadline that costs no timer a request (`deadline`). Knows no
-//! protocol, and decides nothing about a connection.
+//! These are the connection table (`table`), a buffer pool (`pool`), the list of connections with
+//! output (`send_list`), the state of a send (`send_state`) and cheap deadlines (`deadline`).
 
 #![forbid(unsafe_code)]
 
@@ -22,6 +21,6 @@ pub(crate) use send_list::SendList;
 pub(crate) use send_state::SendState;
 pub(crate) use table::{Keyed, Table};
 
-/// How long a peer may take to close after the last answer. It is awaited, since closing over
-/// unread bytes would take the answer back (RFC 9293 section 3.6.1).
+/// How long a peer gets to close after the last response. Closing with unread input would send a
+/// reset and discard that response (RFC 9293 section 3.6.1).
 pub(crate) const LINGER: Nanos = Nanos::SECOND;

@@ -2,30 +2,29 @@
 
 #![forbid(unsafe_code)]
 
-/// Buffers kept, and bytes of all of them: as many as connections are likely to have something in
-/// flight at a time.
+/// Maximum pooled buffers: about as many as connections have data in flight at once.
 pub(crate) const MAX_KEPT: usize = 4096;
 const MAX_KEPT_BYTES: usize = 4 << 20;
-/// Room of a new one.
+/// Capacity of a new buffer.
 pub(crate) const NEW_BUFFER_BYTES: usize = 4 << 10;
 
-/// See the module's text.
+/// A bounded pool of empty byte buffers.
 #[derive(Debug)]
 pub(crate) struct Pool {
     buffers: Vec<Vec<u8>>,
-    /// Bytes of them.
+    /// Total capacity of `buffers`.
     bytes: usize,
-    /// Longer ones are not kept.
+    /// Buffers with a larger capacity are not pooled.
     longest: usize,
 }
 
 impl Pool {
-    /// An empty one, for buffers of up to so many bytes.
+    /// Creates an empty pool for buffers of up to `longest` bytes.
     pub(crate) fn new(longest: usize) -> Self {
         Self { buffers: Vec::new(), bytes: 0, longest }
     }
 
-    /// An empty buffer with some room.
+    /// Takes an empty buffer from the pool, or allocates one.
     #[inline]
     pub(crate) fn take(&mut self) -> Vec<u8> {
         let Some(buffer) = self.buffers.pop() else { return Vec::with_capacity(NEW_BUFFER_BYTES) };
@@ -33,7 +32,7 @@ impl Pool {
         buffer
     }
 
-    /// Takes a buffer back; `false` when its memory has been given back to the allocator.
+    /// Returns a buffer to the pool. Returns `false` if it was freed instead.
     #[inline]
     pub(crate) fn put(&mut self, mut buffer: Vec<u8>) -> bool {
         let bytes = buffer.capacity();
@@ -47,7 +46,7 @@ impl Pool {
         keep
     }
 
-    /// Gives all but so many bytes back to the allocator.
+    /// Frees buffers until the pool holds at most `bytes`.
     pub(crate) fn shrink(&mut self, bytes: usize) {
         while self.bytes > bytes
             && let Some(buffer) = self.buffers.pop()
@@ -56,7 +55,7 @@ impl Pool {
         }
     }
 
-    /// Buffers kept.
+    /// Number of pooled buffers.
     pub(crate) fn len(&self) -> usize {
         self.buffers.len()
     }
@@ -67,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_serve_again_within_bounds() {
+    fn buffers_are_reused_within_bounds() {
         let mut pool = Pool::new(64 << 10);
         let mut buffer = pool.take();
         buffer.extend_from_slice(b"reply");

@@ -5,14 +5,14 @@ use crate::driver::{ConnKey, Driver, RECEIVE_BUFFER_BYTES, ReceiveMode};
 /// Buffers without bulk data after which a connection returns to the cheapest receive. They hold
 /// more than the part of an upload that is kept for a retry.
 const MAX_STEPWISE_BUFFERS: u8 = 6;
-/// Full pieces in a row that make a stream bulk data, and short ones that end it.
+/// Consecutive full buffers that switch a stream to direct mode, or short ones that switch it back.
 const STREAM_STREAK: u8 = 4;
 
 /// The receive mode of one connection, as its protocol keeps it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReceivePath {
     mode: ReceiveMode,
-    /// Pieces in a row that speak for another mode.
+    /// Consecutive buffers that suggest another mode.
     streak: u8,
 }
 

@@ -1,10 +1,11 @@
-//! Connections with something to send, each of them once, until all are served at the end of a turn.
+//! The connections that have output to flush at the end of a turn.
 
 #![forbid(unsafe_code)]
 
 use crate::driver::{ConnKey, Driver};
 
-/// See the module's text. [`SendState::enlist`](super::SendState::enlist) adds to it.
+/// Connections with pending output, each listed once by
+/// [`SendState::enlist`](super::SendState::enlist).
 #[derive(Debug, Default)]
 pub(crate) struct SendList(Vec<ConnKey>);
 
@@ -23,14 +24,14 @@ impl SendList {
         self.0.is_empty()
     }
 
-    /// Takes all out, and tells the driver how many it will be asked to send for.
+    /// Takes the list, and hints the number of upcoming sends to the driver.
     #[inline]
     pub(crate) fn begin_flush<D: Driver>(&mut self, driver: &mut D) -> Vec<ConnKey> {
         driver.hint_sends(self.0.len());
         std::mem::take(&mut self.0)
     }
 
-    /// All that were taken out are served: keeps the memory.
+    /// Returns the drained list from [`Self::begin_flush`], to reuse its allocation.
     #[inline]
     pub(crate) fn end_flush(&mut self, served: Vec<ConnKey>) {
         debug_assert!(served.is_empty(), "they have been drained");

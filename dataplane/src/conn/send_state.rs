@@ -1,6 +1,6 @@
-//! How a connection's output leaves: one payload after the other, and how the peer takes them.
+//! Tracks a connection's sends: one payload at a time, and the peer's progress in reading it.
 //!
-//! Owns no bytes. What is encoded and not yet handed over is the protocol's.
+//! The protocol owns the output that has not been handed to the driver yet.
 
 #![forbid(unsafe_code)]
 
@@ -9,19 +9,19 @@ use shards::time::Nanos;
 use super::SendList;
 use crate::driver::{ConnKey, Driver};
 
-/// See the module's text.
+/// The sending state of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct SendState {
-    /// Bytes of the payload in flight, and how many of them had not left at the last look.
+    /// Size of the payload in flight. `unsent` is the part that was left at the last check.
     in_flight: usize,
     unsent: usize,
-    /// When bytes were last seen to leave.
+    /// When sending last made progress.
     since: Nanos,
-    /// Bytes of this connection in the sum of all.
+    /// This connection's share of the server's total pending output.
     accounted: usize,
-    /// Whether it is in the list of those with something to send.
+    /// Whether the connection is in the [`SendList`].
     listed: bool,
-    /// Whether the peer has been told that this was all, and its own end is awaited.
+    /// Whether the sending side is shut down, and the peer's EOF is awaited.
     lingering: bool,
 }
 
@@ -32,26 +32,26 @@ impl SendState {
         self.in_flight
     }
 
-    /// A payload of so many bytes is handed to the kernel.
+    /// Records that a payload of `bytes` has been handed to the driver.
     #[inline]
     pub(crate) fn hand_over(&mut self, bytes: usize, now: Nanos) {
         debug_assert!(self.in_flight == 0 && bytes > 0, "one payload at a time");
         (self.in_flight, self.unsent, self.since) = (bytes, bytes, now);
     }
 
-    /// It has left, or will not any more.
+    /// Records that the payload in flight has been sent or abandoned.
     #[inline]
     pub(crate) fn settle(&mut self, now: Nanos) {
         (self.in_flight, self.unsent, self.since) = (0, 0, now);
     }
 
-    /// When the peer has last been seen to take bytes.
+    /// When sending last made progress.
     pub(crate) fn since(&self) -> Nanos {
         self.since
     }
 
-    /// Looks at how many bytes have not left by now. Returns when the peer has last been seen to take
-    /// some: that stays the same from look to look while it takes nothing.
+    /// Checks the driver for progress of the payload in flight, and returns the time of the last
+    /// progress.
     pub(crate) fn look<D: Driver>(&mut self, driver: &D, key: ConnKey, now: Nanos) -> Nanos {
         let unsent = driver.send_pending(key);
         if self.unsent != unsent {
@@ -60,7 +60,7 @@ impl SendState {
         self.since
     }
 
-    /// All is out: tells the peer that no more comes. `false` when it has been told before.
+    /// Shuts down the sending side. Returns `false` if it was already shut down.
     pub(crate) fn linger<D: Driver>(&mut self, driver: &mut D, key: ConnKey) -> bool {
         let is_first = !std::mem::replace(&mut self.lingering, true);
         if is_first {
@@ -69,19 +69,19 @@ impl SendState {
         is_first
     }
 
-    /// Whether only the peer's end is awaited; see [`LINGER`](super::LINGER).
+    /// Whether only the peer's EOF is awaited. See [`LINGER`](super::LINGER).
     pub(crate) fn is_lingering(&self) -> bool {
         self.lingering
     }
 
-    /// Brings the sum of what all connections have pending up to date with this one's.
+    /// Updates `sum`, the server's total pending output, with this connection's `pending` bytes.
     #[inline]
     pub(crate) fn account(&mut self, pending: usize, sum: &mut usize) {
         *sum = *sum - self.accounted + pending;
         self.accounted = pending;
     }
 
-    /// The connection has something to send: it is in the list once.
+    /// Adds the connection to `list`, at most once.
     #[inline]
     pub(crate) fn enlist(&mut self, key: ConnKey, list: &mut SendList) {
         if !std::mem::replace(&mut self.listed, true) {
@@ -89,7 +89,7 @@ impl SendState {
         }
     }
 
-    /// It has been taken out of the list.
+    /// Records that the connection has been taken from the [`SendList`].
     #[inline]
     pub(crate) fn unlist(&mut self) {
         self.listed = false;

@@ -1,17 +1,17 @@
-//! Connections by their index.
+//! The table of a server's connections.
 //!
-//! Owns the boxes; one that is worked on is out of its table, so that everything else can be
-//! reached meanwhile.
+//! A connection is taken out of the table while it is processed, so that the rest of the server can
+//! be borrowed.
 
 #![forbid(unsafe_code)]
 
 use crate::driver::{ConnKey, make_room};
 
-/// See the module's text.
+/// Boxed connections, indexed by [`ConnKey::index`].
 #[derive(Debug)]
 pub(crate) struct Table<T>(Vec<Option<Box<T>>>);
 
-/// Has a key.
+/// A connection that knows its key.
 pub(crate) trait Keyed {
     fn key(&self) -> ConnKey;
 }
@@ -45,7 +45,7 @@ impl<T: Keyed> Table<T> {
             self.grow(index + 1);
         }
         let there = self.0[index].replace(conn);
-        debug_assert!(there.is_none(), "what was there is taken out before");
+        debug_assert!(there.is_none(), "the index is free");
     }
 
     #[cold]
@@ -54,13 +54,13 @@ impl<T: Keyed> Table<T> {
         self.0.resize_with(len, || None);
     }
 
-    /// Takes it out; whoever does puts it back, unless it is gone.
+    /// Takes a connection out of the table. The caller puts it back unless it closes.
     #[inline]
     pub(crate) fn take(&mut self, key: ConnKey) -> Option<Box<T>> {
         self.0.get_mut(key.index as usize)?.take_if(|conn| conn.key() == key)
     }
 
-    /// Takes it out if it is in the state asked for.
+    /// Takes a connection out of the table if it matches `is`.
     #[inline]
     pub(crate) fn take_if(&mut self, key: ConnKey, is: impl Fn(&T) -> bool) -> Option<Box<T>> {
         self.0.get_mut(key.index as usize)?.take_if(|conn| conn.key() == key && is(conn))

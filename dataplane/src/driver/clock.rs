@@ -1,4 +1,4 @@
-//! Reads the clocks for a shard: the one place of the data path that does.
+//! The data path's only access to the clocks.
 
 #![forbid(unsafe_code)]
 
@@ -11,13 +11,13 @@ pub fn monotonic() -> Nanos {
     Nanos(t.tv_sec as u64 * 1_000_000_000 + t.tv_nsec as u64)
 }
 
-/// Processor time that this thread has taken; a system call, unlike the others.
+/// CPU time of this thread. Unlike the other clocks, it needs a system call.
 pub fn thread_cpu_time() -> Nanos {
     let t = clock_gettime(ClockId::ThreadCPUTime);
     Nanos(t.tv_sec as u64 * 1_000_000_000 + t.tv_nsec as u64)
 }
 
-/// Both clocks.
+/// The monotonic and the wall clock.
 pub fn now() -> Now {
     let wall = clock_gettime(ClockId::Realtime);
     // A wall clock before 1970 counts as 1970.

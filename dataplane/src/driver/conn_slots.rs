@@ -1,16 +1,15 @@
-//! The connections of a driver by their keys.
+//! A generational slab for a driver's connections.
 //!
-//! Owns positions and generations: a position serves again, and its generation tells its users
-//! apart. The one freed last is the first to serve again.
+//! Freed indexes are reused, most recent first, and the generation distinguishes their users.
 
 #![forbid(unsafe_code)]
 
 use super::ConnKey;
 
-/// Generations fit the 24 bits that drivers have for them beside a position.
+/// Number of generations. Drivers pack them into 24 bits next to the index.
 pub(super) const GENERATIONS: u32 = 1 << 24;
 
-/// See the module's text.
+/// A slab of per-connection state, addressed by [`ConnKey`].
 #[derive(Debug)]
 pub(super) struct ConnSlots<T> {
     slots: Vec<Slot<T>>,
@@ -42,7 +41,7 @@ impl<T> ConnSlots<T> {
         if slot.generation == key.generation { slot.what.as_mut() } else { None }
     }
 
-    /// The key that the next one will have.
+    /// The key that the next [`Self::put`] will return.
     pub(super) fn next_key(&mut self) -> ConnKey {
         if self.free.is_empty() {
             let index = self.slots.len();
@@ -54,7 +53,7 @@ impl<T> ConnSlots<T> {
         ConnKey { index, generation: self.slots[index as usize].generation }
     }
 
-    /// Takes one in.
+    /// Inserts a connection and returns its key.
     pub(super) fn put(&mut self, what: T) -> ConnKey {
         let key = self.next_key();
         self.free.pop();
@@ -62,7 +61,7 @@ impl<T> ConnSlots<T> {
         key
     }
 
-    /// Takes one out; its key names nothing from then on.
+    /// Removes a connection and invalidates its key.
     pub(super) fn take(&mut self, key: ConnKey) -> Option<T> {
         let slot = self.slots.get_mut(key.index as usize)?;
         let what = if slot.generation == key.generation { slot.what.take() } else { None }?;
@@ -71,7 +70,7 @@ impl<T> ConnSlots<T> {
         Some(what)
     }
 
-    /// All there are, in the order of their positions.
+    /// All connections, in index order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (ConnKey, &T)> {
         let all = self.slots.iter().zip(0..);
         all.filter_map(|(slot, index)| {
@@ -80,9 +79,8 @@ impl<T> ConnSlots<T> {
     }
 }
 
-/// Makes room in a table of connections for `len` of them. It grows by little, which the system
-/// does without copying once it is large: doubling would leave up to half of it empty, which is
-/// much where each connection has little.
+/// Reserves room for `len` entries in a per-connection table. Grows by about 3 %, since doubling
+/// wastes too much for small entries, and large allocations grow without copying.
 pub(crate) fn make_room<T>(table: &mut Vec<T>, len: usize) {
     if table.capacity() < len {
         table.reserve_exact((len - table.len()).max(table.len() / 32).max(64));
@@ -94,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_position_serves_again_under_another_key() {
+    fn an_index_is_reused_with_a_new_generation() {
         let mut slots = ConnSlots::default();
         let next = slots.next_key();
         let (a, b) = (slots.put("a"), slots.put("b"));
@@ -110,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn generations_begin_anew_after_the_last() {
+    fn generations_wrap_around() {
         let mut slots = ConnSlots { slots: Vec::new(), free: Vec::new() };
         slots.put(());
         slots.slots[0].generation = GENERATIONS - 1;

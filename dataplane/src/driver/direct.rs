@@ -20,16 +20,16 @@ use super::{Payload, RetainedBuffer, SEND_CHUNK_BYTES};
 /// How the bytes of a connection reach its protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReceiveMode {
-    /// In as many receive buffers as they fill.
+    /// Received bytes are delivered in as many buffers as they fill.
     #[default]
     Buffers,
-    /// In one buffer each turn, so that a long body stays in the kernel behind its head.
+    /// One buffer is delivered per turn, so that a long body stays in the kernel after its header.
     Stepwise,
-    /// They stay in the kernel, and [`super::RecvBuffer::is_notification`] announces them.
+    /// Bytes stay in the kernel, and [`super::RecvBuffer::is_notification`] announces them.
     Notify,
 }
 
-/// The bytes of all connections of a driver, by the way that they took.
+/// A driver's byte counts, by I/O path.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PathCounts {
     /// Received into the driver's buffers.
@@ -149,7 +149,7 @@ pub(super) fn send_memory(
     sendmsg(socket, &pieces[..count], &mut SendAncillaryBuffer::default(), flags)
 }
 
-/// Takes a call that would have blocked for one that has transferred nothing.
+/// Maps `EAGAIN` and `EINTR` to an empty transfer.
 fn unless_blocked<T: Default>(result: Result<T, Errno>) -> Result<T, Errno> {
     match result {
         Err(Errno::AGAIN | Errno::INTR) => Ok(T::default()),

@@ -1,7 +1,7 @@
-//! The epoll driver: for kernels and containers without io_uring.
+//! The epoll driver, for kernels and containers without io_uring.
 //!
-//! Level-triggered; one receive per ready connection and turn, sends attempted at once and
-//! finished when the socket has room again. Owns what the ring driver owns.
+//! It is level-triggered, with one receive per ready connection and turn. Sends are attempted
+//! immediately, and continued when the socket is writable.
 
 #![forbid(unsafe_code)]
 
@@ -28,14 +28,12 @@ use super::{
 };
 use crate::net;
 
-/// What is taken from the poll set in one turn; the next begins where it ends. Each may take a
-/// receive buffer, which stays: a burst of small requests leaves 1 MiB with each shard, and four
-/// with as many events as there are buffers, for the same CPU (0.98, 0.92 to 1.27, over 64
-/// connections).
+/// Maximum events per turn. Each may allocate a receive buffer that is then kept, so this bounds
+/// them to 1 MiB per shard. A limit of 256 saved no CPU.
 const EVENTS_PER_TURN: usize = 64;
 /// Connections accepted per listener and turn.
 const ACCEPTS_PER_TURN: usize = 64;
-/// How long accepting pauses after it failed for want of descriptors or memory.
+/// How long accepting pauses after running out of descriptors or memory.
 const ACCEPT_PAUSE: Nanos = Nanos(50_000_000);
 
 /// Marks in the upper half of an event's user data; connections carry their generation there,
@@ -45,15 +43,15 @@ const WAKER: u64 = LISTENER - 1;
 
 struct Conn {
     fd: OwnedFd,
-    /// Whether the kernel is still at connecting it.
+    /// Whether the connect is still in progress.
     connecting: bool,
     receiving: bool,
-    /// Whether nothing can come of it any more.
+    /// Whether the connection can produce no more events.
     closed: bool,
     sending: Option<Payload>,
     direct: DirectState,
-    /// What the poll set is told to watch, besides errors and hang-ups; `None` while it is not
-    /// in the set, since those would be reported for ever.
+    /// The registered interest. `None` while the socket is not in the poll set, where errors and
+    /// hang-ups would be reported forever.
     watched: Option<EventFlags>,
 }
 
@@ -62,7 +60,7 @@ struct Listener {
     is_paused: bool,
 }
 
-/// See the module's text.
+/// The driver based on `epoll`.
 pub struct Epoll {
     set: OwnedFd,
     ready: Vec<epoll::Event>,
@@ -102,7 +100,7 @@ impl Epoll {
         Some(self.conns.get(key)?.fd.as_fd())
     }
 
-    /// Tells the poll set what a connection waits for now.
+    /// Updates the connection's interest in the poll set.
     fn watch(&mut self, key: ConnKey) {
         let Some(conn) = self.conns.get_mut(key) else { return };
         let mut wanted = EventFlags::empty();
@@ -111,7 +109,7 @@ impl Epoll {
         if conn.connecting {
             wanted = EventFlags::OUT;
         }
-        // One that is paused, or whose peer has ended, is watched for a reset.
+        // A paused or half-closed connection stays registered, to detect a reset.
         let wanted = (!conn.closed || !wanted.is_empty()).then_some(wanted);
         let outcome = match (conn.watched, wanted) {
             (before, after) if before == after => return,
@@ -155,7 +153,7 @@ impl Epoll {
             }
         }
         let done = if payload.left() == 0 { conn.sending.take() } else { None };
-        // Mostly the poll set knows already all that there is to be told.
+        // Usually the registered interest is already correct.
         if done.is_none() || !conn.receiving || conn.watched != Some(EventFlags::IN) {
             self.watch(key);
         }
@@ -212,7 +210,7 @@ impl Epoll {
         }
     }
 
-    /// The kernel has ended to connect, well or not.
+    /// Handles the completion of a connect, successful or not.
     fn connected(&mut self, key: ConnKey, events: &mut Vec<Event>) {
         let Some(conn) = self.conns.get_mut(key) else { return };
         match sockopt::socket_error(&conn.fd).and_then(|outcome| outcome) {
@@ -247,7 +245,7 @@ impl Epoll {
         }))
     }
 
-    /// Nothing can come any more.
+    /// Marks a connection as closed, so that it produces no more events.
     fn set_closed(&mut self, key: ConnKey) {
         if let Some(conn) = self.conns.get_mut(key) {
             (conn.receiving, conn.closed) = (false, true);
@@ -262,8 +260,8 @@ impl Epoll {
         T::default()
     }
 
-    /// An error or a hang-up of a connection that is paused and sends nothing: it would be
-    /// reported for ever.
+    /// Handles an error or hang-up of a paused connection that is not sending, which would
+    /// otherwise be reported forever.
     fn broken(&mut self, key: ConnKey, flags: EventFlags, events: &mut Vec<Event>) {
         let Some(conn) = self.conns.get_mut(key) else { return };
         conn.closed = true;
@@ -296,7 +294,7 @@ impl Epoll {
                 {
                     events.push(Event::Sent(key, payload));
                 }
-                // What a failed send says comes before the end that it has caused.
+                // A send failure is reported before the EOF that it causes.
                 events.append(&mut self.pending);
                 if flags != EventFlags::OUT {
                     self.receive(key, events);

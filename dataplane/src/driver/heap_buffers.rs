@@ -1,7 +1,7 @@
-//! Receive buffers on the heap, for drivers whose kernel fills none of its own.
+//! Heap-allocated receive buffers, for drivers without kernel-provided ones.
 //!
-//! Owns buffers of [`RECEIVE_BUFFER_BYTES`], used from the first one on in each turn. One that is
-//! retained beyond its turn is replaced, and serves again once nobody holds it.
+//! Each turn reuses the buffers from the first one on. A buffer that is retained beyond its turn is
+//! replaced, and reused once it is released.
 
 #![forbid(unsafe_code)]
 
@@ -10,26 +10,26 @@ use std::rc::Rc;
 
 use super::{RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RecvBuffer, RetainedBuffer};
 
-/// Most buffers that are retained and are to serve again.
+/// Maximum retained buffers that are tracked for reuse.
 const MAX_RETAINED: usize = RECEIVE_BUFFERS as usize;
 
-/// See the module's text.
+/// A pool of receive buffers of [`RECEIVE_BUFFER_BYTES`] each.
 #[derive(Debug, Default)]
 pub(super) struct HeapBuffers {
     buffers: Vec<Rc<Box<[u8]>>>,
-    /// So many of them have been filled in this turn.
+    /// Number of buffers filled in this turn.
     in_use: usize,
     /// Buffers that are retained beyond their turn, the oldest first.
     retained: VecDeque<Rc<Box<[u8]>>>,
 }
 
 impl HeapBuffers {
-    /// A turn begins: all serve again.
+    /// Makes all buffers available again, at the start of a turn.
     pub(super) fn reclaim(&mut self) {
         self.in_use = 0;
     }
 
-    /// The memory of the next one. It is in use only once it is taken.
+    /// The memory of the next free buffer. It stays free until [`Self::take`].
     pub(super) fn next(&mut self) -> &mut [u8] {
         if self.in_use == self.buffers.len() {
             self.buffers.push(fresh());
@@ -37,11 +37,11 @@ impl HeapBuffers {
         if Rc::strong_count(&self.buffers[self.in_use]) > 1 {
             self.replace_retained(self.in_use);
         }
-        // Nobody else holds it by now.
+        // The buffer is not shared at this point.
         Rc::get_mut(&mut self.buffers[self.in_use]).map_or(&mut [], |buffer| &mut buffer[..])
     }
 
-    /// Takes the next one, in which so many bytes have been written.
+    /// Takes the next buffer, after `len` bytes have been written to it.
     pub(super) fn take(&mut self, len: usize) -> RecvBuffer {
         let id = self.in_use as u16;
         self.in_use += 1;
@@ -52,16 +52,16 @@ impl HeapBuffers {
         &self.buffers[usize::from(buffer.id)][..buffer.len as usize]
     }
 
-    /// See [`super::Driver::retain`]. Bounded by what connections may have pending: it is memory
-    /// like any other.
+    /// See [`super::Driver::retain`]. Never fails, since the connections' output limits bound
+    /// retained memory.
     pub(super) fn retain(&self, buffer: RecvBuffer) -> RetainedBuffer {
         let memory = self.buffers[usize::from(buffer.id)].clone();
         RetainedBuffer::of_heap(memory, buffer.len as usize)
     }
 
-    /// Replaces a buffer that is retained, by one that no longer is if there is any.
+    /// Replaces a retained buffer, with a released one if possible.
     fn replace_retained(&mut self, id: usize) {
-        // One that a slow peer keeps does not hold the others back: it goes to the end.
+        // Rotate busy buffers to the back, so that a slow peer does not block the reuse of others.
         let mut back = None;
         for _ in 0..2 {
             match self.retained.pop_front() {

@@ -1,15 +1,13 @@
-//! The event loop's bottom: sockets in, received bytes out, one kernel entry a turn.
+//! The I/O drivers of the event loop, with one kernel entry per turn.
 //!
-//! Three drivers stand behind one interface: `uring`, `epoll`, and `sim` (in tests). A
-//! driver owns descriptors, receive buffers and payloads in flight. It knows no protocol,
-//! decides nothing about a connection's life except what the kernel forces, and never
-//! blocks outside [`Driver::turn`].
+//! `uring`, `epoll` and `sim` (for tests) implement [`Driver`]. A driver owns descriptors, receive
+//! buffers and payloads in flight. It knows no protocol, and blocks only in [`Driver::turn`].
 //!
 //! ```text
 //! turn(wait) -> events -> the caller works -> send/pause/resume/close -> turn(wait) ...
 //! ```
 //!
-//! A received buffer is valid until the next `turn`, which takes all of them back.
+//! A received buffer is valid until the next `turn`.
 
 pub mod clock;
 mod conn_slots;
@@ -49,35 +47,34 @@ pub use waker::Waker;
 /// 16 KiB costs small requests nothing.
 pub const RECEIVE_BUFFER_BYTES: usize = 16 << 10;
 
-/// Receive buffers of one shard: what all its connections together can have filled
-/// between two turns. When they run out, receiving pauses until the next turn.
+/// Receive buffers per shard, shared by all its connections. When they run out, receiving pauses
+/// until the next turn.
 pub const RECEIVE_BUFFERS: u16 = 256;
 
-/// Bytes of the buffer for a piece of long content, and how many there are. Measured with bodies
-/// of 1 MB over 16 connections: see `flamegraphs`.
+/// Size of a receive buffer for long bodies. Tuned with bodies of 1 MB over 16 connections.
 pub const BULK_BUFFER_BYTES: usize = 64 << 10;
 const BULK_BUFFERS: u16 = 32;
 
-/// Most bytes handed to the kernel in one send, so that one large reply cannot hold up a
-/// turn: 256 KiB take about 40 us to copy.
+/// Maximum bytes per send call, so that one large reply cannot hold up a turn. Copying 256 KiB
+/// takes about 40 us.
 pub const SEND_CHUNK_BYTES: usize = 256 << 10;
 
-/// A connection of this shard. The index is dense and reused; the generation tells the
-/// users of one index apart.
+/// Identifies a connection on one shard. The index is dense and reused, and the generation
+/// distinguishes its users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ConnKey {
-    /// Position in tables of connections.
+    /// Index into per-connection tables.
     pub index: u32,
-    /// Which use of the position.
+    /// Incremented each time the index is reused.
     pub generation: u32,
 }
 
-/// One of the listeners given to [`Driver::listen`], in their order.
+/// Identifies a listener that was passed to [`Driver::listen`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListenerId(pub u16);
 
 impl ListenerId {
-    /// A place in a table of listeners: one that is free, or else a new one.
+    /// Stores a listener in the first free entry of a table, and returns its ID.
     fn place<T>(listeners: &mut Vec<Option<T>>, listener: T) -> Self {
         let free = listeners.iter().position(Option::is_none);
         let place = free.unwrap_or_else(|| {
@@ -106,21 +103,21 @@ impl RecvBuffer {
         self.len == 0
     }
 
-    /// How many bytes are in it: as [`Driver::bytes`] gives them.
+    /// Number of received bytes.
     #[inline]
     pub(crate) fn len(self) -> usize {
         self.len as usize
     }
 }
 
-/// What happened since the last turn.
+/// An I/O event, returned by [`Driver::turn`].
 #[derive(Debug)]
 pub enum Event {
     /// A client connected; hand it to [`Driver::open`] or drop it.
     Accepted(ListenerId, Socket),
-    /// Accepting failed, for want of descriptors mostly; it goes on by itself.
+    /// Accepting failed, usually for lack of descriptors. It resumes automatically.
     AcceptFailed(io::Error),
-    /// What [`Driver::connect`] began has succeeded; if it has not, `Reset` says so.
+    /// A [`Driver::connect`] has succeeded. A failure is reported as `Reset`.
     Connected(ConnKey),
     /// Bytes arrived: see [`Driver::bytes`].
     Received(ConnKey, RecvBuffer),
@@ -128,19 +125,18 @@ pub enum Event {
     PeerClosed(ConnKey),
     /// The connection was reset, or could not be made.
     Reset(ConnKey, io::Error),
-    /// Sending has failed: the peer takes nothing any more, and what was in flight is lost. What it
-    /// has sent itself still comes, and its end after that.
+    /// A send has failed, and the payload is lost. Data from the peer and its EOF still arrive.
     SendFailed(ConnKey, io::Error),
-    /// What [`Driver::detach`] has asked for: the connection is the caller's, and the key is dead.
+    /// A [`Driver::detach`] has completed. The caller owns the socket, and the key is invalid.
     Detached(ConnKey, Socket),
-    /// A payload has left whole; its memory comes back for reuse.
+    /// A payload has been sent completely, and its buffers can be reused.
     Sent(ConnKey, Payload),
-    /// Another thread rang the [`Waker`].
+    /// Another thread has called the [`Waker`].
     Woken,
 }
 
 impl Event {
-    /// The connection that it has happened to, if it was one.
+    /// The connection that the event concerns, if any.
     #[inline]
     pub fn conn(&self) -> Option<ConnKey> {
         match self {
@@ -159,11 +155,11 @@ impl Event {
 /// How long a turn may sleep when nothing has happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// Not at all: there is work to do.
+    /// Do not sleep.
     Poll,
-    /// At most so many nanoseconds.
+    /// Sleep for at most this many nanoseconds.
     AtMost(u64),
-    /// Until something happens.
+    /// Sleep until an event occurs.
     Forever,
 }
 
@@ -178,16 +174,16 @@ impl Wait {
     }
 }
 
-/// What a shard's loop needs of the kernel.
+/// The I/O interface of a shard's event loop.
 ///
-/// Every connection has at most one payload in flight. Calls about a key that is closed
-/// already are ignored.
+/// A connection has at most one payload in flight. Calls with a closed connection's key are
+/// ignored.
 pub trait Driver {
     /// Which driver this is.
     fn kind(&self) -> DriverKind;
 
-    /// Starts accepting; listeners are numbered in the order given. The number of one that has
-    /// been closed serves again in a later turn.
+    /// Starts accepting on a listening socket. The ID of a closed listener may be reused in a later
+    /// turn.
     ///
     /// # Errors
     /// When the kernel refuses to watch the descriptor.
@@ -196,36 +192,36 @@ pub trait Driver {
     /// Closes all listeners, as [`Self::close_listener`] does.
     fn stop_listening(&mut self);
 
-    /// Stops accepting on a listener. Its socket listens no more, whoever else has it open: those
-    /// whom the kernel had taken in and nobody has accepted are reset, and others are refused.
+    /// Shuts a listening socket down, even if other processes share it. Connections in its backlog
+    /// are reset.
     fn close_listener(&mut self, listener: ListenerId);
 
     /// Pauses or resumes accepting on a listener. The socket keeps listening, so connections wait in
     /// its backlog, where another process can accept them.
     fn set_accepting(&mut self, listener: ListenerId, accepts: bool);
 
-    /// Takes a connection over and starts receiving.
+    /// Registers a connected socket and starts receiving.
     ///
     /// # Errors
     /// When the kernel refuses, or the socket is another kind of driver's; it is closed then.
     fn open(&mut self, socket: Socket) -> io::Result<ConnKey>;
 
-    /// Secures a connection that has just been opened, or that is being connected: before the next
-    /// turn. Its events and payloads are those within TLS from then on, and `Connected` comes after
-    /// the handshake; for a client's connection where that is awaited.
+    /// Enables TLS on a connection, before the first turn after `open` or `connect`. Events and
+    /// payloads then carry plaintext. `Connected` follows the handshake, on accepted connections
+    /// only if that is requested.
     ///
     /// # Errors
-    /// When this driver has no TLS, or what it is to be secured with does not do.
+    /// If this driver has no TLS support, or the TLS configuration is invalid.
     fn secure(&mut self, _conn: ConnKey, _security: Security) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// The certificate that a client has shown over TLS, in DER; none without one.
+    /// The peer's TLS certificate as DER, if it presented one.
     fn certificate(&self, _conn: ConnKey) -> Option<&[u8]> {
         None
     }
 
-    /// The server name that a client has asked for over TLS, in small letters; none without one.
+    /// The client's TLS server name (SNI) in lowercase, if it sent one.
     fn server_name(&self, _conn: ConnKey) -> Option<&str> {
         None
     }
@@ -235,25 +231,24 @@ pub trait Driver {
         None
     }
 
-    /// Begins to connect to a server. `Connected` follows and receiving starts, or `Reset`;
-    /// nothing can be sent before. It may take as long as the kernel tries: who does not
-    /// want to wait for that closes.
+    /// Starts connecting to `to`. `Connected` or `Reset` follows, and nothing can be sent before.
+    /// There is no timeout: close the connection to give up.
     ///
     /// # Errors
     /// When the process has no descriptor left for it, or the kernel knows at once that it
     /// cannot.
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey>;
 
-    /// Stops receiving. What has been received already still arrives as events, and so does a
-    /// reset by the peer; its end in order does not. After that end, too, a reset is told.
+    /// Stops receiving. Data that was already received, and a reset, are still reported, but EOF is
+    /// not. A reset is also reported after EOF.
     fn pause(&mut self, conn: ConnKey);
 
     /// Starts receiving again.
     fn resume(&mut self, conn: ConnKey);
 
-    /// Says whether a connection receives long content: then one large buffer at a time, after
-    /// which it is paused until [`Driver::resume`]. What is sent on buffer by buffer is still in
-    /// the processor's caches then. Returns whether the driver can do that.
+    /// Switches bulk receiving on or off. In that mode the driver delivers one large buffer and
+    /// pauses until [`Driver::resume`], so forwarded data stays in the CPU cache. Returns whether
+    /// it is supported.
     fn set_bulk_receive(&mut self, conn: ConnKey, on: bool) -> bool {
         let _ = (conn, on);
         false
@@ -290,8 +285,8 @@ pub trait Driver {
         PathCounts::default()
     }
 
-    /// Says to how many connections is about to be sent before the next turn. Where they are
-    /// few, a driver may send at once, which spares the turn that the completions would be.
+    /// Hints how many connections will send before the next turn. With few, a driver may send
+    /// synchronously and save a turn for the completions.
     fn hint_sends(&mut self, _connections: usize) {}
 
     /// Lets the next turn, if it may sleep, collect events for `delay` instead of returning with
@@ -310,36 +305,36 @@ pub trait Driver {
         0
     }
 
-    /// Tells the peer that no more will be sent; receiving goes on.
+    /// Shuts down the sending side. Receiving continues.
     fn shutdown_write(&mut self, conn: ConnKey);
 
-    /// Detaches a connection that has nothing in flight, so that another driver can open it:
-    /// `Detached` follows, unless it is closed before. What has been received already still arrives
-    /// as events before that; what has not goes with it.
+    /// Detaches a connection with no payload in flight, so that another driver can open it. Data
+    /// that was already received is reported first, and then `Detached`, unless it is closed
+    /// before.
     fn detach(&mut self, conn: ConnKey);
 
-    /// Tells the peer that the connection is broken (RFC 9293 section 3.10.5): what has been sent
-    /// is not whole. To be closed after it.
+    /// Resets the connection (RFC 9293 section 3.10.5), so that the peer sees the data as
+    /// incomplete. It must still be closed.
     fn reset(&mut self, conn: ConnKey);
 
-    /// Closes, dropping what is in flight. The key is dead from now on; no event names it
-    /// that was not made before.
+    /// Closes a connection and drops its payload in flight. The key is invalid from now on, and no
+    /// new event refers to it.
     fn close(&mut self, conn: ConnKey);
 
     /// The bytes of a buffer of this turn.
     fn bytes(&self, buffer: RecvBuffer) -> &[u8];
 
-    /// Retains a buffer beyond the turn, so that its bytes can be sent on from where they are. None
-    /// when too many are retained already: then they have to be copied.
+    /// Retains a buffer beyond this turn, to forward its bytes without a copy. Returns `None` if
+    /// too many are retained, so that the caller must copy.
     fn retain(&mut self, buffer: RecvBuffer) -> Option<RetainedBuffer>;
 
-    /// Submits what is queued without waiting, so that replies leave amid a long turn.
+    /// Submits queued requests without waiting, so that replies leave during a long turn.
     ///
     /// # Errors
     /// When the ring or the poll set itself fails; the shard cannot go on then.
     fn submit(&mut self) -> io::Result<()>;
 
-    /// Takes back all buffers, submits everything, waits, and appends what happened.
+    /// Reclaims all receive buffers, submits queued requests, waits, and appends the new events.
     ///
     /// # Errors
     /// As for [`Driver::submit`].
@@ -357,13 +352,13 @@ pub trait Driver {
         waker.wake();
     }
 
-    /// Bytes of a connection that have come and are in no event yet.
+    /// Bytes in the socket's receive queue that no event has delivered yet.
     fn recv_pending(&self, conn: ConnKey) -> usize;
 
-    /// The number of a connection's descriptor, for who looks at the process from outside.
+    /// The connection's file descriptor number, for diagnostics.
     fn raw_fd(&self, conn: ConnKey) -> Option<i32>;
 
-    /// Both clocks.
+    /// The monotonic and the wall clock.
     fn now(&self) -> Now {
         clock::now()
     }
@@ -373,7 +368,7 @@ pub trait Driver {
         clock::monotonic()
     }
 
-    /// Processor time of the thread that the driver is on.
+    /// CPU time of the driver's thread.
     fn cpu_time(&self) -> Nanos {
         clock::thread_cpu_time()
     }

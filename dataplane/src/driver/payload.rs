@@ -1,7 +1,7 @@
-//! What one send carries: encoded bytes, with stored values, or received bytes, spliced in by
+//! The data of one send: encoded bytes, with stored values or received buffers spliced in by
 //! reference.
 //!
-//! Owns its memory until the kernel is done with it. Never copies a spliced value.
+//! A payload keeps its memory alive until the kernel is done with it.
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +10,7 @@ use shards::store::Blob;
 use super::RetainedBuffer;
 use super::pipes::Pipe;
 
-/// Most pieces of one vectored send.
+/// Maximum slices in one vectored send.
 pub(super) const MAX_PIECES: usize = 16;
 
 /// A reply (or many) on its way to one peer.
@@ -23,7 +23,7 @@ pub struct Payload {
     total: usize,
 }
 
-/// What is spliced in, and the offset in the bytes before which each belongs, ascending.
+/// The spliced-in parts, each with its ascending offset in the bytes.
 #[derive(Debug)]
 enum Spliced {
     /// Stored values.
@@ -76,7 +76,7 @@ impl Payload {
         self.total - self.sent
     }
 
-    /// The plain rest, when no value is spliced in: the common case, one slice.
+    /// The unsent bytes as one slice, if nothing is spliced in. That is the common case.
     pub(crate) fn plain(&self) -> Option<&[u8]> {
         (self.spliced.len() == 0).then(|| &self.bytes[self.sent..])
     }
@@ -104,7 +104,7 @@ impl Payload {
         self.total -= n;
     }
 
-    /// Whether it has a stored value of at least `len` bytes.
+    /// Whether the payload has a stored value of at least `len` bytes.
     pub(super) fn has_value_of(&self, len: usize) -> bool {
         matches!(&self.spliced, Spliced::Blobs(blobs) if blobs.iter().any(|(_, blob)| blob.len() >= len))
     }
@@ -141,7 +141,7 @@ impl Payload {
         self.bytes
     }
 
-    /// The same, and the list of what was spliced in, emptied too.
+    /// Like [`Self::into_buffer`], and also returns the emptied list of spliced buffers.
     pub fn into_buffers(mut self) -> (Vec<u8>, Vec<(usize, RetainedBuffer)>) {
         self.bytes.clear();
         let mut kept = match self.spliced {

@@ -1,8 +1,8 @@
-//! The pipes through which a shard splices bytes from one socket to another.
+//! The pipes through which a shard splices bytes between sockets.
 //!
-//! A pipe carries one piece at a time, and is free again when nobody holds it. Pipes are opened on
-//! demand and closed when they have been unused for a second.
-//! Unsafe because the calls go through libc.
+//! A pipe carries one chunk at a time, and is free again when its last reference drops. Pipes are
+//! opened on demand and closed after a second without use. Unsafe because the calls go through
+//! libc.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -27,7 +27,7 @@ pub(super) struct Pipe {
     reader: OwnedFd,
     writer: OwnedFd,
     len: Cell<usize>,
-    /// Whether it has been used since the last sweep.
+    /// Whether the pipe has been used since the last sweep.
     is_recent: Cell<bool>,
 }
 
@@ -106,7 +106,7 @@ impl PipePool {
     }
 
     fn open(&mut self) -> Option<Rc<Pipe>> {
-        // The bytes that a closed connection has left in a pipe must reach nobody else.
+        // Drop unreferenced pipes: bytes left by a closed connection must not reach another one.
         self.pipes.retain(|pipe| Rc::strong_count(pipe) > 1);
         let now = clock::monotonic();
         if self.pipes.len() >= self.max_pipes || now < self.retry_at {

@@ -1,8 +1,7 @@
-//! Received buffers that are retained beyond their turn, so that their bytes are sent on from
-//! there.
+//! Receive buffers that are retained beyond their turn, for forwarding without a copy.
 //!
-//! Owns a share of a receive buffer; the buffer serves again once its last share is gone. Never
-//! copies. At most half of a driver's buffers are retained: see [`super::Driver::retain`].
+//! A buffer is reused once its last reference drops. At most half of a ring's buffers are retained:
+//! see [`super::Driver::retain`].
 
 #![forbid(unsafe_code)]
 
@@ -12,7 +11,7 @@ use std::rc::Rc;
 use super::pipes::Pipe;
 use super::uring::RingShare;
 
-/// See the module's text.
+/// A shared reference to received bytes, in memory or in a pipe.
 #[derive(Clone, Debug)]
 pub struct RetainedBuffer {
     memory: Memory,
@@ -21,9 +20,9 @@ pub struct RetainedBuffer {
 
 #[derive(Clone, Debug)]
 enum Memory {
-    /// A buffer of the ring's.
+    /// A provided buffer of io_uring.
     Ring(RingShare),
-    /// A buffer by itself.
+    /// A heap-allocated buffer.
     Heap(Rc<Box<[u8]>>),
     /// Bytes that stay in the kernel. They can only be sent, as a whole and once.
     Pipe(Rc<Pipe>),
@@ -64,7 +63,7 @@ impl RetainedBuffer {
         &all[self.range.clone()]
     }
 
-    /// A part of them, with a share of its own.
+    /// A new reference to a subrange of the bytes.
     pub fn slice(&self, part: Range<usize>) -> Self {
         assert!(part.start <= part.end && part.end <= self.range.len(), "a part is within");
         let start = self.range.start;

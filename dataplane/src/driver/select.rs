@@ -1,4 +1,4 @@
-//! Selects the driver: io_uring where the kernel lets us, epoll otherwise, and says why.
+//! Selects the I/O driver: io_uring if it is available, otherwise epoll, with the reason.
 
 #![forbid(unsafe_code)]
 
@@ -8,7 +8,7 @@ use std::io;
 use super::epoll::Epoll;
 use super::uring::Uring;
 
-/// The drivers there are.
+/// The available I/O drivers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DriverKind {
     /// `io_uring`, kernel 6.1 and newer.
@@ -20,7 +20,7 @@ pub enum DriverKind {
 }
 
 impl DriverKind {
-    /// As the command line, the log, INFO and the metrics call it.
+    /// The driver's name on the command line, in logs, INFO and metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Uring => "uring",
@@ -39,34 +39,34 @@ impl fmt::Display for DriverKind {
 /// A chosen driver and the reason, in words for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DriverChoice {
-    /// What to run.
+    /// The selected driver.
     pub kind: DriverKind,
-    /// Why.
+    /// The reason for the selection.
     pub reason: String,
 }
 
 /// Which driver the operator prefers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DriverPreference {
-    /// The ring where the kernel lets us, epoll otherwise.
+    /// io_uring if it is available, otherwise epoll.
     Auto,
-    /// This one or none.
+    /// This driver, with no fallback.
     Only(DriverKind),
 }
 
-/// A driver that works, on the thread that will use it.
+/// An opened driver, bound to the thread that will use it.
 pub enum OpenDriver {
-    /// The ring.
+    /// The io_uring driver.
     Uring(Box<Uring>),
-    /// The poll set.
+    /// The epoll driver.
     Epoll(Box<Epoll>),
 }
 
-/// Opens a driver. The ring that was tried is the one that is used: a second one might not
-/// get the memory that the first was given.
+/// Opens a driver. The probed ring is the one that is used, since a second one might not get its
+/// memory.
 ///
 /// # Errors
-/// In words, when that driver cannot be had.
+/// A message for the operator, if the requested driver is unavailable.
 pub fn open(preference: DriverPreference) -> Result<(OpenDriver, DriverChoice), String> {
     let epoll = |reason: String| match Epoll::new() {
         Ok(driver) => Ok((
@@ -78,7 +78,7 @@ pub fn open(preference: DriverPreference) -> Result<(OpenDriver, DriverChoice), 
     match preference {
         DriverPreference::Only(DriverKind::Epoll) => return epoll("asked for".into()),
         DriverPreference::Only(DriverKind::Sim) => {
-            return Err("a simulated network serves nobody".into());
+            return Err("the simulated driver is only for tests".into());
         }
         DriverPreference::Auto | DriverPreference::Only(DriverKind::Uring) => {}
     }
@@ -106,16 +106,16 @@ pub fn auto() -> DriverChoice {
     }
 }
 
-/// Tries the ring because it was asked for by name.
+/// Checks that io_uring is available, when it was requested explicitly.
 ///
 /// # Errors
-/// In words, when the ring cannot be had.
+/// A message for the operator, if io_uring is unavailable.
 pub fn uring() -> Result<DriverChoice, String> {
     Uring::new().map_err(|error| why_not(&error))?;
     Ok(DriverChoice { kind: DriverKind::Uring, reason: "asked for".into() })
 }
 
-/// Epoll, asked for by name.
+/// The choice for an explicit request of epoll.
 pub fn epoll() -> DriverChoice {
     DriverChoice { kind: DriverKind::Epoll, reason: "asked for".into() }
 }
@@ -125,7 +125,7 @@ fn why_not(error: &io::Error) -> String {
         Some(rustix::io::Errno::PERM | rustix::io::Errno::ACCESS) => {
             "io_uring is forbidden here (seccomp profile or sysctl kernel.io_uring_disabled)".into()
         }
-        // Podman's default profile answers so; Docker's says that it is forbidden.
+        // Podman's default seccomp profile returns ENOSYS, and Docker's returns EPERM.
         Some(rustix::io::Errno::NOSYS) => {
             "this kernel has no io_uring, or a seccomp profile hides it".into()
         }
@@ -141,8 +141,8 @@ fn why_not(error: &io::Error) -> String {
     }
 }
 
-/// What is short when the kernel answers ENOMEM. Linux counts a ring as locked memory from 6.14 on;
-/// from 5.12 to 6.13 it does not, and all that can be short is memory.
+/// Explains an ENOMEM from io_uring. Linux 6.14 and later count a ring as locked memory, and 5.12
+/// to 6.13 do not.
 fn out_of_memory(release: &str, locked_bytes: Option<u64>) -> &'static str {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
     let mut number = || numbers.next().and_then(Result::ok).unwrap_or_default();

@@ -14,7 +14,7 @@ use rustix::net::{RecvFlags, SendFlags, recv, send, sockopt};
 use super::sim::SimSocket;
 use crate::net;
 
-/// See the module's text.
+/// An accepted socket that no driver has opened yet. Dropping it closes the connection.
 #[derive(Debug)]
 pub enum Socket {
     /// A descriptor of the kernel.
@@ -32,7 +32,7 @@ impl Socket {
         }
     }
 
-    /// The peer's and the own address.
+    /// The peer's address and the local address.
     pub fn addresses(&self) -> (Option<SocketAddr>, Option<SocketAddr>) {
         match self {
             Self::Kernel(fd) => net::addresses(fd.as_fd()),
@@ -52,8 +52,7 @@ impl Socket {
         ((original.ip(), original.port()) != (own.ip(), own.port())).then_some(original)
     }
 
-    /// Copies what has come and leaves it there; returns how many bytes that are, 0 at the end of the
-    /// connection.
+    /// Copies available bytes without consuming them. Returns their number, which is 0 at EOF.
     ///
     /// # Errors
     /// `WouldBlock` while nothing has come, and when the connection is broken.
@@ -61,7 +60,7 @@ impl Socket {
         self.read(bytes, RecvFlags::PEEK)
     }
 
-    /// Takes what has come, as much of it as there is room for.
+    /// Reads available bytes without blocking.
     ///
     /// # Errors
     /// As for [`Self::peek`].
@@ -75,8 +74,8 @@ impl Socket {
         Ok(len)
     }
 
-    /// Tells the peer why it is not served, and closes. To a socket that has just been made
-    /// this does not block; if it fails, the peer learns by the close.
+    /// Sends a rejection message and closes. The send cannot block on a new socket, and a failure
+    /// is ignored.
     pub fn refuse(self, text: &'static [u8]) {
         match self {
             Self::Kernel(fd) => {

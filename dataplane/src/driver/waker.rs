@@ -1,5 +1,4 @@
-//! Ends a shard's sleep from another thread: an eventfd that its driver watches, or the flag
-//! that a simulated one looks at.
+//! Wakes a sleeping shard from another thread, through an eventfd, or a flag in the simulator.
 
 #![forbid(unsafe_code)]
 
@@ -11,7 +10,7 @@ use std::time::Duration;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
-/// A handle to wake one driver. Clones ring the same bell.
+/// A cloneable handle that wakes one driver.
 #[derive(Clone, Debug)]
 pub struct Waker(Target);
 
@@ -19,7 +18,7 @@ pub struct Waker(Target);
 enum Target {
     Kernel {
         eventfd: EventFd,
-        /// The ring that waits for it, if a ring does: open as long as its shard runs.
+        /// The descriptor of the driver's io_uring, if it has one. Open as long as its shard runs.
         ring: Option<i32>,
     },
     Simulated(Arc<AtomicBool>),
@@ -42,13 +41,13 @@ impl Waker {
         }
     }
 
-    /// Wakes whoever looks at the flag.
+    /// A waker that sets `flag`, for the simulated driver.
     pub(super) fn simulated(flag: Arc<AtomicBool>) -> Self {
         Self(Target::Simulated(flag))
     }
 }
 
-/// The bell of a thread that waits in the kernel.
+/// An eventfd that wakes a thread waiting in the kernel.
 #[derive(Clone, Debug)]
 pub(crate) struct EventFd(Arc<OwnedFd>);
 
@@ -59,18 +58,18 @@ impl EventFd {
     }
 
     pub(crate) fn ring(&self) {
-        // A full counter (EAGAIN) means that it is rung already.
+        // EAGAIN means that the counter is full, so a wake-up is already pending.
         let _ = rustix::io::write(&*self.0, &1u64.to_ne_bytes());
     }
 
-    /// Sleeps until it is rung.
+    /// Sleeps until the eventfd is signalled.
     pub(crate) fn wait(&self) {
         let mut fds = [PollFd::new(&*self.0, PollFlags::IN)];
         // An interruption is a wake-up like any other.
         let _ = poll(&mut fds, None);
     }
 
-    /// Sleeps until it is rung, or for so long.
+    /// Sleeps until the eventfd is signalled or the timeout expires.
     pub(crate) fn wait_for(&self, patience: Duration) {
         let mut fds = [PollFd::new(&*self.0, PollFlags::IN)];
         let patience = Timespec::try_from(patience).ok();
@@ -78,7 +77,7 @@ impl EventFd {
         let _ = poll(&mut fds, patience.as_ref());
     }
 
-    /// Takes the ring back; the owner's thread.
+    /// Resets the eventfd. Called by the woken thread.
     pub(crate) fn clear(&self) {
         let mut count = [0u8; 8];
         let _ = rustix::io::read(&*self.0, &mut count[..]);

@@ -1,4 +1,4 @@
-//! Sockets: binding, options, limits of the process. Errors say what to do.
+//! Socket helpers: binding, options and process limits, with actionable error messages.
 
 #![forbid(unsafe_code)]
 
@@ -14,17 +14,17 @@ use rustix::net::sockopt;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Connections that wait to be accepted.
+/// The listen backlog.
 const BACKLOG: i32 = 4096;
-/// How often and how long binding is tried while the port is in use: the kernel frees a
-/// ring's listener a little after its process has ended.
+/// Bind attempts while the port is in use. The kernel frees an io_uring's listener shortly after
+/// its process has exited.
 const BIND_TRIES: u32 = 20;
 const BIND_PAUSE: std::time::Duration = std::time::Duration::from_millis(25);
 
 /// Binds and listens. Accepted connections inherit TCP_NODELAY.
 ///
 /// # Errors
-/// One line for the operator.
+/// A one-line message for the operator, if the address cannot be bound.
 pub fn listen_on(address: SocketAddr) -> Result<TcpListener, String> {
     let mut last = None;
     for attempt in 0..BIND_TRIES {
@@ -46,11 +46,11 @@ pub fn listen_on(address: SocketAddr) -> Result<TcpListener, String> {
     Err(explain(address, &error))
 }
 
-/// The same without retries, for a thread that must not sleep. An IPv6 address takes no IPv4
-/// clients, so that both can have the port.
+/// Like [`listen_on`] without retries, for a thread that must not sleep. An IPv6 socket is
+/// IPv6-only, so that an IPv4 one can share the port.
 ///
 /// # Errors
-/// One line for the operator.
+/// A one-line message for the operator, if the address cannot be bound.
 pub fn listen_once(address: SocketAddr) -> Result<TcpListener, String> {
     try_listen(address, true).map(Into::into).map_err(|error| explain(address, &error))
 }
@@ -68,8 +68,8 @@ fn try_listen(address: SocketAddr, separate: bool) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// A socket to connect to that address with, with TCP_NODELAY. `waits`: whether calls that
-/// cannot go on wait, as the ring wants it (it waits for us and ends requests to others).
+/// Creates a socket with TCP_NODELAY for connecting to `to`. `waits` makes it blocking, as io_uring
+/// needs.
 ///
 /// # Errors
 /// When the process or the system has no descriptor left.
@@ -82,10 +82,10 @@ pub fn client_socket(to: SocketAddr, waits: bool) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Resets a connection: its peer learns that what it has got is not all. The descriptor stays.
+/// Resets a connection, so that the peer sees the data as incomplete. The descriptor stays open.
 pub fn reset(fd: impl AsFd) {
-    // Disconnecting resets at once, while closing with a linger of no time would do it behind
-    // the end that a shutdown has sent. A connection that is over already needs none.
+    // Disconnecting sends the RST immediately. Closing with a zero linger would send it after the
+    // FIN of an earlier shutdown. An error means that the connection has already ended.
     let _ = rustix::net::connect_unspec(fd);
 }
 
@@ -113,27 +113,27 @@ pub fn keep_alive(fd: BorrowedFd<'_>, seconds: u32) {
         return;
     }
     let idle = std::time::Duration::from_secs(seconds.into());
-    // A connection that is gone by now reports itself elsewhere.
+    // A connection that has already failed reports that on its next receive.
     let _ = sockopt::set_socket_keepalive(fd, true)
         .and_then(|()| sockopt::set_tcp_keepidle(fd, idle))
         .and_then(|()| sockopt::set_tcp_keepintvl(fd, idle / 3))
         .and_then(|()| sockopt::set_tcp_keepcnt(fd, 3));
 }
 
-/// The peer's and the own address of a connection. One over IPv4 has IPv4 addresses, also where an
-/// IPv6 listener took it (RFC 4291 section 2.5.5.2).
+/// The peer's address and the local address. IPv4-mapped addresses (RFC 4291 section 2.5.5.2) are
+/// returned as IPv4.
 pub fn addresses(fd: BorrowedFd<'_>) -> (Option<SocketAddr>, Option<SocketAddr>) {
     let plain = |address: rustix::net::SocketAddrAny| {
         let address = SocketAddr::try_from(address).ok()?;
         let mapped = |ip: IpAddr| ip.is_ipv6() && ip.to_canonical().is_ipv4();
         let plain = SocketAddr::new(address.ip().to_canonical(), address.port());
-        Some(if mapped(address.ip()) { plain } else { address }) // another keeps its interface
+        Some(if mapped(address.ip()) { plain } else { address }) // IPv6 keeps its scope ID
     };
     let peer = rustix::net::getpeername(fd).ok().flatten();
     (peer.and_then(plain), rustix::net::getsockname(fd).ok().and_then(plain))
 }
 
-/// Raises the limit of open files as far as allowed and returns what it is then.
+/// Raises the open-file limit to its maximum, and returns the resulting limit.
 pub fn raise_file_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let wanted = Rlimit { current: limit.maximum, maximum: limit.maximum };

@@ -1,30 +1,29 @@
-//! The PROXY protocol (haproxy's proxy-protocol.txt, versions 1 and 2): what a proxy says of a client before
-//! the client's first byte.
+//! Parses and writes PROXY protocol headers, versions 1 and 2 (HAProxy's proxy-protocol.txt).
 //!
-//! Owns the bytes. Who may say so is in [`super::trusted`].
+//! [`super::trusted`] decides which peers may send them.
 
 #![forbid(unsafe_code)]
 
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// The longest header that is read: a version 2 with some of its extras.
+/// Maximum accepted header size, which leaves room for version 2 TLVs.
 pub(crate) const LONGEST: usize = 4_096;
 /// Bytes of the longest header of version 1 (section 2.1).
 const LONGEST_TEXT: usize = 107;
-/// What version 2 begins with (section 2.2).
+/// The signature of a version 2 header (section 2.2).
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 
-/// Who has connected to the proxy, and where.
+/// The original client and destination of a proxied connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForwardedAddresses {
     /// The client's address.
     pub client: SocketAddr,
-    /// The address that it has connected to.
+    /// The address that the client connected to.
     pub server: SocketAddr,
 }
 
-/// Which version is written.
+/// The PROXY protocol version to write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
     /// Version 1.
@@ -42,12 +41,12 @@ impl From<routing::config::Announcement> for Version {
     }
 }
 
-/// What bytes are no header.
+/// The error for data that is not a valid PROXY protocol header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoHeader;
 
-/// Reads the header at the beginning of a connection: its length, and the client, unless the proxy speaks
-/// for itself. None while it is not whole.
+/// Parses a header at the start of `bytes`. Returns its length and the client's addresses, which a
+/// proxy's own connection lacks. `Ok(None)` means incomplete.
 pub fn parse(bytes: &[u8]) -> Result<Option<(usize, Option<ForwardedAddresses>)>, NoHeader> {
     let known = bytes.len().min(SIGNATURE.len());
     if bytes[..known] == SIGNATURE[..known] {
@@ -68,7 +67,7 @@ fn binary(bytes: &[u8]) -> Result<Option<(usize, Option<ForwardedAddresses>)>, N
     let Some(addresses) = bytes.get(start..len) else { return Ok(None) };
     let port = |at: usize| u16::from_be_bytes([addresses[at], addresses[at + 1]]);
     let origin = match (command & 0xf, family) {
-        // The proxy's own connection: to look whether we are well, for one.
+        // The LOCAL command: the proxy's own connection, such as a health check.
         (0, _) => None,
         (_, 0x11) => {
             let [a, b, c, d, e, f, g, h] = *addresses.first_chunk().ok_or(NoHeader)?;
@@ -94,7 +93,7 @@ fn binary(bytes: &[u8]) -> Result<Option<(usize, Option<ForwardedAddresses>)>, N
                 server: (ip(16), port(34)).into(),
             })
         }
-        // Of no family that we know: the connection's own addresses hold.
+        // Unknown address family: the socket's own addresses apply.
         _ => None,
     };
     Ok(Some((len, origin)))
@@ -187,9 +186,9 @@ mod tests {
         ForwardedAddresses { client: client.parse().unwrap(), server: server.parse().unwrap() }
     }
 
-    /// What is written is read, however it is cut, and with whatever behind it.
+    /// Written headers parse back, from any prefix and with any trailing data.
     #[test]
-    fn both_versions_there_and_back() {
+    fn both_versions_round_trip() {
         for origin in [
             origin("192.0.2.7:56324", "198.51.100.1:443"),
             origin("[2001:db8::1]:1", "[2001:db8::2]:65535"),
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_proxy_says_for_itself_and_what_is_none() {
+    fn local_and_invalid_headers() {
         assert_eq!(parse(b"PROXY UNKNOWN ffff::1 x\r\nrest"), Ok(Some((25, None))));
         let local = [&SIGNATURE[..], &[0x20, 0, 0, 2, 9, 9]].concat();
         assert_eq!(parse(&local), Ok(Some((18, None))));

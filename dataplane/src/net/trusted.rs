@@ -1,4 +1,4 @@
-//! Which peers are proxies of the operator's own, so that what they say of their clients is believed.
+//! The operator's own proxies, whose forwarded client addresses are trusted.
 
 #![forbid(unsafe_code)]
 
@@ -8,35 +8,35 @@ pub use routing::config::access::Network;
 
 use crate::http::{Fields, KnownHeader};
 
-/// See the module's text.
+/// The peers whose PROXY protocol and forwarding headers are trusted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustedProxies {
-    /// Where they are.
+    /// The networks of the trusted proxies.
     pub networks: Vec<Network>,
-    /// Whether their connections begin with a header of the PROXY protocol.
+    /// Whether trusted proxies start their connections with a PROXY protocol header.
     pub send_header: bool,
 }
 
 impl TrustedProxies {
-    /// Whether a peer is one of them.
+    /// Whether `ip` belongs to a trusted proxy.
     pub fn has(&self, ip: IpAddr) -> bool {
         self.networks.iter().any(|network| network.has(ip))
     }
 
-    /// The client that a request of one of them is from: of all that it has passed, the last one that is
-    /// none of them. X-Forwarded-For counts before Forwarded.
+    /// The client of a request from a trusted proxy: the rightmost untrusted address in its
+    /// forwarding header. X-Forwarded-For takes precedence over Forwarded.
     pub(crate) fn client(&self, bytes: &[u8], fields: &Fields) -> Option<IpAddr> {
         let known = match fields.has(KnownHeader::XForwardedFor) {
             true => KnownHeader::XForwardedFor,
             false => KnownHeader::Forwarded,
         };
         let mut client = None;
-        // The last of several lines is the one that was added last. They are few.
+        // Walk the header lines from the last one, which was added most recently.
         let lines = fields.all(known).count();
         for n in (0..lines).rev() {
             let Some(line) = fields.all(known).nth(n) else { continue };
             for element in line.of(bytes).rsplit(|byte| *byte == b',') {
-                // Beyond what cannot be understood nobody knows who has said it.
+                // Entries before an unparsable one cannot be trusted.
                 let Some(ip) = address(element, known) else { return client };
                 client = Some(ip);
                 if !self.has(ip) {
@@ -48,8 +48,8 @@ impl TrustedProxies {
     }
 }
 
-/// The address in an element: as it is in X-Forwarded-For, and behind `for=` in Forwarded (RFC 7239 section
-/// 4); either may have a port.
+/// Parses the address in an X-Forwarded-For element, or after `for=` in a Forwarded element (RFC
+/// 7239 section 4). Either may have a port.
 fn address(element: &[u8], known: KnownHeader) -> Option<IpAddr> {
     let mut text = std::str::from_utf8(element).ok()?.trim();
     if known == KnownHeader::Forwarded {
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_who_is_no_proxy_is_the_client() {
+    fn the_rightmost_untrusted_address_is_the_client() {
         let all = trusted(&["10.0.0.0/8"]);
         for (lines, expect) in [
             ("", None),

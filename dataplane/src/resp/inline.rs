@@ -9,7 +9,7 @@ use shards::command::Span;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Unbalanced;
 
-/// Arguments that had to be unquoted, with where each lies.
+/// The unquoted arguments, concatenated, and their spans.
 type Unquoted = (Vec<u8>, Vec<Span>);
 
 /// Splits `line`, which begins at `offset` of the slice that the spans point into.

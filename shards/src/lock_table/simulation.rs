@@ -1,5 +1,5 @@
-//! A node of several shards under a seed: operations take locks in ascending order of shards, run
-//! and release part by part, and give up now and then.
+//! A seeded simulation of locking on several shards. Operations lock shards in ascending order, run
+//! and release each part, and sometimes abort.
 
 use super::tests::{Asked, asked, op, slot};
 use super::*;
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 proptest! {
     #[test]
-    fn a_node_never_locks_up_and_each_slot_sees_one_operation_after_the_other(
+    fn locking_is_deadlock_free_and_serializable(
         shards in 1..6u16,
         operations in prop::collection::vec(asked(SLOTS_USED), 1..25),
         seed: u64,
@@ -29,7 +29,7 @@ fn spread(number: u16) -> SlotId {
     slot(number * (SLOTS / SLOTS_USED))
 }
 
-/// An operation at one of its shards.
+/// The state of an operation on one of its shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
     NotAsked,
@@ -52,8 +52,8 @@ impl Operation {
         self.shards.iter().all(|(.., part)| *part == Part::Released)
     }
 
-    /// The part that can go on, one of them if they are many: shards are asked one by
-    /// one, and once all have granted each runs and releases in its own time.
+    /// Picks a part that can proceed. Shards are locked one by one, and then run and release
+    /// independently.
     fn next(&self, random: usize) -> Option<usize> {
         let parts = || self.shards.iter().map(|(.., part)| *part).enumerate();
         if parts().any(|(_, part)| part == Part::Asked) {
@@ -102,7 +102,7 @@ impl Node {
         (self.random >> 33) as usize
     }
 
-    /// One of those who can go on does; `false` when there is none.
+    /// Advances a random operation. Returns `false` if none can proceed.
     fn step(&mut self) -> bool {
         let random = self.random();
         if random.is_multiple_of(4) {
@@ -173,7 +173,7 @@ impl Node {
         }
     }
 
-    /// An operation that waits is given up, with what it has been granted elsewhere.
+    /// Aborts a waiting operation and releases its locks on all shards.
     fn give_up(&mut self, number: usize) {
         for part in 0..self.operations[number].shards.len() {
             if self.operations[number].shards[part].2 == Part::NotAsked {
@@ -184,8 +184,8 @@ impl Node {
         }
     }
 
-    /// At each slot operations follow each other, and there is one order of all of them
-    /// that every slot agrees with.
+    /// Asserts that operations do not overlap on any slot, and that all slots agree on one serial
+    /// order.
     fn assert_serial(&self) {
         let mut after: HashMap<usize, Vec<usize>> = HashMap::default();
         let mut earlier: HashMap<usize, usize> = HashMap::default();

@@ -1,4 +1,4 @@
-//! Locks of one shard, against the definition word by word: a list in order of arrival.
+//! Tests of the lock table, including a comparison with a naive FIFO model.
 
 use super::*;
 use proptest::prelude::*;
@@ -16,8 +16,8 @@ fn set(slots: &[u16]) -> LockRequest {
     LockRequest::Slots(SlotSet::new(slots.iter().map(|n| slot(*n)).collect()).unwrap())
 }
 
-/// Plays requests (`A1,2` for slots 1 and 2, `A*` for all; `A!1` for who comes before all that
-/// wait) and releases (`-A`); each gives the operations that it grants.
+/// Runs a script of requests (`A1,2` for slots 1 and 2, `A*` for all, `A!1` to seize) and releases
+/// (`-A`). `expect` lists the grants of each step.
 #[track_caller]
 fn check(script: &str, expect: &str) {
     let (mut locks, mut seen) = (LockTable::default(), Vec::new());
@@ -63,7 +63,7 @@ fn first_come_first_served() {
 }
 
 #[test]
-fn a_request_for_all_waits_for_all_before_it_and_keeps_all_behind_it() {
+fn a_request_for_all_slots_is_a_barrier() {
     check("A* B1 C2 -A", "A . . BC");
     check("A1 B2 C* D3 -A -B -C", "A B . . . C D");
     check("A1 B* C* D1 -A -B -C -D", "A . . . B C D .");
@@ -73,7 +73,7 @@ fn a_request_for_all_waits_for_all_before_it_and_keeps_all_behind_it() {
 }
 
 #[test]
-fn who_uses_a_slot_already_comes_before_all_that_wait() {
+fn seizing_overtakes_waiters() {
     check("A1,2 B1,3 C!3 -A -C", "A . C . B");
     check("A1 B1 C!1 -A -C", "A . . C B");
     check("A1,2 B1,3 D* C!3 -A -C -B", "A . . C . B D");
@@ -82,7 +82,7 @@ fn who_uses_a_slot_already_comes_before_all_that_wait() {
 }
 
 #[test]
-fn what_is_locked_is_seen() {
+fn only_granted_slots_are_locked() {
     let mut locks = LockTable::default();
     assert!(locks.is_idle() && !locks.is_locked(slot(0)));
     assert!(locks.request(op(1), set(&[0, 63, 64, 16383])));
@@ -108,7 +108,7 @@ fn sets_are_sorted_without_doubles_and_not_empty() {
 }
 
 #[test]
-fn releasing_what_is_not_known_changes_nothing() {
+fn releasing_an_unknown_op_is_ignored() {
     let (mut locks, mut granted) = (LockTable::default(), Vec::new());
     locks.release(op(1), &mut granted);
     locks.request(op(2), set(&[1]));
@@ -117,14 +117,14 @@ fn releasing_what_is_not_known_changes_nothing() {
 }
 
 #[test]
-#[should_panic(expected = "an operation asks a shard once")]
+#[should_panic(expected = "duplicate lock request")]
 fn an_operation_does_not_wait_for_itself() {
     let mut locks = LockTable::default();
     locks.request(op(1), set(&[1]));
     locks.request(op(1), set(&[1]));
 }
 
-/// Slots and number of those who share none with one another, `None` for all.
+/// The slots of a request, or `None` for all slots.
 pub(super) type Asked = Option<BTreeSet<u16>>;
 
 fn lock_request(asked: &Asked) -> LockRequest {
@@ -145,12 +145,12 @@ pub(super) fn asked(slots: u16) -> impl Strategy<Value = Asked> {
     ]
 }
 
-/// The definition, word by word: a list in order of arrival.
+/// The reference model: a list of requests in arrival order.
 #[derive(Default)]
 struct Line(Vec<(OpId, Asked, bool)>);
 
 impl Line {
-    /// Grants whoever shares nothing with any earlier one.
+    /// Grants each request that conflicts with no earlier one.
     fn grant(&mut self) -> Vec<OpId> {
         let mut granted = Vec::new();
         for i in 0..self.0.len() {
@@ -195,7 +195,7 @@ proptest! {
                         continue;
                     }
                     let (op, ..) = line.0.remove(index.index(line.0.len()));
-                    let mut granted = vec![op]; // what is there already stays
+                    let mut granted = vec![op]; // release must only append
                     locks.release(op, &mut granted);
                     prop_assert_eq!(&granted[1..], line.grant());
                 }

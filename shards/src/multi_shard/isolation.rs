@@ -1,8 +1,8 @@
-//! What makes an operation look like one instant on all its shards: a stopped clock, pinned slots,
-//! and one decision about memory.
+//! Makes an operation appear instantaneous on all its shards, through a frozen clock, pinned slots
+//! and a single `maxmemory` decision.
 //!
-//! Each lock moves the operation's clock forward to the time at which it is granted. After the last
-//! lock the clock stands still, so no key expires between two commands of the operation.
+//! Each lock advances the operation's clock to the time of its grant. After the last lock the clock
+//! is frozen, so no key expires between two commands of the operation.
 
 #![forbid(unsafe_code)]
 

@@ -1,26 +1,26 @@
-//! Several shards' replies made into one.
+//! Merges the encoded replies of several shards into one.
 //!
-//! Owns the merging of encoded replies; reads only the heads that our own encoder writes.
-//! The first error wins wherever there is one, as nothing else would tell the client.
+//! Only output of our own encoder is parsed. If any reply is an error, the first error is the
+//! result.
 
 #![forbid(unsafe_code)]
 
 use crate::number;
 use crate::reply::{Protocol, Reply};
 
-/// Takes the first error out, if there is one.
+/// Removes and returns the first error reply.
 fn first_error(replies: &mut Vec<Reply>) -> Option<Reply> {
     let at = replies.iter().position(|reply| reply.bytes.first() == Some(&b'-'))?;
     Some(replies.swap_remove(at))
 }
 
-/// The number behind the first byte of a reply, and where its line ends.
+/// Parses the number after a reply's type byte. Returns it with the offset after its line.
 pub(super) fn head(bytes: &[u8]) -> Option<(i64, usize)> {
     let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
     Some((number::integer(bytes.get(1..end)?)?, end + 2))
 }
 
-/// Numbers added up.
+/// Sums integer replies.
 pub(super) fn sum(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
     if let Some(error) = first_error(&mut replies) {
         return error;
@@ -35,7 +35,7 @@ pub(super) fn all(mut replies: Vec<Reply>) -> Reply {
     first_error(&mut replies).or_else(|| replies.into_iter().next()).unwrap_or_default()
 }
 
-/// Arrays one behind the other.
+/// Concatenates array replies.
 pub(super) fn arrays(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
     if let Some(error) = first_error(&mut replies) {
         return error;
@@ -52,8 +52,7 @@ pub(super) fn arrays(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
     uninterrupted
 }
 
-/// The strings of several arrays as one array. `order` says of each which array has it; those of one
-/// array keep their order.
+/// Interleaves arrays of strings. `order` gives the source array of each output element.
 pub(super) fn in_order(mut replies: Vec<Reply>, order: &[u16], protocol: Protocol) -> Reply {
     if let Some(error) = first_error(&mut replies) {
         return error;
@@ -65,7 +64,7 @@ pub(super) fn in_order(mut replies: Vec<Reply>, order: &[u16], protocol: Protoco
     merged
 }
 
-/// An encoded array of strings and nulls, read one by one.
+/// A cursor over an encoded array of strings and nulls.
 struct Strings<'a> {
     reply: &'a Reply,
     at: usize,
@@ -81,7 +80,7 @@ impl<'a> Strings<'a> {
         let rest = &self.reply.bytes[self.at..];
         let len = match head(rest) {
             Some((len @ 0.., start)) => match self.reply.blobs.get(self.next_blob) {
-                // Its bytes lie elsewhere.
+                // The string's bytes are in a blob.
                 Some((at, blob)) if *at == self.at + start => {
                     to.blobs.push((to.bytes.len() + start, blob.clone()));
                     self.next_blob += 1;
@@ -97,7 +96,7 @@ impl<'a> Strings<'a> {
     }
 }
 
-/// One of several keys, each followed by how many keys it stands for.
+/// Picks one shard's RANDOMKEY reply, weighted by the DBSIZE reply that follows it.
 pub(super) fn random_key(replies: Vec<Reply>, protocol: Protocol, random: u64) -> Reply {
     let null = {
         let mut reply = Reply::new(protocol);
@@ -153,7 +152,7 @@ pub(super) fn memory(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
     joined
 }
 
-/// Lines of clients, in the order of their numbers.
+/// Merges CLIENT LIST replies, sorted by client ID.
 pub(super) fn clients(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
     if let Some(error) = first_error(&mut replies) {
         return error;
@@ -172,7 +171,7 @@ pub(super) fn clients(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
     uninterrupted
 }
 
-/// Numbers of clients closed, or, of the old form, whether there was one.
+/// Merges CLIENT KILL replies: sums the counts, or for the old syntax returns any OK.
 pub(super) fn kills(replies: Vec<Reply>, protocol: Protocol) -> Reply {
     if let Some(done) = replies.iter().position(|reply| reply.bytes.first() == Some(&b'+')) {
         let mut replies = replies;
@@ -181,7 +180,7 @@ pub(super) fn kills(replies: Vec<Reply>, protocol: Protocol) -> Reply {
     sum(replies, protocol)
 }
 
-/// Whether a script was ended somewhere; if not, rather that one cannot be than that there is none.
+/// Merges SCRIPT KILL replies. Prefers OK, then UNKILLABLE, then BUSY, over NOTBUSY.
 pub(super) fn script_kills(mut replies: Vec<Reply>) -> Reply {
     let best = ["+", "-UNKILLABLE", "-BUSY"].iter().find_map(|start| {
         replies.iter().position(|reply| reply.bytes.starts_with(start.as_bytes()))
@@ -233,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_random_key_is_as_likely_as_its_shard_is_full() {
+    fn random_key_is_weighted_by_shard_size() {
         let parts = ["$1\r\na\r\n", ":1\r\n", "$-1\r\n", ":0\r\n", "$1\r\nb\r\n", ":3\r\n"];
         let picked: Vec<u8> =
             (0..4).map(|random| random_key(replies(&parts), R2, random).bytes[4]).collect();
@@ -242,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn killed_somewhere_is_killed() {
+    fn client_kill_succeeds_if_any_shard_does() {
         check(|r| kills(r, R2), &["-ERR No such client\r\n", "+OK\r\n"], "+OK\r\n");
         check(|r| kills(r, R2), &["-ERR No such client\r\n"], "-ERR No such client\r\n");
         check(|r| kills(r, R2), &[":1\r\n", ":0\r\n"], ":1\r\n");

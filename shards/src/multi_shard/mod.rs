@@ -1,20 +1,18 @@
-//! Commands over several shards: atomic and isolated, as on one.
+//! Atomic, isolated commands across shards.
 //!
-//! Owns the order in which slots are locked, parts sent, answers merged and locks released.
-//! Sans-IO: tasks go out, answers come in; who carries them, and that each reaches its shard once
-//! and in order, is the mesh's business. Never releases a lock before all are granted (two-phase
-//! locking; Bernstein, Hadzilacos, Goodman 1987, chapter 3), and takes them in ascending order of
-//! shards, so that no two operations wait for each other.
+//! The coordinator is a state machine without I/O: it emits tasks and consumes their answers. The
+//! transport must deliver each once and in order. It uses two-phase locking (Bernstein, Hadzilacos,
+//! Goodman 1987, chapter 3), and locks shards in ascending order to prevent deadlock.
 //!
-//! Where there is a journal, what an operation changes at several shards is one batch there. So they
-//! keep their locks until the shard where it began has all their records.
+//! With a journal, an operation's changes on all shards form one batch. The participants then keep
+//! their locks until the coordinator has all their records.
 //!
 //! ```text
 //! begin -> lock shard 0 -> lock shard 1 ... -> [watches intact?] -> stage -> ... -> done
 //!                                  |                 | no                ^ |
 //!                                  |                 +-> release, null   +-+ the next stage
-//!                                  +-> one stage: its parts go with the last lock, and every
-//!                                      home releases once it has done its own
+//!                                  +-> one stage: its parts go with the last lock, and each
+//!                                      shard releases after running its own
 //! ```
 
 #![forbid(unsafe_code)]
@@ -58,25 +56,25 @@ use crate::time::{Nanos, Now};
 use isolation::Isolation;
 use split::{OpCommand, Parts, Splitter};
 
-/// What one shard is asked: to lock, then to run commands in their order, then to release. It is
-/// answered once, unless it neither locks nor runs anything.
+/// One shard's step in an operation: lock, run commands in order, release. It is answered once,
+/// unless it only releases.
 #[derive(Debug)]
 pub struct ShardTask {
-    /// The operation that it belongs to.
+    /// The operation that the task belongs to.
     pub op: OpId,
-    /// The client that it runs for.
+    /// The client on whose behalf the task runs.
     pub client: ClientInfo,
-    /// What to lock before anything is done.
+    /// The lock to acquire first, if any.
     pub lock: Option<LockRequest>,
-    /// What to do then.
+    /// The commands to run, in order.
     pub commands: Vec<SubCommand>,
-    /// Whether the lock ends with it.
+    /// Whether to release the lock afterwards.
     pub release: bool,
-    /// Whether commands run without steps, since other shards are locked meanwhile.
+    /// Whether incremental commands run to completion, because other shards are locked meanwhile.
     pub uninterrupted: bool,
-    /// Whether an answer is awaited.
+    /// Whether the coordinator expects an answer.
     pub wants_answer: bool,
-    /// Whether what changes goes with the answers, to be one batch of the journal.
+    /// Whether journal records return with the answer, to form one batch.
     pub grouped: bool,
     /// Whether the lock waits for reservations of blocked clients. Only an operation's first lock may.
     pub yields_to_waiters: bool,
@@ -111,29 +109,29 @@ impl TaskAnswer {
     }
 }
 
-/// Tasks and whom each is for.
+/// Tasks, each with its destination shard.
 pub type Tasks = Vec<(ShardId, ShardTask)>;
 
-/// What an answer has led to.
+/// The next action of a [`MultiShardOp`].
 #[derive(Debug)]
 pub enum Step {
-    /// Send these and wait for answers.
+    /// Send these tasks and wait for answers.
     Go(Tasks),
-    /// Nothing more is awaited: [`MultiShardOp::finish`]. First the records join this shard's batch
-    /// of changes, then these are sent.
+    /// The operation is complete. Add the records to this shard's journal batch, then send the
+    /// tasks, and call [`MultiShardOp::finish`].
     Done(Tasks, Records),
 }
 
-/// What became of an operation.
+/// The result of a finished operation.
 #[derive(Debug)]
 pub struct Outcome {
-    /// For the client.
+    /// The reply for the client.
     pub reply: Reply,
-    /// Whether its connection is to be closed.
+    /// Whether the client's connection must be closed.
     pub closes: bool,
     /// Whether a watched key had changed.
     pub broken: bool,
-    /// What it has done, if that was a pipeline: its memory can be used again.
+    /// The operation's pipeline, if it had one, for reuse of its buffers.
     pub pipeline: Option<Box<Pipeline>>,
 }
 
@@ -143,60 +141,62 @@ enum Kind {
     Exec,
 }
 
-/// What one shard owes: which item each of its parts belongs to.
+/// An outstanding answer, with the command that each of its parts belongs to.
 #[derive(Debug)]
 struct PendingAnswer {
     shard: ShardId,
     items: Vec<usize>,
 }
 
-/// Parts that go out together, by home: which item each belongs to, and as which of its own.
+/// Sub-commands that are sent together, grouped by shard. Each has its command's index and its
+/// index within that command.
 type Stage = Vec<(ShardId, Vec<(usize, usize, SubCommand)>)>;
 
-/// See the module's text.
+/// The coordinator of one command, transaction or pipeline that spans shards.
 #[derive(Debug)]
 pub struct MultiShardOp {
     id: OpId,
     client: ClientInfo,
     kind: Kind,
-    /// In ascending order of shards.
+    /// The locks to take, in ascending shard order.
     locks: Vec<(ShardId, LockRequest)>,
     granted: usize,
-    /// Homes that have been told to release.
+    /// Shards that have been sent their release.
     released: Vec<ShardId>,
-    /// Homes to ask whether watches are intact.
+    /// Shards on which the client's watches must be checked.
     watched: Vec<ShardId>,
     checking_watches: bool,
     broken: bool,
     refused: Option<CommandError>,
     closes: bool,
     items: Vec<OpCommand>,
-    /// The protocol of each item's reply: HELLO amid them changes that of those behind it.
+    /// The protocol of each command's reply. A HELLO in a transaction changes it for later
+    /// commands.
     protocols: Vec<Protocol>,
-    /// Items begun so far.
+    /// Number of commands started so far.
     started: usize,
-    /// Answers of the items under way, by item, in the order of their parts.
+    /// The answers of each running command, in the order of its parts.
     answers: Vec<Vec<Option<SubReply>>>,
     pending: Vec<PendingAnswer>,
     /// Parts of the stage that goes out once the last lock is granted.
     last_stage: Stage,
     random: u64,
-    /// Parts that have gone out.
+    /// Number of sub-commands sent.
     parts: usize,
-    /// Whether its changes are one batch of the journal, and those that have come.
+    /// Whether the operation's changes form one journal batch, collected in `changes`.
     grouped: bool,
     changes: Records,
     isolation: Isolation,
 }
 
-/// What an operation needs to run scripts.
+/// The shard state that an operation needs to run scripts.
 #[derive(Clone, Copy, Debug)]
 pub struct ScriptContext<'a> {
-    /// Those that the shard knows where it begins.
+    /// The coordinating shard's script cache.
     pub scripts: &'a Scripts,
-    /// Whether memory is used up.
+    /// Whether `maxmemory` is exhausted.
     pub no_room: bool,
-    /// Why nothing may be written, if so.
+    /// The error for writes, if the node rejects them.
     pub no_writes: Option<&'static str>,
     /// Bytes that a script may allocate.
     pub max_memory: usize,
@@ -208,28 +208,28 @@ pub struct ScriptContext<'a> {
     pub caller: Option<&'a Caller>,
 }
 
-/// Where an operation begins.
+/// The parameters of a new [`MultiShardOp`].
 #[derive(Clone, Copy, Debug)]
 pub struct OpStart<'a> {
-    /// Its number.
+    /// The operation's ID.
     pub id: OpId,
-    /// Which shard owns what.
+    /// The assignment of slots to shards.
     pub partition: Partition,
-    /// Logical databases.
+    /// Number of logical databases.
     pub databases: u8,
-    /// Something random.
+    /// A random number, for RANDOMKEY.
     pub random: u64,
-    /// The one shard whose keys it concerns: its client takes that for a node of its own.
+    /// Restricts the operation to one shard, for a cluster client that sees it as a node.
     pub only_shard: Option<ShardId>,
-    /// Whether changes are written down.
+    /// Whether changes are journaled.
     pub journaled: bool,
-    /// None where no script is among its commands.
+    /// `None` if the operation cannot contain a script.
     pub scripts: Option<ScriptContext<'a>>,
 }
 
 impl MultiShardOp {
-    /// Of one command that concerns several shards. Keys of WATCH become the session's at
-    /// once, so that whatever ends its watches ends them where they are under way, too.
+    /// Starts an operation for one command. WATCH keys are added to the session immediately, so
+    /// that a disconnect also removes watches still in flight.
     pub fn from_command(
         start: OpStart<'_>,
         session: &mut Session,
@@ -260,14 +260,17 @@ impl MultiShardOp {
         (operation, step)
     }
 
-    /// Of the commands queued since MULTI; ends the transaction and the watches. `refused`
-    /// says why nothing of it may run, should the watches be intact.
+    /// Starts an operation for EXEC, and ends the session's transaction and watches. If `refused`
+    /// is set, nothing runs, and it is the reply unless a watch is broken.
     pub fn from_exec(
         start: OpStart<'_>,
         session: &mut Session,
         refused: Option<CommandError>,
     ) -> (Self, Step) {
-        debug_assert!(session.transaction.as_ref().is_some_and(|t| !t.refused), "see `place`");
+        debug_assert!(
+            session.transaction.as_ref().is_some_and(|t| !t.refused),
+            "see `command_target`"
+        );
         let Transaction { mut queue, denied, .. } = *session.transaction.take().unwrap_or_default();
         if refused.is_some() {
             queue.clear();
@@ -308,14 +311,13 @@ impl MultiShardOp {
         (operation, step)
     }
 
-    /// Of requests of one connection that are at home on several shards, in their order; there is
-    /// at least one.
+    /// Starts an operation for a non-empty pipeline of one connection's requests.
     pub fn from_pipeline(
         start: OpStart<'_>,
         session: &Session,
         mut pipeline: Pipeline,
     ) -> (Self, Step) {
-        let spec = pipeline.first().expect("there is something to do");
+        let spec = pipeline.first().expect("the pipeline is not empty");
         let locks = locks(start, false, pipeline.take_slots());
         let item = OpCommand::Pipeline(spec, session.db, Box::new(pipeline));
         let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
@@ -379,23 +381,23 @@ impl MultiShardOp {
         }
     }
 
-    /// Its number.
+    /// The operation's ID.
     pub fn id(&self) -> OpId {
         self.id
     }
 
-    /// What a script that runs has locked, of each shard; nothing while there is none.
+    /// The locks held by the operation's script. Empty if it has none, or is still locking.
     pub fn held_by_script(&self) -> &[(ShardId, LockRequest)] {
         let runs = self.granted == self.locks.len() && self.items.iter().any(OpCommand::is_script);
         if runs { &self.locks } else { &[] }
     }
 
-    /// Commands it consists of, for counting.
+    /// The operation's commands, for statistics.
     pub fn commands(&self) -> impl Iterator<Item = &'static CommandSpec> {
         self.items.iter().map(OpCommand::spec)
     }
 
-    /// Parts that have gone out so far, each with its own arguments and answer.
+    /// Number of sub-commands sent so far.
     pub fn parts(&self) -> usize {
         self.parts
     }
@@ -410,18 +412,18 @@ impl MultiShardOp {
         self.isolation.clock(now)
     }
 
-    /// A shard has answered its task.
+    /// Processes a shard's answer to its task.
     pub fn answer(&mut self, shard: ShardId, answer: TaskAnswer) -> Step {
         let TaskAnswer { replies, mut changes, wall_us } = answer;
         self.isolation.wall_us = self.isolation.wall_us.max(wall_us);
         self.changes.append(&mut changes);
         let Some(at) = self.pending.iter().position(|owed| owed.shard == shard) else {
-            debug_assert!(false, "an answer that nobody waits for");
+            debug_assert!(false, "unexpected task answer");
             return Step::Go(Vec::new());
         };
         let owed = self.pending.swap_remove(at);
         if let [SubReply::Busy] = replies[..] {
-            // It has asked for one lock at a time, and holds those before.
+            // Locks are requested one at a time, so only the earlier ones need releasing.
             self.refused = Some(CommandError::Text(BUSY));
             self.last_stage.clear();
             return self.done();
@@ -448,7 +450,7 @@ impl MultiShardOp {
         self.next()
     }
 
-    /// All that was awaited is there.
+    /// Decides the next step, once all outstanding answers have arrived.
     fn next(&mut self) -> Step {
         if self.granted < self.locks.len() {
             return Step::Go(self.lock_next());
@@ -505,7 +507,7 @@ impl MultiShardOp {
 
     fn check_watches(&mut self) -> Tasks {
         self.checking_watches = true;
-        let db = DbId(0); // a watch knows its own
+        let db = DbId(0); // ignored: each watch has its own database
         let homes = std::mem::take(&mut self.watched);
         homes
             .into_iter()
@@ -516,7 +518,7 @@ impl MultiShardOp {
             .collect()
     }
 
-    /// Begins items until one of them has a second stage.
+    /// Starts commands up to and including the first one with several stages.
     fn begin_stage(&mut self) -> Stage {
         let mut stage = Vec::new();
         while self.started < self.items.len() {
@@ -545,7 +547,7 @@ impl MultiShardOp {
         }
     }
 
-    /// Merges what has been answered; parts of the next stage, if there is one.
+    /// Passes the answers to their commands, and returns the sub-commands of the next stage.
     fn collect(&mut self) -> Stage {
         let mut stage = Vec::new();
         for n in 0..self.started {
@@ -554,7 +556,7 @@ impl MultiShardOp {
             }
             let answers: Option<Vec<SubReply>> =
                 std::mem::take(&mut self.answers[n]).into_iter().collect();
-            let answers = answers.expect("all that was owed has come");
+            let answers = answers.expect("all parts are answered");
             let random = self.random.rotate_left(n as u32);
             let parts = self.items[n].resume(answers, self.protocols[n], random);
             self.put(n, parts, &mut stage);
@@ -562,7 +564,7 @@ impl MultiShardOp {
         stage
     }
 
-    /// `last`: nothing follows, so that homes release their locks at once if they may.
+    /// Sends a stage. If it is the `last`, shards release their locks with it where possible.
     fn send(&mut self, stage: Stage, last: bool) -> Step {
         let last = last && !self.grouped;
         let mut tasks: Tasks = Vec::new();
@@ -586,7 +588,7 @@ impl MultiShardOp {
         Step::Done(self.release_all(), std::mem::take(&mut self.changes))
     }
 
-    /// Releases what is still locked.
+    /// Builds release tasks for all remaining locks.
     fn release_all(&mut self) -> Tasks {
         let held: Vec<ShardId> = self.locks[..self.granted].iter().map(|(s, _)| *s).collect();
         let left: Vec<ShardId> =
@@ -618,8 +620,8 @@ impl MultiShardOp {
         }
     }
 
-    /// The reply. Commands without keys run now, by `local`, which returns whether the
-    /// connection is to be closed.
+    /// Builds the operation's reply. Keyless commands run now through `local`, which returns
+    /// whether the connection must close.
     pub fn finish(
         self,
         local: &mut dyn FnMut(&'static CommandSpec, &Args<'_>, &mut Reply) -> bool,
@@ -665,7 +667,7 @@ impl MultiShardOp {
     }
 }
 
-/// All that a client may listen to at some moment of a transaction.
+/// All topics that a client may be subscribed to at some point of a transaction.
 fn topics_amid(session: &Session, queue: &[(&'static CommandSpec, OwnedArgs)]) -> Option<Topics> {
     let of_pubsub = |spec: &CommandSpec| spec.request_policy == RequestPolicy::Subscribe;
     if !queue.iter().any(|(spec, _)| of_pubsub(spec)) {
@@ -696,7 +698,7 @@ fn splitter<'a>(start: OpStart<'a>, session: &Session, topics: Option<&'a Topics
     }
 }
 
-/// What to lock, in ascending order of shards.
+/// Groups `slots`, or all slots if `every` is set, into lock requests in ascending shard order.
 fn locks(start: OpStart<'_>, every: bool, mut slots: Vec<SlotId>) -> Vec<(ShardId, LockRequest)> {
     let OpStart { partition, only_shard, .. } = start;
     if let (true, Some(shard)) = (every, only_shard) {

@@ -1,8 +1,6 @@
-//! One shard as a participant in operations: locks granted in turn, commands done one after
-//! another.
+//! A shard's side of multi-shard operations: acquiring locks and running tasks.
 //!
-//! Owns what waits for a lock: tasks of operations, and the places of single commands among them.
-//! Sans-IO; knows neither who sent a task nor how its answer goes back.
+//! This module does no I/O. The caller delivers tasks and sends their answers.
 
 #![forbid(unsafe_code)]
 
@@ -21,8 +19,7 @@ use super::isolation::Isolation;
 use super::reservations::{ReservationId, Reservations};
 use super::{ClientInfo, ShardTask, Started, SubCommand, SubReply, TaskAnswer, Work};
 
-/// See the module's text. At most one task waits for each operation under way in the node,
-/// and a client has one at a time.
+/// A shard's locks, and the tasks that wait for them. At most one task waits per operation.
 #[derive(Debug, Default)]
 pub struct Participant {
     locks: LockTable,
@@ -31,17 +28,17 @@ pub struct Participant {
     granted: Vec<OpId>,
 }
 
-/// What may run now that its lock is granted.
+/// Work whose lock has been granted.
 #[derive(Debug)]
 pub enum Granted {
     /// A task may run.
     Task(ShardTask),
-    /// A command that has called [`Participant::lock`] may run; it releases its lock then.
+    /// A command that called [`Participant::lock`] may run, and must then release its lock.
     Command(OpId),
 }
 
 impl Participant {
-    /// Whether nothing is locked: the one test on the path of a single key.
+    /// Whether nothing is locked or reserved. This is the only check on the single-key fast path.
     #[inline]
     pub fn is_idle(&self) -> bool {
         self.locks.is_idle() && self.reservations.is_empty()
@@ -68,7 +65,7 @@ impl Participant {
         self.reservations.add(slots)
     }
 
-    /// Ends a reservation. Returns what may run now, in order of arrival.
+    /// Ends a reservation. Returns the work that is now granted, in arrival order.
     pub fn end_reservation(&mut self, id: ReservationId) -> Vec<Granted> {
         for (op, slots) in self.reservations.remove(id) {
             if self.locks.request(op, slots) {
@@ -83,12 +80,12 @@ impl Participant {
         slots.is_some_and(|slots| self.locks.request(op, slots))
     }
 
-    /// Operations and single commands that have locked something here, and those that wait.
+    /// The number of granted locks and reservations, and the number of waiting requests.
     pub fn counts(&self) -> (usize, usize) {
         (self.locks.granted() + self.reservations.len(), self.locks.waiting())
     }
 
-    /// A task has come; it is given back when it may run now.
+    /// Requests a task's lock. Returns the task if it can run now, and otherwise queues it.
     pub fn submit(&mut self, mut task: ShardTask) -> Option<ShardTask> {
         let Some(set) = task.lock.take() else { return Some(task) };
         task.held = Some(set.clone());
@@ -99,28 +96,27 @@ impl Participant {
         None
     }
 
-    /// A single command asks for its slots, so that it has its place among operations; `true`
-    /// when they are its own at once. It has no lock elsewhere and waits for nothing once they are,
-    /// so nobody waits for it in turn.
+    /// Requests the slots of a single command, in order with operations. Returns `true` if granted
+    /// immediately. This cannot deadlock, since the command holds no other lock.
     pub fn lock(&mut self, op: OpId, slots: SlotSet) -> bool {
         self.request(op, LockRequest::Slots(slots), true)
     }
 
-    /// A command that has run for a while keeps its slots, or all of them, and goes on later; it
-    /// releases its lock then. `false` while the lock by which it began is still held.
+    /// Locks the slots of a running script that has yielded, ahead of all waiters. Returns `false`
+    /// while the lock under which it started is still held.
     pub fn seize(&mut self, op: OpId, slots: LockRequest) -> bool {
         self.locks.seize(op, slots)
     }
 
-    /// Takes a task away that waits for one of these slots, and says what its end as one that waits
-    /// lets run.
+    /// Removes one waiting task that needs a slot matching `wants`. Also returns the resulting
+    /// grants.
     pub fn refuse(&mut self, wants: impl Fn(SlotId) -> bool) -> Option<(ShardTask, Vec<Granted>)> {
         let op = *self.waiting.keys().find(|op| self.locks.asks_for(**op, &wants))?;
         let task = self.waiting.remove(&op)?;
         Some((task, self.release(op)))
     }
 
-    /// Releases a lock: what may run now, in the order of arrival.
+    /// Releases a lock. Returns the work that is now granted, in arrival order.
     pub fn release(&mut self, op: OpId) -> Vec<Granted> {
         self.reservations.withdraw(op);
         self.locks.release(op, &mut self.granted);
@@ -139,22 +135,21 @@ impl Participant {
     }
 }
 
-/// A task that is being done.
+/// A task that has its lock and is executing.
 #[derive(Debug)]
 pub struct RunningTask {
-    /// The operation that it belongs to.
+    /// The operation that the task belongs to.
     pub op: OpId,
-    /// Whether its lock ends with it.
+    /// Whether to release the lock when the task ends.
     pub release: bool,
-    /// Whether an answer is awaited.
+    /// Whether the coordinator expects an answer.
     pub wants_answer: bool,
-    /// What was answered so far.
+    /// The replies so far.
     replies: Vec<SubReply>,
-    /// What it has changed, once it is done, where that goes into the journal with the changes of
-    /// other shards.
+    /// The finished task's journal records, if they join those of other shards.
     changes: Records,
     grouped: bool,
-    /// Slots that its operation holds from now on.
+    /// The newly granted lock, until the first step has pinned its slots.
     held: Option<LockRequest>,
     isolation: Isolation,
     client: ClientInfo,
@@ -163,16 +158,16 @@ pub struct RunningTask {
     incremental: Option<Incremental>,
 }
 
-/// The part that takes steps.
+/// A sub-command that continues in the next turn.
 #[derive(Debug)]
 enum Incremental {
     Command(Option<&'static CommandSpec>, IncrementalOp, Reply),
     Copy(Box<EntryCopy>),
-    /// Nothing but the next turn.
+    /// Only yields for one turn.
     Pause,
 }
 
-/// Takes the time of parts: the clock is read where another command begins.
+/// Measures the time per command, and reads the clock only when the command changes.
 struct Stopwatch {
     running: Option<(&'static CommandSpec, Nanos)>,
 }
@@ -197,7 +192,7 @@ impl Stopwatch {
 
 impl From<ShardTask> for RunningTask {
     fn from(task: ShardTask) -> Self {
-        debug_assert!(task.lock.is_none(), "its lock has been granted");
+        debug_assert!(task.lock.is_none(), "the lock has been granted");
         let replies = Vec::with_capacity(task.commands.len());
         Self {
             op: task.op,
@@ -222,7 +217,7 @@ impl RunningTask {
         self.held.as_ref().map(|_| self.client.connection)
     }
 
-    /// Commands that it has still to begin.
+    /// Number of commands that the task has not started yet.
     pub fn commands(&self) -> u64 {
         let of_part = |part: &SubCommand| match &part.work {
             Work::Pipeline(requests) => requests.len() as u64,
@@ -231,8 +226,8 @@ impl RunningTask {
         self.left.as_slice().iter().map(of_part).sum()
     }
 
-    /// Does parts until all are done (`true`) or one of them has taken a step of many.
-    /// `session` acts for the client.
+    /// Runs sub-commands until all are done (`true`) or an incremental one yields. `session` stands
+    /// in for the client.
     pub fn step(
         &mut self,
         shard: &mut Shard,

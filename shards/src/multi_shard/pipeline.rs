@@ -1,9 +1,8 @@
-//! Pipelined requests of one connection at several shards, done in their order as one operation.
+//! Runs a connection's pipelined requests for several shards as one operation.
 //!
-//! A pipeline of writes would otherwise wait for one home after the other, since nobody may see
-//! a later write and not an earlier one. Under locks nobody sees any of them before all are done,
-//! and each home does its own in one go. Owns the order of their replies; each request is admitted,
-//! counted and answered by its home as if it had come alone.
+//! Without it, writes would go to one shard after the other, since no client may see a later write
+//! without an earlier one. Under locks none is visible until all are done, so each shard runs its
+//! share at once. Each request is still admitted, counted and answered individually.
 
 #![forbid(unsafe_code)]
 
@@ -20,36 +19,36 @@ use super::request_list::{ListedRequest, RequestList};
 use super::split::Parts;
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply};
 
-/// Requests whose memory is asked for together.
+/// Requests whose keys are prefetched together.
 const CHUNK: usize = 32;
 
-/// See the module's text.
+/// One connection's requests, grouped by home shard, and the order of their replies.
 #[derive(Debug, Default)]
 pub struct Pipeline {
     homes: Vec<(ShardId, RequestList)>,
-    /// Of each request: which of the homes does it, and whether it is silent.
+    /// Per request: its index into `homes`, and whether its reply is suppressed.
     order: Vec<(u16, bool)>,
-    /// Of all keys.
+    /// The slots of all keys.
     slots: Vec<SlotId>,
     first: Option<&'static CommandSpec>,
     writes: bool,
-    /// Requests that each home is likely to get.
+    /// Expected number of requests per shard.
     for_each_home: usize,
-    /// All replies in the order of the requests, once they are there.
+    /// The replies in request order, once all shards have answered.
     merged: Option<Reply>,
-    /// Lists for further homes.
+    /// Empty lists, kept for reuse.
     spare: Vec<RequestList>,
 }
 
 impl Pipeline {
-    /// Makes room for so many short requests, spread over all shards.
+    /// Reserves room for `requests` short requests, spread over all shards.
     pub fn reserve(&mut self, requests: usize, partition: Partition) {
         self.order.reserve(requests);
         self.slots.reserve(requests);
         self.for_each_home = 1 + requests * 3 / 2 / usize::from(partition.shards());
     }
 
-    /// Empties it, to be used again with the memory that it has.
+    /// Clears the pipeline and keeps its buffers.
     pub fn clear(&mut self) {
         let lists = std::mem::take(&mut self.homes).into_iter().map(|(_, list)| list);
         self.spare.extend(lists.filter_map(RequestList::emptied));
@@ -58,8 +57,8 @@ impl Pipeline {
         (self.first, self.writes, self.merged) = (None, false, None);
     }
 
-    /// Adds a request, all of whose keys are at `home`. `first` is its first key, if that has been
-    /// hashed; `silent` that no reply is wanted (CLIENT REPLY).
+    /// Adds a request whose keys all belong to `home`. `first` is the hash of its first key, if
+    /// known. `silent` suppresses its reply (CLIENT REPLY).
     pub fn push(
         &mut self,
         home: ShardId,
@@ -86,22 +85,22 @@ impl Pipeline {
         self.writes |= spec.flags.has(Flags::WRITE);
     }
 
-    /// Requests.
+    /// Number of requests.
     pub fn len(&self) -> usize {
         self.order.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no requests.
     pub fn is_empty(&self) -> bool {
         self.order.is_empty()
     }
 
-    /// Requests that want a reply.
+    /// Number of requests that expect a reply.
     pub(super) fn replies(&self) -> usize {
         self.order.iter().filter(|(_, silent)| !silent).count()
     }
 
-    /// Shards that have something to do.
+    /// Number of shards with requests.
     pub fn homes(&self) -> usize {
         self.homes.len()
     }
@@ -116,12 +115,12 @@ impl Pipeline {
         std::mem::take(&mut self.slots)
     }
 
-    /// Whether any of them may change something.
+    /// Whether any request is a write.
     pub(super) fn may_change(&self) -> bool {
         self.writes
     }
 
-    /// What each home is to do.
+    /// Builds one sub-command per shard.
     pub(super) fn start(&mut self, db: DbId) -> Parts {
         let part = |(home, mut requests): (ShardId, RequestList)| {
             requests.reserve_replies();
@@ -130,7 +129,7 @@ impl Pipeline {
         std::mem::take(&mut self.homes).into_iter().map(part).collect()
     }
 
-    /// All homes have answered, in the order of their parts.
+    /// Merges the shards' answers, given in the order of their sub-commands, into request order.
     pub(super) fn merge(&mut self, answers: Vec<SubReply>, protocol: Protocol) {
         let mut homes: Vec<Replies> = answers.into_iter().map(Replies::new).collect();
         let mut merged = Reply::new(protocol);
@@ -142,18 +141,18 @@ impl Pipeline {
         self.merged = Some(merged);
     }
 
-    /// All replies in the order of the requests; none before all homes have answered.
+    /// Takes the merged replies. `None` until all shards have answered.
     pub(super) fn take_merged(&mut self) -> Option<Reply> {
         self.merged.take()
     }
 }
 
-/// What one home has answered.
+/// A cursor over one shard's replies.
 struct Replies {
-    /// Has the replies' bytes, and where each ends.
+    /// Holds the encoded replies and their end offsets.
     list: RequestList,
     blobs: std::iter::Peekable<std::vec::IntoIter<(usize, crate::store::Blob)>>,
-    /// How many have been taken, and where the next one starts.
+    /// Number of replies taken. `start` is the offset of the next.
     taken: usize,
     start: usize,
 }
@@ -162,14 +161,14 @@ impl Replies {
     fn new(answer: SubReply) -> Self {
         let (reply, mut list) = match answer {
             SubReply::Pipeline(reply, list) => (reply, list),
-            // Each of its requests is answered by an error then.
+            // Each of this shard's requests then gets an error.
             _ => (Reply::default(), RequestList::default()),
         };
         list.replies = reply.bytes;
         Self { list, blobs: reply.blobs.into_iter().peekable(), taken: 0, start: 0 }
     }
 
-    /// Puts the next reply behind what is there, or drops it.
+    /// Appends the next reply to `merged`, or skips it if that is `None`.
     fn next_into(&mut self, mut merged: Option<&mut Reply>) {
         let Some(&end) = self.list.ends.get(self.taken) else {
             if let Some(merged) = merged {
@@ -190,7 +189,7 @@ impl Replies {
     }
 }
 
-/// One home's requests, one after the other.
+/// Executes one shard's share of a pipeline, in order.
 pub(super) fn execute(
     mut requests: RequestList,
     shard: &mut Shard,
@@ -210,7 +209,7 @@ pub(super) fn execute(
         if let Some(at) = first {
             args = args.with_key(spec.keys.first as u32, at, hints[n % CHUNK]);
         }
-        // What has keys takes no steps and closes no connection.
+        // Commands with keys are never incremental and never close the connection.
         dispatch(shard, session, node, Some(spec), &args, now, &mut reply);
         if shard.effects.blocked.take().is_some() {
             // Only CL.THROTTLE gets here, if its limit has changed since the pipeline was formed.
@@ -223,7 +222,7 @@ pub(super) fn execute(
     SubReply::Pipeline(reply, requests)
 }
 
-/// The memory of all keys is on its way before that of the first is used.
+/// Prefetches the first keys of up to `CHUNK` requests, starting at `from`.
 fn prefetch(
     requests: &RequestList,
     from: usize,

@@ -1,9 +1,8 @@
-//! Requests for one shard, one behind the other in the same memory.
+//! A list of requests for one shard, stored contiguously.
 //!
-//! Owns a copy of their arguments, and the memory of their replies: a pipeline of any length takes
-//! a few allocations for each home. All of it comes back with the replies, and the next pipeline uses
-//! it again. `B` are long arguments, which are not copied: as they are here, or on their way to
-//! another thread.
+//! A pipeline of any length needs only a few allocations per shard, and they return with the
+//! replies for reuse. `B` is the type of large arguments, which are not copied: local blobs, or
+//! their form in transit.
 
 #![forbid(unsafe_code)]
 
@@ -12,27 +11,27 @@ use std::ops::Range;
 use crate::command::{Args, CommandSpec, Span};
 use crate::store::{Blob, KeyHash};
 
-/// Bytes of a request with a short value.
+/// Estimated size of a request with a short value.
 const SHORT_REQUEST: usize = 128;
 /// Bytes of replies such as `+OK` and small numbers.
 const SHORT_REPLY: usize = 8;
-/// A list with more memory than this is freed instead of used again.
+/// Lists with larger buffers are freed instead of reused.
 const KEEPS_BYTES: usize = 64 << 10;
 
-/// See the module's text.
+/// Requests for one shard, with the buffer for their replies.
 #[derive(Debug)]
 pub struct RequestList<B = Blob> {
     bytes: Vec<u8>,
     spans: Vec<Span>,
-    /// Which argument of its request each is.
+    /// Large arguments, each with its index within its request.
     blobs: Vec<(u32, B)>,
     requests: Vec<Head>,
-    /// Replies one behind the other, and where each ends.
+    /// The concatenated replies. `ends` has the end offset of each.
     pub(super) replies: Vec<u8>,
     pub(super) ends: Vec<usize>,
 }
 
-/// One request, whose arguments begin where those of the one before end.
+/// One request. Its arguments start where those of the previous one end.
 #[derive(Clone, Copy, Debug)]
 struct Head {
     spec: &'static CommandSpec,
@@ -41,11 +40,11 @@ struct Head {
     blobs_end: u32,
 }
 
-/// A request of a list.
+/// A request borrowed from a [`RequestList`].
 #[derive(Debug)]
 pub(super) struct ListedRequest<'a> {
     pub(super) spec: &'static CommandSpec,
-    /// Its first key hashed, if that has been done.
+    /// Hash of the first key, if known.
     pub(super) first: Option<KeyHash>,
     pub(super) args: Args<'a>,
 }
@@ -59,33 +58,32 @@ impl Default for RequestList {
 }
 
 impl<B> RequestList<B> {
-    /// Requests.
     pub(super) fn len(&self) -> usize {
         self.requests.len()
     }
 
-    /// The same with other long arguments.
+    /// Converts the large arguments.
     pub(super) fn with_blobs<C>(self, mut convert: impl FnMut(B) -> C) -> RequestList<C> {
         let Self { bytes, spans, blobs, requests, replies, ends } = self;
         let blobs = blobs.into_iter().map(|(n, blob)| (n, convert(blob))).collect();
         RequestList { bytes, spans, blobs, requests, replies, ends }
     }
 
-    /// The first keys of some requests.
+    /// The first-key hashes of the requests in `range`.
     pub(super) fn keys(&self, range: Range<usize>) -> impl Iterator<Item = Option<KeyHash>> {
         self.requests[range].iter().map(|head| head.first)
     }
 }
 
 impl RequestList {
-    /// Makes room for so many short requests.
+    /// Reserves room for `requests` short requests.
     pub(super) fn reserve(&mut self, requests: usize) {
         self.bytes.reserve(SHORT_REQUEST * requests);
         self.spans.reserve(3 * requests);
         self.requests.reserve(requests);
     }
 
-    /// Empties it, to be used again; none if that would keep much memory.
+    /// Clears the list for reuse. Returns `None` if its buffers are too large to keep.
     pub(super) fn emptied(mut self) -> Option<Self> {
         let spans = self.spans.capacity() * size_of::<Span>();
         if self.bytes.capacity().max(self.replies.capacity()).max(spans) > KEEPS_BYTES {
@@ -101,13 +99,13 @@ impl RequestList {
         Some(self)
     }
 
-    /// Takes the memory that short replies to all requests need.
+    /// Reserves room for a short reply to each request.
     pub(super) fn reserve_replies(&mut self) {
         self.replies.reserve(SHORT_REPLY * self.len());
         self.ends.reserve(self.len());
     }
 
-    /// All are done: gives back their long arguments, which belong to this shard's store.
+    /// Drops the large arguments after execution, on the shard whose store owns them.
     pub(super) fn forget_blobs(&mut self) {
         self.blobs.clear();
     }
@@ -125,7 +123,7 @@ impl RequestList {
         self.requests.push(Head { spec, first, spans_end, blobs_end });
     }
 
-    /// One of them.
+    /// The request at index `number`.
     pub(super) fn get(&self, number: usize) -> ListedRequest<'_> {
         let Head { spec, first, spans_end, blobs_end } = self.requests[number];
         let before = number.checked_sub(1).map(|n| self.requests[n]);

@@ -56,7 +56,7 @@ impl Reservations {
         self.deferred.extract_if(.., is_free).map(|request| (request.op, request.slots)).collect()
     }
 
-    /// Keeps a request that wants a reserved slot, and returns any other.
+    /// Defers a request that overlaps a reservation. Any other request is returned.
     pub(super) fn defer(&mut self, op: OpId, slots: LockRequest) -> Option<LockRequest> {
         if !overlaps(&self.active, &slots, self.last) {
             return Some(slots);

@@ -1,7 +1,7 @@
-//! SCAN over several shards: at the home of its cursor, and at the next one when that home has
-//! no more and the client asked for more.
+//! SCAN across shards: starts at the cursor's shard, and continues on the next one until COUNT is
+//! reached.
 //!
-//! Owns the way of one cursor. Locks nothing: SCAN promises no moment in time.
+//! It takes no locks, since SCAN does not promise a point-in-time view.
 
 #![forbid(unsafe_code)]
 
@@ -17,10 +17,10 @@ use super::split::Parts;
 use super::staged::Next;
 use super::sub_command::{SubCommand, SubReply, Work};
 
-/// Keys that SCAN returns without a COUNT, about.
+/// The default COUNT of SCAN.
 const DEFAULT_COUNT: i64 = 10;
 
-/// See the module's text.
+/// The state of one SCAN call across shards.
 #[derive(Debug)]
 pub(super) struct Scan {
     partition: Partition,
@@ -28,13 +28,13 @@ pub(super) struct Scan {
     spec: &'static CommandSpec,
     args: OwnedArgs,
     cursor: u64,
-    /// Keys that are still asked for.
+    /// Keys still needed to reach COUNT.
     wanted: i64,
     found: Vec<Reply>,
 }
 
 impl Scan {
-    /// None when the cursor is no number.
+    /// Returns `None` if the cursor is not a number.
     pub(super) fn new(
         partition: Partition,
         db: DbId,
@@ -54,7 +54,7 @@ impl Scan {
         ScanCursor(self.cursor).slot().map_or(ShardId(0), |slot| self.partition.home(slot))
     }
 
-    /// The call at the home of the cursor.
+    /// The SCAN sub-command for the cursor's shard.
     pub(super) fn parts(&self) -> Parts {
         let words = self.args.as_args();
         let mut args = OwnedArgs::of(&[words.at(0)]);
@@ -63,7 +63,7 @@ impl Scan {
         vec![(self.home(), SubCommand::new(self.db, Work::Command(self.spec, args)))]
     }
 
-    /// A home has answered.
+    /// Processes a shard's page, and either continues on the next shard or replies.
     pub(super) fn resume(&mut self, answers: Vec<SubReply>) -> Next {
         let Some(SubReply::Reply(mut reply)) = answers.into_iter().next() else {
             return Next::Reply(Reply::default());
@@ -91,7 +91,7 @@ impl Scan {
     }
 }
 
-/// The cursor of an answer, and where its keys begin.
+/// Parses a SCAN reply's cursor. Returns it with the offset of the key array.
 fn cursor_of(bytes: &[u8]) -> Option<(u64, usize)> {
     let rest = bytes.strip_prefix(b"*2\r\n")?;
     let (len, start) = merge::head(rest)?;

@@ -1,9 +1,8 @@
-//! A script that may touch keys of several shards.
+//! Runs a script that may touch keys of several shards.
 //!
-//! Owns its way from call to call: it runs where its client is, each command that it calls is divided
-//! as if it had come alone, and the script goes on with the reply. All of it happens under the locks
-//! that the operation has taken before: of the keys that are declared, or of everything. So nobody
-//! sees half of it, and what it changes is one batch of the journal.
+//! The script runs on its client's shard. Each command that it calls is split like a standalone
+//! one, and the script resumes with the reply. The operation holds the locks of the declared keys,
+//! or of all slots, throughout. So the script is atomic, and its changes form one journal batch.
 
 #![forbid(unsafe_code)]
 
@@ -18,17 +17,17 @@ use super::split::{Merge, OpCommand, Parts, Splitter};
 use super::staged::Next;
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply};
 
-/// See the module's text.
+/// A script that runs as part of a multi-shard operation.
 #[derive(Debug)]
 pub(super) struct ScriptOp {
     run: Option<ScriptRun>,
-    /// Divides what it calls.
+    /// Splits the commands that the script calls.
     splitter: Splitter<'static>,
-    /// The slots that it may use.
+    /// The slots that this node serves.
     served: StripeSet,
-    /// The command that is under way.
+    /// The call in progress.
     call: Option<OpCommand>,
-    /// Whether it has ended.
+    /// Whether the script has ended.
     done: bool,
 }
 
@@ -38,7 +37,8 @@ impl ScriptOp {
         Self { run: Some(run), splitter, served, call: None, done: false }
     }
 
-    /// A part that leads to nothing but the next step.
+    /// An empty local sub-command, which resumes the script in the next turn if `turn` is set, or
+    /// else immediately.
     fn pause(&self, turn: bool) -> Parts {
         let here = self.splitter.subscriber.shard;
         vec![(here, SubCommand::new(self.splitter.db, Work::Pause(turn)))]
@@ -48,7 +48,7 @@ impl ScriptOp {
         self.go_on().unwrap_or_else(|| self.pause(false))
     }
 
-    /// All that went out has been answered.
+    /// Continues the current call, or the script, with the answers to the last sub-commands.
     pub(super) fn resume(&mut self, answers: Vec<SubReply>, random: u64) -> Next {
         if let Some(mut call) = self.call.take() {
             let protocol = self.protocol();
@@ -73,7 +73,7 @@ impl ScriptOp {
         self.run.as_mut().map_or(Protocol::Resp2, ScriptRun::protocol)
     }
 
-    /// Replies come as the script wants them, not as its client does.
+    /// Sets the reply protocol of `parts` to the script's, which may differ from the client's.
     fn speaking(&mut self, mut parts: Parts) -> Parts {
         let protocol = self.protocol();
         parts.iter_mut().for_each(|(_, part)| part.protocol = protocol);
@@ -95,7 +95,7 @@ impl ScriptOp {
         reply
     }
 
-    /// Lets the script run up to a command that needs a shard; none when it has ended.
+    /// Runs the script until a call needs a shard. Returns `None` when it has ended.
     fn go_on(&mut self) -> Option<Parts> {
         while !self.done {
             match self.run.as_mut()?.advance() {
@@ -111,7 +111,8 @@ impl ScriptOp {
         None
     }
 
-    /// Begins a command; none when it has its reply already.
+    /// Starts the command that the script has called. Returns `None` if it was answered
+    /// immediately.
     fn begin(&mut self, spec: &'static CommandSpec) -> Option<Parts> {
         let args = self.run.as_mut()?.command().0.as_args().to_owned();
         let args = args.as_args();
@@ -132,7 +133,7 @@ impl ScriptOp {
             return None;
         }
         let mut call = match self.splitter.split(spec, &args) {
-            // It has no keys: any shard can answer it, and this one is at hand.
+            // A keyless command can run on any shard, so it runs here.
             OpCommand::Local(spec, args) => {
                 let here = self.splitter.subscriber.shard;
                 let part = SubCommand::new(self.splitter.db, Work::Command(spec, args));

@@ -1,7 +1,7 @@
-//! One command of an operation, divided into parts, and its replies put together again.
+//! Splits a command into per-shard sub-commands, and merges their replies.
 //!
-//! Owns how each kind of command is divided; which kind a command is, the table says
-//! (`crate::command::RequestPolicy`). Knows nothing of locks.
+//! The command's `crate::command::RequestPolicy` selects the strategy. Locking is done by the
+//! caller.
 
 #![forbid(unsafe_code)]
 
@@ -26,69 +26,69 @@ use super::staged::{Next, StagedCommand};
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply, refused};
 use super::together::Together;
 
-/// Parts and where each is at home.
+/// Sub-commands, each with its destination shard.
 pub(super) type Parts = Vec<(ShardId, SubCommand)>;
 
-/// One command; see the module's text.
+/// The execution plan and progress of one command of an operation.
 #[derive(Debug)]
 pub(super) enum OpCommand {
-    /// Runs where its connection is.
+    /// Runs on the client's shard.
     Local(&'static CommandSpec, OwnedArgs),
-    /// Runs where its connection is, once these parts are done.
+    /// Runs on the client's shard after these sub-commands have completed.
     Announced(&'static CommandSpec, OwnedArgs, Parts),
-    /// Its parts go out at once; their replies are merged.
+    /// All sub-commands are sent at once, and their replies are merged.
     Split(&'static CommandSpec, Parts, Merge),
-    /// Requests of a pipeline; the first one's command, and the database of all.
+    /// A pipeline, with its first command and the database of all its requests.
     Pipeline(&'static CommandSpec, DbId, Box<Pipeline>),
-    /// Goes in stages.
+    /// Runs in stages that depend on earlier answers.
     Staged(&'static CommandSpec, Box<StagedCommand>),
-    /// Has its reply.
+    /// Completed, with its reply.
     Done(&'static CommandSpec, Reply),
 }
 
-/// How replies become one.
+/// How the replies of sub-commands are merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Merge {
-    /// There is one.
+    /// There is only one reply.
     One,
     /// Numbers are added up.
     Sum,
-    /// The first error, or the first.
+    /// The first error, or else the first reply.
     All,
-    /// Each is an array of one; together they are one array.
+    /// The arrays are concatenated.
     Values,
-    /// Each is an array with the values of some keys. In the order of the keys, which of them has
-    /// the value.
+    /// Each reply is an array of values. Holds, for each key in order, the index of the reply with
+    /// its value.
     Keys(Vec<u16>),
-    /// As all shards' replies.
+    /// Replies of all shards, merged by the command's response policy.
     Gather(ResponsePolicy),
 }
 
-/// What dividing needs to know.
+/// The context needed to split commands.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Splitter<'a> {
     pub(super) partition: Partition,
     pub(super) db: DbId,
     pub(super) databases: u8,
-    /// See [`super::Start`].
+    /// See [`super::OpStart::only_shard`].
     pub(super) only_shard: Option<ShardId>,
-    /// Who its client is to those who publish.
+    /// The client's identity as a Pub/Sub subscriber.
     pub(super) subscriber: Subscriber,
-    /// What it may listen to when its command runs; none for nothing.
+    /// The topics that the client may be subscribed to when the command runs.
     pub(super) topics: Option<&'a Topics>,
-    /// What holds for scripts, but for what their command says; none where there are none.
+    /// The script cache and default limits. `None` if the operation cannot run scripts.
     pub(super) scripts: Option<(ScriptContext<'a>, Limits)>,
 }
 
 impl<'a> Splitter<'a> {
-    /// The same for what a script calls, which is no script.
+    /// The splitter for the commands that a script calls.
     fn of_script(&self, db: DbId) -> Splitter<'static> {
         let Self { partition, databases, only_shard, subscriber, .. } = *self;
         Splitter { partition, db, databases, only_shard, subscriber, topics: None, scripts: None }
     }
 
-    /// A script that may touch keys of several shards. None when it has one home, or its own code
-    /// refuses it.
+    /// Plans a script that may touch several shards. Returns `None` if it can run whole on one
+    /// shard, which then also reports any error.
     fn script(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Option<OpCommand> {
         let (context, limits) = self.scripts?;
         // Only this shard knows the caller, so its script must not be sent to another one.
@@ -120,7 +120,7 @@ impl<'a> Splitter<'a> {
         self.partition.home(slot_of(key))
     }
 
-    /// Divides one command. What its own code would refuse is left to that code.
+    /// Splits one command. Invalid arguments are left for the command's handler to reject.
     pub(super) fn split(&self, spec: &'static CommandSpec, args: &Args<'_>) -> OpCommand {
         let spec = resolve(spec, args);
         let local = || OpCommand::Local(spec, args.to_owned());
@@ -191,7 +191,8 @@ impl<'a> Splitter<'a> {
         OpCommand::Split(spec, vec![self.part(home, work)], Merge::One)
     }
 
-    /// One part a home, with its keys and what belongs to them, in the order given.
+    /// Splits a command into one sub-command per shard, each with its keys and their values in the
+    /// original order.
     pub(super) fn by_home(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Parts {
         let mut homes: Vec<(ShardId, Vec<usize>)> = Vec::new();
         for n in spec.keys.of(args) {
@@ -219,14 +220,14 @@ impl<'a> Splitter<'a> {
         for shard in (0..self.partition.shards()).map(ShardId) {
             parts.push(self.part(shard, Work::Command(spec, args.to_owned())));
             if response == ResponsePolicy::RandomKey {
-                // How many keys a shard has says how likely its key is.
+                // The shard's key count weights its random key.
                 parts.push(self.part(shard, Work::Command(dbsize(), OwnedArgs::of(&[b"dbsize"]))));
             }
         }
         OpCommand::Split(spec, parts, Merge::Gather(response))
     }
 
-    /// Tells the other homes of channels who listens to them, or no longer does.
+    /// Builds the sub-commands that register or remove the client's subscriptions on other shards.
     fn announce(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Parts {
         if spec.name == "client|tracking" {
             // Each shard searches the target of REDIRECT.
@@ -245,13 +246,13 @@ impl<'a> Splitter<'a> {
         self.tell_homes(is_subscribe(spec), topic, names)
     }
 
-    /// All that the client may listen to.
+    /// All names of kind `topic` that the client may be subscribed to.
     fn names(&self, topic: Topic) -> Vec<&'a [u8]> {
         let topics = self.topics.into_iter();
         topics.flat_map(|topics| &topics.0[topic as usize]).map(|name| &**name).collect()
     }
 
-    /// One part for each other shard that has to know.
+    /// One subscription update for each other shard that is concerned.
     fn tell_homes(&self, listens: bool, topic: Topic, names: Vec<&[u8]>) -> Parts {
         let others = (0..self.partition.shards()).map(ShardId);
         let others = others.filter(|shard| *shard != self.subscriber.shard);
@@ -305,7 +306,8 @@ impl<'a> Splitter<'a> {
         Some(OpCommand::Staged(spec, Box::new(staged)))
     }
 
-    /// None where there are no keys: its own code says why.
+    /// Plans a command whose keys are gathered on one shard. Returns `None` without keys, so that
+    /// the handler reports the error.
     fn together(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Option<OpCommand> {
         let mut keys: Vec<&[u8]> = spec.keys.of(args).map(|n| args.at(n)).collect();
         let home = self.home(keys.first()?);
@@ -317,7 +319,7 @@ impl<'a> Splitter<'a> {
         Some(OpCommand::Staged(spec, Box::new(StagedCommand::Together(together))))
     }
 
-    /// The slots that a command concerns; `false` when it is all of them.
+    /// Appends the slots that a command must lock. Returns `false` if it needs all slots.
     pub(super) fn slots(
         &self,
         spec: &'static CommandSpec,
@@ -340,7 +342,7 @@ impl<'a> Splitter<'a> {
 }
 
 fn named(name: &str) -> &'static CommandSpec {
-    COMMANDS.iter().find(|spec| spec.name == name).expect("the table has it")
+    COMMANDS.iter().find(|spec| spec.name == name).expect("a known command")
 }
 
 fn dbsize() -> &'static CommandSpec {
@@ -352,7 +354,7 @@ fn mset() -> &'static CommandSpec {
 }
 
 impl OpCommand {
-    /// The command, for counting.
+    /// The command's spec, for statistics.
     pub(super) fn spec(&self) -> &'static CommandSpec {
         match self {
             Self::Local(spec, _)
@@ -364,12 +366,12 @@ impl OpCommand {
         }
     }
 
-    /// Whether other commands' parts may go out beside its own: nothing follows its first.
+    /// Whether the command has at most one stage, so that later commands can be sent with it.
     pub(super) fn is_simple(&self) -> bool {
         !matches!(self, Self::Staged(..))
     }
 
-    /// Whether it may change something, or takes a value away for a while.
+    /// Whether the command may write, or temporarily move a value to another shard.
     pub(super) fn may_change(&self) -> bool {
         match self {
             Self::Local(..) | Self::Done(..) | Self::Announced(..) => false,
@@ -379,12 +381,12 @@ impl OpCommand {
         }
     }
 
-    /// Whether its changes belong together though all of them are made at one home.
+    /// Whether this is a script, whose changes form one journal batch even on a single shard.
     pub(super) fn is_script(&self) -> bool {
         matches!(self, Self::Staged(_, staged) if matches!(**staged, StagedCommand::Script(_)))
     }
 
-    /// The parts that go out first.
+    /// Starts the command and returns its first sub-commands.
     pub(super) fn start(&mut self) -> Parts {
         match self {
             Self::Local(..) | Self::Done(..) => Vec::new(),
@@ -394,7 +396,7 @@ impl OpCommand {
         }
     }
 
-    /// All parts that went out have been answered, in their order: further ones, if any.
+    /// Takes the answers to the last sub-commands, in order, and returns the next ones, if any.
     pub(super) fn resume(
         &mut self,
         answers: Vec<SubReply>,

@@ -1,18 +1,18 @@
-//! Commands whose parts depend on each other's answers: RENAME, RENAMENX, COPY, MSETNX, SCAN, and
-//! those that need all their keys in one place (`together`); and scripts (`script`).
+//! Commands whose sub-commands depend on earlier answers: RENAME, RENAMENX, COPY, MSETNX, SCAN,
+//! scripts, and those that gather their keys on one shard.
 //!
-//! Each goes in stages, all of them under the same locks:
+//! All stages run under the same locks:
 //!
 //! ```text
-//! RENAME     take from the one home -> put at the other -> remove (no memory: restore)
-//! RENAMENX   look at both ----------> as RENAME
-//! COPY       look at the other -----> take a copy -----> put
-//! MSETNX     look at all -----------> set all
-//! SCAN       at the cursor's home --> at the next, while there is room for more
+//! RENAME     take the source -------> put the target --> remove (out of memory: restore)
+//! RENAMENX   check both keys -------> as RENAME
+//! COPY       check the target ------> take a copy -----> put
+//! MSETNX     check all keys --------> set all
+//! SCAN       the cursor's shard ----> the next shard, until COUNT is reached
 //! ```
 //!
-//! What is moved stays at its home until the other has it, so that nothing is lost to want of
-//! memory; both slots are locked, so that nobody looks at the two.
+//! The source key stays until the target is written, so a failed allocation loses nothing. Both
+//! slots are locked, so no client sees the intermediate state.
 
 #![forbid(unsafe_code)]
 
@@ -42,7 +42,7 @@ impl KeyLocation {
     }
 }
 
-/// What comes next.
+/// The next action of a staged command: more sub-commands, or its reply.
 pub(super) enum Next {
     Parts(Parts),
     Reply(Reply),
@@ -51,7 +51,7 @@ pub(super) enum Next {
     Failed(CommandError),
 }
 
-/// What one entry's move has come to.
+/// The stage of a cross-shard RENAME or COPY.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MoveStage {
     Looking,
@@ -61,7 +61,7 @@ pub(super) enum MoveStage {
     Restoring,
 }
 
-/// See the module's text.
+/// The state of a command that runs in stages.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "the whole command is boxed")]
 pub(super) enum StagedCommand {
@@ -103,7 +103,7 @@ impl StagedCommand {
         Self::Move { from, to, kind: MoveKind::Copy { replace }, stage: MoveStage::Looking }
     }
 
-    /// None when the cursor is none: its own code says so.
+    /// Returns `None` for an invalid cursor, so that the SCAN handler reports the error.
     pub(super) fn scan(
         partition: Partition,
         db: DbId,
@@ -205,14 +205,14 @@ fn after_move(
         }
         (MoveStage::Removing, ..) if kind == MoveKind::Rename => done(Next::Ok),
         (MoveStage::Removing, ..) => done(Next::Number(1)),
-        // There was no memory for a copy, or at the other home.
+        // An allocation failed, for the copy or on the target shard.
         (MoveStage::Taking | MoveStage::Putting | MoveStage::Restoring, ..) => {
             done(Next::Failed(CommandError::System))
         }
     }
 }
 
-/// What is answered when there is nothing to move.
+/// The reply when the source key does not exist.
 fn missing(kind: MoveKind) -> Next {
     match kind {
         MoveKind::Copy { .. } => Next::Number(0),

@@ -1,7 +1,4 @@
-//! One shard's share of an operation: what is asked of it, and its answer.
-//!
-//! Owns the work and how it is done at its home. Knows neither the operation it belongs to
-//! nor how it came here.
+//! The sub-commands of an operation, their execution on a shard, and their answers.
 
 #![forbid(unsafe_code)]
 
@@ -15,162 +12,162 @@ use crate::session::{ServerMode, Session};
 use crate::store::{Copied, EntryCopy, Lift, MovedEntry, OutOfMemory};
 use crate::time::Now;
 
-/// What a participant has to know of the client whose operation it is.
+/// The session state that a participant needs to act for a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientInfo {
-    /// The client.
+    /// The client's ID.
     pub client: ClientId,
-    /// The protocol it spoke when the operation began.
+    /// The protocol version at the start of the operation.
     pub protocol: Protocol,
-    /// Whether its reads leave the last use of a key as it is (CLIENT NO-TOUCH).
+    /// Whether CLIENT NO-TOUCH is on.
     pub no_touch: bool,
-    /// As what the node answers it.
+    /// Whether the client uses the standalone or a cluster port.
     pub mode: ServerMode,
-    /// Its connection at the shard where the operation began.
+    /// The client's connection number on the coordinating shard.
     pub connection: u64,
 }
 
 impl ClientInfo {
-    /// Of a session.
+    /// Copies the fields from `session`.
     pub fn of(session: &Session) -> Self {
         let Session { id: client, protocol, no_touch, mode, connection, .. } = *session;
         Self { client, protocol, no_touch, mode, connection }
     }
 }
 
-/// Something to do at one home.
+/// One unit of work for one shard.
 #[derive(Debug)]
 pub struct SubCommand {
     /// The database that is selected.
     pub db: DbId,
-    /// How its reply is encoded; said when it goes out, since HELLO may come before it in a
+    /// The protocol version of the reply. Set on sending, since a HELLO may precede it in a
     /// transaction.
     pub protocol: Protocol,
-    /// What to do.
+    /// The action to perform.
     pub work: Work,
 }
 
-/// See [`SubCommand`].
+/// The action of a [`SubCommand`].
 #[derive(Debug)]
 pub enum Work {
-    /// A command, all of whose keys are at home here.
+    /// Runs a command whose keys all belong to this shard.
     Command(&'static CommandSpec, OwnedArgs),
-    /// Requests, one after the other, each as if it had come alone.
+    /// Runs independent requests in order.
     Pipeline(RequestList),
-    /// A command together with keys that are at home elsewhere.
+    /// Runs a command with keys temporarily moved here from other shards.
     Together {
         /// The command.
         spec: &'static CommandSpec,
-        /// Its arguments.
+        /// The command's arguments.
         args: OwnedArgs,
-        /// The keys from elsewhere.
+        /// The keys of other shards, with their entries.
         visitors: Vec<Visitor>,
     },
-    /// Whether any of these keys is there.
+    /// Checks whether any of these keys exists.
     AnyExists(Vec<Box<[u8]>>),
-    /// What a key holds. The key stays until `Remove`; a long value that is taken leaves it
-    /// empty, which nobody sees as its slot is locked.
+    /// Reads a key's entry. The key remains until `Remove`. Handing over a large value leaves it
+    /// empty, which the lock hides.
     Take {
         /// The key.
         key: Box<[u8]>,
         /// Whether a long value is handed over, rather than copied.
         hand_over: bool,
     },
-    /// Puts what was taken from a key back into it; needs no memory.
+    /// Undoes a `Take`, without allocating.
     Restore {
         /// The key.
         key: Box<[u8]>,
-        /// What it held.
+        /// The entry that was taken.
         entry: Box<MovedEntry>,
     },
-    /// Removes a key whose entry is elsewhere now, and tells of that by this name, if by any.
+    /// Removes a key whose entry has moved, and emits the given keyspace event, if any.
     Remove(Box<[u8]>, Option<&'static str>),
-    /// Puts under a key what was taken from another.
+    /// Stores an entry that was taken from another key.
     Put {
         /// The key.
         key: Box<[u8]>,
-        /// What it is to hold.
+        /// The entry to store.
         entry: Box<MovedEntry>,
-        /// What that is called to those who are told; none when it has only come back.
+        /// The keyspace event to emit, if any.
         event: Option<&'static str>,
     },
-    /// The same for a key that comes home changed. Where it was, the changes were written down.
+    /// Stores an entry that was modified on another shard, which has already journaled the change.
     Return {
         /// The key.
         key: Box<[u8]>,
-        /// What it is to hold.
+        /// The modified entry.
         entry: Box<MovedEntry>,
     },
-    /// Whether no key that the client watches here has changed; forgets its watches.
+    /// Checks that none of the client's watched keys here has changed, and removes its watches.
     WatchesUnbroken,
     /// Begins a dump for the client, and counts the hashes with fields that expire.
     BeginDump,
-    /// Nothing: an operation goes on in the next turn (`true`), or at once.
+    /// Does nothing. The operation continues in the next turn (`true`) or immediately.
     Pause(bool),
-    /// Somebody listens to these from now on, or no longer.
+    /// Adds or removes subscriptions.
     Subscribe {
-        /// Whether they listen.
+        /// `true` to subscribe, `false` to unsubscribe.
         listens: bool,
-        /// What kind of names they are.
+        /// The kind of subscription.
         topic: Topic,
         /// Channels or patterns.
         names: Vec<Box<[u8]>>,
-        /// Who.
+        /// The subscribing client.
         subscriber: Subscriber,
     },
 }
 
-/// A key that is at another home for the time of one command.
+/// A key that is moved to another shard for the duration of one command.
 #[derive(Debug)]
 pub struct Visitor {
     /// The key.
     pub key: Box<[u8]>,
-    /// What it holds; none when there is no such key.
+    /// The key's entry, or `None` if it does not exist.
     pub entry: Option<Box<MovedEntry>>,
 }
 
-/// What a home answers.
+/// The answer to a [`SubCommand`].
 #[derive(Debug)]
 pub enum SubReply {
     /// A command's reply.
     Reply(Reply),
     /// A command's reply, after which the client's connection is to be closed.
     Closing(Reply),
-    /// `Pipeline`: replies one behind the other; the requests say where each ends.
+    /// For `Pipeline`: the concatenated replies, and the request list with their end offsets.
     Pipeline(Reply, RequestList),
-    /// `Together`: the reply, and what the visitors hold by now, each with whether that has
-    /// changed.
+    /// The reply of a gathered command, and the moved keys, each with whether it has changed.
     Together(Reply, Vec<(bool, Visitor)>),
-    /// `AnyExists`, `WatchesUnbroken`; `Restore` and `Remove`, done.
+    /// The result of a check, or the completion of work without a reply.
     Flag(bool),
-    /// `Lift`; `None` when there is no such key, an error when there is no memory for a copy.
+    /// For `Take`: the entry, `None` if the key does not exist, or an error if the copy failed.
     Taken(Result<Option<Box<MovedEntry>>, OutOfMemory>),
-    /// `Put`, `Return`; gives it back when there is no memory.
+    /// For `Put` and `Return`. The error returns the entry if an allocation failed.
     Put(Result<(), Box<MovedEntry>>),
-    /// Nothing was done, as a script has held the slots for too long.
+    /// Nothing ran, because a busy script holds the slots.
     Busy,
 }
 
-/// A part that has been begun.
+/// The state of a sub-command after its first step.
 #[derive(Debug)]
 pub enum Started {
-    /// And ended.
+    /// The sub-command has completed.
     Done(SubReply),
-    /// It goes on in steps, each of which adds to the reply.
+    /// The command continues in steps, each of which appends to the reply.
     Incremental(IncrementalOp, Reply),
     /// A long value is copied in steps.
     Copying(Box<EntryCopy>),
-    /// It is done in the next turn.
+    /// The sub-command completes in the next turn.
     Pausing,
 }
 
 impl SubCommand {
-    /// Work in a database.
+    /// Creates a sub-command in database `db`.
     pub fn new(db: DbId, work: Work) -> Self {
         Self { db, protocol: Protocol::default(), work }
     }
 
-    /// Does it. `uninterrupted`: in one go, however long it takes, since other shards are locked.
+    /// Executes the sub-command. `uninterrupted` runs incremental commands to completion, because
+    /// other shards are locked.
     pub fn run(
         self,
         shard: &mut Shard,
@@ -255,8 +252,7 @@ impl SubCommand {
     }
 }
 
-/// Runs a command together with keys of other homes, which come along with what they hold and
-/// are keys of this shard meanwhile; says what has become of them.
+/// Inserts keys of other shards into this store, runs a command, and takes them out again.
 fn run_together(
     (spec, args): (&'static CommandSpec, &OwnedArgs),
     visitors: Vec<Visitor>,
@@ -265,7 +261,7 @@ fn run_together(
     node: &mut dyn NodeApi,
     now: Now,
 ) -> SubReply {
-    /// Marks a visitor as watched by nobody else; clients' numbers begin at the other end.
+    /// A fake client ID that watches the `n`th moved key. Real IDs count up from 1.
     fn watcher(n: usize) -> ClientId {
         ClientId(u64::MAX - n as u64)
     }
@@ -281,7 +277,7 @@ fn run_together(
         shard.store.watches.watch(watcher(n), db, at);
         keys.push(key);
     }
-    shard.store.take_changes(); // that they have come is no event, nor that they go
+    shard.store.take_changes(); // moving keys emits no keyspace events
     let slots: Vec<_> = keys.iter().map(|key| hasher.key(key).at.slot).collect();
     if let Some(recorder) = &mut shard.store.recorder {
         slots.iter().for_each(|slot| recorder.admit(*slot));
@@ -314,8 +310,8 @@ fn run_together(
 }
 
 impl SubReply {
-    /// A command's reply. Anything else is a mix-up of ours, and an error in its place, since
-    /// without one all later replies would be taken for those before them.
+    /// The command's reply. Any other answer is a bug and becomes an error reply, which keeps later
+    /// replies aligned.
     pub(super) fn into_reply(self, protocol: Protocol) -> Reply {
         match self {
             Self::Reply(reply) | Self::Closing(reply) => reply,
@@ -324,13 +320,13 @@ impl SubReply {
     }
 }
 
-/// Stands for a reply that is not there though it should.
+/// The error that stands in for a reply lost to a bug.
 pub(super) fn missing_reply(protocol: Protocol) -> Reply {
     debug_assert!(false, "a part without a reply");
     refused(&CommandError::Text("ERR internal error: a part without a reply"), protocol)
 }
 
-/// The reply of a command that was refused before it began.
+/// Encodes `error` as a reply.
 pub(super) fn refused(error: &CommandError, protocol: Protocol) -> Reply {
     let mut reply = Reply::new(protocol);
     reply.error(error.text().as_bytes());

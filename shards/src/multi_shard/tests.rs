@@ -1,4 +1,5 @@
-//! Operations on a simulated node: the same replies as of one shard, and isolation.
+//! Tests of operations on a simulated node: replies match those of one shard, and operations are
+//! isolated.
 
 mod actors;
 mod isolation;
@@ -14,12 +15,12 @@ mod tree;
 
 use crate::command::{COMMANDS, Flags, Group, RequestPolicy};
 
-/// What concerns several shards is divided; the rest says why it need not be.
+/// Each multi-key or keyspace-wide command must have a multi-shard request policy.
 #[test]
-fn every_command_of_many_keys_or_of_all_has_its_way_over_shards() {
+fn multi_key_commands_have_a_request_policy() {
     for spec in COMMANDS {
         let (name, keys) = (spec.name, spec.keys);
-        // A client stops listening where it is connected.
+        // Unsubscribing runs on the client's shard.
         let many = !keys.is_single() && !spec.name.ends_with("unsubscribe");
         let one_place =
             matches!(spec.request_policy, RequestPolicy::Home | RequestPolicy::Connection);
@@ -46,7 +47,7 @@ fn every_command_of_many_keys_or_of_all_has_its_way_over_shards() {
     }
 }
 
-/// A command that is put off between steps says so, and no other stands in EXEC's way.
+/// Exactly these commands may yield between steps.
 #[test]
 fn long_commands_are_those_that_walk_over_keys_or_wait() {
     let long = COMMANDS.iter().filter(|spec| spec.flags.has(Flags::INCREMENTAL));

@@ -1,13 +1,10 @@
-//! Commands that need all their keys in one place: set operations, and what moves an element
-//! from one key to another.
+//! Runs commands that need all their keys on one shard, such as set operations and LMOVE.
 //!
-//! Owns the way of the keys: those of other homes come to that of the first with what they
-//! hold, the command runs there as on one shard, and they go back. A large collection changes
-//! hands without being copied. All of it happens under holds, so that nobody sees a key that
-//! is away.
+//! Keys of other shards move to the first key's shard, the command runs there, and they move back.
+//! Large collections move without a copy. Locks hide the keys' absence.
 //!
 //! ```text
-//! lift from each other home -> run at the first key's -> put back, with what has changed
+//! take from the other shards -> run on the first key's shard -> return, with any changes
 //! ```
 
 #![forbid(unsafe_code)]
@@ -20,18 +17,18 @@ use super::split::Parts;
 use super::staged::Next;
 use super::sub_command::{SubCommand, SubReply, Visitor, Work, refused};
 
-/// See the module's text.
+/// The state of a command whose keys are gathered on one shard.
 #[derive(Debug)]
 pub(super) struct Together {
     spec: &'static CommandSpec,
     args: OwnedArgs,
     home: ShardId,
     db: DbId,
-    /// Keys of other homes.
+    /// The keys of other shards, with their homes.
     visitors: Vec<(ShardId, Box<[u8]>)>,
     /// The command's reply, once it has run.
     reply: Option<Reply>,
-    /// Keys whose way back is under way.
+    /// Keys that are being returned to their homes.
     returning: Vec<(ShardId, Box<[u8]>)>,
 }
 
@@ -56,7 +53,7 @@ impl Together {
         self.visitors.iter().map(lift).collect()
     }
 
-    /// All that went out has been answered.
+    /// Advances to the next stage with the answers to the last one.
     pub(super) fn resume(&mut self, answers: Vec<SubReply>, protocol: Protocol) -> Next {
         if self.reply.is_none() {
             return match &answers[..] {
@@ -64,7 +61,7 @@ impl Together {
                 _ => self.run(answers, protocol),
             };
         }
-        // What found no memory at its home goes there again: it has no other place.
+        // An entry whose home is out of memory is retried, since it has no other copy.
         let mut again = Parts::new();
         for ((home, key), answer) in std::mem::take(&mut self.returning).into_iter().zip(answers) {
             if let SubReply::Put(Err(entry)) = answer {
@@ -78,7 +75,7 @@ impl Together {
         Next::Reply(self.reply.take().unwrap_or_default())
     }
 
-    /// The keys have come.
+    /// Runs the command once the keys have been taken.
     fn run(&mut self, answers: Vec<SubReply>, protocol: Protocol) -> Next {
         let mut failed = false;
         let mut visitors = Vec::new();
@@ -101,7 +98,7 @@ impl Together {
         Next::Parts(vec![self.part(self.home, work)])
     }
 
-    /// The command has run.
+    /// Returns the keys after the command has run.
     fn bring_back(&mut self, answers: Vec<SubReply>) -> Next {
         let Some(SubReply::Together(reply, visitors)) = answers.into_iter().next() else {
             return Next::Reply(Reply::default());

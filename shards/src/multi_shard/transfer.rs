@@ -1,7 +1,7 @@
-//! Tasks, answers and replies as they travel between threads.
+//! `Send` forms of tasks, answers and replies, for passing them between shards.
 //!
-//! Owns the packing: values that are counted by reference at home are handed over for good
-//! (arguments, moved entries) or lent (replies). Changes nothing else about them.
+//! Blobs are reference-counted per thread. Those in arguments and moved entries are handed over,
+//! and those in replies are lent.
 
 #![forbid(unsafe_code)]
 
@@ -22,7 +22,7 @@ use super::isolation::Isolation;
 use super::request_list::RequestList;
 use super::{ClientInfo, ShardTask, SubCommand, SubReply, Visitor, Work};
 
-/// A task on its way.
+/// A [`ShardTask`] in transit between threads.
 #[derive(Debug)]
 pub struct SendTask {
     op: OpId,
@@ -54,7 +54,7 @@ enum SendWork {
     Subscribe(bool, Topic, Vec<Box<[u8]>>, Subscriber),
 }
 
-/// A moved entry on its way.
+/// A [`MovedEntry`] in transit between threads.
 #[derive(Debug)]
 pub struct SendEntry {
     value: SendValue,
@@ -63,7 +63,7 @@ pub struct SendEntry {
     marked: bool,
 }
 
-/// A key of another home, and what it holds.
+/// A moved key and its entry, in transit.
 type PackedVisitor = (Box<[u8]>, Option<Box<SendEntry>>);
 
 #[derive(Debug)]
@@ -73,7 +73,7 @@ enum SendValue {
     Object(Object),
 }
 
-/// A reply on its way.
+/// A [`Reply`] in transit between threads.
 #[derive(Debug)]
 pub struct SendReply {
     bytes: Vec<u8>,
@@ -81,56 +81,56 @@ pub struct SendReply {
     protocol: Protocol,
 }
 
-/// One part's answer on its way.
+/// A [`SubReply`] in transit between threads.
 #[derive(Debug)]
 pub enum SendAnswer {
-    /// See [`SubReply`], whose variants these are.
+    /// A command's reply.
     Reply(SendReply),
-    /// The same.
+    /// A reply after which the connection closes.
     Closing(SendReply),
-    /// The same.
+    /// A pipeline's replies and its request list.
     Pipeline(SendReply, RequestList<SendBlob>),
-    /// The same.
+    /// A gathered command's reply and the moved keys.
     Together(SendReply, Vec<(bool, PackedVisitor)>),
-    /// The same.
+    /// The result of a check.
     Flag(bool),
-    /// The same.
+    /// An entry taken from a key.
     Taken(Result<Option<Box<SendEntry>>, OutOfMemory>),
-    /// The same.
+    /// The result of storing an entry.
     Put(Result<(), Box<SendEntry>>),
-    /// The same.
+    /// A busy script holds the slots.
     Busy,
 }
 
-/// What packing needs of a shard.
+/// Packs values for sending to another shard.
 pub struct ToThread<'a> {
-    /// Makes values of its store.
+    /// Detaches blobs from the sender's store.
     pub blobs: &'a BlobSource,
-    /// Keeps what it lends.
+    /// Keeps lent blobs alive.
     pub exports: &'a mut BlobExports,
 }
 
-/// What unpacking needs of a shard.
+/// Unpacks values received from another shard.
 #[derive(Clone, Copy)]
 pub struct FromThread<'a> {
-    /// Takes values into its store.
+    /// Adopts blobs into the receiver's store.
     pub blobs: &'a BlobSource,
-    /// Where borrowed values go when they are read no more.
+    /// Receives borrowed blobs when they are dropped.
     pub releases: &'a Rc<ReleaseQueue>,
 }
 
 impl ToThread<'_> {
-    /// Takes a value out of its store: as it is when nobody else holds it, else a copy.
+    /// Detaches a blob from its store, and copies it if it is shared.
     fn detach(&self, blob: Blob) -> SendBlob {
         self.blobs.detach(blob)
     }
 
-    /// Arguments.
+    /// Packs a command's arguments.
     pub fn args(&self, args: OwnedArgs) -> SendArgs {
         args.pack(|blob| self.detach(blob))
     }
 
-    /// A task.
+    /// Packs a task.
     pub fn task(&self, task: ShardTask) -> SendTask {
         let part = |part: SubCommand| {
             let work = match part.work {
@@ -185,14 +185,14 @@ impl ToThread<'_> {
         (key, entry.map(|entry| self.entry(*entry)))
     }
 
-    /// A reply, whose long values stay here and are lent.
+    /// Packs a reply. Its large values stay on this shard and are lent.
     pub fn reply(&mut self, reply: Reply) -> SendReply {
         let lend = |(at, blob)| (at, self.exports.export(blob));
         let blobs = reply.blobs.into_iter().map(lend).collect();
         SendReply { bytes: reply.bytes, blobs, protocol: reply.protocol }
     }
 
-    /// A part's answer.
+    /// Packs a sub-command's answer.
     pub fn answer(&mut self, answer: SubReply) -> SendAnswer {
         match answer {
             SubReply::Reply(reply) => SendAnswer::Reply(self.reply(reply)),
@@ -216,12 +216,12 @@ impl ToThread<'_> {
 }
 
 impl FromThread<'_> {
-    /// Arguments.
+    /// Unpacks a command's arguments.
     pub fn args(self, args: SendArgs) -> OwnedArgs {
         args.unpack(|detached| self.blobs.adopt(detached))
     }
 
-    /// A task.
+    /// Unpacks a task.
     pub fn task(self, task: SendTask) -> ShardTask {
         let part = |(db, protocol, work)| {
             let work = match work {
@@ -279,14 +279,14 @@ impl FromThread<'_> {
         Visitor { key, entry: entry.map(|entry| self.entry(*entry)) }
     }
 
-    /// A reply.
+    /// Unpacks a reply.
     pub fn reply(self, reply: SendReply) -> Reply {
         let borrow = |(at, lent)| (at, Blob::imported(lent, self.releases));
         let blobs = reply.blobs.into_iter().map(borrow).collect();
         Reply { bytes: reply.bytes, blobs, protocol: reply.protocol }
     }
 
-    /// A part's answer.
+    /// Unpacks a sub-command's answer.
     pub fn answer(self, answer: SendAnswer) -> SubReply {
         match answer {
             SendAnswer::Reply(reply) => SubReply::Reply(self.reply(reply)),

@@ -1,4 +1,4 @@
-//! Replies in order, against the plain way: each in a place of its own.
+//! Tests of the reply queue, including a comparison with a naive model.
 
 use super::*;
 use crate::store::{Store, StoreConfig};
@@ -15,7 +15,7 @@ fn blob(store: &Store, bytes: &[u8]) -> Blob {
     builder.freeze()
 }
 
-/// What goes out, in one piece.
+/// The bytes that a client would receive.
 fn flatten(bytes: &[u8], blobs: &[(usize, Blob)]) -> Vec<u8> {
     assert!(blobs.is_sorted_by_key(|(at, _)| *at), "as sends want them");
     let (mut whole, mut from) = (Vec::new(), 0);
@@ -138,7 +138,7 @@ fn buffers_stay_small_though_it_is_never_empty() {
 }
 
 #[test]
-fn an_empty_queue_gives_large_buffers_back_at_once_and_small_ones_when_asked() {
+fn an_empty_queue_frees_large_buffers_at_once_and_small_ones_on_release() {
     let (mut queue, mut ready) = (ReplyQueue::default(), Reply::default());
     for (bytes, keeps) in [(100, true), (RETAINED_BYTES, false), (100, true)] {
         let seq = queue.reserve();
@@ -194,7 +194,7 @@ fn encode(reply: &mut Reply, body: &Body, tag: &mut u8, store: &Store) {
     }
 }
 
-/// The plain way: every reply in a place of its own, in the order of requests.
+/// The reference model: one buffer per reply, in request order.
 #[derive(Default)]
 struct Model {
     replies: Vec<Option<Vec<u8>>>,
@@ -202,7 +202,7 @@ struct Model {
 }
 
 impl Model {
-    /// What must be ready: the longest prefix that is complete.
+    /// The expected ready output: the longest complete prefix.
     fn ready(&self) -> Vec<u8> {
         self.replies.iter().map_while(|reply| reply.clone()).flatten().collect()
     }
@@ -227,7 +227,7 @@ impl Model {
 
 proptest! {
     #[test]
-    fn what_is_ready_is_the_longest_complete_prefix(
+    fn ready_output_is_the_longest_complete_prefix(
         ops in prop::collection::vec(ops(), 0..150),
     ) {
         let store = store();

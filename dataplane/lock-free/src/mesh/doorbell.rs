@@ -1,53 +1,51 @@
-//! Whether a shard that got something has to be woken.
+//! A flag that decides whether a sender must wake the receiving shard.
 //!
-//! Owns one flag. Never sleeps, never wakes anybody and counts nothing: the owner sleeps in its
-//! driver, and a ringer that is told to ring does so through the owner's `Waker`.
+//! This module neither sleeps nor wakes: the receiver sleeps in its driver, and the sender wakes it
+//! through its `Waker`.
 //!
 //! ```text
-//!   owner (Parker)                       ringer (Notifier)
+//!   receiver (Parker)                     sender (Notifier)
 //!   -------------------------------       -------------------------------
-//!   parked := true                        push a box
+//!   parked := true                        push an item
 //!   ===== fence =====                     ===== fence =====
-//!   look into every ring once more        parked? then swap it to false
-//!   nothing there: sleep                  was true: ring the bell
+//!   recheck every ring                    if parked, swap it to false
+//!   all empty: sleep                      it was true: wake the receiver
 //! ```
 //!
-//! Each side writes its own word first and reads the other's after a fence. Sequentially
-//! consistent fences have one order: if the owner's is first, the ringer finds `parked`; if the
-//! ringer's is first, the owner finds the box. With one fence missing both reads may come
-//! before both writes, since a store waits in its core's buffer; without the second look a box
-//! pushed between the last look and the flag waits for the next wake-up, which may never come.
+//! Each side writes its own word, then reads the other's after a fence. Sequentially consistent
+//! fences are totally ordered: if the receiver's comes first, the sender sees `parked`, and
+//! otherwise the receiver sees the item. Without either fence, store buffering lets both reads
+//! precede both writes. Without the recheck, an item pushed just before the flag is set would be
+//! missed.
 //!
-//! Many may find a sleeper at once: the swap picks one of them, so that a park costs one doorbell
-//! however many push. The others may leave since the bell is being rung, and the owner looks into
-//! all its rings whoever woke it. A bell rung for an owner that is awake by itself ends its next
-//! sleep at once, no more.
+//! The swap elects one of several concurrent senders, so each park costs at most one wake-up. The
+//! receiver checks all its rings, whoever woke it. A spurious wake-up only ends the next sleep
+//! early.
 //!
-//! The flag is changed by swaps only. Stores would do for the owner, but loom does not know that
-//! nothing comes between what a swap read and what it wrote, and finds lost wake-ups with them
-//! that no machine can show. Beside the system call that a park is, a swap costs nothing.
+//! The flag is changed only by swaps. Stores would suffice for the receiver, but loom then reports
+//! lost wake-ups that hardware cannot produce. The cost is negligible next to a park's system call.
 
 #![forbid(unsafe_code)]
 
 use super::sync::{Arc, AtomicBool, Ordering, fence};
 
-/// A bell as its two roles; the ringer's is for cloning.
+/// Creates the receiver's [`Parker`] and a [`Notifier`], which each sender clones.
 #[must_use]
 pub fn doorbell() -> (Parker, Notifier) {
     let bell = Arc::new(Bell { parked: AtomicBool::new(false) });
     (Parker(Arc::clone(&bell)), Notifier(bell))
 }
 
-/// The owner's side: one per shard.
+/// The receiving side of a doorbell, one per shard.
 #[derive(Debug)]
 pub struct Parker(Arc<Bell>);
 
-/// The side of those who push to the owner.
+/// The sending side of a doorbell.
 #[derive(Clone, Debug)]
 pub struct Notifier(Arc<Bell>);
 
-/// Alone on its line, and on the neighbour that is fetched along with it: ringers read it after
-/// every push, and it is written twice a park only.
+/// Aligned to two cache lines, against false sharing with the adjacent-line prefetcher. Senders
+/// read it after every push, and it is written twice per park.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Bell {
@@ -55,18 +53,18 @@ struct Bell {
 }
 
 impl Parker {
-    /// Says that the owner is about to sleep.
+    /// Announces that the receiver is about to sleep.
     ///
-    /// It must look into all its rings once more before it does, and call
-    /// [`unpark`](Self::unpark) whether it slept or not.
+    /// It must then recheck all its rings, and call [`unpark`](Self::unpark) whether it slept or
+    /// not.
     #[inline]
     pub fn prepare_to_park(&mut self) {
         self.0.parked.swap(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
-    /// Says that the owner is awake and will look into its rings. True if a ringer was told to
-    /// ring since it prepared to park: that bell has rung or will.
+    /// Announces that the receiver is awake. Returns `true` if a sender has been elected to wake it
+    /// since [`prepare_to_park`](Self::prepare_to_park).
     #[inline]
     pub fn unpark(&mut self) -> bool {
         !self.0.parked.swap(false, Ordering::Relaxed)
@@ -74,12 +72,13 @@ impl Parker {
 }
 
 impl Notifier {
-    /// Whether the caller has to ring, asked after it pushed. True for one caller a park.
+    /// Whether the caller must wake the receiver. Call it after a push. Returns `true` at most once
+    /// per park.
     #[must_use]
     #[inline]
     pub fn needs_wakeup(&self) -> bool {
         fence(Ordering::SeqCst);
-        // Loaded first, so that an owner at work keeps its line shared.
+        // Load before swapping, so that the cache line stays shared while the receiver is awake.
         self.0.parked.load(Ordering::Relaxed) && self.0.parked.swap(false, Ordering::Relaxed)
     }
 }
@@ -97,7 +96,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     #[test]
-    fn one_ringer_a_park() {
+    fn one_wakeup_per_park() {
         let (mut parker, notifier) = doorbell();
         let other = notifier.clone();
         assert!(!notifier.needs_wakeup(), "nobody sleeps");
@@ -112,9 +111,9 @@ mod tests {
         assert!(!other.needs_wakeup(), "awake again without a bell");
     }
 
-    /// Three threads push to one that sleeps whenever it finds nothing.
+    /// Three threads push to a receiver that sleeps whenever its rings are empty.
     #[test]
-    fn no_box_waits_for_a_sleeper() {
+    fn no_wakeup_is_lost_under_contention() {
         const BOXES: u64 = 5_000;
         const PATIENCE: Duration = Duration::from_secs(20);
         let (mut parker, notifier) = doorbell();

@@ -1,10 +1,10 @@
-//! A bounded queue of boxes from one thread to one other.
+//! A bounded single-producer, single-consumer queue of boxes.
 //!
-//! Owns the slots and what lies in them. Never waits, allocates or counts: who finds the ring
-//! full keeps its box, and a receiver that wants to sleep has a [`doorbell`](super::doorbell).
+//! It never blocks or allocates: `push` returns the box if the ring is full, and a receiver that
+//! sleeps uses a [`doorbell`](super::doorbell).
 //!
-//! FastForward (Giacomoni, Moseley, Vachharajani, PPoPP 2008): a slot says itself whether it is
-//! free, so that there is no shared head or tail, and each side keeps its place to itself.
+//! The design is FastForward (Giacomoni, Moseley, Vachharajani, PPoPP 2008). A null slot is free,
+//! so there is no shared head or tail, and each side keeps its index private.
 //!
 //! ```text
 //!   a slot:   null --push, by the sender only--> box --pop, by the receiver only--> null
@@ -14,21 +14,19 @@
 //!               receiver.next   sender.next       meet when the ring is empty or full
 //! ```
 //!
-//! What moves between the two cores is therefore the line of the slot and nothing else. Eight
-//! slots share a line, and on a nearly empty ring both sides work on the same one: that costs a
-//! miss a box, not more than the box's own first line does. A box is meant to be a large batch
-//! (all that one shard has for another in a turn), so slots are neither padded nor written in
-//! strides, as one would for single words.
+//! Only the slot's cache line moves between cores. Eight slots share a line, so a nearly empty ring
+//! costs one miss per box, no more than reading the box does. Boxes are large batches, so slots are
+//! not padded.
 //!
-//! Unsafe because ownership of a box passes through an atomic pointer: each state of a slot
-//! names the one side that may change it.
+//! Unsafe because ownership of a box passes through an atomic pointer. In each state of a slot,
+//! only one side may change it.
 #![allow(unsafe_code)]
 
 use std::ptr;
 
 use super::sync::{Arc, AtomicPtr, Ordering};
 
-/// A ring of `capacity` boxes, as its two ends.
+/// Creates a ring with room for `capacity` boxes.
 ///
 /// # Panics
 /// If `capacity` is zero.
@@ -39,35 +37,36 @@ pub fn ring<T: Send>(capacity: usize) -> (Sender<T>, Receiver<T>) {
     (Sender { slots: Arc::clone(&slots), next: 0 }, Receiver { slots, next: 0 })
 }
 
-/// The end that pushes.
+/// The producing end of a ring.
 pub struct Sender<T> {
     slots: Arc<Slots<T>>,
-    /// The slot that the next box goes to.
+    /// Index of the next slot to fill.
     next: usize,
 }
 
-/// The end that pops.
+/// The consuming end of a ring.
 pub struct Receiver<T> {
     slots: Arc<Slots<T>>,
-    /// The slot that the next box comes from.
+    /// Index of the next slot to read.
     next: usize,
 }
 
-/// Non-null pointers in here came from `Box::into_raw` and belong to the slot. `AtomicPtr` may go
-/// to another thread whatever it points to; that `T` may, is asked by [`ring`], the only maker.
+/// Non-null pointers come from `Box::into_raw` and are owned by their slot. `AtomicPtr` is `Send`
+/// for any `T`, so [`ring`], the only constructor, requires `T: Send`.
 struct Slots<T>(Box<[AtomicPtr<T>]>);
 
 impl<T> Sender<T> {
-    /// Puts a box behind those that are in the ring, or gives it back if the ring is full.
+    /// Appends a box to the ring.
     ///
-    /// The receiver sees all that the caller wrote before. It may sleep: see [`doorbell`](super::doorbell).
+    /// The receiver sees all of the caller's earlier writes. It may be asleep: see
+    /// [`doorbell`](super::doorbell).
     ///
     /// # Errors
-    /// The box itself: the ring is full.
+    /// Returns the box if the ring is full.
     pub fn push(&mut self, item: Box<T>) -> Result<(), Box<T>> {
         let slot = &self.slots.0[self.next];
-        // Relaxed: null is all that is read here, and nothing that the receiver did before it
-        // left null is relied on. Only this side changes a null, so it stays one.
+        // Relaxed suffices: nothing that the receiver did before storing null is relied on, and
+        // only this side changes a null slot.
         if !slot.load(Ordering::Relaxed).is_null() {
             return Err(item);
         }
@@ -76,7 +75,7 @@ impl<T> Sender<T> {
         Ok(())
     }
 
-    /// Whether `push` would give its box back.
+    /// Whether `push` would fail.
     #[must_use]
     pub fn is_full(&self) -> bool {
         !self.slots.0[self.next].load(Ordering::Relaxed).is_null()
@@ -93,13 +92,13 @@ impl<T> Receiver<T> {
         }
         slot.store(ptr::null_mut(), Ordering::Relaxed);
         self.next = self.slots.after(self.next);
-        // SAFETY: a non-null pointer in a slot came from Box::into_raw; acquired, so that the
-        // content is there; and this side alone takes from slots, so that nobody else has it.
+        // SAFETY: a non-null slot holds a pointer from Box::into_raw. The acquire load makes its
+        // contents visible, and only this side takes from slots.
         Some(unsafe { Box::from_raw(item) })
     }
 
-    /// Whether `pop` would find nothing. One load of a slot, which stays in this core's cache
-    /// until the sender pushes.
+    /// Whether `pop` would return `None`. One load, which hits this core's cache until the sender
+    /// pushes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.slots.0[self.next].load(Ordering::Relaxed).is_null()
@@ -151,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_inside_goes_with_the_last_end() {
+    fn queued_items_are_dropped_with_the_last_end() {
         for sender_first in [true, false] {
             let held = std::sync::Arc::new(());
             let (mut sender, mut receiver) = ring(3);
@@ -174,12 +173,12 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "at least one box")]
-    fn a_ring_of_nothing_is_refused() {
+    fn zero_capacity_panics() {
         let _ = ring::<u8>(0);
     }
 
     proptest! {
-        /// Does what a bounded queue does, whatever the order of calls.
+        /// The ring matches a `VecDeque` model for any order of calls.
         #[test]
         fn behaves_as_a_bounded_queue(
             capacity in 1..5usize,

@@ -1,7 +1,7 @@
-//! What the mesh and the publication take from `std`, or from loom when their models are built.
+//! Synchronization primitives from `std`, or from loom when its models are built.
 //!
-//! Owns no code. Loom's types work inside a model only, so tests on real threads are left out of
-//! a `--cfg loom` build, and what is not a test is built on `std` even there.
+//! Loom's types work only inside a model. So a `--cfg loom` build omits the tests on real threads,
+//! and non-test code uses `std` even there.
 
 #![forbid(unsafe_code)]
 

@@ -1,11 +1,10 @@
-//! The current generation: how a node is published, acquired and replaced.
+//! The pointer to the current generation, and how nodes are acquired and replaced.
 //!
-//! Owns the pointer to the current node, the list of the old ones and the number of both. Pins
-//! for a few instructions at a time, never while foreign code runs, and frees values in
-//! `collect` and `clear` only: its own end frees none, since a subscriber may bring it about.
+//! Epochs are pinned for a few instructions, never while user code runs. Values are freed only in
+//! `collect` and `clear`, not on drop, since a subscriber may hold the last reference.
 //!
-//! Unsafe because nodes are reached through pointers. What keeps one alive is a pin while it is
-//! being found, and a count in its `users` from then on.
+//! Unsafe because nodes are reached through raw pointers. A pin keeps a node alive during the
+//! lookup, and its `users` count afterwards.
 #![allow(unsafe_code)]
 
 use std::mem;
@@ -18,25 +17,25 @@ use super::retired::{Node, Retired, Unlinked};
 use super::{GENERATIONS, Generation};
 use crate::mesh::sync::{Arc, AtomicUsize, Ordering};
 
-/// Rounds of a collection. A bag of deferred work can be run two rounds after it was filled; each
-/// round runs eight bags, and each subscriber that picked up news leaves one. (A model has one.)
+/// Pin-and-flush rounds per collection. A bag of deferred work can run two rounds after it was
+/// sealed. Each round runs eight bags, and each refreshed subscriber leaves one.
 const ROUNDS: usize = if cfg!(crossbeam_loom) { 2 } else { 16 };
 
-/// What publishers and subscribers share. All of it is written only when a generation is made or
-/// freed, so it needs no line to itself.
+/// The state shared by publishers and subscribers. It is written only when a generation is created
+/// or freed, so it needs no cache-line padding.
 pub(super) struct Current<T> {
-    /// Never null before `clear`; from a box.
+    /// From a box, and non-null until `clear`.
     node: Atomic<Node<T>>,
-    /// Nodes that exist, and room reserved for some.
+    /// Live nodes plus reservations.
     live: AtomicUsize,
     retired: Arc<Retired<T>>,
     collector: Collector,
 }
 
-/// A count in a node's `users`. Lives no longer than the publisher or subscriber that took it.
+/// A counted reference to a node. It does not outlive the publisher or subscriber that took it.
 pub(super) struct Guard<T>(NonNull<Node<T>>);
 
-/// Room for one more generation, given back unless it is taken.
+/// A reserved place for one more generation, released on drop unless it is taken.
 pub(super) struct Reservation<'a>(&'a AtomicUsize);
 
 impl<T: Send + Sync + 'static> Current<T> {
@@ -57,8 +56,8 @@ impl<T: Send + Sync + 'static> Current<T> {
     pub(super) fn is_current(&self, held: &Guard<T>) -> bool {
         // SAFETY: the pointer is compared and not followed.
         let current = self.node.load(Ordering::Relaxed, unsafe { epoch::unprotected() });
-        // Equal means the same generation: a node that is held is not freed, so that no other
-        // can have its address.
+        // Equal pointers mean the same generation: a held node is not freed, so its address cannot
+        // be reused.
         ptr::eq(current.as_raw(), held.0.as_ptr())
     }
 
@@ -67,11 +66,11 @@ impl<T: Send + Sync + 'static> Current<T> {
         let participant = self.collector.register();
         let guard = participant.pin();
         let node = self.node.load(Ordering::Acquire, &guard);
-        // SAFETY: not null (`clear` takes all to itself), and what was current while we are
-        // pinned comes to the list, where it may be freed, when we are not any more.
+        // SAFETY: non-null, since `clear` needs exclusive access. A node that was current while we
+        // are pinned is retired only after we unpin.
         let node = unsafe { node.deref() };
-        // Relaxed: the end of the pin comes before the node's way to the list, and users are
-        // looked at there.
+        // Relaxed suffices: the unpin happens before the node is retired, and `users` is read only
+        // after that.
         node.users.fetch_add(1, Ordering::Relaxed);
         Guard(NonNull::from(node))
     }
@@ -87,21 +86,21 @@ impl<T: Send + Sync + 'static> Current<T> {
         let new = Owned::from(Node::new(value, generation));
         let participant = self.collector.register();
         let guard = participant.pin();
-        // Held, so that its address is not given to another generation meanwhile.
+        // `old` is held, so its address cannot be reused (no ABA).
         let expected = Shared::from(old.0.as_ptr().cast_const());
         let (done, lost) = (Ordering::Release, Ordering::Relaxed);
         if self.node.compare_exchange(expected, new, done, lost, &guard).is_err() {
             return false;
         }
-        // SAFETY: from a box; we alone took it out, so that we alone pass it on; and when it is
-        // pushed, everybody has unpinned who was pinned when it could be found.
+        // SAFETY: the node is from a box, and only this thread unlinked it. The deferred push runs
+        // after all threads that could have found it have unpinned.
         let node = unsafe { Unlinked::new(old.0) };
         let retired = Arc::clone(&self.retired);
         guard.defer(move || retired.push(node));
         true
     }
 
-    /// Runs the deferred work whose epoch has passed, and frees what nobody uses. Not for shards.
+    /// Runs deferred work whose epoch has passed, and frees unused nodes. Must not run on a shard.
     pub(super) fn collect(&self) {
         let participant = self.collector.register();
         for _ in 0..ROUNDS {
@@ -111,9 +110,9 @@ impl<T: Send + Sync + 'static> Current<T> {
         self.live.fetch_sub(freed, Ordering::Relaxed);
     }
 
-    /// Frees everything: nobody else is left. Not for shards.
+    /// Frees all nodes, once no subscriber is left. Must not run on a shard.
     pub(super) fn clear(&mut self) {
-        // Runs all that is deferred.
+        // Dropping the collector runs all deferred work.
         drop(mem::take(&mut self.collector));
         self.retired.free_unused();
         let current = mem::replace(&mut self.node, Atomic::null());
@@ -136,7 +135,7 @@ unsafe impl<T: Send + Sync> Send for Guard<T> {}
 
 impl<T> Drop for Guard<T> {
     fn drop(&mut self) {
-        // Release: what was read through it was read before.
+        // Release: reads through this guard happen before the node is freed.
         self.users.fetch_sub(1, Ordering::Release);
     }
 }

@@ -1,11 +1,10 @@
-//! The publication under loom, crossbeam's epochs included, which loom tries when told so twice:
-//! `RUSTFLAGS="--cfg loom --cfg crossbeam_loom" cargo test -p lock-free --release models`.
+//! Loom models of publishing, including crossbeam's epochs: `RUSTFLAGS="--cfg loom --cfg
+//! crossbeam_loom" cargo test -p lock-free --release models`.
 //!
-//! Each pin brings some fifty branches along, so that all but the list is tried with one or two
-//! forced switches of threads. What a model finds: a value read before it was written, dropped
-//! while it can be read, dropped twice, or never.
+//! Each pin adds about fifty branches, so all models but the list's allow only one or two
+//! preemptions. They detect a read before the write, a use after drop, a double drop and a leak.
 //!
-//! Unsafe because loom's cell is not `Sync`, and because nodes are made by hand for the list.
+//! Unsafe because loom's cell is not `Sync`, and the list model builds nodes by hand.
 #![allow(unsafe_code)]
 
 mod quarantine;
@@ -16,12 +15,13 @@ use loom::cell::UnsafeCell;
 use loom::thread::{Builder, JoinHandle};
 use std::ptr::NonNull;
 
-/// Words. Crossbeam moves bags of 2 KiB about; loom's own 32 KiB are overrun.
+/// Stack size in words. Crossbeam moves 2 KiB bags by value, which overflows loom's default of 32
+/// KiB.
 const STACK: usize = 1 << 15;
 
 struct Value {
     number: u64,
-    /// Written by whoever makes or drops the value: loom reports a reader that may come between.
+    /// Written on creation and drop, so that loom reports a racing reader.
     content: UnsafeCell<()>,
     /// Alive as long as the value is: loom reports a value that was leaked.
     _held: Arc<()>,
@@ -60,13 +60,13 @@ fn check(switches: Option<usize>, run: fn()) {
     model.check(move || spawn(run).join().unwrap());
 }
 
-/// What a shard does with what it holds.
+/// Reads the held value, as a shard would.
 fn read(subscriber: &Subscriber<Value>) {
     assert_eq!(subscriber.get().number, subscriber.generation().0);
     subscriber.get().content.with(|_| ());
 }
 
-/// What `update` does, without collecting first.
+/// Like `update`, without collecting first.
 fn publish(current: &Current<Value>) {
     loop {
         let old = current.acquire();
@@ -93,9 +93,9 @@ fn a_shard_moves_on_while_a_publisher_updates_and_collects() {
     });
 }
 
-/// Nobody has counted himself yet: the pin alone keeps it.
+/// Before a subscriber has incremented `users`, only its pin protects the node.
 #[test]
-fn what_is_found_while_current_is_not_freed() {
+fn a_pinned_node_is_not_freed() {
     check(Some(2), || {
         let publisher = publication(Value::new(1));
         let other = publisher.clone();
@@ -122,7 +122,7 @@ fn no_change_is_lost() {
 fn the_list_frees_each_node_once() {
     fn node(number: u64) -> Unlinked<Value> {
         let node = Box::into_raw(Node::new(Value::new(number), Generation(number)));
-        // SAFETY: from a box, and nobody else knows it.
+        // SAFETY: from a box, and not shared.
         unsafe { Unlinked::new(NonNull::new(node).unwrap()) }
     }
     check(None, || {

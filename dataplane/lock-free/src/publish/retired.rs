@@ -1,14 +1,13 @@
-//! Generations that nobody can find any more, until nobody uses them.
+//! The list of unlinked generations that may still have users.
 //!
-//! Owns the nodes in its list; they are freed in [`Retired::free_unused`] and nowhere else, so
-//! that whoever calls that decides on which thread a value is dropped.
+//! Nodes are freed only in [`Retired::free_unused`], so its caller determines the thread on which
+//! values are dropped.
 //!
-//! A stack of the nodes themselves (Treiber 1986). Pushing is lock-free and allocates nothing.
-//! Nodes are not popped one by one but all at once, so that the usual trap of this stack (a top
-//! that was taken and came back) cannot be stepped into.
+//! It is an intrusive Treiber stack. Pushing is lock-free and does not allocate. All nodes are
+//! popped at once, which avoids the ABA problem.
 //!
-//! Unsafe because a node is a box that travels as a pointer: in the list it belongs to the list,
-//! while `free_unused` is at it to the one that took the list away.
+//! Unsafe because nodes are boxes held as raw pointers, owned by the list or by the `free_unused`
+//! call that took them.
 #![allow(unsafe_code)]
 
 use std::ptr::{self, NonNull};
@@ -20,19 +19,18 @@ use crate::mesh::sync::{AtomicPtr, AtomicUsize, Ordering};
 pub(super) struct Node<T> {
     pub(super) value: T,
     pub(super) generation: Generation,
-    /// Subscribers that hold this generation, and publishers that read it. On a line with the
-    /// value, since it changes only when somebody comes or goes.
+    /// Reference count of subscribers and reading publishers. It changes rarely, so it shares a
+    /// cache line with the value.
     pub(super) users: AtomicUsize,
-    /// The node below, in the list.
+    /// The next node in the retired list.
     next: AtomicPtr<Node<T>>,
 }
 
-/// A node that new users cannot find: taken out of its place, and all who were finding it there
-/// have counted themselves.
+/// An unlinked node whose reference count can no longer increase.
 pub(super) struct Unlinked<T>(NonNull<Node<T>>);
 
-// SAFETY: it is a box of the node, which travels to be dropped (`Send`) while others may still
-// read the value (`Sync`).
+// SAFETY: it owns the node, which may be dropped on another thread (`Send`) and is read by other
+// threads until then (`Sync`).
 unsafe impl<T: Send + Sync> Send for Unlinked<T> {}
 
 pub(super) struct Retired<T> {
@@ -48,8 +46,8 @@ impl<T> Node<T> {
 
 impl<T> Unlinked<T> {
     /// # Safety
-    /// `node` came from `Box::into_raw`, is passed here once, and by the time the result is
-    /// pushed nobody can find it to count itself as a user.
+    /// `node` must come from `Box::into_raw` and be passed only once. When the result is pushed, no
+    /// thread may still be able to acquire the node.
     pub(super) unsafe fn new(node: NonNull<Node<T>>) -> Self {
         Self(node)
     }
@@ -60,7 +58,7 @@ impl<T> Retired<T> {
         Self { top: AtomicPtr::new(ptr::null_mut()) }
     }
 
-    /// Puts a node in the list. Any thread, a shard's too.
+    /// Adds a node to the list. May run on any thread, including a shard's.
     pub(super) fn push(&self, node: Unlinked<T>) {
         // SAFETY: `Unlinked` owns the node, and nobody frees it before it is in the list.
         let next = unsafe { &node.0.as_ref().next };
@@ -79,8 +77,8 @@ impl<T> Retired<T> {
         }
     }
 
-    /// Frees what nobody uses, and says how many that were. Runs the values' destructors: not for
-    /// a shard.
+    /// Frees the nodes without users, and returns their number. Runs the values' destructors, so it
+    /// must not run on a shard.
     pub(super) fn free_unused(&self) -> usize {
         let mut freed = 0;
         let mut top = self.top.swap(ptr::null_mut(), Ordering::Acquire);
@@ -89,7 +87,7 @@ impl<T> Retired<T> {
             let users = unsafe { &node.as_ref().users };
             // SAFETY: as above.
             top = unsafe { &node.as_ref().next }.load(Ordering::Relaxed);
-            // Acquire: all that the last user read, it read before the value is dropped.
+            // Acquire: the last user's reads happen before the drop.
             if users.load(Ordering::Acquire) == 0 {
                 // SAFETY: from Box::into_raw; ours, and without users, who cannot come back.
                 drop(unsafe { Box::from_raw(node.as_ptr()) });

@@ -1,4 +1,5 @@
-//! What is published is whole, nothing is lost, and every value is dropped once, off the shards.
+//! Tests that values are never torn, no update is lost, and each value is dropped once, off the
+//! shards.
 
 use super::*;
 use std::cell::Cell;
@@ -11,10 +12,11 @@ thread_local! {
     static IS_SHARD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What became of the values. Atomics only: a sanitizer does not see all of what a lock does.
+/// Records the creation and drop of values. Uses only atomics, since the sanitizer does not fully
+/// model locks.
 struct Log {
     made: AtomicUsize,
-    /// How often each was dropped, by its id; more than any test makes.
+    /// Drop count per value ID.
     drops: Vec<AtomicUsize>,
     dropped: AtomicUsize,
     dropped_by_shards: AtomicUsize,
@@ -53,7 +55,8 @@ impl Log {
     }
 }
 
-/// A number in many copies; dropping it spoils them.
+/// A number stored in many copies, which the destructor corrupts, to detect tearing and use after
+/// drop.
 struct Value {
     copies: [usize; 16],
     id: usize,
@@ -151,7 +154,7 @@ fn the_ninth_generation_waits_for_a_shard() {
 }
 
 #[test]
-fn a_publisher_that_goes_first_leaves_what_is_held() {
+fn dropping_the_publisher_leaks_held_generations() {
     let (publisher, log) = published();
     let subscriber = publisher.subscribe();
     for _ in 0..3 {
@@ -164,7 +167,7 @@ fn a_publisher_that_goes_first_leaves_what_is_held() {
     assert_eq!((log.made(), log.dropped()), (4, 2), "leaked, not freed by a subscriber");
 }
 
-/// Publishes one more, however often it takes.
+/// Publishes the next value, retrying while too many generations are live.
 fn publish(publisher: &Publisher<Value>) {
     while let Err(error) = publisher.update(Value::next) {
         assert_eq!(error, UpdateError::TooManyLive);
@@ -212,9 +215,9 @@ fn publishers_lose_no_change_and_subscribers_see_whole_values() {
     log.check_all_dropped();
 }
 
-/// A subscriber that pins while there is deferred work: crossbeam runs it there and then.
+/// Crossbeam runs deferred work on a pinning subscriber's thread. That must not drop a value.
 #[test]
-fn what_a_subscriber_runs_for_crossbeam_drops_nothing() {
+fn deferred_work_on_a_subscriber_drops_nothing() {
     const NEWS: usize = GENERATIONS - 1;
     let (publisher, log) = published();
     let (mut subscriber, other) = (publisher.subscribe(), publisher.clone());

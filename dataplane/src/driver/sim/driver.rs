@@ -1,7 +1,7 @@
-//! A shard's view of the simulated network, behind the same interface as the kernel's drivers.
+//! The [`Driver`] implementation over the simulated network.
 //!
-//! Owns the receive buffers. Does what the ring and epoll may do, whichever the fault rates say,
-//! and never more: see `Driver` for what is promised.
+//! It shows any behaviour that io_uring or epoll may show, as the fault rates select, and none that
+//! [`Driver`] rules out.
 
 #![forbid(unsafe_code)]
 
@@ -24,29 +24,29 @@ use crate::driver::{
     RetainedBuffer, SEND_CHUNK_BYTES, Socket, Wait, Waker,
 };
 
-/// See the module's text.
+/// One shard's driver on a simulated [`Net`].
 pub struct SimDriver {
     net: Rc<RefCell<Net>>,
     me: usize,
     buffers: Vec<Vec<u8>>,
-    /// Buffers in use: the first so many.
+    /// Number of buffers filled in this turn.
     buffers_in_use: usize,
 }
 
 impl SimDriver {
-    /// The driver of one of the shards that a network was made for.
+    /// Creates the driver number `me` of a network.
     pub fn new(net: Rc<RefCell<Net>>, me: usize) -> Self {
         Self { net, me, buffers: Vec::new(), buffers_in_use: 0 }
     }
 
-    /// Receives for one connection what a turn brings.
+    /// Produces one connection's receive events for this turn.
     fn receive(&mut self, key: ConnKey, events: &mut Vec<Event>) {
         let mut net = self.net.borrow_mut();
         let net = &mut *net;
         let rules = net.rates;
         let Some(conn) = net.hosts[self.me].conns.get_mut(key) else { return };
         if matches!(conn.receive, Receive::Off | Receive::Over) {
-            // Only a reset is heard of, once.
+            // A paused connection reports only a reset, once.
             if conn.receive == Receive::Off && net.links[conn.link].cut {
                 conn.receive = Receive::Over;
                 events.push(Event::Reset(key, Errno::CONNRESET.into()));
@@ -106,7 +106,7 @@ impl SimDriver {
         }
     }
 
-    /// Sends what there is room for; the payload when it has left whole.
+    /// Sends as much as the window allows. Returns the payload once it is sent completely.
     fn send_more(net: &mut Net, me: usize, key: ConnKey) -> Option<Payload> {
         let (rules, cut) = (net.rates, net.rng.chance(net.rates.cut_sends));
         let conn = net.hosts[me].conns.get_mut(key)?;
@@ -190,7 +190,7 @@ impl Driver for SimDriver {
         Ok(key)
     }
 
-    /// Whoever plays the network finds the call in [`Net::next_connect`].
+    /// The test gets the attempt from [`Net::next_connect`].
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
         let (socket, link) = self.net.borrow_mut().start_connect(to);
         let key = self.open(Socket::Simulated(socket))?;

@@ -1,11 +1,11 @@
-//! One simulated connection: a queue of bytes each way, with ends that close or break.
+//! One simulated TCP connection: a byte queue per direction.
 //!
-//! Owns what TCP promises (RFC 9293): bytes in order, the end after them, a window that stops
-//! the sender, a reset that ends both ways. Never moves a byte by itself.
+//! It models the guarantees of RFC 9293: ordered bytes, then FIN, a window that stops the sender,
+//! and a reset that ends both directions. Bytes move only when the test delivers them.
 //!
 //! ```text
 //! sent -> on the wire --deliver--> arrived -> read          window = both together
-//! end:  open -> sent  --deliver, behind all bytes--> arrived
+//! FIN:  open -> sent  --deliver, after all bytes--> arrived
 //! ```
 
 #![forbid(unsafe_code)]
@@ -26,7 +26,7 @@ pub enum Direction {
     Down,
 }
 
-/// What a client finds when it reads.
+/// The connection state that a client's read observes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Read {
     /// Bytes, or nothing yet.
@@ -37,7 +37,7 @@ pub enum Read {
     Reset,
 }
 
-/// How far the end of a direction has come.
+/// The progress of one direction's FIN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CloseState {
     Open,
@@ -53,28 +53,28 @@ pub(super) struct ByteQueue {
     pub(super) end: CloseState,
 }
 
-/// Who has the server's end.
+/// The owner of the server's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Server {
-    /// Nobody yet: it waits to be accepted, or travels between shards.
+    /// No driver: the socket awaits accept, or is moving between shards.
     Travelling,
     /// A driver's connection.
     Open(usize, ConnKey),
-    /// It is closed.
+    /// The server has closed its end.
     Closed,
 }
 
-/// See the module's text.
+/// A simulated TCP connection.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) up: ByteQueue,
     pub(super) down: ByteQueue,
     pub(super) server: Server,
-    /// What became of the end that no driver has opened.
+    /// The fate of the server's socket while no driver has opened it.
     pub(super) outcome: Option<Arc<AcceptOutcome>>,
     /// Whether the client has reset it.
     pub(super) cut: bool,
-    /// Whether the server has.
+    /// Whether the server has reset the connection.
     pub(super) broken: bool,
 }
 
@@ -89,7 +89,7 @@ impl ByteQueue {
         if open { window.saturating_sub(self.wire.len() + self.arrived.len()) } else { 0 }
     }
 
-    /// Whether something is on its way.
+    /// Whether bytes or a FIN are on the wire.
     pub(super) fn is_moving(&self) -> bool {
         !self.wire.is_empty() || self.end == CloseState::Sent
     }
@@ -138,7 +138,7 @@ impl Link {
     /// Lets up to `most` bytes arrive, and the end if it is next.
     pub(super) fn deliver(&mut self, direction: Direction, most: usize) {
         if direction == Direction::Up && self.server == Server::Closed {
-            // Nobody is there to read it: the peer is told by a reset.
+            // Data for a closed socket causes a reset.
             let bytes = !self.up.wire.is_empty();
             self.up.lose_wire();
             self.up.deliver(0);
@@ -161,7 +161,8 @@ impl Link {
         self.down.lose_wire();
     }
 
-    /// The client resets. What had arrived at the server may be read first, unless it is lost.
+    /// Resets from the client's side. The server can still read arrived data, unless `lose_arrived`
+    /// is set.
     pub(super) fn reset_by_client(&mut self, lose_arrived: bool) {
         self.cut = true;
         self.up.lose_wire();

@@ -1,14 +1,12 @@
-//! The driver for whole shards in one thread under one seed: sockets are queues of bytes in a
-//! simulated network, clocks move when they are told to, and nothing ever waits.
+//! A deterministic driver that simulates the network for whole shards in one thread.
 //!
-//! Owns nothing of the kernel. What happens, and when, is decided by whoever holds the [`Net`]:
-//! it connects clients, lets bytes arrive, moves the clocks, and asks which shard has a reason
-//! to run. What a kernel is free to do (cut a receive, take part of a send, let bytes arrive
-//! after a pause) is drawn from the seed, and counted.
+//! The holder of the [`Net`] connects clients, delivers bytes, advances the clocks and picks the
+//! shard that runs. Kernel nondeterminism (short reads, partial sends, data after a pause) is drawn
+//! from the seed and counted.
 //!
 //! ```text
 //! client write -> on the wire -> deliver -> arrived -> Received     (SimDriver::turn)
-//! client read <- arrived <- deliver <- on the wire <- send          (short, if it must be)
+//! client read <- arrived <- deliver <- on the wire <- send          (possibly partial)
 //! ```
 
 #![forbid(unsafe_code)]

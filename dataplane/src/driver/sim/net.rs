@@ -1,7 +1,6 @@
-//! The simulated network, its clocks, and what each driver knows of its connections.
+//! The simulated network: its links, clocks and per-driver connection tables.
 //!
-//! Owns all links and the drivers' tables, so that whoever schedules can see who has a reason
-//! to run. Never decides when something happens; see `mod`.
+//! A test's scheduler uses it to deliver bytes and to find the drivers that are ready.
 
 #![forbid(unsafe_code)]
 
@@ -21,29 +20,29 @@ use super::socket::SimSocket;
 use crate::driver::conn_slots::ConnSlots;
 use crate::driver::{ConnKey, Event, ListenerId, Payload};
 
-/// How often a kernel does what it is free to do, in percent.
+/// The limits and fault probabilities of a simulated network.
 #[derive(Clone, Copy, Debug)]
 pub struct FaultRates {
     /// Bytes of one direction that may be on the wire or unread.
     pub window: usize,
     /// Receive buffers of a driver.
     pub buffers: u16,
-    /// That a receive brings only some of what has arrived.
+    /// Percent chance that a receive returns only part of the arrived bytes.
     pub cut_reads: usize,
-    /// That a send takes only some of what there is room for.
+    /// Percent chance that a send takes only part of what fits.
     pub cut_sends: usize,
-    /// That bytes arrive after a pause.
+    /// Percent chance that bytes are still delivered after a pause.
     pub late_reads: usize,
     /// Whether sends leave as they are made (epoll), or with the next turn (the ring).
     pub sends_at_once: bool,
 }
 
-/// How often it did.
+/// How often each simulated fault has occurred.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
     /// Receives that were cut short.
     pub cut_reads: u64,
-    /// Sends that were cut short, for want of room too.
+    /// Partial sends, including those limited by the window.
     pub short_sends: u64,
     /// Receives after a pause.
     pub late_reads: u64,
@@ -51,18 +50,18 @@ pub struct Counts {
     pub starved: u64,
 }
 
-/// See the module's text.
+/// A simulated network with its clocks.
 pub struct Net {
     mono: Nanos,
     wall_us: u64,
     pub(super) links: Vec<Link>,
     pub(super) hosts: Vec<SimHost>,
-    /// See [`FaultRates`].
+    /// The network's limits and fault probabilities.
     pub rates: FaultRates,
-    /// See [`Counts`].
+    /// The faults that have occurred.
     pub counts: Counts,
     pub(super) rng: Rng,
-    /// Servers that drivers want to connect to, and the connections that would be.
+    /// Pending outgoing connects: the link and its destination.
     connects: VecDeque<(usize, SocketAddr)>,
 }
 
@@ -82,10 +81,10 @@ pub(super) struct SimHost {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receive {
     On,
-    /// Told to stop; the next turn may still bring something.
+    /// Paused, but the next turn may still deliver data.
     Stopping,
     Off,
-    /// A reset has been said.
+    /// A reset has been reported, or the connect is pending.
     Over,
 }
 
@@ -127,12 +126,13 @@ impl Net {
         self.wall_us = self.wall_us.saturating_add_signed(by_us);
     }
 
-    /// A client connects to the first driver's first listener; `None` when nobody listens.
+    /// Connects a client to the first driver's first listener. Returns `None` if it has stopped
+    /// listening.
     pub fn connect(&mut self) -> Option<usize> {
         self.connect_to(ListenerId(0))
     }
 
-    /// The same for another listener; the simulated network has all there may be.
+    /// Like [`Self::connect`], for any listener ID.
     pub fn connect_to(&mut self, listener: ListenerId) -> Option<usize> {
         if self.hosts[0].unreachable {
             return None;
@@ -144,7 +144,7 @@ impl Net {
         Some(number)
     }
 
-    /// A driver calls a server.
+    /// Starts a driver's outgoing connect.
     pub(super) fn start_connect(&mut self, to: SocketAddr) -> (SimSocket, usize) {
         let number = self.links.len();
         let (socket, fate) = SimSocket::new(number as u32);
@@ -153,14 +153,14 @@ impl Net {
         (socket, number)
     }
 
-    /// The next call of a driver that nobody has answered: the connection that would be, and
-    /// the server that is called. On that connection the server has the part of a client: it
-    /// [`write`](Self::write)s, [`read`](Self::read)s and so on.
+    /// The next unanswered outgoing connect, as its link and destination. The test plays the remote
+    /// server with the client-side methods, such as [`write`](Self::write) and
+    /// [`read`](Self::read).
     pub fn next_connect(&mut self) -> Option<(usize, SocketAddr)> {
         self.connects.pop_front()
     }
 
-    /// Answers a call: the server accepts, or refuses as nobody listens.
+    /// Accepts or refuses an outgoing connect.
     pub fn answer_connect(&mut self, link: usize, accepts: bool) {
         let Server::Open(driver, key) = self.links[link].server else { return };
         if let Some(conn) = self.slot_mut(driver, key)
@@ -177,7 +177,7 @@ impl Net {
         self.hosts[driver].pending.push(event);
     }
 
-    /// A client sends; how many bytes there was room for.
+    /// Writes from the client's side, and returns how many bytes fitted.
     pub fn write(&mut self, link: usize, bytes: &[u8]) -> usize {
         let n = bytes.len().min(self.room(link));
         self.links[link].up.wire.extend(&bytes[..n]);
@@ -208,17 +208,18 @@ impl Net {
         !link.down.arrived.is_empty() || link.broken || link.down.end == CloseState::Arrived
     }
 
-    /// A client says that it will send no more.
+    /// Shuts down the client's sending side.
     pub fn finish(&mut self, link: usize) {
         self.links[link].up.finish();
     }
 
-    /// A client resets; what had arrived may be lost with it.
+    /// Resets from the client's side. `lose_arrived` also discards data that the server has not
+    /// read.
     pub fn reset(&mut self, link: usize, lose_arrived: bool) {
         self.links[link].reset_by_client(lose_arrived);
     }
 
-    /// Directions in which something is on its way, in order.
+    /// The links and directions that have data on the wire.
     pub fn moving(&self) -> impl Iterator<Item = (usize, Direction)> + '_ {
         self.links.iter().enumerate().flat_map(|(n, link)| {
             let up = link.up.is_moving().then_some((n, Direction::Up));
@@ -238,7 +239,7 @@ impl Net {
         self.links[link].deliver(direction, most);
     }
 
-    /// Ends that were dropped before a driver had them close their connections.
+    /// Closes the connections whose sockets were dropped before a driver opened them.
     pub fn apply_outcomes(&mut self) {
         self.links.iter_mut().for_each(Link::apply_outcome);
     }

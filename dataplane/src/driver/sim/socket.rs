@@ -1,7 +1,7 @@
-//! The server's end of a simulated connection before a driver has it.
+//! The server's end of a simulated connection, before a driver opens it.
 //!
-//! Owns a number and what became of it. It travels between shards as a descriptor does, so it
-//! is `Send` and reaches the network only through what both share.
+//! Like a descriptor it can move between shards, so it is `Send` and shares only its outcome with
+//! the network.
 
 #![forbid(unsafe_code)]
 
@@ -14,30 +14,30 @@ const SERVER_PORT: u16 = 6379;
 /// Ports of clients count from here.
 const CLIENT_PORTS: u16 = 20_000;
 
-/// See the module's text.
+/// An accepted socket of the simulated network.
 #[derive(Debug)]
 pub struct SimSocket {
     number: u32,
     outcome: Arc<AcceptOutcome>,
 }
 
-/// What became of a connection before a driver opened it, for the network to read.
+/// The fate of a socket that no driver has opened, for the network to apply.
 #[derive(Debug, Default)]
 pub(super) struct AcceptOutcome {
     /// Dropped: the server has closed it.
     pub(super) dropped: AtomicBool,
-    /// What it was told before.
+    /// The rejection message sent before the close.
     pub(super) last_words: OnceLock<&'static [u8]>,
 }
 
 impl SimSocket {
-    /// The end of connection `number`, and its outcome for the network to look at.
+    /// Creates the socket of link `number`, and the outcome that the network polls.
     pub(super) fn new(number: u32) -> (Self, Arc<AcceptOutcome>) {
         let outcome = Arc::new(AcceptOutcome::default());
         (Self { number, outcome: outcome.clone() }, outcome)
     }
 
-    /// Which connection it is.
+    /// The socket's link number.
     pub(super) fn number(&self) -> u32 {
         self.number
     }
@@ -48,7 +48,7 @@ impl SimSocket {
         (at(CLIENT_PORTS + self.number as u16 % CLIENT_PORTS), at(SERVER_PORT))
     }
 
-    /// The last words to the client; the end of the connection follows.
+    /// Sends `text` to the client and closes.
     pub(in crate::driver) fn refuse(self, text: &'static [u8]) {
         // Set once, since the socket is gone afterwards.
         let _ = self.outcome.last_words.set(text);

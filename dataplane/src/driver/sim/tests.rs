@@ -1,4 +1,4 @@
-//! The simulated driver does what the kernel's drivers do: one script, the same events.
+//! Tests that the same scripts produce the same events on the simulated driver, epoll and io_uring.
 
 use std::io::{Read as _, Write};
 use std::net::{TcpListener, TcpStream};
@@ -23,7 +23,7 @@ const RULES: FaultRates = FaultRates {
 /// The other side of a connection.
 trait Peer {
     fn write(&mut self, bytes: &[u8]);
-    /// Reads so many bytes, fewer if the end or a reset comes before, which is said.
+    /// Reads up to `most` bytes, and appends a note if EOF or a reset comes first.
     fn read(&mut self, most: usize) -> String;
     fn finish(&mut self);
     fn reset(&mut self);
@@ -114,7 +114,7 @@ fn show(bytes: &[u8]) -> String {
     }
 }
 
-/// Turns until nothing comes any more, and says what came.
+/// Runs turns until the driver is quiet, and describes the events.
 fn events(driver: &mut dyn Driver, peer: &mut dyn Peer) -> String {
     let (mut seen, mut received, mut quiet) = (Vec::new(), Vec::new(), 0);
     while quiet < 2 {
@@ -141,13 +141,13 @@ fn events(driver: &mut dyn Driver, peer: &mut dyn Peer) -> String {
     seen.join(" ")
 }
 
-/// Sends; whether it left at once is each driver's own business.
+/// Sends `bytes`. Drivers differ in whether a send completes synchronously.
 fn send(driver: &mut dyn Driver, key: ConnKey, bytes: Vec<u8>) -> String {
     let at_once = driver.send(key, Payload::new(bytes, Vec::new())).is_some();
     if at_once { "sent".to_owned() } else { String::new() }
 }
 
-/// Plays the script; each line is what was done and what was seen.
+/// Runs the main script, and returns a transcript of actions and events.
 fn play(driver: &mut dyn Driver, key: ConnKey, peer: &mut dyn Peer) -> Vec<String> {
     let mut lines = Vec::new();
     let mut note = |what: &str, seen: String| lines.push(format!("{what}: {seen}"));
@@ -189,7 +189,7 @@ fn play(driver: &mut dyn Driver, key: ConnKey, peer: &mut dyn Peer) -> Vec<Strin
     lines
 }
 
-/// The peer goes amid things.
+/// A script in which the peer resets the connection.
 fn play_breaks(driver: &mut dyn Driver, key: ConnKey, peer: &mut dyn Peer) -> Vec<String> {
     let mut lines = Vec::new();
     peer.write(b"before");
@@ -202,7 +202,7 @@ fn play_breaks(driver: &mut dyn Driver, key: ConnKey, peer: &mut dyn Peer) -> Ve
     lines
 }
 
-/// The server closes over what it has not read: the peer is told by a reset.
+/// A script in which the server closes with unread data, which resets the peer.
 fn play_close_over_unread(
     driver: &mut dyn Driver,
     key: ConnKey,
@@ -218,7 +218,7 @@ fn play_close_over_unread(
     vec![seen, peer.read(10)]
 }
 
-/// The server breaks off what it has begun to say.
+/// A script in which the server aborts a partial response.
 fn play_reset(driver: &mut dyn Driver, key: ConnKey, peer: &mut dyn Peer) -> Vec<String> {
     let at_once = send(driver, key, b"part".to_vec());
     let seen = at_once + &events(driver, peer);
@@ -227,7 +227,7 @@ fn play_reset(driver: &mut dyn Driver, key: ConnKey, peer: &mut dyn Peer) -> Vec
     vec![seen, events(driver, peer), peer.read(10)]
 }
 
-/// A reset is heard of while the connection is paused, and what came before it is not.
+/// A script in which a paused connection reports a reset, but not the data before it.
 fn play_reset_while_paused(
     driver: &mut dyn Driver,
     key: ConnKey,
@@ -247,7 +247,7 @@ fn play_reset_while_paused(
     vec![before, resumed, seen, events(driver, peer)]
 }
 
-/// A peer that has ended in order, and then goes.
+/// A script in which the peer sends EOF and then resets.
 fn play_reset_after_the_end(
     driver: &mut dyn Driver,
     key: ConnKey,
@@ -307,14 +307,14 @@ fn the_same_script_brings_the_same_events() {
             let at_once = seed % 2 == 0;
             let rules = FaultRates { sends_at_once: at_once, ..RULES };
             assert_eq!(on_sim(rules, seed, script), expect, "sim, seed {seed}");
-            // However much is cut, what comes is the same in the end.
+            // Short reads and partial sends do not change the final result.
             let rules = FaultRates { cut_reads: 90, cut_sends: 90, buffers: 1, ..rules };
             assert_eq!(on_sim(rules, seed, script), expect, "sim, cut, seed {seed}");
         }
     }
 }
 
-/// How a driver gets on with a server that it calls.
+/// A script for an outgoing connection.
 fn play_calls(driver: &mut dyn Driver, key: ConnKey, server: &mut dyn Peer) -> Vec<String> {
     let mut lines = vec![events(driver, server)];
     let at_once = send(driver, key, b"question".to_vec());
@@ -330,7 +330,7 @@ fn play_calls(driver: &mut dyn Driver, key: ConnKey, server: &mut dyn Peer) -> V
     lines
 }
 
-/// A connection leaves a driver for another one, with what has not been received.
+/// A script that moves a connection to another driver, with its unread data.
 fn play_release(
     driver: &mut dyn Driver,
     key: ConnKey,
@@ -391,7 +391,7 @@ fn connections_go_from_driver_to_driver() {
     }
 }
 
-/// A peer for calls that nobody answers.
+/// A peer for connects that are never accepted.
 struct Nobody;
 
 impl Peer for Nobody {
@@ -489,7 +489,7 @@ fn a_full_window_stops_a_send() {
     }
 }
 
-/// What arrived before a pause may still come once, and nothing after that.
+/// Data that arrived before a pause may be delivered once more, and later data is not.
 #[test]
 fn a_pause_lets_in_what_was_on_its_way() {
     let mut late = 0;
@@ -514,9 +514,9 @@ fn a_pause_lets_in_what_was_on_its_way() {
     assert!((10..40).contains(&late), "{late} of 50");
 }
 
-/// A socket that nobody opens is closed; the peer reads what it was told.
+/// A socket that is never opened gets closed, after any rejection message.
 #[test]
-fn a_refused_client_is_told() {
+fn a_rejected_client_gets_the_message() {
     let net = Net::new(1, RULES, 1);
     let mut driver = SimDriver::new(net.clone(), 0);
     let (told, dropped) = {

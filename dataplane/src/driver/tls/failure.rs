@@ -1,4 +1,4 @@
-//! Why a handshake has failed, as the counters and the log have it.
+//! Classifies TLS handshake failures for metrics and logs.
 
 #![forbid(unsafe_code)]
 
@@ -7,26 +7,26 @@ use shards::stats::Counter;
 
 use crate::telemetry::TlsStats;
 
-/// What rustls says when a resolver has no certificate for a client: there is no variant for it.
+/// The text of rustls' error when the resolver finds no certificate. It has no variant of its own.
 const NO_CERTIFICATE: &str = "no server certificate chain resolved";
 
-/// Who is to blame for it, or what.
+/// The cause of a failed TLS handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HandshakeFailure {
-    /// It has taken too long.
+    /// The handshake timed out.
     Timeout,
-    /// The peer has gone amid it.
+    /// The peer closed the connection during the handshake.
     Closed,
-    /// What has come is no TLS.
+    /// The peer's data is not TLS.
     NotTls,
     /// There is no version, cipher or protocol that both sides speak, or no certificate for the name that
     /// the client asks for.
     Incompatible,
     /// The peer's certificate is not accepted, or it has none.
     Certificate,
-    /// The peer has refused us, our certificate mostly.
+    /// The peer sent an alert, usually about our certificate.
     Refused,
-    /// The peer has broken the rules.
+    /// The peer violated the TLS protocol.
     Protocol,
 }
 
@@ -59,7 +59,7 @@ impl HandshakeFailure {
     }
 }
 
-/// What the log says of it.
+/// Describes a handshake error for the log.
 pub(super) fn described(error: &Error) -> String {
     match error {
         Error::AlertReceived(
@@ -76,7 +76,7 @@ pub(super) fn described(error: &Error) -> String {
             "no listener has a certificate for the server name (SNI) that it asks for".into()
         }
         Error::NoCertificatesPresented => "the peer has no certificate, and needs one here".into(),
-        // Who made it has words for it, which rustls leaves out.
+        // Show the verifier's own message, which rustls omits.
         Error::InvalidCertificate(CertificateError::Other(OtherError(why))) => {
             format!("invalid peer certificate: {why}")
         }

@@ -1,16 +1,14 @@
-//! TLS as a driver around a driver: every protocol gets it without a line of its own.
+//! TLS as a wrapper around a driver, so that every protocol gets it transparently.
 //!
-//! Owns the TLS state of secured connections, their decrypted bytes and the records on their way.
-//! A connection is plain unless [`Driver::secure`] follows [`Driver::open`] or
-//! [`Driver::connect`]; its events and payloads pass by then.
+//! A connection is plaintext unless [`Driver::secure`] follows [`Driver::open`] or
+//! [`Driver::connect`]. Events and payloads of plaintext connections pass through unchanged.
 //!
 //! ```text
-//! kernel -> Received -> records opened  -> Received -> protocol
-//! kernel <- send     <- records sealed  <- send     <- protocol
-//!                       own records between two payloads
+//! kernel -> Received -> decrypt -> Received -> protocol
+//! kernel <- send     <- encrypt <- send     <- protocol
 //! ```
 //!
-//! Handshakes are the one long step, so that few are looked at in a turn and others wait in line.
+//! Handshakes are expensive, so only a few advance per turn and the rest are queued.
 
 #![forbid(unsafe_code)]
 
@@ -42,58 +40,58 @@ use crate::tls::ServerConfigs;
 use failure::HandshakeFailure;
 use session::Session;
 
-/// From the connection to the end of its handshake.
+/// Timeout of an accepted connection's handshake.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// Handshakes that go on in one turn: about 100 us each.
+/// Handshake steps per turn: about 100 us each.
 const HANDSHAKES_PER_TURN: usize = 4;
 /// Longer buffers of sealed records are given back to the allocator.
 const LONGEST_KEPT_BUFFER: usize = session::SEAL_BYTES + (4 << 10);
-/// Marks buffers of decrypted bytes among those of the driver below.
+/// The bit in a buffer ID that marks decrypted data, as opposed to a buffer of the inner driver.
 const DECRYPTED: u16 = 1 << 15;
 
-/// What a connection is secured with.
+/// The TLS role and parameters of a connection.
 pub enum Security {
     /// We are the server of this client.
     Server {
-        /// Certificates, versions and what is asked of clients.
+        /// Certificates, protocol versions and client authentication.
         config: Arc<ServerConfigs>,
-        /// Who it is, for the log.
+        /// The client's address, for the log.
         peer: Option<SocketAddr>,
-        /// What it is told if it speaks without TLS, where its protocol has words for that.
+        /// The reply to a plaintext client, if its protocol has one.
         plain_refusal: Option<&'static [u8]>,
-        /// Whether the protocol waits for the end of the handshake: [`Event::Connected`] tells it.
+        /// Whether [`Event::Connected`] is reported when the handshake completes.
         is_awaited: bool,
     },
     /// We are a client of this server.
     Client {
-        /// Whom we trust.
+        /// The client configuration, including trusted roots.
         config: Arc<ClientConfig>,
-        /// The name that its certificate has to be for.
+        /// The name that the server's certificate must match.
         name: ServerName<'static>,
-        /// Where it is, for the log.
+        /// The server's address, for the log.
         peer: SocketAddr,
-        /// What it is sent in the clear before the handshake.
+        /// Plaintext that is sent before the handshake.
         preface: Vec<u8>,
     },
 }
 
-/// See the module's text.
+/// A [`Driver`] that adds TLS to selected connections of an inner driver.
 pub struct Tls<D> {
     inner: D,
     sessions: Table<Session>,
-    /// How many there are.
+    /// Number of TLS sessions.
     count: usize,
-    /// Connections whose handshake goes on, in the order in which something has come of them.
+    /// Connections with unprocessed handshake data, in arrival order.
     shaking: VecDeque<ConnKey>,
-    /// When handshakes of clients have to be over, the first one first.
+    /// Handshake deadlines of accepted connections, earliest first.
     deadlines: VecDeque<(Nanos, ConnKey)>,
     /// Connections that have more to send than one step seals.
     unsent: Vec<ConnKey>,
     texts: HeapBuffers,
     pool: Pool,
-    /// Events of the driver below, while they are looked at.
+    /// Scratch buffer for the inner driver's events.
     below: Vec<Event>,
-    /// What calls outside `turn` have led to.
+    /// Events produced outside `turn`, delivered by the next one.
     pending: Vec<Event>,
     stats: Arc<TlsStats>,
     /// When a failed handshake was last logged, and how many have failed since.
@@ -102,7 +100,7 @@ pub struct Tls<D> {
 }
 
 impl<D: Driver> Tls<D> {
-    /// All connections of this driver are plain until they are secured.
+    /// Wraps a driver. Connections are plaintext until [`Driver::secure`] is called.
     pub fn new(inner: D, stats: Arc<TlsStats>) -> Self {
         Self {
             inner,
@@ -121,7 +119,7 @@ impl<D: Driver> Tls<D> {
         }
     }
 
-    /// How long the driver below may sleep.
+    /// How long the inner driver may sleep.
     fn wait(&mut self, wait: Wait) -> Wait {
         while let Some((_, key)) = self.deadlines.front()
             && self.sessions.get(*key).is_none_or(|session| !session.is_shaking())
@@ -137,7 +135,7 @@ impl<D: Driver> Tls<D> {
         }
     }
 
-    /// A turn while there are secured connections.
+    /// Runs a turn while TLS connections exist.
     fn turn_secured(&mut self, wait: Wait, events: &mut Vec<Event>) -> io::Result<()> {
         self.texts.reclaim();
         let wait = self.wait(wait);
@@ -167,12 +165,12 @@ impl<D: Driver> Tls<D> {
         Ok(())
     }
 
-    /// Something has happened to a secured connection.
+    /// Handles an inner driver's event for a TLS connection.
     fn event(&mut self, key: ConnKey, event: Event, events: &mut Vec<Event>) {
         let Some(session) = self.sessions.get(key) else { return };
         match event {
             _ if session.has_failed => {}
-            // The protocol learns of it after the handshake.
+            // The protocol gets `Connected` only after the handshake.
             Event::Connected(_) => {
                 session.is_connecting = false;
                 self.continue_send(key, events);
@@ -187,7 +185,7 @@ impl<D: Driver> Tls<D> {
                 self.pool.put(records.into_buffer());
                 self.continue_send(key, events);
             }
-            // Nothing of the protocol has been sent, which may send it all to another peer.
+            // No application data has been sent, so the protocol may retry with another peer.
             Event::SendFailed(_, error) if session.is_shaking() => {
                 self.fail(key, HandshakeFailure::Closed, &error.to_string(), events);
             }
@@ -202,7 +200,7 @@ impl<D: Driver> Tls<D> {
         }
     }
 
-    /// Sends what there is to send; a payload that has left whole goes back to the protocol.
+    /// Continues sending, and reports `Sent` once the payload is complete.
     fn continue_send(&mut self, key: ConnKey, events: &mut Vec<Event>) {
         if let Some(payload) = self.seal(key) {
             events.push(Event::Sent(key, payload));
@@ -226,8 +224,7 @@ impl<D: Driver> Tls<D> {
         }
     }
 
-    /// A handshake has come to nothing: counts it, says why, and tells the protocol that the
-    /// connection is broken.
+    /// Counts and logs a failed handshake, and reports a reset to the protocol.
     fn fail(&mut self, key: ConnKey, why: HandshakeFailure, text: &str, events: &mut Vec<Event>) {
         let Some(session) = self.sessions.get(key) else { return };
         if std::mem::replace(&mut session.is_broken, true) {
@@ -395,7 +392,7 @@ impl<D: Driver> Driver for Tls<D> {
 
     fn reset(&mut self, conn: ConnKey) {
         if let Some(session) = self.sessions.get(conn) {
-            session.is_broken = true; // nor is it told that this was all
+            session.is_broken = true; // suppresses close_notify
         }
         self.inner.reset(conn);
     }

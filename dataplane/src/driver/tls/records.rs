@@ -1,4 +1,4 @@
-//! Records between the driver below and the sessions: opened as they come, sealed as they go.
+//! Decrypts incoming TLS records and encrypts outgoing ones.
 
 #![forbid(unsafe_code)]
 
@@ -8,20 +8,20 @@ use super::{DECRYPTED, Tls};
 use crate::driver::heap_buffers::HeapBuffers;
 use crate::driver::{ConnKey, Driver, Event, Payload, RecvBuffer};
 
-/// Steps in which a payload is sealed in one call, as long as the kernel takes all at once.
+/// Maximum encrypt-and-send rounds per call, while sends complete synchronously.
 const SEALS_PER_CALL: usize = 4;
 
-/// A buffer of decrypted bytes, if it is one.
+/// Strips the `DECRYPTED` bit from a buffer. Returns `None` for a buffer of the inner driver.
 #[inline]
 pub(super) fn decrypted(buffer: RecvBuffer) -> Option<RecvBuffer> {
     let RecvBuffer { id, len } = buffer;
     (id & DECRYPTED != 0).then_some(RecvBuffer { id: id & !DECRYPTED, len })
 }
 
-/// Decrypted bytes on their way to the protocol, joined as long as they fit a buffer.
+/// Collects decrypted bytes into receive buffers and events for the protocol.
 struct Texts<'a> {
     key: ConnKey,
-    /// Whether the protocol is told of the end of the handshake.
+    /// Whether the end of the handshake is reported to the protocol.
     is_awaited: bool,
     buffers: &'a mut HeapBuffers,
     events: &'a mut Vec<Event>,
@@ -62,7 +62,7 @@ impl Output for Texts<'_> {
 }
 
 impl<D: Driver> Tls<D> {
-    /// Records have come. Those of a handshake wait in line.
+    /// Handles received records. Handshake data is queued.
     pub(super) fn received(&mut self, key: ConnKey, buffer: RecvBuffer, events: &mut Vec<Event>) {
         let Some(session) = self.sessions.get(key) else { return };
         let mut from = 0;
@@ -79,7 +79,7 @@ impl<D: Driver> Tls<D> {
         self.open_records(key, Some((buffer, from)), events);
     }
 
-    /// Opens what a session holds, and what has come behind it.
+    /// Decrypts a session's buffered records, followed by those in `received`.
     pub(super) fn open_records(
         &mut self,
         key: ConnKey,
@@ -115,13 +115,13 @@ impl<D: Driver> Tls<D> {
         }
     }
 
-    /// The peer has sent what cannot be accepted; it is told so.
+    /// Handles a TLS error: sends an alert or a plaintext rejection, and reports a reset.
     fn refuse(&mut self, key: ConnKey, error: &rustls::Error, events: &mut Vec<Event>) {
         self.inner.hint_sends(1); // at once, since the connection is closed next
         let Some(session) = self.sessions.get(key) else { return };
         let is_no_tls = HandshakeFailure::of(error) == HandshakeFailure::NotTls;
         match session.plain_refusal().filter(|_| is_no_tls && session.is_shaking()) {
-            // Where this leaves at once, nobody waits for the rest.
+            // Best effort: a partial send is not completed.
             Some(text) => drop(self.inner.send(key, Payload::new(text.to_vec(), Vec::new()))),
             None => self.continue_send(key, events),
         }
@@ -136,7 +136,7 @@ impl<D: Driver> Tls<D> {
         events.push(Event::Reset(key, error));
     }
 
-    /// The peer will send no more, as it has said itself, or only its connection has.
+    /// Handles the peer's close_notify or TCP EOF.
     pub(super) fn peer_closed(&mut self, key: ConnKey, events: &mut Vec<Event>) {
         let Some(session) = self.sessions.get(key) else { return };
         if session.is_waiting || session.is_broken || session.end_is_told {
@@ -148,7 +148,8 @@ impl<D: Driver> Tls<D> {
         }
         session.end_is_told = true;
         if session.is_client() && !session.is_notified {
-            // An answer that ends with its connection may be cut short (RFC 9112 section 9.8).
+            // Without close_notify, a response that ends at EOF may be truncated (RFC 9112 section
+            // 9.8).
             session.is_broken = true;
             let cut = std::io::ErrorKind::UnexpectedEof;
             events.push(Event::Reset(key, cut.into()));
@@ -157,8 +158,8 @@ impl<D: Driver> Tls<D> {
         }
     }
 
-    /// Seals and sends what there is until something is in flight. Returns the protocol's payload
-    /// once it has left whole.
+    /// Encrypts and sends until a send is in flight. Returns the protocol's payload once it is sent
+    /// completely.
     pub(super) fn seal(&mut self, key: ConnKey) -> Option<Payload> {
         let session = self.sessions.get(key)?;
         if session.in_flight || session.is_connecting || !session.can_send() {
@@ -188,7 +189,7 @@ impl<D: Driver> Tls<D> {
         None
     }
 
-    /// A connection that is closed says that this was all, if it can at once.
+    /// Sends close_notify on a closing connection, if that is possible immediately.
     pub(super) fn send_close_notify(&mut self, key: ConnKey, mut session: Session) {
         if !session.can_notify() {
             return;

@@ -1,6 +1,6 @@
-//! The TLS state of one connection: bytes and payloads in, records and decrypted bytes out.
+//! The TLS state of one connection, without I/O or clocks.
 //!
-//! Owns what the protocol sends until it has left. Reads no clock and does no input or output.
+//! A session holds the protocol's payload until it has been sent.
 
 #![forbid(unsafe_code)]
 
@@ -19,65 +19,65 @@ use crate::driver::payload::MAX_PIECES;
 use crate::driver::{ConnKey, Payload};
 use crate::tls::ServerConfigs;
 
-/// Bytes that one step seals: four full records, about 40 us.
+/// Bytes encrypted per step: four full records, about 40 us.
 pub(super) const SEAL_BYTES: usize = 64 << 10;
 
-/// See the module's text.
+/// The rustls connection and send state of one TLS connection.
 pub(super) struct Session {
     key: ConnKey,
-    /// Of a client that has not said yet what it can do, on which the settings depend. Until then
-    /// `tls` has nothing to read.
+    /// Set until the ClientHello is complete, which selects the configuration. `tls` is a
+    /// placeholder until then.
     hello: Option<(Acceptor, Arc<ServerConfigs>)>,
     tls: Connection,
     pub(super) peer: Option<SocketAddr>,
     payload: Option<Payload>,
-    /// What leaves before the first record.
+    /// Bytes that are sent before the first record.
     preface: Vec<u8>,
-    /// Whether the driver below is still connecting.
+    /// Whether the inner driver is still connecting.
     pub(super) is_connecting: bool,
-    /// Whether records are in flight there.
+    /// Whether the inner driver is sending records.
     pub(super) in_flight: bool,
-    /// Whether it waits in line with bytes of its handshake.
+    /// Whether the session is in the handshake queue.
     pub(super) is_waiting: bool,
-    /// Whether the peer has said that it will send no more, and whether its connection has.
+    /// Whether the peer has sent close_notify. `has_ended` is the TCP EOF.
     pub(super) is_notified: bool,
     pub(super) has_ended: bool,
     /// Whether the handshake is over.
     is_open: bool,
     /// Whether nothing is to be sent or received any more.
     pub(super) is_broken: bool,
-    /// Whether the peer takes nothing any more.
+    /// Whether a send has failed, so that nothing more can be sent.
     is_deaf: bool,
-    /// Whether the protocol knows that its handshake has come to nothing: there is no more to tell.
+    /// Whether a handshake failure has been reported. Later events are dropped.
     pub(super) has_failed: bool,
-    /// Whether the protocol knows that the peer will send no more.
+    /// Whether the peer's EOF has been reported to the protocol.
     pub(super) end_is_told: bool,
     closing: Closing,
-    /// Whether the protocol is told that the handshake is over.
+    /// Whether the end of the handshake is reported to the protocol.
     pub(super) is_awaited: bool,
-    /// What a client is told that speaks without TLS.
+    /// The reply to a plaintext client.
     plain_refusal: Option<&'static [u8]>,
-    /// Whether what it has said begins like text; none before the first byte.
+    /// Whether the first received byte looks like plaintext. `None` before it arrives.
     is_plain: Option<bool>,
 }
 
-/// How far our own end has come.
+/// The progress of shutting down the sending side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Closing {
     Open,
-    /// After the payload at hand.
+    /// Requested, and follows the current payload.
     Wanted,
     /// `close_notify` is on its way.
     Notified,
-    /// The connection below has been told.
+    /// The TCP connection has been shut down.
     Done,
 }
 
-/// What becomes of decrypted bytes.
+/// Receives a session's decrypted output.
 pub(super) trait Output {
     /// The handshake is over.
     fn opened(&mut self);
-    /// The peer has sent this.
+    /// Delivers decrypted bytes.
     fn text(&mut self, bytes: &[u8]);
 }
 
@@ -137,7 +137,7 @@ impl Session {
         self.tls.peer_certificates()?.first().map(|certificate| &certificate[..])
     }
 
-    /// The name that a client has asked for, in small letters.
+    /// The client's server name (SNI), in lowercase.
     pub(super) fn server_name(&self) -> Option<&str> {
         match &self.tls {
             Connection::Server(tls) => tls.server_name(),
@@ -149,19 +149,18 @@ impl Session {
         self.tls.alpn_protocol()
     }
 
-    /// Whether the handshake goes on.
     pub(super) fn is_shaking(&self) -> bool {
         !self.is_open && !self.is_broken
     }
 
-    /// Whether it had been agreed on before.
+    /// Whether the handshake resumed an earlier session.
     pub(super) fn is_resumed(&self) -> bool {
         self.tls.handshake_kind() == Some(HandshakeKind::Resumed)
     }
 
-    /// Keeps bytes of the handshake until it is its turn; returns how many it has taken.
+    /// Buffers handshake bytes for later processing, and returns how many were taken.
     pub(super) fn hold(&mut self, bytes: &[u8]) -> usize {
-        // No TLS record begins so.
+        // No TLS record starts with these bytes.
         let is_plain = matches!(bytes, [b'A'..=b'Z' | b'a'..=b'z' | b'*', ..]);
         self.is_plain.get_or_insert(is_plain);
         let mut left = bytes;
@@ -176,7 +175,7 @@ impl Session {
         }
     }
 
-    /// Begins the handshake once the client's hello is whole; says whether it is.
+    /// Starts the handshake once the ClientHello is complete. Returns whether it is.
     fn greet(&mut self) -> Result<bool, Error> {
         let Some((acceptor, configs)) = &mut self.hello else { return Ok(true) };
         let begun = match acceptor.accept() {
@@ -195,7 +194,7 @@ impl Session {
                 Ok(true)
             }
             Err((error, mut alert)) => {
-                let _ = alert.write_all(&mut self.preface); // memory takes it
+                let _ = alert.write_all(&mut self.preface); // writing to a Vec cannot fail
                 if self.preface.is_empty() {
                     // rustls has none for some errors, such as a hello above 64 KiB.
                     self.preface.extend_from_slice(&[21, 3, 3, 0, 2, 2, alert_for(&error)]);
@@ -205,15 +204,15 @@ impl Session {
         }
     }
 
-    /// Opens the records that have come, with `bytes` behind those that are held.
+    /// Decrypts the buffered records, followed by `bytes`.
     pub(super) fn open(&mut self, mut bytes: &[u8], out: &mut impl Output) -> Result<(), Error> {
         let mut had_room = true;
         loop {
             if !bytes.is_empty() {
                 match self.read(&mut bytes) {
-                    Ok(0) => return Ok(()), // behind the end nothing counts
+                    Ok(0) => return Ok(()), // data after close_notify is ignored
                     Ok(_) => had_room = true,
-                    // What is held makes room when it is looked at, or never.
+                    // The buffer is full. Processing it must make room, or the record is too large.
                     Err(_) if had_room => had_room = false,
                     Err(_) => return Err(Error::PeerSentOversizedRecord),
                 }
@@ -245,40 +244,40 @@ impl Session {
         }
     }
 
-    /// What the client is told in plain text when its handshake is no TLS.
+    /// The plaintext rejection, if the client's data looks like plaintext.
     pub(super) fn plain_refusal(&self) -> Option<&'static [u8]> {
         self.plain_refusal.filter(|_| self.is_plain == Some(true))
     }
 
-    /// Something to be sent.
+    /// Accepts a payload for sending.
     pub(super) fn take_payload(&mut self, payload: Payload) {
         assert!(self.payload.is_none(), "one payload in flight per connection");
         self.payload = Some(payload);
     }
 
-    /// Bytes of it that are in no record yet.
+    /// Bytes of the payload that are not encrypted yet.
     pub(super) fn unsealed(&self) -> usize {
         self.payload.as_ref().map_or(0, Payload::left)
     }
 
-    /// Nothing more comes of the protocol.
+    /// Requests close_notify after the current payload.
     pub(super) fn finish(&mut self) {
         if self.closing == Closing::Open {
             self.closing = Closing::Wanted;
         }
     }
 
-    /// What was in flight is lost. The peer may have said something before, and its end is to come.
+    /// Drops the payload after a failed send. The peer's data and EOF can still arrive.
     pub(super) fn send_failed(&mut self) {
         (self.in_flight, self.payload, self.is_deaf) = (false, None, true);
     }
 
-    /// Whether records may leave at some time.
+    /// Whether sending is still possible.
     pub(super) fn can_send(&self) -> bool {
         !self.is_broken && !self.is_deaf
     }
 
-    /// Adds the next records: TLS' own, and some of the payload.
+    /// Appends the next records: TLS's own messages, and part of the payload.
     pub(super) fn seal(&mut self, records: &mut Vec<u8>) {
         if !self.is_open {
             records.append(&mut self.preface);
@@ -300,12 +299,12 @@ impl Session {
         while self.tls.wants_write() && self.tls.write_tls(records).is_ok() {}
     }
 
-    /// All records have left: the payload, if it is in them whole.
+    /// Takes the payload if it is completely encrypted. Called once all records have been sent.
     pub(super) fn take_sent(&mut self) -> Option<Payload> {
         self.payload.take_if(|payload| payload.left() == 0)
     }
 
-    /// Whether the connection below is to be told now that no more comes.
+    /// Returns `true`, once, when the TCP connection should be shut down.
     pub(super) fn take_end(&mut self) -> bool {
         let now = self.closing == Closing::Notified;
         if now {
@@ -314,14 +313,14 @@ impl Session {
         now
     }
 
-    /// Whether the peer is still to be told that this was all, and can be.
+    /// Whether close_notify is still due and can be sent immediately.
     pub(super) fn can_notify(&self) -> bool {
         let is_quiet = !self.in_flight && self.payload.is_none();
         self.is_open && self.can_send() && is_quiet && self.closing == Closing::Open
     }
 }
 
-/// What a client is told of its hello (RFC 8446 section 6.2).
+/// The alert for an invalid ClientHello (RFC 8446 section 6.2).
 fn alert_for(error: &Error) -> u8 {
     let is_unexpected = matches!(
         error,

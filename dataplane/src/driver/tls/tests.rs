@@ -1,4 +1,4 @@
-//! TLS over the simulated network, which cuts, delays and runs out of buffers as kernels may.
+//! Tests of TLS over the simulated network, with short reads, delays and buffer shortages.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -13,14 +13,14 @@ use crate::tls::{
     Certificates, Identity, InnerProtocol, ServerOptions, Tickets, authorities, server_config,
 };
 
-/// A certificate for localhost until 2126; nobody trusts it but these tests.
+/// A test certificate for localhost, valid until 2126.
 const CERTIFICATE: &[u8] = include_bytes!("tests/localhost.crt");
 const KEY: &[u8] = include_bytes!("tests/localhost.key");
 
-/// What clients without TLS are told.
+/// The reply to plaintext clients.
 const REFUSAL: &[u8] = b"speak TLS";
 
-/// A network that does nothing amiss.
+/// A network without faults.
 const KIND: FaultRates = FaultRates {
     window: 64 << 10,
     buffers: 16,
@@ -30,7 +30,7 @@ const KIND: FaultRates = FaultRates {
     sends_at_once: true,
 };
 
-/// Steps after which a run hangs.
+/// Steps after which a run counts as hung.
 const PATIENCE: usize = 100_000;
 
 /// A client's end of a simulated connection.
@@ -114,7 +114,7 @@ fn configs() -> (Arc<ServerConfigs>, Arc<ClientConfig>) {
     (server.unwrap(), Arc::new(client))
 }
 
-/// One run: everything comes back in order, then the end, whatever the network does.
+/// Checks that all data is echoed in order, followed by EOF, under the seed's network faults.
 fn echo(seed: u64, server: Arc<ServerConfigs>, client: Arc<ClientConfig>) {
     let mut rng = Rng::new(seed);
     let rates = FaultRates {
@@ -165,7 +165,7 @@ fn everything_comes_back_whatever_a_kernel_does() {
     (0..60).for_each(|seed| echo(seed, server.clone(), client.clone()));
 }
 
-/// A client after its handshake, and the server that sends everything back.
+/// Completes a handshake with the echo server, and returns the client and the echoed greeting.
 fn greet(server: Arc<ServerConfigs>, mut client: ClientConnection) -> (ClientConnection, Vec<u8>) {
     let net = Net::new(1, KIND, 1);
     let (mut echo, link) = accept(&net, server);
@@ -191,7 +191,7 @@ fn greet(server: Arc<ServerConfigs>, mut client: ClientConnection) -> (ClientCon
     panic!("nothing comes back");
 }
 
-/// The group that a client begins with is taken, if it is a quick one; P-384 alone is possible too.
+/// The client's first key share is accepted if its group is fast. P-384 alone also works.
 #[test]
 fn a_client_is_not_asked_for_another_group() {
     use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1, X25519};
@@ -217,8 +217,8 @@ fn a_client_is_not_asked_for_another_group() {
     }
 }
 
-/// A client that has a session with another server for the same name may send early data with it. It is
-/// passed over, and what follows the handshake is taken.
+/// Early data from a session with another server of the same name is skipped, and data after the
+/// handshake is accepted.
 #[test]
 fn early_data_for_another_server_is_passed_over() {
     let (server, client) = configs();
@@ -277,9 +277,9 @@ impl rustls::server::ProducesTickets for NoTickets {
     }
 }
 
-/// Who says nothing is let go of, and what is no TLS is told apart.
+/// A silent client times out, and plaintext is counted separately.
 #[test]
-fn handshakes_that_come_to_nothing() {
+fn failed_handshakes_are_counted_by_cause() {
     let (server, _) = configs();
     for (said, counted) in [(&b""[..], "timeout"), (b"GET / HTTP/1.1\r\n\r\n", "not_tls")] {
         let net = Net::new(1, KIND, 1);
@@ -302,9 +302,9 @@ fn handshakes_that_come_to_nothing() {
     }
 }
 
-/// What is no hello, and one that is too long, are told apart by their alerts.
+/// A wrong message type and an oversized ClientHello get different alerts.
 #[test]
-fn a_client_is_told_what_is_wrong_with_its_hello() {
+fn an_invalid_client_hello_gets_an_alert() {
     let (server, _) = configs();
     for (said, alert) in [([14, 0, 0, 0], 10), ([1, 1, 0, 0], 50)] {
         let net = Net::new(1, KIND, 1);
@@ -321,8 +321,8 @@ fn a_client_is_told_what_is_wrong_with_its_hello() {
     }
 }
 
-/// A server that goes amid the handshake has got nothing of the protocol, which is told of a reset
-/// alone: after a failed send, it would give up what it has to send.
+/// A send failure during the handshake is reported as a reset. `SendFailed` would make the protocol
+/// drop data that it can retry.
 #[test]
 fn a_send_that_fails_in_a_handshake_is_a_reset() {
     let (_, config) = configs();
@@ -341,7 +341,8 @@ fn a_send_that_fails_in_a_handshake_is_a_reset() {
     assert_eq!(driver.stats.failed_closed.get(), 1);
 }
 
-/// A server may answer and go before it has read everything: its answer still comes, and its end.
+/// A server may respond and close before reading everything. Its response and its reset are still
+/// delivered.
 #[test]
 fn an_answer_comes_after_a_send_that_fails() {
     let (server, config) = configs();

@@ -1,4 +1,4 @@
-//! Requests that stay with the kernel: what listens, receives, watches and wakes.
+//! Arms the long-lived io_uring requests: accepts, receives, reset polls and the waker.
 
 #![forbid(unsafe_code)]
 
@@ -12,14 +12,14 @@ use super::{ACCEPTS_PER_TURN, BULK_GROUP, GROUP, Listener, Uring};
 use crate::driver::{ConnKey, RECEIVE_BUFFERS, ReceiveMode};
 
 impl Uring {
-    /// Watches for a reset, which goes on when the connection receives again.
+    /// Polls a connection for a reset. The poll stays armed when receiving resumes.
     pub(super) fn watch(&mut self, key: ConnKey) {
         let fits = |conn: &&mut Conn| !conn.closing && !conn.detaching;
         let Some(conn) = self.conn(key).filter(fits) else {
             return;
         };
         if conn.broken {
-            // One that receives again hears of it by that, after what has come before.
+            // A receiving connection gets the reset from its receive, after the earlier data.
             if !conn.wanted {
                 let failed = conn.failed(key);
                 self.pending.push(failed);
@@ -31,7 +31,7 @@ impl Uring {
         }
         let fd = types::Fd(conn.fd.as_raw_fd());
         self.in_flight += 1;
-        // Again and again, since the peer's end in order is told as well.
+        // Multishot, since a normal EOF also completes the poll.
         let entry = opcode::PollAdd::new(fd, libc::POLLERR as u32).multi(true).build();
         self.push(entry, Op::Watch, key);
     }
@@ -43,10 +43,8 @@ impl Uring {
         }
     }
 
-    /// Brings the accepts of a listener to their number. Each takes one connection, so that no
-    /// more come in a turn: a multishot accept would take all that wait, and a burst of thousands
-    /// would keep this shard's clients waiting for as many times 5 us. The kernel wakes one of them
-    /// for each connection.
+    /// Tops a listener up to `ACCEPTS_PER_TURN` single-shot accepts. A multishot accept would take
+    /// the whole backlog in one turn, at 5 us each, and stall this shard's clients.
     fn arm_accept(&mut self, index: usize) {
         let Some(Some(listener)) = self.listeners.get_mut(index) else { return };
         let fd = types::Fd(listener.fd.as_raw_fd());
@@ -58,7 +56,7 @@ impl Uring {
         }
     }
 
-    /// A listener accepts no more, and is closed when the kernel has let go of it.
+    /// Cancels a listener's accepts, or removes it if none is armed.
     pub(super) fn disarm_accept(&mut self, index: usize) {
         match &self.listeners[index] {
             Some(listener) if listener.armed > 0 => {
@@ -99,7 +97,7 @@ impl Uring {
         }
     }
 
-    /// What has to be armed before the kernel is entered.
+    /// Returns buffers and re-arms requests before entering the kernel.
     pub(super) fn prepare(&mut self) {
         for id in self.buffers_in_use.drain(..) {
             let ring =

@@ -49,21 +49,21 @@ impl Drop for Mapping {
     }
 }
 
-/// The memory of all buffers, and who shares which.
+/// The memory of all buffers, and their reference counts.
 struct Storage {
     mapping: ManuallyDrop<Mapping>,
     first: u16,
     count: u16,
     size: usize,
-    /// Whether the mapping stays for ever.
+    /// Whether the mapping is leaked instead of unmapped.
     leaked: Cell<bool>,
-    /// Shares of each buffer that are retained.
+    /// The number of [`RingShare`]s of each buffer.
     shares: Box<[Cell<u32>]>,
-    /// Buffers that may be retained.
+    /// Maximum number of retained buffers.
     max_retained: usize,
-    /// Buffers of which there are any.
+    /// Number of retained buffers.
     retained: Cell<usize>,
-    /// Those whose last share has gone.
+    /// Retained buffers whose last share has been dropped.
     free: RefCell<Vec<u16>>,
 }
 
@@ -90,7 +90,7 @@ impl Drop for Storage {
     }
 }
 
-/// A share of one buffer, which the kernel does not get back while there is any.
+/// A reference to one buffer, which keeps it from being returned to the kernel.
 pub(in crate::driver) struct RingShare {
     storage: Rc<Storage>,
     id: u16,
@@ -101,7 +101,7 @@ impl RingShare {
     #[inline]
     pub(in crate::driver) fn bytes(&self) -> &[u8] {
         // SAFETY: in bounds, initialised (mapped zeroed), alive with `storage`, and not written
-        // by the kernel: `BufferRing` gives it a buffer only when nobody has a share of it.
+        // by the kernel: `BufferRing` gives it a buffer only when it has no shares.
         unsafe { std::slice::from_raw_parts(self.storage.address(self.id), self.storage.size) }
     }
 }
@@ -201,7 +201,7 @@ impl BufferRing {
         Some(RingShare { storage: storage.clone(), id })
     }
 
-    /// A buffer is used no more: the kernel gets it, unless somebody has a share of it.
+    /// Returns a buffer to the kernel, unless it is retained.
     pub(super) fn give_unless_retained(&mut self, id: u16) {
         self.in_use[self.storage.place(id)] = false;
         let kept = self.storage.shares[self.storage.place(id)].get() > 0
@@ -211,7 +211,7 @@ impl BufferRing {
         }
     }
 
-    /// Buffers whose last share has gone go to the kernel.
+    /// Returns the buffers whose last share has been dropped to the kernel.
     pub(super) fn take_back(&mut self) {
         let storage = self.storage.clone();
         for id in storage.free.borrow_mut().drain(..) {
@@ -247,7 +247,7 @@ impl BufferRing {
         self.tail = self.tail.wrapping_add(1);
     }
 
-    /// Shows all given buffers to the kernel.
+    /// Publishes the ring's tail, which makes the given buffers visible to the kernel.
     pub(super) fn publish(&mut self) {
         // SAFETY: the tail is an aligned u16 in the first descriptor, which only we write.
         let tail = unsafe {

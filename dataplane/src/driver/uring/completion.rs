@@ -1,6 +1,4 @@
-//! What completions say.
-//!
-//! Owns the user data of requests: what each is about, and of which connection.
+//! Dispatches io_uring completions. A request's user data encodes its operation and connection.
 #![allow(unsafe_code)]
 
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -13,7 +11,7 @@ use super::{ACCEPT_PAUSE, Uring};
 use crate::driver::conn_slots::GENERATIONS;
 use crate::driver::{ConnKey, Event, ListenerId, RecvBuffer, clock};
 
-/// What a completion is about.
+/// The kind of an io_uring request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Op {
@@ -91,14 +89,14 @@ impl Uring {
     fn accepted(&mut self, index: usize, cqe: &cqueue::Entry, events: &mut Vec<Event>) {
         match error_of(cqe.result()) {
             None => {
-                // SAFETY: the kernel has just made this descriptor for us; nobody else has it.
+                // SAFETY: the kernel has just made this descriptor and it has no other owner.
                 let fd = unsafe { OwnedFd::from_raw_fd(cqe.result()) };
                 events.push(Event::Accepted(ListenerId(index as u16), fd.into()));
             }
             Some(Errno::CANCELED) => {}
             Some(_) if self.is_closing(index) => {}
             Some(errno) => {
-                // Others of the same turn say nothing new.
+                // Report only the first failure of a pause.
                 let until = clock::monotonic().after(ACCEPT_PAUSE);
                 if self.accept_paused_until.replace(until).is_none() {
                     events.push(Event::AcceptFailed(errno.into()));
@@ -117,7 +115,7 @@ impl Uring {
         self.listeners[listener].as_ref().is_none_or(|it| it.closing)
     }
 
-    /// A connection that has been paused is broken, or closed by both sides.
+    /// Handles a completion of the reset poll.
     fn watched(&mut self, key: ConnKey, cqe: &cqueue::Entry, events: &mut Vec<Event>) {
         let more = cqueue::more(cqe.flags());
         self.in_flight -= usize::from(!more);
@@ -128,8 +126,8 @@ impl Uring {
         }
         let result = cqe.result();
         if result > 0 && result & i32::from(libc::POLLERR) != 0 {
-            // One that receives hears of it by that, after what has come before; or once it is
-            // paused.
+            // A receiving connection gets the reset from its receive, after the earlier data, or
+            // when it is paused.
             if conn.wanted {
                 conn.broken = true;
             } else {
@@ -205,8 +203,8 @@ mod tests {
         events
     }
 
-    /// What is told of a connection whose receive ends for want of buffers in the turn in which
-    /// the watch tells of a reset, and which is then paused: nothing else would ever tell of it.
+    /// The events of a connection whose receive runs out of buffers in the same turn as its reset
+    /// poll fires, and which is then paused.
     fn told_of_a_reset(and_resumed: bool) -> Vec<&'static str> {
         let mut driver = Uring::new().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -218,7 +216,7 @@ mod tests {
             turn(driver);
             (key, peer)
         };
-        // Half of the buffers are kept, and others take the rest before it.
+        // Retain half of the buffers, and let other connections take the rest first.
         let mut others: Vec<_> = (0..BULK_BUFFERS).map(|_| pair(&mut driver)).collect();
         let (key, mut peer) = pair(&mut driver);
         driver.pause(key);
@@ -260,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_is_told_though_the_receive_had_no_buffer_for_it() {
+    fn a_reset_is_reported_when_the_receive_ran_out_of_buffers() {
         assert_eq!(told_of_a_reset(false), ["reset"]);
         assert_eq!(told_of_a_reset(true), ["all of it", "reset"]);
     }

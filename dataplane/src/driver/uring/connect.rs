@@ -51,7 +51,7 @@ impl Uring {
         let fd = net::client_socket(to, true)?;
         let number = types::Fd(fd.as_raw_fd());
         let key = self.admit(fd, Some(Box::new(Address::of(to))));
-        // Named where it stays until the completion.
+        // Take the pointer from the box, which stays in place until the completion.
         let address = self.conn(key).and_then(|conn| conn.connecting_to.as_ref());
         let Some((raw, len)) = address.map(|address| address.raw()) else {
             return Err(io::ErrorKind::NotFound.into());
@@ -80,7 +80,7 @@ impl Uring {
         }
     }
 
-    /// The connection is to be closed before it is one.
+    /// Cancels a connect in progress.
     pub(super) fn cancel_connect(&mut self, key: ConnKey) {
         let entry = opcode::AsyncCancel::new(Op::Connect.token(key)).build();
         self.push(entry, Op::Cancel, key);

@@ -1,6 +1,6 @@
-//! The ring's part in direct transfers: polls tell when a socket is ready for them.
+//! Direct transfers with io_uring: poll requests report when a socket is ready.
 //!
-//! The ring's own splice always runs on a worker thread, so the transfers are plain system calls.
+//! io_uring's own splice always runs on a worker thread, so the transfers are plain system calls.
 
 #![forbid(unsafe_code)]
 

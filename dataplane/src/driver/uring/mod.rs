@@ -51,30 +51,28 @@ use shards::time::Nanos;
 use table::{Conn, Receive};
 use zero_copy::ZeroCopySend;
 
-/// Buffer group of all receives but those of long content.
+/// The buffer group of ordinary receives.
 const GROUP: u16 = 0;
-/// Buffer group of those.
+/// The buffer group of bulk receives.
 const BULK_GROUP: u16 = 1;
-/// Most connections whose sends are made outside the ring. Their completions would be there
-/// before the wait that follows, and end it: a client alone takes two turns for an exchange
-/// through the proxy instead of four, and 0.94 (0.86 to 0.99) of the CPU, eight pairs. Others
-/// share one submission.
+/// Up to this many sends per turn bypass the ring, since their completions would cost an extra
+/// turn. A single proxy client then takes two turns per exchange instead of four, and 6 % less CPU.
 const FEW_SENDS: usize = 1;
 /// Connections accepted per listener and turn.
 const ACCEPTS_PER_TURN: usize = 64;
-/// How long accepting pauses after it failed for want of descriptors or memory.
+/// How long accepting pauses after running out of descriptors or memory.
 const ACCEPT_PAUSE: Nanos = Nanos(50_000_000);
 
 struct Listener {
     fd: Arc<OwnedFd>,
-    /// Accepts that the kernel has.
+    /// Number of accepts submitted to the kernel.
     armed: usize,
-    /// Whether it goes once there are none.
+    /// Whether the listener is removed once its accepts have completed.
     closing: bool,
     is_paused: bool,
 }
 
-/// See the module's text.
+/// The driver based on io_uring.
 pub struct Uring {
     ring: Ring,
     buffers: BufferRing,
@@ -90,15 +88,14 @@ pub struct Uring {
     buffers_in_use: Vec<u16>,
     /// Connections that have been detached and not been reported.
     detached: Vec<(ConnKey, OwnedFd)>,
-    /// Connections whose peers have ended, or that are broken: watched from the next turn on, if
-    /// they are open and do not receive then.
+    /// Connections to poll for a reset from the next turn on, after EOF or an error.
     watches: Vec<ConnKey>,
-    /// Connections whose receive is armed anew in the next turn: it has found no buffer, or the
-    /// protocol has to see its result first.
+    /// Connections whose receive is re-armed in the next turn, because it found no buffer or the
+    /// protocol must see its result first.
     to_rearm: Vec<ConnKey>,
     starved_count: u64,
     completions: Vec<cqueue::Entry>,
-    /// What calls outside the ring have led to.
+    /// Events produced outside `turn`, delivered by the next one.
     pending: Vec<Event>,
     /// Whether sends are so few that they are made outside the ring.
     sends_now: bool,
@@ -112,7 +109,7 @@ impl Uring {
     /// A ring with its buffers, on the thread that will use it.
     ///
     /// # Errors
-    /// What the kernel answered: forbidden, too old, or too little locked memory.
+    /// If io_uring is forbidden, the kernel is too old, or locked memory is short.
     pub fn new() -> io::Result<Self> {
         let ring = Ring::new()?;
         let buffers =
@@ -238,7 +235,7 @@ impl Driver for Uring {
         if conn.pieces != on {
             conn.pieces = on;
             if conn.receive == Receive::Armed {
-                // Armed anew, the other way, when this has ended.
+                // The receive is re-armed in the new mode once the cancellation completes.
                 conn.receive = Receive::Cancelling;
                 let entry = opcode::AsyncCancel::new(Op::Receive.token(key)).build();
                 self.push(entry, Op::Cancel, key);
@@ -419,8 +416,9 @@ impl Driver for Uring {
 }
 
 impl Drop for Uring {
-    /// Requests may still be under way while the kernel tears the ring down, so what they
-    /// name is leaked: a driver ends with its process, or (probing) before its first request.
+    /// Leaks the memory that in-flight requests reference, since the kernel tears the ring down
+    /// asynchronously. A driver is dropped only at process exit or, when probing, before its first
+    /// request.
     fn drop(&mut self) {
         if self.in_flight > 0 {
             std::mem::forget(std::mem::take(&mut self.conns));

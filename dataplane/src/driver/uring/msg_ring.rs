@@ -1,8 +1,7 @@
-//! Wakes other shards by a message from this ring to theirs (MSG_RING), which leaves with the
-//! next entry into the kernel and costs neither side a system call of its own.
+//! Wakes other shards with `MSG_RING`, which rides on the next kernel entry and needs no extra
+//! system call.
 //!
-//! Owns which shards have been notified; where the kernel refuses, the eventfd is written, from
-//! then on at once.
+//! If the kernel rejects it, the eventfd is used from then on.
 
 #![forbid(unsafe_code)]
 
@@ -10,17 +9,17 @@ use io_uring::{opcode, squeue, types};
 
 use super::super::Waker;
 
-/// See the module's text.
+/// The state of ring-to-ring wake-ups.
 #[derive(Default)]
 pub(super) struct MsgRing {
-    /// Those notified so far: few, each for ever.
+    /// The rings notified so far, with their wakers for the fallback. Entries are never removed.
     notified: Vec<(i32, Waker)>,
     refused: bool,
 }
 
 impl MsgRing {
-    /// The request that notifies, and its number; none when the eventfd has been written. `token`
-    /// is what the other ring is told.
+    /// Builds a wake-up request and returns it with its target's index, or writes the eventfd and
+    /// returns `None`. `token` is the user data of the target's completion.
     pub(super) fn ring(&mut self, waker: &Waker, token: u64) -> Option<(squeue::Entry, u32)> {
         let Some(ring) = waker.ring().filter(|_| !self.refused) else {
             waker.wake();
@@ -35,7 +34,7 @@ impl MsgRing {
         Some((entry.flags(squeue::Flags::SKIP_SUCCESS), number as u32))
     }
 
-    /// The kernel did not pass a message on.
+    /// Falls back to the eventfd after the kernel has rejected a message.
     pub(super) fn refused(&mut self, number: u32) {
         self.refused = true;
         if let Some((_, waker)) = self.notified.get(number as usize) {
@@ -54,7 +53,7 @@ mod tests {
     use super::super::super::{Driver, Event, Wait};
     use super::super::Uring;
 
-    /// Longer than anything here takes, and no reason to hang.
+    /// A generous timeout, so that a failing test does not hang.
     const PATIENCE: Duration = Duration::from_secs(5);
 
     fn woken_within_patience(driver: &mut Uring) -> bool {

@@ -1,7 +1,7 @@
-//! The ring itself: set up, fed and entered. Knows requests and completions only.
+//! Sets up the io_uring instance, submits requests and reaps completions.
 //!
-//! Unsafe because a submitted request names memory and descriptors that must outlive it;
-//! the contract is on [`Ring::push`], and `mod.rs` upholds it.
+//! Unsafe because a request references memory and descriptors that must outlive it. The contract is
+//! on [`Ring::push`], and `mod.rs` upholds it.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -13,9 +13,9 @@ use shards::time::Nanos;
 
 use super::super::Wait;
 
-/// Requests queued between two entries; a full queue is submitted early.
+/// Size of the submission queue. A full queue is submitted early.
 const SUBMISSIONS: u32 = 1024;
-/// Completions kept between two turns; past them the kernel keeps a list of its own.
+/// Size of the completion queue. The kernel keeps any overflow in its own list.
 const COMPLETIONS: u32 = 8192;
 /// Completions that end a delay early, since a larger batch saves nothing more.
 const FULL_BATCH: usize = 128;
@@ -32,10 +32,10 @@ pub(super) struct Ring {
 }
 
 impl Ring {
-    /// Sets a ring up with what a shard needs, or says what is missing.
+    /// Creates a ring, and checks that the kernel has all required features.
     ///
-    /// DEFER_TASKRUN is worth 22 to 55 % of a request's CPU (no interrupt per
-    /// completion) and needs kernel 6.1; it asks that one thread alone submits.
+    /// DEFER_TASKRUN saves 22 to 55 % of a request's CPU (no interrupt per completion). It needs
+    /// Linux 6.1 and a single submitting thread.
     pub(super) fn new() -> io::Result<Self> {
         let ring = IoUring::builder()
             .setup_cqsize(COMPLETIONS)
@@ -69,7 +69,7 @@ impl Ring {
         self.ring.submitter()
     }
 
-    /// The number of its descriptor, by which other rings send messages to it.
+    /// The ring's file descriptor, to which other rings send messages.
     pub(super) fn number(&self) -> i32 {
         self.ring.as_raw_fd()
     }
@@ -130,8 +130,7 @@ impl Ring {
     }
 }
 
-/// Interruptions, time-outs and a momentarily full completion queue are no failures: the
-/// next turn goes on where this one stopped.
+/// Ignores interruptions, timeouts and a full completion queue. The next turn continues.
 fn tolerate(result: io::Result<usize>) -> io::Result<()> {
     match result {
         Ok(_) => Ok(()),

@@ -1,6 +1,6 @@
-//! Sends through the ring: part by part, plain or vectored.
+//! Plain and vectored sends through io_uring, one chunk at a time.
 //!
-//! Owns the form in which the kernel reads a vectored send. Unsafe because of that.
+//! Unsafe because it builds the `msghdr` that the kernel reads.
 #![allow(unsafe_code)]
 
 use std::os::fd::{AsFd, AsRawFd};
@@ -14,13 +14,13 @@ use super::completion::{Op, error_of};
 use super::zero_copy::{REPORT_USAGE, ZeroCopyState};
 use crate::driver::{ConnKey, Event, Payload, SEND_CHUNK_BYTES};
 
-/// Most bytes of a payload that is sent outside the ring.
+/// Maximum size of a payload that is sent outside the ring.
 const SMALL_BYTES: usize = 16 << 10;
 
 /// The header of a vectored send; boxed, since the kernel reads it by address.
 pub(super) struct Message {
     header: libc::msghdr,
-    /// What the header points to.
+    /// The `iovec` array that `header` points to.
     pieces: Vec<libc::iovec>,
     pub(super) zero_copy: ZeroCopyState,
 }
@@ -34,7 +34,7 @@ impl Default for Message {
 }
 
 impl Message {
-    /// Names the next pieces of a payload; those of before have left.
+    /// Points the header at the payload's next unsent slices.
     fn fill(&mut self, payload: &Payload) {
         self.pieces.clear();
         payload.each_piece(SEND_CHUNK_BYTES, |piece| {
@@ -49,8 +49,8 @@ impl Message {
 }
 
 impl Uring {
-    /// Sends at once what the kernel takes of a small payload, or of one with a pipe; `false` when
-    /// the peer takes nothing any more, which is told.
+    /// Sends a small payload, or one with a pipe, synchronously as far as possible. Returns `false`
+    /// and reports `SendFailed` on an error.
     pub(super) fn send_now(&mut self, key: ConnKey, payload: &mut Payload) -> bool {
         let Some(conn) = self.conns.get(key) else { return true };
         let sent = match payload.plain() {
@@ -145,7 +145,7 @@ mod tests {
         Payload::new(vec![b'x'; len], Vec::new())
     }
 
-    /// What happens within a while, until `wanted` is among it.
+    /// Runs turns until an event matches `wanted`. Returns `false` after a timeout.
     fn await_event(driver: &mut Uring, wanted: impl Fn(&Event) -> bool) -> bool {
         let (mut events, since) = (Vec::new(), Instant::now());
         while since.elapsed() < Duration::from_secs(5) {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_follows() {
+    fn a_partial_send_continues_through_the_ring() {
         let mut driver = Uring::new().unwrap();
         let (key, mut peer) = pair(&mut driver);
         driver.hint_sends(1);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn who_sends_to_a_peer_that_takes_nothing_is_told() {
+    fn a_failed_synchronous_send_is_reported() {
         let mut driver = Uring::new().unwrap();
         let (key, peer) = pair(&mut driver);
         driver.shutdown_write(key); // whatever is sent now is refused

@@ -1,7 +1,6 @@
-//! The ring driver's connections by their keys.
+//! The per-connection state of the io_uring driver.
 //!
-//! Owns descriptors, and what the kernel holds of each connection; one is let go of once that
-//! is nothing.
+//! A connection is removed only once the kernel holds none of its requests.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -13,12 +12,12 @@ use super::{Uring, connect};
 use crate::driver::direct::DirectState;
 use crate::driver::{ConnKey, Event, Payload};
 
-/// Where a connection's multishot receive stands.
+/// The state of a connection's receive request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receive {
     Quiet,
     Armed,
-    /// Told to stop; its last completion is still to come.
+    /// Cancelled, with its last completion still to come.
     Cancelling,
 }
 
@@ -35,18 +34,18 @@ pub(super) struct Conn {
     pub(super) receive: Receive,
     pub(super) receive_op: ReceiveOp,
     pub(super) direct: DirectState,
-    /// Whether it receives large pieces, one at a time.
+    /// Whether the connection receives in bulk mode, one large buffer at a time.
     pub(super) pieces: bool,
     /// Whether the caller wants to receive; differs from `receive` while that settles.
     pub(super) wanted: bool,
     pub(super) sending: Option<Payload>,
     pub(super) message: Option<Box<Message>>,
-    /// Where it is being connected to, until it is.
+    /// The destination, while the connect is in progress.
     pub(super) connecting_to: Option<Box<connect::Address>>,
-    /// Whether a reset is watched for, which is done while it is paused.
+    /// Whether the reset poll is armed.
     pub(super) watched: bool,
-    /// Whether a reset was told while it received. The receive may never tell of it, since it may
-    /// end for want of buffers, and the watch says it once.
+    /// Whether the reset poll fired while receiving. It fires only once, and the receive may run
+    /// out of buffers without reporting the reset.
     pub(super) broken: bool,
     /// Whether the caller wants its descriptor back.
     pub(super) detaching: bool,
@@ -59,7 +58,7 @@ impl Conn {
         self.receive == Receive::Quiet || self.receive_op == ReceiveOp::Poll
     }
 
-    /// That it is broken, and why.
+    /// The `Reset` event with the socket's pending error.
     pub(super) fn failed(&self, key: ConnKey) -> Event {
         let error = sockopt::socket_error(&self.fd).and_then(|outcome| outcome).err();
         Event::Reset(key, error.unwrap_or(Errno::CONNRESET).into())
@@ -98,7 +97,7 @@ impl Uring {
         })
     }
 
-    /// Lets go of a connection that is closed or released once the kernel holds no request of it.
+    /// Removes a closed or detached connection once the kernel holds none of its requests.
     pub(super) fn settle(&mut self, key: ConnKey) {
         let Some(conn) = self.conn(key) else { return };
         let quiet = conn.receive == Receive::Quiet && conn.sending.is_none() && !conn.watched;

@@ -18,7 +18,7 @@ use crate::driver::{ConnKey, Event, Payload};
 
 /// For smaller values, pinning pages and the notification cost more than a copy.
 const MIN_VALUE_BYTES: usize = 64 << 10;
-/// `IORING_SEND_ZC_REPORT_USAGE`: the notification tells whether the kernel has copied.
+/// `IORING_SEND_ZC_REPORT_USAGE`: the notification reports whether the kernel copied the data.
 pub(super) const REPORT_USAGE: u16 = 1 << 3;
 
 /// The zero-copy sends of one payload.

@@ -1,6 +1,4 @@
-//! Clients who keep something true that spans shards, and clients who look whether it is.
-//!
-//! Owns what each says next, and what it has seen that must not be. Knows no node.
+//! Simulated clients that maintain cross-shard invariants, and clients that check them.
 
 use std::collections::VecDeque;
 
@@ -10,14 +8,14 @@ use super::looks::{self, Check, Look};
 use super::seat::{ClientNo, LONG_ARGUMENT};
 use super::tree::Tree;
 
-/// What was seen that must not be.
+/// An isolation violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wrong {
     /// Transfers between accounts changed the sum (MULTI, EXEC).
     Sum,
     /// Of two keys that are always set together, one is older (MSET).
     Pair,
-    /// The same by two commands: the one read later is older.
+    /// Of two keys that are set together, the one read later is older.
     Order,
     /// A key that is renamed had two names, or none (RENAME, EXISTS).
     Names,
@@ -25,9 +23,9 @@ pub(super) enum Wrong {
     Count,
     /// A counter was written by two who had read the same (WATCH), or not with its copy.
     Update,
-    /// A watched key changed before EXEC, which did not mind.
+    /// EXEC succeeded although a watched key had changed.
     Watch,
-    /// Two had the same lock (MSETNX, DEL).
+    /// Two clients held the same lock (MSETNX, DEL).
     Lock,
     /// Two databases were seen at once (SWAPDB).
     Swap,
@@ -53,9 +51,9 @@ pub(super) enum Role {
     Spoils,
     /// Sets two keys to the same number, the next each time.
     Pairs,
-    /// Looks at all of it.
+    /// Checks the invariants with atomic multi-key reads.
     Looks,
-    /// Looks at what others set together, one after the other.
+    /// Reads keys that are set together, one after the other.
     Follows,
     /// Renames a key there and back.
     Renames,
@@ -65,11 +63,11 @@ pub(super) enum Role {
     Locks,
     /// Swaps two databases with the same keys and other values.
     Swaps,
-    /// Looks at one of the two.
+    /// Reads one of the two swapped databases.
     LooksAtSwapped,
-    /// Adds the same to two lists.
+    /// Pushes the same element to two lists.
     Pushes,
-    /// Reads two large sets together, one of which visits the other meanwhile.
+    /// Intersects two large sets, which temporarily moves one to the other's shard.
     Intersects,
     /// Moves elements between two lists, there and back.
     Moves,
@@ -98,7 +96,7 @@ pub(super) const ROLES: [Role; 20] = [
     Role::Moves,
 ];
 
-/// Few, who get much done.
+/// A small set of roles, which play more rounds.
 pub(super) const FOLLOWERS: [Role; 4] = [Role::Pairs, Role::Follows, Role::Follows, Role::Follows];
 
 pub(super) const ACCOUNTS: usize = 4;
@@ -106,7 +104,7 @@ pub(super) const TOTAL: i64 = 4_000;
 /// Accounts, a pair, one key of two names, a counter with its copy and one without, two lists, two
 /// sets, two queues.
 pub(super) const KEYS: i64 = ACCOUNTS as i64 + 12;
-/// So many that a set is no part of its entry.
+/// Enough members that a set is stored outside its entry.
 const MEMBERS: usize = 150;
 
 /// A key in one of five equal parts of the slots: those of 0 and of 4 are on different shards
@@ -116,11 +114,11 @@ fn key(stem: &str, part: u32) -> String {
     (0..).map(|n| format!("{stem}{n}")).find(fits).expect("every slot has a name")
 }
 
-/// All names, made once.
+/// The key names of the scenario.
 pub(super) struct Names {
     pub(super) accounts: [String; ACCOUNTS],
     pub(super) pair: [String; 2],
-    /// Never there; at home where the pair is.
+    /// Keys that never exist, on the same shards as `pair`.
     pub(super) near: [String; 2],
     pub(super) ball: [String; 2],
     pub(super) counter: [String; 2],
@@ -174,17 +172,17 @@ impl Names {
 pub(super) struct Actor {
     pub(super) client: ClientNo,
     pub(super) role: Role,
-    /// Rounds it has still to play.
+    /// Remaining rounds.
     pub(super) left: usize,
-    /// Within a round.
+    /// The step within the current round.
     stage: usize,
-    /// What it chose or read in this round.
+    /// The value chosen or read in this round.
     memo: i64,
-    /// Commands of the batch under way that are still to be said, and what came back.
+    /// Unsent commands of the current batch. `heard` has the replies so far.
     pub(super) lines: VecDeque<String>,
     pub(super) heard: Vec<Tree>,
     pub(super) waits: bool,
-    /// How a look is judged once all replies are there.
+    /// The check to apply once all replies have arrived.
     check: Option<Check>,
     /// Updates that succeeded.
     pub(super) updates: i64,
@@ -332,7 +330,7 @@ impl Actor {
         }
     }
 
-    /// Reads, and writes unless the counter has changed since; tries until it has written.
+    /// Increments a counter with WATCH, retrying until EXEC succeeds.
     fn count(&mut self, names: &Names, copied: bool) -> Vec<String> {
         let [counter, copy] = &names.counter;
         let counter = if copied { counter } else { &names.solo };
@@ -357,7 +355,7 @@ impl Actor {
         vec![format!("WATCH {counter}"), format!("GET {counter}")]
     }
 
-    /// Tries until it has both locks, and gives them back.
+    /// Retries until both locks are acquired, then releases them.
     fn lock(&mut self, names: &Names) -> Vec<String> {
         let [a, b] = &names.lock;
         let own = self.client.0;

@@ -1,8 +1,7 @@
-//! Several clients at once see each other's operations whole or not at all.
+//! Tests that concurrent clients see each other's operations whole or not at all.
 //!
-//! Owns clients who keep something true that spans shards, and clients who look whether it
-//! is. The same clients on a node without locks must find it broken, each in its own way, so that
-//! those who look are known to see.
+//! The same clients must also detect every kind of violation on a node without locks, which shows
+//! that the checks work.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +16,7 @@ fn words(line: &str) -> Vec<Vec<u8>> {
     line.split(' ').map(Vec::from).collect()
 }
 
-/// Says something and waits for the reply.
+/// Sends a command and waits for the reply.
 fn say(node: &mut Node, client: ClientNo, line: &str) -> Tree {
     node.ask(client, &words(line));
     loop {
@@ -28,21 +27,21 @@ fn say(node: &mut Node, client: ClientNo, line: &str) -> Tree {
     }
 }
 
-/// Rounds that each client of many, or of few, plays.
+/// Rounds per client with the full set of roles.
 const ROUNDS: usize = 8;
 const ROUNDS_OF_FEW: usize = 24;
 
-/// About how many commands a client says before another gets a word in, if it need not wait.
+/// Average number of commands that a client sends before another takes over.
 const EAGER_TURNS: usize = 8;
 
-/// All play their rounds at once; what was seen that must not be.
+/// Runs all roles concurrently on a new node, and returns the violations.
 fn play(shards: u16, seed: u64, roles: &[Role], locks: bool) -> Vec<(Wrong, String)> {
     let mut node = Node::new(shards, seed);
     node.holds = locks;
     play_on(&mut node, roles)
 }
 
-/// The same on this node.
+/// Runs all roles concurrently on `node`, and returns the violations.
 pub(super) fn play_on(node: &mut Node, roles: &[Role]) -> Vec<(Wrong, String)> {
     let names = Names::new();
     let rounds = if roles.len() < ROLES.len() { ROUNDS_OF_FEW } else { ROUNDS };
@@ -67,7 +66,7 @@ pub(super) fn play_on(node: &mut Node, roles: &[Role]) -> Vec<(Wrong, String)> {
                 eager = able[node.random() % able.len()];
             }
             let actor = &mut actors[eager];
-            actor.waits = true; // for good, when it has nothing to say any more
+            actor.waits = true; // stays set once the actor has finished
             if let Some(line) = actor.next(&names, node.random()) {
                 node.ask(actor.client, &words(&line));
             }
@@ -83,7 +82,7 @@ pub(super) fn play_on(node: &mut Node, roles: &[Role]) -> Vec<(Wrong, String)> {
     actors.into_iter().flat_map(|actor| actor.wrongs).collect()
 }
 
-/// Everybody has come to an end, and so has what they left behind.
+/// Checks that all actors have finished, nothing has leaked, and the final state is consistent.
 fn finish(node: &mut Node, host: ClientNo, names: &Names, actors: &mut [Actor]) {
     for actor in actors.iter() {
         assert_eq!(actor.left, 0, "{:?} waits for ever at {:?}", actor.role, actor.lines);
@@ -116,9 +115,9 @@ proptest! {
     }
 }
 
-/// Whoever looks above would see it.
+/// Shows that the checks above can detect each kind of violation.
 #[test]
-fn without_holds_each_check_fails() {
+fn without_locks_each_check_fails() {
     let mut seen: BTreeMap<Wrong, u64> = BTreeMap::new();
     for seed in 0..SEEDS_WITHOUT_HOLDS {
         for (wrong, _) in play(2 + (seed % 4) as u16, seed, &ROLES, false) {
@@ -130,5 +129,5 @@ fn without_holds_each_check_fails() {
     }
 }
 
-/// Enough for each kind, by far.
+/// Far more seeds than are needed to hit each kind of violation.
 const SEEDS_WITHOUT_HOLDS: u64 = 64;

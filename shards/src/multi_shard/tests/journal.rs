@@ -1,7 +1,7 @@
-//! What the shards of the simulated node write down, and what a restart makes of it.
+//! Tests of the simulated node's journal and recovery.
 //!
-//! The journal may end behind any batch. Wherever it does, a restart finds each operation whole or
-//! not at all; and a snapshot that was taken meanwhile misses nothing and has nothing twice.
+//! Wherever the journal is cut between batches, a restart finds each operation whole or not at all.
+//! A concurrent snapshot misses nothing and duplicates nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,16 +19,16 @@ use super::isolation::play_on;
 use super::node::Node;
 use super::seat::{NOW, Seat, shard};
 
-/// See the module's text.
+/// The journal and snapshot of a simulated node.
 #[derive(Default)]
 pub(super) struct Journal {
     /// The records of each batch.
     batches: Vec<Vec<u8>>,
-    /// A snapshot that begins when there are so many batches.
+    /// The snapshot starts once there are this many batches.
     begins: usize,
     walks: Vec<Walk>,
     chunks: Vec<(ChunkHead, Vec<u8>)>,
-    /// How often a slot was not to be had.
+    /// How often the snapshot found a slot locked.
     held: usize,
 }
 
@@ -42,7 +42,7 @@ impl Journal {
         Self { begins, ..Self::default() }
     }
 
-    /// All that has changed gets its place, before anything that was sent arrives.
+    /// Numbers all pending changes, before any message is delivered.
     pub(super) fn end_turn(&mut self, seats: &mut [Seat]) {
         let mut lent = Vec::new();
         for seat in &mut *seats {
@@ -125,7 +125,7 @@ fn value(entry: &StoredEntry<'_>) -> Vec<u8> {
     items.concat()
 }
 
-/// What must hold wherever the journal ends; `get` reads a key of a database.
+/// Checks the invariants that must hold at any journal cut. `get` reads a key of a database.
 fn whole(get: &dyn Fn(u8, &str) -> Option<Vec<u8>>, names: &Names) -> Result<(), String> {
     let number = |name: &String| std::str::from_utf8(&get(0, name)?).ok()?.parse::<i64>().ok();
     let accounts: Vec<_> = names.accounts.iter().filter_map(number).collect();
@@ -153,8 +153,8 @@ fn whole(get: &dyn Fn(u8, &str) -> Option<Vec<u8>>, names: &Names) -> Result<(),
     Ok(())
 }
 
-/// Loads the snapshot, if there is one, and the journal behind it. Says behind which batch an
-/// operation is half there, if that is so anywhere.
+/// Loads the snapshot, if `snapshot` is set, and the journal. Also reports the first batch after
+/// which an operation is partial.
 fn restart(journal: &Journal, shards: u16, snapshot: bool) -> (Content, Result<(), String>) {
     let partition = Partition::new(shards).unwrap();
     let chunks = if snapshot { &journal.chunks[..] } else { &[] };
@@ -195,7 +195,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_operation_is_half_there_wherever_the_journal_ends(
+    fn operations_are_atomic_at_every_journal_cut(
         shards in 1..5u16, later in 1..5u16, seed: u64, begins in 1..1_000usize,
     ) {
         let mut node = Node::new(shards, seed);

@@ -1,6 +1,4 @@
-//! What clients say in scripts.
-//!
-//! Owns the lines, what is put into them, and scripts of them at random. Knows no server.
+//! Command templates, and random command sequences built from them.
 
 use std::collections::BTreeSet;
 
@@ -72,7 +70,7 @@ pub(super) const LINES: &[&str] = &[
     "SORT_RO <k> ALPHA",
     "DUMP none",
     "RESTORE <k> 0 <v>",
-    // What is divided, and what it works on
+    // Commands that are split, and those that create their keys
     "SET <k> <v>",
     "SET <k> <v> GET EX 1000",
     "MSET <k> <v> <k> <v> <k> <v>",
@@ -261,7 +259,7 @@ pub(super) const LINES: &[&str] = &[
     "ZUNIONSTORE <k> 2 <k> <k> WEIGHTS 2 3",
     "ZINTERSTORE <k> 2 <k> <k>",
     "ZDIFFSTORE <k> 2 <k> <k>",
-    // Scripts, with tabs for spaces: of keys on one shard, on several, and of whatever they like
+    // Scripts, with tabs for spaces: keys on one shard, on several, and undeclared keys
     "EVAL return\tredis.call('get',KEYS[1]) 1 <k>",
     "EVAL return\tredis.call('incr',KEYS[1])+#ARGV[1] 1 <k> <v>",
     "EVAL return\tredis.call('mget',KEYS[1],KEYS[2]) 2 <k> <k>",
@@ -275,7 +273,7 @@ pub(super) const LINES: &[&str] = &[
     "EVAL return\tnope 1 <k>",
     "EVAL return\t1 <i> <k>",
     "EVALSHA 0123456789012345678901234567890123456789 1 <k>",
-    // What is refused
+    // Invalid commands
     "GET <k> <k>",
     "MGET",
     "MSET <k> <v> <k>",
@@ -302,11 +300,11 @@ pub(super) const LINES: &[&str] = &[
     "EXPIRE <k> 1 NX GT",
 ];
 
-/// Lines of [`LINES`] that come more often, and those of transactions.
+/// The first `COMMON` entries of [`LINES`] are picked more often.
 const COMMON: usize = 14;
 const TRANSACTION: std::ops::Range<usize> = COMMON..23;
 
-/// One command: whose, which line, and what to put into it.
+/// One generated command: its client, its template, and the picks for its placeholders.
 #[derive(Clone, Debug)]
 pub(super) struct Say {
     pub(super) client: usize,
@@ -337,7 +335,7 @@ fn transaction(client: usize) -> impl Strategy<Value = Vec<Say>> {
     })
 }
 
-/// A transaction that watches keys, and what the other client does to them meanwhile.
+/// A transaction with watched keys, and the other client's interleaved commands.
 fn watched() -> impl Strategy<Value = Vec<Say>> {
     let meanwhile = prop_oneof![say(1, any_line()).prop_map(|say| vec![say]), transaction(1)];
     (say(0, Just(number_of("WATCH <k> <k>"))), meanwhile, transaction(0)).prop_map(
@@ -376,7 +374,8 @@ impl Say {
     }
 }
 
-/// Few keys, so that they meet: on all shards, some on one slot, one of each size.
+/// Picks from a small key set, to provoke collisions. It covers all shards, a shared slot and each
+/// key size.
 fn key(pick: u16) -> Vec<u8> {
     match pick % 32 {
         0 => [b'L'; LONG_ARGUMENT + 1].to_vec(),
@@ -386,7 +385,7 @@ fn key(pick: u16) -> Vec<u8> {
     }
 }
 
-/// What the second client asks to see all that a script has left: under keys that it names.
+/// Commands that read the final state of all keys that `script` names.
 pub(super) fn inventory(script: &[(usize, Words)]) -> Vec<Words> {
     let is_named = |key: &Vec<u8>| script.iter().any(|(_, words)| words.contains(key));
     let keys: BTreeSet<Vec<u8>> = (0..32).map(key).filter(is_named).collect();

@@ -1,14 +1,12 @@
-//! Ways to look whether what spans shards is whole.
-//!
-//! Owns what is said to look, and what the replies must be like. Keeps nothing.
+//! Read probes that check cross-shard invariants.
 
 use super::actors::{ACCOUNTS, KEYS, Names, TOTAL, Wrong, exec};
 use super::tree::Tree;
 
-/// What the replies to all that was said show: what must hold, and what is wrong where not.
+/// Evaluates a probe's replies. Each result is a condition, and the violation if it is false.
 pub(super) type Check = fn(&[Tree]) -> Vec<(bool, Wrong)>;
 
-/// What is said, and how it is judged.
+/// A probe's commands and their check.
 pub(super) type Look = (Vec<String>, Check);
 
 fn last(heard: &[Tree]) -> &Tree {
@@ -25,7 +23,7 @@ fn sum_is_kept(accounts: &Tree) -> bool {
     numbers.len() == ACCOUNTS && numbers.iter().sum::<i64>() == TOTAL
 }
 
-/// At several keys, or all, of one moment.
+/// A probe that reads several keys, or all, atomically.
 pub(super) fn at_once(names: &Names, random: usize) -> Look {
     let ([a, b], [ball, net], [counter, copy]) = (&names.pair, &names.ball, &names.counter);
     let pair = if random.is_multiple_of(2) { format!("{a} {b}") } else { format!("{b} {a}") };
@@ -64,7 +62,7 @@ pub(super) fn at_once(names: &Names, random: usize) -> Look {
     }
 }
 
-/// At the one key of the pair and later at the other, which must not be older then.
+/// A probe that reads one key of the pair and then the other, which must not be older.
 pub(super) fn one_by_one(names: &Names, random: usize) -> Look {
     let [a, b] = &names.pair;
     let swapped = random.is_multiple_of(2);
@@ -81,7 +79,8 @@ pub(super) fn one_by_one(names: &Names, random: usize) -> Look {
             let watch = [format!("WATCH {first}")];
             let lines = [&watch[..], &gets, &exec(&[near])].concat();
             (lines, |heard| {
-                // Who sees the second key of a later pair has lost the watch of the first.
+                // A client that sees the second key of a later pair must have lost its watch on the
+                // first.
                 let changed = heard[1].number() < heard[2].number();
                 vec![(!changed || *last(heard) == Tree::Null, Wrong::Watch)]
             })
@@ -89,7 +88,7 @@ pub(super) fn one_by_one(names: &Names, random: usize) -> Look {
     }
 }
 
-/// At one of two databases that are swapped all the time.
+/// A probe of one of the two databases that are continually swapped.
 pub(super) fn at_swapped(names: &Names, random: usize) -> Look {
     let [a, b] = &names.pair;
     let mut lines = vec![format!("SELECT {}", 1 + random % 2)];

@@ -1,5 +1,5 @@
-//! Values that move between shards while the system refuses memory: whoever is told of an
-//! error finds all as it was, and nothing is there twice or lost.
+//! Tests of moving values between shards while allocations fail. An error changes nothing, and no
+//! value is lost or duplicated.
 
 use crate::ids::{DbId, ShardId};
 use crate::slot::slot_of;
@@ -9,11 +9,11 @@ use super::scripts::Server;
 use super::seat::{ClientNo, LONG_ARGUMENT, NOW};
 
 const SHARDS: u16 = 3;
-/// Where a value comes from, and where it goes.
+/// The source shard of a move. `TO` is the target.
 const FROM: ShardId = ShardId(0);
 const TO: ShardId = ShardId(2);
 
-/// Key of a shard, with a tag so that others can be beside it.
+/// A hash-tagged key that belongs to `home`.
 fn key(node: &Node, home: ShardId) -> String {
     let mut names = (0..).map(|n| format!("{{{n}}}"));
     names.find(|name| node.partition.home(slot_of(name.as_bytes())) == home).unwrap()
@@ -27,7 +27,7 @@ fn value(len: usize) -> String {
     (0..len).map(|n| char::from(b'a' + (n % 23) as u8)).collect()
 }
 
-/// What a key is about.
+/// The observable state of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Seen {
     value: Vec<u8>,
@@ -35,14 +35,14 @@ struct Seen {
     expires: Vec<u8>,
 }
 
-/// Where a value goes to.
+/// The state of a move's target shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
-    /// A shard that has no memory yet: the entry can be refused.
+    /// The shard has no free memory yet, so storing the entry can fail.
     Cold,
-    /// One that has: only a copy could be refused.
+    /// The shard has free memory, so only a copy can fail.
     Warm,
-    /// There, too, under a key that needs memory of its own.
+    /// The target key is long enough to need its own allocation.
     LongName,
 }
 
@@ -53,7 +53,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// A value that APPEND has been at and that will expire.
+    /// Sets up a source key with an appended value and an expiry.
     fn new(seed: u64, len: usize, target: Target) -> Self {
         let mut node = Node::new(SHARDS, seed);
         node.connect();
@@ -90,7 +90,7 @@ impl Scene {
         })
     }
 
-    /// Says something while so many requests for memory are refused at the two homes.
+    /// Sends a command while the given numbers of allocations fail on the two shards.
     fn say_refused(&mut self, line: &str, at_from: u32, at_to: u32) -> Vec<u8> {
         for (home, refusals) in [(FROM, at_from), (TO, at_to)] {
             self.node.seats[usize::from(home.0)].shard.store.refuse_memory(refusals);
@@ -109,7 +109,7 @@ impl Scene {
 
 const LENGTHS: [usize; 4] = [40, 9_000, LONG_ARGUMENT, 2 << 20];
 
-/// Every number of refusals at either home, with and without something at the destination.
+/// Tries each number of failed allocations on both shards, with and without an existing target.
 fn nothing_is_lost(command: &str, options: &str, copies: bool, overwrites: bool) {
     let (mut refused, mut done) = (0, 0);
     for (len, n) in LENGTHS.into_iter().flat_map(|len| (0..32).map(move |n| (len, n))) {
@@ -163,10 +163,9 @@ fn a_copy_that_is_refused_has_changed_nothing() {
     nothing_is_lost("COPY", " REPLACE", true, true);
 }
 
-/// Nothing is asked for at home, however long the value is: neither to hand it over nor to put
-/// it back.
+/// Handing over a large value, or restoring it, allocates nothing on the source shard.
 #[test]
-fn a_long_value_is_handed_over_as_it_lies() {
+fn a_large_value_moves_without_a_copy() {
     for len in [LONG_ARGUMENT, 2 << 20] {
         for at_to in [0, 1] {
             let mut scene = Scene::new(7, len, Target::LongName);
@@ -204,9 +203,9 @@ fn a_shared_value_is_copied_or_stays() {
     }
 }
 
-/// A refused move is no change to who watches the key.
+/// A failed move does not break a watch on its keys.
 #[test]
-fn who_watches_a_key_that_was_not_moved_goes_on() {
+fn a_failed_move_keeps_watches_intact() {
     let mut scene = Scene::new(11, LONG_ARGUMENT, Target::LongName);
     let (from, to) = (scene.from.clone(), scene.to.clone());
     let ClientNo(other) = scene.node.connect();

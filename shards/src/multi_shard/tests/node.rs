@@ -1,9 +1,7 @@
-//! A node of several shards in one thread, under one seed.
+//! A deterministic, single-threaded simulation of a multi-shard node.
 //!
-//! Owns the shards, the clients' sessions and what is on its way between shards: a queue for
-//! each ordered pair, of which any may be delivered next, but each only from its head, so that
-//! all may overlap that may overlap between threads. What goes to another shard is packed
-//! as if to another thread. Never decides what a command means or where it runs.
+//! Each ordered pair of shards has a FIFO queue, and the seed picks which one delivers next. That
+//! produces the interleavings of real threads. Messages are packed as they are between threads.
 
 use std::collections::VecDeque;
 
@@ -25,7 +23,7 @@ use super::seat::{
     Begun, Client, ClientNo, DATABASES, Message, NOW, Seat, Single, arguments, flat,
 };
 
-/// About how many steps a queue is slow.
+/// Average number of steps for which a queue stays stalled.
 const SLOW_STEPS: usize = 64;
 
 /// Far more than any test takes.
@@ -33,7 +31,7 @@ const MOST_TURNS: usize = 300_000;
 
 const NONE_SLOW: (usize, usize) = (usize::MAX, usize::MAX);
 
-/// Something that can happen next.
+/// A possible next event.
 #[derive(Clone, Copy)]
 enum Turn {
     Deliver { from: usize, to: usize },
@@ -41,7 +39,7 @@ enum Turn {
     GoOn(usize, usize),
 }
 
-/// See the module's text.
+/// A simulated node with its clients and in-flight messages.
 pub(super) struct Node {
     pub(super) seats: Vec<Seat>,
     pub(super) clients: Vec<Client>,
@@ -50,12 +48,12 @@ pub(super) struct Node {
     pub(super) partition: Partition,
     node: Alone,
     random: u64,
-    /// A queue that stands still for a while, by sender and receiver.
+    /// The sender and receiver of the currently stalled queue.
     slow: (usize, usize),
     turns: usize,
     /// Whether locks are respected: without them the checks of isolation must fail.
     pub(super) holds: bool,
-    /// What all shards write down, if they do.
+    /// The node's journal, if it has one.
     pub(super) journal: Option<Journal>,
 }
 
@@ -99,7 +97,7 @@ impl Node {
         self.clients[client.0].reply.take()
     }
 
-    /// One command; the reply comes some steps later.
+    /// Sends one command. Its reply arrives after some steps.
     pub(super) fn ask(&mut self, client: ClientNo, words: &[Vec<u8>]) {
         let Client { seat, session, .. } = &self.clients[client.0];
         let (own, db, caller) = (*seat, session.db, ClientInfo::of(session));
@@ -121,7 +119,7 @@ impl Node {
         self.end_turn();
     }
 
-    /// A client goes, whether it has its reply or not.
+    /// Disconnects a client, even if it awaits a reply.
     pub(super) fn disconnect(&mut self, number: ClientNo) {
         let client = &mut self.clients[number.0];
         client.is_gone = true;
@@ -130,7 +128,7 @@ impl Node {
         self.say_farewell(at);
     }
 
-    /// Anything that can happen next, happens; `false` when there is nothing.
+    /// Runs one random event. Returns `false` if there is none.
     pub(super) fn step(&mut self) -> bool {
         self.step_without_slow() || {
             self.slow = NONE_SLOW;
@@ -138,7 +136,7 @@ impl Node {
         }
     }
 
-    /// The same, but for what is in the slow queue.
+    /// Runs one random event, except those of the stalled queue.
     pub(super) fn step_without_slow(&mut self) -> bool {
         if self.random().is_multiple_of(SLOW_STEPS) {
             let (from, to) = (self.random(), self.random());
@@ -191,7 +189,7 @@ impl Node {
         }
     }
 
-    /// Where clients that watch nothing have left marks.
+    /// Watches that remain on a shard although their client no longer has them.
     pub(super) fn stray_watches(&self) -> Vec<(ShardId, ClientNo)> {
         let mut strays = Vec::new();
         for (n, client) in self.clients.iter().enumerate() {
@@ -215,7 +213,7 @@ impl Node {
         self.queues[usize::from(from.0)][usize::from(to.0)].push_back(message);
     }
 
-    /// Values that nobody reads any more go home.
+    /// Returns borrowed values that are no longer read.
     fn return_lent(&mut self) {
         for n in 0..self.seats.len() {
             let mut ids = Vec::new();
@@ -259,8 +257,8 @@ impl Node {
         }
     }
 
-    /// A command has come to its home, where it waits while one of its slots is held. What
-    /// needs its client's session becomes an operation instead.
+    /// Runs a command on its home shard, or parks it while a slot is locked. One that needs its
+    /// session becomes an operation.
     fn arrive(&mut self, at: ShardId, single: Single<OwnedArgs>) {
         let seat = &mut self.seats[usize::from(at.0)];
         let client = &self.clients[single.client.0];
@@ -291,7 +289,7 @@ impl Node {
         }
     }
 
-    /// A command runs where its connection is.
+    /// Runs a command on its client's shard.
     fn run_own(&mut self, number: ClientNo, spec: Option<&'static CommandSpec>, args: &OwnedArgs) {
         let Client { seat: at, session, .. } = &mut self.clients[number.0];
         let seat = &mut self.seats[usize::from(at.0)];
@@ -325,7 +323,7 @@ impl Node {
         }
     }
 
-    /// A command has its reply, here or where its client is.
+    /// Delivers a reply to its client, local or remote.
     fn reply(&mut self, at: ShardId, client: ClientNo, reply: Reply) {
         let own = self.clients[client.0].seat;
         if own == at {
@@ -386,7 +384,7 @@ impl Node {
         self.done(op.shard, begun);
     }
 
-    /// An operation has all its answers.
+    /// Completes an operation and delivers its reply.
     fn done(&mut self, at: ShardId, begun: Begun) {
         let Seat { shard, guest, .. } = &mut self.seats[usize::from(at.0)];
         let (client, node) = (&mut self.clients[begun.client.0], &mut self.node);
@@ -401,7 +399,7 @@ impl Node {
         self.finish(begun.client, &outcome.reply);
     }
 
-    /// Does what it can of a task.
+    /// Runs one step of a task.
     fn run(&mut self, at: ShardId, mut running: RunningTask) {
         let seat = &mut self.seats[usize::from(at.0)];
         if !running.step(&mut seat.shard, &mut seat.guest, &mut self.node, NOW) {

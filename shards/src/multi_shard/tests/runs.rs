@@ -1,4 +1,4 @@
-//! Runs: requests of one connection at several homes, as if each had come alone and in order.
+//! Tests that a pipeline across shards behaves like its requests sent one by one.
 
 use proptest::prelude::*;
 
@@ -19,7 +19,7 @@ fn words(line: &str) -> Words {
 }
 
 impl Node {
-    /// Some requests at once; all replies come together, those of silent ones left out.
+    /// Sends requests as one pipeline. Their replies arrive together, without the silent ones.
     fn ask_run(&mut self, number: ClientNo, lines: &[(Words, bool)]) {
         let Client { seat: at, session, .. } = &mut self.clients[number.0];
         let seat = &mut self.seats[usize::from(at.0)];
@@ -32,7 +32,7 @@ impl Node {
             else {
                 panic!("a request of a run has one home: {words:?}");
             };
-            // As from a connection: known of some and not of others.
+            // As on a real connection, only some requests have a precomputed hash.
             let known = spec.keys.first > 0 && words.len() % 2 == 1;
             let first = known.then(|| hasher.hash(&words[spec.keys.first as usize]));
             pipeline.push(home, spec, &args.as_args(), first, *silent);
@@ -64,7 +64,7 @@ impl Node {
     }
 }
 
-/// Requests with one home each, of few keys: right ones, wrong ones, long values.
+/// Single-shard requests on a few keys, including invalid ones and large values.
 fn request() -> impl Strategy<Value = Words> {
     let key = || (0..12u8).prop_map(|n| format!("k{n}"));
     let long = (LONG_ARGUMENT..3 * LONG_ARGUMENT).prop_map(|len| "v".repeat(len));
@@ -106,7 +106,7 @@ proptest! {
     }
 }
 
-/// A script has held a slot for too long.
+/// When a busy script holds a slot, each request of the pipeline gets BUSY.
 #[test]
 fn each_request_of_a_refused_run_is_answered() {
     let (session, partition) = (Session::new(ClientId(1), true, NOW), Partition::new(3).unwrap());
@@ -134,14 +134,14 @@ fn each_request_of_a_refused_run_is_answered() {
     assert_eq!(reply.bytes, format!("-{BUSY}\r\n").repeat(3).into_bytes());
 }
 
-/// How often a reader saw a write of a run, and after it not an earlier one of that run.
+/// Counts how often a reader saw a pipeline's later write and then missed an earlier one.
 fn overtaken(shards: u16, seed: u64, locks: bool) -> usize {
     const KEYS: usize = 8;
     let mut node = Node::new(shards, seed);
     node.holds = locks;
     let (writer, reader) = (node.connect(), node.connect());
     let (mut runs, mut writes, mut reads, mut overtaken) = (0, true, true, 0);
-    // The key that was read, and what it held, while an earlier one is looked at.
+    // The last key read and its value, while an earlier key is being read.
     let mut seen: Option<(usize, usize)> = None;
     let mut looked_at = 0;
     while runs < 24 {
@@ -176,7 +176,7 @@ fn overtaken(shards: u16, seed: u64, locks: bool) -> usize {
 }
 
 #[test]
-fn nobody_sees_a_later_write_of_a_run_and_not_an_earlier_one() {
+fn pipelined_writes_become_visible_in_order() {
     let seen = |locks| (0..64).map(|seed| overtaken(2 + seed as u16 % 4, seed, locks)).sum();
     assert_eq!(seen(true), 0);
     let without: usize = seen(false);

@@ -1,8 +1,7 @@
-//! Nodes of any number of shards answer alike, command by command.
+//! Differential tests: nodes with any number of shards reply like a single shard.
 //!
-//! Owns random scripts of two clients, who take turns, and what of their replies may differ:
-//! the order of KEYS, the pages of SCAN, which key RANDOMKEY picks. All else is the same to
-//! the byte. What an operation leaves to do once it has replied overlaps with what follows.
+//! Two clients take turns with random commands. Replies must match byte for byte, except for the
+//! order of KEYS, the pages of SCAN and the pick of RANDOMKEY.
 
 use proptest::prelude::*;
 
@@ -18,12 +17,12 @@ use super::node::Node;
 use super::seat::{ClientNo, NOW, arguments, flat, shard};
 use super::tree::Tree;
 
-/// Whoever answers commands.
+/// A server under test.
 pub(super) trait Server {
     fn answer(&mut self, client: usize, words: &[Vec<u8>]) -> Vec<u8>;
 }
 
-/// One shard that has never heard of others.
+/// A standalone shard, as the reference.
 pub(super) struct OneShard {
     pub(super) shard: Shard,
     pub(super) sessions: [Session; 2],
@@ -57,7 +56,7 @@ impl Server for Node {
     }
 }
 
-/// What a client said and heard, as far as it is the same on any node.
+/// Normalizes one client's replies, so that they are comparable between nodes.
 #[derive(Debug, Default)]
 struct Talk {
     /// Names of the commands queued since MULTI.
@@ -111,7 +110,7 @@ fn shown(tree: &Tree) -> Vec<u8> {
     format!("{tree:?}").into()
 }
 
-/// The replies within EXEC's.
+/// Normalizes the replies inside an EXEC reply.
 fn common(items: Vec<Tree>, queued: &[&'static CommandSpec]) -> Vec<u8> {
     assert_eq!(items.len(), queued.len(), "as many replies as commands");
     let items = items.into_iter().zip(queued).map(|(item, spec)| match (spec.name, item) {
@@ -123,7 +122,7 @@ fn common(items: Vec<Tree>, queued: &[&'static CommandSpec]) -> Vec<u8> {
     shown(&Tree::List(items.collect()))
 }
 
-/// Goes on with a SCAN until its end: all keys, each once.
+/// Continues a SCAN to its end, and checks that each key appears once.
 fn walk(server: &mut dyn Server, client: usize, words: &[Vec<u8>], first: &[u8]) -> Vec<u8> {
     /// A slot that is empty may be a page of its own.
     const MOST_PAGES: usize = 20_000;
@@ -178,7 +177,7 @@ fn check(script: &[(usize, Words)], seed: u64, protocol: Protocol) {
             );
         }
         assert!(replies == expected, "{shards} shards: the same at first");
-        // They go while a WATCH is under way.
+        // The clients disconnect while a WATCH is in flight.
         node.ask(ClientNo(0), &words("WATCH k0 k1 k2 k3"));
         (0..2).for_each(|client| node.disconnect(ClientNo(client)));
         node.drain();
@@ -190,7 +189,7 @@ fn words(line: &str) -> Words {
     line.split(' ').map(Vec::from).collect()
 }
 
-/// Lines as they are; those of the second client begin with `other: `.
+/// Checks literal command lines. Those of the second client start with `other: `.
 #[track_caller]
 fn check_lines(lines: &str) {
     let lines: Vec<(usize, Words)> = lines

@@ -1,6 +1,4 @@
-//! A shard of the simulated node, its clients, and what passes between shards.
-//!
-//! Owns what a shard's thread would own. Delivers nothing.
+//! The parts of the simulated node: shards, clients and messages.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -19,7 +17,7 @@ use crate::time::{Nanos, Now};
 
 use super::super::*;
 
-/// Arguments from here on come as long values of their own.
+/// Arguments of at least this size become blobs.
 pub(super) const LONG_ARGUMENT: usize = 32 << 10;
 
 /// Logical databases of every node.
@@ -27,7 +25,7 @@ pub(super) const DATABASES: u8 = 4;
 
 pub(super) const NOW: Now = Now { mono: Nanos(5_000_000_000), wall_us: 1_700_000_000_000_000 };
 
-/// Of all nodes, so that they hash alike.
+/// Shared by all nodes, so that they hash keys alike.
 const HASH_SEED: u64 = 42;
 
 pub(super) fn shard() -> Shard {
@@ -62,7 +60,7 @@ pub(super) fn flat(reply: &Reply) -> Vec<u8> {
     uninterrupted
 }
 
-/// Which client of the node.
+/// The index of a simulated client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClientNo(pub(super) usize);
 
@@ -74,15 +72,15 @@ pub(super) struct Client {
     pub(super) is_gone: bool,
 }
 
-/// An operation under way.
+/// An operation in progress.
 pub(super) struct Begun {
     pub(super) client: ClientNo,
     pub(super) operation: MultiShardOp,
-    /// Keys that are watched by it.
+    /// The keys that the operation watches.
     pub(super) watch: Vec<(DbId, Box<[u8]>)>,
 }
 
-/// A command of one shard, at its home.
+/// A single-shard command, as sent to its home.
 pub(super) struct Single<A> {
     pub(super) client: ClientNo,
     pub(super) caller: ClientInfo,
@@ -98,7 +96,7 @@ impl<A> Single<A> {
     }
 }
 
-/// What is on its way.
+/// A message between simulated shards.
 pub(super) enum Message {
     Task(SendTask),
     Answer(OpId, crate::multi_shard::TaskAnswer<SendAnswer>),
@@ -108,7 +106,7 @@ pub(super) enum Message {
     Back(ExportId),
 }
 
-/// A shard and what its thread would own beside it.
+/// A shard, with the state that its thread would own.
 pub(super) struct Seat {
     pub(super) shard: Shard,
     pub(super) home: Participant,
@@ -120,9 +118,9 @@ pub(super) struct Seat {
     pub(super) begun: u64,
     /// Commands that wait for a lock, in order.
     pub(super) parked: Vec<Single<OwnedArgs>>,
-    /// Tasks amid a step of many.
+    /// Incremental tasks in progress.
     pub(super) running: Vec<RunningTask>,
-    /// Commands amid a step of many.
+    /// Incremental commands in progress.
     pub(super) long: Vec<(ClientNo, IncrementalOp, Reply)>,
 }
 

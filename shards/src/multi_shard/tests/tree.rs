@@ -1,6 +1,4 @@
-//! Replies as trees.
-//!
-//! Owns the reading of what our own encoder writes; panics at anything else.
+//! Parses replies into trees for assertions. Panics on malformed input.
 
 /// A reply.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -13,7 +11,7 @@ pub(super) enum Tree {
 }
 
 impl Tree {
-    /// The one reply that these bytes are.
+    /// Parses exactly one reply.
     pub(super) fn of(bytes: &[u8]) -> Self {
         let (tree, rest) = read(bytes);
         assert!(rest.is_empty(), "one reply: {:?}", String::from_utf8_lossy(bytes));

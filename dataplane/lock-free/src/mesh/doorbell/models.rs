@@ -1,7 +1,8 @@
-//! Ring and bell under loom: no wake-up is lost, and each part of the bell is needed for that.
+//! Loom models of the ring and doorbell: no wake-up is lost, and each step of the protocol is
+//! necessary.
 //!
-//! A lost wake-up is an owner that sleeps while nobody is left to ring. (Loom would find it as a
-//! deadlock, too, but aborts then, and a test could not expect it.)
+//! A lost wake-up is a receiver that sleeps with no sender left. Loom would report that as a
+//! deadlock, but it then aborts, which a test cannot expect.
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +11,7 @@ use crate::mesh::ring::ring;
 use loom::sync::{Condvar, Mutex};
 use loom::thread;
 
-/// What is left out of the protocol.
+/// The protocol step that a model omits.
 #[derive(Clone, Copy, PartialEq)]
 enum Without {
     Nothing,
@@ -19,8 +20,7 @@ enum Without {
     SecondLook,
 }
 
-/// What the owner sleeps in: an eventfd, whose count outlives the call that raised it. Knows
-/// besides whether anybody is left who could ring.
+/// A model of the eventfd on which the receiver sleeps. It also counts the remaining senders.
 struct Eventfd {
     state: Mutex<State>,
     changed: Condvar,
@@ -41,7 +41,7 @@ impl Eventfd {
         self.changed.notify_one();
     }
 
-    /// A ringer has pushed all it had.
+    /// Records that a sender has finished.
     fn leave(&self) {
         self.state.lock().unwrap().ringers -= 1;
         self.changed.notify_one();
@@ -76,8 +76,8 @@ fn needs_wakeup(notifier: &Notifier, without: Without) -> bool {
     }
 }
 
-/// `ringers` threads push `boxes` each to an owner that sleeps whenever it finds nothing. All
-/// interleavings, or those with at most so many switches away from a thread that could go on.
+/// Models `ringers` senders that push `boxes` items each to a receiver that sleeps when idle.
+/// `switches` bounds the preemptions.
 fn check(ringers: usize, boxes: usize, switches: Option<usize>, without: Without) {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = switches;
@@ -151,7 +151,7 @@ fn without_the_second_look_one_is_lost() {
 }
 
 #[test]
-fn one_ringer_a_park() {
+fn one_wakeup_per_park() {
     loom::model(|| {
         let (mut parker, notifier) = doorbell();
         parker.prepare_to_park();

@@ -1,4 +1,4 @@
-//! The ring under loom: order, publication of the content, and who frees what.
+//! Loom models of the ring: ordering, visibility of the contents, and deallocation.
 
 #![forbid(unsafe_code)]
 
@@ -6,8 +6,7 @@ use super::*;
 use loom::cell::UnsafeCell;
 use loom::thread;
 
-/// What travels. Loom reports a read of `content` that does not come after its write, and a
-/// `held` that is still alive when the model ends.
+/// A test item. Loom reports a read of `content` that races with its write, and a leak of `held`.
 struct Item {
     number: usize,
     content: UnsafeCell<()>,
@@ -69,6 +68,6 @@ fn three_boxes_through_one_slot() {
 }
 
 #[test]
-fn what_the_receiver_leaves_is_freed() {
+fn unreceived_items_are_freed() {
     check(2, 3, 1);
 }

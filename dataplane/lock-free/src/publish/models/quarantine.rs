@@ -1,19 +1,17 @@
-//! An allocator that gives no address out again for a while.
+//! An allocator that delays the reuse of addresses.
 //!
-//! Owns the blocks that were freed last. A model must run the same way twice, but crossbeam
-//! compares the addresses of its participants, freed ones included when it registers a new one
-//! (harmless, since it does not follow them): whether they are equal must not depend on malloc.
-//!
-//! Unsafe because allocators are.
+//! Loom needs deterministic runs, but crossbeam compares the addresses of participants, including
+//! freed ones. The result must not depend on malloc.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Participants are larger, with the bag of 64 closures in them.
+/// Blocks of at least this size are quarantined. That covers participants, with their bag of 64
+/// closures.
 const LARGE_BYTES: usize = 2048;
-/// More than one run of a model frees.
+/// Quarantine capacity: more blocks than one run of a model frees.
 const BLOCKS: usize = 4096;
 
 static LAST: [Mutex<Option<Block>>; BLOCKS] = [const { Mutex::new(None) }; BLOCKS];
@@ -26,10 +24,10 @@ struct Quarantine;
 
 struct Block(*mut u8, Layout);
 
-// SAFETY: freed memory, which belongs to nobody.
+// SAFETY: freed memory has no other owner.
 unsafe impl Send for Block {}
 
-// SAFETY: passes on to `System`, blocks that are freed later or at once.
+// SAFETY: delegates to `System`, and only delays some deallocations.
 unsafe impl GlobalAlloc for Quarantine {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller's contract is the same.
@@ -44,7 +42,7 @@ unsafe impl GlobalAlloc for Quarantine {
             due = std::mem::replace(&mut *place, due);
         }
         if let Some(Block(block, layout)) = due {
-            // SAFETY: the caller, this one or an earlier one, has vouched for it.
+            // SAFETY: the block and layout come from this or an earlier `dealloc` call.
             unsafe { System.dealloc(block, layout) }
         }
     }
