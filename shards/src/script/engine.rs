@@ -277,7 +277,7 @@ impl Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         let exchange = self.exchange();
-        exchange.killed = Some("the node ends");
+        exchange.killed = Some("the node is shutting down");
         exchange.request = Request::End;
         while !self.stack.done() {
             self.resume();

@@ -97,7 +97,7 @@ function globals.pairs(t)
     return rawpairs(t)
 end
 
--- Lua 5.1 loses count where there are more than it can say.
+-- The unpack of Lua 5.1 overflows its count on large ranges.
 globals.unpack = native.unpack
 
 function globals.collectgarbage(what, ...)
@@ -363,7 +363,7 @@ local function load_library(chunk)
     return callbacks, entries
 end
 
--- All functions above, so that none of them shows more.
+-- Gives all functions above the sandbox environment, so that getfenv exposes nothing else.
 local function hide(functions)
     for _, f in rawpairs(functions) do
         if type(f) == 'function' then

@@ -307,7 +307,7 @@ impl ScriptRun {
 
     /// The command that the script is calling, and the buffer for its reply.
     pub fn command(&mut self) -> (&OwnedArgs, &mut Reply) {
-        let exchange = self.engine.as_mut().expect("it runs").exchange();
+        let exchange = self.engine.as_mut().expect("the script is running").exchange();
         (&exchange.call, &mut exchange.reply)
     }
 
@@ -346,7 +346,7 @@ impl Drop for ScriptRun {
         drop(running);
         if let Some(mut engine) = self.engine.take() {
             // Unwind an unfinished script before its Lua state is reused.
-            engine.exchange().killed = Some("the script was given up");
+            engine.exchange().killed = Some("the script was aborted");
             while !engine.is_idle() {
                 engine.resume();
             }
