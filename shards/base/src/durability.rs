@@ -1,6 +1,6 @@
 //! Durability modes of the cache.
 
-/// What a crash may take back.
+/// The changes that a crash may lose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
     /// Everything: nothing is stored.
@@ -13,12 +13,12 @@ pub enum Durability {
 }
 
 impl Durability {
-    /// The one of this name.
+    /// Parses a mode's name.
     pub fn named(name: &str) -> Option<Self> {
         [Self::None, Self::Everysec, Self::Always].into_iter().find(|one| one.name() == name)
     }
 
-    /// As flags and documents name it.
+    /// The mode's name in flags and documents.
     pub fn name(self) -> &'static str {
         match self {
             Self::None => "none",

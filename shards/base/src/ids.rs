@@ -1,4 +1,4 @@
-//! Names of things: newtypes that keep shards, slots, databases and clients apart.
+//! Identifier newtypes for shards, slots, databases and clients.
 
 #![forbid(unsafe_code)]
 
@@ -14,9 +14,9 @@ pub struct ShardId(pub u16);
 pub struct SlotId(u16);
 
 impl SlotId {
-    /// The first one.
+    /// Slot 0.
     pub const FIRST: Self = Self(0);
-    /// The last one.
+    /// Slot 16383.
     pub const LAST: Self = Self(SLOTS - 1);
 
     /// The slot of that number, if there is one.

@@ -5,7 +5,7 @@
 /// A node's number in its cluster, as `corelane status` prints it.
 pub type MemberId = u64;
 
-/// What a data link carries. The numbers are part of the wire protocol.
+/// The protocol of a data link. The numbers are part of the wire protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkKind(pub u8);
 
@@ -18,10 +18,10 @@ impl LinkKind {
     pub const LIMITS: Self = Self(3);
 }
 
-/// Tells the peer port who gets a connection, and which version of that protocol follows.
+/// Tells the peer port which protocol, and which version of it, a connection speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Preface {
-    /// What the link carries.
+    /// The link's protocol.
     pub kind: LinkKind,
     /// Version of the kind's protocol. A receiver closes a link whose version it does not know.
     pub version: u8,

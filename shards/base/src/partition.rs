@@ -1,9 +1,8 @@
-//! Which shard of a node owns which slots.
+//! Assignment of slots to the shards of a node.
 //!
-//! Owns the arithmetic and nothing else. Slots go to shards in contiguous ranges whose
-//! sizes differ by at most one, so that the number of shards says it all: no table, and
-//! the home of a slot is a multiplication and a shift. Never changes: a node with another
-//! number of shards has another partition.
+//! Shards own contiguous slot ranges whose sizes differ by at most one. The shard count therefore
+//! determines the mapping, and finding a slot's shard takes a multiplication and a shift. The
+//! partition is fixed while a node runs.
 //!
 //! ```text
 //! 3 shards:  0 ------- 5461 | 5462 ------- 10922 | 10923 ------- 16383
@@ -15,10 +14,10 @@ use std::ops::RangeInclusive;
 
 use crate::ids::{SLOTS, ShardId, SlotId};
 
-/// Most shards of one node: more than any machine has cores, and 16 slots for each.
+/// Maximum shards per node, which leaves 16 slots for each.
 pub const MAX_SHARDS: u16 = 1024;
 
-/// See the module's text.
+/// Maps slots to the shards of a node, in equal contiguous ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Partition {
     shards: u16,
@@ -33,7 +32,7 @@ impl Partition {
         if shards == 0 || shards > MAX_SHARDS { None } else { Some(Self { shards }) }
     }
 
-    /// How many shards there are.
+    /// Number of shards.
     pub const fn shards(self) -> u16 {
         self.shards
     }
@@ -50,7 +49,7 @@ impl Partition {
         ShardId(((slot.get() as u32 * self.shards as u32) >> SLOT_BITS) as u16)
     }
 
-    /// First and last slot of a shard of this node; panics when it is none.
+    /// The slot range of a shard. Panics if the shard does not exist.
     pub fn slots(self, shard: ShardId) -> RangeInclusive<SlotId> {
         assert!(shard.0 < self.shards, "shard {} of {}", shard.0, self.shards);
         let first = |shard: u16| (u32::from(shard) << SLOT_BITS).div_ceil(self.shards.into());
@@ -70,7 +69,7 @@ fn slot(number: u32) -> SlotId {
 mod tests {
     use super::*;
 
-    /// Every slot is within the range of its home and no other; ranges are as even as can be.
+    /// Checks that every slot is in exactly its owner's range, and that the ranges are balanced.
     fn check(shards: u16) {
         let partition = Partition::new(shards).unwrap();
         assert_eq!(partition.shards(), shards);
@@ -113,7 +112,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "shard 2 of 2")]
-    fn a_shard_of_another_node_has_no_slots_here() {
+    fn slots_of_an_unknown_shard_panic() {
         Partition::new(2).unwrap().slots(ShardId(2));
     }
 }

@@ -1,25 +1,24 @@
-//! How fast a bucket refills and how much it holds.
+//! Refill rate and capacity of a token bucket, in exact arithmetic.
 //!
-//! Owns the arithmetic of debts: a debt is a time, and a token costs `period / tokens`
-//! nanoseconds of it, which need not be whole. What is left of a nanosecond is counted in
-//! parts of which `tokens` make one, so that nothing is ever rounded: a rate of 3 per second
-//! admits exactly 3 in every second for ever.
+//! A bucket's debt is the time until it is full again, and a token costs `period / tokens`
+//! nanoseconds. Fractions of a nanosecond are counted in units of `1 / tokens`, so nothing is ever
+//! rounded: a rate of 3 per second admits exactly 3 in every second.
 
 #![forbid(unsafe_code)]
 
 use crate::time::Nanos;
 
-/// Longest name of a bucket in bytes.
+/// Maximum length of a bucket name, in bytes.
 pub const LONGEST_NAME: usize = 512;
 
-/// A number of tokens: the price of a hit, or the size of a burst.
+/// A number of tokens: the cost of a request, or the size of a burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tokens(pub u32);
 
-/// The most that a bucket holds: less than can be asked for, so that a hit can be dearer than any.
+/// Maximum burst. It is below `u32::MAX`, so that a cost can exceed every bucket.
 pub const MOST_TOKENS: Tokens = Tokens(u32::MAX - 1);
 
-/// Why a rate cannot be built. Who asked for it is to blame.
+/// Error for invalid rate parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RateError {
     /// Tokens, period and burst must all be at least 1.
@@ -30,7 +29,7 @@ pub enum RateError {
 }
 
 impl RateError {
-    /// What was expected.
+    /// The error message, which states the valid range.
     pub const fn text(self) -> &'static str {
         match self {
             Self::Zero => "tokens, period and burst must be at least 1",
@@ -41,12 +40,12 @@ impl RateError {
     }
 }
 
-/// A debt: whole nanoseconds, and parts of one of which the rate's `tokens` make one.
+/// The exact time that a bucket needs to refill: nanoseconds and a fraction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Debt {
     /// Whole nanoseconds.
     pub ns: u64,
-    /// Below the rate's `tokens`.
+    /// Fraction of a nanosecond, in units of `1 / Rate::parts()`.
     pub parts: u64,
 }
 
@@ -54,22 +53,22 @@ impl Debt {
     /// The debt of a full bucket.
     pub const ZERO: Self = Self { ns: 0, parts: 0 };
 
-    /// Whole nanoseconds until it is paid.
+    /// The debt in nanoseconds, rounded up.
     pub const fn rounded_up(self) -> u64 {
         self.ns + (self.parts > 0) as u64
     }
 }
 
-/// See the module's text. Shared by all buckets of a policy.
+/// Refill rate and burst size of a token bucket. Shared by all buckets of a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rate {
     /// `tokens / period` in lowest terms.
     tokens: u64,
     period: u64,
     burst: Tokens,
-    /// What one token costs.
+    /// The debt that one token adds.
     one: Debt,
-    /// What a full bucket may owe.
+    /// The debt of an empty bucket.
     capacity: Debt,
 }
 
@@ -95,25 +94,25 @@ impl Rate {
         Ok(Self { tokens, period, burst, one, capacity })
     }
 
-    /// The most that may be taken at once.
+    /// Maximum tokens that can be taken at once.
     pub const fn burst(&self) -> Tokens {
         self.burst
     }
 
-    /// What a full bucket may owe.
+    /// The maximum debt: that of an empty bucket.
     pub const fn capacity(&self) -> Debt {
         self.capacity
     }
 
-    /// Parts of a nanosecond.
+    /// The denominator of [`Debt::parts`].
     pub const fn parts(&self) -> u64 {
         self.tokens
     }
 
-    /// What so many tokens cost, at most a burst.
+    /// The debt that `cost` tokens add. `cost` must not exceed the burst.
     #[inline]
     pub const fn price(&self, cost: Tokens) -> Debt {
-        debug_assert!(cost.0 <= self.burst.0, "dearer than a full bucket");
+        debug_assert!(cost.0 <= self.burst.0, "cost exceeds the burst");
         match cost.0 {
             1 => self.one,
             _ if self.tokens == 1 => Debt { ns: self.period * cost.0 as u64, parts: 0 },
@@ -121,10 +120,13 @@ impl Rate {
         }
     }
 
-    /// Two debts together.
+    /// Adds two debts.
     #[inline]
     pub const fn sum(&self, a: Debt, b: Debt) -> Debt {
-        debug_assert!(a.parts < self.tokens && b.parts < self.tokens, "parts make no whole");
+        debug_assert!(
+            a.parts < self.tokens && b.parts < self.tokens,
+            "fractions must be below one"
+        );
         let parts = a.parts + b.parts;
         let carry = parts >= self.tokens;
         Debt {
@@ -133,7 +135,7 @@ impl Rate {
         }
     }
 
-    /// What `a` is more than `b`, which is not more.
+    /// Subtracts `b` from `a`, which must not be smaller.
     #[inline]
     pub const fn difference(&self, a: Debt, b: Debt) -> Debt {
         let borrow = a.parts < b.parts;
@@ -141,7 +143,7 @@ impl Rate {
         Debt { ns: a.ns - b.ns - borrow as u64, parts }
     }
 
-    /// Whole tokens that a bucket with such a debt has left.
+    /// Whole tokens left in a bucket with this debt.
     pub fn remaining(&self, debt: Debt) -> Tokens {
         if debt >= self.capacity {
             return Tokens(0);
@@ -159,7 +161,7 @@ impl Rate {
     }
 }
 
-/// What `cost` tokens cost; the caller knows that it fits 63 bits.
+/// The debt that `cost` tokens add. The caller ensures that it fits in 63 bits.
 const fn price(tokens: u64, period: u64, cost: u32) -> Debt {
     let units = period as u128 * cost as u128;
     Debt { ns: (units / tokens as u128) as u64, parts: (units % tokens as u128) as u64 }
@@ -179,7 +181,7 @@ mod tests {
     const DAY: Nanos = Nanos(86_400 * Nanos::SECOND.0);
 
     #[test]
-    fn what_makes_no_rate_is_an_error() {
+    fn invalid_parameters_are_rejected() {
         for (tokens, period, burst, expect) in [
             (0, 1, 1, RateError::Zero),
             (1, 0, 1, RateError::Zero),
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_and_large_rates_are_none() {
+    fn odd_and_large_rates_are_exact() {
         for (tokens, period, burst) in [
             (1_000_003, DAY.0, 1_000_003),
             (1, 1, u32::MAX - 1),

@@ -13,7 +13,7 @@ use crate::link::MemberId;
 use crate::slot_map::{Move, SlotMap, Transfer};
 use crate::stripes::StripeSet;
 
-/// Most replicas of one primary.
+/// Maximum replicas per primary.
 pub const MAX_REPLICAS: usize = 8;
 
 /// Counts the primaries of a replica set. Each epoch has exactly one.
@@ -28,7 +28,7 @@ pub const fn set_id(epoch: Epoch) -> u32 {
     (epoch >> EPOCH_BITS) as u32
 }
 
-/// An epoch as people see it: how many primaries its set has had.
+/// The epoch as displayed: the number of primaries that its set has had.
 pub const fn epoch_number(epoch: Epoch) -> u64 {
     epoch as u32 as u64
 }
@@ -37,11 +37,11 @@ pub const fn epoch_number(epoch: Epoch) -> u64 {
 /// and with a full resync, because both can lose batches that the node has confirmed.
 pub type Incarnation = u64;
 
-/// When the primary replies to a client.
+/// The point at which the primary replies to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Acknowledge {
-    /// As soon as it has executed the command.
+    /// As soon as the primary has executed the command.
     Primary,
     /// When all in-sync replicas have every change so far.
     Replicas,
@@ -55,7 +55,7 @@ pub struct ClusterSpec {
     pub primaries: usize,
     /// Replicas of each primary.
     pub replicas: usize,
-    /// When the primary replies.
+    /// The point at which the primary replies.
     pub acknowledge: Acknowledge,
 }
 
@@ -155,7 +155,7 @@ pub enum MapChange {
     AddSet(MemberId, Incarnation),
     /// Removes the last set, if it has this epoch, is not needed and owns no slots.
     RemoveSet(Epoch),
-    /// Begins a move, if none has begun since its source read the map.
+    /// Starts a move, if no other has started since its source read the map.
     BeginMove(Move),
     /// Gives the slots of the move with this id to its target, if it is still under way.
     FinishMove(u64),

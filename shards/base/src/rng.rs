@@ -1,4 +1,4 @@
-//! Numbers that look random, the same for the same seed: SplitMix64 (Steele et al., 2014).
+//! A deterministic pseudorandom generator: SplitMix64 (Steele et al., 2014).
 
 #![forbid(unsafe_code)]
 
@@ -7,7 +7,7 @@
 pub struct Rng(u64);
 
 impl Rng {
-    /// Creates the generator of a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -21,28 +21,28 @@ impl Rng {
         z ^ z >> 31
     }
 
-    /// A number below `n`, which is not 0.
+    /// Returns a number in `0..n`. `n` must not be 0.
     pub fn below(&mut self, n: usize) -> usize {
         (self.draw() % n as u64) as usize
     }
 
-    /// A number from `least` to `most`, both included.
+    /// Returns a number between the two bounds, inclusive.
     pub fn between(&mut self, least: usize, most: usize) -> usize {
         least + self.below(most - least + 1)
     }
 
-    /// True in so many of a hundred cases.
+    /// Returns `true` with a probability of `percent` in 100.
     pub fn chance(&mut self, percent: usize) -> bool {
         self.below(100) < percent
     }
 
-    /// One of them.
+    /// Returns a random element of a non-empty slice.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.below(from.len())]
     }
 
-    /// So many different numbers below `n`, or all of them: any choice as likely as any other
-    /// (Floyd's algorithm; Bentley, Programming Pearls, 1987).
+    /// Samples up to `count` distinct numbers from `0..n` uniformly (Floyd's algorithm; Bentley,
+    /// Programming Pearls, 1987).
     pub fn choose(&mut self, n: usize, count: usize) -> std::collections::BTreeSet<usize> {
         let mut chosen = std::collections::BTreeSet::new();
         for last in n.saturating_sub(count)..n {
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chooses_as_many_as_there_are_and_each_as_often() {
+    fn choose_samples_distinct_numbers_uniformly() {
         let (mut rng, mut times) = (Rng::new(7), [0; 10]);
         for _ in 0..10_000 {
             let chosen = rng.choose(10, 3);

@@ -1,6 +1,6 @@
 //! Memory sizes, as Redis writes them.
 
-/// Bytes with Redis' units: `k` is 1000, `kb` is 1024, and so on.
+/// Parses a size with Redis' units: `k` is 1000, `kb` is 1024, and so on.
 pub fn parse_bytes(text: &str) -> Option<u64> {
     let lower = text.to_ascii_lowercase();
     let digits = lower.trim_end_matches(|c: char| c.is_ascii_alphabetic());

@@ -1,8 +1,8 @@
-//! Which slot a key belongs to: CRC16 of the key, or of its hash tag, mod 16,384.
+//! Maps keys to slots: CRC16 of the key or its hash tag, modulo 16,384.
 //!
-//! The rule is Redis Cluster's (<https://valkey.io/topics/cluster-spec/>): when the key
-//! holds `{...}` with something between the first `{` and the first `}` after it, only that
-//! is hashed. The CRC is CRC-16/XMODEM (polynomial 0x1021), eight bytes a step by tables.
+//! As in Redis Cluster (<https://valkey.io/topics/cluster-spec/>), if there are bytes between the
+//! first `{` and the next `}`, only they are hashed. The CRC is CRC-16/XMODEM (polynomial 0x1021),
+//! computed with slicing-by-8 tables.
 
 #![forbid(unsafe_code)]
 
@@ -24,7 +24,7 @@ fn hashed_part(key: &[u8]) -> &[u8] {
     }
 }
 
-/// First position of a byte, eight bytes a step.
+/// Finds the first occurrence of a byte, eight bytes at a time.
 fn find(bytes: &[u8], wanted: u8) -> Option<usize> {
     let (words, rest) = bytes.as_chunks::<8>();
     for (i, word) in words.iter().enumerate() {

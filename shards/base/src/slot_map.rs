@@ -13,7 +13,7 @@ use crate::stripes::{STRIPES, StripeSet, stripe_of};
 pub struct Transfer {
     /// The set that owns the stripes.
     pub from: usize,
-    /// The set that gets them.
+    /// The set that receives the stripes.
     pub to: usize,
     /// The stripes.
     pub stripes: StripeSet,
@@ -24,7 +24,7 @@ pub struct Transfer {
 pub struct Move {
     /// Counts the attempts of the map.
     pub id: u64,
-    /// What moves.
+    /// The stripes to move, with their source and target.
     pub transfer: Transfer,
     /// The epochs of the source and the target.
     pub epochs: [Epoch; 2],
@@ -79,7 +79,7 @@ impl SlotMap {
         let sets =
             self.owners.iter().map(|owner| usize::from(*owner) + 1).fold(primaries, usize::max);
         let mut owned: Vec<StripeSet> = (0..sets).map(|set| self.owned_by(set)).collect();
-        // The sets that have most keep the remainder.
+        // The largest sets keep the remainder.
         let mut by_size: Vec<usize> = (0..primaries).collect();
         by_size.sort_by_key(|set| std::cmp::Reverse(owned[*set].len()));
         let mut quota = vec![0; sets];

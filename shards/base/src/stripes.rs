@@ -71,7 +71,7 @@ impl StripeSet {
         (first..=last).filter_map(SlotId::new).filter(move |slot| self.contains(*slot))
     }
 
-    /// The same slots as ranges that do not touch.
+    /// The set's slots within a range, merged into maximal ranges.
     pub fn ranges(self, within: &RangeInclusive<SlotId>) -> Vec<RangeInclusive<SlotId>> {
         let mut ranges: Vec<RangeInclusive<SlotId>> = Vec::new();
         for slot in self.slots(within) {

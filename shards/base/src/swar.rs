@@ -1,24 +1,24 @@
-//! Eight bytes of text in one word (Hacker's Delight, section 6-1).
+//! SWAR: processes eight bytes of text in one word (Hacker's Delight, section 6-1).
 
 #![forbid(unsafe_code)]
 
 /// The lowest bit of each byte.
 pub const ONES: u64 = 0x0101_0101_0101_0101;
-/// The highest.
+/// The highest bit of each byte.
 pub const HIGH: u64 = ONES << 7;
 
-/// Marks in the highest bit bytes that are `wanted`: the lowest mark is exact, and there is none
-/// where no byte is.
+/// Sets the high bit of each byte that equals `wanted`. Only the lowest mark is exact; the result
+/// is 0 if no byte matches.
 #[inline]
 pub const fn mark(word: u64, wanted: u8) -> u64 {
     let differs = word ^ (ONES * wanted as u64);
     differs.wrapping_sub(ONES) & !differs & HIGH
 }
 
-/// Capital letters made small.
+/// Converts ASCII letters to lower case.
 #[inline]
 pub const fn lower(word: u64) -> u64 {
-    // In seven bits each, so that no sum carries into the next byte.
+    // Use seven bits per byte, so that no sum carries into the next byte.
     let low = word & !HIGH;
     let from_a = low + ONES * (0x80 - b'A' as u64);
     let beyond_z = low + ONES * (0x7f - b'Z' as u64);
@@ -32,7 +32,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn capital_letters_alone_become_small(bytes in any::<[u8; 8]>()) {
+        fn lower_matches_to_ascii_lowercase(bytes in any::<[u8; 8]>()) {
             let folded = lower(u64::from_le_bytes(bytes)).to_le_bytes();
             prop_assert_eq!(folded, bytes.map(|byte| byte.to_ascii_lowercase()));
         }

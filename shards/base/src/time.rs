@@ -1,19 +1,20 @@
-//! Points in time. Clocks are read outside and handed in, so that a simulator can hand in its own.
+//! Time types. Callers read the clocks and pass the time in, so that a simulator can supply its
+//! own.
 
 #![forbid(unsafe_code)]
 
-/// A point on the shard's monotonic clock, in nanoseconds.
+/// A point on the shard's monotonic clock, or a duration, in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Nanos(pub u64);
 
-/// A point on the wall clock, in milliseconds since 1970; what EXPIREAT speaks of.
+/// A Unix timestamp in milliseconds, as used for key expiry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnixMs(pub u64);
 
 /// The moment a turn began, on both clocks. Every command of a turn sees the same one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// For limits, timers and measuring.
+    /// Monotonic clock, for rate limits, timers and durations.
     pub mono: Nanos,
     /// Wall clock in microseconds since 1970.
     pub wall_us: u64,
@@ -37,12 +38,12 @@ impl Nanos {
     /// One millisecond.
     pub const MILLISECOND: Nanos = Nanos(1_000_000);
 
-    /// This much later; stops at the end of time.
+    /// Adds a duration, saturating.
     pub const fn after(self, span: Nanos) -> Nanos {
         Nanos(self.0.saturating_add(span.0))
     }
 
-    /// How long ago `earlier` was; 0 when it is not earlier.
+    /// Time elapsed since `earlier`, saturating at 0.
     pub const fn since(self, earlier: Nanos) -> Nanos {
         Nanos(self.0.saturating_sub(earlier.0))
     }

@@ -1,10 +1,8 @@
-//! A hierarchical timing wheel: the one type for all timers.
+//! A hierarchical timing wheel, used for all timers.
 //!
-//! Owns which timers are due when, in ticks of whichever clock its user chose (nanoseconds
-//! of the monotonic clock rounded up, milliseconds of the wall clock ...). Reads no clock.
-//! Never fires early; fires late by less than a tick of the level a timer waits on only if
-//! its user does not come back at [`TimerWheel::next_deadline`]. Timers live in one table, so
-//! that setting and cancelling costs no allocation once it has grown.
+//! Time is counted in ticks of the caller's clock; the wheel reads none itself. A timer never fires
+//! early, and fires on time if the caller returns at [`TimerWheel::next_deadline`]. Timers live in
+//! one slab, so inserting and cancelling do not allocate once it has grown.
 //!
 //! ```text
 //! level 0: 64 slots of 1 tick    level 1: 64 slots of 64    ...    level 7: 64^7
@@ -17,11 +15,11 @@
 const LEVEL_BITS: u32 = 6;
 const SLOTS: usize = 1 << LEVEL_BITS;
 const LEVELS: usize = 8;
-/// Deadlines beyond this many ticks wait at the end and are looked at again then.
+/// Range of the wheel in ticks. Later deadlines are clamped, and reinserted when they come up.
 const SPAN: u64 = 1 << (LEVEL_BITS * LEVELS as u32);
 const NONE: u32 = u32::MAX;
 
-/// Names a timer until it fires or is cancelled; then it names nothing.
+/// Handle of a timer. It becomes stale when the timer fires or is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimerId {
     index: u32,
@@ -38,10 +36,10 @@ struct Node<T> {
     previous: u32,
 }
 
-/// See the module's text.
+/// A hierarchical timing wheel whose timers carry a value of type `T`.
 pub struct TimerWheel<T> {
     now: u64,
-    /// No timer fires before this, while there is one. Cancelling leaves it as it is.
+    /// Lower bound on the earliest deadline. Cancelling a timer does not update it.
     next: u64,
     nodes: Vec<Node<T>>,
     free: u32,
@@ -58,7 +56,7 @@ impl<T> std::fmt::Debug for TimerWheel<T> {
 }
 
 impl<T> TimerWheel<T> {
-    /// An empty wheel whose hand stands at `now`.
+    /// Creates an empty wheel at time `now`.
     pub fn new(now: u64) -> Self {
         Self {
             now,
@@ -71,12 +69,12 @@ impl<T> TimerWheel<T> {
         }
     }
 
-    /// Timers waiting.
+    /// Number of pending timers.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether none is waiting.
+    /// Whether no timer is pending.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -107,7 +105,7 @@ impl<T> TimerWheel<T> {
         TimerId { index, generation }
     }
 
-    /// Takes a timer back; `None` when it has fired or was cancelled before.
+    /// Cancels a timer and returns its value, or `None` if it has fired or was already cancelled.
     pub fn cancel(&mut self, id: TimerId) -> Option<T> {
         let node = self.nodes.get(id.index as usize)?;
         if node.generation != id.generation || node.what.is_none() {
@@ -117,8 +115,8 @@ impl<T> TimerWheel<T> {
         self.release(id.index)
     }
 
-    /// No timer fires before this; `None` while there are none. It may be earlier than the
-    /// first deadline: coming back then moves timers to finer levels.
+    /// The time at which to call [`TimerWheel::expire`] next, or `None` without timers. It may
+    /// precede the first deadline, because timers must move to finer levels.
     #[inline]
     pub fn next_deadline(&self) -> Option<u64> {
         (self.len > 0).then_some(self.next)
@@ -135,8 +133,8 @@ impl<T> TimerWheel<T> {
         if ahead == 0 {
             return None;
         }
-        // The hand's own slot holds what is due now (level 0) or a full turn ahead: all others
-        // come before that.
+        // The current slot holds timers that are due now (level 0) or a full rotation ahead, in
+        // which case all other slots come first.
         let steps = match (level, ahead & !1) {
             (0, _) => u64::from(ahead.trailing_zeros()),
             (_, 0) => SLOTS as u64,
@@ -145,8 +143,8 @@ impl<T> TimerWheel<T> {
         Some(((self.now >> shift) + steps) << shift)
     }
 
-    /// Moves the hand to `now` and hands out at most `budget` due timers, in order of their
-    /// ticks; `true` when all that were due are out.
+    /// Advances to `now` and fires up to `budget` due timers in deadline order. Returns `true` if
+    /// no due timer remains.
     #[inline]
     pub fn expire(&mut self, now: u64, budget: usize, fire: impl FnMut(T)) -> bool {
         if now < self.next {
@@ -175,7 +173,7 @@ impl<T> TimerWheel<T> {
                 let index = self.heads[slot];
                 self.unlink(index);
                 if self.nodes[index as usize].deadline > self.now {
-                    self.link(index); // it was beyond the span
+                    self.link(index); // its deadline was clamped
                 } else if let Some(what) = self.release(index) {
                     fire(what);
                 }
@@ -183,7 +181,7 @@ impl<T> TimerWheel<T> {
         }
     }
 
-    /// Moves the timers that the hands of the upper levels have reached down.
+    /// Moves the timers in the current slots of the upper levels to lower levels.
     fn cascade(&mut self) {
         for level in (1..LEVELS).rev() {
             let shift = LEVEL_BITS * level as u32;
@@ -250,8 +248,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Fires what a sorted list would fire, never early, and is never late for a user
-        /// who comes back at `next_deadline`.
+        /// The wheel fires the same timers as a sorted list, and `next_deadline` is never too late.
         #[test]
         fn behaves_like_a_sorted_list(
             start in prop_oneof![Just(0u64), 0..10_000u64, Just(u64::from(u32::MAX) * 64 - 3)],
@@ -321,9 +318,9 @@ mod tests {
         assert!(visits <= LEVELS);
     }
 
-    /// A timer for ever is a full turn of the last level away, in the slot of the hand itself.
+    /// A timer beyond the span is a full rotation of the last level away, in its current slot.
     #[test]
-    fn a_timer_for_ever_hides_no_other() {
+    fn distant_timer_does_not_hide_an_earlier_one() {
         let slot = 1 << (LEVEL_BITS * (LEVELS as u32 - 1));
         let mut wheel = TimerWheel::new(5);
         wheel.insert(u64::MAX / 4, "ever");

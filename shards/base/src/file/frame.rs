@@ -1,33 +1,34 @@
-//! Frames: what one write brings to the disk, and how a reader knows that all of it came.
+//! Frames: the checksummed unit of one log write.
 //!
-//! A frame begins on a block, is at most 1 MiB long and is never written again once it has been
-//! synced. Both checksums begin with the file's salt, so that neither a stored value nor what an
-//! earlier use of the file left can pass for a frame.
+//! A frame is block-aligned, at most 1 MiB long, and never rewritten once synced. Its two checksums
+//! are seeded with the file's salt, so that neither a stored value nor stale file contents can pass
+//! for a frame.
 
 #![forbid(unsafe_code)]
 
 use super::{BLOCK_BYTES, Bytes, Position};
 
-/// Length of a frame's head.
+/// Size of a frame header.
 pub const FRAME_HEAD_BYTES: usize = 40;
 
-/// The longest frame, with its head and what fills up its last block.
+/// Maximum size of a frame, including header and padding.
 pub const MAX_FRAME_BYTES: usize = 1 << 20;
 
-/// What the checksums of a file begin with.
+/// The initial CRC-32C value of all checksums in a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Salt(u32);
 
 impl Salt {
-    /// The salt that a file's header names.
+    /// Derives the initial value from the salt in a file header.
     pub fn new(salt: u64) -> Self {
         Self(crc32c::crc32c(&salt.to_le_bytes()))
     }
 
-    /// The salt with which these bytes have this checksum: the way back, for a file whose header is
-    /// damaged. Any bytes have one, so only other checksums of the file show whether it is right.
+    /// Recovers the salt under which `bytes` have the checksum `sum`, for a file with a corrupt
+    /// header. Any input yields a salt, so verify it against another checksum of the file.
     pub fn behind(bytes: &[u8], sum: u32) -> Self {
-        // CRC-32C, least significant bit first. Its highest bit tells whether a step back has it.
+        // Run the reflected CRC-32C backwards. The top bit shows whether a step applied the
+        // polynomial.
         const POLYNOMIAL: u32 = 0x82F6_3B78;
         let before = bytes.iter().rev().fold(!sum, |mut state, byte| {
             for _ in 0..8 {
@@ -39,39 +40,39 @@ impl Salt {
         Self(!before)
     }
 
-    /// The checksum of some bytes.
+    /// Computes the checksum of `bytes`.
     pub fn sum(self, bytes: &[u8]) -> u32 {
         crc32c::crc32c_append(self.0, bytes)
     }
 
-    /// The checksum of bytes that follow on those with the checksum `sum`.
+    /// Extends the checksum `sum` with `bytes`.
     pub fn sum_on(sum: u32, bytes: &[u8]) -> u32 {
         crc32c::crc32c_append(sum, bytes)
     }
 
-    /// The checksum of no bytes at all, to go on from.
+    /// The checksum of empty input, to extend with [`Salt::sum_on`].
     pub fn start(self) -> u32 {
         self.0
     }
 }
 
-/// What comes before a frame's payload.
+/// The header of a frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FrameHead {
     /// Length of the payload.
     pub len: u32,
     /// The frame's number, counted from 1 over all segments.
     pub sequence: u64,
-    /// The last frame that was known to be on the disk when this one was written.
+    /// The last frame known to be durable when this one was written.
     pub synced: u64,
-    /// The first batch that begins in the payload, or the next one where none does.
+    /// Position of the first batch that starts in the payload, or of the next batch if none does.
     pub position: Position,
-    /// Where in the payload it begins; its length where none does.
+    /// Payload offset of that batch, or the payload length if no batch starts here.
     pub batch_at: u32,
 }
 
 impl FrameHead {
-    /// Writes the head of a frame into its first bytes, from the payload behind them.
+    /// Encodes the header into the start of `frame`, with the checksum of the payload after it.
     pub fn seal(&self, frame: &mut [u8], salt: Salt) {
         let (head, rest) = frame.split_at_mut(FRAME_HEAD_BYTES);
         let sum = salt.sum(&rest[..self.len as usize]);
@@ -85,8 +86,7 @@ impl FrameHead {
         head[36..40].copy_from_slice(&sum.to_le_bytes());
     }
 
-    /// The head at the front of some bytes, and the checksum of its payload. None where there is
-    /// none, or a damaged one.
+    /// Decodes a header and its payload checksum. Returns `None` if it is missing or corrupt.
     pub fn open(bytes: &[u8], salt: Salt) -> Option<(Self, u32)> {
         let head = bytes.first_chunk::<FRAME_HEAD_BYTES>()?;
         let mut rest = Bytes(head);
@@ -99,13 +99,14 @@ impl FrameHead {
         sound.then_some((Self { len, sequence, synced, position, batch_at }, payload_sum))
     }
 
-    /// The salt of a file that has this frame, if the frame is sound.
+    /// Derives the file's salt from a frame header. The result is correct only if the header is
+    /// intact.
     pub fn salt(bytes: &[u8]) -> Option<Salt> {
         let (head, sum) = bytes.first_chunk::<FRAME_HEAD_BYTES>()?.split_last_chunk()?;
         Some(Salt::behind(head, u32::from_le_bytes(*sum)))
     }
 
-    /// Bytes that the frame takes in its file.
+    /// Size of the frame in the file, including header and padding.
     pub fn frame_bytes(&self) -> usize {
         (FRAME_HEAD_BYTES + self.len as usize).next_multiple_of(BLOCK_BYTES)
     }
@@ -116,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checksum_leads_back_to_its_salt() {
+    fn salt_is_recovered_from_a_checksum() {
         for (salt, bytes) in
             [(7, &b""[..]), (u64::MAX, b"x"), (0, &[0; 36]), (1 << 40, b"corelane")]
         {

@@ -1,5 +1,4 @@
-//! The first 64 bytes of every file in a data directory: whose it is, what it is, and which
-//! releases can read it.
+//! The 64-byte header of every file in a data directory: owner, file kind and format version.
 
 #![forbid(unsafe_code)]
 
@@ -17,16 +16,16 @@ pub const HEADER_BYTES: usize = 64;
 
 const MAGIC: [u8; 8] = *b"corelane";
 
-/// What a file holds.
+/// The type of a file in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileKind {
-    /// Which node the directory belongs to.
+    /// The directory's identity file.
     Node,
     /// A segment of the cache's journal.
     Journal,
     /// The keys and values of a node at some time.
     Snapshot,
-    /// A segment of a log of Raft's.
+    /// A segment of a Raft log.
     Raft,
 }
 
@@ -43,39 +42,39 @@ impl FileKind {
     }
 }
 
-/// Tells data directories apart; drawn when one is made.
+/// Random ID of a data directory, generated when it is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeId(pub u64);
 
-/// See the module's text.
+/// The header of a file in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileHeader {
-    /// What the file holds.
+    /// The file's type.
     pub kind: FileKind,
-    /// Whose it is.
+    /// The data directory that the file belongs to.
     pub node: NodeId,
-    /// A random number of this file's own, which goes into its checksums; in the node's file,
-    /// the seed of its hashes.
+    /// Random seed of this file's checksums. In the identity file: the seed of the key hash.
     pub salt: u64,
-    /// Of a segment: the sequence number of its first frame. What earlier segments hold from
-    /// there on is void.
+    /// For a segment: the sequence number of its first frame. Frames from this number on in earlier
+    /// segments are invalid.
     pub first_frame: u64,
-    /// Of a segment: the first batch in it. What earlier segments hold from there on is void.
+    /// For a segment: the position of its first batch. Batches from this position on in earlier
+    /// segments are invalid.
     pub first_position: Position,
-    /// When it was made.
+    /// Creation time of the file.
     pub created: UnixMs,
 }
 
-/// Why a file is not read.
+/// Error from decoding a file header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeaderError {
-    /// It is not one of ours, or its first bytes are gone.
+    /// The magic bytes are missing, or the file is too short.
     NotOurs,
-    /// It is one of ours, and its header does not match its checksum.
+    /// The header does not match its checksum.
     Damaged,
-    /// A newer release wrote it.
+    /// The file has this newer format version, or unknown flags.
     Version(u16),
-    /// It is another file than its name says.
+    /// The file kind is not the expected one.
     Kind,
 }
 
@@ -89,7 +88,7 @@ impl fmt::Display for HeaderError {
                 "has format {version}, and this release reads formats up to {VERSION}: start the \
                  release that wrote it, or a later one"
             ),
-            Self::Kind => f.write_str("is another kind of file than its name says"),
+            Self::Kind => f.write_str("has the wrong file kind in its header"),
         }
     }
 }
@@ -115,7 +114,7 @@ impl FileHeader {
     /// Reads the header of a file that should be of this kind.
     ///
     /// # Errors
-    /// When this release cannot read the file.
+    /// Fails if the header is missing, corrupt, too new or of another kind.
     pub fn decode(bytes: &[u8], kind: FileKind) -> Result<Self, HeaderError> {
         let header = bytes.first_chunk::<HEADER_BYTES>().ok_or(HeaderError::NotOurs)?;
         let mut rest = Bytes(header);
@@ -129,7 +128,7 @@ impl FileHeader {
         let found = rest.take(4).ok_or(HeaderError::NotOurs)?;
         let version = rest.u16().ok_or(HeaderError::NotOurs)?;
         let flags = rest.u16().ok_or(HeaderError::NotOurs)?;
-        // Flags are for what an old release must not read as if they were not there.
+        // A flag marks a feature that older releases must not ignore.
         if version > VERSION || flags != 0 {
             return Err(HeaderError::Version(version));
         }
@@ -162,7 +161,7 @@ mod tests {
     };
 
     #[test]
-    fn it_is_read_as_it_was_written() {
+    fn header_round_trips() {
         let bytes = HEADER.encode();
         assert_eq!(FileHeader::decode(&bytes, FileKind::Journal), Ok(HEADER));
         assert_eq!(FileHeader::decode(&bytes, FileKind::Snapshot), Err(HeaderError::Kind));
@@ -170,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_byte_is_seen() {
+    fn corruption_of_any_byte_is_detected() {
         for at in 0..HEADER_BYTES {
             let mut bytes = HEADER.encode();
             bytes[at] ^= 1;
@@ -179,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_refused_with_what_to_do() {
+    fn newer_format_is_rejected_with_advice() {
         let mut bytes = HEADER.encode();
         bytes[12] = 2;
         let sum = crc32c::crc32c(&bytes[..60]).to_le_bytes();

@@ -12,21 +12,21 @@ pub use frame::{FRAME_HEAD_BYTES, FrameHead, MAX_FRAME_BYTES, Salt};
 pub use header::{FileHeader, FileKind, HEADER_BYTES, HeaderError, NodeId, VERSION};
 pub use scan::{Scan, ScanEnd, Scanned};
 
-/// What files are written and read in: direct I/O wants whole blocks.
+/// Block size of all file I/O. Direct I/O requires whole blocks.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// The place of a batch in the journal's order, counted from 1; 0 is before all of them.
+/// The sequence number of a batch in the journal, counted from 1. 0 precedes all batches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(pub u64);
 
 impl Position {
-    /// The place behind it.
+    /// The following position.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }
 
-    /// The place before it; of the start, the start.
+    /// The preceding position, saturating at 0.
     #[must_use]
     pub const fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))

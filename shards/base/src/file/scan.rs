@@ -1,61 +1,60 @@
-//! Finds the frames of a segment, and tells its torn end from damage.
+//! Scans the frames of a segment, and distinguishes a torn tail from corruption.
 //!
-//! Each frame says which one was the last on the disk when it was written. So where a frame is
-//! missing or broken, either nothing after it was written later than its sync: then it is the
-//! torn end of the journal, which nobody was told is safe. Or a later frame knows it to have been
-//! on the disk: then something was lost that counted.
+//! Each frame names the last frame that was durable when it was written. If no later frame names a
+//! missing or broken one as durable, that is a torn tail, which was never acknowledged. Otherwise
+//! durable data has been lost.
 //!
 //! ```text
-//! | 7 | 8 | ? | 10 synced 8 |    the end is behind 8: 9 and 10 were under way in a power cut
-//! | 7 | 8 | ? | 10 synced 9 |    damage: 9 had been on the disk
+//! | 7 | 8 | ? | 10 synced 8 |    torn tail: 9 and 10 were in flight at a power loss
+//! | 7 | 8 | ? | 10 synced 9 |    corruption: 9 had been durable
 //! ```
 
 #![forbid(unsafe_code)]
 
 use super::{BLOCK_BYTES, FRAME_HEAD_BYTES, FrameHead, Salt};
 
-/// How the frames of a segment end.
+/// The reason why a scan found no further frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScanEnd {
-    /// Nothing was written behind the last frame, or nothing that counted.
+    /// No durable data follows the last frame.
     End {
-        /// The first byte that is free.
+        /// Offset of the first unused byte.
         at: usize,
-        /// Frames that were under way when the node ended.
+        /// Whether partly written frames follow.
         torn: bool,
     },
-    /// A frame that had been on the disk cannot be read.
+    /// A frame that had been durable is unreadable.
     Damaged {
-        /// Where it begins.
+        /// Offset of the unreadable frame.
         at: usize,
-        /// Where the next sound one begins.
+        /// Offset of the next valid frame.
         sound_at: usize,
     },
 }
 
-/// What comes next in a segment.
+/// Result of one [`Scan::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scanned<'a> {
-    /// A frame.
+    /// A valid frame's header and payload.
     Frame(FrameHead, &'a [u8]),
     /// No more frames.
     End(ScanEnd),
 }
 
-/// A look through the bytes of one segment, without its header's block.
+/// A scan over the frames of one segment, excluding its header block.
 #[derive(Clone, Debug)]
 pub struct Scan<'a> {
     bytes: &'a [u8],
     at: usize,
     salt: Salt,
     next: u64,
-    /// The first frame of the following segment: those from there on are void.
+    /// First frame number of the next segment. Frames from there on are invalid in this one.
     end: Option<u64>,
 }
 
 impl<'a> Scan<'a> {
-    /// Looks for the frames from `first` on, up to the one with which the following segment
-    /// begins, if there is one.
+    /// Scans from frame number `first`. `end` is the first frame of the next segment, if there is
+    /// one.
     pub fn new(bytes: &'a [u8], salt: Salt, first: u64, end: Option<u64>) -> Self {
         Self { bytes, at: 0, salt, next: first, end }
     }
@@ -65,7 +64,7 @@ impl<'a> Scan<'a> {
         self.next
     }
 
-    /// The next frame, or how they end.
+    /// Returns the next frame, or the reason why there is none.
     pub fn step(&mut self) -> Scanned<'a> {
         if self.end == Some(self.next) {
             return Scanned::End(ScanEnd::End { at: self.at, torn: false });
@@ -80,7 +79,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Goes on behind damage; `false` where no sound frame follows.
+    /// Skips to the next valid frame. Returns `false` if there is none.
     pub fn skip_damage(&mut self) -> bool {
         let later = self.later().next();
         if let Some((at, head)) = later {
@@ -89,9 +88,9 @@ impl<'a> Scan<'a> {
         later.is_some()
     }
 
-    /// Why there is no frame here.
+    /// Classifies a missing frame as the end of the log or as corruption.
     fn ending(&self) -> ScanEnd {
-        // What comes before another segment had been synced when that was begun.
+        // A segment is fully synced before the next one starts.
         let needed = |head: &FrameHead| self.end.is_some() || head.synced >= self.next;
         if let Some((sound_at, _)) = self.later().find(|(_, head)| needed(head)) {
             return ScanEnd::Damaged { at: self.at, sound_at };
@@ -103,7 +102,7 @@ impl<'a> Scan<'a> {
         ScanEnd::End { at: self.at, torn: rest.iter().any(|byte| *byte != 0) }
     }
 
-    /// Sound frames from here on with a later number than the next one's.
+    /// Iterates over the remaining valid frames whose numbers exceed the expected one.
     fn later(&self) -> impl Iterator<Item = (usize, FrameHead)> {
         let (bytes, salt) = (self.bytes, self.salt);
         let later = self.next + 1..self.end.unwrap_or(u64::MAX);
@@ -115,7 +114,7 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// The whole frame at the front of some bytes.
+/// Decodes and verifies the frame at the start of `bytes`.
 fn frame(bytes: &[u8], salt: Salt) -> Option<(FrameHead, &[u8])> {
     let (head, sum) = FrameHead::open(bytes, salt)?;
     let payload = bytes[FRAME_HEAD_BYTES..].get(..head.len as usize)?;
