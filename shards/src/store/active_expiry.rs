@@ -1,12 +1,11 @@
-//! Background work in steps: expiry, and the release of memory.
+//! Incremental background work: active expiry and releasing memory.
 //!
-//! Expiry is exact on access; here it only gives memory back. When a slot's time has come
-//! ([`ExpiryIndex`]) it is walked, but not more often than such that walking all slots for
-//! ever takes about 2 % of a core: small databases expire to the millisecond, large ones
-//! within seconds.
+//! Expiry is exact on access, so active expiry only reclaims memory. A slot is scanned when its
+//! timer fires ([`ExpiryIndex`]), but rate-limited to about 2 % of a core: small databases expire
+//! to the millisecond, large ones within seconds.
 //!
-//! Memory goes back a step a tick, and beyond that as fast as it is taken from the system:
-//! while any waits to be given back, the process does not grow from tick to tick.
+//! Each tick releases one step of freed memory, plus as much as was newly allocated. The process
+//! therefore does not grow while memory is pending release.
 
 #![forbid(unsafe_code)]
 
@@ -19,18 +18,19 @@ use super::mmap::STEP_BYTES;
 use super::slab::SlabPtr;
 use super::{KeyHash, NextTick, Store};
 
-/// Walking an entry takes about 20 ns; fifty times that between two walks is 2 %.
+/// Minimum pause between two scans of a slot, per stored key. Visiting an entry takes about 20 ns,
+/// so this caps scanning at 2 %.
 const PAUSE_NS_PER_KEY: u64 = 1_000;
 
-/// See the module's text.
+/// Active expiry state of all databases of a store.
 pub(super) struct ActiveExpiry {
-    /// Of each database in which a key ever expired.
+    /// One index for each database that has ever had a key with an expiry.
     indexes: Vec<Option<Box<ExpiryIndex>>>,
-    /// The database that comes first at the next tick: each gets its turn.
+    /// The database to scan first at the next tick, for round-robin fairness.
     first: usize,
-    /// When the next key's time may come, where nothing is under way.
+    /// Cached time of the next work, while no scan is in progress.
     quiet: Option<NextTick>,
-    /// Entries met on a line, reused.
+    /// Scratch buffer for the expired entries of one index line.
     due: Vec<(KeyHash, SlabPtr)>,
 }
 
@@ -48,31 +48,31 @@ impl ActiveExpiry {
         &mut self.indexes[usize::from(db.0)]
     }
 
-    /// A key of this slot will expire then.
+    /// Schedules a scan of `slot` for a key that expires at `at`.
     pub(super) fn expect(&mut self, db: DbId, slot: SlotId, at: UnixMs) {
         self.of(db).get_or_insert_with(|| Box::new(ExpiryIndex::new())).expect(slot, at);
         self.quiet = self.quiet.filter(|quiet| matches!(quiet, NextTick::At(next) if *next <= at));
     }
 
-    /// A slot in which keys may expire, and all of them are in one of those.
+    /// Picks a random slot among those that may hold keys with an expiry.
     pub(super) fn any(&self, db: DbId, noise: u64) -> Option<SlotId> {
         self.indexes[usize::from(db.0)].as_ref()?.any(noise)
     }
 
-    /// No key of the slot expires.
+    /// Cancels the timer of a slot that has no key with an expiry.
     pub(super) fn disarm(&mut self, db: DbId, slot: SlotId) {
         if let Some(expiry_index) = self.of(db) {
             expiry_index.disarm(slot);
         }
     }
 
-    /// The databases have changed places.
+    /// Swaps the indexes of two databases.
     pub(super) fn swap(&mut self, a: DbId, b: DbId) {
         self.indexes.swap(a.0.into(), b.0.into());
         self.quiet = None;
     }
 
-    /// A database has been emptied; what is returned is of no use any more.
+    /// Removes the index of a flushed database, for the caller to free.
     pub(super) fn forget(&mut self, db: DbId) -> Option<Box<ExpiryIndex>> {
         self.of(db).take()
     }
@@ -116,7 +116,7 @@ impl Store {
         tick
     }
 
-    /// Starts and goes on with the walks of a database; `true` when none is left.
+    /// Starts and continues the due scans of a database. Returns `true` if none remains.
     fn expire_db(
         &mut self,
         db: DbId,
@@ -139,7 +139,7 @@ impl Store {
         all_started && !expiry_index.is_walking()
     }
 
-    /// Walks a slot from where it was left, as far as the budget goes; `true` at its end.
+    /// Continues scanning a slot within the budget. Also returns whether it reached the end.
     fn walk_on(
         &mut self,
         db: DbId,
@@ -175,8 +175,8 @@ impl Store {
         (walk, walk.from.is_end())
     }
 
-    /// Removes the entry at a place if its time has come, or parts of its value whose time
-    /// has; says when the next of them expires.
+    /// Removes the entry at `ptr` if it has expired, or else its expired hash fields. Returns the
+    /// next field expiry.
     pub(super) fn expire_at(
         &mut self,
         db: DbId,
@@ -195,9 +195,11 @@ impl Store {
         next
     }
 
-    /// Gives back `bytes` and as much as has been taken from the system since the last time,
-    /// in steps of about 20 us; `true` while there is more. To fill memory takes seven times
-    /// as long, so a turn that received all it may (4 MiB) goes on for 0.3 ms more.
+    /// Releases `bytes` plus the amount allocated since the last call, in steps of about 20 us.
+    /// Returns `true` while more is pending.
+    ///
+    /// Filling memory takes seven times longer than releasing it, so a turn that received its
+    /// maximum of 4 MiB is extended by 0.3 ms.
     pub(super) fn release(&mut self, bytes: usize) -> bool {
         let mut left = self.memory.taken() + bytes;
         if self.memory.waiting() == 0 && self.freeing.is_empty() {
@@ -213,7 +215,7 @@ impl Store {
         self.memory.waiting() > 0 || !self.freeing.is_empty()
     }
 
-    /// Gives one step's worth back and says how many bytes; 0: there is no more.
+    /// Releases one step of memory. Returns the bytes released, or 0 if nothing is pending.
     fn release_step(&mut self) -> usize {
         let released = self.memory.release_step();
         if released > 0 {

@@ -1,12 +1,11 @@
-//! Long values: contiguous bytes shared by the store and the replies that carry them.
+//! Blobs: large contiguous values, shared by the store and the replies that carry them.
 //!
-//! A blob is counted by reference within its shard's thread (`Rc`, so it is not `Send`).
-//! It counts as memory what has been written, from the moment it is: not what was claimed.
-//! Its mapping is never released where the last reference drops, which may be amid a
-//! request: it goes to the store's [`Memory`], which gives it back in small steps.
-//! Another shard's thread gets a value's memory for good ([`Blob::detach`]), or reads it
-//! where it lies ([`super::BlobExports`]); what it reads is a blob there, too.
-//! Unsafe because long blobs are mappings of their own, read as slices, and change threads.
+//! A blob is reference-counted within its shard's thread (`Rc`). Only written bytes count as used
+//! memory, not reserved capacity. Dropping the last reference may happen during a request, so the
+//! mapping goes to the store's [`Memory`], which unmaps it in small steps. Another shard either
+//! takes over a value ([`Blob::detach`]) or borrows it in place ([`super::BlobExports`]).
+//!
+//! Unsafe because large blobs are raw mappings that are read as slices and move between threads.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -23,16 +22,16 @@ use super::{BlobSource, MAX_VALUE_BYTES, OutOfMemory};
 /// Blobs longer than this have a mapping of their own.
 const MAPPED_FROM: usize = 1 << 20;
 
-/// A value that grows has a mapping of its own from this length on: moving it there, which
-/// happens once, takes about 100 us.
+/// Capacity above which a growing value moves to its own mapping. The one-time copy takes about 100
+/// us.
 const GROWS_TO: usize = 256 << 10;
-/// From this length on a value that grows gets address space for the longest value, which
-/// costs nothing but numbers: moving a mapping takes 3 us a MiB, so it is moved once.
+/// Length from which a growing value reserves address space for the maximum value size. Remapping
+/// takes 3 us per MiB, so it should happen only once.
 const ROOMY_FROM: usize = 16 << 20;
 
 const _: () = assert!(MAX_VALUE_BYTES <= u32::MAX as usize, "a length fits a view");
 
-/// A mapping of which the first bytes have been written.
+/// A mapping whose first `len` bytes are in use.
 #[derive(Debug)]
 struct Region {
     memory: Mapping,
@@ -41,16 +40,16 @@ struct Region {
 
 impl Region {
     fn bytes(&self) -> &[u8] {
-        // SAFETY: the first `len` bytes are written (or zero as they came), who writes
-        // them has the region to himself, and the mapping lives as long as it.
+        // SAFETY: the first `len` bytes are written or zero-initialized, writers need `&mut self`,
+        // and the region owns the mapping.
         unsafe { std::slice::from_raw_parts(self.memory.start().as_ptr(), self.len) }
     }
 
-    /// Makes it `len` bytes long; what is new is zero, as it came.
+    /// Sets the length. New bytes are zero.
     fn resize(&mut self, len: usize) -> &mut [u8] {
         assert!(len <= self.memory.bytes(), "past the capacity");
         self.len = len;
-        // SAFETY: within the mapping by the assertion; `&mut self` keeps everybody else out.
+        // SAFETY: within the mapping by the assertion, and `&mut self` gives exclusive access.
         unsafe { std::slice::from_raw_parts_mut(self.memory.start().as_ptr(), len) }
     }
 }
@@ -61,7 +60,7 @@ enum Storage {
 }
 
 impl Storage {
-    /// Room for `capacity` bytes: address space only, no memory until they are written.
+    /// Reserves address space for `capacity` bytes. Memory is committed when it is written.
     fn new(capacity: usize) -> Result<Self, OutOfMemory> {
         if capacity > MAPPED_FROM {
             return Self::mapped(capacity);
@@ -89,7 +88,7 @@ impl Storage {
         }
     }
 
-    /// Bytes it can hold where it lies.
+    /// Capacity in bytes.
     fn room(&self) -> usize {
         match self {
             Self::Heap(bytes) => bytes.capacity(),
@@ -97,8 +96,8 @@ impl Storage {
         }
     }
 
-    /// Makes room for `len` bytes and more, so that a value which grows bit by bit is moved
-    /// but a few times. A mapping grows without being copied.
+    /// Grows the capacity to at least `len`, with headroom to amortize further growth. A mapping
+    /// grows without a copy.
     fn make_room(&mut self, len: usize) -> Result<(), OutOfMemory> {
         if len <= self.room() {
             return Ok(());
@@ -120,7 +119,7 @@ impl Storage {
         Ok(())
     }
 
-    /// Makes it `len` bytes long, for which there must be room; what is new is zero.
+    /// Sets the length, which must be within the capacity. New bytes are zero.
     fn resize(&mut self, len: usize) -> &mut [u8] {
         match self {
             Self::Heap(bytes) => {
@@ -133,7 +132,7 @@ impl Storage {
     }
 }
 
-/// What all references to a blob share.
+/// The allocation shared by all clones of a blob.
 enum Body {
     Own(Own),
     Imported(Box<ImportedBlob>),
@@ -147,7 +146,7 @@ impl Body {
         }
     }
 
-    /// The value of this store; an imported one is never put into it.
+    /// The locally owned value. Imported values are never stored.
     fn own(&self) -> &Own {
         match self {
             Self::Own(own) => own,
@@ -156,10 +155,10 @@ impl Body {
     }
 }
 
-/// A value of this store.
+/// A value that this store owns.
 struct Own {
     storage: Storage,
-    /// Entries of databases that hold it; each of them is charged for it.
+    /// Number of database entries that hold the value. Each is charged its full size.
     keepers: Cell<u32>,
     memory: Rc<Memory>,
 }
@@ -174,7 +173,7 @@ impl Drop for Own {
     }
 }
 
-/// A long value, or part of one. Cloning shares it.
+/// A reference-counted large value, or a slice of one.
 #[derive(Clone)]
 pub struct Blob {
     body: Rc<Body>,
@@ -182,54 +181,53 @@ pub struct Blob {
     len: u32,
 }
 
-const _: () = assert!(size_of::<Body>() <= 48, "imports cost it nothing");
+const _: () = assert!(size_of::<Body>() <= 48, "the imported variant must not enlarge a blob");
 
 impl Blob {
-    /// A value of another shard, read from where it lies. It goes into replies, not into
-    /// the store: the exporter is charged for it and keeps it until the last clone drops here.
+    /// Wraps a value borrowed from another shard, for use in replies only. The exporter is charged
+    /// for it, and keeps it alive until the last clone here is dropped.
     pub fn imported(exported: ExportedBlob, returns: &Rc<ReleaseQueue>) -> Self {
         let len = exported.len() as u32;
         let imported = Box::new(ImportedBlob::new(exported, returns.clone()));
         Self { body: Rc::new(Body::Imported(imported)), start: 0, len }
     }
 
-    /// The value.
+    /// The value's bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.body.bytes()[self.start as usize..][..self.len as usize]
     }
 
-    /// Its length.
+    /// Length in bytes.
     pub fn len(&self) -> usize {
         self.len as usize
     }
 
-    /// Whether it is empty.
+    /// Whether the value is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Part of it, from where it lies.
+    /// Returns a slice that shares the allocation.
     pub fn slice(&self, range: Range<usize>) -> Self {
         assert!(range.start <= range.end && range.end <= self.len(), "a part of the value");
         let (start, len) = (self.start + range.start as u32, range.len() as u32);
         Self { body: self.body.clone(), start, len }
     }
 
-    /// An empty one, which takes no memory of the store's.
+    /// An empty blob, which uses no store memory.
     pub(super) fn nothing(memory: Rc<Memory>) -> Self {
         BlobBuilder::on(Storage::Heap(Vec::new()), memory).freeze()
     }
 
-    /// How many hold it or part of it. The memory of one that several hold cannot be handed
-    /// over.
+    /// The reference count. A shared blob cannot be detached.
     pub(super) fn holders(&self) -> usize {
         Rc::strong_count(&self.body)
     }
 
-    /// An entry of a database holds it from now on, and is charged for it. Until the first
-    /// does, it is charged to nobody but counts.
+    /// Accounts for one more database entry that holds the blob. Its memory already counts once
+    /// from creation.
     pub(super) fn keep(&self) {
-        debug_assert_eq!(self.len(), self.body.own().storage.len(), "parts are for replies");
+        debug_assert_eq!(self.len(), self.body.own().storage.len(), "a slice cannot be stored");
         let keepers = self.body.own().keepers.get();
         self.body.own().keepers.set(keepers + 1);
         if keepers > 0 {
@@ -237,7 +235,7 @@ impl Blob {
         }
     }
 
-    /// An entry of a database holds it no more.
+    /// Accounts for a database entry that no longer holds the blob.
     pub(super) fn let_go(&self) {
         let keepers = self.body.own().keepers.get() - 1;
         self.body.own().keepers.set(keepers);
@@ -246,11 +244,11 @@ impl Blob {
         }
     }
 
-    /// Writes into the value where it lies, if nobody else holds it; zeroes fill a gap.
-    /// Returns the new length, or `None` when it is shared.
+    /// Writes at `offset` in place, zero-filling any gap. Returns the new length, or `None` if the
+    /// blob is shared.
     ///
     /// # Errors
-    /// When there is no memory; nothing has changed then.
+    /// Fails without a change if memory is exhausted.
     pub(super) fn write_in_place(
         &mut self,
         offset: usize,
@@ -270,10 +268,10 @@ impl Blob {
         Ok(Some(len))
     }
 
-    /// Takes the memory out of this store's accounts, to be sent to another shard.
+    /// Removes the value from this store's memory accounting, to send it to another shard.
     ///
     /// # Errors
-    /// Gives the blob back when somebody else holds it, or when it is imported.
+    /// Returns the blob if it is shared, a slice, or imported.
     pub fn detach(mut self) -> Result<SendBlob, Self> {
         let (whole, len) = (self.start == 0, self.len());
         let own = match Rc::get_mut(&mut self.body) {
@@ -291,18 +289,19 @@ impl fmt::Debug for Blob {
     }
 }
 
-/// A long value that belongs to no store, on its way from one shard to another. Dropping it
-/// releases its memory at once, which takes milliseconds where it is long: for connections
-/// that close and nodes that end, not for the path of a request.
+/// A large value in transit between shards, owned by no store.
+///
+/// Dropping it frees its memory at once, which can take milliseconds. That is acceptable when a
+/// connection closes or the node stops, but not on the request path.
 #[must_use = "dropping a long value stalls its thread"]
 pub struct SendBlob(Storage);
 
-// SAFETY: it alone knows its memory, as the only holder detached it, and neither a vector's
-// memory nor a mapping depends on the thread that made it.
+// SAFETY: it is the sole owner of its memory, and neither a `Vec` nor a mapping is tied to the
+// thread that created it.
 unsafe impl Send for SendBlob {}
 
 impl SendBlob {
-    /// The value.
+    /// The value's bytes.
     pub fn bytes(&self) -> &[u8] {
         self.0.bytes()
     }
@@ -315,24 +314,24 @@ impl fmt::Debug for SendBlob {
 }
 
 impl BlobSource {
-    /// Takes a value out of the store's accounts: as it lies when nobody else holds it, else
-    /// a copy of it, for which memory must be there: arguments have one holder, and entries are
-    /// copied where that can be refused ([`BlobSource::copy`]).
+    /// Detaches a blob for another shard, or copies it if it is shared. That copy cannot fail
+    /// gracefully, so callers copy stored values beforehand ([`BlobSource::copy`]); command
+    /// arguments are never shared.
     pub fn detach(&self, blob: Blob) -> SendBlob {
         blob.detach().unwrap_or_else(|blob| SendBlob(Storage::Heap(blob.bytes().to_vec())))
     }
 
-    /// A value of its own with the same bytes; 512 MiB take about 100 ms.
+    /// Copies a blob into a new allocation. 512 MiB take about 100 ms.
     ///
     /// # Errors
-    /// When there is no memory.
+    /// Fails if memory is exhausted.
     pub fn copy(&self, blob: &Blob) -> Result<Blob, OutOfMemory> {
         let mut copy = self.builder(blob.len())?;
         copy.extend(blob.bytes());
         Ok(copy.freeze())
     }
 
-    /// Takes a value over from another shard, as it lies; it is charged to this store now.
+    /// Takes ownership of a value from another shard without copying, and charges it to this store.
     pub fn adopt(&self, detached: SendBlob) -> Blob {
         let memory = self.0.clone();
         let len = detached.0.len();
@@ -353,19 +352,19 @@ impl fmt::Debug for BlobBuilder {
 }
 
 impl BlobBuilder {
-    /// Room for `capacity` bytes: address space only, no memory until they are written.
+    /// Reserves address space for `capacity` bytes. Memory is committed when it is written.
     pub(super) fn new(capacity: usize, memory: Rc<Memory>) -> Result<Self, OutOfMemory> {
         memory.ask()?;
         Ok(Self::on(Storage::new(capacity)?, memory))
     }
 
-    /// The same in a mapping of its own, whatever the length.
+    /// Like `new`, but always uses a dedicated mapping.
     pub(super) fn mapped(capacity: usize, memory: Rc<Memory>) -> Result<Self, OutOfMemory> {
         memory.ask()?;
         Ok(Self::on(Storage::mapped(capacity)?, memory))
     }
 
-    /// Room as for a value that goes on growing.
+    /// Reserves `len` bytes plus headroom, for a value that is expected to grow.
     pub(super) fn growing(len: usize, memory: Rc<Memory>) -> Result<Self, OutOfMemory> {
         memory.ask()?;
         let mut storage = Storage::Heap(Vec::new());
@@ -382,7 +381,7 @@ impl BlobBuilder {
         self.0.storage.room() - self.0.storage.len()
     }
 
-    /// Appends; panics past the capacity.
+    /// Appends bytes. Panics if they exceed the capacity.
     pub fn extend(&mut self, bytes: &[u8]) {
         match &mut self.0.storage {
             Storage::Heap(vec) => {
@@ -429,7 +428,7 @@ impl BlobBuilder {
         len
     }
 
-    /// Appends zeroes; memory of a long blob is zero as it comes, and stays untouched.
+    /// Appends `n` zero bytes. The pages of a mapped blob are not touched.
     pub(super) fn extend_zero(&mut self, n: usize) {
         let len = self.0.storage.len() + n;
         self.0.storage.resize(len);

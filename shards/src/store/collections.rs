@@ -1,9 +1,8 @@
-//! Reading and changing collections: the two doors to all of them.
+//! Entry points for reading and changing collections of any type.
 //!
-//! Owns the way from a key to its collection and back into the entry: a small one is taken
-//! out of its entry, changed, and written back, a large one is changed where it lies. What a
-//! change does to a field, member or element, the methods of [`Change`] do, each in the file
-//! of its kind: there, and nowhere else, the effects are known one by one.
+//! A small collection is copied out of its entry, changed and written back; a large one is changed
+//! in place. Each type's file implements its operations on [`Change`], the only place that knows,
+//! and journals, the effect on individual items.
 
 #![forbid(unsafe_code)]
 
@@ -18,11 +17,11 @@ use super::large_values::HeldValue;
 use super::object::{Collection, Packing};
 use super::{Expiry, Hasher, Key, Refused, Store, WrongKind};
 
-/// A collection to be read.
+/// Read access to a collection.
 pub(crate) struct View<'a, T: Collection> {
     pub(super) value: T::Ref<'a>,
     pub(super) hasher: &'a Hasher,
-    /// Parts whose time has come by now are not there.
+    /// Hash fields that have expired by this time are hidden.
     pub(super) now: UnixMs,
 }
 
@@ -34,7 +33,7 @@ impl<T: Collection> Clone for View<'_, T> {
 
 impl<T: Collection> Copy for View<'_, T> {}
 
-/// A collection to be changed.
+/// Write access to a collection, which records each change for the journal.
 pub(crate) struct Change<'a, T> {
     pub(super) value: &'a mut T,
     pub(super) hasher: &'a Hasher,
@@ -42,12 +41,12 @@ pub(crate) struct Change<'a, T> {
     pub(super) now: UnixMs,
     /// Whether anything has changed.
     pub(super) changed: bool,
-    /// Takes down what does, if anybody wants to know.
+    /// Encoder of the change records, if the store has a recorder.
     pub(super) log: Option<PartLog<'a>>,
 }
 
 impl<T: Collection> Change<'_, T> {
-    /// Takes down that part of it has changed; `write` appends the items.
+    /// Records an incremental change, whose items `write` encodes.
     #[inline]
     pub(super) fn note(&mut self, part: Part, write: impl FnOnce(&mut Vec<u8>)) {
         if let Some(log) = &mut self.log {
@@ -55,17 +54,17 @@ impl<T: Collection> Change<'_, T> {
         }
     }
 
-    /// What is in it by now.
+    /// A view of the collection's current contents.
     pub(crate) fn view(&self) -> View<'_, T> {
         View { value: self.value.by_ref(), hasher: self.hasher, now: self.now }
     }
 }
 
 impl Store {
-    /// The collection that a key has. `touch` makes it the most recently used.
+    /// Looks up the collection at `key`. `touch` updates its LRU and LFU state.
     ///
     /// # Errors
-    /// When its value is of another kind.
+    /// Fails if the key holds another type.
     pub(crate) fn read<T: Collection>(
         &mut self,
         db: DbId,
@@ -92,12 +91,11 @@ impl Store {
         Ok(Some(View { value, hasher: &self.hasher, now: now.unix_ms() }))
     }
 
-    /// Lets `work` change the collection that a key has, or an empty one that it gets. A key
-    /// whose collection is empty then goes.
+    /// Runs `work` on the collection at `key`, which starts empty if the key is missing. Deletes
+    /// the key if the collection ends up empty.
     ///
     /// # Errors
-    /// When the value is of another kind, or there is no memory for the changed one; nothing
-    /// has changed then.
+    /// Fails without a change if the key holds another type or memory is exhausted.
     pub(crate) fn change<T: Collection, R>(
         &mut self,
         db: DbId,
@@ -156,7 +154,7 @@ impl Store {
                 Err(number) => {
                     content.scratch = packed;
                     let (result, changed, next) = content.large_values.change(number, |object| {
-                        let value = T::of_mut(object).expect("its entry says what it is");
+                        let value = T::of_mut(object).expect("the entry header has this type");
                         let mut change =
                             Change { value, hasher, packing, now: unix, changed: false, log };
                         let result = work(&mut change);
@@ -185,7 +183,7 @@ impl Store {
         Ok(result)
     }
 
-    /// Writes a collection that lies nowhere into its entry, or beside it, if it has changed.
+    /// Stores a changed, unpacked collection: inline if it is small, and otherwise as an object.
     fn store_back<T: Collection>(
         &mut self,
         db: DbId,
@@ -227,7 +225,8 @@ impl Store {
         Ok(())
     }
 
-    /// The collection that a key has, which [`Store::read`] has just found: several at a time.
+    /// Views a collection that [`Store::read`] has just found. Takes `&self`, so several views can
+    /// coexist.
     pub(crate) fn peek<T: Collection>(
         &self,
         db: DbId,
@@ -239,7 +238,7 @@ impl Store {
         Some(View { now: now.unix_ms(), ..view })
     }
 
-    /// The collection of an entry, with all parts that have expired.
+    /// Views an entry's collection, including expired hash fields.
     pub(super) fn view_of<'a, T: Collection>(
         &'a self,
         content: &'a Db,
@@ -255,7 +254,7 @@ impl Store {
         Some(View { value, hasher: &self.hasher, now: UnixMs(0) })
     }
 
-    /// Makes a collection that is no key's yet.
+    /// Builds a collection that is not stored under any key yet.
     pub(crate) fn build<T: Collection>(
         &self,
         packing: &Packing,
@@ -267,10 +266,10 @@ impl Store {
         value
     }
 
-    /// Gives a key a whole collection, whatever it had; an empty one removes the key.
+    /// Replaces the value at `key` with a collection. An empty collection deletes the key.
     ///
     /// # Errors
-    /// When there is no memory; nothing has changed then.
+    /// Fails if memory is exhausted.
     pub(crate) fn replace<T: Collection>(
         &mut self,
         db: DbId,
@@ -282,14 +281,15 @@ impl Store {
             self.remove(db, key, now);
             return Ok(());
         }
-        // The old value's expiry does not go on.
+        // The new value does not inherit the old expiry.
         self.set_expiry(db, key, None, now)?;
         self.store_back(db, key, value, true, now)?;
         self.note_set(db, key, None);
         Ok(())
     }
 
-    /// Tells of a changed collection, whose next part expires then.
+    /// Reports a changed collection to watches and notifications, and schedules its next field
+    /// expiry.
     fn note_change(&mut self, db: DbId, key: Key<'_>, next_expiry: Option<UnixMs>) {
         if let Some(at) = next_expiry {
             self.db_mut(db).parts_expire = true;

@@ -1,5 +1,6 @@
-//! One logical database: an index, the slab that both index and entries live in, and the
-//! long values. Knows nothing of other databases, watchers or timers.
+//! One logical database: its index, the slab that holds index and entries, and its large values.
+//!
+//! It knows nothing of other databases, watches or timers.
 
 #![forbid(unsafe_code)]
 
@@ -27,7 +28,7 @@ use super::{
     EntryHint, EntryInfo, Expiry, Hasher, Key, KeyHash, NewValue, OutOfMemory, ScanCursor, Value,
 };
 
-/// See the module's text.
+/// The keys and values of one logical database on one shard.
 pub(super) struct Db {
     generation: DbGeneration,
     pub(super) index: Index,
@@ -36,17 +37,17 @@ pub(super) struct Db {
     pub(super) memory: Rc<Memory>,
     len: usize,
     expires: usize,
-    /// Whether part of a collection ever was to expire.
+    /// Whether any hash field has ever had an expiry.
     pub(super) parts_expire: bool,
-    /// The names of the hash fields that have expired last, encoded as in the journal.
+    /// The names of the most recently expired hash fields, encoded as in the journal.
     pub(super) expired_parts: Vec<u8>,
-    /// Whether a key has come since a change was last told of.
+    /// Whether a key was created since the last keyspace notification.
     pub(super) created: bool,
-    /// Names that its small hashes share.
+    /// Field names shared by small hashes.
     pub(super) names: FieldNames,
-    /// Where values are put together before they are stored.
+    /// Scratch buffer for assembling values.
     pub(super) scratch: Vec<u8>,
-    /// Where the running compaction pass continues.
+    /// Cursor of the running compaction pass.
     pub(super) compaction: Option<ScanCursor>,
 }
 
@@ -77,7 +78,7 @@ impl Db {
         self.expires
     }
 
-    /// Keys with parts that expire.
+    /// Number of hashes that have fields with an expiry.
     pub(super) fn with_expiring_parts(&self) -> usize {
         self.large_values.expiring()
     }
@@ -91,7 +92,7 @@ impl Db {
         self.index.slot_len(slot)
     }
 
-    /// Whether it holds nothing and never did.
+    /// Whether the database has never held a key.
     pub(super) fn is_untouched(&self) -> bool {
         self.index.memory() == 0
     }
@@ -113,7 +114,7 @@ impl Db {
         }
     }
 
-    /// The place of a key's entry.
+    /// Finds a key's entry, trying its prefetch hint first.
     #[inline]
     pub(super) fn locate(&self, key: Key<'_>) -> Option<SlabPtr> {
         let hinted = key.hint.place(self.generation, self.memory.moves());
@@ -156,7 +157,7 @@ impl Db {
         }
     }
 
-    /// The string that a key has.
+    /// Returns the string at `key`.
     pub(super) fn get(
         &mut self,
         key: Key<'_>,
@@ -188,7 +189,7 @@ impl Db {
         })
     }
 
-    /// Writes a string that [`Db::overwrite`] does not take; returns the expiry if it is a new one.
+    /// Stores a string that [`Db::overwrite`] could not. Returns the expiry if it was newly set.
     pub(super) fn set(
         &mut self,
         key: Key<'_>,
@@ -208,7 +209,7 @@ impl Db {
         }
     }
 
-    /// Writes a value that does not fit an entry; gives it back when there is no memory.
+    /// Stores a value outside its entry. Returns the value if memory is exhausted.
     pub(super) fn put_held(
         &mut self,
         key: Key<'_>,
@@ -222,8 +223,8 @@ impl Db {
             .map_err(|OutOfMemory| self.large_values.take(number))
     }
 
-    /// Writes a value of any kind, with its mark; returns the expiry if it is a new one. What
-    /// is named elsewhere may be what the entry names already.
+    /// Stores a value of any type. Returns the expiry if it was newly set. An external value may be
+    /// the one that the entry already refers to.
     #[inline]
     pub(super) fn put(
         &mut self,
@@ -241,7 +242,7 @@ impl Db {
         self.put_anew(key, (kind, marked), value, expiry, now)
     }
 
-    /// Writes a small collection. A hash goes without its names if others have the same.
+    /// Stores a small collection inline. A hash omits its field names if they are shared.
     pub(super) fn put_packed(
         &mut self,
         hasher: &Hasher,
@@ -260,7 +261,8 @@ impl Db {
         outcome
     }
 
-    /// Appends a small collection as it is without others, and says whether it is marked then.
+    /// Copies a small collection to `out`, expanding shared field names. Returns the copy's mark
+    /// bit.
     pub(super) fn copy_packed(&self, entry: Entry<'_>, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         match (entry.header.kind(), entry.header.modified()) {
             (Kind::Hash, true) => {
@@ -274,7 +276,7 @@ impl Db {
         }
     }
 
-    /// The same where the old entry cannot be written over.
+    /// Slow path of `put`, for entries that cannot be overwritten in place.
     fn put_anew(
         &mut self,
         key: Key<'_>,
@@ -294,7 +296,7 @@ impl Db {
             Expiry::Never => None,
             Expiry::At(at) => Some(at),
         };
-        // All that can fail comes before anything changes.
+        // All fallible steps come before the first change.
         let key_blob = match (key.bytes.len() > INLINE_KEY, old_key) {
             (false, _) => None,
             (true, Some(old)) => old,
@@ -322,7 +324,7 @@ impl Db {
         Ok(if expiry == Expiry::Keep { None } else { at })
     }
 
-    /// The value as it will be stored: one too long for an entry becomes a blob.
+    /// Converts a value that is too large for an entry into a blob.
     fn storable<'v>(&self, key: Key<'_>, value: NewValue<'v>) -> Result<NewValue<'v>, OutOfMemory> {
         match value {
             NewValue::Bytes(bytes) if bytes.len() > inline_room(key.bytes.len()) => {
@@ -334,8 +336,8 @@ impl Db {
         }
     }
 
-    /// Writes a value over one of the same kind and size class where it lies, if neither
-    /// expires and both are ordinary: the common case of SET.
+    /// Fast path of SET: overwrites an inline value of the same type and size class in place.
+    /// Returns `false` unless the entry is plain (see `Header::plain`).
     #[inline]
     pub(super) fn overwrite(
         &mut self,
@@ -367,8 +369,8 @@ impl Db {
         true
     }
 
-    /// A piece for a key that has one: the same if its class is right. Lets go of what it
-    /// names elsewhere, unless the new entry `keeps` that.
+    /// Returns an allocation for rewriting an existing key, reusing the old one if its size class
+    /// matches. Frees the old external value, unless the new entry `keeps` it.
     fn remake_entry(
         &mut self,
         key: Key<'_>,
@@ -390,7 +392,7 @@ impl Db {
         Ok(target)
     }
 
-    /// A piece for a new key, known to the index.
+    /// Allocates the entry of a new key and adds it to the index.
     fn make_entry(
         &mut self,
         key: Key<'_>,
@@ -429,7 +431,7 @@ impl Db {
         }
     }
 
-    /// Removes the entry at a place, if it is still the one.
+    /// Removes the entry at `ptr`, if the index still refers to it.
     pub(super) fn remove_at(&mut self, at: KeyHash, ptr: SlabPtr) -> bool {
         let found = self.index.find(&self.slab, at, |other| other == ptr);
         found.is_some_and(|found| {
@@ -453,7 +455,7 @@ impl Db {
         self.expires -= usize::from(expiring);
     }
 
-    /// Removes a key whose time has come, or the parts of its value whose time has.
+    /// Removes a key if it has expired, or else its expired hash fields.
     pub(super) fn remove_if_due(&mut self, key: Key<'_>, hasher: &Hasher, now: UnixMs) -> Due {
         let Some(found) = self.find(key) else { return Due::Nothing };
         let entry = Entry::read(&self.slab, found.ptr);
@@ -464,8 +466,7 @@ impl Db {
         self.remove_due_parts(key.at, found, hasher, now)
     }
 
-    /// Removes some of the parts of a large collection whose time has come, and the key when
-    /// nothing is left.
+    /// Removes a bounded number of expired hash fields, and the key if none is left.
     fn remove_due_parts(&mut self, at: KeyHash, found: Found, hasher: &Hasher, now: UnixMs) -> Due {
         let Err(number) = Entry::read(&self.slab, found.ptr).value() else { return Due::Nothing };
         let next = self.large_values.object(number).and_then(Object::next_expiry);
@@ -482,8 +483,8 @@ impl Db {
         Due::Parts(parts)
     }
 
-    /// The same for the entry at a place, if it is still there; says also when the next part
-    /// expires.
+    /// Like `remove_if_due` for the entry at `ptr`, if it still exists. Also returns the next field
+    /// expiry.
     pub(super) fn expire_at(
         &mut self,
         at: KeyHash,
@@ -507,7 +508,7 @@ impl Db {
         (due, next)
     }
 
-    /// Shows the entry at a place, if it is still there.
+    /// Visits the entry at `ptr`, if the index still refers to it.
     pub(super) fn look(&self, at: KeyHash, ptr: SlabPtr, mut visit: impl FnMut(Entry<'_>)) {
         if self.index.find(&self.slab, at, |other| other == ptr).is_some() {
             visit(Entry::read(&self.slab, ptr));
@@ -527,7 +528,7 @@ impl Db {
         })
     }
 
-    /// Removes keys of a slot while the budget lasts, telling of each.
+    /// Removes keys of a slot until the budget is used up, calling `removed` for each.
     pub(super) fn drop_slot(
         &mut self,
         slot: SlotId,
@@ -547,27 +548,27 @@ impl Db {
         }
     }
 
-    /// Gives a step's worth of memory back that nothing uses, and says how many bytes.
+    /// Releases one step of unused slab memory, and returns the bytes released.
     pub(super) fn release_step(&mut self) -> usize {
         self.slab.release_step()
     }
 
-    /// All of it at its end, with what its keys' expiry was watched by.
+    /// Converts the database and its expiry index for incremental freeing.
     pub(super) fn into_freeing(self, expiry_index: Option<Box<ExpiryIndex>>) -> FreeingDb {
         FreeingDb::new(self.large_values, self.slab, self.index, expiry_index, self.memory)
     }
 }
 
-/// What of a key had come to its time.
+/// The outcome of checking a key for expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
     Nothing,
-    /// So many parts of its value.
+    /// This many hash fields have expired.
     Parts(usize),
     Key,
 }
 
-/// An entry met on a walk.
+/// An entry visited by an index walk.
 pub(super) struct ScannedEntry<'a> {
     db: &'a Db,
     /// Slot and tag of the key.
@@ -586,7 +587,7 @@ impl<'a> ScannedEntry<'a> {
         }
     }
 
-    /// When the first part of a large collection expires.
+    /// The earliest expiry of a field, if the entry is a large hash.
     pub(super) fn next_part_expiry(&self) -> Option<UnixMs> {
         if self.entry.header.kind() != Kind::Hash {
             return None;

@@ -16,13 +16,13 @@ use super::{KeyHash, ScanCursor, Store};
 
 /// Change of the used memory after which fragmentation is checked at once, not only every second.
 const CHECK_BYTES: usize = 1 << 20;
-/// Least freed heap memory that is worth returning to the system.
+/// Minimum freed heap memory that is worth returning to the system.
 const MIN_TRIM_BYTES: usize = 8 << 20;
 
-/// When a store last checked its fragmentation, and what it found.
+/// Time and result of a store's last fragmentation check.
 #[derive(Debug, Default)]
 pub(super) struct DefragState {
-    /// Highest memory of long values and large collections since the last request to trim the heap.
+    /// Peak memory of large values and collections since the last heap trim request.
     peak: usize,
     next_check: Nanos,
     used_at_check: usize,
@@ -83,7 +83,8 @@ impl Db {
         self.compaction.is_some() || self.slab.end_draining()
     }
 
-    /// Moves an entry to a new piece and returns its size. Without memory the entry stays.
+    /// Moves an entry to a new allocation and returns its size. If memory is exhausted, the entry
+    /// stays.
     fn relocate(&mut self, at: KeyHash, old: SlabPtr) -> usize {
         let Some(found) = self.index.find(&self.slab, at, |ptr| ptr == old) else { return 0 };
         let entry = Entry::read(&self.slab, old);

@@ -26,7 +26,7 @@ const BASE_BYTES: usize = 64 << 20;
 /// Memory for a skipped key, besides its name.
 const SKIP_ENTRY_BYTES: usize = 48;
 
-/// Why a dump cannot begin or continue.
+/// Error from starting or reading a dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DumpError {
     /// The store has its maximum number of dumps.
@@ -37,7 +37,7 @@ pub enum DumpError {
     Aborted,
 }
 
-/// Some keys of a dump.
+/// One chunk of a dump.
 #[derive(Debug)]
 pub struct DumpChunk {
     /// Whole RDB entries. The first one selects its database. Can be empty.

@@ -1,15 +1,15 @@
-//! The bytes of one entry: header, expiry, key, value.
+//! The memory layout of one entry: header, expiry, key and value.
 //!
 //! ```text
-//! header, 64 bits: value length 14 | uses 8 | free 4 | kind 4 | key length 8 | expires 1
-//!                  | marked 1 | value elsewhere 1 | wide 1
+//! header, 64 bits: value length 14 | LFU counter 8 | free 4 | kind 4 | key length 8 | expires 1
+//!                  | marked 1 | value external 1 | wide 1
 //!                  | last use 22 (seconds of the shard's clock)
-//! [wide:    u32 key length, u32 1 + number of the blob that holds the key, or 0]
-//! [expires: u64 milliseconds since 1970]
-//! key (unless in a blob), value (or, where it is elsewhere, its u64 number there)
+//! [wide:    u32 key length, u32 1 + index of the blob that holds the key, or 0]
+//! [expires: u64 Unix time in milliseconds]
+//! key (unless in a blob), value (or its u64 index in `LargeValues`)
 //! ```
 //!
-//! A key of up to 255 bytes takes no wide word. Numbers are little-endian.
+//! Only keys longer than 255 bytes need the wide word. Numbers are little-endian.
 
 #![forbid(unsafe_code)]
 
@@ -33,9 +33,9 @@ const WIDE: u64 = 1 << 41;
 const USE_SHIFT: u32 = 42;
 const USE_BITS: u32 = 22;
 const USE_MASK: u64 = (1 << USE_BITS) - 1;
-/// Longest key that takes no wide word.
+/// Maximum key length that fits the header, without a wide word.
 const NARROW_KEY: usize = 255;
-/// Keys longer than this lie in a blob, so that key and reference always fit an entry.
+/// Longer keys are stored in a blob, so that a key and a value index always fit in an entry.
 pub(super) const INLINE_KEY: usize = 4 << 10;
 
 const _: () = assert!(USE_SHIFT + USE_BITS == 64, "the header is full");
@@ -51,7 +51,7 @@ impl LastUse {
         Self(((now.mono.0 / 1_000_000_000) & USE_MASK) as u32)
     }
 
-    /// Seconds since then.
+    /// Seconds since the last use.
     pub(super) fn idle(self, now: Now) -> u64 {
         let now = Self::at(now).0;
         u64::from(now.wrapping_sub(self.0)) & USE_MASK
@@ -71,19 +71,19 @@ impl Header {
         slab.bytes_mut(ptr, 8).copy_from_slice(&self.0.to_le_bytes());
     }
 
-    /// Whether it is of that kind, and neither expires nor has its key or value elsewhere.
+    /// Whether the entry has type `kind`, no expiry, a short key and an inline value.
     pub(super) fn plain(self, kind: Kind) -> bool {
         self.0 & (EXPIRES | LONG | WIDE | KIND_MASK) == kind.bits() << KIND_SHIFT
     }
 
-    /// The header's bytes after a plain entry has got another value of its kind.
+    /// Encodes the header of a plain entry whose value is replaced by one of the same type.
     pub(super) fn rewritten(self, value_len: usize, marked: bool, used: LastUse) -> [u8; 8] {
         let mark = if marked { MODIFIED } else { 0 };
         let header = self.0 & !(MODIFIED | ((1 << VALUE_BITS) - 1)) | mark | value_len as u64;
         Self(header).used_at(used).0.to_le_bytes()
     }
 
-    /// What kind of value it has.
+    /// The type of the entry's value.
     pub(super) fn kind(self) -> Kind {
         Kind::of_bits(self.0 >> KIND_SHIFT & 0xf)
     }
@@ -120,7 +120,7 @@ impl Header {
         Self(self.0 & !(USE_MASK << USE_SHIFT) | u64::from(at.0) << USE_SHIFT)
     }
 
-    /// How often it was used: kept less the uses of a new key, which are no bits then.
+    /// The LFU counter. It is stored relative to `NEW_KEY`, so that a new key has zero bits.
     pub(super) fn uses(self) -> u8 {
         ((self.0 >> USES_SHIFT) as u8).wrapping_add(NEW_KEY)
     }
@@ -135,27 +135,27 @@ impl Header {
     }
 }
 
-/// What an entry is to hold.
+/// The contents of an entry that is about to be written.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NewEntry<'a> {
     pub(super) key: &'a [u8],
-    /// The blob that holds the key instead.
+    /// Index of the blob that holds the key, if the key is too long to be inline.
     pub(super) key_blob: Option<u32>,
     pub(super) kind: Kind,
-    /// What a mark says depends on the kind: see [`super::EntryInfo`].
+    /// A flag whose meaning depends on the type: see [`super::EntryInfo`].
     pub(super) marked: bool,
     pub(super) value: NewEntryValue<'a>,
     pub(super) expiry: Option<UnixMs>,
     pub(super) last_use: LastUse,
-    /// How often it was used.
+    /// The LFU counter.
     pub(super) uses: u8,
 }
 
-/// A value in the entry or beside it.
+/// The value of a new entry: inline or external.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum NewEntryValue<'a> {
     Inline(&'a [u8]),
-    /// By its number.
+    /// An index into the database's large values.
     Elsewhere(u32),
 }
 
@@ -171,7 +171,7 @@ impl NewEntry<'_> {
         8 + wide + expiry + key + value
     }
 
-    /// The list that has the names of its small hash, if one has.
+    /// The ID of the shared field name list, if the value is a small hash that uses one.
     pub(super) fn shared_names(&self) -> Option<u16> {
         match self.value {
             NewEntryValue::Inline(value) => list_of(self.kind, self.marked, value),
@@ -179,7 +179,7 @@ impl NewEntry<'_> {
         }
     }
 
-    /// Writes the entry into a piece of at least [`NewEntry::size`] bytes.
+    /// Writes the entry into an allocation of at least [`NewEntry::size`] bytes.
     pub(super) fn write(&self, slab: &mut Slab, ptr: SlabPtr) {
         let wide = self.key.len() > NARROW_KEY;
         let (value_len, long) = match self.value {
@@ -221,11 +221,11 @@ impl NewEntry<'_> {
     }
 }
 
-/// An entry as it lies in the slab.
+/// A decoded view of an entry in the slab.
 #[derive(Clone, Copy)]
 pub(super) struct Entry<'a> {
     pub(super) header: Header,
-    /// Where the key begins, its length, and its blob.
+    /// Offset of the key in `bytes`.
     key_at: usize,
     key_len: usize,
     key_blob: Option<u32>,
@@ -252,7 +252,7 @@ impl<'a> Entry<'a> {
         Self { header, key_at, key_len, key_blob, bytes }
     }
 
-    /// The class of its piece.
+    /// The size class of the entry's allocation.
     pub(super) fn class(&self) -> SizeClass {
         SizeClass::of(self.bytes.len())
     }
@@ -266,7 +266,7 @@ impl<'a> Entry<'a> {
         self.header.expires().then(|| UnixMs(number(&self.bytes[at..at + 8])))
     }
 
-    /// The key, or the number of the blob that holds it.
+    /// The inline key, or the index of the blob that holds it.
     pub(super) fn key(&self) -> Result<&'a [u8], u32> {
         match self.key_blob {
             Some(number) => Err(number),
@@ -274,7 +274,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// The value, or its number where it is elsewhere.
+    /// The inline value, or the index of the external one.
     pub(super) fn value(&self) -> Result<&'a [u8], u32> {
         let inline_key = if self.key_blob.is_some() { 0 } else { self.key_len };
         let value = &self.bytes[self.key_at + inline_key..];
@@ -287,7 +287,8 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Whether the entry at a place has this key in it. Keys in blobs are the caller's to compare.
+/// Compares the key of the entry at `ptr`. Returns `None` for wide keys, which the caller must
+/// compare.
 #[inline]
 pub(super) fn has_key(slab: &Slab, ptr: SlabPtr, key: &[u8]) -> Option<bool> {
     let header = Header::read(slab, ptr);
@@ -299,7 +300,7 @@ pub(super) fn has_key(slab: &Slab, ptr: SlabPtr, key: &[u8]) -> Option<bool> {
     Some(fits && same(&slab.bytes(ptr, start + key.len())[start..], key))
 }
 
-/// Equality, without a call for the usual lengths of keys.
+/// Compares two keys, avoiding a `memcmp` call for common lengths.
 #[inline]
 fn same(a: &[u8], b: &[u8]) -> bool {
     let halves = |bytes: &[u8]| {
@@ -313,7 +314,7 @@ fn same(a: &[u8], b: &[u8]) -> bool {
     }
 }
 
-/// The value of a string's entry that has an ordinary key and the value in it: the common case.
+/// Fast path: returns the value of a string entry with a short key and an inline value.
 #[inline]
 pub(super) fn plain_value(slab: &Slab, ptr: SlabPtr, header: Header) -> Option<&[u8]> {
     if header.0 & (LONG | WIDE | KIND_MASK) != 0 {
@@ -323,7 +324,7 @@ pub(super) fn plain_value(slab: &Slab, ptr: SlabPtr, header: Header) -> Option<&
     Some(&slab.bytes(ptr, start + header.value_len())[start..])
 }
 
-/// The longest value that stays in the entry of such a key.
+/// Maximum inline value length for a key of length `key_len`.
 pub(super) fn inline_room(key_len: usize) -> usize {
     let key = if key_len > INLINE_KEY { 0 } else { key_len };
     MAX_BYTES - key - 24

@@ -1,9 +1,8 @@
-//! Which key goes when memory is short: sampled, as in Redis.
+//! Eviction by sampling, as in Redis (<https://valkey.io/topics/lru-cache/>).
 //!
-//! Owns the candidates kept between calls. A call samples a few random entries, keeps the
-//! best sixteen seen so far, and removes the best of them that is still what it was
-//! (<https://valkey.io/topics/lru-cache/>). No order of all keys is kept, so an entry pays
-//! 22 bits for its last use, 8 for how often it was used, and nothing else.
+//! Each call samples a few random entries, keeps the best sixteen candidates seen so far, and
+//! evicts the best one that is unchanged. There is no global order of keys, so an entry needs only
+//! 22 bits for its last use and 8 for its LFU counter.
 
 #![forbid(unsafe_code)]
 
@@ -16,33 +15,33 @@ use super::key_changes::What;
 use super::slab::SlabPtr;
 use super::{KeyHash, Store};
 
-/// Entries looked at for one eviction, in search of those that expire: about 30 us. Where they
-/// are rarer still, writes go on above the limit until one is met.
+/// Maximum entries that one eviction searches for keys with an expiry: about 30 us. If such keys
+/// are rarer, writes continue above the memory limit until one is found.
 const HUNT_ENTRIES: usize = 1_024;
 /// Index lines that are sampled for keys with an expiry time, before slots with timers are searched.
 const VOLATILE_DRAWS: usize = 8;
-/// Candidates kept between calls.
+/// Size of the candidate pool.
 const KEPT: usize = 16;
 
-/// What may be evicted and in which order; names as in `maxmemory-policy`.
+/// The `maxmemory-policy`: which keys may be evicted, and in which order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EvictionPolicy {
-    /// Nothing: writes are refused instead.
+    /// Evict nothing, and reject writes instead.
     #[default]
     NoEviction,
-    /// The least recently used of all keys.
+    /// Evict the least recently used key.
     AllKeysLru,
-    /// The least recently used of those that expire.
+    /// Evict the least recently used key with an expiry.
     VolatileLru,
-    /// The least frequently used of all keys.
+    /// Evict the least frequently used key.
     AllKeysLfu,
-    /// The least frequently used of those that expire.
+    /// Evict the least frequently used key with an expiry.
     VolatileLfu,
-    /// Any.
+    /// Evict a random key.
     AllKeysRandom,
-    /// Any of those that expire.
+    /// Evict a random key with an expiry.
     VolatileRandom,
-    /// Of those that expire, the one that expires first.
+    /// Evict the key that expires first.
     VolatileTtl,
 }
 
@@ -69,7 +68,7 @@ impl EvictionPolicy {
         }
     }
 
-    /// Whether it chooses by how often keys are used.
+    /// Whether this is an LFU policy.
     pub fn counts_uses(self) -> bool {
         matches!(self, Self::AllKeysLfu | Self::VolatileLfu)
     }
@@ -88,7 +87,7 @@ struct EvictionCandidate {
     ptr: SlabPtr,
     last_use: LastUse,
     uses: u8,
-    /// The higher, the sooner it goes.
+    /// The candidate with the highest score is evicted first.
     score: u64,
 }
 
@@ -117,19 +116,19 @@ impl EvictionPool {
     }
 }
 
-/// What came of an eviction.
+/// Outcome of [`Store::evict_one`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Eviction {
-    /// A key has gone.
+    /// A key was evicted.
     Done,
-    /// Keys may go, but none was met this time.
+    /// Evictable keys exist, but sampling found none this time.
     NoneMet,
-    /// There is none that may go.
+    /// No key is evictable under the policy.
     NoneLeft,
 }
 
 impl Store {
-    /// Removes one key of `policy`'s choice after looking at `samples` per database.
+    /// Evicts one key according to `policy`, after sampling `samples` keys per database.
     pub fn evict_one(&mut self, policy: EvictionPolicy, samples: usize, now: Now) -> Eviction {
         if policy == EvictionPolicy::NoEviction {
             return Eviction::NoneLeft;
@@ -212,10 +211,10 @@ impl Store {
         same
     }
 
-    /// Offers `samples` random entries, at most a line's worth more.
+    /// Offers `samples` random entries to the pool, rounded up to whole index lines.
     fn sample(&mut self, number: DbId, samples: usize, now: Now) {
         let mut seen = 0;
-        // Lines can be empty: give up after a while and come again.
+        // Lines can be empty, so bound the attempts; the next call samples again.
         for _ in 0..samples * 8 {
             if seen >= samples {
                 return;
@@ -228,8 +227,8 @@ impl Store {
         }
     }
 
-    /// Offers about `samples` random entries that expire. They can be few among many:
-    /// looked for where active expiry expects some, which is in every slot that has any.
+    /// Offers about `samples` random entries with an expiry. They may be rare, so this also
+    /// searches the slots that have an expiry timer.
     fn sample_expiring(&mut self, number: DbId, samples: usize, now: Now) {
         let (mut seen, mut left) = (0, HUNT_ENTRIES);
         // Drawing by key first gives a slot with many keys, such as that of a hash tag, its due weight.
@@ -246,7 +245,7 @@ impl Store {
         while seen < samples && left > 0 {
             let noise = self.random();
             let Some(slot) = self.active_expiry.any(number, noise >> 32) else { return };
-            // Once around the slot from a random line, until some are met.
+            // Scan the slot once from a random line, wrapping around, until some are found.
             let start = TagBound(noise as u32 % TagBound::END.0);
             let (mut from, mut around, before) = (start, false, seen);
             while seen == before && left > 0 && !(around && from >= start) {
@@ -261,13 +260,13 @@ impl Store {
                 }
             }
             if seen == before && left > 0 && !self.db(number).parts_expire {
-                self.active_expiry.disarm(number, slot); // all of it was seen
+                self.active_expiry.disarm(number, slot); // the whole slot has no expiry
             }
         }
     }
 
-    /// Offers the entries of a line for which `takes` holds, which is told whether they
-    /// expire; returns where the next line begins.
+    /// Offers the entries of one index line that `takes` accepts, given whether they have an
+    /// expiry. Returns the start of the next line.
     fn offer_line(
         &mut self,
         number: DbId,
@@ -290,7 +289,7 @@ impl Store {
             let recency = recency_score(last_use.idle(now), now);
             let score = match candidates.policy {
                 EvictionPolicy::AllKeysLru | EvictionPolicy::VolatileLru => recency,
-                // Of those that are used as often, the least recently used.
+                // Break frequency ties by recency.
                 EvictionPolicy::AllKeysLfu | EvictionPolicy::VolatileLfu => {
                     u64::from(u8::MAX - counter.left(header, now)) << 32 | recency
                 }
@@ -310,7 +309,8 @@ impl Store {
         Some(self.line_in(number, slot, noise))
     }
 
-    /// The start of a random line: beyond it, what lies before in the line would never be met.
+    /// Returns the start of a random index line. Starting in the middle would skip its earlier
+    /// entries.
     pub(super) fn line_in(&self, db: DbId, slot: SlotId, noise: u64) -> (SlotId, TagBound) {
         let anywhere = TagBound((noise >> 32) as u32 % TagBound::END.0);
         (slot, self.db(db).index.line_start(slot, anywhere))

@@ -1,12 +1,11 @@
-//! When the slots of one database are to be walked for keys that have expired.
+//! Schedules the scans of one database's slots for expired keys.
 //!
-//! Owns one timer a slot, which stands at the slot's earliest expiry known, since one a key
-//! would cost 12 bytes a key; and the walks under way. Never lets a slot be walked again
-//! before a pause has passed since the last time, whatever is asked meanwhile.
+//! There is one timer per slot, set to its earliest known expiry, because a timer per key would
+//! cost 12 bytes each. A slot is never rescanned before its minimum pause has passed.
 //!
 //! ```text
-//! nothing expires --expect--> armed --fires--> walking --ends, more expires--> armed
-//!        ^--------------------- disarm, or nothing was found ---------'
+//! no expiries --expect--> armed --fires--> walking --ends, expiries remain--> armed
+//!      ^--------------------- disarm, or nothing was found ---------'
 //! ```
 
 #![forbid(unsafe_code)]
@@ -19,29 +18,29 @@ use crate::timer_wheel::{TimerId, TimerWheel};
 
 use super::index::TagBound;
 
-/// What is known of a slot's keys that expire.
+/// Expiry state of one slot.
 #[derive(Clone, Copy, Debug, Default)]
 struct SlotExpiry {
     /// The earliest expiry known, 0 for none.
     earliest: u64,
-    /// Not to be walked again before.
+    /// Earliest time of the next scan.
     not_before: u64,
     timer: Option<TimerId>,
-    /// 1 + place in `expecting`, 0 while nothing expires.
+    /// 1 + index in `expecting`, or 0 if no key of the slot has an expiry.
     place: u16,
     walking: bool,
 }
 
-/// A walk under way.
+/// A scan of one slot in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SlotWalk {
     pub(super) slot: SlotId,
     pub(super) from: TagBound,
-    /// The earliest expiry met that is not due.
+    /// The earliest future expiry seen so far.
     pub(super) earliest: Option<UnixMs>,
 }
 
-/// See the module's text.
+/// The expiry timers and running scans of one database's slots.
 pub(super) struct ExpiryIndex {
     wheel: TimerWheel<SlotId>,
     slots: Box<[SlotExpiry]>,
@@ -60,7 +59,7 @@ impl ExpiryIndex {
         }
     }
 
-    /// A key of this slot will expire then.
+    /// Schedules a scan of `slot` for a key that expires at `at`.
     pub(super) fn expect(&mut self, slot: SlotId, at: UnixMs) {
         let expected = &mut self.slots[usize::from(slot.get())];
         if expected.earliest != 0 && expected.earliest <= at.0 {
@@ -80,8 +79,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// Starts the walks that are due, at most `budget`; each slot's next has to wait until
-    /// `not_before`. `true` when all that are due have been started.
+    /// Starts up to `budget` due scans, and blocks rescans of those slots until `not_before`.
+    /// Returns `true` if all due scans have started.
     pub(super) fn start_walks(&mut self, now: UnixMs, not_before: UnixMs, budget: usize) -> bool {
         let (slots, walks) = (&mut self.slots, &mut self.walks);
         self.wheel.expire(now.0, budget, |slot| {
@@ -97,21 +96,21 @@ impl ExpiryIndex {
         })
     }
 
-    /// The walk to go on with.
+    /// Takes the next scan to continue.
     pub(super) fn next_walk(&mut self) -> Option<SlotWalk> {
         self.walks.pop_front()
     }
 
-    /// A walk has to wait.
+    /// Puts an unfinished scan back at the front of the queue.
     pub(super) fn put_off(&mut self, walk: SlotWalk) {
         self.walks.push_front(walk);
     }
 
-    /// A walk has come to the end of its slot.
+    /// Completes a scan, and rearms the slot's timer if expiries remain.
     pub(super) fn walked(&mut self, walk: SlotWalk) {
         let expected = &mut self.slots[usize::from(walk.slot.get())];
         expected.walking = false;
-        // Expected while it was walked.
+        // An expiry may have been scheduled during the scan.
         let meanwhile = std::mem::take(&mut expected.earliest);
         let meanwhile = (meanwhile != 0).then_some(UnixMs(meanwhile));
         match walk.earliest.into_iter().chain(meanwhile).min() {
@@ -120,7 +119,7 @@ impl ExpiryIndex {
         }
     }
 
-    /// No key of the slot expires, as somebody has found who has seen all of them.
+    /// Cancels a slot's timer, after the caller has seen that none of its keys has an expiry.
     pub(super) fn disarm(&mut self, slot: SlotId) {
         let expected = &mut self.slots[usize::from(slot.get())];
         if expected.walking || expected.place == 0 {
@@ -137,18 +136,18 @@ impl ExpiryIndex {
         }
     }
 
-    /// One of the slots in which keys may expire.
+    /// Picks a random slot among those that may hold keys with an expiry.
     pub(super) fn any(&self, noise: u64) -> Option<SlotId> {
         let n = (noise as usize).checked_rem(self.expecting.len())?;
         Some(self.expecting[n])
     }
 
-    /// Whether walks are under way.
+    /// Whether any scan is in progress.
     pub(super) fn is_walking(&self) -> bool {
         !self.walks.is_empty()
     }
 
-    /// When the next walk is due.
+    /// The time at which the next scan may be due.
     pub(super) fn next(&self) -> Option<UnixMs> {
         self.wheel.next_deadline().map(UnixMs)
     }
@@ -164,7 +163,7 @@ mod tests {
         SlotId::of_crc(n)
     }
 
-    /// Lets a millisecond pass in which all due walks run and find `left` in their slots.
+    /// Runs all scans due at `now`. Each reports `left` as its slot's next expiry.
     fn walk_all(
         expiry_index: &mut ExpiryIndex,
         now: u64,
@@ -188,7 +187,7 @@ mod tests {
         expiry_index.expect(slot(1), UnixMs(30));
         assert!(walk_all(&mut expiry_index, 19, 10, None).is_empty());
         assert_eq!(walk_all(&mut expiry_index, 20, 10, Some(21)), [1]);
-        // Somebody writes keys that expire at once, again and again.
+        // A client keeps writing keys that expire at once.
         let mut walks = 0;
         for now in 21..121 {
             expiry_index.expect(slot(1), UnixMs(now));
@@ -198,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_expected_amid_a_walk_is_not_forgotten() {
+    fn expiry_scheduled_during_a_walk_is_kept() {
         let mut expiry_index = ExpiryIndex::new();
         expiry_index.expect(slot(7), UnixMs(5));
         assert!(expiry_index.start_walks(UnixMs(5), UnixMs(6), usize::MAX));
@@ -212,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_where_nothing_expires_are_not_among_those_where_it_may() {
+    fn disarmed_slots_are_not_sampled() {
         let mut expiry_index = ExpiryIndex::new();
         (0..100).for_each(|n| expiry_index.expect(slot(n), UnixMs(1_000)));
         (0..100).filter(|n| n % 10 != 3).for_each(|n| expiry_index.disarm(slot(n)));

@@ -1,4 +1,4 @@
-//! Whole entries as they are written down: for the journal, for snapshots, for other nodes.
+//! Read access to whole entries, for the journal, snapshots and replication.
 
 #![forbid(unsafe_code)]
 
@@ -18,29 +18,29 @@ use super::{
     Bloom, CountMin, Hash, Key, Kind, List, ScanCursor, Set, SortedSet, Store, Stream, Value, View,
 };
 
-/// Collections from this size on are written down in several steps.
+/// Minimum size of a collection that a snapshot writes in several steps.
 const LARGE_BYTES: usize = if cfg!(test) { 2 << 10 } else { 64 << 10 };
 
-/// All that is kept of a key.
+/// A borrowed key with its value and metadata.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredEntry<'a> {
-    /// Where it is.
+    /// The key's database.
     pub db: DbId,
-    /// Its slot.
+    /// The key's slot.
     pub slot: SlotId,
     /// The key.
     pub key: Value<'a>,
-    /// Its value.
+    /// The string value. Empty for a collection.
     pub value: Value<'a>,
-    /// When it expires, if it does.
+    /// The key's expiry time, if any.
     pub expires: Option<UnixMs>,
     /// Whether APPEND or SETRANGE wrote last.
     pub modified: bool,
-    /// What it holds instead of a string.
+    /// The value, if it is a collection.
     pub(crate) collection: Option<StoredCollection<'a>>,
 }
 
-/// A collection to be written down.
+/// A borrowed collection of any type, for encoding.
 #[derive(Clone, Copy)]
 pub(crate) enum StoredCollection<'a> {
     Hash(View<'a, Hash>),
@@ -72,26 +72,27 @@ impl fmt::Debug for StoredCollection<'_> {
 }
 
 impl ScanCursor {
-    /// Behind the last slot of all, where [`Store::scan`] says 0.
+    /// The cursor after the last slot, for which [`Store::scan`] returns 0.
     pub const END: Self = Self((crate::ids::SLOTS as u64) << TAG_BITS);
 
-    /// So many parts of `parts` into a slot; all of them are the start of the next one.
+    /// The cursor at the fraction `part / parts` of a slot. A fraction of 1 is the next slot's
+    /// start.
     pub(crate) fn within(slot: SlotId, part: u64, parts: u64) -> Self {
         Self((u64::from(slot.get()) << TAG_BITS) + (part << TAG_BITS) / parts)
     }
 }
 
 impl Store {
-    /// Visits all entries of all databases between two places, those that have expired and were
-    /// not met since included.
+    /// Visits the entries of all databases in the cursor range `from..to`, including expired ones
+    /// not yet removed.
     pub fn export(&self, from: ScanCursor, to: ScanCursor, visit: &mut dyn FnMut(StoredEntry<'_>)) {
         for (db, number) in self.dbs.iter().zip(0..).filter(|(db, _)| db.len() > 0) {
             walk_between(db, from, to, &mut |seen| visit(self.stored(db, DbId(number), &seen)));
         }
     }
 
-    /// Says what writing down each entry between two places would copy, with its place, and whether
-    /// it is a large collection.
+    /// Visits each entry in `from..to` with its cursor, the bytes that encoding it would copy, and
+    /// whether it is a large collection.
     pub(crate) fn weigh(
         &self,
         from: ScanCursor,
@@ -112,7 +113,7 @@ impl Store {
         }
     }
 
-    /// Visits the large collections between two places.
+    /// Visits the large collections in the cursor range `from..to`.
     pub(crate) fn large_collections(
         &self,
         from: ScanCursor,
@@ -164,7 +165,7 @@ impl Store {
         })
     }
 
-    /// What is stored under a key, expired or not; for the journal, after a write.
+    /// Returns the entry at `key`, even if it has expired. Used to journal a write.
     pub fn stored_entry(&self, db: DbId, key: Key<'_>) -> Option<StoredEntry<'_>> {
         let content = self.db(db);
         let entry = Entry::read(&content.slab, content.find(key)?.ptr);
@@ -186,7 +187,7 @@ impl Store {
     }
 }
 
-/// Marks of other kinds say how they lie here.
+/// Whether a string was modified in place. For other types the mark bit describes the encoding.
 fn is_modified(entry: Entry<'_>) -> bool {
     entry.header.kind() == Kind::String && entry.header.modified()
 }
@@ -195,7 +196,7 @@ fn is_large(object: &Object) -> bool {
     object.bytes() >= LARGE_BYTES
 }
 
-/// Visits the entries of a database between two places.
+/// Visits a database's entries in the cursor range `from..to`.
 fn walk_between(
     db: &Db,
     from: ScanCursor,

@@ -1,17 +1,15 @@
-//! Names of fields that many small hashes have in common.
+//! Interns the field names that many small hashes share.
 //!
-//! Owns lists of names. A hash whose names are on a list keeps the number of the list instead of the
-//! names. A list stays as it is for as long as a hash uses it, so that its number never means anything
-//! else: each entry that comes or goes is counted ([`FieldNames::recount`]).
+//! Such a hash stores the ID of a name list instead of the names. Lists are immutable and
+//! reference-counted ([`FieldNames::recount`]), so an ID keeps its meaning while any hash uses it.
 //!
 //! ```text
 //! list  = string field ..
-//! hash  = u16 number of its list | string value ..       instead of (string field | string value) ..
+//! hash  = u16 ID of its list | string value ..       instead of (string field | string value) ..
 //! ```
 //!
-//! Names get a list once two keys in a row of similar ones have them, so that names which are
-//! different in each hash take no memory here. A list that no hash uses stays until there is no room
-//! for another one, since hashes with its names may come again.
+//! A list is created when a second key uses recently seen names, so names unique to one hash cost
+//! nothing here. An unused list stays until its space is needed, because its names may recur.
 
 #![forbid(unsafe_code)]
 
@@ -22,61 +20,61 @@ use super::object::Kind;
 use super::packed::{string, string_end};
 use super::{Hasher, Key};
 
-/// Lists of a database.
+/// Maximum name lists per database.
 const MOST_LISTS: usize = 4_096;
-/// Bytes of all of them together.
+/// Maximum total size of a database's name lists.
 const MOST_BYTES: usize = 1 << 20;
-/// Names of fewer bytes stay in their hashes: the number of a list takes two.
+/// Minimum size of the names to intern. Shorter ones stay inline, since an ID takes two bytes.
 const LEAST_BYTES: usize = 10;
-/// Places by which lists are found; at most half of them are taken.
+/// Buckets of the lookup table, which is at most half full.
 const PLACES: usize = 2 * MOST_LISTS;
-/// Names that were met last, and may get a list.
+/// Size of the cache of recently seen names, the candidates for a list.
 const MET: usize = 1_024;
-/// Bytes of a list's number.
+/// Size of a list ID.
 const NUMBER_BYTES: usize = 2;
-/// Lists that one write looks at, when there is no room, for some that no hash uses.
+/// Lists that one write examines for an unused one to evict.
 const LOOKED_AT: usize = 32;
 
-/// Names, one behind the other.
+/// One interned sequence of field names.
 struct List {
-    /// Nothing while the number is free.
+    /// The encoded names. Empty while the ID is free.
     names: Box<[u8]>,
     hash: u32,
-    /// Entries of hashes that have its number.
+    /// Number of entries that refer to this list.
     users: u32,
 }
 
-/// The tables by which lists are found.
+/// Lookup tables for name lists and candidates.
 struct Tables {
-    /// 1 + number of a list, or 0, from the place on that its hash says.
+    /// Linear-probing hash table of 1 + list ID, or 0 for an empty bucket.
     places: [u16; PLACES],
-    /// Hash of names, and the key that had them.
+    /// Hash of recently seen names, and the hash of the key that used them.
     met: [(u32, u64); MET],
 }
 
-/// See the module's text.
+/// The interned field name lists of one database.
 pub(crate) struct FieldNames {
     lists: Vec<List>,
-    /// Numbers of lists that are no more.
+    /// IDs of removed lists, for reuse.
     free: Vec<u16>,
-    /// The list that was last looked at for want of room.
+    /// Clock hand of the search for unused lists.
     hand: usize,
-    /// None before the first hash.
+    /// Allocated on first use.
     tables: Option<Box<Tables>>,
     bytes: usize,
-    /// Names and values of the hash at hand, reused.
+    /// Scratch buffer for the names of the hash being stored.
     names: Vec<u8>,
     values: Vec<u8>,
     memory: Rc<Memory>,
 }
 
-/// The list that an entry's value refers to, if it is a small hash without its names.
+/// Returns the list ID in an entry's value, if it is a small hash with shared names.
 #[inline]
 pub(super) fn list_of(kind: Kind, marked: bool, value: &[u8]) -> Option<u16> {
     (kind == Kind::Hash && marked).then(|| u16::from_le_bytes([value[0], value[1]]))
 }
 
-/// The number at the beginning of a hash with shared names, and its values.
+/// Splits a hash with shared names into its list ID and its values.
 fn parts(bytes: &[u8]) -> (usize, &[u8]) {
     let (number, values) = bytes.split_at(NUMBER_BYTES);
     (usize::from(u16::from_le_bytes([number[0], number[1]])), values)
@@ -89,7 +87,7 @@ impl FieldNames {
         Self { lists, free, hand: 0, tables: None, bytes: 0, names, values, memory }
     }
 
-    /// Bytes that it takes.
+    /// Memory used, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.bytes
     }
@@ -99,7 +97,7 @@ impl FieldNames {
         self.memory.grow(bytes);
     }
 
-    /// A hash with shared names, to be read.
+    /// Views a hash with shared names.
     #[inline]
     pub(super) fn read<'a>(&'a self, bytes: &'a [u8]) -> NamedValues<'a> {
         let (number, values) = parts(bytes);
@@ -119,8 +117,8 @@ impl FieldNames {
         }
     }
 
-    /// The bytes of a hash without its names, if they are on a list; `pairs` are its fields and values.
-    /// They are to be given back by [`FieldNames::put_back`].
+    /// Encodes a hash without its names, if they are interned. `pairs` holds its fields and values.
+    /// Return the buffer with [`FieldNames::put_back`].
     pub(super) fn shorten(
         &mut self,
         hasher: &Hasher,
@@ -154,12 +152,12 @@ impl FieldNames {
         }
     }
 
-    /// Takes back what [`FieldNames::shorten`] has lent.
+    /// Takes back the buffer that [`FieldNames::shorten`] returned.
     pub(super) fn put_back(&mut self, values: Vec<u8>) {
         self.values = values;
     }
 
-    /// The number of a list with these names. It becomes one if another key has just had them.
+    /// Looks up the list of these names, and creates it if another key has recently used them.
     fn list(&mut self, hasher: &Hasher, key: Key<'_>, names: &[u8]) -> Option<u16> {
         if self.tables.is_none() {
             self.tables = Some(Box::new(Tables { places: [0; PLACES], met: [(0, 0); MET] }));
@@ -185,7 +183,7 @@ impl FieldNames {
         has_number && self.bytes + bytes + size_of::<List>() <= MOST_BYTES
     }
 
-    /// Whether there is room for a list of so many bytes: some that no hash uses may go for it.
+    /// Evicts unused lists until one of `bytes` bytes fits. Returns whether it does.
     fn make_room(&mut self, bytes: usize) -> bool {
         for _ in 0..LOOKED_AT {
             if self.has_room(bytes) {
@@ -199,7 +197,7 @@ impl FieldNames {
         self.has_room(bytes)
     }
 
-    /// Makes a list of names that are on none, where there is room for it.
+    /// Interns new names. The caller has checked that they fit.
     fn add(&mut self, hash: u32, names: &[u8]) -> u16 {
         let list = List { names: names.into(), hash, users: 0 };
         let number = match self.free.pop() {
@@ -223,7 +221,7 @@ impl FieldNames {
         number
     }
 
-    /// Removes a list that no hash uses, if it is there still; another one may get its number.
+    /// Removes an unused list, if it exists, and frees its ID.
     fn remove(&mut self, number: usize) {
         let names = std::mem::take(&mut self.lists[number].names);
         let Some(tables) = self.tables.as_mut().filter(|_| !names.is_empty()) else { return };
@@ -232,7 +230,8 @@ impl FieldNames {
         while usize::from(places[hole]) != number + 1 {
             hole = (hole + 1) % PLACES;
         }
-        // Those behind it close the gap, unless they would come to lie before their own place.
+        // Backward-shift deletion: later entries fill the hole, unless that precedes their home
+        // bucket.
         let mut at = (hole + 1) % PLACES;
         while let Some(other) = places[at].checked_sub(1) {
             let first = self.lists[usize::from(other)].hash as usize;
@@ -249,7 +248,7 @@ impl FieldNames {
         self.memory.shrink(bytes);
     }
 
-    /// An entry refers to another list than before, or to none.
+    /// Updates the reference counts when an entry changes from list `before` to list `after`.
     #[inline]
     pub(super) fn recount(&mut self, before: Option<u16>, after: Option<u16>) {
         if let Some(number) = after {
@@ -269,7 +268,7 @@ impl Drop for FieldNames {
     }
 }
 
-/// A small hash whose names are on a list.
+/// A view of a small hash with shared field names.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NamedValues<'a> {
     names: &'a [u8],

@@ -1,8 +1,7 @@
-//! Fields with their values, found by the hash of the field: what large hashes and sets are.
+//! Storage of large hashes and sets: a sequence of fields sorted by their hash.
 //!
-//! Owns a sequence in the order of the hashes, so that a scan that stopped at a hash goes on
-//! there whatever has come and gone since, and a field picked by its rank is as likely as any
-//! other. Fields of the same hash lie in one leaf.
+//! A scan can therefore resume at a hash value regardless of later changes, and picking by rank is
+//! uniform. Fields with equal hashes share a leaf.
 //!
 //! ```text
 //! item = u32 hash | field | value       (packed::string)
@@ -17,14 +16,14 @@ use super::sequence::{Items, Place, Sequence};
 
 const HASH_BYTES: usize = 4;
 
-/// How fields lie in a leaf: with values, or without any.
+/// Leaf layout of fields sorted by hash, with or without values.
 #[derive(Clone, Debug)]
 pub(super) struct ByHash<const VALUES: bool>;
 
 impl<const VALUES: bool> Items for ByHash<VALUES> {
     type Low = u32;
     const LOW_DECIDES: bool = true;
-    // Half of what others have: a field is found by a walk through its leaf.
+    // Smaller than other leaves, because a lookup scans its leaf linearly.
     const LEAF_BYTES: usize = (1 << 9) - 8;
 
     #[inline]
@@ -54,7 +53,7 @@ impl<const VALUES: bool> ByHash<VALUES> {
     }
 }
 
-/// See the module's text. Without `VALUES` all of them are empty.
+/// A map from fields to values, ordered by field hash. Without `VALUES` it is a set.
 #[derive(Clone, Debug)]
 pub(super) struct Fields<const VALUES: bool>(Sequence<ByHash<VALUES>>);
 
@@ -77,7 +76,7 @@ impl<const VALUES: bool> Fields<VALUES> {
         self.0.bytes()
     }
 
-    /// Where a field is, or where it would be; and its value, if it is there.
+    /// Returns a field's position or insertion point, and its value if it exists.
     #[inline]
     fn find(&self, hash: u32, field: &[u8]) -> (Place, Option<&[u8]>) {
         let (fields, low) = (self.0.by_ref(), ByHash::<VALUES>::low);
@@ -97,11 +96,11 @@ impl<const VALUES: bool> Fields<VALUES> {
         self.find(hasher.part(field), field).1
     }
 
-    /// Gives a field a value; `true` when there was no such field.
+    /// Sets a field. Returns `true` if it is new.
     pub(super) fn put(&mut self, hasher: &Hasher, field: &[u8], value: &[u8]) -> bool {
         let hash = hasher.part(field);
         let (place, old) = self.find(hash, field);
-        // Members of sets have no values: most come again as they are.
+        // Nothing to write, as when a set member is added again.
         if old == Some(value) {
             return false;
         }
@@ -118,7 +117,7 @@ impl<const VALUES: bool> Fields<VALUES> {
         is_new
     }
 
-    /// Takes a field out; `false` when it was not there.
+    /// Removes a field. Returns `false` if it did not exist.
     pub(super) fn remove(&mut self, hasher: &Hasher, field: &[u8]) -> bool {
         let (place, old) = self.find(hasher.part(field), field);
         let was_there = old.is_some();
@@ -134,7 +133,7 @@ impl<const VALUES: bool> Fields<VALUES> {
         fields.item(fields.at(rank)).map(ByHash::<VALUES>::pair)
     }
 
-    /// Visits all fields and values while `visit` says so.
+    /// Visits the fields and values until `visit` returns `false`.
     pub(super) fn walk<'a>(&'a self, mut visit: impl FnMut(&'a [u8], &'a [u8]) -> bool) {
         self.0.by_ref().walk(Place::default(), |item| {
             let (field, value) = ByHash::<VALUES>::pair(item);
@@ -142,8 +141,8 @@ impl<const VALUES: bool> Fields<VALUES> {
         });
     }
 
-    /// Visits about `count` fields from a cursor on and returns the next one; 0 is both the
-    /// start and the end. Whatever stays is visited once.
+    /// Visits about `count` fields from `cursor`, and returns the next cursor; 0 is both start and
+    /// end. A field that exists throughout the scan is visited once.
     pub(super) fn scan<'a>(
         &'a self,
         cursor: u64,
@@ -169,7 +168,7 @@ impl<const VALUES: bool> Fields<VALUES> {
         next
     }
 
-    /// See [`super::Object`]: what nobody needs any more goes in steps.
+    /// Frees one leaf. Returns `false` when nothing is left.
     pub(super) fn free_step(&mut self) -> bool {
         self.0.drop_leaf() > 0
     }

@@ -1,9 +1,8 @@
-//! Hashes: fields with values, some of which may expire.
+//! The hash type: fields with values and optional expiries.
 //!
-//! Owns the two forms: a small one lies in its entry, fields and values in the order they came,
-//! and is walked (`field_names` may have the names of its fields); a large one finds its fields by
-//! their hash (`fields`). When fields expire, a sorted set knows: its scores are milliseconds since
-//! 1970. Such a hash is a large one.
+//! A small hash is stored inline in insertion order and searched linearly; `field_names` may intern
+//! its names. A large hash looks fields up by their hash (`fields`). Field expiries require the
+//! large form, and are kept in a sorted set scored by Unix milliseconds.
 
 #![forbid(unsafe_code)]
 
@@ -18,10 +17,10 @@ use super::sequence::{Items, Place, Sequence, SequenceRef};
 use super::sorted_set::{Edge, SortedSet};
 use super::{Change, Expiry, Hasher, Packing, View};
 
-/// Fields that are removed at once when their time has come; the others wait.
+/// Maximum expired fields removed in one step.
 const MOST_EXPIRED: usize = 256;
 
-/// How fields and values lie in an entry.
+/// Inline layout of a small hash: alternating fields and values.
 #[derive(Clone, Debug)]
 pub(super) struct Pairs;
 
@@ -44,7 +43,7 @@ fn pair(item: &[u8]) -> (&[u8], &[u8]) {
     (field, string(item, value).0)
 }
 
-/// See the module's text.
+/// A Redis hash.
 #[derive(Clone, Debug)]
 pub struct Hash(Form);
 
@@ -57,20 +56,20 @@ enum Form {
 #[derive(Clone, Debug)]
 struct Large {
     fields: Fields<true>,
-    /// Fields by when they expire; none while none does.
+    /// Fields scored by expiry time. `None` if no field has one.
     expiring: Option<Box<SortedSet>>,
-    /// Whether it has passed what `hash-max-listpack-..` allow.
+    /// Whether the hash has exceeded the `hash-max-listpack-*` limits.
     beyond: bool,
 }
 
-/// One to be read.
+/// A borrowed hash, inline or external.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HashRef<'a>(FormRef<'a>);
 
 #[derive(Clone, Copy, Debug)]
 enum FormRef<'a> {
     Small(SequenceRef<'a, Pairs>),
-    /// A small one in its entry, of which the mark says that its names are on a list.
+    /// An inline hash with interned field names, indicated by the entry's mark bit.
     Named(NamedValues<'a>),
     Large(&'a Large),
 }
@@ -142,7 +141,8 @@ impl Collection for Hash {
 }
 
 impl Hash {
-    /// Removes some of the fields whose time has come, and says how many.
+    /// Removes a bounded number of expired fields, appends their names to `names`, and returns the
+    /// count.
     pub(super) fn expire(&mut self, hasher: &Hasher, now: UnixMs, names: &mut Vec<u8>) -> usize {
         let mut removed = 0;
         if let Form::Large(large) = &mut self.0
@@ -165,19 +165,19 @@ impl Hash {
     }
 }
 
-/// The instant that a score stands for; the last of all may have been rounded up.
+/// Converts a score to a timestamp, saturating because the maximum may have been rounded up.
 fn instant(score: f64) -> UnixMs {
     UnixMs(score as i64 as u64)
 }
 
 impl Large {
-    /// When a field expires.
+    /// A field's expiry time, if any.
     fn expiry(&self, hasher: &Hasher, field: &[u8]) -> Option<UnixMs> {
         let expiring = self.expiring.as_ref()?.view(hasher);
         expiring.score(field).map(instant)
     }
 
-    /// Whether a field is there still.
+    /// Whether a field has not expired by `now`.
     fn lives(&self, hasher: &Hasher, field: &[u8], now: UnixMs) -> bool {
         self.expiry(hasher, field).is_none_or(|at| at > now)
     }
@@ -198,7 +198,7 @@ impl<'a> View<'a, Hash> {
         }
     }
 
-    /// As OBJECT ENCODING names it.
+    /// The name that OBJECT ENCODING reports.
     pub(crate) fn encoding(self) -> &'static str {
         let beyond = matches!(self.value.0, FormRef::Large(Large { beyond: true, .. }));
         if beyond { "hashtable" } else { "listpack" }
@@ -225,7 +225,7 @@ impl<'a> View<'a, Hash> {
         }
     }
 
-    /// When a field expires, if it does; none when there is no such field.
+    /// A field's optional expiry time. The outer `None` means that the field does not exist.
     pub(crate) fn expiry(self, field: &[u8]) -> Option<Option<UnixMs>> {
         self.get(field)?;
         let FormRef::Large(large) = self.value.0 else { return Some(None) };
@@ -237,7 +237,7 @@ impl<'a> View<'a, Hash> {
         self.scan(0, usize::MAX, &mut visit);
     }
 
-    /// Whether any of them does expire.
+    /// Whether any field has an expiry.
     pub(crate) fn has_expiring(self) -> bool {
         matches!(self.value.0, FormRef::Large(Large { expiring: Some(_), .. }))
     }
@@ -253,8 +253,8 @@ impl<'a> View<'a, Hash> {
         }
     }
 
-    /// Visits about `count` fields from a cursor on and returns the next one; 0 is both the
-    /// start and the end. Whatever stays is visited, once; a small hash in one go.
+    /// Visits about `count` fields from `cursor`, and returns the next cursor; 0 is both start and
+    /// end. A field that exists throughout is visited once. A small hash is scanned in one call.
     pub(crate) fn scan(
         self,
         cursor: u64,
@@ -282,8 +282,8 @@ impl<'a> View<'a, Hash> {
         }
     }
 
-    /// The field of a rank, in an order that stays while nothing changes, and its value; none
-    /// when its time has come. There are [`View::ranks`].
+    /// Returns the field and value at `rank`, or `None` if it has expired. The order is stable
+    /// while the hash is unchanged. Ranks are below [`View::ranks`].
     pub(crate) fn nth(self, rank: usize) -> Option<(&'a [u8], &'a [u8])> {
         match self.value.0 {
             FormRef::Small(pairs) => pairs.item(pairs.at(rank)).map(pair),
@@ -295,7 +295,7 @@ impl<'a> View<'a, Hash> {
         }
     }
 
-    /// See [`View::nth`].
+    /// Number of stored fields, including expired ones not yet removed.
     pub(crate) fn ranks(self) -> usize {
         match self.value.0 {
             FormRef::Small(pairs) => pairs.len(),
@@ -305,9 +305,9 @@ impl<'a> View<'a, Hash> {
     }
 }
 
-/// All that changes a hash.
+/// Write operations on a hash.
 impl Change<'_, Hash> {
-    /// Gives a field a value and an expiry; `true` when there was no such field.
+    /// Sets a field's value and expiry. Returns `true` if the field is new.
     pub(crate) fn set(&mut self, field: &[u8], value: &[u8], expiry: Expiry) -> bool {
         let is_new = self.put(field, value);
         self.note(Part::FieldsSet, |out| {
@@ -368,7 +368,7 @@ impl Change<'_, Hash> {
         is_new
     }
 
-    /// Makes it a large one if it has become that.
+    /// Converts the hash to the large form if it has exceeded a limit.
     fn outgrow(&mut self, longest: usize, has_more: bool) {
         if matches!(&self.value.0, Form::Large(Large { beyond: true, .. })) {
             return;
@@ -396,7 +396,7 @@ impl Change<'_, Hash> {
         self.value.0 = Form::Large(Large { fields, expiring: None, beyond });
     }
 
-    /// Takes a field out; `false` when there was none.
+    /// Removes a field. Returns `false` if it did not exist.
     pub(crate) fn remove(&mut self, field: &[u8]) -> bool {
         let removed = match &mut self.value.0 {
             Form::Small(pairs) => {
@@ -417,7 +417,7 @@ impl Change<'_, Hash> {
                 let lives = large.lives(self.hasher, field, self.now);
                 large.forget_expiry(self.hasher, self.packing, field);
                 let removed = large.fields.remove(self.hasher, field);
-                self.changed |= removed; // also where its time had come
+                self.changed |= removed; // even if the field had expired
                 removed && lives
             }
         };
@@ -428,7 +428,7 @@ impl Change<'_, Hash> {
         removed
     }
 
-    /// Lets a field that is there expire, or takes its expiry away.
+    /// Sets or clears the expiry of an existing field.
     pub(crate) fn set_expiry(&mut self, field: &[u8], at: Option<UnixMs>) {
         self.expire_field(field, at);
         self.note_expiry(field, at);

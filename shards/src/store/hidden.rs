@@ -1,6 +1,6 @@
-//! Slots that a node of a sharded cache does not serve.
+//! Hidden slots: those that a node of a sharded cache does not serve.
 //!
-//! It may have keys in them: as a replica, or while the slots move. These keys are not listed,
+//! The node may hold keys in them, as a replica or while the slots move. These keys are not listed,
 //! counted or exported, and they neither expire nor get evicted.
 
 #![forbid(unsafe_code)]

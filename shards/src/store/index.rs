@@ -1,17 +1,17 @@
-//! The index of one database: 16,384 slots, each a leaf of words, or a table of leaves when
-//! one slot holds very many keys (a popular hash tag).
+//! The key index of one database: one leaf per slot, or a table of leaves for a slot with very many
+//! keys (a popular hash tag).
 //!
-//! Owns which leaf a key belongs to and when leaves grow, shrink and split; the memory is
-//! the slab's. Never touches an entry: comparing keys is the caller's. A slot is counted,
-//! walked and dropped by itself.
+//! Each key has one 64-bit word in a leaf (see `leaf`). This module grows, shrinks and splits
+//! leaves, whose memory is in the slab. It never reads entries, so callers compare keys. Each slot
+//! can be counted, walked and dropped independently.
 //!
 //! ```text
 //! slot -> LeafHead { leaf, lines, words }                        up to 256 lines
 //! slot -> LeafHead { table } -> 2^depth numbers -> leaves        picked by the tag's top bits
 //! ```
 //!
-//! The table is that of extendible hashing (Fagin et al., 1979): a full leaf splits in two
-//! by its next tag bit, and only the numbers double.
+//! The table uses extendible hashing (Fagin et al., 1979): a full leaf splits by its next tag bit,
+//! and only the directory doubles.
 
 #![forbid(unsafe_code)]
 
@@ -26,34 +26,34 @@ use super::slab::{self, Slab, SlabPtr};
 use super::slot_counts::SlotCounts;
 use super::{KeyHash, OutOfMemory};
 
-/// Tables of leaves stop growing here: 2^16 leaves hold 70 million words of one slot.
+/// Maximum depth of a slot's table: 2^16 leaves hold 70 million keys.
 const MAX_DEPTH: u32 = 16;
 
-/// A leaf and what is known of it.
+/// Location and size of a leaf.
 #[derive(Clone, Copy, Debug, Default)]
 struct LeafHead {
-    /// Place of the lines; 0 while there are none.
+    /// Slab pointer to the leaf's lines, or 0 if it has none.
     leaf: u64,
     lines: u16,
     words: u16,
     /// Removals since the last rebuild.
     removed: u16,
-    /// 1 + number of the slot's table, instead of a leaf.
+    /// 1 + index of the slot's table if it has one instead of a leaf, or 0.
     table: u16,
 }
 
 const _: () = assert!(size_of::<LeafHead>() == 16, "four heads share a cache line");
 
-/// One of several leaves of a slot.
+/// A leaf in a slot's table.
 #[derive(Clone, Copy)]
 struct SubLeaf {
     head: LeafHead,
-    /// Top bits of the tag that all its words share.
+    /// Number of top tag bits that all words of the leaf share.
     depth: u32,
 }
 
 struct Table {
-    /// Bits by which `numbers` is indexed.
+    /// Number of top tag bits that index the directory `numbers`.
     depth: u32,
     numbers: Vec<u32>,
     leaves: Vec<SubLeaf>,
@@ -74,24 +74,24 @@ impl Table {
     }
 }
 
-/// See the module's text.
+/// Maps key hashes to entries in the slab.
 pub(super) struct Index {
     heads: Option<Box<[LeafHead]>>,
     tables: Vec<Option<Table>>,
     counts: SlotCounts,
-    /// Bytes of heads and tables; leaves are the slab's.
+    /// Bytes of heads and tables. Leaves are counted by the slab.
     bytes: usize,
     memory: Rc<Memory>,
 }
 
-/// Where a word was found.
+/// Result of an index lookup: the entry, and the position of its word.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Found {
     pub(super) ptr: SlabPtr,
     at: EntryPos,
 }
 
-/// Where a walk over a slot goes on: the smallest tag not yet visited.
+/// Cursor of a walk over one slot: the smallest tag not yet visited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TagBound(pub(super) u32);
 
@@ -115,14 +115,14 @@ impl Index {
     }
 
     fn table(&self, number: u16) -> &Table {
-        self.tables[usize::from(number) - 1].as_ref().expect("a head names it")
+        self.tables[usize::from(number) - 1].as_ref().expect("a slot head refers to this table")
     }
 
     fn table_mut(&mut self, number: u16) -> &mut Table {
-        self.tables[usize::from(number) - 1].as_mut().expect("a head names it")
+        self.tables[usize::from(number) - 1].as_mut().expect("a slot head refers to this table")
     }
 
-    /// The leaf of a tag and by how many low bits it discerns.
+    /// Returns a tag's leaf, and the number of low tag bits used within it.
     #[inline]
     fn head(&self, slot: SlotId, tag: Tag) -> (LeafHead, u32) {
         let Some(heads) = &self.heads else { return (LeafHead::default(), TAG_BITS) };
@@ -138,12 +138,14 @@ impl Index {
         if self.heads.is_none() {
             self.make_heads();
         }
-        let heads = self.heads.as_mut().expect("just made");
+        let heads = self.heads.as_mut().expect("allocated above");
         let head = &mut heads[usize::from(slot.get())];
         if head.table == 0 {
             return (head, TAG_BITS);
         }
-        let table = self.tables[usize::from(head.table) - 1].as_mut().expect("a head names it");
+        let table = self.tables[usize::from(head.table) - 1]
+            .as_mut()
+            .expect("a slot head refers to this table");
         let leaf = table.leaf_mut(tag);
         (&mut leaf.head, TAG_BITS - leaf.depth)
     }
@@ -156,7 +158,7 @@ impl Index {
         self.heads = Some(heads);
     }
 
-    /// Asks for the head of a slot.
+    /// Prefetches the head of a slot.
     #[inline]
     pub(super) fn prefetch_head(&self, slot: SlotId) {
         if let Some(heads) = &self.heads {
@@ -164,7 +166,7 @@ impl Index {
         }
     }
 
-    /// Asks for the cache line in which a key's word is at home.
+    /// Prefetches a key's home line.
     #[inline]
     pub(super) fn prefetch_line(&self, slab: &Slab, at: KeyHash) {
         let (head, bits) = self.head(at.slot, at.tag());
@@ -174,7 +176,7 @@ impl Index {
         }
     }
 
-    /// Asks for the entry that a key's line points to, and returns its place.
+    /// Prefetches the first candidate entry in a key's home line, and returns its pointer.
     #[inline]
     pub(super) fn prefetch_entry(&self, slab: &Slab, at: KeyHash) -> Option<SlabPtr> {
         let (head, bits) = self.head(at.slot, at.tag());
@@ -183,15 +185,15 @@ impl Index {
         }
         let lines = slab.lines(SlabPtr::from_bits(head.leaf), head.lines.into());
         let ptr = SlabPtr::from_bits(leaf::candidate(lines, bits, at.tag())?);
-        // Small entries begin in one line and end in the next or the one after. Without
-        // the third, copying a value of 64 bytes waits for it one time in four.
+        // Small entries span up to three cache lines. Without the third, copying a 64-byte value
+        // misses the cache one time in four.
         for offset in [0, 64, 120] {
             slab.prefetch(ptr, offset);
         }
         Some(ptr)
     }
 
-    /// Finds the word of a key; `is_it` compares the entry at a place.
+    /// Looks up a key. `is_it` checks whether a candidate entry has the key.
     #[inline]
     pub(super) fn find(
         &self,
@@ -213,14 +215,14 @@ impl Index {
         Some(Found { ptr: ptr?, at })
     }
 
-    /// Points a found word to another place.
+    /// Points a found word at a relocated entry.
     pub(super) fn replace(&mut self, slab: &mut Slab, at: KeyHash, found: Found, ptr: SlabPtr) {
         let (head, _) = self.head(at.slot, at.tag());
         let lines = slab.lines_mut(SlabPtr::from_bits(head.leaf), head.lines.into());
         leaf::replace(lines, found.at, ptr.bits());
     }
 
-    /// Adds a word for a key that has none.
+    /// Adds a key that is not in the index.
     pub(super) fn insert(
         &mut self,
         slab: &mut Slab,
@@ -236,8 +238,8 @@ impl Index {
         Ok(())
     }
 
-    /// Makes the leaf of a slot as large as so many more words will need, instead of step by step.
-    /// Where there is no memory for it, or the slot needs a table, it grows as they come.
+    /// Reserves room for `words` more keys in a slot. Best effort: without memory, or if the slot
+    /// has a table, it grows on demand.
     pub(super) fn expect(&mut self, slab: &mut Slab, slot: SlotId, words: usize) {
         let head = self.slot_head(slot);
         let after = usize::from(head.words) + words;
@@ -247,7 +249,7 @@ impl Index {
         }
     }
 
-    /// Takes a found word out.
+    /// Removes a found word.
     pub(super) fn remove(&mut self, slab: &mut Slab, at: KeyHash, found: Found) {
         let (head, bits) = self.head_mut(at.slot, at.tag());
         let lines = slab.lines_mut(SlabPtr::from_bits(head.leaf), head.lines.into());
@@ -259,7 +261,7 @@ impl Index {
             *head = LeafHead::default();
         } else if head.removed >= head.words.max(LINE_WORDS as u16) {
             let lines = leaf::lines_for(head.words.into()).min(head.lines.into());
-            // Out of memory: the old leaf goes on serving, and the next removal tries again.
+            // If memory is exhausted, the old leaf stays and the next removal retries.
             let _ = rebuild(slab, head, bits, lines);
         }
         self.count(at.slot, -1);
@@ -286,7 +288,7 @@ impl Index {
         if self.heads.is_none() {
             self.make_heads();
         }
-        &mut self.heads.as_mut().expect("just made")[usize::from(slot.get())]
+        &mut self.heads.as_mut().expect("allocated above")[usize::from(slot.get())]
     }
 
     /// Grows or splits the leaf of a tag so that one more word fits.
@@ -304,7 +306,7 @@ impl Index {
         }
     }
 
-    /// Turns a full leaf into two, doubling the numbers of the slot's table if it must.
+    /// Splits a full leaf in two, doubling the table's directory if needed.
     fn split(&mut self, slab: &mut Slab, slot: SlotId, tag: Tag) -> Result<(), OutOfMemory> {
         let number = self.table_of(slot)?;
         let table = self.table_mut(number);
@@ -330,7 +332,7 @@ impl Index {
         }
         slab.free(SlabPtr::from_bits(old.leaf), class_of(old.lines.into()));
         for half in [&mut low.head, &mut high.head] {
-            // Each is about half full now; with no memory for a smaller one it stays as it is.
+            // Shrink the half-full leaves. Without memory they keep their size.
             let _ = rebuild(slab, half, bits, leaf::lines_for(half.words.into()));
         }
         let before = table.bytes();
@@ -340,7 +342,7 @@ impl Index {
         Ok(())
     }
 
-    /// The number of a slot's table, made from its single leaf if there is none yet.
+    /// Returns the number of a slot's table, converting its single leaf into one if needed.
     fn table_of(&mut self, slot: SlotId) -> Result<u16, OutOfMemory> {
         let head = *self.slot_head(slot);
         if head.table != 0 {
@@ -360,7 +362,7 @@ impl Index {
         Ok(number)
     }
 
-    /// Bytes of the directory and of tables of leaves; leaves are the slab's.
+    /// Bytes of heads and tables. Leaves are counted by the slab.
     pub(super) fn memory(&self) -> usize {
         self.bytes
     }
@@ -389,16 +391,15 @@ impl Index {
         }
     }
 
-    /// Words of one slot.
+    /// Number of keys in a slot.
     pub(super) fn slot_len(&self, slot: SlotId) -> usize {
         let Some(heads) = &self.heads else { return 0 };
         let head = heads[usize::from(slot.get())];
         if head.table == 0 { head.words.into() } else { self.table(head.table).words }
     }
 
-    /// Visits the words of one home line of a slot, those from tag `from` on, and returns
-    /// where to go on. Every word that is there throughout a walk is visited once, whatever
-    /// grows or shrinks in between.
+    /// Visits the words of one home line from tag `from`, and returns the next cursor. A key that
+    /// exists throughout a walk is visited once, even if leaves are resized meanwhile.
     pub(super) fn walk(
         &self,
         slab: &Slab,
@@ -429,7 +430,7 @@ impl Index {
         TagBound(base + leaf::first_of_line(line + 1, bits, count) as u32)
     }
 
-    /// Where the home line begins that `from` lies in.
+    /// The first tag of the home line that contains `from`.
     pub(super) fn line_start(&self, slot: SlotId, from: TagBound) -> TagBound {
         if self.slot_len(slot) == 0 {
             return from;
@@ -445,7 +446,7 @@ impl Index {
 }
 
 impl Table {
-    /// Puts the two halves where the leaf of `tag` was.
+    /// Replaces the leaf of `tag` with its two halves.
     fn adopt(&mut self, tag: Tag, low: SubLeaf, high: SubLeaf) {
         if low.depth > self.depth {
             self.numbers = self.numbers.iter().flat_map(|n| [*n, *n]).collect();

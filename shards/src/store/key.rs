@@ -1,7 +1,6 @@
-//! Keys: where they are at home, and how that is found.
+//! Key hashing, and hints to the location of a key's entry.
 //!
-//! Owns the seeded hash that spreads keys over the lines of their slot, and hints of where
-//! an entry lies. Knows nothing of entries themselves.
+//! The slot selects a leaf of the index, and a seeded hash spreads keys over its lines.
 
 #![forbid(unsafe_code)]
 
@@ -11,7 +10,7 @@ use crate::slot::slot_of;
 use super::leaf::{TAG_BITS, Tag};
 use super::slab::{SLAB_PTR_BITS, SlabPtr};
 
-/// Where a key is at home: its slot, and the part of its hash that finds it there.
+/// A key's slot, and the hash bits that locate it within the slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyHash {
     /// The slot.
@@ -19,7 +18,7 @@ pub struct KeyHash {
     tag: Tag,
 }
 
-const _: () = assert!(size_of::<KeyHash>() == 8, "it travels in one register");
+const _: () = assert!(size_of::<KeyHash>() == 8, "a key hash fits one register");
 
 impl KeyHash {
     pub(super) fn tag(self) -> Tag {
@@ -39,13 +38,13 @@ impl KeyHash {
     }
 }
 
-/// Where a key's entry was when a batch asked for its memory: void in another database, and
-/// once any entry has moved or gone since.
+/// The entry location found while prefetching a key. Invalid in another database, and after any
+/// entry has moved or been removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryHint {
-    /// Serial number of the database's content, and place; 0 for none.
+    /// The database generation and the slab pointer, or 0 for no hint.
     place: u64,
-    /// Moves of entries so far.
+    /// The store's move counter when the hint was created.
     moves: u64,
 }
 
@@ -54,7 +53,7 @@ impl EntryHint {
         Self { place: u64::from(generation.0) << SLAB_PTR_BITS | ptr.bits(), moves }
     }
 
-    /// The place, if it was made there and no entry has moved since.
+    /// Returns the hinted pointer, if the database is the same and no entry has moved.
     #[inline]
     pub(super) fn place(self, generation: DbGeneration, moves: u64) -> Option<SlabPtr> {
         let there = self.place >> SLAB_PTR_BITS == u64::from(generation.0);
@@ -62,13 +61,13 @@ impl EntryHint {
     }
 }
 
-/// Tells the contents of databases apart, whatever their numbers are by now: 26 bits, of
-/// which old ones come again only when their hints are void long since.
+/// Identifies a database's contents across SWAPDB and FLUSHDB. The 26-bit value repeats only long
+/// after its hints have become invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DbGeneration(pub(super) u32);
 
 impl DbGeneration {
-    /// How many there are.
+    /// Number of distinct generations.
     pub(super) const NUMBERS: u32 = 1 << (u64::BITS - SLAB_PTR_BITS);
 }
 
@@ -77,9 +76,9 @@ impl DbGeneration {
 pub struct Key<'a> {
     /// The key.
     pub bytes: &'a [u8],
-    /// Where it is at home.
+    /// The key's slot and hash.
     pub at: KeyHash,
-    /// Where its entry may be.
+    /// The likely location of the key's entry.
     pub hint: EntryHint,
 }
 
@@ -93,7 +92,7 @@ pub struct Hasher {
 }
 
 impl Hasher {
-    /// A hasher; the seed keeps clients from choosing keys that collide.
+    /// Creates a hasher. A random seed keeps clients from choosing colliding keys.
     pub fn new(seed: u64) -> Self {
         Self {
             secrets: rapidhash::v3::RapidSecrets::seed(seed),
@@ -102,7 +101,7 @@ impl Hasher {
         }
     }
 
-    /// Where a key is at home.
+    /// Computes a key's slot and hash.
     #[inline]
     pub fn hash(&self, bytes: &[u8]) -> KeyHash {
         let hash = rapidhash::v3::rapidhash_v3_seeded(bytes, &self.secrets);

@@ -1,8 +1,7 @@
-//! Which keys have changed, for those who are told of it (`notify-keyspace-events`).
+//! Collects key changes for keyspace notifications (`notify-keyspace-events`).
 //!
-//! Owns the list between two looks at it. Changes are noted where the store makes them, whatever
-//! command or timer led to them; what they are called is the command layer's business. Costs one
-//! test where nobody is told.
+//! The store records a change where it happens, whether a command or a timer caused it, and the
+//! command layer names the event. While disabled, this costs one branch.
 
 #![forbid(unsafe_code)]
 
@@ -11,31 +10,31 @@ use crate::ids::DbId;
 use super::db::Due;
 use super::{Key, Store};
 
-/// What has happened to a key.
+/// The kind of a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum What {
-    /// There was none of that name. It has a value, which is a change of its own.
+    /// The key was created. A separate `Changed` follows for its value.
     Created,
-    /// It has another value.
+    /// The key's value changed.
     Changed {
-        /// Whether it was given an expiry along with that.
+        /// Whether the same write set an expiry.
         expires: bool,
     },
-    /// It expires at another time, or no more (`false`).
+    /// The key's expiry was set (`true`) or removed (`false`).
     Expiry(bool),
-    /// It was removed.
+    /// The key was deleted.
     Removed,
-    /// It has gone with the last part of its value.
+    /// The key was deleted because its collection became empty.
     Emptied,
-    /// Its time had come.
+    /// The key expired.
     Expired,
-    /// There was no memory for it.
+    /// The key was evicted.
     Evicted,
-    /// The time of parts of its value had come.
+    /// Fields of the key's hash expired.
     PartsExpired,
 }
 
-/// One change.
+/// A change to one key.
 #[derive(Debug)]
 pub(crate) struct KeyChange {
     pub(crate) db: DbId,
@@ -44,7 +43,7 @@ pub(crate) struct KeyChange {
 }
 
 impl Store {
-    /// Notes changes from now on, or no more.
+    /// Enables or disables the collection of key changes.
     pub(crate) fn note_changes(&mut self, on: bool) {
         if on != self.changes.is_some() {
             self.changes = on.then(Vec::new);
@@ -52,18 +51,18 @@ impl Store {
         }
     }
 
-    /// Whether something has changed since the last look.
+    /// Whether any change is waiting for [`Store::take_changes`].
     #[inline]
     pub(crate) fn has_changes(&self) -> bool {
         self.changes.as_ref().is_some_and(|changes| !changes.is_empty())
     }
 
-    /// What has changed since the last look.
+    /// Takes the changes collected since the last call.
     pub(crate) fn take_changes(&mut self) -> Vec<KeyChange> {
         self.changes.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Something has happened to a key.
+    /// Records a key change, if collection is enabled.
     #[inline]
     pub(super) fn tell(&mut self, db: DbId, key: Key<'_>, what: What) {
         if self.changes.is_some() {
@@ -81,7 +80,7 @@ impl Store {
         }
     }
 
-    /// The value of a key was changed in part; the key may have gone with the last of it.
+    /// Records a change within a collection, and the key's deletion if it became empty.
     pub(super) fn tell_changed(&mut self, db: DbId, key: Key<'_>, what: What) {
         if self.changes.is_some() {
             self.tell(db, key, what);
@@ -91,7 +90,7 @@ impl Store {
         }
     }
 
-    /// A key, or parts of its value, have expired.
+    /// Records the expiry of a key or of its hash fields.
     pub(super) fn tell_expired(&mut self, db: DbId, key: Key<'_>, due: Due) {
         match due {
             Due::Nothing => {}

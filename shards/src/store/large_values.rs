@@ -1,7 +1,7 @@
-//! What does not fit an entry of one database, by number: entries name it so.
+//! Values that do not fit in an entry, which refers to them by index.
 //!
-//! Owns long values and keys (blobs) and large collections (objects), and says what they take
-//! of the store's memory. Blobs are charged from when they were made, objects while they are
+//! Holds one database's large strings and keys (blobs) and large collections (objects), and
+//! accounts for their memory. Blobs are charged from their creation, objects while they are stored
 //! here.
 
 #![forbid(unsafe_code)]
@@ -13,7 +13,7 @@ use super::blob::Blob;
 use super::memory::Memory;
 use super::object::Object;
 
-/// A long value, a long key or a large collection.
+/// A large string, key or collection, stored outside its entry.
 pub(super) enum HeldValue {
     Blob(Blob),
     Object(Object),
@@ -28,17 +28,17 @@ impl HeldValue {
     }
 }
 
-/// 1 for an object with parts that expire.
+/// Returns 1 if the object has fields with an expiry, and otherwise 0.
 fn expires(object: &Object) -> usize {
     usize::from(object.next_expiry().is_some())
 }
 
-/// See the module's text.
+/// A slab of one database's external values.
 pub(super) struct LargeValues {
     values: Vec<Option<HeldValue>>,
     free: Vec<u32>,
     bytes: usize,
-    /// Objects with parts that expire.
+    /// Number of objects that have fields with an expiry.
     expiring: usize,
     memory: Rc<Memory>,
 }
@@ -48,17 +48,17 @@ impl LargeValues {
         Self { values: Vec::new(), free: Vec::new(), bytes: 0, expiring: 0, memory }
     }
 
-    /// Bytes of all of them, each as often as it is held.
+    /// Total size of the values. A shared blob counts once per reference.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Objects with parts that expire.
+    /// Number of objects that have fields with an expiry.
     pub(super) fn expiring(&self) -> usize {
         self.expiring
     }
 
-    /// Whether there is not even a place for one.
+    /// Whether the table has no slots at all, not even free ones.
     pub(super) fn is_empty(&self) -> bool {
         self.values.is_empty()
     }
@@ -97,23 +97,25 @@ impl LargeValues {
     }
 
     pub(super) fn get(&self, number: u32) -> &HeldValue {
-        self.values[number as usize].as_ref().expect("an entry names it")
+        self.values[number as usize].as_ref().expect("an entry refers to this index")
     }
 
-    /// The blob of that number; none when it is an object.
+    /// Returns the blob at an index, or `None` if it is an object.
     pub(super) fn blob(&self, number: u32) -> Option<&Blob> {
         if let HeldValue::Blob(blob) = self.get(number) { Some(blob) } else { None }
     }
 
-    /// The object of that number; none when it is a blob.
+    /// Returns the object at an index, or `None` if it is a blob.
     pub(super) fn object(&self, number: u32) -> Option<&Object> {
         if let HeldValue::Object(object) = self.get(number) { Some(object) } else { None }
     }
 
-    /// Changes an object where it lies. It may grow or shrink.
+    /// Changes an object in place, and accounts for its new size.
     pub(super) fn change<R>(&mut self, number: u32, work: impl FnOnce(&mut Object) -> R) -> R {
-        let value = self.values[number as usize].as_mut().expect("an entry names it");
-        let HeldValue::Object(object) = value else { unreachable!("its entry says what it is") };
+        let value = self.values[number as usize].as_mut().expect("an entry refers to this index");
+        let HeldValue::Object(object) = value else {
+            unreachable!("the entry header has this type")
+        };
         let (before, expired) = (object.bytes(), expires(object));
         let result = work(object);
         let after = object.bytes();
@@ -125,15 +127,15 @@ impl LargeValues {
         result
     }
 
-    /// Gives back a value that no entry names yet.
+    /// Removes and returns a value that no entry refers to yet.
     pub(super) fn take(&mut self, number: u32) -> HeldValue {
         self.free.push(number);
-        let value = self.values[number as usize].take().expect("it was put there");
+        let value = self.values[number as usize].take().expect("the index is in use");
         self.leave(&value);
         value
     }
 
-    /// Lets go of a value, whose memory goes back in steps where it is much.
+    /// Removes a value. A large one is freed incrementally.
     pub(super) fn discard(&mut self, number: u32) {
         self.free.push(number);
         if let Some(value) = self.values[number as usize].take() {
@@ -144,17 +146,17 @@ impl LargeValues {
         }
     }
 
-    /// Puts another value in the place of one; the entry that names it does not notice.
+    /// Swaps the value at an index, so that its entry needs no update.
     pub(super) fn exchange(&mut self, number: u32, value: HeldValue) -> HeldValue {
         self.arrive(&value);
-        let place = self.values[number as usize].as_mut().expect("an entry names it");
+        let place = self.values[number as usize].as_mut().expect("an entry refers to this index");
         let old = std::mem::replace(place, value);
         self.leave(&old);
         old
     }
 
-    /// Takes any one, whatever names it, before it lets go of it: `first` is told its bytes
-    /// then. The end of a whole database.
+    /// Drops the last value regardless of references, to tear down a flushed database. Calls
+    /// `first` with its size beforehand.
     pub(super) fn drop_any(&mut self, first: impl FnOnce(usize)) {
         if let Some(Some(value)) = self.values.pop() {
             first(value.bytes());
@@ -172,7 +174,7 @@ impl LargeValues {
         offset: usize,
         bytes: &[u8],
     ) -> Result<Option<usize>, OutOfMemory> {
-        let value = self.values[number as usize].as_mut().expect("an entry names it");
+        let value = self.values[number as usize].as_mut().expect("an entry refers to this index");
         let HeldValue::Blob(blob) = value else { return Ok(None) };
         let old = blob.len();
         let written = blob.write_in_place(offset, bytes)?;

@@ -1,7 +1,6 @@
-//! What a flush has swapped out: a whole database, taken apart in steps.
+//! Frees a flushed database incrementally.
 //!
-//! Owns what the database owned. From the flush on none of it is living memory: it all
-//! waits to be given back.
+//! From the flush on, its memory counts as pending release instead of used.
 
 #![forbid(unsafe_code)]
 
@@ -14,10 +13,10 @@ use super::memory::Memory;
 use super::mmap::STEP_BYTES;
 use super::slab::Slab;
 
-/// Long values let go of in a step, unless a step's bytes are gone before.
+/// Maximum large values dropped per step.
 const VALUES: usize = 64;
 
-/// See the module's text.
+/// The remains of a flushed database.
 pub(super) struct FreeingDb {
     large_values: LargeValues,
     slab: Slab,
@@ -41,7 +40,7 @@ impl FreeingDb {
         Self { large_values, slab, index: Some(index), expiry_index, memory }
     }
 
-    /// Gives a step's worth back and says how many bytes; 0: nothing is left.
+    /// Frees one step of memory. Returns the bytes freed, or 0 if nothing is left.
     pub(super) fn free_step(&mut self) -> usize {
         if !self.large_values.is_empty() {
             return self.release_values();
@@ -56,13 +55,13 @@ impl FreeingDb {
         index.memory()
     }
 
-    /// Whether nothing is left of it.
+    /// Whether everything has been freed.
     pub(super) fn is_freed(&self) -> bool {
         self.index.is_none()
     }
 
-    /// Lets go of some values. A reply may hold one still, which lives on as its own; a
-    /// mapping goes where mappings wait.
+    /// Drops some large values. One that a reply still holds stays alive, and mappings are queued
+    /// for incremental unmapping.
     fn release_values(&mut self) -> usize {
         let before = self.memory.waiting();
         let released = || before.saturating_sub(self.memory.waiting());

@@ -1,27 +1,26 @@
-//! A leaf of the index: a hash table of words in cache lines, one home line per word.
+//! An index leaf: a hash table of 64-bit words in cache lines, with one home line per word.
 //!
 //! ```text
-//! word, 64 bits = spilled (1, of the line's first word) | tag (25) | place of the entry (38)
+//! word, 64 bits = spilled (1, of the line's first word) | tag (25) | slab pointer (38)
 //! line, 64 bytes = 8 words; 0 is an empty one
 //! home line = the tag's low bits scaled to the number of lines: monotone in the tag
 //! ```
 //!
-//! A word whose home line is full goes to the next line that has room (wrapping around),
-//! and every full line passed is marked spilled. Marks stay until a rebuild, which comes
-//! after as many removals as the leaf has words, or with a change of size. Because home is
-//! monotone in the tag, moving words never needs the entries, and a scan can resume at a tag
-//! whatever size the leaf has by then.
+//! A word whose home line is full goes to the next line with room, wrapping around, and marks each
+//! full line as spilled. Marks stay until a rebuild, which follows a resize or as many removals as
+//! the leaf has words. Because the home line is monotone in the tag, rebuilding never reads
+//! entries, and a scan can resume at a tag after any resize.
 
 #![forbid(unsafe_code)]
 
 use super::slab::SLAB_PTR_BITS;
 
-/// Words of a line.
+/// Words per cache line.
 pub(super) const LINE_WORDS: usize = 8;
-/// Words of a line, on average, from which on a leaf grows. Measured: the spill chains
-/// stay within 1.1 lines a lookup.
+/// Average words per line at which a leaf grows. At this load, a lookup was measured to read at
+/// most 1.1 lines on average.
 pub(super) const FULL_WORDS: usize = 6;
-/// Most lines of a leaf: 16 KiB, rebuilt in about 5 us. Past it a slot gets more leaves.
+/// Maximum lines per leaf: 16 KiB, rebuilt in about 5 us. A larger slot splits into several leaves.
 pub(super) const MAX_LINES: usize = 256;
 /// Bits of a tag.
 pub(super) const TAG_BITS: u32 = 25;
@@ -73,7 +72,7 @@ pub(super) struct EntryPos {
     pub(super) word: usize,
 }
 
-/// The home line of a tag in a leaf of `lines` lines that discerns by the low `bits` bits.
+/// The home line of a tag, in a leaf of `lines` lines that uses the low `bits` tag bits.
 #[inline]
 pub(super) fn home(tag: Tag, bits: u32, lines: usize) -> usize {
     let low = u64::from(tag.0) & ((1 << bits) - 1);
@@ -85,9 +84,10 @@ pub(super) fn first_of_line(line: usize, bits: u32, lines: usize) -> u64 {
     ((line as u64) << bits).div_ceil(lines as u64)
 }
 
-/// One bit for each word of a line that has this tag, an empty one included when the tag
-/// is 0. Without branches, since where in a line a word is cannot be predicted, and on the
-/// upper halves, where the tag is, so that the compiler compares four at a time.
+/// Returns a bitmask of the words in a line that have this tag; tag 0 also matches empty words.
+///
+/// Branch-free, because a word's position is unpredictable. Compares only the upper 32 bits, so
+/// that the compiler handles four words at a time.
 #[inline(always)]
 fn matching(line: &[u64; LINE_WORDS], tag: Tag) -> u32 {
     const UPPER_MASK: u32 = (TAG_MASK >> 32) as u32;
@@ -131,7 +131,7 @@ pub(super) fn find(
     None
 }
 
-/// The first entry in the home line that may be the one, for prefetching.
+/// The first entry in the home line with a matching tag, for prefetching.
 #[inline]
 pub(super) fn candidate(lines: &[[u64; LINE_WORDS]], bits: u32, tag: Tag) -> Option<u64> {
     let words = &lines[home(tag, bits, lines.len())];
@@ -140,7 +140,7 @@ pub(super) fn candidate(lines: &[[u64; LINE_WORDS]], bits: u32, tag: Tag) -> Opt
     (mask != 0 && place != 0).then_some(place)
 }
 
-/// Puts a word in. There must be room in some line.
+/// Inserts a word. The leaf must not be full.
 pub(super) fn insert(lines: &mut [[u64; LINE_WORDS]], bits: u32, new: IndexEntry) {
     let count = lines.len();
     let mut line = home(new.tag(), bits, count);
@@ -156,12 +156,12 @@ pub(super) fn insert(lines: &mut [[u64; LINE_WORDS]], bits: u32, new: IndexEntry
     unreachable!("a leaf grows before it is full");
 }
 
-/// Takes a word out. The line stays marked, since words beyond it are still there.
+/// Removes a word. The spill mark stays, because later words may depend on it.
 pub(super) fn remove(lines: &mut [[u64; LINE_WORDS]], at: EntryPos) {
     lines[at.line][at.word] &= SPILLED;
 }
 
-/// Puts another place into a word.
+/// Replaces the slab pointer in a word.
 pub(super) fn replace(lines: &mut [[u64; LINE_WORDS]], at: EntryPos, place: u64) {
     let word = &mut lines[at.line][at.word];
     *word = *word & !SLAB_PTR_MASK | place;
@@ -193,7 +193,7 @@ pub(super) fn homed_at(
     }
 }
 
-/// How many lines a leaf of `words` words should have, growing by about an eighth.
+/// The number of lines for a leaf with `words` words. Sizes grow in steps of about an eighth.
 pub(super) fn lines_for(words: usize) -> usize {
     let least = (words + 1).div_ceil(FULL_WORDS).max(1);
     if least <= 16 {

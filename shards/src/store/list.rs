@@ -1,7 +1,6 @@
-//! Lists: elements in an order, quick at both ends.
+//! The list type: a sequence of elements with fast access to both ends.
 //!
-//! Owns how elements are written. A small list lies in its entry; a large one is a sequence
-//! with an entry of its own.
+//! A small list is stored inline in its entry, and a large one as an external object.
 
 #![forbid(unsafe_code)]
 
@@ -15,11 +14,11 @@ use super::packed::{Length, frame_end, frame_start, framed};
 use super::sequence::{Items, Place, Sequence, SequenceRef};
 use super::{Change, View};
 
-/// Most bytes of a list in its entry, which is written anew with each change: elements come
-/// and go more often than fields do.
+/// Maximum size of an inline list. It is small because every change rewrites the list, and lists
+/// change more often than hashes.
 const PACKED_BYTES: usize = 1 << 10;
 
-/// How elements lie in a leaf.
+/// Leaf layout of list elements, which can be traversed in both directions.
 #[derive(Clone, Debug)]
 pub(super) struct Elements;
 
@@ -44,22 +43,21 @@ impl Items for Elements {
 /// One of the ends of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// Where the first element is.
+    /// The head of the list.
     Left,
-    /// Where the last one is.
+    /// The tail of the list.
     Right,
 }
 
-/// See the module's text.
+/// A Redis list.
 #[derive(Clone, Debug)]
 pub struct List {
     elements: Sequence<Elements>,
-    /// Whether it has passed what `list-max-listpack-size` allows, and not gone back to half
-    /// of it since.
+    /// Whether the list has exceeded `list-max-listpack-size` and not shrunk to half of it since.
     beyond: bool,
 }
 
-/// One to be read.
+/// A borrowed list, inline or external.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ListRef<'a> {
     elements: SequenceRef<'a, Elements>,
@@ -111,12 +109,12 @@ impl<'a> View<'a, List> {
         self.value.elements.len()
     }
 
-    /// As OBJECT ENCODING names it.
+    /// The name that OBJECT ENCODING reports.
     pub(crate) fn encoding(self) -> &'static str {
         if self.value.beyond { "quicklist" } else { "listpack" }
     }
 
-    /// The element of a rank.
+    /// The element at index `rank`.
     pub(crate) fn get(self, rank: usize) -> Option<&'a [u8]> {
         let elements = self.value.elements;
         elements.item(elements.at(rank)).map(|item| framed(item, 0))
@@ -132,7 +130,7 @@ impl<'a> View<'a, List> {
         elements.item(place).map(|item| framed(item, 0))
     }
 
-    /// Visits the elements of these ranks while `visit` says so; `from` says at which end.
+    /// Visits the elements in `ranks`, starting at the end `from`, until `visit` returns `false`.
     pub(crate) fn walk(
         self,
         ranks: Range<usize>,
@@ -154,9 +152,9 @@ impl<'a> View<'a, List> {
     }
 }
 
-/// All that changes a list.
+/// Write operations on a list.
 impl Change<'_, List> {
-    /// Puts an element before the first or behind the last.
+    /// Prepends or appends an element.
     pub(crate) fn push(&mut self, end: End, element: &[u8]) {
         let place = match end {
             End::Left => Place::default(),
@@ -167,7 +165,7 @@ impl Change<'_, List> {
         self.put(place, element);
     }
 
-    /// Puts an element where one of a rank is, which comes behind it.
+    /// Inserts an element at index `rank`.
     pub(crate) fn insert(&mut self, rank: usize, element: &[u8]) {
         let place = self.value.elements.by_ref().at(rank);
         self.note(Part::Inserted, |out| {
@@ -184,7 +182,7 @@ impl Change<'_, List> {
         self.weigh(0, 0);
     }
 
-    /// Puts another element in the place of one.
+    /// Replaces the element at index `rank`.
     pub(crate) fn set(&mut self, rank: usize, element: &[u8]) {
         let place = self.value.elements.by_ref().at(rank);
         let (before, behind) = (Length::before(element.len()), Length::behind(element.len()));
@@ -195,13 +193,13 @@ impl Change<'_, List> {
         let old = self.value.elements.content();
         self.value.elements.replace(place, &[before.bytes(), element, behind.bytes()]);
         self.changed = true;
-        // As in Valkey, the new one is weighed while the old one is there.
+        // As in Valkey, check the size limit with both the old and the new element.
         let bytes = (old + element.len()).saturating_sub(self.value.elements.content());
         self.weigh(1, bytes);
-        self.weigh(0, 0); // it may be small again without it
+        self.weigh(0, 0); // and again without the old element
     }
 
-    /// Takes the elements of these ranks out.
+    /// Removes the elements in the index range `ranks`.
     pub(crate) fn remove(&mut self, ranks: Range<usize>) {
         if !ranks.is_empty() {
             self.value.elements.remove_range(ranks.start, ranks.len());
@@ -211,7 +209,7 @@ impl Change<'_, List> {
         }
     }
 
-    /// Takes the element at an end out.
+    /// Removes the first or last element.
     pub(crate) fn pop(&mut self, end: End) {
         let elements = self.value.elements.by_ref();
         let place = match end {
@@ -235,17 +233,17 @@ impl Change<'_, List> {
             out.extend_from_slice(&(ranks.len() as u64).to_le_bytes());
         });
         if let Some(log) = &mut self.log {
-            *log.changes += ranks.len() as u64 - 1; // each element is one
+            *log.changes += ranks.len() as u64 - 1; // count one change per element
         }
     }
 
-    /// Says whether it is a large one by now: in form, and by the setting, for which there may
-    /// be more elements and bytes than there are.
+    /// Updates the storage form and the reported encoding. The latter is checked as if the list had
+    /// `more` further elements and `more_bytes` further bytes.
     fn weigh(&mut self, more: usize, more_bytes: usize) {
         if self.value.elements.packed_bytes() > Some(PACKED_BYTES) {
             self.value.elements.spread();
         }
-        // As many bytes or elements as the setting says, or half of them on the way back.
+        // A quicklist converts back only at half the limit.
         let share = if self.value.beyond { 2 } else { 1 };
         let fits = match self.packing.list_size {
             size if size < 0 => {

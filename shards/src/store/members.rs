@@ -1,10 +1,9 @@
-//! Members of a large sorted set, each with its score, by numbers that stay.
+//! The members and scores of a large sorted set, addressed by stable IDs.
 //!
-//! Owns their bytes: sixteen to a page, without a pointer between them. Numbers of members
-//! that have gone are given to new ones.
+//! Members are packed sixteen to a page, without pointers. IDs of removed members are reused.
 //!
 //! ```text
-//! number  = 16 * page + place in it
+//! ID      = 16 * page + index in the page
 //! member  = string of: u8 n | the first n bytes of the score | name      (ranking::Code)
 //! removed = an empty string, or nothing at the end of a page
 //! ```
@@ -14,15 +13,15 @@
 use super::packed::{Length, splice, string, string_end};
 use super::ranking::{Code, decode};
 
-/// Members of a page.
+/// Members per page.
 const PAGE: u32 = 16;
-/// Pages that lie together, so that none is moved far as their number grows.
+/// Pages per chunk. Chunking bounds the copy when the number of pages grows.
 const CHUNK: usize = 256;
-/// What a page costs beyond its bytes.
+/// Memory overhead of every page.
 const PAGE_COST: usize = size_of::<Vec<u8>>();
-/// What the allocator needs for a page that has members.
+/// Allocator overhead of a non-empty page.
 const ALLOCATION_COST: usize = 16;
-/// See the module's text.
+/// An arena of sorted set members with their scores.
 #[derive(Clone, Debug)]
 pub(super) struct Members {
     chunks: Vec<Vec<Vec<u8>>>,
@@ -41,7 +40,7 @@ impl Members {
         Self { chunks: Vec::new(), pages: 0, open_pages: Vec::new(), bytes: 0 }
     }
 
-    /// Members with the numbers of their positions.
+    /// Builds an arena in which each member's ID is its index in `members`.
     pub(super) fn of(members: &[(f64, &[u8])]) -> Self {
         let (mut new, mut bytes) = (Self::new(), Vec::new());
         for members in members.chunks(PAGE as usize) {
@@ -68,7 +67,7 @@ impl Members {
         &self.chunks[page / CHUNK][page % CHUNK]
     }
 
-    /// Where a member begins in its page.
+    /// A member's byte offset in its page.
     #[inline]
     fn start(page: &[u8], number: u32) -> usize {
         (0..number % PAGE).fold(0, |at, _| string_end(page, at))
@@ -90,7 +89,7 @@ impl Members {
         self.bytes += heap_bytes(page);
     }
 
-    /// Writes the string of a number; empty parts mark it as unused.
+    /// Writes the member with ID `number`. Empty parts mark the ID as unused.
     fn write(page: &mut Vec<u8>, number: u32, parts: [&[u8]; 2]) {
         let start = Self::start(page, number);
         let end = if start == page.len() { start } else { string_end(page, start) };
@@ -98,7 +97,7 @@ impl Members {
         splice(page, start..end, &[length.bytes(), parts[0], parts[1]]);
     }
 
-    /// The used places of the page of `number`, one bit each.
+    /// Bitmask of the used IDs in the page of `number`.
     fn used_places(&self, number: u32) -> u16 {
         let (page, mut at, mut place, mut used) = (self.page(number), 0, 0, 0);
         while at < page.len() {
@@ -120,7 +119,7 @@ impl Members {
         self.pages - 1
     }
 
-    /// Adds a member and returns its number.
+    /// Adds a member and returns its ID.
     pub(super) fn add(&mut self, score: f64, name: &[u8]) -> u32 {
         let page = self.open_pages.pop().unwrap_or_else(|| self.add_page());
         let used = self.used_places(page * PAGE);
@@ -132,7 +131,7 @@ impl Members {
         number
     }
 
-    /// Gives a member another score.
+    /// Updates a member's score.
     pub(super) fn set_score(&mut self, number: u32, score: f64, name: &[u8]) {
         self.edit(number, |page| Self::write(page, number, [Code::of(score).bytes(), name]));
     }
@@ -155,8 +154,8 @@ impl Members {
         });
     }
 
-    /// Visits the members of about `count` numbers from a cursor on, and returns the next one;
-    /// 0 is both the start and the end.
+    /// Visits the members of about `count` IDs from `cursor`, and returns the next cursor; 0 is
+    /// both start and end.
     pub(super) fn scan<'a>(
         &'a self,
         cursor: u64,
@@ -179,7 +178,7 @@ impl Members {
         if last < pages { last } else { 0 }
     }
 
-    /// Lets go of some pages; `false` when nothing is left.
+    /// Frees one page. Returns `false` when nothing is left.
     pub(super) fn free_step(&mut self) -> bool {
         while let Some(chunk) = self.chunks.last_mut() {
             if let Some(page) = chunk.pop() {

@@ -1,12 +1,11 @@
-//! What the memory of one store is spent on, and what of it waits to be given back.
+//! Memory accounting of one store, and the queue of memory pending release.
 //!
-//! Owns the counts, and the mappings of long values that nobody holds any more. The
-//! databases, values and builders of a store share it on their one thread: each says what it
-//! takes and lets go of where that happens, so that the sums need no adding up. Never gives
-//! anything back where the last reference drops, which may be amid a request.
+//! A store's databases, values and builders share one instance on their thread, and update it as
+//! they allocate and free, so totals are always current. Large allocations are never released when
+//! their last reference drops, because that may happen during a request.
 //!
 //! ```text
-//! the system -> living (arrives, is stored, is sent) -> waiting -> the system
+//! the system -> living (being received, stored or sent) -> waiting -> the system
 //! ```
 
 #![forbid(unsafe_code)]
@@ -19,33 +18,33 @@ use super::mmap::{Mapping, STEP_BYTES};
 use super::object::Object;
 use super::use_count::UseCounter;
 
-/// See the module's text.
+/// A store's memory counters, and its freed values pending release.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
-    /// Bytes of pieces, index and long values in use.
+    /// Bytes in use by entries, the index and large values.
     living: Cell<usize>,
-    /// Bytes that nobody uses and that the system has not got back.
+    /// Bytes that are unused but not yet returned to the system.
     waiting: Cell<usize>,
-    /// Bytes got from the system since some were last given back.
+    /// Bytes obtained from the system since the last release.
     taken: Cell<usize>,
     dead: RefCell<Vec<Mapping>>,
-    /// Large collections that nobody needs any more.
+    /// Dropped large collections, to be freed incrementally.
     dead_objects: RefCell<Vec<Object>>,
-    /// Long values and large collections that have been given back in steps, or will be.
+    /// Total number of values ever queued for incremental freeing.
     freed_later: Cell<u64>,
     /// Entries moved or removed so far, over all databases of a store.
     moves: Cell<u64>,
-    /// How uses of keys are counted.
+    /// Settings and state of the LFU counters.
     pub(super) uses: UseCounter,
     last_generation: Cell<u32>,
-    /// Requests to refuse before any is granted again.
+    /// Number of upcoming allocations to fail, for fault injection.
     refusals: Cell<u32>,
     /// See [`super::Store::set_filling`].
     filling: Cell<bool>,
 }
 
 impl Memory {
-    /// Asks whether the system is to be asked for memory.
+    /// Call before allocating from the system. Fails while allocation faults are injected.
     pub(super) fn ask(&self) -> Result<(), OutOfMemory> {
         match self.refusals.get().checked_sub(1) {
             None => Ok(()),
@@ -64,12 +63,12 @@ impl Memory {
         self.filling.get()
     }
 
-    /// Refuses so many requests, as the system might.
+    /// Makes the next `requests` allocations fail.
     pub(super) fn refuse(&self, requests: u32) {
         self.refusals.set(requests);
     }
 
-    /// Those that have not come yet.
+    /// Number of injected allocation failures still pending.
     pub(super) fn refusals(&self) -> u32 {
         self.refusals.get()
     }
@@ -80,46 +79,46 @@ impl Memory {
         self.living.get()
     }
 
-    /// Bytes that wait to be given back.
+    /// Bytes pending release.
     pub(super) fn waiting(&self) -> usize {
         self.waiting.get()
     }
 
-    /// So many more bytes are in use.
+    /// Adds to the bytes in use.
     #[inline]
     pub(super) fn grow(&self, bytes: usize) {
         self.living.set(self.living.get() + bytes);
     }
 
-    /// So many bytes are in use no more.
+    /// Subtracts from the bytes in use.
     #[inline]
     pub(super) fn shrink(&self, bytes: usize) {
-        debug_assert!(self.living.get() >= bytes, "let go of what was held");
+        debug_assert!(self.living.get() >= bytes, "cannot free more than is in use");
         self.living.set(self.living.get().saturating_sub(bytes));
     }
 
-    /// So many bytes have come from the system.
+    /// Records bytes newly obtained from the system.
     pub(super) fn take(&self, bytes: usize) {
         self.taken.set(self.taken.get() + bytes);
     }
 
-    /// How many bytes have come from the system since this was last asked.
+    /// Returns and resets the count of bytes obtained from the system.
     pub(super) fn taken(&self) -> usize {
         self.taken.take()
     }
 
-    /// So many more bytes wait.
+    /// Adds to the bytes pending release.
     pub(super) fn wait(&self, bytes: usize) {
         self.waiting.set(self.waiting.get() + bytes);
     }
 
-    /// So many bytes wait no more.
+    /// Subtracts from the bytes pending release.
     pub(super) fn wait_no_more(&self, bytes: usize) {
-        debug_assert!(self.waiting.get() >= bytes, "what goes has waited");
+        debug_assert!(self.waiting.get() >= bytes, "cannot release more than is pending");
         self.waiting.set(self.waiting.get().saturating_sub(bytes));
     }
 
-    /// Takes the mapping of a dead value of which `len` bytes were written.
+    /// Queues the mapping of a dropped value, of which `len` bytes were written, for unmapping.
     pub(super) fn unmap_later(&self, mut mapping: Mapping, len: usize) {
         self.freed_later.set(self.freed_later.get() + 1);
         mapping.trim(len);
@@ -127,8 +126,8 @@ impl Memory {
         self.dead.borrow_mut().push(mapping);
     }
 
-    /// Takes a collection that nobody needs any more. A small one goes at once: that takes
-    /// less than a step.
+    /// Queues a dropped collection for incremental freeing. One smaller than a step is freed at
+    /// once.
     pub(super) fn free_later(&self, object: Object) {
         if object.bytes() > STEP_BYTES {
             self.freed_later.set(self.freed_later.get() + 1);
@@ -137,8 +136,7 @@ impl Memory {
         }
     }
 
-    /// Takes a step's worth of a dead collection apart and says how many bytes; 0: there is
-    /// none.
+    /// Frees one step of the queued collections. Returns the bytes freed, or 0 if there are none.
     fn free_step(&self) -> usize {
         let mut objects = self.dead_objects.borrow_mut();
         let mut released = 0;
@@ -156,12 +154,12 @@ impl Memory {
         released
     }
 
-    /// Values that wait to be given back, and how many ever did.
+    /// Returns the number of values queued for freeing now, and in total.
     pub(super) fn freed_later(&self) -> (usize, u64) {
         (self.dead.borrow().len() + self.dead_objects.borrow().len(), self.freed_later.get())
     }
 
-    /// Gives a step's worth of dead values back and says how many bytes; 0: there are none.
+    /// Releases one step of the queued values. Returns the bytes released, or 0 if there are none.
     pub(super) fn release_step(&self) -> usize {
         let released = self.free_step();
         if released > 0 {
@@ -181,20 +179,20 @@ impl Memory {
         }
     }
 
-    /// The next serial number of a database's content.
+    /// Allocates the generation of a new or flushed database.
     pub(super) fn next_generation(&self) -> DbGeneration {
         let generation = self.last_generation.get();
         self.last_generation.set((generation + 1) % DbGeneration::NUMBERS);
         DbGeneration(generation)
     }
 
-    /// How often an entry was moved or removed.
+    /// Number of entry moves and removals so far.
     #[inline]
     pub(super) fn moves(&self) -> u64 {
         self.moves.get()
     }
 
-    /// An entry was moved or removed, or databases have changed places.
+    /// Invalidates all entry hints, after an entry was moved or removed or databases were swapped.
     #[inline]
     pub(super) fn note_move(&self) {
         self.moves.set(self.moves.get() + 1);

@@ -1,8 +1,8 @@
-//! Memory straight from the system, given back in steps.
+//! Anonymous memory mappings that can be unmapped in steps.
 //!
-//! Owns one anonymous mapping: zeroed, of small pages (a huge page is zeroed at once, which
-//! stalls), and without memory until it is written. Unsafe because it maps and unmaps; who
-//! reads and writes it answers for that himself.
+//! Mappings are zeroed and committed on first write. Huge pages are disabled, because zeroing one
+//! stalls the thread. Unsafe because it calls `mmap` and `munmap`; users are responsible for their
+//! own accesses.
 #![allow(unsafe_code)]
 
 use std::ptr::NonNull;
@@ -15,10 +15,10 @@ use rustix::param::page_size;
 
 use super::OutOfMemory;
 
-/// Memory given back in one step: about 20 us. A multiple of every page size up to 64 KiB.
+/// Bytes unmapped in one step: about 20 us. A multiple of every page size up to 64 KiB.
 pub(super) const STEP_BYTES: usize = 256 << 10;
 
-/// See the module's text.
+/// An owned anonymous mapping, unmapped on drop.
 #[derive(Debug)]
 pub(super) struct Mapping {
     start: NonNull<u8>,
@@ -26,7 +26,7 @@ pub(super) struct Mapping {
 }
 
 impl Mapping {
-    /// At least that many bytes of address space.
+    /// Maps at least `bytes` bytes of address space.
     pub(super) fn new(bytes: usize) -> Result<Self, OutOfMemory> {
         let bytes = bytes.max(1).next_multiple_of(page_size());
         // SAFETY: a fresh mapping at an address of the kernel's choice.
@@ -49,67 +49,64 @@ impl Mapping {
         self.start
     }
 
-    /// Bytes that are mapped still.
+    /// Number of bytes still mapped.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Has the system give the memory of some of its pages at once, which takes a quarter of the
-    /// time that it takes page by page. `start` and `bytes` are whole pages of a mapping.
+    /// Prefaults pages, which is four times faster than faulting them one by one. The range must be
+    /// whole pages of a mapping.
     pub(super) fn populate(start: NonNull<u8>, bytes: usize) {
         // SAFETY: changes no content, and fails where nothing is mapped. Failure costs speed only.
         let _ = unsafe { madvise(start.as_ptr().cast(), bytes, Advice::LinuxPopulateWrite) };
     }
 
-    /// Lets go of it without unmapping.
+    /// Gives up ownership without unmapping.
     pub(super) fn into_start(self) -> NonNull<u8> {
         std::mem::ManuallyDrop::new(self).start
     }
 
-    /// Takes back what [`Mapping::into_start`] let go of.
+    /// Reconstructs a mapping from [`Mapping::into_start`].
     ///
     /// # Safety
-    /// `start` came from `into_start` of a mapping of so many bytes, and nobody else takes
-    /// it back or uses it from now on.
+    /// `start` must come from `into_start` of a mapping of `bytes` bytes, and the caller must be
+    /// its only owner and user.
     pub(super) unsafe fn from_start(start: NonNull<u8>, bytes: usize) -> Self {
         Self { start, bytes }
     }
 
-    /// Gives a step's worth at the end back and says how many bytes. Nobody may use the
-    /// memory any more.
+    /// Unmaps one step from the end, and returns its size. The mapping must no longer be in use.
     pub(super) fn release_step(&mut self) -> usize {
         let keep = self.bytes.saturating_sub(1) / STEP_BYTES * STEP_BYTES;
         self.unmap_from(keep)
     }
 
-    /// Gives back what lies behind the first `len` bytes, whose pages were never written.
+    /// Unmaps the never-written pages after the first `len` bytes.
     pub(super) fn trim(&mut self, len: usize) {
         self.unmap_from(len.next_multiple_of(page_size()));
     }
 
-    /// Grows to at least that many bytes, which may move it; what is new is zero.
+    /// Grows the mapping to at least `bytes` bytes, possibly moving it. New bytes are zero.
     pub(super) fn grow(&mut self, bytes: usize) -> Result<(), OutOfMemory> {
         let bytes = bytes.next_multiple_of(page_size());
         if bytes <= self.bytes {
             return Ok(());
         }
         let old = self.start.as_ptr().cast();
-        // SAFETY: the whole of a mapping of ours; `&mut self` says that nobody has an
-        // address in it.
+        // SAFETY: the range is our whole mapping, and `&mut self` rules out references into it.
         let start = unsafe { mremap(old, self.bytes, bytes, MremapFlags::MAYMOVE) };
         let start = start.ok().and_then(|p| NonNull::new(p.cast::<u8>())).ok_or(OutOfMemory)?;
         (self.start, self.bytes) = (start, bytes);
         Ok(())
     }
 
-    /// Unmaps all but the first `keep` bytes and says how many that were.
+    /// Unmaps all but the first `keep` bytes, and returns the bytes unmapped.
     fn unmap_from(&mut self, keep: usize) -> usize {
         let tail_bytes = self.bytes.saturating_sub(keep);
         if tail_bytes > 0 {
             // SAFETY: inside the mapping or just behind it.
             let tail = unsafe { self.start.as_ptr().add(keep) };
-            // SAFETY: whole pages of a mapping of ours that nobody uses any more. Failure
-            // leaves them mapped, which is only a leak.
+            // SAFETY: these are whole, unused pages of our mapping. A failure only leaks them.
             let _ = unsafe { munmap(tail.cast(), tail_bytes) };
             self.bytes = keep;
         }
@@ -128,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_goes_back_in_steps_from_its_end() {
+    fn mapping_is_released_in_steps_from_its_end() {
         let mut mapping = Mapping::new(2 * STEP_BYTES + 1).expect("memory");
         assert_eq!(mapping.bytes(), 2 * STEP_BYTES + page_size());
         assert_eq!(mapping.release_step(), page_size());
@@ -138,9 +135,9 @@ mod tests {
     }
 
     #[test]
-    fn growing_keeps_what_was_written() {
+    fn growing_preserves_contents() {
         let mut mapping = Mapping::new(page_size()).expect("memory");
-        // SAFETY: the first byte of a mapping that nobody else knows.
+        // SAFETY: the first byte of a mapping that only this test uses.
         unsafe { mapping.start().write(7) };
         mapping.grow(100 * page_size() + 1).expect("memory");
         assert_eq!(mapping.bytes(), 101 * page_size());

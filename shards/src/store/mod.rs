@@ -1,9 +1,9 @@
 //! The keys and values of one shard.
 //!
-//! Owns sixteen databases of values of all kinds, their expiry, and the memory of all of it. Reads no
-//! clock (`now` comes in), draws no randomness of its own (a seed comes in), never blocks,
-//! and never pauses for growth, release or expiry: long work waits for [`Store::tick`],
-//! which does it in steps. docs/internals/store.md draws the bytes.
+//! A store holds the logical databases, with their expiry, eviction and memory accounting. It is
+//! deterministic: callers pass in the time and a random seed. It never blocks or pauses for growth,
+//! freeing or expiry; [`Store::tick`] does long work in steps. docs/internals/store.md describes
+//! the memory layout.
 
 mod active_expiry;
 mod blob;
@@ -98,13 +98,13 @@ use evict::EvictionPool;
 use lazy_free::FreeingDb;
 use memory::Memory;
 
-/// Bytes of one part of a long reply.
+/// Size of one chunk of a large reply.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Longest value, as in Redis (`proto-max-bulk-len`'s default).
+/// Maximum length of a value, as in Redis (the default of `proto-max-bulk-len`).
 pub const MAX_VALUE_BYTES: usize = 512 << 20;
 
-/// The allocator or the address space refused. Nothing was changed.
+/// Error for a failed allocation or mapping. The store is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutOfMemory;
 
@@ -116,12 +116,12 @@ impl fmt::Display for OutOfMemory {
 
 impl std::error::Error for OutOfMemory {}
 
-/// Why a value was not changed.
+/// Error from changing a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// It is of another kind.
+    /// The key holds another type.
     WrongKind,
-    /// There is no memory for it. Nothing was changed.
+    /// Memory is exhausted. The store is unchanged.
     OutOfMemory,
 }
 
@@ -137,18 +137,18 @@ impl From<OutOfMemory> for Refused {
     }
 }
 
-/// Where a scan goes on; 0 is both the start and the end. Below 2^40.
+/// A SCAN cursor: a slot and a hash tag within it, below 2^40. 0 is both start and end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScanCursor(pub u64);
 
-/// What a scan is to walk over.
+/// The range of keys that [`Store::scan`] visits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanRange {
-    /// Where it goes on.
+    /// The cursor to start from.
     pub from: ScanCursor,
-    /// The last slot, itself included.
+    /// The last slot to scan, inclusive.
     pub last: SlotId,
-    /// Whether keys are visited that have expired and were not met since.
+    /// Whether to include expired keys that have not been removed yet.
     pub expired: bool,
 }
 
@@ -158,35 +158,35 @@ impl ScanCursor {
         Self(u64::from(slot.get()) << leaf::TAG_BITS)
     }
 
-    /// The slot where it goes on; none when it is beyond all.
+    /// The cursor's slot, or `None` past the last slot.
     pub fn slot(self) -> Option<SlotId> {
         SlotId::new(u16::try_from(self.0 >> leaf::TAG_BITS).ok()?)
     }
 }
 
-/// What [`Store::tick`] wants next.
+/// The time at which [`Store::tick`] should be called again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextTick {
-    /// There is more to do: soon.
+    /// Soon, because work remains.
     Soon,
-    /// Something expires then.
+    /// At this time, when a key may expire.
     At(UnixMs),
-    /// Nothing to do until something changes.
+    /// Not until the store changes.
     Idle,
 }
 
-/// How a store is set up.
+/// Parameters of a new store.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// Logical databases.
+    /// Number of logical databases.
     pub databases: u8,
     /// Seeds hashing and sampling.
     pub seed: u64,
-    /// Where hits, evictions and so on are counted.
+    /// Counters of hits, expirations, evictions and so on.
     pub stats: Arc<ShardStats>,
 }
 
-/// See the module's text.
+/// The keyspace of one shard: its databases, with expiry, eviction and memory accounting.
 pub struct Store {
     dbs: Vec<Db>,
     hasher: Hasher,
@@ -199,19 +199,19 @@ pub struct Store {
     stats: Arc<ShardStats>,
     /// ACL users and function libraries.
     pub catalog: Catalog,
-    /// Who wants to know of changed keys.
+    /// The keys that clients WATCH.
     pub watches: WatchTable,
     /// Slots that expiry and eviction must leave alone.
     pub pins: PinnedSlots,
     defrag: DefragState,
     dumps: Vec<dump::Dump>,
-    /// Where changes within collections are taken down, if anywhere.
+    /// Records all changes for the journal and replicas, if either exists.
     pub recorder: Option<Box<Recorder>>,
-    /// Keys that have changed, while somebody is told of them.
+    /// Pending key changes, while keyspace notifications are enabled.
     changes: Option<Vec<KeyChange>>,
-    /// Records of the change under way, reused.
+    /// Scratch buffer for the records of a collection change.
     parts: Vec<u8>,
-    /// The slots that are at home here.
+    /// The slots that this shard owns.
     own_slots: SlotRange,
     /// See [`Store::hide`].
     hidden: StripeSet,
@@ -224,7 +224,7 @@ impl fmt::Debug for Store {
 }
 
 impl Store {
-    /// An empty store; takes memory with the first write.
+    /// Creates an empty store. It maps memory at the first write.
     pub fn new(config: StoreConfig) -> Self {
         let memory = Rc::new(Memory::default());
         let databases = usize::from(config.databases);
@@ -268,26 +268,27 @@ impl Store {
         &mut self.dbs[usize::from(db.0)]
     }
 
-    /// As soon as a key is known: asks for the head of its slot.
+    /// Prefetches the index head of a key's slot. Call as soon as the key is parsed.
     #[inline]
     pub fn prefetch_head(&self, db: DbId, at: KeyHash) {
         self.db(db).prefetch_head(at);
     }
 
-    /// First phase of a batch: asks for the index lines of a key.
+    /// First prefetch phase of a batch: fetches a key's index line.
     pub fn prefetch_line(&self, db: DbId, at: KeyHash) {
         self.db(db).prefetch_line(at);
     }
 
-    /// Second phase: asks for the entry that the line points to, and returns where it is.
+    /// Second prefetch phase: fetches the entry that the index line points to, and returns a hint
+    /// to it.
     pub fn prefetch_entry(&self, db: DbId, at: KeyHash) -> EntryHint {
         self.db(db).prefetch_entry(at)
     }
 
-    /// The string that a key has. `touch` makes it the most recently used.
+    /// Returns the string at `key`. `touch` updates its LRU and LFU state.
     ///
     /// # Errors
-    /// When its value is of another kind.
+    /// Fails if the key holds another type.
     pub fn get(
         &mut self,
         db: DbId,
@@ -299,39 +300,38 @@ impl Store {
         self.db_mut(db).get(key, now, touch)
     }
 
-    /// Counts uses of keys from now on, for eviction by LFU, or does not.
+    /// Enables the LFU counters with these settings, or disables them.
     pub fn count_uses(&mut self, how: Option<UseCounting>) {
         self.memory.uses.set(how);
     }
 
-    /// Makes a key the most recently used; `false` when there is none.
+    /// Marks a key as used. Returns `false` if it does not exist.
     pub fn touch(&mut self, db: DbId, key: Key<'_>, now: Now) -> bool {
-        // A string or not: it is used.
+        // A type error also means that the key exists and was touched.
         !matches!(self.get(db, key, now, true), Ok(None))
     }
 
-    /// What is known of a key besides its value; does not count as a use.
+    /// Returns a key's metadata, without counting as a use.
     pub fn entry(&mut self, db: DbId, key: Key<'_>, now: Now) -> Option<EntryInfo> {
         self.expire_if_due(db, key, now);
         self.db(db).info(key, now)
     }
 
-    /// So many new keys are about to come to a slot: makes its index as large at once as it would
-    /// become.
+    /// Reserves index space for `keys` new keys in a slot.
     pub(crate) fn expect_keys(&mut self, db: DbId, slot: SlotId, keys: usize) {
         self.db_mut(db).expect_keys(slot, keys);
     }
 
-    /// Whether very much is about to be written, as when keys are loaded: then memory comes from
-    /// the system in larger portions, of which some may not be needed.
+    /// Enables bulk-load mode, in which slab pages are prefaulted whole although parts may stay
+    /// unused.
     pub fn set_filling(&mut self, filling: bool) {
         self.memory.set_filling(filling);
     }
 
-    /// Writes a value.
+    /// Sets a key to a string, replacing any value.
     ///
     /// # Errors
-    /// When there is no memory; nothing has changed then.
+    /// Fails without a change if memory is exhausted.
     pub fn set(
         &mut self,
         db: DbId,
@@ -365,7 +365,7 @@ impl Store {
         Ok(())
     }
 
-    /// A string has got another value in the place of the old one.
+    /// Reports a string overwritten in place to watches, the journal and notifications.
     #[inline]
     fn note_written_anew(&mut self, db: DbId, key: Key<'_>, value: &[u8]) {
         self.watches.touch(db, key.at);
@@ -375,11 +375,11 @@ impl Store {
         self.tell(db, key, What::Changed { expires: false });
     }
 
-    /// Writes bytes into a value at an offset, with zeroes before them where it is shorter;
-    /// makes the key when there is none. Returns the new length.
+    /// Writes `bytes` at `offset` of a string, zero-filling any gap and creating a missing key.
+    /// Returns the new length.
     ///
     /// # Errors
-    /// When there is no memory or the value is no string; nothing has changed then.
+    /// Fails without a change if the key holds another type or memory is exhausted.
     pub fn write_at(
         &mut self,
         db: DbId,
@@ -397,19 +397,18 @@ impl Store {
         Ok(len)
     }
 
-    /// Marks a string as one that APPEND or SETRANGE have been at, as it was when it was written
-    /// down.
+    /// Restores the flag that APPEND or SETRANGE have modified a string, when a record is loaded.
     pub(crate) fn mark_modified(&mut self, db: DbId, key: Key<'_>) {
         self.db_mut(db).mark_modified(key);
-        // Nothing, written into it, does the same.
+        // Replaying an empty write sets the same flag.
         self.note_written(db, key, 0, b"");
     }
 
-    /// Sets or takes away a key's expiry; an instant that has passed removes the key.
-    /// `Ok(false)`: no such key.
+    /// Sets or clears a key's expiry. A time in the past deletes the key. Returns `false` if the
+    /// key does not exist.
     ///
     /// # Errors
-    /// When there is no memory; nothing has changed then.
+    /// Fails without a change if memory is exhausted.
     pub fn set_expiry(
         &mut self,
         db: DbId,
@@ -428,7 +427,7 @@ impl Store {
         if let Some(at) = expiry {
             self.active_expiry.expect(db, key.at.slot, at);
         }
-        // Taking away what is not there is no change.
+        // Clearing an expiry that was not set is not a change.
         if expiry.is_some() || old.is_some() {
             self.watches.touch(db, key.at);
             self.note_expiry(db, key, expiry);
@@ -437,7 +436,7 @@ impl Store {
         Ok(true)
     }
 
-    /// Removes a key; `false` when there was none.
+    /// Deletes a key. Returns `false` if it did not exist.
     pub fn remove(&mut self, db: DbId, key: Key<'_>, now: Now) -> bool {
         self.expire_if_due(db, key, now);
         self.save_for_dumps(db, key);
@@ -450,7 +449,7 @@ impl Store {
         removed
     }
 
-    /// Removes a key whose time has come, or parts of its value whose time has.
+    /// Lazy expiry: removes the key if it has expired, or else its expired hash fields.
     fn expire_if_due(&mut self, db: DbId, key: Key<'_>, now: Now) {
         let expiring = &mut self.dbs[usize::from(db.0)];
         if (expiring.expires() != 0 || expiring.parts_expire) && !self.hidden.contains(key.at.slot)
@@ -464,7 +463,7 @@ impl Store {
         }
     }
 
-    /// Counts and tells what has expired.
+    /// Counts an expiration, and breaks the key's watches.
     fn note_expired(&mut self, db: DbId, at: KeyHash, due: Due) {
         if due != Due::Nothing {
             match due {
@@ -491,7 +490,7 @@ impl Store {
         self.note_swapped(a, b);
     }
 
-    /// Empties a database at once; its memory comes back by [`Store::tick`].
+    /// Empties a database at once. [`Store::tick`] frees its memory later.
     pub fn flush(&mut self, db: DbId) {
         self.save_database_for_dumps(db);
         let (old, hasher) = (&self.dbs[usize::from(db.0)], &self.hasher);
@@ -504,7 +503,7 @@ impl Store {
         let old = std::mem::replace(self.db_mut(db), fresh);
         self.freeing.push(old.into_freeing(self.active_expiry.forget(db)));
         self.note_emptied(db, keys);
-        // Who fills and flushes in turns, within one tick, pays for it here.
+        // Release memory now, so that alternating fills and flushes within one tick cannot pile up.
         self.release(0);
     }
 
@@ -515,27 +514,27 @@ impl Store {
         }
     }
 
-    /// Keys of a database, those not yet found to have expired included.
+    /// Number of keys in a database, including expired ones not yet removed.
     pub fn len(&self, db: DbId) -> usize {
         self.db(db).len()
     }
 
-    /// Keys of a database that will expire.
+    /// Number of keys with an expiry in a database.
     pub fn expires(&self, db: DbId) -> usize {
         self.db(db).expires()
     }
 
-    /// Keys of a database with hashes of which some fields expire.
+    /// Number of hashes in a database that have fields with an expiry.
     pub fn with_expiring_fields(&self, db: DbId) -> usize {
         self.db(db).with_expiring_parts()
     }
 
-    /// Keys of a slot, over all databases.
+    /// Number of keys in a slot, over all databases.
     pub fn slot_len(&self, slot: SlotId) -> usize {
         self.dbs.iter().map(|db| db.slot_len(slot)).sum()
     }
 
-    /// Keys of a slot in one database, those not yet found to have expired included.
+    /// Number of keys in a slot of one database, including expired ones not yet removed.
     pub fn keys_in_slot(&self, db: DbId, slot: SlotId) -> usize {
         self.db(db).slot_len(slot)
     }
@@ -552,67 +551,67 @@ impl Store {
         self.slot_len(slot) == 0
     }
 
-    /// A builder of a long value, to be handed to [`Store::set`].
+    /// Creates a builder for a large value, to pass to [`Store::set`].
     ///
     /// # Errors
-    /// When the address space refuses.
+    /// Fails if the capacity cannot be reserved.
     pub fn blob(&self, capacity: usize) -> Result<BlobBuilder, OutOfMemory> {
         BlobBuilder::new(capacity, self.memory.clone())
     }
 
-    /// A builder of one part of a reply too long for one buffer; its memory goes back in
-    /// small steps, as that of long values does.
+    /// Creates a builder for one chunk of a large reply. Its memory is released incrementally, like
+    /// that of a large value.
     ///
     /// # Errors
-    /// When the address space refuses.
+    /// Fails if the chunk cannot be mapped.
     pub(crate) fn chunk(&self) -> Result<BlobBuilder, OutOfMemory> {
         BlobBuilder::mapped(CHUNK_BYTES, self.memory.clone())
     }
 
-    /// What makes builders without the store at hand.
+    /// Returns a handle that creates blob builders without borrowing the store.
     pub fn blobs(&self) -> BlobSource {
         BlobSource(self.memory.clone())
     }
 
-    /// Bytes in use: entries, index, and long values wherever they are held, those that
-    /// arrive or are being sent included. What waits to be given back is not in use.
+    /// Bytes in use by entries, the index and large values, including those being received or sent.
+    /// Memory pending release is excluded.
     #[inline]
     pub fn memory_used(&self) -> usize {
         self.memory.living()
     }
 
-    /// Bytes of the directories by which keys are found, and of names that hashes share: they stay
-    /// when all keys have gone.
+    /// Bytes of index heads and interned field names, which remain after all keys are deleted.
     pub(crate) fn memory_of_index(&self) -> usize {
         self.dbs.iter().map(|db| db.index.memory() + db.names.memory()).sum()
     }
 
-    /// Bytes that nothing uses and that the system has not got back yet.
+    /// Bytes that are unused but not yet returned to the system.
     pub fn memory_waiting(&self) -> usize {
         self.memory.waiting()
     }
 
-    /// Large values and databases that wait to be given back, and how many large values ever did.
+    /// Returns the number of large values and databases pending lazy free, and the total number of
+    /// large values ever freed lazily.
     pub fn freed_later(&self) -> (usize, u64) {
         let (waiting, all) = self.memory.freed_later();
         (waiting + self.freeing.len(), all)
     }
 
-    /// Refuses the next so many requests for more memory, as the system might: what a
-    /// simulation lets happen. Says how many refusals were outstanding.
+    /// Fault injection: fails the next `requests` allocations. Returns the number of failures that
+    /// were still pending.
     pub fn refuse_memory(&self, requests: u32) -> u32 {
         let left = self.memory.refusals();
         self.memory.refuse(requests);
         left
     }
 
-    /// Something random.
+    /// Draws a random number from the store's generator.
     pub(crate) fn random(&mut self) -> u64 {
         self.random.draw()
     }
 }
 
-/// Makes builders of long values that belong to one store.
+/// Creates blob builders whose memory is charged to one store.
 #[derive(Clone)]
 pub struct BlobSource(Rc<Memory>);
 
@@ -623,10 +622,10 @@ impl fmt::Debug for BlobSource {
 }
 
 impl BlobSource {
-    /// Room for `capacity` bytes: address space only, no memory until they are written.
+    /// Reserves address space for `capacity` bytes. Memory is committed when it is written.
     ///
     /// # Errors
-    /// When the address space refuses.
+    /// Fails if the capacity cannot be reserved.
     pub fn builder(&self, capacity: usize) -> Result<BlobBuilder, OutOfMemory> {
         BlobBuilder::new(capacity, self.0.clone())
     }

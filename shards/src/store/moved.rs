@@ -1,8 +1,7 @@
-//! Values on their way from one key to another: RENAME, COPY and MOVE, also over shards.
+//! Moves and copies values between keys for RENAME, COPY and MOVE, also across shards.
 //!
-//! Owns how a value leaves its entry and comes to another. What is taken stays named by its
-//! entry, with nothing in it, until it is put back or the key removed: for slots that nobody
-//! else looks at meanwhile.
+//! After an external value is taken, its entry refers to an empty placeholder until the value is
+//! put back or the key is removed. The caller must keep other clients out of the slot meanwhile.
 
 #![forbid(unsafe_code)]
 
@@ -20,32 +19,31 @@ use crate::store::{Blob, BlobBuilder};
 /// Values from this size on are not journaled again when they are renamed within their slot.
 const RENAME_RECORD_BYTES: usize = if cfg!(test) { 2 << 10 } else { 1 << 20 };
 
-/// What a key held: enough to put it elsewhere.
+/// A value with its metadata, in transit to another key.
 #[derive(Debug)]
 pub struct MovedEntry {
-    /// Its value.
+    /// The value.
     pub value: MovedValue,
-    /// When it expires.
+    /// The key's expiry time, if any.
     pub expiry: Option<UnixMs>,
-    /// What kind of value it is.
+    /// The value's type.
     pub kind: Kind,
-    /// The mark of its entry (OBJECT ENCODING).
+    /// The entry's mark bit, which affects OBJECT ENCODING.
     pub marked: bool,
 }
 
-/// See [`MovedEntry`].
+/// The value of a [`MovedEntry`].
 #[derive(Debug)]
 pub enum MovedValue {
-    /// Copied from an entry.
+    /// A copy of an inline value.
     Bytes(Vec<u8>),
-    /// By reference.
+    /// A large string.
     Blob(Blob),
-    /// As it is.
+    /// A large collection.
     Object(Object),
 }
 
-/// A copy of an entry that is being made, since its value is long; it is complete once
-/// [`EntryCopy::step`] says so.
+/// An incremental copy of a large string, advanced by [`EntryCopy::step`].
 #[derive(Debug)]
 pub struct EntryCopy {
     entry: MovedEntry,
@@ -55,10 +53,10 @@ pub struct EntryCopy {
 }
 
 impl EntryCopy {
-    /// Bytes copied at a time: about 100 us with the memory for them.
+    /// Bytes copied per step: about 100 us, including page faults.
     const STEP: usize = 256 << 10;
 
-    /// Copies some more; `true` when all is there.
+    /// Copies the next part. Returns `true` when the copy is complete.
     pub(crate) fn step(&mut self) -> bool {
         let left = &self.original.bytes()[self.copied..];
         let step = &left[..left.len().min(Self::STEP)];
@@ -67,32 +65,32 @@ impl EntryCopy {
         step.len() == left.len()
     }
 
-    /// The copy.
+    /// Returns the completed copy.
     pub(crate) fn finish(self) -> Box<MovedEntry> {
         Box::new(MovedEntry { value: MovedValue::Blob(self.copy.freeze()), ..self.entry })
     }
 }
 
-/// What [`Store::copy_out`] has led to.
+/// Result of [`Store::copy_out`].
 #[derive(Debug)]
 pub(crate) enum Copied {
-    /// A copy; none where the key holds nothing.
+    /// A complete copy, or `None` if the key does not exist.
     Whole(Option<Box<MovedEntry>>),
-    /// One that takes steps.
+    /// A large string that must be copied in steps.
     InSteps(EntryCopy),
 }
 
-/// How a value is lifted.
+/// Whether a value is moved or copied out of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lift {
-    /// Taken out of its entry.
+    /// Move the value out of its entry.
     Take,
-    /// Left where it is and copied.
+    /// Copy the value and leave the original.
     Copy,
 }
 
 impl Store {
-    /// What a key holds, to be put under another one of this store. Long strings are shared.
+    /// Moves or copies a value out, for another key of this store. Large strings are shared.
     fn lift_here(
         &mut self,
         db: DbId,
@@ -130,10 +128,10 @@ impl Store {
         Ok(Some(MovedEntry { value, expiry, kind, marked }))
     }
 
-    /// What a key holds, to travel to another store: nobody here shares it then.
+    /// Moves or copies a value out, for another store. The result shares nothing with this one.
     ///
     /// # Errors
-    /// When there is no memory for a copy.
+    /// Fails if there is no memory for a copy.
     pub(crate) fn lift(
         &mut self,
         db: DbId,
@@ -143,7 +141,7 @@ impl Store {
     ) -> Result<Option<Box<MovedEntry>>, OutOfMemory> {
         let Some(mut lifted) = self.lift_here(db, key, lift, now)? else { return Ok(None) };
         if let MovedValue::Blob(blob) = lifted.value {
-            // Other keys may share it, and replies that are being sent; the entry does, too.
+            // The entry and `blob` are two holders. Any more are other keys or pending replies.
             let alone = blob.holders() == 2 && lift == Lift::Take;
             let taken = if alone { self.db_mut(db).take_held(key) } else { None };
             lifted.value = MovedValue::Blob(match taken {
@@ -154,10 +152,10 @@ impl Store {
         Ok(Some(Box::new(lifted)))
     }
 
-    /// A copy of what a key holds, to travel to another store.
+    /// Copies a value out, for another store.
     ///
     /// # Errors
-    /// When there is no memory for it.
+    /// Fails if there is no memory for the copy.
     pub(crate) fn copy_out(
         &mut self,
         db: DbId,
@@ -170,7 +168,7 @@ impl Store {
         match entry.value {
             MovedValue::Blob(original) if original.len() > EntryCopy::STEP => {
                 let copy = BlobSource(self.memory.clone()).builder(original.len())?;
-                entry.value = MovedValue::Bytes(Vec::new()); // until it is there
+                entry.value = MovedValue::Bytes(Vec::new()); // replaced by the copy
                 Ok(Copied::InSteps(EntryCopy { entry, original, copied: 0, copy }))
             }
             MovedValue::Blob(blob) => {
@@ -181,34 +179,34 @@ impl Store {
         }
     }
 
-    /// Takes a key out of the store for good, with what it holds: none when it holds nothing.
+    /// Deletes a key and returns its value, if it exists.
     pub(crate) fn take_away(
         &mut self,
         db: DbId,
         key: Key<'_>,
         now: Now,
     ) -> Option<Box<MovedEntry>> {
-        // To take needs memory only for a long string that others share.
+        // Taking allocates only to copy a shared large string.
         let lifted = self.lift(db, key, Lift::Take, now).ok().flatten();
         self.remove(db, key, now);
         lifted
     }
 
-    /// Puts back what was taken from a key, for which no memory is asked. Without effect when
-    /// the key's time has come or it was evicted meanwhile.
+    /// Restores a taken value without allocating. Does nothing if the key has expired or was
+    /// evicted meanwhile.
     pub(crate) fn put_back(&mut self, db: DbId, key: Key<'_>, lifted: MovedEntry) {
         let held = match lifted.value {
-            MovedValue::Bytes(_) => return, // it has never left
+            MovedValue::Bytes(_) => return, // an inline value was only copied
             MovedValue::Blob(blob) => HeldValue::Blob(blob),
             MovedValue::Object(object) => HeldValue::Object(object),
         };
         self.db_mut(db).put_back_held(key, held);
     }
 
-    /// Puts what was lifted from a key under another one.
+    /// Stores a moved or copied value under `key`.
     ///
     /// # Errors
-    /// Gives it back when there is no memory; nothing has changed then.
+    /// Returns the value if memory is exhausted. The store is then unchanged.
     pub(crate) fn put_lifted(
         &mut self,
         db: DbId,
@@ -250,11 +248,11 @@ impl Store {
         Ok(())
     }
 
-    /// Writes what a key holds, expiry included, under another one; `false` when it holds
-    /// nothing. With [`Lift::Take`] the key goes.
+    /// Moves or copies a value and its expiry to another key. Returns `false` if the source does
+    /// not exist. [`Lift::Take`] deletes the source.
     ///
     /// # Errors
-    /// When there is no memory; nothing has changed then.
+    /// Fails without a change if memory is exhausted.
     pub(crate) fn transfer(
         &mut self,
         (db, from): (DbId, Key<'_>),

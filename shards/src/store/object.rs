@@ -1,8 +1,7 @@
-//! The kinds of values, and collections in general: small ones are packed into their entry,
-//! large ones are objects beside it.
+//! Value types, and the interface common to all collections.
 //!
-//! Owns what all collections have in common. What they hold and how is their own business
-//! (`hash`, `list`, `set`, `sorted_set`).
+//! Small collections are packed into their entry, and large ones are external objects. Each type
+//! has its own module (`hash`, `list`, `set`, `sorted_set`).
 
 #![forbid(unsafe_code)]
 
@@ -16,25 +15,25 @@ use super::sorted_set::SortedSet;
 use super::stream::Stream;
 use crate::time::UnixMs;
 
-/// Most bytes of a collection that is packed into its entry: up to here walking over them is
-/// as fast as looking them up, and so is writing them anew.
+/// Maximum size of an inline collection. Up to here, a linear search and a full rewrite are as fast
+/// as an index.
 pub(super) const PACKED_BYTES: usize = 4 << 10;
 
-/// What kind of value a key has.
+/// The type of a value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Kind {
-    /// Bytes.
+    /// A byte string.
     #[default]
     String,
-    /// Elements in an order.
+    /// A list of elements.
     List,
-    /// Members, each once.
+    /// A set of unique members.
     Set,
-    /// Members in the order of their scores.
+    /// A set of members ordered by score.
     SortedSet,
-    /// Fields and their values.
+    /// A map of fields to values.
     Hash,
-    /// Entries of fields, in the order of their time.
+    /// A stream of entries ordered by ID.
     Stream,
     /// A Bloom filter.
     Bloom,
@@ -43,7 +42,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All, by their numbers in an entry.
+    /// All types, indexed by their number in an entry header.
     pub const ALL: [Self; 8] = [
         Self::String,
         Self::List,
@@ -55,7 +54,7 @@ impl Kind {
         Self::CountMin,
     ];
 
-    /// As TYPE names it.
+    /// The name that TYPE reports.
     pub fn name(self) -> &'static str {
         match self {
             Self::String => "string",
@@ -69,7 +68,7 @@ impl Kind {
         }
     }
 
-    /// The kind of that name, in any case.
+    /// Parses a type name, ignoring case.
     pub fn named(name: &[u8]) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| name.eq_ignore_ascii_case(kind.name().as_bytes()))
     }
@@ -83,20 +82,20 @@ impl Kind {
     }
 }
 
-/// The value of a key is of another kind.
+/// Error for a key that holds another type (WRONGTYPE).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrongKind;
 
 /// A collection too large for an entry.
 #[derive(Clone, Debug)]
 pub enum Object {
-    /// See the types' own texts.
+    /// A large list.
     List(Box<List>),
-    /// The same.
+    /// A large set.
     Set(Box<Set>),
-    /// The same.
+    /// A large sorted set.
     SortedSet(Box<SortedSet>),
-    /// The same.
+    /// A large hash.
     Hash(Box<Hash>),
     /// A stream of any size.
     Stream(Box<Stream>),
@@ -111,7 +110,7 @@ const _: () = {
     travels::<Object>();
 };
 
-/// Does the same with whichever it is.
+/// Evaluates an expression for whichever collection an object holds.
 macro_rules! each {
     ($object:expr, $it:ident => $do:expr) => {
         match $object {
@@ -127,17 +126,18 @@ macro_rules! each {
 }
 
 impl Object {
-    /// Bytes that it takes.
+    /// Memory used, in bytes.
     pub fn bytes(&self) -> usize {
         each!(self, it => it.bytes())
     }
 
-    /// When the first of its parts expires.
+    /// The earliest expiry of a hash field, if any.
     pub(super) fn next_expiry(&self) -> Option<UnixMs> {
         if let Self::Hash(hash) = self { hash.next_expiry() } else { None }
     }
 
-    /// Removes some of the parts that have expired: how many, and whether nothing is left.
+    /// Removes a bounded number of expired hash fields. Returns their count, and whether the hash
+    /// is now empty.
     pub(super) fn expire(
         &mut self,
         hasher: &Hasher,
@@ -148,39 +148,41 @@ impl Object {
         (hash.expire(hasher, now, names), hash.is_empty())
     }
 
-    /// Lets go of some of its memory, whatever is in it; `false` when nothing is left.
+    /// Frees part of the object, leaving it unusable. Returns `false` when nothing is left.
     pub(super) fn free_step(&mut self) -> bool {
         each!(self, it => it.free_step())
     }
 }
 
-/// A kind of collection: the same type is a small one, while it is changed, and a large one.
+/// A collection type. The same type represents a large collection, and a small one while it is
+/// unpacked for a change.
 pub(crate) trait Collection: Sized + 'static {
     const KIND: Kind;
-    /// One to be read, wherever it lies.
+    /// A borrowed view of an inline or external collection.
     type Ref<'a>: Copy;
 
-    /// A small one that lies in its entry.
+    /// Views a collection that is packed into its entry.
     fn packed_ref<'a>(bytes: &'a [u8], marked: bool, names: &'a FieldNames) -> Self::Ref<'a>;
 
-    /// By reference.
+    /// Views this collection.
     fn by_ref(&self) -> Self::Ref<'_>;
 
-    /// A small one with the bytes and the mark of its entry; an empty one of no bytes.
+    /// Unpacks a collection from its entry's bytes and mark bit. Empty bytes give an empty
+    /// collection.
     fn unpack(bytes: Vec<u8>, marked: bool) -> Self;
 
-    /// The bytes and the mark of a small one, for its entry.
+    /// Packs a small collection into its entry's bytes and mark bit. Returns a large one unchanged.
     fn pack(self) -> Result<(Vec<u8>, bool), Self>;
 
-    /// Whether nothing is in it.
+    /// Whether the collection is empty, so that its key must be deleted.
     fn is_empty(&self) -> bool;
 
-    /// When the first of its parts expires.
+    /// The earliest expiry of a hash field, if any.
     fn next_expiry(&self) -> Option<UnixMs> {
         None
     }
 
-    /// Bytes that it takes.
+    /// Memory used, in bytes.
     fn bytes(&self) -> usize;
 
     /// See [`Object::free_step`].
@@ -193,7 +195,7 @@ pub(crate) trait Collection: Sized + 'static {
     fn of_mut(object: &mut Object) -> Option<&mut Self>;
 }
 
-/// Implements what joins a collection to [`Object`].
+/// Implements the conversions between a collection and [`Object`].
 macro_rules! in_object {
     ($kind:ident) => {
         fn into_object(self) -> $crate::store::object::Object {
@@ -217,7 +219,7 @@ macro_rules! in_object {
 }
 pub(super) use in_object;
 
-/// Up to which size collections are packed, as CONFIG sets it.
+/// Size limits of the compact encodings, as set by CONFIG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Packing {
     /// `hash-max-listpack-entries`.

@@ -1,11 +1,10 @@
-//! Strings one behind the other, without a pointer between them.
+//! Length-prefixed strings packed into a byte buffer.
 //!
-//! Owns how a string's length is written. What the strings mean (fields, members, elements)
-//! and in which order they lie is the business of those who pack them.
+//! Callers define what the strings mean (fields, members, elements) and their order.
 //!
 //! ```text
 //! string = length | bytes                   length = u8, or 255 and a u32 from 255 bytes on
-//! framed = length | bytes | length again, so that it is found from its end, too:
+//! framed = length | bytes | length again, for backward traversal:
 //!                           u8, or a u32 and 255
 //! ```
 
@@ -13,17 +12,17 @@
 
 use std::ops::Range;
 
-/// A length byte that says: a `u32` follows (or, of a frame's end, comes before).
+/// Marker byte of a `u32` length, which follows it in a prefix and precedes it in a suffix.
 const LONG: u8 = u8::MAX;
-/// Bytes of a length from 255 on.
+/// Encoded size of a length of 255 or more.
 const LONG_BYTES: usize = 5;
 
-/// Bytes that a length takes.
+/// Encoded size of the length `len`.
 const fn prefix(len: usize) -> usize {
     if len < LONG as usize { 1 } else { LONG_BYTES }
 }
 
-/// The length written at a place, and where what it measures begins.
+/// Decodes the length prefix at offset `at`, and returns it with the offset of the payload.
 #[inline]
 fn length(bytes: &[u8], at: usize) -> (usize, usize) {
     match bytes[at] {
@@ -38,21 +37,21 @@ fn word(bytes: &[u8], at: usize) -> usize {
     u32::from_le_bytes(word) as usize
 }
 
-/// The string at a place, and where the next begins.
+/// Returns the string at offset `at`, and the offset of the next one.
 #[inline]
 pub(super) fn string(bytes: &[u8], at: usize) -> (&[u8], usize) {
     let (len, start) = length(bytes, at);
     (&bytes[start..start + len], start + len)
 }
 
-/// Where the string at a place ends.
+/// The end offset of the string at `at`.
 #[inline]
 pub(super) fn string_end(bytes: &[u8], at: usize) -> usize {
     let (len, start) = length(bytes, at);
     start + len
 }
 
-/// A length as it is written, so that a string can be put together from parts.
+/// An encoded length, for assembling a string from parts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Length {
     bytes: [u8; LONG_BYTES],
@@ -60,7 +59,7 @@ pub(super) struct Length {
 }
 
 impl Length {
-    /// In front of what it measures.
+    /// Encodes a length prefix.
     #[inline]
     pub(super) fn before(len: usize) -> Self {
         let [a, b, c, d] = (len as u32).to_le_bytes();
@@ -70,7 +69,7 @@ impl Length {
         Self { bytes: [LONG, a, b, c, d], size: LONG_BYTES as u8 }
     }
 
-    /// Behind it, at the end of a frame.
+    /// Encodes the length suffix of a frame.
     #[inline]
     pub(super) fn behind(len: usize) -> Self {
         let mut length = Self::before(len);
@@ -78,22 +77,22 @@ impl Length {
         length
     }
 
-    /// The bytes.
+    /// The encoded bytes.
     #[inline]
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes[..self.size.into()]
     }
 }
 
-/// The capacity for so many bytes: of few different ones, so that what one gives back serves
-/// another. The allocator adds a word to each.
+/// Rounds `len` up to one of a few capacities, so that freed buffers are reusable. Allows for the
+/// allocator's header word.
 pub(super) fn room(len: usize) -> usize {
     const WORD: usize = 8;
     let step = if len < 512 { 32 } else { len.next_power_of_two() / 8 };
     (len + WORD).next_multiple_of(step) - WORD
 }
 
-/// Puts something, given in parts, in the place of some bytes.
+/// Replaces the range `gone` with the concatenation of `parts`.
 pub(super) fn splice(bytes: &mut Vec<u8>, gone: Range<usize>, parts: &[&[u8]]) {
     let old = bytes.len();
     let end = gone.start + parts.iter().map(|part| part.len()).sum::<usize>();
@@ -113,20 +112,20 @@ pub(super) fn splice(bytes: &mut Vec<u8>, gone: Range<usize>, parts: &[&[u8]]) {
     }
 }
 
-/// What the frame at a place holds.
+/// The payload of the frame at offset `at`.
 #[inline]
 pub(super) fn framed(bytes: &[u8], at: usize) -> &[u8] {
     string(bytes, at).0
 }
 
-/// Where the frame at a place ends.
+/// The end offset of the frame at `at`.
 #[inline]
 pub(super) fn frame_end(bytes: &[u8], at: usize) -> usize {
     let (len, start) = length(bytes, at);
     start + len + prefix(len)
 }
 
-/// Where the frame that ends at a place begins.
+/// The start offset of the frame that ends at `end`.
 #[inline]
 pub(super) fn frame_start(bytes: &[u8], end: usize) -> usize {
     match bytes[end - 1] {
@@ -142,7 +141,7 @@ mod tests {
     const LENGTHS: [usize; 7] = [0, 1, 3, 254, 255, 256, 70_000];
 
     #[test]
-    fn strings_read_back_one_behind_the_other() {
+    fn packed_strings_round_trip() {
         let strings = LENGTHS.map(|len| vec![len as u8; len]);
         let mut bytes = Vec::new();
         for string in &strings {

@@ -1,4 +1,4 @@
-//! Changes to part of an entry: some bytes of its value, its expiry, its mark.
+//! Partial updates of an entry: a byte range of its value, its expiry, or its mark bit.
 
 #![forbid(unsafe_code)]
 
@@ -75,7 +75,7 @@ impl Db {
         Ok(len)
     }
 
-    /// Takes what is beside a key's entry, which goes on naming an empty blob.
+    /// Takes a key's external value, leaving an empty blob in its place.
     pub(super) fn take_held(&mut self, key: Key<'_>) -> Option<HeldValue> {
         let number = self.number_of(key)?;
         let nothing = HeldValue::Blob(Blob::nothing(self.memory.clone()));
@@ -89,7 +89,7 @@ impl Db {
         }
     }
 
-    /// The number of what is beside a key's entry, if anything is.
+    /// The index of a key's external value, if it has one.
     fn number_of(&self, key: Key<'_>) -> Option<u32> {
         Entry::read(&self.slab, self.find(key)?.ptr).value().err()
     }
@@ -100,7 +100,7 @@ impl Db {
         }
     }
 
-    /// Sets or takes away a key's expiry and returns what it was, if there is such a key.
+    /// Sets or clears a key's expiry. Returns the old expiry, or `None` if the key does not exist.
     pub(super) fn set_expiry(
         &mut self,
         key: Key<'_>,

@@ -1,13 +1,13 @@
-//! Members in the order of their scores, and of their bytes where those are equal.
+//! The order of a sorted set: by score, then by member bytes.
 //!
-//! Owns how a score is written, how a small sorted set lies in its entry, and how an edge
-//! between two members is named and found, in whatever form they lie.
+//! Defines the score encoding, the inline layout of a small sorted set, and the search for range
+//! bounds in either form.
 //!
 //! ```text
 //! member of a small set = frame of: u8 n | the first n bytes of the score | name
 //! ```
 //!
-//! The other bytes of a score are 0, as whole numbers have them: 1,000,000 takes four.
+//! Trailing zero bytes of a score are omitted, which shortens integers: 1,000,000 takes four.
 
 #![forbid(unsafe_code)]
 
@@ -16,7 +16,7 @@ use std::cmp::Ordering;
 use super::packed::{Length, frame_end, frame_start, framed};
 use super::sequence::{Items, Place, Sequence, SequenceRef};
 
-/// How the members of a small set lie in its entry.
+/// Inline layout of a small sorted set.
 #[derive(Clone, Debug)]
 pub(super) struct Small;
 
@@ -38,7 +38,7 @@ impl Items for Small {
     }
 }
 
-/// A score as it is written.
+/// An encoded score: a length byte, then the big-endian bytes without trailing zeroes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Code([u8; 9]);
 
@@ -56,7 +56,7 @@ impl Code {
     }
 }
 
-/// A score and the name that follows it.
+/// Decodes a score and the member name that follows it.
 #[inline]
 pub(super) fn decode(content: &[u8]) -> (f64, &[u8]) {
     let len = usize::from(content[0]);
@@ -80,7 +80,7 @@ pub(super) fn read(item: &[u8]) -> (f64, &[u8]) {
     decode(framed(item, 0))
 }
 
-/// Puts a member of a small set into its place.
+/// Inserts a member into a small set, in order.
 pub(super) fn insert(order: &mut Sequence<Small>, score: f64, name: &[u8]) {
     let place = place_of(order.by_ref(), read, score, name);
     let code = Code::of(score);
@@ -98,20 +98,20 @@ pub(crate) fn sort(members: &mut [(f64, &[u8])]) {
     members.sort_unstable_by(|a, b| by_number(a.0, b.0).then_with(|| a.1.cmp(b.1)));
 }
 
-/// A place between members, named by what it is next to.
+/// A range bound in a sorted set: a position between two members.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Edge<'a> {
-    /// Before all.
+    /// Before the first member.
     First,
-    /// Behind all.
+    /// After the last member.
     Last,
-    /// Before the first member of that score, or behind the last.
+    /// Before the first member with this score, or after the last if `behind`.
     Score { score: f64, behind: bool },
-    /// Before or behind a member, among members that all have the same score.
+    /// Before this member, or after it if `behind`. All members must have the same score.
     Member { name: &'a [u8], behind: bool },
 }
 
-/// The place of an edge; `read` tells score and name of an item.
+/// Finds the position of a range bound. `read` decodes an item's score and name.
 pub(super) fn seek<'a, I: Items<Low = f64>>(
     order: SequenceRef<'a, I>,
     read: impl Fn(&'a [u8]) -> (f64, &'a [u8]),
@@ -135,7 +135,7 @@ pub(super) fn seek<'a, I: Items<Low = f64>>(
     }
 }
 
-/// The place of a member with that score, or where it would be.
+/// Finds the position or insertion point of a member with this score.
 #[inline]
 pub(super) fn place_of<'a, I: Items<Low = f64>>(
     order: SequenceRef<'a, I>,

@@ -1,9 +1,8 @@
-//! Writing down what changes, for the journal.
+//! Turns changes of the store into journal records.
 //!
-//! Owns where each change of a store becomes a record, whatever command or timer made it: here
-//! nothing can be forgotten, and a command needs to know nothing of it. Changes within collections
-//! are written down where they are made ([`super::collections`]). Keys of other shards are none of
-//! ours, but while a command works on those that visit. Costs one test where there is no journal.
+//! Recording happens in the store, so no command or timer can forget it. Changes within collections
+//! are recorded where they are made ([`super::collections`]). Keys of other shards are recorded
+//! only while a command has borrowed them. Without a recorder, this costs one branch.
 
 #![forbid(unsafe_code)]
 
@@ -15,19 +14,20 @@ use super::slab::SlabPtr;
 use super::{Key, KeyHash, Store, Value};
 
 impl Store {
-    /// Writes down what changes from now on; `slots` are those of this shard.
+    /// Starts recording changes. `slots` are the slots that this shard owns.
     pub fn record_changes(&mut self, recorder: Recorder, slots: SlotRange) {
         (self.recorder, self.own_slots) = (Some(Box::new(recorder)), slots);
     }
 
-    /// Who writes down changes of a slot, if anybody does.
+    /// The recorder, if changes in `slot` are recorded on this shard.
     #[inline]
     pub(super) fn recorder_of(&mut self, slot: SlotId) -> Option<&mut Recorder> {
         let own = self.own_slots.contains(&slot);
         self.recorder.as_deref_mut().filter(|recorder| own || recorder.is_admitted(slot))
     }
 
-    /// A key has another value or expiry. `value`: all of it, where it is a string at hand.
+    /// Records a key's new value and expiry. Passing a string and its expiry in `value` saves a
+    /// lookup.
     #[inline]
     pub(super) fn note_set(
         &mut self,
@@ -47,7 +47,7 @@ impl Store {
         self.recorder = recorder;
     }
 
-    /// Part of a string was written.
+    /// Records a partial write to a string.
     pub(super) fn note_written(&mut self, db: DbId, key: Key<'_>, offset: usize, bytes: &[u8]) {
         let (slot, key, offset) = (key.at.slot, key.bytes, offset as u32);
         if let Some(recorder) = self.recorder_of(slot) {
@@ -55,7 +55,7 @@ impl Store {
         }
     }
 
-    /// A key expires at another time.
+    /// Records a key's new expiry.
     pub(super) fn note_expiry(&mut self, db: DbId, key: Key<'_>, expires: Option<UnixMs>) {
         let (slot, key) = (key.at.slot, key.bytes);
         if let Some(recorder) = self.recorder_of(slot) {
@@ -63,7 +63,7 @@ impl Store {
         }
     }
 
-    /// A key has gone.
+    /// Records a key's deletion.
     #[inline]
     pub(super) fn note_removed(&mut self, db: DbId, key: Key<'_>) {
         let (slot, key) = (key.at.slot, key.bytes);
@@ -88,7 +88,8 @@ impl Store {
         }
     }
 
-    /// The key of the entry at a place, where somebody will have to be told that it has gone.
+    /// Copies the key of the entry at `ptr`, if the journal, notifications or a dump need it for
+    /// its removal.
     pub(super) fn name_at(&self, db: DbId, at: KeyHash, ptr: SlabPtr) -> Option<Box<[u8]>> {
         if self.recorder.is_none() && self.changes.is_none() && self.dumps.is_empty() {
             return None;
@@ -113,7 +114,7 @@ impl Store {
         }
     }
 
-    /// A database that had so many keys has been emptied.
+    /// Records the flush of a database that had `keys` keys.
     pub(super) fn note_emptied(&mut self, db: DbId, keys: usize) {
         let slots = self.own_slots.clone();
         if let Some(recorder) = &mut self.recorder {
@@ -121,7 +122,7 @@ impl Store {
         }
     }
 
-    /// A slot is about to be emptied, in all databases.
+    /// Records that a slot is about to be emptied in all databases.
     pub(super) fn note_slot_emptied(&mut self, slot: SlotId) {
         for db in (0..self.databases()).map(DbId) {
             let keys = self.keys_in_slot(db, slot);
@@ -133,7 +134,7 @@ impl Store {
         }
     }
 
-    /// Two databases have changed places.
+    /// Records a swap of two databases.
     pub(super) fn note_swapped(&mut self, db: DbId, with: DbId) {
         let slots = self.own_slots.clone();
         if let Some(recorder) = &mut self.recorder {

@@ -1,21 +1,20 @@
-//! Long values that another shard sends out from where they lie.
+//! Lends large values to other threads without copying them.
 //!
-//! Owns which values other shards read. An exported value is kept alive by its home's
-//! [`BlobExports`] until its id has come back from the importer, whose last clone drops first; so
-//! it is freed at home, and never while it is read. Never copies a value and never changes one:
-//! writing in place needs the only reference, and the exporter holds one. Has no limit: the credits
-//! of the messages that carry values are one, and [`BlobExports::outstanding`] counts. Whichever
-//! shard ends first, nothing is freed that the other may read: it is leaked instead.
+//! The owner's [`BlobExports`] keeps an exported value alive until the importer has dropped its
+//! last clone and returned the ID. The value is therefore freed by its owner, and never while it is
+//! read. It cannot change either, because in-place writes need the only reference. The number of
+//! exports is bounded by the credits of the messages that carry them. If either shard stops first,
+//! the value is leaked instead of freed.
 //!
 //! ```text
-//! home:      BlobExports::export                             BlobExports::release
+//! owner:     BlobExports::export                             BlobExports::release
 //!                 | ExportedBlob                                 ^ ExportId
 //! ----------------|----------------------------------------------|---------- messages
 //!                 v                                              |
 //! borrower:  Blob::imported, cloned, sent .. last clone drops -> ReleaseQueue
 //! ```
 //!
-//! Unsafe because the importer reads through a pointer to what the exporter keeps.
+//! Unsafe because the importer reads through a raw pointer into the exporter's memory.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -27,7 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::blob::Blob;
 use crate::ids::ShardId;
 
-/// Exporters ever made: shards of two nodes in one process are told apart.
+/// Source of unique exporter IDs, which distinguish the shards of two nodes in one process.
 static EXPORTERS: AtomicU64 = AtomicU64::new(0);
 
 /// The values that a shard has exported. Not `Send`, as its blobs are not.
@@ -38,8 +37,8 @@ pub struct BlobExports {
     free: Vec<u32>,
 }
 
-/// Says that an exported value is read no more: made once for each, where its last reader drops,
-/// and never copied. That is what makes freeing the value safe.
+/// Proof that an exported value is no longer read. There is exactly one per export and it cannot be
+/// cloned, which makes freeing the value safe.
 #[derive(Debug)]
 #[must_use = "the value is kept until its exporter gets this back"]
 pub struct ExportId {
@@ -63,29 +62,29 @@ pub struct ExportedBlob {
     id: ExportId,
 }
 
-// SAFETY: it is read only, by one thread at a time, and nobody writes into the bytes it
-// points to or frees them while its `ExportId` is out.
+// SAFETY: the bytes are only read, and are neither written nor freed until the `ExportId` is
+// released.
 unsafe impl Send for ExportedBlob {}
 
 impl ExportedBlob {
-    /// Its length.
+    /// Length in bytes.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether it is empty.
+    /// Whether the value is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The value, for who reads it once and gives it back.
+    /// The value's bytes, for reading without importing it.
     pub fn bytes(&self) -> &[u8] {
-        // SAFETY: as for a `ImportedBlob`: the lender keeps the blob, unchanged and where it is,
-        // until the `ExportId` in here has come back, which takes the `ExportedBlob` itself.
+        // SAFETY: the exporter keeps the blob alive, unchanged and in place until it gets the
+        // `ExportId` back, which consumes this `ExportedBlob`.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
     }
 
-    /// Gives it back unread, as when the connection has gone.
+    /// Ends the loan, and returns the ID that the exporter needs to release the value.
     pub fn discard(self) -> ExportId {
         self.id
     }
@@ -98,7 +97,7 @@ impl fmt::Debug for ExportedBlob {
 }
 
 impl BlobExports {
-    /// The exports of a shard; none yet.
+    /// Creates an empty export table for a shard.
     pub fn new(home: ShardId) -> Self {
         let generation = EXPORTERS.fetch_add(1, Ordering::Relaxed);
         Self { home, serial: generation, exported: Vec::new(), free: Vec::new() }
@@ -115,7 +114,7 @@ impl BlobExports {
         ExportedBlob { start, len, id: ExportId { exporter: self.serial, number, home: self.home } }
     }
 
-    /// A value is read no more. Panics when another shard exported it.
+    /// Releases a value that is no longer read. Panics if another shard exported it.
     pub fn release(&mut self, id: ExportId) {
         assert_eq!(id.exporter, self.serial, "a value goes back to its exporter");
         let blob = self.exported[id.number as usize].take();
@@ -123,12 +122,12 @@ impl BlobExports {
         self.free.push(id.number);
     }
 
-    /// Values that other shards may still read.
+    /// Number of values that other threads may still read.
     pub fn outstanding(&self) -> usize {
         self.exported.len() - self.free.len()
     }
 
-    /// Bytes of those that nobody else has any more.
+    /// Bytes of exported values that only this table keeps alive.
     pub fn abandoned_bytes(&self) -> usize {
         if self.outstanding() == 0 {
             return 0;
@@ -140,7 +139,7 @@ impl BlobExports {
 
 impl Drop for BlobExports {
     fn drop(&mut self) {
-        // Importers may read on.
+        // Leak the values, because importers may still be reading them.
         self.exported.drain(..).flatten().for_each(std::mem::forget);
     }
 }
@@ -151,32 +150,32 @@ impl fmt::Debug for BlobExports {
     }
 }
 
-/// Where an importing shard gathers the ids that go home with its next messages.
+/// Collects the export IDs that an importing shard returns with its next messages.
 #[derive(Debug, Default)]
 pub struct ReleaseQueue(RefCell<Vec<ExportId>>);
 
 impl ReleaseQueue {
-    /// Whether nothing has to go home.
+    /// Whether no ID is waiting to be returned.
     pub fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }
 
-    /// Adds one.
+    /// Queues an ID for return to its exporter.
     pub fn put(&self, id: ExportId) {
         self.0.borrow_mut().push(id);
     }
 
-    /// Moves all of them to the end of `ids`.
+    /// Moves all queued IDs to the end of `ids`.
     pub fn take(&self, ids: &mut Vec<ExportId>) {
         ids.append(&mut self.0.borrow_mut());
     }
 }
 
-/// An imported value; the blobs that share it own it together.
+/// A value borrowed from another shard. Dropping it queues its ID for return.
 pub(super) struct ImportedBlob {
     start: NonNull<u8>,
     len: usize,
-    /// `None` only while it drops.
+    /// `None` only during drop.
     id: Option<ExportId>,
     releases: Rc<ReleaseQueue>,
 }
@@ -187,9 +186,9 @@ impl ImportedBlob {
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
-        // SAFETY: the exporter was given a blob with these bytes, and drops it only for the
-        // `ExportId` that is here until we drop; until then the blob has a holder that lends no
-        // `&mut`, so that nobody writes. A blob's bytes do not move.
+        // SAFETY: the exporter holds a blob with these bytes until it gets back the `ExportId`,
+        // which we own until drop. That extra reference prevents writes, so the bytes neither
+        // change nor move.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
     }
 }
@@ -210,7 +209,7 @@ mod tests {
     use std::sync::mpsc;
     use std::thread;
 
-    /// On the heap, and in a mapping of its own.
+    /// One length for a heap blob, and one for a mapped blob.
     const LENGTHS: [usize; 2] = [20_000, (3 << 20) + 17];
 
     fn source() -> BlobSource {
@@ -227,7 +226,7 @@ mod tests {
         builder.freeze()
     }
 
-    /// Bytes charged to a store once all that is dead has been released.
+    /// Bytes charged to a store after all pending memory has been released.
     fn memory(source: &BlobSource) -> usize {
         while source.0.release_step() > 0 {}
         source.0.living() + source.0.waiting()
@@ -272,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lent_is_not_written_in_place() {
+    fn exported_value_is_not_written_in_place() {
         for len in LENGTHS {
             let (source, mut exports, releases) =
                 (source(), exports(), Rc::new(ReleaseQueue::default()));
@@ -288,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_borrowed_is_neither_written_nor_detached() {
+    fn imported_value_is_neither_written_nor_detached() {
         let (source, mut exports, releases) =
             (source(), exports(), Rc::new(ReleaseQueue::default()));
         let mut reader = Blob::imported(exports.export(blob(&source, b"abc")), &releases);
@@ -302,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_freed_early_whoever_goes_first() {
+    fn value_outlives_either_side_stopping_first() {
         for len in LENGTHS {
             let (source, mut first, releases) =
                 (source(), exports(), Rc::new(ReleaseQueue::default()));
@@ -320,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_declined_goes_home_too() {
+    fn discarded_export_is_released() {
         let (source, mut exports, releases) = (source(), exports(), ReleaseQueue::default());
         let exported = exports.export(blob(&source, b"abc"));
         assert_eq!((exported.len(), exported.is_empty()), (3, false));
@@ -339,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_detached_value_moves_between_stores_as_it_lies() {
+    fn detached_value_moves_between_stores_without_a_copy() {
         for len in LENGTHS {
             let (from, to) = (source(), source());
             let blob = blob(&from, &value(len, 0));
@@ -360,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_hold_is_not_detached() {
+    fn shared_value_is_not_detached() {
         let (source, mut exports) = (source(), exports());
         let kept = blob(&source, b"abc");
         let same = kept.clone().detach().unwrap_err();
@@ -391,7 +390,7 @@ mod tests {
         Unstore(prop::sample::Index),
         Clone(prop::sample::Index),
         DropReader(prop::sample::Index),
-        /// The ids gathered so far go home.
+        /// Returns the queued IDs to the exporter.
         Return,
     }
 
@@ -407,17 +406,18 @@ mod tests {
         ]
     }
 
-    /// A value lives exactly as long as the store, a reader or an id under way needs it.
+    /// Model in which a value lives exactly as long as the store, a reader or an unreturned ID
+    /// needs it.
     struct World {
         source: BlobSource,
         exports: BlobExports,
         releases: Rc<ReleaseQueue>,
         /// Salt of a value, and its blob.
         stored: Vec<(u8, Blob)>,
-        /// Number of the loan, salt of the value, and a blob that reads it.
+        /// Export number, salt of the value, and an imported blob.
         readers: Vec<(usize, u8, Blob)>,
         loans: usize,
-        /// Salts of values whose ids are on their way home.
+        /// Salts of the values whose IDs are queued for return.
         returning: Vec<u8>,
     }
 
@@ -475,7 +475,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_value_lives_as_long_as_somebody_needs_it(
+        fn value_lives_exactly_as_long_as_it_is_referenced(
             ops in prop::collection::vec(ops(), 0..200),
         ) {
             let mut world = World {

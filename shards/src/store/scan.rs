@@ -1,4 +1,4 @@
-//! Walking over all keys: SCAN, KEYS, RANDOMKEY, and what moves slots later.
+//! Iteration over keys, for SCAN, KEYS, RANDOMKEY and slot migration.
 
 #![forbid(unsafe_code)]
 
@@ -9,20 +9,18 @@ use super::index::TagBound;
 use super::leaf::TAG_BITS;
 use super::{Kind, OwnedValue, ScanCursor, ScanRange, Store, Value};
 
-/// Lines looked at for a random key, of which each holds some in all but odd cases; Valkey
-/// gives up after a hundred expired keys.
+/// Maximum index lines that RANDOMKEY samples. Valkey also gives up after a hundred expired keys.
 const RANDOM_TRIES: usize = 100;
-/// Up to so many keys, a random one is looked for among all slots: about 10 us.
+/// Up to this many keys, RANDOMKEY picks a slot by counting through all of them: about 10 us.
 const FEW_KEYS: usize = 512;
 
 impl Store {
-    /// Visits keys, and of what kind their values are, of about `entries` entries of slots up to `last`, or as many as
-    /// `work` allows, and returns where to go on (behind `last` when all have been seen; 0
-    /// behind the last slot of all) and how many were visited.
+    /// Visits keys with their types until about `entries` are visited or `work` is used up. Returns
+    /// the next cursor and the number visited. A complete scan returns the cursor just after
+    /// `last`, or 0 after the last slot of all.
     ///
-    /// Every key that is there from the first call to the last is visited, and only once
-    /// unless it was removed and set again, however much is added, removed or moved between.
-    /// An entry is one unit of work, a line of the index a sixteenth. Empty slots are skipped.
+    /// A key that exists throughout the scan is visited exactly once, whatever else changes. An
+    /// entry costs one unit of work, and an index line a sixteenth. Empty slots are skipped.
     pub fn scan(
         &self,
         db: DbId,
@@ -55,7 +53,7 @@ impl Store {
                 }
             });
             if bound >= TagBound::END {
-                // Callers rely on a cursor that stops right behind `last`.
+                // Callers rely on the cursor stopping right after `last`.
                 let next = self.db(db).next_occupied(id.get() + 1).min(last.get() + 1);
                 (slot, bound) = (next.into(), TagBound::default());
             }
@@ -66,9 +64,8 @@ impl Store {
         (ScanCursor(slot << TAG_BITS | u64::from(bound.0)), visited)
     }
 
-    /// A key picked at random, each about as likely as any other. What it meets that has
-    /// expired it removes; where it meets nothing else for long it returns one of those, as
-    /// if it had been asked a moment earlier.
+    /// Picks a roughly uniform random key, removing the expired keys that it finds. If it finds
+    /// only expired keys, it returns one of them, as if called a moment earlier.
     pub fn random_key(&mut self, db: DbId, now: Now) -> Option<OwnedValue> {
         let mut expired = None;
         for tried in 0..RANDOM_TRIES {
@@ -84,7 +81,7 @@ impl Store {
         if expired.is_some() {
             return expired;
         }
-        // Nothing but empty lines: the first key of a slot that has some.
+        // All sampled lines were empty: take the first key of a non-empty slot.
         let (slot, mut bound) = (self.random_visible_line(db)?.0, TagBound::default());
         while !bound.is_end() {
             let (met, next) = self.meet(db, slot, bound, now);
@@ -96,8 +93,7 @@ impl Store {
         None
     }
 
-    /// A line of a slot that is as likely as it has keys, for a database of few: slots chosen at
-    /// random are empty there, and the next one that is not depends on the gaps between them.
+    /// Picks an index line in a small database, weighting slots by their number of keys.
     fn line_of_few(&mut self, db: DbId) -> Option<(SlotId, TagBound)> {
         let (keys, noise) = (self.db(db).len(), self.random());
         let mut left = if keys == 0 { return None } else { noise as u32 as usize % keys };
@@ -110,8 +106,7 @@ impl Store {
         Some(self.line_in(db, slot, noise))
     }
 
-    /// Looks at the entries of one home line, picks one that has not expired, and says where
-    /// the next line begins.
+    /// Picks a random live key from one home line, and returns the start of the next line.
     fn meet(&mut self, db: DbId, slot: SlotId, bound: TagBound, now: Now) -> (Met, TagBound) {
         let (unix, noise) = (now.unix_ms(), self.random());
         let (mut met, mut alive, mut due) = (Met::Nothing, 0, Vec::new());
@@ -136,7 +131,7 @@ impl Store {
     }
 }
 
-/// What a look at a line came to.
+/// Result of sampling one index line.
 enum Met {
     Key(OwnedValue),
     Expired(OwnedValue),

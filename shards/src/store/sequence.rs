@@ -1,18 +1,16 @@
-//! Items in an order, each of them found by its rank or by comparing: a B+ tree that counts,
-//! with packed bytes for leaves.
+//! An ordered sequence with lookup by rank or by comparison: a counted B+ tree with packed leaves.
 //!
-//! Owns where items are and how leaves and nodes grow, divide, merge and go. How an item is
-//! written, and what the order means, the kind of [`Items`] says. Never does work for more
-//! than one leaf and the nodes above it, however long the sequence is.
+//! [`Items`] defines the item encoding and the order. Each operation touches only one leaf and the
+//! nodes above it.
 //!
 //! ```text
-//! root -> leaf                                           while the whole is small
+//! root -> leaf                                           while the sequence is small
 //! root -> node: up to 64 x (low, count, below) -> node .. -> leaf: items, 1 KiB at most
 //! ```
 //!
-//! `low` is what a comparison usually needs of the first item below. A leaf that has become
-//! small merges with its neighbour; nodes go when they are empty, which keeps such a tree in
-//! shape (Johnson, Shasha: B-trees with inserts and deletes, 1993).
+//! `low` is the sort key of the first item in a subtree. A small leaf merges with its neighbour,
+//! but nodes are removed only when empty, which is enough to keep the tree balanced (Johnson,
+//! Shasha: B-trees with inserts and deletes, 1993).
 
 #![forbid(unsafe_code)]
 
@@ -24,29 +22,29 @@ use std::cmp::Ordering;
 use std::hint::select_unpredictable;
 use std::marker::PhantomData;
 
-/// Most levels of nodes: each but the root had 32 branches when it was made.
+/// Maximum levels of inner nodes. Each node except the root starts with 32 branches.
 const MAX_HEIGHT: usize = 8;
 
-/// How items are written, one behind the other.
+/// The encoding of a sequence's items within a leaf.
 pub(super) trait Items {
-    /// See the module's text.
+    /// The sort key, or a prefix of it, that inner nodes store for each subtree.
     type Low: Copy + Default + PartialEq;
-    /// Bytes of a leaf beyond which it divides; the allocator adds a word.
+    /// Size above which a leaf splits. The allocator adds one word to it.
     const LEAF_BYTES: usize;
     /// Whether [`Items::start`] is as fast as [`Items::end`].
     const TWO_WAY: bool = false;
-    /// Whether [`Items::Low`] alone says what comes before what.
+    /// Whether [`Items::Low`] alone determines the order.
     const LOW_DECIDES: bool = false;
-    /// Bytes of each item, if all have the same: then they are found without a walk. 0 if not.
+    /// Size of every item if it is fixed, which allows binary search. Otherwise 0.
     const SIZE: usize = 0;
 
-    /// What nodes keep of the item that these bytes begin with.
+    /// Extracts the sort key of the item at the start of `item`.
     fn low(item: &[u8]) -> Self::Low;
 
-    /// Where the item at a place ends.
+    /// The end offset of the item at offset `at`.
     fn end(leaf: &[u8], at: usize) -> usize;
 
-    /// Where the item that ends at a place begins.
+    /// The start offset of the item that ends at `end`.
     fn start(leaf: &[u8], end: usize) -> usize {
         let (mut start, mut next) = (0, Self::end(leaf, 0));
         while next < end {
@@ -61,11 +59,11 @@ pub(super) trait Items {
     }
 }
 
-/// Part of a node.
+/// One child of an inner node.
 #[derive(Clone, Debug)]
 struct Branch<L> {
     low: L,
-    /// Items below.
+    /// Number of items in the subtree.
     count: usize,
     below: Below<L>,
 }
@@ -76,22 +74,22 @@ enum Below<L> {
     Node(Box<Node<L>>),
 }
 
-const _: () = assert!(size_of::<Branch<f64>>() == 40, "the kind of what is below takes no room");
+const _: () = assert!(size_of::<Branch<f64>>() == 40, "the enum tag takes no extra space");
 
 #[derive(Clone, Debug)]
 struct Node<L>(Vec<Branch<L>>);
 
-/// See the module's text.
+/// A counted B+ tree of packed items.
 #[derive(Clone, Debug)]
 pub(super) struct Sequence<I: Items> {
     root: Below<I::Low>,
-    /// Bytes of all items.
+    /// Total size of the items.
     content: usize,
-    /// Bytes of leaves, with what the allocator and the nodes add.
+    /// Memory of the leaves, including allocator and node overhead.
     bytes: usize,
 }
 
-/// A sequence to be read, wherever its bytes lie.
+/// A borrowed sequence: a tree, or a single packed leaf.
 #[derive(Debug)]
 pub(super) struct SequenceRef<'a, I: Items> {
     root: BelowRef<'a, I::Low>,
@@ -129,7 +127,7 @@ impl<L> Below<L> {
     }
 }
 
-/// Where an item is, or would be: void once anything has changed.
+/// A position in a sequence. Any change invalidates it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Place {
     /// The branch taken at each level.
@@ -139,7 +137,7 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// Another place in the same leaf.
+    /// The position at another offset in the same leaf.
     fn with(self, offset: usize) -> Self {
         Self { steps: self.steps, offset }
     }
@@ -158,7 +156,7 @@ fn count<I: Items>(leaf: &[u8]) -> usize {
 }
 
 impl<'a, I: Items> SequenceRef<'a, I> {
-    /// Items that lie one behind the other.
+    /// Views a single leaf of packed items.
     pub(super) fn packed(leaf: &'a [u8]) -> Self {
         Self { root: BelowRef::Leaf(leaf), kind: PhantomData }
     }
@@ -171,31 +169,31 @@ impl<'a, I: Items> SequenceRef<'a, I> {
         }
     }
 
-    /// Whether there is none.
+    /// Whether the sequence has no items.
     pub(super) fn is_empty(self) -> bool {
         self.first().is_empty()
     }
 
-    /// The first of all items, if there is one.
+    /// The first leaf, which starts with the first item.
     fn first(self) -> &'a [u8] {
         self.leaf(Place::default())
     }
 
-    /// The leaf that a place is in.
+    /// The leaf that contains `place`.
     fn leaf(self, place: Place) -> &'a [u8] {
         let (mut below, mut height) = (self.root, 0);
         loop {
             below = match below {
                 BelowRef::Leaf(leaf) => return leaf,
-                // No tree is higher than its places are deep.
+                // The tree is never deeper than `MAX_HEIGHT`.
                 BelowRef::Node(node) => node.0[usize::from(place.steps[height])].below.by_ref(),
             };
             height += 1;
         }
     }
 
-    /// The place of the first item that is not before what is looked for. `by_low` compares
-    /// with it what nodes keep of an item, and `by_item` where that is equal.
+    /// Finds the first item that is not less than a target. `by_low` compares a sort key with the
+    /// target, and `by_item` a whole item.
     #[inline]
     pub(super) fn seek(
         self,
@@ -216,7 +214,8 @@ impl<'a, I: Items> SequenceRef<'a, I> {
             let (mut n, mut left) = (0, node.0.len());
             while left > 1 {
                 let middle = n + left / 2;
-                // Either is as likely: a branch would be guessed wrong half of the time.
+                // Both outcomes are equally likely, so a branch would be mispredicted half of the
+                // time.
                 n = select_unpredictable(not_after(&node.0[middle]), middle, n);
                 left -= left / 2;
             }
@@ -242,7 +241,7 @@ impl<'a, I: Items> SequenceRef<'a, I> {
         place
     }
 
-    /// The place of the item of that rank; that behind the last for any beyond.
+    /// The position of the item at `rank`, or the end position if there is none.
     pub(super) fn at(self, rank: usize) -> Place {
         let (mut place, mut below) = (Place::default(), self.root);
         let (mut left, mut all) = (rank, None);
@@ -278,7 +277,7 @@ impl<'a, I: Items> SequenceRef<'a, I> {
         place
     }
 
-    /// How many items lie before a place.
+    /// Number of items before `place`.
     pub(super) fn rank(self, place: Place) -> usize {
         let (mut before, mut below) = (0, self.root);
         for step in place.steps {
@@ -293,7 +292,7 @@ impl<'a, I: Items> SequenceRef<'a, I> {
         }
     }
 
-    /// The place behind the last item.
+    /// The position after the last item.
     pub(super) fn end(self) -> Place {
         let (mut place, mut below) = (Place::default(), self.root);
         for step in &mut place.steps {
@@ -307,7 +306,7 @@ impl<'a, I: Items> SequenceRef<'a, I> {
         place
     }
 
-    /// The edge of the next leaf, or of the one before.
+    /// The start of the next leaf, or the end of the previous one.
     fn neighbour(self, place: Place, forward: bool) -> Option<Place> {
         let (mut next, mut below, mut turn) = (place, self.root, None);
         for (level, step) in place.steps.into_iter().enumerate() {
@@ -334,7 +333,7 @@ impl<'a, I: Items> SequenceRef<'a, I> {
         Some(next)
     }
 
-    /// The same place, where the item behind it begins: that may be in the next leaf.
+    /// Normalizes a position at the end of a leaf to the start of the next leaf.
     pub(super) fn settled(self, place: Place) -> Place {
         if place.offset < self.leaf(place).len() {
             return place;
@@ -342,7 +341,7 @@ impl<'a, I: Items> SequenceRef<'a, I> {
         self.neighbour(place, true).unwrap_or(place)
     }
 
-    /// The item at a place; none behind the last.
+    /// The item at `place`, or `None` at the end.
     #[inline]
     pub(super) fn item(self, place: Place) -> Option<&'a [u8]> {
         let (mut leaf, mut at) = (self.leaf(place), place.offset);
@@ -353,7 +352,7 @@ impl<'a, I: Items> SequenceRef<'a, I> {
         (at < leaf.len()).then(|| &leaf[at..I::end(leaf, at)])
     }
 
-    /// The place behind the item at a place.
+    /// The position after the item at `place`.
     pub(super) fn after(self, place: Place) -> Place {
         let place = self.settled(place);
         let leaf = self.leaf(place);
@@ -363,14 +362,14 @@ impl<'a, I: Items> SequenceRef<'a, I> {
         place.with(I::end(leaf, place.offset))
     }
 
-    /// The place of the item before a place; none before the first.
+    /// The position of the item before `place`, or `None` at the start.
     pub(super) fn before(self, place: Place) -> Option<Place> {
         let place = if place.offset > 0 { place } else { self.neighbour(place, false)? };
         let leaf = self.leaf(place);
         if place.offset == 0 { None } else { Some(place.with(I::start(leaf, place.offset))) }
     }
 
-    /// Visits items from a place on while `visit` says so.
+    /// Visits the items from `from` on, until `visit` returns `false`.
     pub(super) fn walk(self, from: Place, mut visit: impl FnMut(&'a [u8]) -> bool) {
         let mut place = Some(from);
         while let Some(here) = place {
@@ -386,7 +385,7 @@ impl<'a, I: Items> SequenceRef<'a, I> {
         }
     }
 
-    /// Visits items before a place, the nearest first, while `visit` says so.
+    /// Visits the items before `from` in reverse, until `visit` returns `false`.
     pub(super) fn walk_back(self, from: Place, mut visit: impl FnMut(&'a [u8]) -> bool) {
         debug_assert!(I::TWO_WAY, "each step would begin at the start of the leaf");
         let mut place = Some(from);

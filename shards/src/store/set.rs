@@ -1,7 +1,7 @@
-//! Sets: members, each once.
+//! The set type.
 //!
-//! Owns the two forms: a small one lies in its entry, in the order its members came, and is
-//! walked; a large one finds its members by their hash (`fields`, without values).
+//! A small set is stored inline in insertion order and searched linearly. A large set looks members
+//! up by their hash (`fields`, without values).
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +15,7 @@ use super::packed::{Length, string, string_end};
 use super::sequence::{Items, Place, Sequence, SequenceRef};
 use super::{Change, Packing, View};
 
-/// How members lie in an entry.
+/// Inline layout of a small set.
 #[derive(Clone, Debug)]
 pub(super) struct Strings;
 
@@ -31,25 +31,26 @@ impl Items for Strings {
     }
 }
 
-/// What a set is packed as, as far as `set-max-..` allow. It never goes back.
+/// The encoding that Redis would use for a set under the `set-max-*` limits. It never converts
+/// back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Packed {
-    /// All members were integers so far.
+    /// `intset`: all members so far were integers.
     Integers,
-    /// Any.
+    /// `listpack`.
     Strings,
-    /// It has passed what they allow.
+    /// `hashtable`: the set has exceeded the limits.
     Beyond,
 }
 
 impl Packed {
-    /// What it is once a member has come, of `len` then.
+    /// The encoding after adding `member`, which brings the set to `len` members.
     fn with(self, member: &[u8], len: usize, limits: &Packing) -> Self {
         let integers = self == Self::Integers && number::integer(member).is_some();
         let fits = member.len() as u64 <= limits.set_value && len as u64 <= limits.set_entries;
         match self {
             Self::Integers if integers && len as u64 <= limits.set_integers => Self::Integers,
-            // Many integers become no strings on the way.
+            // An overfull intset converts directly to a hashtable.
             Self::Integers if integers && len > 1 => Self::Beyond,
             Self::Integers | Self::Strings if fits => Self::Strings,
             _ => Self::Beyond,
@@ -57,7 +58,7 @@ impl Packed {
     }
 }
 
-/// See the module's text.
+/// A Redis set.
 #[derive(Clone, Debug)]
 pub struct Set {
     form: Form,
@@ -70,7 +71,7 @@ enum Form {
     Large(Fields<false>),
 }
 
-/// One to be read.
+/// A borrowed set, inline or external.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SetRef<'a> {
     form: FormRef<'a>,
@@ -83,7 +84,7 @@ enum FormRef<'a> {
     Large(&'a Fields<false>),
 }
 
-/// What the mark of an entry says.
+/// Decodes the mark bit of an inline set's entry.
 fn packed_as(marked: bool) -> Packed {
     if marked { Packed::Strings } else { Packed::Integers }
 }
@@ -153,7 +154,7 @@ impl<'a> View<'a, Set> {
         }
     }
 
-    /// As OBJECT ENCODING names it.
+    /// The name that OBJECT ENCODING reports.
     pub(crate) fn encoding(self) -> &'static str {
         match self.value.packed {
             Packed::Integers => "intset",
@@ -162,7 +163,7 @@ impl<'a> View<'a, Set> {
         }
     }
 
-    /// Whether it has a member.
+    /// Whether the set contains `member`.
     pub(crate) fn has(self, member: &[u8]) -> bool {
         match self.value.form {
             FormRef::Small(members) => find(members, member).is_some(),
@@ -170,7 +171,7 @@ impl<'a> View<'a, Set> {
         }
     }
 
-    /// Visits members while `visit` says so.
+    /// Visits the members until `visit` returns `false`.
     pub(crate) fn walk(self, mut visit: impl FnMut(&'a [u8]) -> bool) {
         match self.value.form {
             FormRef::Small(members) => {
@@ -180,8 +181,8 @@ impl<'a> View<'a, Set> {
         }
     }
 
-    /// Visits about `count` members from a cursor on and returns the next one; 0 is both the
-    /// start and the end. Whatever stays is visited, once; a small set in one go.
+    /// Visits about `count` members from `cursor`, and returns the next cursor; 0 is both start and
+    /// end. A member that exists throughout is visited once. A small set is scanned in one call.
     pub(crate) fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&'a [u8])) -> u64 {
         match self.value.form {
             FormRef::Small(_) => {
@@ -195,7 +196,7 @@ impl<'a> View<'a, Set> {
         }
     }
 
-    /// The member of a rank, in an order that stays while nothing changes.
+    /// The member at `rank`. The order is stable while the set is unchanged.
     pub(crate) fn nth(self, rank: usize) -> Option<&'a [u8]> {
         match self.value.form {
             FormRef::Small(members) => members.item(members.at(rank)).map(|item| string(item, 0).0),
@@ -204,7 +205,7 @@ impl<'a> View<'a, Set> {
     }
 }
 
-/// The place of a member of a small set.
+/// Finds a member of a small set.
 fn find(members: SequenceRef<'_, Strings>, member: &[u8]) -> Option<Place> {
     let mut at = Place::default();
     while let Some(item) = members.item(at) {
@@ -216,7 +217,7 @@ fn find(members: SequenceRef<'_, Strings>, member: &[u8]) -> Option<Place> {
     None
 }
 
-/// All that changes a set.
+/// Write operations on a set.
 impl Change<'_, Set> {
     /// Adds a member; `false` when it is there already.
     pub(crate) fn add(&mut self, member: &[u8]) -> bool {
@@ -239,7 +240,7 @@ impl Change<'_, Set> {
         is_new
     }
 
-    /// Makes it a large one if a member has made it that.
+    /// Updates the encoding after adding `member`, and converts to the large form if needed.
     fn outgrow(&mut self, member: &[u8]) {
         if self.value.packed != Packed::Beyond {
             self.value.packed = self.value.packed.with(member, self.view().len(), self.packing);
@@ -255,7 +256,7 @@ impl Change<'_, Set> {
         }
     }
 
-    /// Takes a member out; `false` when it was not there.
+    /// Removes a member. Returns `false` if it did not exist.
     pub(crate) fn remove(&mut self, member: &[u8]) -> bool {
         let removed = match &mut self.value.form {
             Form::Small(members) => {

@@ -1,18 +1,18 @@
-//! Size classes: which sizes memory is handed out in.
+//! Size classes of the slab allocator.
 //!
-//! Every 8 bytes up to 256, then eight classes an octave up to 16 KiB, so that rounding up
-//! costs an entry at most 7 bytes or an eighth. From 512 bytes on every class is a
-//! multiple of 64, which leaves of the index rely on.
+//! There is one class every 8 bytes up to 256, then eight per doubling up to 16 KiB, so rounding
+//! wastes at most 7 bytes or an eighth. Classes from 512 bytes on are multiples of 64, which index
+//! leaves rely on.
 
 #![forbid(unsafe_code)]
 
-/// Largest piece of memory that the slab hands out.
+/// Largest slab allocation.
 pub(super) const MAX_BYTES: usize = 16 << 10;
-/// Smallest.
+/// Smallest slab allocation.
 const MIN_BYTES: usize = 16;
 /// Up to here every multiple of 8 is a class.
 const FINE_BYTES: usize = 256;
-/// Classes of an octave above that.
+/// Classes per doubling above `FINE_BYTES`.
 const STEPS: usize = 8;
 const FINE: usize = (FINE_BYTES - MIN_BYTES) / 8 + 1;
 /// Number of classes.
@@ -38,7 +38,7 @@ impl SizeClass {
         Self((FINE + (octave - 8) * STEPS + within) as u8)
     }
 
-    /// Bytes of a piece of this class.
+    /// Size of an allocation of this class.
     pub(super) const fn bytes(self) -> usize {
         let n = self.0 as usize;
         if n < FINE {
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_smallest_that_fits() {
+    fn each_size_gets_the_smallest_class_that_fits() {
         let mut last = 0;
         for n in 0..CLASSES {
             let bytes = SizeClass(n as u8).bytes();

@@ -9,7 +9,7 @@ use super::object::{Collection, in_object};
 use super::{Change, Kind, View};
 use crate::journal::{Bytes, Part, put_string, take_string};
 
-/// Bytes of one filter or sketch.
+/// Maximum size of one filter or sketch.
 pub const MAX_SKETCH_BYTES: usize = 128 << 20;
 /// Bytes of one item when a whole buffer is journaled.
 const BLOCK_BYTES: usize = 250;
@@ -77,7 +77,7 @@ fn put_item(out: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     put_string(out, bytes);
 }
 
-/// Gets a function that encodes one item.
+/// Callback that receives the encoder of one item.
 type ItemVisitor<'a> = dyn FnMut(&dyn Fn(&mut Vec<u8>)) + 'a;
 
 /// Visits the journal items for `blocks` blocks of a buffer, from offset `from` on. Returns the next

@@ -1,17 +1,17 @@
-//! Memory of one database: pieces of fixed sizes, carved from pages of 1 MiB segments.
+//! The slab allocator of one database: size-classed pieces in the pages of 1 MiB segments.
 //!
-//! Owns the segments and hands out places in them. An empty page serves any class again,
-//! and an empty segment goes back to the system. Never moves what it handed out.
+//! An empty page can be reused for any class, and an empty segment returns to the system.
+//! Allocations never move.
 //!
 //! ```text
 //! segment 1 MiB = 16 pages of 64 KiB; a page serves one class
-//! SlabPtr, 38 bits  = segment (21, from 1) | place in units of 8 bytes (17)
-//! free pieces of a page are chained by u16: 1 + the next one's place in the page
+//! SlabPtr, 38 bits  = segment (21, from 1) | offset in units of 8 bytes (17)
+//! free pieces of a page are chained by u16: 1 + the next one's offset in the page
 //! ```
 //!
-//! Unsafe because segments are raw mappings. A place is checked against them at each
-//! access, memory is zeroed as it comes and holds plain numbers only, and borrows of it are
-//! borrows of the slab: a stale place can read stale bytes but never leave the segments.
+//! Unsafe because segments are raw mappings. Every access is bounds-checked, the memory starts
+//! zeroed and holds only plain data, and references to it borrow the slab. A stale pointer can
+//! therefore read stale bytes, but never outside the segments.
 #![allow(unsafe_code)]
 
 mod drain;
@@ -40,7 +40,7 @@ const NO_PAGE: u32 = u32::MAX;
 const _: () = assert!(PAGES == 16, "free pages of a segment are a u16");
 const _: () = assert!(PAGE_PLACES < u16::MAX as usize, "a place in a page and a mark fit u16");
 
-/// A place in a slab; never 0.
+/// A compact pointer into a slab. Never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SlabPtr(u64);
 
@@ -62,46 +62,46 @@ impl SlabPtr {
     }
 }
 
-/// What is known of a page.
+/// Allocation state of a page.
 #[derive(Clone, Copy, Debug)]
 struct Page {
     class: SizeClass,
     used: u16,
-    /// 1 + place of the first free piece, 0 for none.
+    /// 1 + offset of the first free piece, or 0. Offsets are in granules.
     free: u16,
-    /// Place from which on no piece was ever handed out.
+    /// Offset of the first piece that has never been allocated.
     fresh: u16,
-    /// Neighbours among the pages of the class that have room.
+    /// Links in the list of the class's non-full pages.
     next: u32,
     previous: u32,
 }
 
 struct Segment {
     pages: [Page; PAGES],
-    /// One bit a page.
+    /// Bitmask of the free pages.
     free: u16,
     /// Whether compaction is emptying the segment. It serves no allocations meanwhile.
     is_draining: bool,
 }
 
-/// See the module's text.
+/// A size-class allocator for the entries and index leaves of one database.
 pub(super) struct Slab {
-    /// Start of each segment; the first is never one, so that no place is 0.
+    /// Start address of each segment. Index 0 is unused, so that no pointer is 0.
     bases: Vec<Option<NonNull<u8>>>,
     segments: Vec<Segment>,
-    /// Segments with a free page; the lowest is used first, so that the highest empty.
+    /// Segments with a free page. The lowest is used first, so that higher ones can become empty.
     roomy: BTreeSet<u32>,
-    /// Numbers of segments given back.
+    /// Numbers of unmapped segments, for reuse.
     holes: Vec<u32>,
-    /// Empty segments, to be given back by [`Slab::release_step`]; all but one wait for it.
+    /// Empty segments. [`Slab::release_step`] unmaps all but one.
     empty: BTreeSet<u32>,
-    /// The one that is being given back.
+    /// The segment that is being unmapped.
     going: Option<Mapping>,
     /// Bytes of segments and of what is left of `going`.
     mapped: usize,
-    /// First page with room of each class.
+    /// Head of each class's list of non-full pages.
     partial: [u32; CLASSES],
-    /// Bytes of pieces handed out.
+    /// Total size of the live allocations.
     allocated: usize,
     /// See [`Slab::free_all_later`].
     is_freeing: bool,
@@ -138,14 +138,13 @@ impl Slab {
         self.mapped
     }
 
-    /// Bytes of it that wait to be given back.
+    /// Bytes of this slab pending release.
     fn waiting(&self) -> usize {
         let going = self.going.as_ref().map_or(0, Mapping::bytes);
         going + self.empty.len().saturating_sub(1) * SEGMENT_BYTES
     }
 
-    /// Nothing of it is used any more: all that it has mapped waits to be given back, by
-    /// [`Slab::free_step`].
+    /// Marks the whole slab as pending release by [`Slab::free_step`].
     pub(super) fn free_all_later(&mut self) {
         if std::mem::replace(&mut self.is_freeing, true) {
             return;
@@ -158,10 +157,10 @@ impl Slab {
         &mut self.segments[number as usize / PAGES].pages[number as usize % PAGES]
     }
 
-    /// Start of a place of which `len` bytes are wanted.
+    /// Resolves a pointer, checking that `len` bytes are within its segment.
     #[inline]
     fn address(&self, ptr: SlabPtr, len: usize) -> NonNull<u8> {
-        let base = self.bases[ptr.segment()].expect("places are of living segments");
+        let base = self.bases[ptr.segment()].expect("the pointer refers to a mapped segment");
         assert!(ptr.offset() + len <= SEGMENT_BYTES, "a piece does not leave its segment");
         // SAFETY: inside the mapping by the assertion.
         unsafe { base.add(ptr.offset()) }
@@ -170,14 +169,14 @@ impl Slab {
     /// The first `len` bytes of a piece.
     #[inline]
     pub(super) fn bytes(&self, ptr: SlabPtr, len: usize) -> &[u8] {
-        // SAFETY: mapped and initialised (zero as it came); `&self` keeps writers out.
+        // SAFETY: the range is mapped and zero-initialized, and `&self` excludes writers.
         unsafe { std::slice::from_raw_parts(self.address(ptr, len).as_ptr(), len) }
     }
 
     /// The first `len` bytes of a piece, to write.
     #[inline]
     pub(super) fn bytes_mut(&mut self, ptr: SlabPtr, len: usize) -> &mut [u8] {
-        // SAFETY: as for `bytes`; `&mut self` keeps everybody else out.
+        // SAFETY: as for `bytes`, and `&mut self` gives exclusive access.
         unsafe { std::slice::from_raw_parts_mut(self.address(ptr, len).as_ptr(), len) }
     }
 
@@ -198,11 +197,11 @@ impl Slab {
     /// A piece as lines of eight words, to write.
     #[inline]
     pub(super) fn lines_mut(&mut self, ptr: SlabPtr, n: usize) -> &mut [[u64; 8]] {
-        // SAFETY: as for `lines`; `&mut self` keeps everybody else out.
+        // SAFETY: as for `lines`, and `&mut self` gives exclusive access.
         unsafe { std::slice::from_raw_parts_mut(self.address(ptr, n * 64).cast().as_ptr(), n) }
     }
 
-    /// Asks the processor for the cache line at `offset` of a piece. Any place will do.
+    /// Prefetches the cache line at `offset` of a piece. The pointer need not be valid.
     #[inline]
     pub(super) fn prefetch(&self, ptr: SlabPtr, offset: usize) {
         if let Some(Some(base)) = self.bases.get(ptr.segment()) {
@@ -210,7 +209,7 @@ impl Slab {
         }
     }
 
-    /// Hands out a piece. Its content is arbitrary.
+    /// Allocates a piece with arbitrary contents.
     pub(super) fn allocate(&mut self, class: SizeClass) -> Result<SlabPtr, OutOfMemory> {
         let mut number = self.partial[class.index()];
         if number == NO_PAGE {
@@ -239,13 +238,13 @@ impl Slab {
         Ok(ptr)
     }
 
-    /// Takes a piece back.
+    /// Frees a piece that was allocated with `class`.
     pub(super) fn free(&mut self, ptr: SlabPtr, class: SizeClass) {
         let number = (ptr.segment() * PAGES + ptr.offset() / PAGE_BYTES) as u32;
         let place = (ptr.offset() % PAGE_BYTES / GRANULE) as u16;
         let step = (class.bytes() / GRANULE) as u16;
         let page = self.page(number);
-        debug_assert_eq!(page.class, class, "a piece goes back as what it was");
+        debug_assert_eq!(page.class, class, "freed with the class it was allocated with");
         debug_assert!(page.used > 0, "freed once");
         let was_full = page.free == 0 && usize::from(page.fresh + step) > PAGE_PLACES;
         let next_free = page.free;
@@ -270,8 +269,8 @@ impl Slab {
         }
     }
 
-    /// Gives a step's worth of empty segments back and says how many bytes; 0: there is no
-    /// more. One segment stays for reuse.
+    /// Unmaps one step of empty segments, keeping one for reuse. Returns the bytes released, or 0
+    /// if none are left.
     pub(super) fn release_step(&mut self) -> usize {
         if self.going.is_none() && self.empty.len() > 1 {
             self.going = self.empty.pop_last().and_then(|segment| self.take_segment(segment));
@@ -279,8 +278,8 @@ impl Slab {
         self.go_on()
     }
 
-    /// Gives a step's worth of any segment back, whatever is in it, and says how many bytes;
-    /// 0: there is no more.
+    /// Unmaps one step of any segment, to tear the slab down. Returns the bytes released, or 0 if
+    /// none are left.
     pub(super) fn free_step(&mut self) -> usize {
         while self.going.is_none()
             && let Some(last) = self.bases.len().checked_sub(1)
@@ -291,7 +290,7 @@ impl Slab {
         self.go_on()
     }
 
-    /// Goes on with what is being given back.
+    /// Unmaps one step of the segment in `going`.
     fn go_on(&mut self) -> usize {
         let Some(going) = &mut self.going else { return 0 };
         let released = going.release_step();
@@ -308,8 +307,8 @@ impl Slab {
         let base = self.bases[segment as usize].take()?;
         self.roomy.remove(&segment);
         self.holes.push(segment);
-        // SAFETY: `map_segment` let go of this mapping, whole; nothing borrows it
-        // (`&mut self`), and its place is empty from now on.
+        // SAFETY: `map_segment` leaked this whole mapping, `&mut self` rules out borrows, and its
+        // base has just been cleared.
         Some(unsafe { Mapping::from_start(base, SEGMENT_BYTES) })
     }
 
@@ -381,7 +380,7 @@ impl Slab {
         Ok(number)
     }
 
-    /// Puts a page first among those of its class that have room.
+    /// Pushes a page onto its class's list of non-full pages.
     fn link(&mut self, number: u32) {
         let class = self.page(number).class.index();
         let next = std::mem::replace(&mut self.partial[class], number);
@@ -414,7 +413,7 @@ impl Drop for Slab {
     }
 }
 
-/// Asks the processor for the cache line that an address is in. Any address will do.
+/// Prefetches the cache line of an address, which need not be valid.
 #[inline]
 pub(crate) fn prefetch(address: *const u8) {
     #[cfg(target_arch = "x86_64")]
@@ -432,8 +431,8 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Pieces keep what was written to them while others come and go; in the end the
-        /// memory is given back.
+        /// Allocations keep their contents while others come and go, and all memory is released in
+        /// the end.
         #[test]
         fn pieces_do_not_overlap_and_memory_returns(
             steps in prop::collection::vec((any::<bool>(), 0..16_384usize, any::<usize>()), 1..400),

@@ -1,11 +1,11 @@
-//! Sorted sets: members with scores, found by name, by score and by rank.
+//! The sorted set type, with lookup by member, score and rank.
 //!
-//! Owns the two forms. A small one lies in its entry, in order, and is walked. A large one
-//! has its members by numbers (`members`), and the numbers in two orders:
+//! A small set is stored inline in order and searched linearly. A large set keeps its members in an
+//! arena (`members`), with two indexes of their IDs:
 //!
 //! ```text
-//! by hash  = u32 hash of the name | u32 number
-//! in order = f64 score            | u32 number
+//! by hash  = u32 hash of the name | u32 ID
+//! in order = f64 score            | u32 ID
 //! ```
 
 #![forbid(unsafe_code)]
@@ -23,14 +23,14 @@ use crate::time::UnixMs;
 
 pub(crate) use super::ranking::{Edge, sort as sort_members};
 
-/// The bytes of an item from a place on.
+/// Reads `N` bytes of an item at offset `at`.
 fn bytes<const N: usize>(item: &[u8], at: usize) -> [u8; N] {
     let mut part = [0; N];
     part.copy_from_slice(&item[at..at + N]);
     part
 }
 
-/// How numbers lie by the hash of their members.
+/// Leaf layout of the index by member hash.
 #[derive(Clone, Debug)]
 struct ByHash;
 
@@ -55,7 +55,7 @@ impl Items for ByHash {
     }
 }
 
-/// How numbers lie in the order of their members.
+/// Leaf layout of the index by score.
 #[derive(Clone, Debug)]
 struct InOrder;
 
@@ -80,7 +80,7 @@ impl Items for InOrder {
     }
 }
 
-/// See the module's text.
+/// A Redis sorted set.
 #[derive(Clone, Debug)]
 pub struct SortedSet(Form);
 
@@ -95,11 +95,11 @@ struct Large {
     members: Members,
     by_hash: Sequence<ByHash>,
     order: Sequence<InOrder>,
-    /// Whether it has passed what `zset-max-listpack-..` allow.
+    /// Whether the set has exceeded the `zset-max-listpack-*` limits.
     beyond: bool,
 }
 
-/// One to be read.
+/// A borrowed sorted set, inline or external.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SortedSetRef<'a>(FormRef<'a>);
 
@@ -129,12 +129,13 @@ impl Large {
         Self { members: Members::of(members), by_hash, order, beyond }
     }
 
-    /// Score and name of an item of the order.
+    /// Resolves an item of the score index to its score and name.
     fn read(&self, item: &[u8]) -> (f64, &[u8]) {
         self.members.get(u32::from_le_bytes(bytes(item, 8)))
     }
 
-    /// The number of a member and its score, and its place by hash; or where that would be.
+    /// Returns a member's position or insertion point in the hash index, and its ID and score if it
+    /// exists.
     fn find(&self, hash: u32, name: &[u8]) -> (Place, Option<(u32, f64)>) {
         let by_hash = self.by_hash.by_ref();
         let mut place = by_hash.seek(|low| low.cmp(&hash), |item| ByHash::low(item).cmp(&hash));
@@ -153,7 +154,7 @@ impl Large {
         place_of(self.order.by_ref(), |item| self.read(item), score, name)
     }
 
-    /// Gives a member a score and returns the old one.
+    /// Sets a member's score and returns the old one.
     fn set(&mut self, hasher: &Hasher, name: &[u8], score: f64) -> Option<f64> {
         let hash = hasher.part(name);
         let (place, found) = self.find(hash, name);
@@ -260,7 +261,7 @@ impl Collection for SortedSet {
     in_object!(SortedSet);
 }
 
-/// Does the same with the order of either form and with what reads its items.
+/// Evaluates an expression with the ordered sequence and the item decoder of either form.
 macro_rules! ordered {
     ($value:expr, ($order:ident, $read:ident) => $do:expr) => {
         match $value {
@@ -283,7 +284,7 @@ impl<'a> View<'a, SortedSet> {
         ordered!(self.value.0, (order, _read) => order.len())
     }
 
-    /// As OBJECT ENCODING names it.
+    /// The name that OBJECT ENCODING reports.
     pub(crate) fn encoding(self) -> &'static str {
         let beyond = matches!(self.value.0, FormRef::Large(Large { beyond: true, .. }));
         if beyond { "skiplist" } else { "listpack" }
@@ -316,7 +317,7 @@ impl<'a> View<'a, SortedSet> {
         Some((rank, score))
     }
 
-    /// How many members lie before an edge.
+    /// Number of members before a range bound.
     pub(crate) fn before(self, edge: Edge<'_>) -> usize {
         match edge {
             Edge::First => 0,
@@ -325,8 +326,8 @@ impl<'a> View<'a, SortedSet> {
         }
     }
 
-    /// Visits members of these ranks with their scores while `visit` says so; `backwards`
-    /// from the last of them.
+    /// Visits the members in `ranks` with their scores, in reverse if `backwards`, until `visit`
+    /// returns `false`.
     pub(crate) fn walk(
         self,
         ranks: Range<usize>,
@@ -351,8 +352,8 @@ impl<'a> View<'a, SortedSet> {
         });
     }
 
-    /// Visits about `count` members from a cursor on and returns the next one; 0 is both the
-    /// start and the end. Whatever stays is visited, once; a small set in one go.
+    /// Visits about `count` members from `cursor`, and returns the next cursor; 0 is both start and
+    /// end. A member that exists throughout is visited once. A small set is scanned in one call.
     pub(crate) fn scan(
         self,
         cursor: u64,
@@ -373,9 +374,9 @@ impl<'a> View<'a, SortedSet> {
     }
 }
 
-/// All that changes a sorted set.
+/// Write operations on a sorted set.
 impl Change<'_, SortedSet> {
-    /// Gives a member a score and returns the old one; none when the member is new.
+    /// Sets a member's score. Returns the old score, or `None` if the member is new.
     pub(crate) fn set(&mut self, name: &[u8], score: f64) -> Option<f64> {
         let old = match &mut self.value.0 {
             Form::Large(large) => large.set(self.hasher, name, score),
@@ -413,7 +414,8 @@ impl Change<'_, SortedSet> {
         }
     }
 
-    /// Makes it a large one if it has become that.
+    /// Converts the set to the large form if it has exceeded a limit. `added` is the new member's
+    /// length.
     fn outgrow(&mut self, added: usize) {
         let limits = self.packing;
         let beyond = || {
@@ -442,7 +444,7 @@ impl Change<'_, SortedSet> {
         }
     }
 
-    /// Takes a member out and returns its score; none when there was no such member.
+    /// Removes a member and returns its score, if it existed.
     pub(crate) fn remove(&mut self, name: &[u8]) -> Option<f64> {
         let score = match &mut self.value.0 {
             Form::Large(large) => large.remove(self.hasher, name)?,
@@ -459,7 +461,7 @@ impl Change<'_, SortedSet> {
         Some(score)
     }
 
-    /// Takes the members of these ranks out.
+    /// Removes the members in the rank range `ranks`.
     pub(crate) fn remove_ranks(&mut self, ranks: Range<usize>) {
         self.changed |= !ranks.is_empty();
         if let Some(log) = &mut self.log {
@@ -477,14 +479,14 @@ impl Change<'_, SortedSet> {
     }
 }
 
-/// As part of another collection.
+/// Access to a sorted set embedded in another collection, such as a hash's field expiries.
 impl SortedSet {
-    /// To be read.
+    /// Borrows the set for reading.
     pub(super) fn view<'a>(&'a self, hasher: &'a Hasher) -> View<'a, Self> {
         View { value: self.by_ref(), hasher, now: UnixMs(0) }
     }
 
-    /// To be changed.
+    /// Borrows the set for changes, which are not journaled.
     pub(super) fn edit<'a>(
         &'a mut self,
         hasher: &'a Hasher,

@@ -1,4 +1,4 @@
-//! The store against a plain map.
+//! Tests of the store: against a map model, and of scans, eviction and memory accounting.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ fn value_of(key: u16, len: usize) -> Vec<u8> {
     (0..len).map(|i| (i as u8).wrapping_mul(31) ^ key as u8).collect()
 }
 
-/// A store and what should be in it.
+/// A store and the model of its expected contents.
 struct World {
     store: Store,
     model: Model,
@@ -169,7 +169,7 @@ impl World {
         assert_eq!(found.map(Value::bytes), expect.map(|(value, _)| &value[..]));
     }
 
-    /// What COPY and RENAME do to a long value: two keys share it.
+    /// Shares a large value between two keys, as COPY does.
     fn copy(&mut self, db: u8, key: u16, to: u16) {
         let (from, to) = (key_of(key), key_of(to));
         let (hasher, now) = (self.store.hasher(), self.moment());
@@ -264,7 +264,7 @@ proptest! {
                 .collect();
             prop_assert_eq!(scanned(&mut store, DbId(db), now), expect);
         }
-        // All that expired is found without being asked for, and all memory comes back.
+        // Active expiry removes all expired keys, and all memory is released.
         now += 1_000_000;
         for _ in 0..1_000 {
             store.tick(at_ms(now), 100);
@@ -281,7 +281,7 @@ proptest! {
 }
 
 #[test]
-fn a_scan_sees_what_stays_while_the_rest_changes() {
+fn scan_visits_stable_keys_once_during_changes() {
     let mut store = store(3);
     let (hasher, now) = (store.hasher(), at_ms(1));
     let set = |store: &mut Store, name: &str| {
@@ -351,7 +351,7 @@ fn one_slot_may_hold_very_many_keys() {
 }
 
 #[test]
-fn small_databases_expire_to_the_millisecond_unasked() {
+fn active_expiry_of_small_databases_is_exact() {
     let mut store = store(5);
     let hasher = store.hasher();
     for n in 0..10u64 {
@@ -370,7 +370,7 @@ fn small_databases_expire_to_the_millisecond_unasked() {
 }
 
 #[test]
-fn a_hint_serves_its_own_database_only_and_only_while_nothing_moves() {
+fn stale_or_foreign_hints_are_ignored() {
     let mut store = store(5);
     let (key, now) = (store.hasher().key(b"k"), at_ms(1));
     store.set(DbId(0), key, NewValue::Bytes(b"zero"), Expiry::Never, now).unwrap();
@@ -390,7 +390,7 @@ fn a_hint_serves_its_own_database_only_and_only_while_nothing_moves() {
 }
 
 #[test]
-fn the_idlest_goes_first() {
+fn lru_evicts_the_least_recently_used_keys() {
     let mut store = store(9);
     let hasher = store.hasher();
     for n in 0..2_000u64 {
@@ -437,7 +437,7 @@ fn watches_break_by_every_kind_of_change() {
 }
 
 #[test]
-fn a_claim_takes_no_memory() {
+fn reserved_capacity_uses_no_memory() {
     let store = store(1);
     let mut builders: Vec<_> =
         (0..100).map(|n| store.blobs().builder((1 << 20) + n * 1_000).unwrap()).collect();
@@ -452,7 +452,7 @@ fn a_claim_takes_no_memory() {
 }
 
 #[test]
-fn what_may_go_is_found_however_little_of_it_there_is() {
+fn volatile_eviction_finds_rare_keys_with_an_expiry() {
     let mut store = store(9);
     let (hasher, now) = (store.hasher(), at_ms(1));
     let set = |store: &mut Store, name: String, expiry: Expiry| {
@@ -471,7 +471,7 @@ fn what_may_go_is_found_however_little_of_it_there_is() {
 }
 
 #[test]
-fn slots_where_nothing_expires_any_more_are_soon_not_looked_at() {
+fn volatile_eviction_stops_searching_slots_without_expiries() {
     let mut store = store(9);
     let (hasher, now) = (store.hasher(), at_ms(1));
     let name = |n: u32| n.to_string().into_bytes();
@@ -489,7 +489,7 @@ fn slots_where_nothing_expires_any_more_are_soon_not_looked_at() {
 }
 
 #[test]
-fn a_candidate_that_does_not_expire_any_more_stays() {
+fn persisted_candidate_is_not_evicted() {
     let (mut store, now) = (store(9), at_ms(1));
     let keys = [&b"a"[..], b"b"].map(|name| store.hasher().key(name));
     for key in keys {
@@ -504,13 +504,13 @@ fn a_candidate_that_does_not_expire_any_more_stays() {
 }
 
 #[test]
-fn a_store_may_end_amid_everything() {
+fn store_can_be_dropped_with_pending_frees_and_live_blobs() {
     let mut store = store(1);
     let (key, now) = (store.hasher().key(b"k"), at_ms(1));
     for len in [100_000, 3 << 20] {
         let value = NewValue::Blob(arrived(&store, len));
         store.set(DbId(0), key, value, Expiry::At(UnixMs(9)), now).unwrap();
-        store.memory.taken(); // so that the flush pays for nothing
+        store.memory.taken(); // so that the flush releases nothing
         store.flush_all();
     }
     let (builder, exported) = (store.blob(2 << 20).unwrap(), arrived(&store, 2 << 20));
@@ -520,7 +520,7 @@ fn a_store_may_end_amid_everything() {
 }
 
 #[test]
-fn overwriting_long_values_for_ever_takes_a_bounded_amount() {
+fn overwriting_large_values_uses_bounded_memory() {
     let mut store = store(1);
     let (key, now) = (store.hasher().key(b"k"), at_ms(1));
     let value = vec![1; 2 << 20];
@@ -538,7 +538,7 @@ fn overwriting_long_values_for_ever_takes_a_bounded_amount() {
 }
 
 #[test]
-fn flushing_again_and_again_takes_nothing() {
+fn repeated_flushes_do_not_accumulate() {
     let mut store = store(1);
     let (key, now) = (store.hasher().key(b"k"), at_ms(1));
     for n in 0..100_000 {
@@ -550,7 +550,7 @@ fn flushing_again_and_again_takes_nothing() {
     }
 }
 
-/// A value of so many bytes, as a client's comes in.
+/// Builds a blob of `len` bytes, as if received from a client.
 fn arrived(store: &Store, len: usize) -> Blob {
     let mut builder = store.blob(len).unwrap();
     builder.extend(&vec![1; len]);
@@ -589,7 +589,7 @@ fn a_long_value_counts_for_each_key_that_holds_it_and_once_while_only_a_reply_do
 }
 
 #[test]
-fn a_value_that_grows_is_not_copied_again_and_again() {
+fn appending_does_not_copy_the_value() {
     let mut store = store(1);
     let (key, now) = (store.hasher().key(b"k"), at_ms(1));
     let value = NewValue::Blob(arrived(&store, 20 << 20));
@@ -608,9 +608,9 @@ fn a_value_that_grows_is_not_copied_again_and_again() {
     );
 }
 
-/// Filling and flushing in turns, with values of all lengths and many short keys.
+/// Alternates filling and flushing, with values of all lengths and many short keys.
 #[test]
-fn while_memory_waits_the_whole_does_not_grow() {
+fn pending_frees_do_not_grow_total_memory() {
     let mut store = store(1);
     let (hasher, now) = (store.hasher(), at_ms(1));
     let all = |store: &Store| store.memory_used() + store.memory_waiting();
@@ -637,9 +637,9 @@ fn while_memory_waits_the_whole_does_not_grow() {
     }
 }
 
-/// Gives every collection what it can hold and sees that all memory comes back.
+/// Fills a large collection of each type, deletes them, and checks that all memory is released.
 #[test]
-fn large_collections_go_in_steps_and_leave_nothing() {
+fn large_collections_are_freed_incrementally() {
     let mut store = store(21);
     let (hasher, now, packing) = (store.hasher(), at_ms(1), Packing::default());
     let count = 40_000;
@@ -663,7 +663,7 @@ fn large_collections_go_in_steps_and_leave_nothing() {
     let view = store.read::<SortedSet>(db, sorted, now, true).unwrap().unwrap();
     assert_eq!((view.len(), view.score(&name(7))), (count as usize, Some(7.0)));
     assert_eq!(view.rank(&name(1)), Some((40, 1.0)));
-    store.tick(now, 100); // what was taken until now counts for that turn
+    store.tick(now, 100); // resets the count of newly allocated bytes
     for key in [hash, list, set, sorted] {
         assert!(store.remove(db, key, now));
     }

@@ -1,8 +1,8 @@
-//! How often keys are used, for eviction by LFU: eight bits of each entry.
+//! The 8-bit LFU counter of each entry.
 //!
-//! Owns how a count grows and falls, as in Valkey (<https://valkey.io/topics/lru-cache/>): the higher it
-//! is, the less likely a further use counts, and it falls by one for so many minutes without use. A
-//! count changes only while a policy wants it, so that others read a key without writing to it.
+//! As in Valkey (<https://valkey.io/topics/lru-cache/>), the counter grows logarithmically with
+//! uses and decays by one per idle period. It is updated only under an LFU policy, so that reads
+//! otherwise need not write to the entry.
 
 #![forbid(unsafe_code)]
 
@@ -13,12 +13,12 @@ use crate::time::{Nanos, Now};
 
 use super::entry::{Header, LastUse};
 
-/// What a new key begins with, so that it does not go before it can be used again.
+/// Initial counter of a new key, so that it is not evicted before it can be used again.
 pub(super) const NEW_KEY: u8 = 5;
 
 const MINUTE: u64 = 60;
 
-/// What a policy says of counting; see the module's text.
+/// Settings of the LFU counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UseCounting {
     /// `lfu-log-factor`.
@@ -27,7 +27,7 @@ pub struct UseCounting {
     pub decay_minutes: u32,
 }
 
-/// The same for all databases of a store.
+/// Updates the LFU counters of all databases of a store.
 #[derive(Debug)]
 pub(super) struct UseCounter {
     /// Whether uses are counted.
@@ -44,19 +44,19 @@ impl Default for UseCounter {
 }
 
 impl UseCounter {
-    /// Counts from now on, or does not.
+    /// Enables counting with these settings, or disables it.
     pub(super) fn set(&self, how: Option<UseCounting>) {
         self.on.set(how.is_some());
         self.how.set(how.unwrap_or(self.how.get()));
     }
 
-    /// Whether each use has to be written down.
+    /// Whether every use must update the key's counter.
     #[inline]
     pub(super) fn is_on(&self) -> bool {
         self.on.get()
     }
 
-    /// What is left of a key's count by now.
+    /// A key's counter at `now`, after decay.
     pub(super) fn left(&self, header: Header, now: Now) -> u8 {
         let decay = u64::from(self.how.get().decay_minutes);
         if decay == 0 {
@@ -68,7 +68,7 @@ impl UseCounter {
         header.uses().saturating_sub(u8::try_from(periods).unwrap_or(u8::MAX))
     }
 
-    /// The header of a key that is being used.
+    /// Returns the header with its last use and LFU counter updated for one use.
     pub(super) fn after_use(&self, header: Header, now: Now) -> Header {
         let used = header.used_at(LastUse::at(now));
         if !self.is_on() {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_falls_with_the_minutes_and_stays_when_nobody_counts() {
+    fn counter_decays_only_while_lfu_is_enabled() {
         let counter = UseCounter::default();
         counter.set(Some(UseCounting { log_factor: 0, decay_minutes: 2 }));
         let mut header = Header::default();

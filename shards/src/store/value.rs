@@ -1,4 +1,4 @@
-//! Values and what goes with them, as callers of the store see them.
+//! String values and key metadata in the store's interface.
 
 #![forbid(unsafe_code)]
 
@@ -10,14 +10,14 @@ use super::object::Kind;
 /// A stored string.
 #[derive(Clone, Copy, Debug)]
 pub enum Value<'a> {
-    /// Up to about 16 KiB, in the entry.
+    /// A string of up to about 16 KiB, stored in its entry.
     Inline(&'a [u8]),
-    /// Longer, shared by reference.
+    /// A large, reference-counted string.
     Blob(&'a Blob),
 }
 
 impl<'a> Value<'a> {
-    /// The bytes.
+    /// The string's bytes.
     pub fn bytes(self) -> &'a [u8] {
         match self {
             Self::Inline(bytes) => bytes,
@@ -27,7 +27,7 @@ impl<'a> Value<'a> {
 }
 
 impl Value<'_> {
-    /// The same for longer: a short one is copied, a long one shared.
+    /// Converts to an owned value, copying an inline string and sharing a blob.
     pub fn to_owned(self) -> OwnedValue {
         match self {
             Self::Inline(bytes) => OwnedValue::Bytes(bytes.into()),
@@ -36,17 +36,17 @@ impl Value<'_> {
     }
 }
 
-/// A value, or a key, that stays whatever becomes of the store.
+/// A value or key that does not borrow the store.
 #[derive(Clone, Debug)]
 pub enum OwnedValue {
-    /// A copy.
+    /// A copy of an inline string.
     Bytes(Box<[u8]>),
-    /// Shared.
+    /// A shared reference to a large string.
     Blob(Blob),
 }
 
 impl OwnedValue {
-    /// By reference.
+    /// Borrows the value.
     pub fn as_value(&self) -> Value<'_> {
         match self {
             Self::Bytes(bytes) => Value::Inline(bytes),
@@ -58,37 +58,37 @@ impl OwnedValue {
 /// A value to store.
 #[derive(Clone, Debug)]
 pub enum NewValue<'a> {
-    /// Copied.
+    /// Bytes that the store copies.
     Bytes(&'a [u8]),
-    /// Taken over.
+    /// A blob that the store keeps without copying.
     Blob(Blob),
 }
 
-/// What a write does to the key's expiry.
+/// The effect of a write on the key's expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
-    /// Leaves it.
+    /// Keep the current expiry.
     Keep,
-    /// Takes it away.
+    /// Clear the expiry.
     Never,
-    /// Sets it.
+    /// Expire at this time.
     At(UnixMs),
 }
 
-/// What is known of a key besides its value.
+/// The metadata of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryInfo {
-    /// What kind of value it has.
+    /// The value's type.
     pub kind: Kind,
-    /// When it expires.
+    /// The key's expiry time, if any.
     pub expiry: Option<UnixMs>,
-    /// Seconds since it was last read or written.
+    /// Seconds since the key was last read or written.
     pub idle_seconds: u64,
-    /// How often it was used of late, as eviction by LFU counts it.
+    /// The LFU counter, after decay.
     pub uses: u8,
-    /// Of a string: whether APPEND or SETRANGE have been at it; of a small set: whether others
-    /// than integers were ever in it. `OBJECT ENCODING` shows both.
+    /// The entry's mark bit, which affects `OBJECT ENCODING`. For a string: whether APPEND or
+    /// SETRANGE modified it. For a small set: whether it ever held a non-integer.
     pub modified: bool,
-    /// Bytes that the key, the value and their administration take.
+    /// Memory used by the key and value, including overhead.
     pub bytes: usize,
 }

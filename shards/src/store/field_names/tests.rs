@@ -1,4 +1,4 @@
-//! Names that hashes share, by themselves and in a store that counts who uses them.
+//! Tests of field name interning, and of its reference counts in a store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::store::{
 };
 use crate::time::{Nanos, Now, UnixMs};
 
-/// Fields and values as a small hash has them.
+/// Encodes fields and values like a small hash.
 fn packed(pairs: &[(&str, &str)]) -> Vec<u8> {
     let mut out = Vec::new();
     for text in pairs.iter().flat_map(|(field, value)| [field, value]) {
@@ -53,7 +53,7 @@ fn names_get_a_list_once_two_keys_have_them() {
     assert_eq!(memory.living(), 0);
 }
 
-/// Lets two keys have names of which `n` is a part, so that they get a list if there is room.
+/// Uses names derived from `n` with two keys, so that they are interned if there is room.
 fn share(names: &mut FieldNames, hasher: &Hasher, n: usize) -> Option<u16> {
     let pairs = packed(&[(&format!("field:{n}"), "v"), ("another field", "w")]);
     names.shorten(hasher, hasher.key(b"a"), &pairs);
@@ -65,7 +65,7 @@ fn share(names: &mut FieldNames, hasher: &Hasher, n: usize) -> Option<u16> {
 }
 
 #[test]
-fn lists_are_limited_and_those_that_nobody_uses_make_room() {
+fn lists_are_limited_and_unused_ones_are_evicted() {
     let (memory, hasher) = (Rc::new(Memory::default()), Hasher::new(3));
     let mut names = FieldNames::new(memory.clone());
     let mut used = Vec::new();
@@ -79,7 +79,7 @@ fn lists_are_limited_and_those_that_nobody_uses_make_room() {
     for number in used.iter().filter(|number| **number % 2 == 1) {
         names.recount(Some(*number), None);
     }
-    // For ever new names, while the other half stays what it is.
+    // New names keep replacing the unused half, and the used half is unaffected.
     for n in 10_000..10_000 + 3 * MOST_LISTS {
         let list = share(&mut names, &hasher, n).expect("half of them are used by nobody");
         assert!(list % 2 == 1, "{list} is in use");
@@ -98,14 +98,14 @@ fn name(key: u8) -> String {
     format!("key:{key}")
 }
 
-/// What is done to one of a few keys.
+/// An operation on one of the test keys.
 #[derive(Clone, Copy, Debug)]
 enum Op {
-    /// Gives it a field more, or another value of one.
+    /// Adds or updates a field.
     Set(u8, u8),
     Delete(u8),
     Expire(Option<u8>),
-    /// Writes a string over it.
+    /// Overwrites the key with a string.
     Replace,
     Copy(u8),
     Rename(u8),
@@ -144,7 +144,7 @@ fn apply(store: &mut Store, number: u8, op: Op, time: &mut u64) {
             let set = |hash: &mut Change<'_, Hash>| {
                 hash.set(field(number).as_bytes(), &value, Expiry::Keep)
             };
-            // Refused where a string is.
+            // Fails if the key holds a string.
             let _ = store.change(db, key, &packing, now, set);
         }
         Op::Delete(number) => {
@@ -174,7 +174,7 @@ fn apply(store: &mut Store, number: u8, op: Op, time: &mut u64) {
     }
 }
 
-/// Counts in the entries how many refer to each list.
+/// Counts the references to each list by scanning the entries.
 fn users(store: &Store) -> Vec<u32> {
     let db = &store.dbs[0];
     let mut users = vec![0; db.names.lists.len()];
@@ -194,7 +194,7 @@ fn users(store: &Store) -> Vec<u32> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
-    fn entries_that_refer_to_names_are_counted_whatever_becomes_of_them(ops in ops()) {
+    fn reference_counts_match_the_entries(ops in ops()) {
         let mut store = Store::new(StoreConfig { databases: 1, seed: 5, stats: Arc::default() });
         let mut time = 1_000;
         for (key, op) in ops {

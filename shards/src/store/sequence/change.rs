@@ -1,4 +1,4 @@
-//! How a sequence changes: items come and go within one leaf, which divides or merges.
+//! Insertion and removal in a sequence, with splitting and merging of leaves.
 
 #![forbid(unsafe_code)]
 
@@ -8,32 +8,32 @@ use std::ops::Range;
 use super::{Below, Branch, Items, Node, Place, Sequence, SequenceRef, count};
 use crate::store::packed;
 
-/// Most branches of a node.
+/// Maximum branches per node.
 const FANOUT: usize = 64;
-/// What a leaf costs beyond its bytes: its branch in a node, and the allocator's word.
+/// Memory overhead of a leaf: its branch in a node, and the allocator's header.
 const LEAF_COST: usize = 64;
 
 const _: () = assert!(FANOUT * 2 <= u8::MAX as usize, "a step fits, before its node divides too");
 
-/// What is to happen at a place of a leaf.
+/// A replacement of a byte range within one leaf.
 struct Splice<'a> {
-    /// Bytes that go.
+    /// The byte range to remove.
     gone: Range<usize>,
-    /// Items that they are.
+    /// Number of items in that range.
     removed: usize,
-    /// The parts of the item that comes; none for none.
+    /// The parts of the item to insert. Empty to insert nothing.
     item: &'a [&'a [u8]],
 }
 
 impl Splice<'_> {
-    /// Bytes of the item that comes.
+    /// Size of the inserted item.
     fn len(&self) -> usize {
         self.item.iter().map(|part| part.len()).sum()
     }
 }
 
 impl<I: Items> Sequence<I> {
-    /// Items that lie one behind the other, which stay so until [`Sequence::spread`].
+    /// Wraps a single leaf of packed items, which does not split until [`Sequence::spread`].
     pub(in crate::store) fn packed(leaf: Vec<u8>) -> Self {
         Self { content: leaf.len(), bytes: cost(&leaf), root: Below::Leaf(leaf) }
     }
@@ -46,27 +46,27 @@ impl<I: Items> Sequence<I> {
         }
     }
 
-    /// Bytes of a sequence that has never been spread.
+    /// Size of the single leaf, if the sequence has never been spread.
     pub(in crate::store) fn packed_bytes(&self) -> Option<usize> {
         if let Below::Leaf(leaf) = &self.root { Some(leaf.len()) } else { None }
     }
 
-    /// Bytes of all items.
+    /// Total size of the items.
     pub(in crate::store) fn content(&self) -> usize {
         self.content
     }
 
-    /// Bytes that it takes.
+    /// Memory used, in bytes.
     pub(in crate::store) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// To be read.
+    /// Borrows the sequence for reading.
     pub(in crate::store) fn by_ref(&self) -> SequenceRef<'_, I> {
         SequenceRef { root: self.root.by_ref(), kind: PhantomData }
     }
 
-    /// From now on it divides as it grows.
+    /// Converts a single packed leaf into a tree that splits as it grows.
     pub(in crate::store) fn spread(&mut self) {
         if let Below::Leaf(leaf) = &mut self.root {
             let mut leaf = std::mem::take(leaf);
@@ -87,24 +87,24 @@ impl<I: Items> Sequence<I> {
         }
     }
 
-    /// Puts an item, given in parts, where a place is; what was there comes behind it.
+    /// Inserts an item, given in parts, before the item at `at`.
     pub(in crate::store) fn insert(&mut self, at: Place, item: &[&[u8]]) {
         self.splice(at, Splice { gone: at.offset..at.offset, removed: 0, item });
     }
 
-    /// Takes the item at a place out.
+    /// Removes the item at `at`.
     pub(in crate::store) fn remove(&mut self, at: Place) {
         self.replace(at, &[]);
     }
 
-    /// Puts another item in the place of one.
+    /// Replaces the item at `at`.
     pub(in crate::store) fn replace(&mut self, at: Place, item: &[&[u8]]) {
         let at = self.by_ref().settled(at);
         let end = I::end(self.by_ref().leaf(at), at.offset);
         self.splice(at, Splice { gone: at.offset..end, removed: 1, item });
     }
 
-    /// Takes so many items out, from a rank on.
+    /// Removes up to `items` items, starting at `rank`.
     pub(in crate::store) fn remove_range(&mut self, rank: usize, items: usize) {
         let mut left = items;
         while left > 0 {
@@ -115,7 +115,7 @@ impl<I: Items> Sequence<I> {
                 (end, removed) = (I::end(leaf, end), removed + 1);
             }
             if removed == 0 {
-                return; // there were fewer
+                return; // the sequence has ended
             }
             left -= removed;
             self.splice(at, Splice { gone: at.offset..end, removed, item: &[] });
@@ -136,7 +136,7 @@ impl<I: Items> Sequence<I> {
         }
     }
 
-    /// A root that is full gets one above it, and one with a single node below goes.
+    /// Splits an overfull root, or collapses a root with a single child node.
     fn divide_root(&mut self) {
         let Below::Node(root) = &mut self.root else { return };
         while root.0.len() > FANOUT {
@@ -151,8 +151,8 @@ impl<I: Items> Sequence<I> {
         }
     }
 
-    /// Lets go of the last leaf, whatever is in it, and says how many bytes that were; 0:
-    /// nothing is left. The end of a whole sequence.
+    /// Frees the last leaf, to tear the sequence down in steps. Returns the bytes freed, or 0 if
+    /// nothing is left.
     pub(in crate::store) fn drop_leaf(&mut self) -> usize {
         fn last_leaf<L>(node: &mut Node<L>) -> Option<Vec<u8>> {
             while let Some(branch) = node.0.last_mut() {
@@ -181,19 +181,19 @@ impl<I: Items> Sequence<I> {
     }
 }
 
-/// What a leaf takes.
+/// Memory used by a leaf.
 fn cost(leaf: &Vec<u8>) -> usize {
     leaf.capacity() + LEAF_COST
 }
 
 impl<L: Copy> Branch<L> {
-    /// A node of these branches, of which there is one at least.
+    /// Creates a node from one or more branches.
     fn over(branches: Vec<Self>) -> Self {
         let count = branches.iter().map(|branch| branch.count).sum();
         Self { low: branches[0].low, count, below: Below::Node(Box::new(Node(branches))) }
     }
 
-    /// What the leaves below take.
+    /// Memory used by the leaves of this subtree.
     fn cost(&self) -> usize {
         match &self.below {
             Below::Leaf(leaf) => cost(leaf),
@@ -245,8 +245,8 @@ fn splice_node<I: Items>(
     }
 }
 
-/// What of a leaf that has become too long goes to further ones. Where items come in order
-/// the new one goes alone, so that leaves are full.
+/// Splits an overfull leaf and returns the new leaves. An item inserted at either end is split off
+/// alone, so that sequential inserts leave full leaves.
 fn overflow<I: Items>(
     leaf: &mut Vec<u8>,
     items: usize,
@@ -269,8 +269,8 @@ fn overflow<I: Items>(
     more
 }
 
-/// Leaves in a leaf the items of its first `keep` bytes or a little more, and gives the rest
-/// in leaves of their own; the last of them has room for a whole leaf if it is to be `roomy`.
+/// Keeps about the first `keep` bytes in `leaf`, and returns the remaining items as new leaves. The
+/// flag preallocates those to the full leaf size.
 fn divide<I: Items>(leaf: &mut Vec<u8>, keep: usize, roomy: bool) -> Vec<Branch<I::Low>> {
     let (mut starts, mut wanted) = (vec![0], keep.max(1));
     let (mut at, mut last) = (0, None);
@@ -298,7 +298,7 @@ fn divide<I: Items>(leaf: &mut Vec<u8>, keep: usize, roomy: bool) -> Vec<Branch<
     more
 }
 
-/// Puts a leaf that has become small together with a neighbour, if there is room.
+/// Merges a small leaf with a neighbour, if both fit in one.
 fn merge<I: Items>(node: &mut Node<I::Low>, n: usize, bytes: &mut usize) {
     let size = |n: usize| match node.0.get(n).map(|branch| &branch.below) {
         Some(Below::Leaf(leaf)) => leaf.len(),

@@ -1,4 +1,4 @@
-//! Sequences against plain vectors.
+//! Tests sequences against a `Vec` model.
 
 use proptest::prelude::*;
 
@@ -114,8 +114,8 @@ fn apply(op: Op, number: u8, sequence: &mut Sequence<Tiny>, model: &mut Vec<Vec<
 }
 
 proptest! {
-    /// Whatever comes and goes, all items are there in their order, found by rank and walked
-    /// both ways; the bytes are those of the leaves, and all come back.
+    /// Under random changes, order, ranks and traversal in both directions match the model, and all
+    /// memory is freed in the end.
     #[test]
     fn behaves_like_a_vector(
         spread_first: bool,
@@ -154,10 +154,9 @@ proptest! {
         prop_assert_eq!(sequence.bytes(), 0);
     }
 
-    /// In a sorted sequence a search finds the first of its kind, and equal ones that must
-    /// stay together are in one leaf.
+    /// In a sorted sequence, `seek` finds the first equal item.
     #[test]
-    fn seeks_what_is_sorted(numbers in prop::collection::vec((0..40u8, any::<u8>()), 1..900)) {
+    fn seek_matches_model(numbers in prop::collection::vec((0..40u8, any::<u8>()), 1..900)) {
         let mut sequence = Sequence::<Together>::packed(Vec::new());
         sequence.spread();
         let mut model: Vec<u8> = Vec::new();
@@ -183,7 +182,7 @@ proptest! {
 }
 
 #[test]
-fn what_comes_in_order_fills_its_leaves() {
+fn sequential_inserts_fill_their_leaves() {
     for at_end in [true, false] {
         let mut sequence = Sequence::<Tiny>::packed(Vec::new());
         sequence.spread();

@@ -1,10 +1,10 @@
-//! Which segments of a slab compaction empties, and how they are kept from serving allocations.
+//! Selects the sparse slab segments that compaction drains, and excludes them from allocation.
 
 #![forbid(unsafe_code)]
 
 use super::{ALL_PAGES, GRANULE, PAGE_PLACES, PAGES, Page, SEGMENT_BYTES, Slab, SlabPtr};
 
-/// Unused memory that never starts a pass. Each size class can have one nearly empty page.
+/// Wasted memory below which no pass starts. Each size class can have one nearly empty page.
 const MIN_WASTE_BYTES: usize = 8 << 20;
 /// Only segments with less live data than this are drained.
 const SPARSE_BYTES: usize = SEGMENT_BYTES / 4 * 3;

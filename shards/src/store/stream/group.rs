@@ -9,7 +9,7 @@ use super::StreamId;
 const NAMED_BYTES: usize = 256;
 const PENDING_BYTES: usize = 112;
 
-/// How far a group has read.
+/// The read position of a consumer group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupPosition {
     pub(crate) last_delivered: StreamId,
@@ -17,7 +17,7 @@ pub(crate) struct GroupPosition {
     pub(crate) entries_read: Option<u64>,
 }
 
-/// When a consumer last made a request, and last got entries, in milliseconds since 1970.
+/// Unix times in milliseconds of a consumer's last request and last delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Activity {
     pub(crate) seen_at: u64,

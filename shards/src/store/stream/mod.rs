@@ -24,7 +24,7 @@ use super::field_names::FieldNames;
 use super::object::{Collection, Kind, in_object};
 use super::{Change, Packing, View};
 
-/// What a stream remembers of entries that may be gone.
+/// Stream metadata that outlives deleted entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Counters {
     /// New entries must have a greater ID.
@@ -140,7 +140,7 @@ impl Stream {
     /// Emits the changes that rebuild the next `count` entries and pending entries after the ID
     /// `cursor`. Returns the next cursor, or `None` at the end.
     ///
-    /// The first portion, without a cursor, has all groups and consumers. The last one has the
+    /// The first call, without a cursor, emits all groups and consumers. The last one emits the
     /// counters.
     pub(crate) fn export(
         &self,
@@ -218,7 +218,7 @@ impl Stream {
     }
 }
 
-/// Bytes of a group's or consumer's name. The journal repeats both for each pending entry.
+/// Maximum length of a group or consumer name. The journal repeats both for each pending entry.
 pub(crate) const MAX_NAME_BYTES: usize = 1_024;
 
 impl Stream {
