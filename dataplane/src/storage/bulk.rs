@@ -1,9 +1,9 @@
-//! Long files, read and written from end to end: snapshots, and the journal at a restart.
+//! Sequential reads and writes of large files: snapshots, and the journal during recovery.
 //!
-//! Owns the blocks that are under way. They go through the glommio executor where there is one
-//! (`ring`), several at a time; else, and from the moment it stops answering, the caller's own
-//! thread reads and writes them. Both do the same to the same place, so a request that is made
-//! twice does no harm. Never goes through the page cache, which the journal's syncs would pay for.
+//! Several chunks are in flight at once on the glommio executor (`ring`). Without an executor, or
+//! once it stops responding, the calling thread does the I/O itself. Requests are idempotent, so
+//! repeating one is harmless. All I/O bypasses the page cache, where it would slow down the
+//! journal's syncs.
 
 #![forbid(unsafe_code)]
 
@@ -17,12 +17,12 @@ use shards::journal::BLOCK_BYTES;
 use super::disk::{Aligned, Disk, DiskFile};
 use super::ring::{Answer, Ring, RingFile};
 
-/// Bytes that are read and written at a time.
+/// Size of one read or write.
 const PIECE_BYTES: usize = 1 << 20;
-/// Pieces that are under way at a time.
+/// Maximum reads or writes in flight per file.
 const DEPTH: usize = 4;
 
-/// See the module's text.
+/// Opens files for sequential direct I/O.
 #[derive(Clone)]
 pub struct Bulk<D: Disk> {
     disk: D,
@@ -30,25 +30,25 @@ pub struct Bulk<D: Disk> {
 }
 
 impl<D: Disk> Bulk<D> {
-    /// All work is done by the threads that ask for it.
+    /// Does all I/O on the calling thread.
     pub fn plain(disk: D) -> Self {
         Self { disk, ring: None }
     }
 
-    /// Work goes through this executor while it answers.
+    /// Does I/O on the executor `ring` for as long as it responds.
     pub fn through(disk: D, ring: Arc<Ring>) -> Self {
         Self { disk, ring: Some(ring) }
     }
 
-    /// The disk.
+    /// The underlying disk.
     pub fn disk(&self) -> &D {
         &self.disk
     }
 
-    /// Opens a file to be read.
+    /// Opens a file for sequential reading.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the I/O error if the file cannot be opened.
     pub fn reader(&self, path: &Path) -> io::Result<BlockReader<D>> {
         let file = self.disk.open(path)?;
         let len = file.size()?;
@@ -57,10 +57,10 @@ impl<D: Disk> Bulk<D> {
         Ok(BlockReader { file, ring, len, asked: 0, depth, pieces, current: None })
     }
 
-    /// Makes a file to be written.
+    /// Creates a file for sequential writing.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the I/O error if the file cannot be created.
     pub fn writer(&self, path: &Path) -> io::Result<BlockWriter<D>> {
         let file = self.disk.create(path)?;
         let ring = self.ring.as_ref().map(|ring| ring.open(path));
@@ -69,13 +69,13 @@ impl<D: Disk> Bulk<D> {
     }
 }
 
-/// A piece of a file that is being read.
+/// A read in flight.
 struct Reading {
     at: u64,
     answer: Option<Answer>,
 }
 
-/// Reads a file from its beginning to its end.
+/// Reads a file sequentially, with read-ahead.
 pub struct BlockReader<D: Disk> {
     file: D::File,
     ring: Option<RingFile>,
@@ -92,12 +92,12 @@ impl<D: Disk> BlockReader<D> {
         self.len
     }
 
-    /// Whether there is nothing in it.
+    /// Whether the file is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Begins to read all of it, which the caller will need whole and not yet.
+    /// Starts reading the whole file in the background, if there is an executor.
     pub fn read_ahead(&mut self) {
         if self.ring.is_some() {
             self.depth = usize::MAX;
@@ -114,10 +114,10 @@ impl<D: Disk> BlockReader<D> {
         }
     }
 
-    /// The next bytes; none at the end.
+    /// Returns the next chunk, or `None` at the end of the file.
     ///
     /// # Errors
-    /// As the system says.
+    /// Fails on an I/O error, or if the file is shorter than when it was opened.
     pub fn next_piece(&mut self) -> io::Result<Option<&[u8]>> {
         self.ask();
         let Some(Reading { at, answer }) = self.pieces.pop_front() else { return Ok(None) };
@@ -141,7 +141,7 @@ impl<D: Disk> BlockReader<D> {
     }
 }
 
-/// Reads so many bytes; a disk may return fewer at a time.
+/// Reads at least `wanted` bytes, continuing after short reads.
 fn read_all<F: DiskFile>(file: &F, piece: &mut Aligned, wanted: usize, at: u64) -> io::Result<()> {
     let mut read = file.read_at(piece, at)?;
     while read < wanted {
@@ -157,7 +157,7 @@ fn read_all<F: DiskFile>(file: &F, piece: &mut Aligned, wanted: usize, at: u64) 
     Ok(())
 }
 
-/// A piece of a file that is being written.
+/// A write in flight.
 struct Writing {
     at: u64,
     len: usize,
@@ -165,7 +165,7 @@ struct Writing {
     answer: Answer,
 }
 
-/// Writes a file from its beginning to its end.
+/// Writes a file sequentially, with several writes in flight.
 pub struct BlockWriter<D: Disk> {
     file: D::File,
     ring: Option<RingFile>,
@@ -173,7 +173,7 @@ pub struct BlockWriter<D: Disk> {
     filled: usize,
     at: u64,
     pieces: VecDeque<Writing>,
-    /// Bytes that take the place of others once all is written.
+    /// Offsets and bytes of overwrites that `finish` applies.
     later: Vec<(u64, Box<[u8]>)>,
 }
 
@@ -181,7 +181,7 @@ impl<D: Disk> BlockWriter<D> {
     /// Appends bytes.
     ///
     /// # Errors
-    /// As the system says; the file is of no use then.
+    /// Returns the I/O error, after which the file is unusable.
     pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let len = bytes.len().min(PIECE_BYTES - self.filled);
@@ -196,7 +196,7 @@ impl<D: Disk> BlockWriter<D> {
         Ok(())
     }
 
-    /// Puts bytes, fewer than a block, in the place of some that were written before.
+    /// Overwrites less than a block of previously written bytes at offset `at`.
     pub fn write_over(&mut self, at: u64, bytes: &[u8]) {
         match at.checked_sub(self.at) {
             Some(at) => self.piece[at as usize..at as usize + bytes.len()].copy_from_slice(bytes),
@@ -214,10 +214,10 @@ impl<D: Disk> BlockWriter<D> {
         self.len() == 0
     }
 
-    /// Fills up the last block with zeroes and brings all of it to the disk.
+    /// Pads the last block with zeroes, completes all writes and syncs the file.
     ///
     /// # Errors
-    /// As the system says; the file is of no use then.
+    /// Returns the I/O error, after which the file is unusable.
     pub fn finish(mut self) -> io::Result<()> {
         let len = self.filled.next_multiple_of(BLOCK_BYTES);
         self.piece[self.filled..len].fill(0);
@@ -229,7 +229,7 @@ impl<D: Disk> BlockWriter<D> {
         }
         for (at, bytes) in std::mem::take(&mut self.later) {
             let (block, from) = (at - at % BLOCK_BYTES as u64, at as usize % BLOCK_BYTES);
-            // They may reach into the next block.
+            // The overwrite may span two blocks.
             let len = (from + bytes.len()).next_multiple_of(BLOCK_BYTES);
             let mut piece = Aligned::new(len);
             read_all(&self.file, &mut piece, len, block)?;

@@ -1,7 +1,6 @@
-//! The data directory: whose it is, and that one node at a time uses it.
+//! The data directory: its identity file, and the lock that restricts it to one node.
 //!
-//! Owns the lock and the file that identifies the directory. What lies in its folders belongs to
-//! others.
+//! Other modules own the contents of its subdirectories.
 
 #![forbid(unsafe_code)]
 
@@ -18,64 +17,64 @@ use shards::time::UnixMs;
 use super::disk::{RealDisk, write_whole};
 use super::headers;
 
-/// The hash function of keys, as the file names it: rapidhash v3.
+/// ID of the key hash function in the identity file: rapidhash v3.
 const HASH_FUNCTION: u64 = 1;
 
 /// The file that identifies a directory.
 const IDENTITY: &str = "node";
 
-/// Where the files of each kind are.
+/// Subdirectory of the journal segments.
 pub const JOURNAL: &str = "journal";
-/// See [`JOURNAL`].
+/// Subdirectory of the snapshots.
 pub const SNAPSHOTS: &str = "snapshots";
-/// See [`JOURNAL`]: the configuration's log of Raft's.
+/// Subdirectory of the Raft log of the configuration.
 pub const RAFT_CONFIG: &str = "raft/config";
-/// See [`JOURNAL`]: the jobs' log of Raft's.
+/// Subdirectory of the Raft log of the jobs.
 pub const RAFT_JOBS: &str = "raft/jobs";
 
-/// What identifies a directory.
+/// The contents of a data directory's identity file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Its number, which its files repeat.
+    /// The directory's ID, repeated in the header of each of its files.
     pub node: NodeId,
-    /// The seed of the hashes of keys: cursors of SCAN and snapshots depend on it.
+    /// Seed of the key hash. SCAN cursors and snapshots depend on it.
     pub seed: u64,
 }
 
-/// Why a directory cannot be used. The message names it and says what to do.
+/// Error from opening a data directory. The message names the path and a remedy.
 #[derive(Debug)]
 pub enum DirectoryError {
-    /// Another process uses it.
+    /// Another process holds the directory's lock.
     InUse {
         /// The directory.
         path: PathBuf,
-        /// What that process has said of itself.
+        /// That process's ID and address, from the lock file.
         by: String,
     },
-    /// It holds something else.
+    /// The directory holds unrelated files.
     Foreign {
         /// The directory.
         path: PathBuf,
-        /// One of the files in it.
+        /// Name of one such file.
         file: String,
     },
-    /// The file that identifies it cannot be read.
+    /// The identity file is unreadable.
     Identity {
         /// The directory.
         path: PathBuf,
-        /// Why.
+        /// The defect of the file's header.
         error: HeaderError,
     },
-    /// The file that identifies it is not there, and the keys are.
+    /// The directory holds data but no identity file.
     NoIdentity {
         /// The directory.
         path: PathBuf,
     },
-    /// The system refuses.
+    /// An I/O operation failed.
     Io {
-        /// What was to be used.
+        /// The file or directory being accessed.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         error: io::Error,
     },
 }
@@ -111,7 +110,7 @@ impl fmt::Display for DirectoryError {
 
 impl std::error::Error for DirectoryError {}
 
-/// The command that saves what a directory still has, as the end of an error.
+/// Suffix for error messages that suggests `corelane salvage` for this directory.
 #[derive(Clone, Copy, Debug)]
 pub struct HowToSalvage<'a>(pub &'a Path);
 
@@ -120,27 +119,28 @@ impl fmt::Display for HowToSalvage<'_> {
         let path = self.0.display();
         write!(
             f,
-            "\nall that can still be read is written to a new directory by: corelane salvage {path} \
+            "\nto copy all readable keys to a new directory, run: corelane salvage {path} \
              --to NEW_DIR"
         )
     }
 }
 
-/// A directory that is ours while this lives.
+/// An open data directory, locked until it is dropped.
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
     identity: Identity,
-    /// Closing it lets go of the lock.
+    /// Closing the file releases the lock.
     _lock: File,
 }
 
 impl DataDirectory {
-    /// Opens a directory, or makes it, and locks it. `address` is what other nodes are told of
-    /// this one; `random` draws numbers for a new directory.
+    /// Opens or creates a data directory, and locks it. `address` identifies this node in the lock
+    /// file, and `random` generates the identity of a new directory.
     ///
     /// # Errors
-    /// When it is another node's, or cannot be used.
+    /// Fails if the directory is locked, holds unrelated files, has no valid identity file, or is
+    /// inaccessible.
     pub fn open(
         path: &Path,
         address: &str,
@@ -173,11 +173,11 @@ impl DataDirectory {
         Ok(Self { path: path.to_owned(), identity, _lock: lock })
     }
 
-    /// Opens a directory whose keys are to be saved, also where the file that identifies it is
-    /// damaged or gone: then its seed is lost, and `seed` takes its place. Says whether it is known.
+    /// Opens a directory for salvage, even if its identity file is damaged or missing. In that case
+    /// `seed` replaces the lost seed. Also returns whether the original seed is known.
     ///
     /// # Errors
-    /// When it is another node's, a newer release wrote it, or the system refuses.
+    /// Fails if the directory is locked, was written by a newer release, or is inaccessible.
     pub fn open_damaged(
         path: &Path,
         address: &str,
@@ -191,7 +191,7 @@ impl DataDirectory {
                 return Err(DirectoryError::Identity { path: path.into(), error });
             }
             Some(Err(_)) | None => {
-                // Without a header that says it, nothing is compared to it either.
+                // If no header is readable, the ID is never compared with anything.
                 let node = headers::owner(&RealDisk, path).unwrap_or(NodeId(0));
                 (Identity { node, seed }, false)
             }
@@ -199,12 +199,12 @@ impl DataDirectory {
         Ok((Self { path: path.to_owned(), identity, _lock: lock }, has_seed))
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What identifies it.
+    /// The directory's ID and hash seed.
     pub fn identity(&self) -> Identity {
         self.identity
     }
@@ -229,7 +229,7 @@ fn make_folders(path: &Path) -> Result<(), DirectoryError> {
     folders.into_iter().try_for_each(|folder| make_folder(&path.join(folder)))
 }
 
-/// What identifies a directory, or why that cannot be read; none if the file is not there.
+/// Reads the identity file. Returns `None` if it does not exist.
 fn read_identity(path: &Path) -> Result<Option<Result<Identity, HeaderError>>, DirectoryError> {
     let file = path.join(IDENTITY);
     let bytes = match std::fs::read(&file) {
@@ -240,7 +240,7 @@ fn read_identity(path: &Path) -> Result<Option<Result<Identity, HeaderError>>, D
     Ok(Some(header.map(|header| Identity { node: header.node, seed: header.salt })))
 }
 
-/// Refuses a directory that somebody keeps other things in, and one that has lost its identity.
+/// Rejects a directory that holds unrelated files, or data without an identity file.
 fn check_content(path: &Path) -> Result<(), DirectoryError> {
     let io = |error| DirectoryError::Io { path: path.to_owned(), error };
     if path.join(IDENTITY).exists() {
@@ -251,7 +251,7 @@ fn check_content(path: &Path) -> Result<(), DirectoryError> {
     }
     for entry in std::fs::read_dir(path).map_err(io)? {
         let file = entry.map_err(io)?.file_name().to_string_lossy().into_owned();
-        // A start that was cut short leaves these; the others are a mounted file system's.
+        // An interrupted first start leaves these; `lost+found` belongs to the file system.
         let expected = ["lock", "node.new", JOURNAL, SNAPSHOTS, "raft", "lost+found"];
         let own = expected.contains(&file.as_str()) || file.starts_with('.');
         let holds_data = |folder: &str| {
@@ -265,7 +265,7 @@ fn check_content(path: &Path) -> Result<(), DirectoryError> {
     Ok(())
 }
 
-/// Locks the directory and says in it by whom.
+/// Locks the directory, and writes this process's ID and address to the lock file.
 fn take_lock(path: &Path, address: &str) -> Result<File, DirectoryError> {
     let file = path.join("lock");
     let io = |error| DirectoryError::Io { path: file.clone(), error };
@@ -276,7 +276,7 @@ fn take_lock(path: &Path, address: &str) -> Result<File, DirectoryError> {
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let mut by = String::new();
-            // Whoever has it may be writing it just now.
+            // The holder may still be writing the file.
             let _ = lock.read_to_string(&mut by);
             let by = if by.trim().is_empty() { "another process" } else { by.trim() }.to_owned();
             return Err(DirectoryError::InUse { path: path.to_owned(), by });

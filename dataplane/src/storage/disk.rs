@@ -1,7 +1,7 @@
-//! Files as storage uses them: whole blocks past the page cache, and a sync that means it.
+//! The file system interface of storage: block-aligned direct I/O and durable syncs.
 //!
-//! Owns the interface and the real disk behind it. A simulated one (`sim`) stands in its place in
-//! tests. Never retries: after a failed sync nobody knows what is on the disk.
+//! Tests replace the real disk with a simulated one (`sim`). A failed sync is never retried,
+//! because the file's contents are unknown afterwards.
 
 #![forbid(unsafe_code)]
 
@@ -13,91 +13,91 @@ use std::path::{Path, PathBuf};
 
 use shards::journal::BLOCK_BYTES;
 
-/// Where files are.
+/// A file system: the real one, or a simulation.
 pub trait Disk: Clone + Send + 'static {
     /// An open file.
     type File: DiskFile;
 
-    /// Makes a file, or empties the one that is there, for reading and writing.
+    /// Creates or truncates a file, and opens it for reading and writing.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the underlying I/O error.
     fn create(&self, path: &Path) -> io::Result<Self::File>;
 
     /// Opens a file for reading and writing.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the underlying I/O error.
     fn open(&self, path: &Path) -> io::Result<Self::File>;
 
-    /// The names of the files in a folder, in order.
+    /// Returns the sorted names of the files in a directory.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the underlying I/O error.
     fn list(&self, folder: &Path) -> io::Result<Vec<String>>;
 
-    /// Gives a file another name, in place of whatever has it.
+    /// Renames a file, replacing `to` if it exists.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the underlying I/O error.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the underlying I/O error.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Brings the names in a folder to the disk.
+    /// Syncs a directory, making its entries durable.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the underlying I/O error.
     fn sync_folder(&self, folder: &Path) -> io::Result<()>;
 }
 
-/// An open file. Places and lengths are multiples of a block.
+/// An open file. Offsets and lengths must be multiples of the block size.
 pub trait DiskFile: Send + 'static {
-    /// Its length.
+    /// Returns the file size in bytes.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the underlying I/O error.
     fn size(&self) -> io::Result<u64>;
 
-    /// Reads into a buffer and says how much; 0 behind the end.
+    /// Reads at offset `at`, and returns the number of bytes read: 0 past the end.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the underlying I/O error.
     fn read_at(&self, buffer: &mut Aligned, at: u64) -> io::Result<usize>;
 
-    /// Writes the first `len` bytes of a buffer, or some of them, and says how many.
+    /// Writes up to `len` bytes of `buffer[from..]` at offset `at`, and returns the number written.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the underlying I/O error.
     fn write_at(&self, buffer: &Aligned, from: usize, len: usize, at: u64) -> io::Result<usize>;
 
-    /// Brings all that was written to the disk.
+    /// Makes all earlier writes durable (`fdatasync`).
     ///
     /// # Errors
-    /// As the system says; what was written since the last sync may be gone then.
+    /// Returns the I/O error. Writes since the last sync may then be lost.
     fn sync(&self) -> io::Result<()>;
 
-    /// Cuts the file behind `len` bytes.
+    /// Truncates the file to `len` bytes.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the underlying I/O error.
     fn truncate(&self, len: u64) -> io::Result<()>;
 
     /// Writes all of the first `len` bytes of a buffer.
     ///
     /// # Errors
-    /// As the system says; some of it may have been written.
+    /// Returns the I/O error. Part of the buffer may have been written.
     fn write_all_at(&self, buffer: &Aligned, len: usize, at: u64) -> io::Result<()> {
         let (mut done, mut stuck) = (0, 0);
         while done < len {
             match self.write_at(buffer, done, len - done, at + done as u64) {
                 Ok(n) if done + n == len => return Ok(()),
-                // Direct I/O goes on at a block. Where not even one was written the next try
-                // says why, as a rule.
+                // Direct I/O must resume at a block boundary. After a write of less than a block,
+                // the retry usually reports the real error.
                 Ok(n) if n < BLOCK_BYTES && stuck > 0 => {
                     return Err(io::ErrorKind::WriteZero.into());
                 }
@@ -113,7 +113,7 @@ pub trait DiskFile: Send + 'static {
     }
 }
 
-/// Bytes that begin on a block in memory, as direct I/O wants them. Its length never changes.
+/// A fixed-size, block-aligned buffer, as direct I/O requires.
 pub struct Aligned {
     bytes: Vec<u8>,
     start: usize,
@@ -121,7 +121,7 @@ pub struct Aligned {
 }
 
 impl Aligned {
-    /// So many zeroes.
+    /// Allocates `len` zero bytes.
     pub fn new(len: usize) -> Self {
         let bytes = vec![0; len + BLOCK_BYTES];
         let start = bytes.as_ptr().align_offset(BLOCK_BYTES);
@@ -149,7 +149,7 @@ impl std::fmt::Debug for Aligned {
     }
 }
 
-/// The disk of the machine.
+/// The real file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
@@ -157,7 +157,7 @@ impl RealDisk {
     fn open_with(path: &Path, options: &OpenOptions) -> io::Result<File> {
         let direct = options.clone().custom_flags(libc::O_DIRECT).open(path);
         match direct {
-            // Some file systems know no direct I/O. There it goes through the page cache.
+            // Some file systems do not support direct I/O: fall back to the page cache.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => options.open(path),
             opened => opened,
         }
@@ -226,10 +226,10 @@ impl DiskFile for File {
     }
 }
 
-/// Writes a small file so that it has its name only when its content is on the disk.
+/// Writes a small file atomically and durably: write, sync, rename.
 ///
 /// # Errors
-/// As the system says; the name has its old content then, if any.
+/// Returns the I/O error. The file is never left partly written.
 pub(super) fn write_whole<D: Disk>(disk: &D, path: &Path, content: &[u8]) -> io::Result<()> {
     let mut block = Aligned::new(content.len().next_multiple_of(BLOCK_BYTES));
     block[..content.len()].copy_from_slice(content);
@@ -241,7 +241,7 @@ pub(super) fn write_whole<D: Disk>(disk: &D, path: &Path, content: &[u8]) -> io:
     disk.sync_folder(path.parent().unwrap_or(Path::new(".")))
 }
 
-/// The name of a file while it is being written.
+/// The temporary name of a file that is being written.
 pub(super) fn unfinished(path: &Path) -> PathBuf {
     path.with_extension("new")
 }

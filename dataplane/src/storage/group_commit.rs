@@ -1,41 +1,41 @@
-//! When to sync the journal where replies wait for that.
+//! Group commit: when to sync the journal while replies wait for durability.
 //!
-//! Owns how long the log thread waits for more writes, and for how many. Clients whose replies have
-//! just left send their next writes at once: a sync that begins with the first of them makes the
-//! others wait for one more, and each sync serves half of the clients. The thread sleeps until enough
-//! of them are there: to wake it for each would take more time than they do.
+//! Clients that have just received their replies send their next writes at once. A sync that
+//! started with the first of these would make the others wait for a second sync, so each sync would
+//! serve only half of the clients. The log thread therefore sleeps until most of the previous
+//! volume has arrived; waking it for every write would cost more than the writes do.
 //!
 //! ```text
 //! sync of 64 writes -> 64 replies -> 3 writes .. 20 .. 64 -> sync
-//!                                    waits, for as long as a sync takes at most
+//!                                    waits at most as long as the last sync took
 //! ```
 
 #![forbid(unsafe_code)]
 
 use std::time::{Duration, Instant};
 
-/// However long a sync takes.
+/// Upper bound on delaying a sync, however slow the disk is.
 const MAX_DELAY: Duration = Duration::from_millis(2);
 
-/// See the module's text.
+/// Delays a sync briefly, so that it covers more writes.
 #[derive(Debug, Default)]
 pub(super) struct GroupCommit {
-    /// Bytes that are most of what the last sync brought to the disk.
+    /// Bytes to wait for: three quarters of the previous sync.
     wanted: u64,
-    /// When it waits for them no more.
+    /// Deadline of the wait.
     until: Option<Instant>,
 }
 
 impl GroupCommit {
-    /// How many bytes are missing to those there, and how long to wait for them; none if it is time.
+    /// Returns the bytes still missing beyond `there` and the time left, or `None` to sync now.
     pub(super) fn missing(&self, there: u64, now: Instant) -> Option<(u64, Duration)> {
         let missing = self.wanted.checked_sub(there).filter(|missing| *missing > 0)?;
         let left = self.until?.checked_duration_since(now).filter(|left| !left.is_zero())?;
         Some((missing, left))
     }
 
-    /// A sync of so many batches has ended, with so many bytes in all. One batch may be a lone client's, whose
-    /// next write may be shorter: nobody else would come.
+    /// Records a completed sync. After a single batch the next sync is not delayed: a lone client's
+    /// next write may be shorter, and no other would arrive.
     pub(super) fn synced(&mut self, batches: u64, bytes: u64, took: Duration, now: Instant) {
         self.wanted = if batches > 1 { bytes / 4 * 3 } else { 0 };
         self.until = Some(now + took.min(MAX_DELAY));
@@ -47,14 +47,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_waits_for_those_who_were_there_before() {
+    fn waits_for_most_of_the_previous_volume() {
         let (mut commit, start) = (GroupCommit::default(), Instant::now());
         let ms = Duration::from_millis;
-        assert_eq!(commit.missing(0, start), None, "nobody is known");
+        assert_eq!(commit.missing(0, start), None, "there was no earlier sync");
         commit.synced(64, 6_400, ms(1), start);
         assert_eq!(commit.missing(300, start), Some((4_500, ms(1))));
         assert_eq!(commit.missing(4_800, start), None);
-        assert_eq!(commit.missing(300, start + ms(1)), None, "they may not come");
+        assert_eq!(commit.missing(300, start + ms(1)), None, "the deadline has passed");
         commit.synced(2, 100, ms(100), start);
         assert_eq!(commit.missing(10, start), Some((65, MAX_DELAY)));
         commit.synced(1, 100, ms(100), start);

@@ -1,7 +1,7 @@
-//! What the headers of stored files say, and what their content still says when they are damaged.
+//! Inspects stored files, and reconstructs damaged headers from the file contents.
 //!
-//! Owns no file. Knows that each checksum leads back to the salt of its file, and that a segment's
-//! first frame has the numbers that its header had.
+//! A file's salt can be derived from any of its checksums, and a segment's first frame repeats the
+//! numbers in the segment header.
 
 #![forbid(unsafe_code)]
 
@@ -17,7 +17,7 @@ use shards::snapshot::{CHUNK_HEAD_BYTES, ChunkHead};
 use super::directory::{JOURNAL, SNAPSHOTS};
 use super::disk::{Aligned, Disk, DiskFile};
 
-/// What a segment's frames are read with.
+/// The header fields needed to read a segment's frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHead {
     pub(super) salt: Salt,
@@ -32,7 +32,7 @@ impl From<FileHeader> for SegmentHead {
     }
 }
 
-/// What the header of a segment said, by its first frame; none if that is damaged, too.
+/// Reconstructs a segment header from the first frame. Returns `None` if that is damaged too.
 pub(super) fn of_segment<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<SegmentHead>> {
     let mut bytes = Aligned::new(MAX_FRAME_BYTES);
     let len = disk.open(path)?.read_at(&mut bytes, BLOCK_BYTES as u64)?;
@@ -40,27 +40,27 @@ pub(super) fn of_segment<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<Se
     let frame =
         FrameHead::salt(bytes).and_then(|salt| Some((salt, FrameHead::open(bytes, salt)?.0)));
     let Some((salt, head)) = frame else { return Ok(None) };
-    // The checksum of its payload shows whether that is right.
+    // The payload checksum verifies the derived salt.
     let first = Scan::new(bytes, salt, head.sequence, None).step();
     let (first_frame, first_position) = (head.sequence, head.position);
     let is_sound = matches!(first, Scanned::Frame(..));
     Ok(is_sound.then_some(SegmentHead { salt, first_frame, first_position }))
 }
 
-/// The salt of a snapshot, by its first chunk. Where that is damaged, too, no chunk fits to it.
+/// Derives a snapshot's salt from its first chunk. If that is damaged too, the salt matches no
+/// chunk.
 pub(super) fn of_snapshot<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<Salt>> {
     let mut bytes = Aligned::new(BLOCK_BYTES);
     let len = disk.open(path)?.read_at(&mut bytes, BLOCK_BYTES as u64)?;
     Ok(bytes[..len].first_chunk::<CHUNK_HEAD_BYTES>().and_then(ChunkHead::salt))
 }
 
-/// The number of the data directory that the keys in it belong to; none if there are none, or no
-/// header can be read.
+/// Returns the directory ID in the headers of the snapshots and segments, if any is readable.
 pub(super) fn owner<D: Disk>(disk: &D, root: &Path) -> Option<NodeId> {
     let files = [(SNAPSHOTS, FileKind::Snapshot), (JOURNAL, FileKind::Journal)];
     files.into_iter().find_map(|(folder, kind)| {
         let folder = root.join(folder);
-        // The newest first: a directory may hold what somebody has copied there once.
+        // Newest first, because old files may have been copied from another directory.
         disk.list(&folder).ok()?.iter().rev().find_map(|name| {
             let mut block = Aligned::new(BLOCK_BYTES);
             let len = disk.open(&folder.join(name)).ok()?.read_at(&mut block, 0).ok()?;

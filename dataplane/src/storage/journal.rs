@@ -1,7 +1,7 @@
-//! Batches into frames.
+//! The journal writer, which packs batches into frames.
 //!
-//! Owns the frame that is being filled, and says up to which batch all is on the disk. Takes
-//! batches in the journal's order only, and can stop amid one when the disk is full.
+//! It accepts batches only in position order, tracks the last durable batch, and can resume in the
+//! middle of a batch after the disk was full.
 
 #![forbid(unsafe_code)]
 
@@ -13,27 +13,27 @@ use shards::time::UnixMs;
 use super::disk::{Aligned, Disk};
 use super::segments::{LogError, Segments};
 
-/// See the module's text.
+/// Packs batches into frames and writes them to segments.
 pub struct Journal<D: Disk> {
     segments: Segments<D>,
-    /// The frame, its payload behind the room for its head.
+    /// The current frame: space for the header, then the payload.
     frame: Aligned,
     len: usize,
-    /// The first batch that begins in it, and where.
+    /// Position and payload offset of the first batch that starts in the current frame.
     first: Option<(Position, usize)>,
-    /// The batch that comes next, or that is being written.
+    /// Position of the batch being appended, or of the next one.
     next: Position,
-    /// Bytes of it that are in this frame and those before.
+    /// Bytes of batch `next` already copied into frames.
     copied: usize,
-    /// The last batch of which all is in frames that were written, and the same on the disk.
+    /// The last batch that is completely written, though perhaps not synced.
     written: Position,
     durable: Position,
-    /// Bytes of the records that have come since the last sync.
+    /// Record bytes appended since the last sync.
     unsynced_bytes: u64,
 }
 
 impl<D: Disk> Journal<D> {
-    /// A journal that goes on with this batch.
+    /// Creates a writer whose first batch has the position `next`.
     pub fn new(segments: Segments<D>, next: Position) -> Self {
         let before = next.previous();
         let frame = Aligned::new(MAX_FRAME_BYTES);
@@ -51,12 +51,12 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// The batch that it takes next.
+    /// Position of the next batch to append.
     pub fn next(&self) -> Position {
         self.next
     }
 
-    /// The last batch that is on the disk, as all before it are.
+    /// The position up to which all batches are durable.
     pub fn durable(&self) -> Position {
         self.durable
     }
@@ -66,21 +66,21 @@ impl<D: Disk> Journal<D> {
         self.durable < self.next.previous()
     }
 
-    /// Bytes of the records that wait for it, counted as the shards count those that they have.
+    /// Record bytes appended since the last sync, without batch headers, as the shards count them.
     pub fn unsynced_bytes(&self) -> u64 {
         self.unsynced_bytes
     }
 
-    /// Its segments.
+    /// The journal's segment files.
     pub fn segments(&mut self) -> &mut Segments<D> {
         &mut self.segments
     }
 
-    /// Takes the next batch.
+    /// Appends the batch with index `number` in `batches`.
     ///
     /// # Errors
-    /// When the disk is full: then it is to be handed in again, and goes on where it was. Or when
-    /// the journal has failed.
+    /// Fails if the journal has failed or the disk is full. After a full disk, pass the same batch
+    /// again to resume.
     pub fn append(
         &mut self,
         batches: &Batches,
@@ -109,10 +109,10 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Writes what has come so far.
+    /// Writes the current frame, without syncing.
     ///
     /// # Errors
-    /// When the disk is full, or the journal has failed.
+    /// Fails if the disk is full or the journal has failed.
     pub fn write(&mut self, now: UnixMs) -> Result<(), LogError> {
         if self.len == 0 {
             return Ok(());
@@ -129,21 +129,21 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Brings what was written to the disk.
+    /// Makes the written frames durable.
     ///
     /// # Errors
-    /// When the journal has failed.
+    /// Fails if the sync fails or the journal has already failed.
     pub fn sync(&mut self) -> Result<(), LogError> {
         self.segments.sync()?;
         (self.durable, self.unsynced_bytes) = (self.written, 0);
         Ok(())
     }
 
-    /// Ends the journal for now: an empty frame says that all before it is on the disk, so that
-    /// a later damage is seen for what it is.
+    /// Syncs, then appends an empty frame that marks all earlier frames as durable, so that later
+    /// corruption is not mistaken for a torn write.
     ///
     /// # Errors
-    /// When the disk is full, or the journal has failed.
+    /// Fails if the disk is full or the journal has failed.
     pub fn close(&mut self, now: UnixMs) -> Result<(), LogError> {
         self.write(now)?;
         self.sync()?;

@@ -1,11 +1,11 @@
-//! The way of stored keys back to the shards that own them today.
+//! Delivers recovered records to the shards that now own their slots.
 //!
-//! Owns a ring to each shard and what is on it: portions of records, small enough for one turn.
-//! The thread that reads the files waits where a ring is full; a shard never waits.
+//! Each shard has a ring of record chunks, each small enough for one event loop turn. The recovery
+//! thread blocks while a ring is full; a shard never blocks.
 //!
 //! ```text
-//! files -> recovery's thread -- Homes --ring--> LoadPort -> store of shard 0
-//!                                     \--ring--> LoadPort -> store of shard 1
+//! files -> recovery thread -- Homes --ring--> LoadPort -> store of shard 0
+//!                                   \--ring--> LoadPort -> store of shard 1
 //! ```
 
 #![forbid(unsafe_code)]
@@ -24,39 +24,39 @@ use shards::time::Now;
 use super::port::Wake;
 use crate::mesh::ring::{Receiver, Sender, ring};
 
-/// Records of a portion: about a thousand keys, which a shard loads in 0.3 ms.
+/// Target size of one chunk: about a thousand keys, which a shard loads in 0.3 ms.
 const PORTION_BYTES: usize = 128 << 10;
-/// Portions that may wait for a shard: 8 MB, so that it has something to do while a file is read.
+/// Chunks queued per shard: 8 MB, which keeps the shard busy while a file is read.
 const PORTIONS: usize = 64;
-/// How long the reader waits before it looks again whether a shard has room.
+/// Interval at which the recovery thread polls a full ring.
 const ROOM_POLL: Duration = Duration::from_micros(100);
 
-/// Some of what a shard is to load.
+/// A message from the recovery thread to a shard.
 enum Portion {
-    /// Of a snapshot.
+    /// Records from a snapshot.
     Chunk(Vec<u8>),
-    /// The snapshot is loaded; of the journal only what it does not know counts.
+    /// The snapshot is complete. Journal records that it already covers are to be skipped.
     Known(Arc<Positions>),
-    /// Of the journal.
+    /// Batches from the journal.
     Batches(Batches),
-    /// There is no more.
+    /// Everything has been sent.
     End,
 }
 
-/// What both sides share.
+/// State shared by the recovery thread and the shards.
 #[derive(Default)]
 struct Shared {
-    /// Why a shard cannot go on.
+    /// The first load error of any shard.
     error: OnceLock<LoadError>,
-    /// A shard has ended.
+    /// Set if a shard dropped its port before it finished loading.
     gone: AtomicBool,
-    /// The reader has.
+    /// Set when the recovery thread drops its end.
     closed: AtomicBool,
-    /// Shards that have loaded all.
+    /// Number of shards that have finished loading.
     done: AtomicU16,
 }
 
-/// A shard's side.
+/// A shard's receiving end of the recovered records.
 pub struct LoadPort {
     from: Receiver<Portion>,
     loader: Loader,
@@ -64,16 +64,16 @@ pub struct LoadPort {
     done: bool,
 }
 
-/// What a step of loading came to.
+/// Outcome of [`LoadPort::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoadStep {
-    /// Some keys have been loaded; there may be more at once.
+    /// One chunk was loaded, and more may be ready.
     Loaded,
-    /// The next ones have not come yet. The shard is woken when they do.
+    /// The ring is empty. The shard is woken when more records arrive.
     Waiting,
-    /// All keys are there.
+    /// All keys are loaded.
     Done,
-    /// The files could not be read to their end; their reader says why.
+    /// Recovery stopped early. The recovery thread reports the error.
     Abandoned,
 }
 
@@ -83,15 +83,15 @@ impl LoadPort {
         self.loader.allow_gaps();
     }
 
-    /// Loads the next portion, if it has come.
+    /// Loads the next chunk, if one is ready.
     ///
     /// # Errors
-    /// When it cannot be loaded; the reader of the files learns that, too.
+    /// Fails if a record cannot be applied. The recovery thread sees the error too.
     pub fn step(&mut self, store: &mut Store, now: Now) -> Result<LoadStep, LoadError> {
         if self.done {
             return Ok(LoadStep::Done);
         }
-        // Read first: what was sent before the closing is in the ring by then.
+        // Read the flag first: everything sent before the close is then in the ring.
         let closed = self.shared.closed.load(Ordering::Acquire);
         let Some(portion) = self.from.pop() else {
             return Ok(if closed { LoadStep::Abandoned } else { LoadStep::Waiting });
@@ -115,7 +115,7 @@ impl LoadPort {
             }
         };
         if let Err(error) = loaded {
-            // The first one is told.
+            // Only the first error is reported.
             let _ = self.shared.error.set(error);
             return Err(error);
         }
@@ -131,21 +131,21 @@ impl Drop for LoadPort {
     }
 }
 
-/// Why nothing more can be sent.
+/// The reason why the shards accept no more records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stopped {
-    /// A shard could not load something.
+    /// A shard failed to load a record.
     Load(LoadError),
-    /// The node ends.
+    /// The node is shutting down.
     Gone,
 }
 
-/// The reader's side.
+/// The recovery thread's end: routes records to the shards that own their slots.
 pub struct Homes {
     partition: Partition,
     lanes: Vec<(Sender<Portion>, Wake)>,
     shared: Arc<Shared>,
-    /// Batches of the journal on their way to each shard.
+    /// Journal batches buffered for each shard.
     batches: Vec<Batches>,
 }
 
@@ -157,7 +157,7 @@ impl Drop for Homes {
 }
 
 impl Homes {
-    /// Rings to the shards of this partition.
+    /// Creates the router, and one port for each shard of `partition`.
     pub fn new(partition: Partition, wakes: Vec<Wake>) -> (Self, Vec<LoadPort>) {
         assert_eq!(wakes.len(), usize::from(partition.shards()), "each shard can be woken");
         let shared = Arc::<Shared>::default();
@@ -190,7 +190,7 @@ impl Homes {
         while !rest.is_empty() {
             let (portion, after) = split_records(rest, PORTION_BYTES);
             for shard in homes.clone() {
-                // Each leaves out what is not its own.
+                // Each shard skips the slots that it does not own.
                 self.send(ShardId(shard), Portion::Chunk(portion.to_vec()))?;
             }
             rest = after;
@@ -198,7 +198,7 @@ impl Homes {
         Ok(())
     }
 
-    /// The snapshot has been sent.
+    /// Tells all shards that the snapshot is complete, and which journal positions it covers.
     pub(super) fn known(&mut self, known: &Arc<Positions>) -> Result<(), Stopped> {
         self.each(|_| Portion::Known(known.clone()))
     }
@@ -236,7 +236,7 @@ impl Homes {
         Ok(())
     }
 
-    /// All has been sent. Waits until the shards have loaded it.
+    /// Flushes the buffered batches, and waits until all shards have finished loading.
     pub(super) fn end(&mut self) -> Result<(), Stopped> {
         let mut batches = std::mem::take(&mut self.batches).into_iter();
         self.each(|_| Portion::Batches(batches.next().unwrap_or_default()))?;
@@ -248,7 +248,7 @@ impl Homes {
         Ok(())
     }
 
-    /// Whether all shards go on.
+    /// Fails if a shard has reported an error or has stopped.
     fn check(&self) -> Result<(), Stopped> {
         if let Some(error) = self.shared.error.get() {
             return Err(Stopped::Load(*error));
@@ -264,7 +264,7 @@ impl Homes {
         })
     }
 
-    /// Waits until the shard has room.
+    /// Sends a chunk to a shard, blocking while its ring is full.
     fn send(&mut self, to: ShardId, portion: Portion) -> Result<(), Stopped> {
         let mut portion = Box::new(portion);
         loop {

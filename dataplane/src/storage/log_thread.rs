@@ -1,10 +1,9 @@
-//! The plain thread that writes the journal.
+//! The thread that writes the journal.
 //!
-//! Owns the journal's files while the node runs. It joins what all shards have passed on into one
-//! write, and one sync brings it to the disk: what comes meanwhile is the next write. Puts batches
-//! in the order of their numbers. New segments are filled with zeroes on a thread of their own.
-//! Never gives up a batch: while the disk is full it waits, and the shards refuse writes. After a
-//! failed sync it writes nothing any more.
+//! It merges the batches of all shards in position order into one write and one sync; batches that
+//! arrive meanwhile form the next write. A helper thread zero-fills new segments. While the disk is
+//! full, the thread keeps its batches and the shards reject writes. After a failed sync it writes
+//! nothing more.
 
 #![forbid(unsafe_code)]
 
@@ -30,25 +29,25 @@ use crate::mesh::doorbell::{Notifier, Parker, doorbell};
 use crate::mesh::ring::{Receiver, Sender, ring};
 use crate::short_slices;
 
-/// How long what was written may wait for its sync where no reply waits for it: half of the
-/// second that a crash may take, so that the sync itself has the other half.
+/// Maximum delay of a sync that no reply waits for. A crash may lose one second of writes, and the
+/// sync itself needs the other half.
 const SYNC_WITHIN: Duration = Duration::from_millis(500);
-/// How often a full disk is asked again.
+/// Retry interval while the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
-/// A shard's buffer keeps this much memory.
+/// Capacity that a buffer keeps when it returns to its shard.
 const BUFFER_KEEPS_BYTES: usize = 256 << 10;
 
-/// What other threads ask of this one.
+/// A message to the log thread.
 enum Command<F> {
-    /// Segments that hold nothing behind this batch may go.
+    /// Remove the segments that hold no batch after this position.
     RemoveUntil(Position),
-    /// All that has a number now is to be on the disk; then say so.
+    /// Reply once all batches numbered so far are durable.
     Sync(flume::Sender<Result<Position, JournalState>>),
-    /// The next segment is there, or is not.
+    /// The result of preparing the next segment.
     Prepared(io::Result<Spare<F>>),
 }
 
-/// How other threads steer the journal. Clones steer the same one.
+/// A cloneable handle for controlling the log thread.
 pub struct JournalHandle<D: Disk> {
     commands: flume::Sender<Command<D::File>>,
     shared: Arc<Shared>,
@@ -61,32 +60,32 @@ impl<D: Disk> Clone for JournalHandle<D> {
 }
 
 impl<D: Disk> JournalHandle<D> {
-    /// Whether each write is synced at once, since replies wait for it.
+    /// Sets whether every write is synced at once, because replies wait for durability.
     pub fn set_always(&self, always: bool) {
         self.shared.set_always(always);
     }
 
-    /// A snapshot knows all up to this batch: segments that hold no more are removed.
+    /// Removes the segments that a snapshot up to `known` has made obsolete.
     pub fn remove_until(&self, known: Position) {
         self.tell(Command::RemoveUntil(known));
     }
 
-    /// Waits until all that has a number now is on the disk.
+    /// Blocks until all batches numbered so far are durable.
     ///
     /// # Errors
-    /// Why the journal takes nothing.
+    /// Returns the journal's state if it is full or has failed.
     pub fn sync(&self) -> Result<Position, JournalState> {
         let (done, answer) = flume::bounded(1);
         self.tell(Command::Sync(done));
         answer.recv().unwrap_or(Err(JournalState::Failed))
     }
 
-    /// The last batch that is on the disk with all before it.
+    /// The position up to which all batches are durable.
     pub fn written(&self) -> Position {
         self.shared.written()
     }
 
-    /// The last batch that has a number.
+    /// The last position assigned to a batch.
     pub fn end(&self) -> Position {
         self.shared.end()
     }
@@ -96,39 +95,39 @@ impl<D: Disk> JournalHandle<D> {
         self.shared.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether the journal takes writes.
+    /// Whether the journal accepts writes.
     pub fn state(&self) -> JournalState {
         self.shared.state()
     }
 
-    /// The shards have ended: what they have passed on is written, and the thread ends.
+    /// Makes the thread write the remaining batches and exit. Call after the shards have stopped.
     pub fn close(&self) {
         self.shared.closing.store(true, Ordering::Release);
         self.shared.eventfd.ring();
     }
 
     fn tell(&self, command: Command<D::File>) {
-        // Without a thread there is nobody to tell; who waits for an answer sees that.
+        // If the thread has exited, a waiting caller sees its reply channel close.
         let _ = self.commands.send(command);
         self.shared.eventfd.ring();
     }
 }
 
-/// What came from one shard.
+/// The log thread's end of one shard's rings.
 struct Lane {
     from: Receiver<Batches>,
     back: Sender<Batches>,
-    /// Buffers, and which of their batches is next.
+    /// Received buffers, each with the index of its next unwritten batch.
     queue: VecDeque<(Box<Batches>, usize)>,
-    /// Long values that are to go home to this shard.
+    /// Borrowed large values to return to this shard.
     returned: Vec<ExportId>,
 }
 
 impl Lane {
-    /// Gives a buffer back, emptied.
+    /// Returns an empty buffer to the shard.
     fn give_back(&mut self, mut buffer: Box<Batches>) {
         buffer.returned.append(&mut self.returned);
-        // There is room for all buffers that there are; one too many is freed.
+        // The ring fits all buffers in circulation; an extra one is freed.
         let _ = self.back.push(buffer);
     }
 }
@@ -142,7 +141,7 @@ struct LogThread<D: Disk> {
     commands: flume::Receiver<Command<D::File>>,
     to_self: flume::Sender<Command<D::File>>,
     preparing: bool,
-    /// Whether the last turn ended early since the next segment is not there yet.
+    /// Whether the last turn stopped early because the next segment was not ready.
     lacks_segment: bool,
     retry_at: Option<Instant>,
     unsynced_since: Option<Instant>,
@@ -150,10 +149,10 @@ struct LogThread<D: Disk> {
     waiting: Vec<(Position, flume::Sender<Result<Position, JournalState>>)>,
 }
 
-/// Starts the log thread: the shards' ends in order, what steers it, and the thread.
+/// Starts the log thread. Returns one port per shard, the control handle and the thread.
 ///
 /// # Errors
-/// When the system has no thread or no eventfd for it.
+/// Fails if the thread or its eventfd cannot be created.
 pub fn start<D: Disk>(
     disk: D,
     journal: Journal<D>,
@@ -186,7 +185,7 @@ pub fn start<D: Disk>(
 
 fn lane(shard: usize, ringer: &Notifier, shared: &Arc<Shared>) -> (JournalPort, Lane) {
     let (to, from) = ring(BUFFERS);
-    // Room for all that there are: those that wait, and one at each end.
+    // Room for every buffer: the queued ones, and one at each end.
     let (give, back) = ring(BUFFERS + 2);
     let port = JournalPort::new(ShardId(shard as u16), to, back, ringer.clone(), shared.clone());
     (port, Lane { from, back: give, queue: VecDeque::new(), returned: Vec::new() })
@@ -194,10 +193,10 @@ fn lane(shard: usize, ringer: &Notifier, shared: &Arc<Shared>) -> (JournalPort, 
 
 impl<D: Disk> LogThread<D> {
     fn run(mut self) {
-        // Clients wait for this thread, which takes microseconds between two waits for the disk.
+        // Clients wait for this thread, which runs only microseconds between disk operations.
         short_slices::request();
         loop {
-            // Read first: what was passed on before the closing is in a ring by then.
+            // Read the flag first: every batch sent before the close is then in a ring.
             let closing = self.shared.closing.load(Ordering::Acquire);
             let outcome = self.turn(closing);
             self.settle(outcome);
@@ -210,7 +209,7 @@ impl<D: Disk> LogThread<D> {
         }
     }
 
-    /// Writes what has come, and syncs it if it is time.
+    /// Writes the received batches, and syncs if a sync is due.
     fn turn(&mut self, closing: bool) -> Result<(), LogError> {
         for lane in &mut self.lanes {
             while let Some(buffer) = lane.from.pop() {
@@ -246,7 +245,7 @@ impl<D: Disk> LogThread<D> {
         self.shared.always.load(Ordering::Acquire) || !self.waiting.is_empty()
     }
 
-    /// Brings all that has come to the disk.
+    /// Writes and syncs all appended batches, and publishes the durable position.
     fn sync(&mut self) -> Result<(), LogError> {
         let (bytes, began) = (self.journal.unsynced_bytes(), Instant::now());
         let before = self.journal.durable();
@@ -260,17 +259,17 @@ impl<D: Disk> LogThread<D> {
         Ok(())
     }
 
-    /// Says in the journal that it ended well.
+    /// Marks a clean shutdown in the journal.
     fn close(&mut self) {
         if self.shared.state() != JournalState::Failed
             && let Err(error) = self.journal.close(now())
         {
-            tracing::error!(%error, "the journal was not ended properly");
+            tracing::error!(%error, "cannot close the journal cleanly");
         }
     }
 
-    /// Writes batches while the next one is there. Where replies wait for a sync, the last frame waits
-    /// for it, too: more may come into it.
+    /// Appends batches until the next position is missing. If replies wait for durability, the last
+    /// frame is held until the sync, so that more batches can join it.
     fn write_all(&mut self) -> Result<(), LogError> {
         let now = now();
         loop {
@@ -295,7 +294,7 @@ impl<D: Disk> LogThread<D> {
         if self.shared.always.load(Ordering::Acquire) { Ok(()) } else { self.journal.write(now) }
     }
 
-    /// Gives a buffer back to its shard, and long values to the shards that lent them.
+    /// Returns a buffer to its shard, and borrowed large values to their owners.
     fn give_back(&mut self, number: usize, mut buffer: Box<Batches>) {
         self.shared.waiting_bytes.fetch_sub(buffer.bytes() as u64, Ordering::Relaxed);
         buffer.clear(BUFFER_KEEPS_BYTES);
@@ -305,23 +304,23 @@ impl<D: Disk> LogThread<D> {
         self.lanes[number].give_back(buffer);
     }
 
-    /// What a turn came to, for the shards and for those who wait.
+    /// Updates the journal state from a turn's outcome, and completes sync requests.
     fn settle(&mut self, outcome: Result<(), LogError>) {
         self.lacks_segment = self.preparing && matches!(outcome, Err(LogError::Full));
         match outcome {
             Ok(()) if self.shared.state() == JournalState::Full => {
                 if self.journal.segments().wanted().is_none() {
-                    tracing::info!("the disk has room again: writes are taken");
+                    tracing::info!("the disk has space again: accepting writes");
                     self.shared.set_state(JournalState::Open);
                 }
             }
             Ok(()) => {}
-            // The next segment is not there yet: only if it cannot be made the disk is full.
+            // The next segment is still being prepared. The disk is full only if that fails.
             Err(LogError::Full) if self.lacks_segment => {}
             Err(LogError::Full) => self.is_full(),
             Err(LogError::Failed(error)) => {
                 let folder = self.journal.segments().folder().display().to_string();
-                tracing::error!(%error, folder, "the journal has failed and takes no more writes");
+                tracing::error!(%error, folder, "the journal has failed: rejecting all writes");
                 self.shared.set_state(JournalState::Failed);
             }
         }
@@ -339,7 +338,7 @@ impl<D: Disk> LogThread<D> {
                 JournalState::Open => return true,
                 state => Err(state),
             };
-            // Who asked may have gone.
+            // The requester may have stopped waiting.
             let _ = done.send(answer);
             false
         });
@@ -365,7 +364,7 @@ impl<D: Disk> LogThread<D> {
                     match spare {
                         Ok(spare) => self.journal.segments().supply(spare),
                         Err(error) => {
-                            tracing::debug!(%error, "the next segment cannot be made");
+                            tracing::debug!(%error, "cannot preallocate the next segment");
                             self.is_full();
                         }
                     }
@@ -374,7 +373,7 @@ impl<D: Disk> LogThread<D> {
         }
     }
 
-    /// Has the next segment made, if there is none.
+    /// Starts preparing the next segment, unless a spare exists.
     fn prepare_ahead(&mut self) {
         if self.preparing || self.retry_at.is_some_and(|at| Instant::now() < at) {
             return;
@@ -384,7 +383,7 @@ impl<D: Disk> LogThread<D> {
         let (disk, to_self, shared) =
             (self.disk.clone(), self.to_self.clone(), self.shared.clone());
         let work = move || {
-            // Nobody waits for this one, which has much to write.
+            // Zero-filling is background work and needs no low latency.
             short_slices::give_up();
             // The log thread may have ended.
             let _ = to_self.send(Command::Prepared(prepare(&disk, &next)));
@@ -397,7 +396,7 @@ impl<D: Disk> LogThread<D> {
         }
     }
 
-    /// Sleeps until something comes, or enough of it, or until the next sync.
+    /// Sleeps until enough batches or a command arrive, or a sync or retry is due.
     fn park(&mut self) {
         let there = self.journal.unsynced_bytes();
         let gathers = self.is_awaited() && self.shared.state() == JournalState::Open;
@@ -410,13 +409,13 @@ impl<D: Disk> LogThread<D> {
             && (self.lacks_segment || !self.shared.closing.load(Ordering::Acquire));
         if quiet {
             let state = self.shared.state();
-            // What a disk does not take is not tried again and again. The next segment rings when it is there.
+            // Do not spin on a disk that rejects writes. A prepared segment wakes the thread.
             let may_sync = state == JournalState::Open && !self.lacks_segment;
             let unsynced_since = self.unsynced_since.filter(|_| may_sync);
             let retry_at = self.retry_at.filter(|_| state != JournalState::Failed);
             let sync = match missing {
                 Some((_, left)) => Some(left),
-                // Time has run out since the last look.
+                // The group commit deadline has passed since the last check.
                 None if self.is_awaited() => unsynced_since.map(|_| Duration::ZERO),
                 None => unsynced_since.map(|since| SYNC_WITHIN.saturating_sub(since.elapsed())),
             };

@@ -1,10 +1,9 @@
-//! The node's files: the journal, snapshots, and what a restart makes of them.
+//! Persistence: the journal, snapshots and recovery.
 //!
-//! Two kinds of threads beside the shards own them. The log thread writes the journal, with one
-//! sync for what all shards have changed. Long files go through a glommio executor, or through
-//! the thread that needs them where there is no io_uring. Shards touch rings and words only
-//! (`port`, `loading`); control threads have channels. The formats are `shards::journal`'s and
-//! `shards::snapshot`'s, and docs/storage-format.md draws them.
+//! The log thread writes the journal, with one sync for the changes of all shards. Large files go
+//! through a glommio executor or, without io_uring, through the calling thread. Shards use only
+//! lock-free rings and atomics (`port`, `loading`); control threads use channels. `shards::journal`
+//! and `shards::snapshot` define the formats, which docs/storage-format.md describes.
 //!
 //! ```text
 //! shards --port--> log_thread -> journal -> segments -> disk | sim

@@ -1,16 +1,16 @@
-//! A shard's end of the journal, and what all ends share.
+//! A shard's port to the journal, and the state that all ports share.
 //!
-//! Owns the count of batches: each takes its number before the replies of its turn leave, so that
-//! nobody finds a later write after a crash and an earlier one not. Shards touch rings and words
-//! only. What the journal has written comes back as an empty buffer.
+//! Each batch takes its position from one node-wide counter before the replies of its turn are
+//! sent, so that a crash never keeps a later write and loses an earlier one. Shards use only
+//! lock-free rings and atomics. Written buffers return empty, for reuse.
 //!
 //! ```text
-//! Recorder -> end_turn -> number from the node's one count -> ring -> log thread -> disk
-//!                                 written() <- one word <---------------+
+//! Recorder -> end_turn -> position from the node's counter -> ring -> log thread -> disk
+//!                                 written() <- atomic <---------------+
 //! ```
 //!
-//! The log thread writes in the order of numbers, so a batch that has one must be passed on soon:
-//! [`JournalPort::end_turn`] says when it wants to be called again.
+//! The log thread writes in position order, so a numbered batch must be sent soon:
+//! [`JournalPort::end_turn`] returns the deadline of its next call.
 
 #![forbid(unsafe_code)]
 
@@ -25,43 +25,43 @@ use crate::driver::EventFd;
 use crate::mesh::doorbell::Notifier;
 use crate::mesh::ring::{Receiver, Sender};
 
-/// Buffers of one shard that may wait for the log thread.
+/// Maximum buffers per shard queued for the log thread.
 pub(super) const BUFFERS: usize = 32;
-/// What a shard gathers before it passes it on, where nobody waits for the disk.
+/// Bytes that a shard accumulates before sending them, when no reply waits for durability.
 const PASS_ON_BYTES: usize = 64 << 10;
-/// How long it gathers. The other shards' batches behind it wait as long.
+/// Maximum time that a shard holds a numbered batch. Later batches of other shards wait as long.
 const PASS_ON_WITHIN: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
-/// What may wait in the memory of the node while the disk is slower than the clients: a second's
-/// writes on a middling disk, so that a slow sync stops nobody.
+/// Unwritten bytes per node above which writes are paused: about a second of an average disk, so
+/// that one slow sync stalls no client.
 const BEHIND_BYTES: u64 = 64 << 20;
 
-/// Whether the journal takes writes.
+/// Whether the journal accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum JournalState {
-    /// It does.
+    /// Writes are accepted.
     Open = 0,
-    /// The disk is full. It does again when there is room.
+    /// The disk is full. Writes resume when there is space.
     Full = 1,
-    /// The disk has failed. It never will in this process.
+    /// The disk has failed. Writes are rejected until the process restarts.
     Failed = 2,
 }
 
-/// Added to the state once a shard no longer waits for a journal that takes nothing.
+/// Flag in the state byte: a shard has stopped holding replies for a full or failed journal.
 const GIVEN_UP: u8 = 1 << 7;
 
-/// What the shards and the log thread share.
+/// State shared by the shards and the log thread.
 pub(super) struct Shared {
-    /// Numbers taken so far.
+    /// The last position assigned to a batch.
     taken: AtomicU64,
-    /// The last batch that is on the disk with all before it.
+    /// The position up to which all batches are durable.
     written: AtomicU64,
     state: AtomicU8,
     /// Bytes that the journal has written since the start.
     pub(super) bytes: AtomicU64,
-    /// Bytes that the shards have for the journal and that it has not written.
+    /// Bytes that the shards have recorded and the log thread has not written yet.
     pub(super) waiting_bytes: AtomicU64,
-    /// As many of them as the log thread wants to be woken for.
+    /// Value of `waiting_bytes` at which the log thread wants to be woken.
     pub(super) wanted_bytes: AtomicU64,
     pub(super) closing: AtomicBool,
     /// Whether replies wait for the disk, so that each write is synced at once.
@@ -70,10 +70,10 @@ pub(super) struct Shared {
     sleepers: Box<[SleepingShard]>,
 }
 
-/// What a shard that sleeps waits for. Alone on its line.
+/// Wakeup request of a sleeping shard, on its own cache line.
 #[repr(align(128))]
 struct SleepingShard {
-    /// The batch whose end it waits for; 0: none.
+    /// The position that the shard waits to become durable, or 0.
     wants: AtomicU64,
     wake: Wake,
 }
@@ -99,16 +99,16 @@ impl Shared {
         }
     }
 
-    /// Says that all is on the disk up to this batch, and wakes who waited for it.
+    /// Publishes the durable position, and wakes the shards that wait for it.
     pub(super) fn publish(&self, written: Position) {
         self.written.store(written.0, Ordering::Release);
-        // Either this fence comes first, and a shard that goes to sleep sees the new word; or the
-        // shard's does, and we see what it waits for.
+        // Pairs with the fence in `may_sleep_until`: either the shard sees the new position, or we
+        // see its wakeup request.
         fence(Ordering::SeqCst);
         for sleeper in &self.sleepers {
             let wants = sleeper.wants.load(Ordering::Relaxed);
             let reached = wants != 0 && wants <= written.0;
-            // Exchanged, since the shard may have woken and wait for a later one by now.
+            // Compare-and-swap, because the shard may be waiting for a later position by now.
             let exchange = |wants| {
                 let wanted = &sleeper.wants;
                 wanted.compare_exchange(wants, 0, Ordering::Relaxed, Ordering::Relaxed).is_ok()
@@ -140,7 +140,7 @@ impl Shared {
         self.eventfd.ring();
     }
 
-    /// For the log thread alone: shards add no more than that they have given up.
+    /// Only the log thread sets the state; shards merely add `GIVEN_UP`.
     pub(super) fn set_state(&self, state: JournalState) {
         if self.state() != state {
             self.state.store(state as u8, Ordering::Release);
@@ -156,10 +156,10 @@ impl Shared {
         }
     }
 
-    /// Whether so much waits for the log thread that it wants to be woken. While that is more than
-    /// nothing, it looks by itself after a while.
+    /// Whether enough bytes are waiting to wake the log thread. With a nonzero threshold, the
+    /// thread also wakes by timeout.
     pub(super) fn has_enough(&self) -> bool {
-        // As with the doorbell: either it sees the bytes, or we see what it wants.
+        // Either the log thread sees the bytes, or we see its threshold.
         fence(Ordering::SeqCst);
         let waiting = self.waiting_bytes.load(Ordering::Relaxed);
         waiting >= self.wanted_bytes.load(Ordering::Relaxed)
@@ -174,21 +174,21 @@ impl Shared {
     }
 }
 
-/// See the module's text. Belongs to its shard's thread.
+/// Sends one shard's batches to the log thread. Owned by the shard's thread.
 pub struct JournalPort {
     shard: ShardId,
     to: Sender<Batches>,
     back: Receiver<Batches>,
-    /// Empty buffers that have come back.
+    /// Empty buffers returned by the log thread.
     #[expect(clippy::vec_box, reason = "the rings carry boxes")]
     blanks: Vec<Box<Batches>>,
     ringer: Notifier,
     shared: Arc<Shared>,
-    /// When the first batch that was not passed on got its number.
+    /// The time at which the oldest unsent batch was numbered.
     waiting_since: Option<Nanos>,
-    /// Bytes of the recorder that the node's count of waiting ones has already.
+    /// Bytes of the recorder already included in `Shared::waiting_bytes`.
     counted: u64,
-    /// What it has said last of replies that wait for the disk.
+    /// The last value passed to `set_always`.
     always: Option<bool>,
 }
 
@@ -219,7 +219,8 @@ impl JournalPort {
         }
     }
 
-    /// Whether replies wait for the disk from now on. All shards say the same, each as soon as it knows.
+    /// Sets whether replies wait for durability. Each shard reports the same setting when it learns
+    /// it.
     #[inline]
     pub fn set_always(&mut self, always: bool) {
         if self.always != Some(always) {
@@ -228,7 +229,8 @@ impl JournalPort {
         }
     }
 
-    /// Frees long values that the journal has written. The next write may be refused until then.
+    /// Frees large values that the journal has written. Their memory may otherwise cause the next
+    /// write to be rejected.
     #[inline]
     pub fn take_back(&mut self, recorder: &mut Recorder) {
         while recorder.is_lending()
@@ -239,9 +241,9 @@ impl JournalPort {
         }
     }
 
-    /// Ends the turn's batch, if something has changed, before its replies leave. Passes batches
-    /// on at once where somebody waits for the disk, else several turns' together. Says when it
-    /// has to be called again, even if nothing changes.
+    /// Ends the turn's batch; call before sending the turn's replies. Sends batches at once if
+    /// `urgent`, and otherwise accumulates several turns. Returns the deadline by which it must be
+    /// called again, even without new changes.
     pub fn end_turn(&mut self, recorder: &mut Recorder, now: Nanos, urgent: bool) -> Option<Nanos> {
         if recorder.is_open() {
             self.end_batch(recorder, now);
@@ -274,10 +276,10 @@ impl JournalPort {
         position
     }
 
-    /// Passes on batches that a [`JournalCursor`] has numbered.
+    /// Sends batches that a [`JournalCursor`] has numbered to the log thread.
     ///
     /// # Errors
-    /// Returns them while the ring is full.
+    /// Gives the batches back if the ring is full.
     pub fn pass_on(&mut self, batches: Box<Batches>) -> Result<(), Box<Batches>> {
         while self.back.pop().is_some() {}
         if self.to.is_full() {
@@ -289,49 +291,48 @@ impl JournalPort {
         Ok(())
     }
 
-    /// Numbers and watches this port's batches from another thread.
+    /// Creates a handle with which another thread numbers and watches this port's batches.
     pub fn cursor(&self) -> JournalCursor {
         JournalCursor { lane: self.shard, shared: self.shared.clone() }
     }
 
-    /// Adds to the node's count what waits here. Before it is passed on, since the log thread
-    /// takes it off again.
+    /// Adds the recorder's bytes to the node's backlog. Must precede sending them, because the log
+    /// thread subtracts them.
     fn count_waiting(&mut self, recorder: &Recorder) {
         let bytes = recorder.waiting_bytes() as u64;
         self.shared.waiting_bytes.fetch_add(bytes - self.counted, Ordering::Relaxed);
         self.counted = bytes;
     }
 
-    /// Whether the disk is so much slower than the clients of the node that no more writes are to
-    /// be taken until it has caught up; `was_behind` is what this has said before. The same for all
-    /// shards, since a client of one writes to the keys of others.
+    /// Whether the backlog is so large that writes must pause. `was_behind` is the previous result,
+    /// for hysteresis. The limit is node-wide, because a client of one shard writes keys of others.
     pub fn is_behind(&self, was_behind: bool) -> bool {
         let limit = if was_behind { BEHIND_BYTES / 2 } else { BEHIND_BYTES };
         self.shared.waiting_bytes.load(Ordering::Relaxed) > limit
     }
 
-    /// The last batch of all shards that has a number. What a reply knows of is on the disk when
-    /// this one is.
+    /// The last position assigned on any shard. Once it is durable, so is everything that a reply
+    /// has seen.
     pub fn end(&self) -> Position {
         self.shared.end()
     }
 
-    /// The last batch that is on the disk with all before it.
+    /// The position up to which all batches are durable.
     pub fn written(&self) -> Position {
         self.shared.written()
     }
 
-    /// Whether the journal takes writes.
+    /// Whether the journal accepts writes.
     pub fn state(&self) -> JournalState {
         self.shared.state()
     }
 
-    /// Replies of this shard no longer wait for a journal that takes nothing: neither do those of the
-    /// others, whose clients may have heard of it.
+    /// Stops all shards from holding replies for a full or failed journal. It applies to all,
+    /// because their clients may have learned of this shard's replies.
     pub fn give_up(&self) {
         let state = self.state() as u8;
         if state != JournalState::Open as u8 {
-            // Otherwise the state has changed, or another shard has said it.
+            // Fails only if the state has changed or another shard has set the flag.
             let _ = self.shared.state.compare_exchange(
                 state,
                 state | GIVEN_UP,
@@ -341,18 +342,18 @@ impl JournalPort {
         }
     }
 
-    /// Whether a shard has given up, until the journal takes writes again.
+    /// Whether any shard has called [`Self::give_up`] since the journal's state last changed.
     pub fn has_given_up(&self) -> bool {
         self.shared.state.load(Ordering::Acquire) & GIVEN_UP != 0
     }
 
-    /// The shard is about to sleep and wants to be woken when this batch is on the disk. `false`:
-    /// it is already, so there is something to do.
+    /// Requests a wakeup when `wanted` is durable. Returns `false` if it already is, in which case
+    /// the shard must not sleep.
     pub fn may_sleep_until(&self, wanted: Position) -> bool {
         self.shared.may_sleep_until(self.shard, wanted)
     }
 
-    /// The shard is awake: nobody needs to wake it.
+    /// Cancels the shard's wakeup request.
     pub fn awake(&self) {
         self.shared.sleepers[usize::from(self.shard.0)].wants.store(0, Ordering::Relaxed);
     }
@@ -365,7 +366,7 @@ pub struct JournalCursor {
 }
 
 impl JournalCursor {
-    /// The position of the next batch, which must be passed on soon.
+    /// Assigns the position of the next batch, which must be sent to the log thread soon.
     pub fn take_position(&self) -> Position {
         self.shared.take_position()
     }

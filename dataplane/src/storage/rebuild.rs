@@ -1,7 +1,7 @@
-//! Whole restarts without an event loop, and saving what can be saved.
+//! Recovery without an event loop, and salvage of a damaged data directory.
 //!
-//! Owns the threads that load the stores meanwhile. The node itself loads in the turns of its
-//! shards, by the same parts.
+//! Stores are loaded on temporary threads. A running node uses the same components, but loads
+//! within the event loop turns of its shards.
 
 #![forbid(unsafe_code)]
 
@@ -27,25 +27,24 @@ use super::recover::{OnDamage, Progress, RecoverError, Recovered, Recovery};
 use super::segments::{LogError, LogPlace, Segments, prepare};
 use super::snapshot_file::SnapshotWriter;
 
-/// How long a loading thread sleeps at most before it looks again.
+/// Maximum sleep of a loading thread between polls.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// What stores are made with.
+/// Parameters of the rebuilt stores.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreSetup {
-    /// Which shard owns what.
+    /// Assignment of slots to shards.
     pub partition: Partition,
-    /// Logical databases.
+    /// Number of logical databases.
     pub databases: u8,
-    /// The time of the restart: what has expired by then is left out.
+    /// The time of recovery. Keys that have expired by then are skipped.
     pub now: Now,
 }
 
-/// Rebuilds the stores of a directory, each on a thread of its own, and hands them to `finish`
-/// there.
+/// Rebuilds each shard's store on its own thread, and calls `finish` with it on that thread.
 ///
 /// # Errors
-/// When something cannot be read or loaded.
+/// Fails if a file cannot be read or a record cannot be applied.
 pub fn rebuild<D: Disk + Sync, T: Send>(
     bulk: &Bulk<D>,
     root: &Path,
@@ -67,7 +66,7 @@ pub fn rebuild<D: Disk + Sync, T: Send>(
                     seed: identity.seed,
                     stats: Arc::new(ShardStats::default()),
                 });
-                // Without a port there was no way to the other threads either.
+                // No port arrives if the setup failed.
                 let mut port = port.recv().ok()?;
                 if on_damage != OnDamage::Refuse {
                     port.allow_gaps();
@@ -89,7 +88,7 @@ pub fn rebuild<D: Disk + Sync, T: Send>(
         });
         let (mut homes, ports) = Homes::new(setup.partition, wakes.collect());
         for (to, port) in ports_to.into_iter().zip(ports) {
-            // The thread waits for it.
+            // Cannot fail: the thread is waiting for its port.
             let _ = to.send(port);
         }
         let recovery = Recovery::new(bulk, root, identity, on_damage, progress);
@@ -101,10 +100,10 @@ pub fn rebuild<D: Disk + Sync, T: Send>(
     })
 }
 
-/// Opens the journal of a directory behind what a restart has found, in a new segment.
+/// Opens the journal for appending after the recovered data, in a new segment.
 ///
 /// # Errors
-/// When the segment cannot be made.
+/// Fails if the segment cannot be created.
 pub fn open_journal<D: Disk>(
     disk: D,
     root: &Path,
@@ -124,20 +123,20 @@ pub fn open_journal<D: Disk>(
     Ok(Journal::new(segments, recovered.end.position))
 }
 
-/// What was saved.
+/// Result of a salvage.
 #[derive(Debug)]
 pub struct Saved {
-    /// Keys that are in the new directory.
+    /// Number of keys written to the new directory.
     pub keys: u64,
-    /// What was passed over, a line each.
+    /// One line for each piece of damage that was skipped.
     pub damage: Vec<String>,
 }
 
-/// Writes all keys that a damaged directory still gives into a new one. The old one stays as it
-/// is. `has_seed` says whether the old one still knows its seed.
+/// Copies all readable keys of a damaged directory into a new one, leaving the old one unchanged.
+/// `has_seed` says whether the old directory's hash seed is known.
 ///
 /// # Errors
-/// When not even that can be done.
+/// Fails if recovery fails despite skipping damage, or the new snapshot cannot be written.
 pub fn salvage(
     (from, has_seed): (&DataDirectory, bool),
     to: &DataDirectory,
@@ -158,7 +157,7 @@ pub fn salvage(
     Ok(Saved { keys, damage: recovered.damage })
 }
 
-/// Writes a store that nobody changes as the first snapshot of a new directory.
+/// Writes a quiescent store as the first snapshot of a new directory.
 fn write_snapshot(
     bulk: &Bulk<RealDisk>,
     to: &DataDirectory,

@@ -1,8 +1,8 @@
-//! A restart: from the files of a data directory back to the keys of its shards.
+//! Recovery: loads the files of a data directory into the shards.
 //!
-//! Owns the order: the newest snapshot, then the journal behind it. Refuses damage and says where
-//! it is; only when told to save what can be saved it goes on behind it. Changes nothing but the
-//! torn end of the journal, which it cuts off.
+//! It reads the newest snapshot, then the journal after it. Corruption stops recovery with the file
+//! and offset, unless salvage was requested. The only modification is truncating the journal's torn
+//! tail.
 
 #![forbid(unsafe_code)]
 
@@ -26,33 +26,33 @@ use super::loading::{Homes, Stopped};
 use super::segments::{Closed, LogEnd, LogPlace};
 use super::snapshot_file::{ChunkError, ChunkReader, path as snapshot_path, snapshots};
 
-/// What to do with damage.
+/// How recovery handles corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnDamage {
-    /// Say where it is and stop.
+    /// Fail with the location of the corruption.
     Refuse,
-    /// Go on behind it.
+    /// Skip the corrupt range and continue (salvage).
     Skip {
-        /// Whether the directory's seed is known, by which snapshots were divided.
+        /// Whether the directory's hash seed is known. Snapshot chunk ranges depend on it.
         has_seed: bool,
     },
 }
 
-/// Why the keys cannot be loaded. The message names the file.
+/// Error from recovery. The message names the file.
 #[derive(Debug)]
 pub enum RecoverError {
-    /// The system refuses.
+    /// An I/O operation failed.
     Io {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         error: io::Error,
     },
-    /// A file cannot be read by this release, or is none of ours.
+    /// A file has a header that this release cannot read.
     Header {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The defect of the header.
         error: HeaderError,
     },
     /// A file belongs to another data directory.
@@ -60,18 +60,18 @@ pub enum RecoverError {
         /// The file.
         path: PathBuf,
     },
-    /// Something that had been stored is lost.
+    /// Data that had been durable is corrupt or missing.
     Damaged {
         /// The file.
         path: PathBuf,
-        /// From which byte on.
+        /// Byte offset of the corruption.
         at: u64,
-        /// What is wrong.
+        /// Description of the corruption.
         what: String,
     },
-    /// The keys are sound, and this node cannot hold them.
+    /// The files are intact, but a shard cannot apply their records.
     Load(LoadError),
-    /// The node ended meanwhile.
+    /// The node shut down during recovery.
     Stopped,
 }
 
@@ -87,7 +87,7 @@ impl fmt::Display for RecoverError {
                 write!(f, "{} is damaged at byte {at}: {what}", path.display())
             }
             Self::Load(error) => error.fmt(f),
-            Self::Stopped => f.write_str("the node ended while it loaded its keys"),
+            Self::Stopped => f.write_str("the node shut down while loading its keys"),
         }
     }
 }
@@ -109,37 +109,37 @@ impl From<Stopped> for RecoverError {
     }
 }
 
-/// How far it is.
+/// Progress of recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Bytes read.
     pub read: u64,
-    /// Bytes to be read.
+    /// Total bytes to read.
     pub total: u64,
 }
 
-/// What a restart has found.
+/// Result of a recovery.
 #[derive(Debug)]
 pub struct Recovered {
-    /// Where the journal goes on.
+    /// The point at which the journal continues.
     pub end: LogEnd,
-    /// Segments that are needed still.
+    /// The existing journal segments.
     pub closed: Vec<Closed>,
     /// The number of the next snapshot.
     pub next_snapshot: u64,
-    /// Keys of the snapshot.
+    /// Number of keys in the snapshot.
     pub snapshot_entries: u64,
-    /// Batches of the journal.
+    /// Number of journal batches read.
     pub batches: u64,
     /// Bytes read.
     pub bytes: u64,
-    /// The journal had a torn end, which was cut off: writes that nobody was told are safe.
+    /// Whether the journal had a torn tail of writes that were never reported as durable.
     pub torn: bool,
-    /// Damage that was passed over.
+    /// Descriptions of the corruption that was skipped.
     pub damage: Vec<String>,
 }
 
-/// See the module's text.
+/// One recovery of a data directory.
 pub struct Recovery<'a, D: Disk> {
     bulk: &'a Bulk<D>,
     root: &'a Path,
@@ -151,7 +151,7 @@ pub struct Recovery<'a, D: Disk> {
 }
 
 impl<'a, D: Disk> Recovery<'a, D> {
-    /// A restart from this directory.
+    /// Prepares the recovery of the directory `root`.
     pub fn new(
         bulk: &'a Bulk<D>,
         root: &'a Path,
@@ -175,7 +175,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// Sends all keys to their shards.
     ///
     /// # Errors
-    /// At the first thing that cannot be read or loaded.
+    /// Fails at the first file or record that cannot be read or applied.
     pub fn run(mut self, homes: &mut Homes) -> Result<Recovered, RecoverError> {
         let segments = self.segments()?;
         let newest = snapshots(self.bulk.disk(), &self.root.join(SNAPSHOTS));
@@ -201,7 +201,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         move |error| RecoverError::Io { path: path.clone(), error }
     }
 
-    /// Passes over damage, or refuses it.
+    /// Records corruption when salvaging, and otherwise fails with it.
     fn damage(&mut self, path: &Path, at: u64, what: &str) -> Result<(), RecoverError> {
         let (path, what) = (path.to_owned(), what.to_owned());
         let error = RecoverError::Damaged { path, at, what };
@@ -214,7 +214,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
     }
 
-    /// The header of a file; none if it is damaged, and that is passed over.
+    /// Reads a file's header. Returns `None` if it is corrupt and corruption is being skipped.
     fn header(&mut self, path: &Path, kind: FileKind) -> Result<Option<FileHeader>, RecoverError> {
         let mut block = Aligned::new(BLOCK_BYTES);
         let read = self.bulk.disk().open(path).and_then(|file| file.read_at(&mut block, 0));
@@ -269,7 +269,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         (self.progress)(self.seen);
     }
 
-    /// Sends the keys of a snapshot, and says how far it knows the journal.
+    /// Sends a snapshot's keys to the shards. Returns the journal position of each chunk, and the
+    /// position that the journal must reach.
     fn snapshot(
         &mut self,
         number: u64,
@@ -293,7 +294,11 @@ impl<'a, D: Disk> Recovery<'a, D> {
             match chunks.next() {
                 Ok((head, _)) if head.kind == ChunkKind::End => {
                     if head.from.0 != heads.len() as u64 {
-                        self.damage(&path, at, "it has more or fewer chunks than it counts")?;
+                        self.damage(
+                            &path,
+                            at,
+                            "the number of chunks differs from the recorded total",
+                        )?;
                     }
                     break head.position;
                 }
@@ -333,7 +338,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok((positions, end))
     }
 
-    /// Sends what the journal says behind `known`. It has to reach to `needed`.
+    /// Replays the journal after position `known`. It must reach at least `needed`.
     fn journal(
         &mut self,
         segments: &[Segment],
@@ -341,7 +346,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         needed: Position,
         homes: &mut Homes,
     ) -> Result<(), RecoverError> {
-        // The last one that begins early enough is the first that is needed.
+        // Start with the last segment that begins at or before the first needed batch.
         let early = |segment: &Segment| segment.head.first_position <= known.next();
         let from = segments.iter().rposition(early).unwrap_or(0);
         let mut replay = Replay::new(known.next());
@@ -350,7 +355,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             let first = segment.head.first_position;
             let next = segments.get(at + 1);
             if let Some(next) = next.filter(|_| at < from) {
-                // A power cut can bring back what had been removed. It will be again.
+                // A power loss can undo the removal of a segment. It will be removed again.
                 let next_position = next.head.first_position;
                 self.found.closed.push(Closed { number: segment.number, next_position });
                 self.seen.total -= segment.len;
@@ -358,7 +363,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             }
             if at == from {
                 if first > known.next() {
-                    self.damage(&segment.path, 0, "what was before it is missing")?;
+                    self.damage(&segment.path, 0, "earlier segments are missing")?;
                 }
                 replay = Replay::new(first);
             } else if let Err(gap) = replay.begin_segment(first) {
@@ -366,14 +371,14 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 replay.skip_to(first);
             }
             if next.is_some_and(|next| next.number != segment.number + 1) {
-                self.damage(&segment.path, 0, "the segment behind it is missing")?;
+                self.damage(&segment.path, 0, "the next segment is missing")?;
             }
             let file = match ahead.take() {
                 Some(file) => file,
                 None => self.bulk.reader(&segment.path).map_err(self.io(&segment.path))?,
             };
             let bytes = self.read_whole(&segment.path, file)?;
-            // While the shards are busy with this one, the next one comes.
+            // Read the next segment ahead while the shards load this one.
             if let Some(next) = next {
                 let file = self.bulk.reader(&next.path).map_err(self.io(&next.path))?;
                 ahead.insert(file).read_ahead();
@@ -424,7 +429,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
                     if let Err(gap) = replay.frame(&head, payload, &mut batch) {
                         self.damage(path, 0, &gap.to_string())?;
                         replay.skip_to(head.position);
-                        // It begins where it should now.
+                        // Cannot fail: the replay now expects this frame's position.
                         let _ = replay.frame(&head, payload, &mut batch);
                     }
                     self.found.batches += batches;
@@ -439,7 +444,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 }
                 Scanned::End(ScanEnd::Damaged { at, .. }) => {
                     let at = (BLOCK_BYTES + at) as u64;
-                    self.damage(path, at, "a frame that had been stored cannot be read")?;
+                    self.damage(path, at, "a synced frame is unreadable")?;
                     if !scan.skip_damage() {
                         break;
                     }
@@ -450,7 +455,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok(())
     }
 
-    /// Cuts the end of the last segment off: zeroes, and frames that count for nothing.
+    /// Truncates the last segment after its last valid frame.
     fn cut(&self, path: &Path, len: u64) -> Result<(), RecoverError> {
         if self.on_damage != OnDamage::Refuse {
             return Ok(());
@@ -474,7 +479,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 }
 
-/// A file of the journal.
+/// A journal segment found on disk.
 struct Segment {
     number: u64,
     path: PathBuf,

@@ -1,11 +1,10 @@
-//! The glommio executor that reads and writes long files.
+//! The glommio executor for reading and writing large files.
 //!
-//! Owns its thread and the files that it has open. It takes single requests, each for one place
-//! of one file, and answers them in any order. Whoever waits too long for an answer gets none and
-//! does the work himself; nothing is asked of the executor from then on.
+//! It runs on its own thread, and completes independent requests in any order. A caller whose
+//! request times out does the I/O itself, and the executor is not used again.
 //!
-//! It is started only where a ring can be had: glommio ends the process where it cannot. It has
-//! one task queue, since with several glommio 0.9 may sleep while one has work.
+//! It is started only if io_uring is available, because glommio aborts the process otherwise. It
+//! has a single task queue, because with several, glommio 0.9 may sleep while one has work.
 
 #![forbid(unsafe_code)]
 
@@ -20,16 +19,15 @@ use super::disk::Aligned;
 
 mod executor;
 
-/// How long an answer may take. A disk that is that slow is no reason to give the executor up,
-/// but costs nothing more than doing the same once more.
+/// Timeout of a request. A merely slow disk can trigger it too, which only repeats the I/O.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// What a request came to: the bytes read, or none.
+/// Result of a request: the bytes read, or an empty buffer for a write.
 type Outcome = io::Result<Aligned>;
 
-/// Who waits for the executor to have started.
+/// Channel on which the executor reports whether it has started.
 type Started = flume::Sender<Result<(), String>>;
 
-/// An answer that will come.
+/// Receiver of a pending request's result.
 pub(super) struct Answer(flume::Receiver<Outcome>);
 
 enum Work {
@@ -43,14 +41,14 @@ enum Request {
     Close { number: u64 },
 }
 
-/// A file that the executor has open for somebody.
+/// A file opened on the executor.
 pub(super) struct RingFile {
     ring: Arc<Ring>,
     number: u64,
 }
 
 impl RingFile {
-    /// Whether the executor has always answered.
+    /// Whether no request to the executor has timed out yet.
     pub(super) fn answers(&self) -> bool {
         !self.ring.silent.load(Ordering::Relaxed)
     }
@@ -65,17 +63,17 @@ impl RingFile {
 
     fn ask(&self, work: Work) -> Answer {
         let (answer, coming) = flume::bounded(1);
-        // If it has ended, the answer's sender drops with the request.
+        // If the executor has exited, the result sender is dropped with the request.
         let _ = self.ring.requests.send(Request::Work { number: self.number, work, answer });
         Answer(coming)
     }
 
-    /// Waits for an answer; none: the caller has to do the work.
+    /// Waits for a request's result. On `None`, the caller must do the I/O itself.
     pub(super) fn wait(&self, answer: Answer) -> Option<Outcome> {
         let patience = if self.answers() { PATIENCE } else { Duration::ZERO };
         answer.0.recv_timeout(patience).ok().or_else(|| {
             if !self.ring.silent.swap(true, Ordering::Relaxed) {
-                tracing::warn!("the executor for bulk I/O does not answer: plain threads go on");
+                tracing::warn!("bulk I/O executor timed out: falling back to blocking I/O");
             }
             None
         })
@@ -88,7 +86,7 @@ impl Drop for RingFile {
     }
 }
 
-/// See the module's text.
+/// Handle to the glommio executor thread.
 pub struct Ring {
     requests: flume::Sender<Request>,
     silent: AtomicBool,
@@ -100,23 +98,23 @@ impl Ring {
     /// Starts the executor. It ends when the last reference to it drops.
     ///
     /// # Errors
-    /// In words, where there can be none: the plain threads do its work then.
+    /// Returns the reason why no executor can run. Callers then use blocking I/O.
     pub fn start() -> Result<(Arc<Self>, JoinHandle<()>), String> {
-        // The same that the shards' driver needs; glommio would panic where it is forbidden.
+        // Probe io_uring first: glommio would panic where it is forbidden.
         io_uring::IoUring::new(8).map_err(|error| format!("no io_uring: {error}"))?;
         let (requests, work) = flume::unbounded();
         let (started, outcome) = flume::bounded(1);
         let run = move || executor::run(&work, &started);
         let thread = std::thread::Builder::new().name("storage-bulk".into()).spawn(run);
         let thread = thread.map_err(|error| format!("no thread: {error}"))?;
-        outcome.recv().map_err(|_| "glommio ended at its start".to_owned())??;
+        outcome.recv().map_err(|_| "glommio exited during startup".to_owned())??;
         Ok((
             Arc::new(Self { requests, silent: AtomicBool::new(false), files: AtomicU64::new(0) }),
             thread,
         ))
     }
 
-    /// Opens a file that is there.
+    /// Opens an existing file.
     pub(super) fn open(self: &Arc<Self>, path: &Path) -> RingFile {
         let number = self.files.fetch_add(1, Ordering::Relaxed);
         let _ = self.requests.send(Request::Open { number, path: path.to_owned() });

@@ -1,14 +1,12 @@
-//! A log in segments: frames behind each other in files that are prepared ahead.
+//! A segmented log: consecutive frames in preallocated files.
 //!
-//! Owns the segment that is written to, the one that comes next, and those that are still needed.
-//! Knows nothing of what frames hold. A frame that has been synced is never written again; a
-//! segment begins only when the one before is on the disk. After a failed write or sync the log
-//! takes nothing any more, for good.
+//! Frame payloads are opaque here. A synced frame is never rewritten, and a segment starts only
+//! after the previous one is durable. After a failed write or sync the log accepts nothing more.
 //!
 //! ```text
 //! 0000000007      0000000008      0000000009      0000000010.new
-//! needed still    needed still    written to      prepared: zeroes, so that a sync has no
-//!                                                 metadata to bring to the disk
+//! closed          closed          current         spare: zero-filled, so that a sync has no
+//!                                                 metadata to write
 //! ```
 
 #![forbid(unsafe_code)]
@@ -25,14 +23,14 @@ use shards::time::UnixMs;
 
 use super::disk::{Aligned, Disk, DiskFile};
 
-/// Length of the first segment; each is twice as long as the one before.
+/// Size of the first segment. Each further one doubles, up to [`SEGMENT_BYTES`].
 pub const FIRST_SEGMENT_BYTES: u64 = 2 << 20;
-/// Length from which on they are all alike.
+/// Maximum size of a segment.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
 
 const _: () = assert!(FIRST_SEGMENT_BYTES as usize >= MAX_FRAME_BYTES + BLOCK_BYTES);
 
-/// A segment that waits for its turn: all zeroes.
+/// A preallocated, zero-filled segment.
 #[derive(Debug)]
 pub struct Spare<F> {
     file: F,
@@ -40,11 +38,11 @@ pub struct Spare<F> {
     len: u64,
 }
 
-/// Makes the segment that comes next, a shorter one where the disk is nearly full. It takes the
-/// time of writing it, so it is done on another thread than the log's.
+/// Preallocates the next segment, or a smaller one if the disk is nearly full. This writes the
+/// whole file, so call it off the log thread.
 ///
 /// # Errors
-/// As the system says; when the disk is full, above all.
+/// Returns the I/O error, typically a full disk.
 pub fn prepare<D: Disk>(disk: &D, next: &NextSegment) -> io::Result<Spare<D::File>> {
     let mut next = next.clone();
     loop {
@@ -71,47 +69,46 @@ fn make<D: Disk>(disk: &D, next: &NextSegment) -> io::Result<Spare<D::File>> {
         Ok(Spare { file, path: next.path.clone(), len: next.len })
     })();
     if made.is_err() {
-        // Room that half a segment takes is room that others need.
+        // Free the space of the partly written segment.
         let _ = disk.remove(&next.path);
     }
     made
 }
 
-/// What is to be prepared.
+/// Path and size of the segment to preallocate.
 #[derive(Clone, Debug)]
 pub struct NextSegment {
     path: PathBuf,
     len: u64,
 }
 
-/// Where a log goes on.
+/// The point at which a log continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogEnd {
     /// The number of the next segment.
     pub segment: u64,
-    /// That of the next frame.
+    /// The sequence number of the next frame.
     pub frame: u64,
-    /// The first batch that will begin in it.
+    /// The position of the first batch that will start in that frame.
     pub position: Position,
 }
 
 impl LogEnd {
-    /// Where a log begins.
+    /// The start of an empty log.
     pub const START: Self = Self { segment: 1, frame: 1, position: Position(1) };
 }
 
-/// Why a log takes nothing.
+/// Error from writing to a log.
 #[derive(Debug)]
 pub enum LogError {
-    /// The disk is full. What was not written can be once there is room.
+    /// The disk is full. The write can be retried when there is space.
     Full,
-    /// A write or a sync has failed: nobody knows what is on the disk, and the log is of no use
-    /// any more.
+    /// A write or sync failed. The file's contents are unknown, so the log is unusable.
     Failed(io::Error),
 }
 
 impl LogError {
-    /// A write has failed, of something that nobody counts on yet.
+    /// Classifies the error of a write that nothing depends on yet.
     pub(super) fn of_write(error: io::Error) -> Self {
         if Self::is_full(&error) { Self::Full } else { Self::Failed(error) }
     }
@@ -132,14 +129,14 @@ impl std::fmt::Display for LogError {
 
 impl std::error::Error for LogError {}
 
-/// Whose log it is, and where.
+/// Location and identity of a log.
 #[derive(Clone, Debug)]
 pub struct LogPlace {
-    /// The folder of its segments.
+    /// The directory of the segments.
     pub folder: PathBuf,
-    /// What they hold.
+    /// The file kind in the segment headers.
     pub kind: FileKind,
-    /// The data directory that they belong to.
+    /// The ID of the data directory.
     pub node: NodeId,
 }
 
@@ -150,7 +147,7 @@ impl LogPlace {
     }
 }
 
-/// The segment that is written to.
+/// The segment being written.
 struct Current<F> {
     file: F,
     number: u64,
@@ -159,16 +156,16 @@ struct Current<F> {
     salt: Salt,
 }
 
-/// A segment that is full.
+/// A segment that is no longer written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Closed {
-    /// Its number.
+    /// The segment's number.
     pub number: u64,
-    /// The first batch that begins behind it.
+    /// Position of the first batch that starts after this segment.
     pub next_position: Position,
 }
 
-/// See the module's text.
+/// Writer of a segmented log.
 pub struct Segments<D: Disk> {
     disk: D,
     place: LogPlace,
@@ -177,17 +174,17 @@ pub struct Segments<D: Disk> {
     closed: VecDeque<Closed>,
     next: LogEnd,
     next_len: u64,
-    /// The last frame that is on the disk.
+    /// Sequence number of the last durable frame.
     synced: u64,
     /// Bytes of all frames since the start.
     written_bytes: u64,
-    /// Salts of the segments to come are drawn from it.
+    /// Generator state for the salts of new segments.
     random: u64,
 }
 
 impl<D: Disk> Segments<D> {
-    /// A log that goes on at `end`, in a new segment. `closed` are those before, `random` is a
-    /// random number.
+    /// Continues a log at `end`, in a new segment. `closed` lists the existing segments, and
+    /// `random` seeds the salts.
     pub fn new(disk: D, place: LogPlace, end: LogEnd, closed: Vec<Closed>, random: u64) -> Self {
         Self {
             disk,
@@ -203,26 +200,26 @@ impl<D: Disk> Segments<D> {
         }
     }
 
-    /// Whether a frame of this length has room without a new segment.
+    /// Whether a frame of this size fits in the current segment.
     pub fn has_room(&self, frame_bytes: usize) -> bool {
         self.current.as_ref().is_some_and(|current| current.at + frame_bytes as u64 <= current.len)
     }
 
-    /// The segment that is to be prepared, if none is.
+    /// Describes the segment to preallocate, unless a spare exists.
     pub fn wanted(&self) -> Option<NextSegment> {
         let path = self.place.segment(self.next.segment).with_extension("new");
         self.spare.is_none().then_some(NextSegment { path, len: self.next_len })
     }
 
-    /// The next segment has been prepared.
+    /// Supplies the preallocated next segment.
     pub fn supply(&mut self, spare: Spare<D::File>) {
         self.spare = Some(spare);
     }
 
-    /// Begins the segment that was prepared, with this batch as the first to begin in it.
+    /// Switches to the spare segment. `first` is the first batch that will start in it.
     ///
     /// # Errors
-    /// When none has been prepared, or the log has failed.
+    /// Fails if there is no spare, or on an I/O error.
     pub fn begin_segment(&mut self, first: Position, now: UnixMs) -> Result<(), LogError> {
         self.sync()?;
         let spare = self.spare.take().ok_or(LogError::Full)?;
@@ -256,10 +253,11 @@ impl<D: Disk> Segments<D> {
         Ok(())
     }
 
-    /// Writes a frame, whose payload lies behind the room for its head; there must be room.
+    /// Writes a frame whose `len` payload bytes follow the space for its header. The caller checks
+    /// [`Self::has_room`] first.
     ///
     /// # Errors
-    /// When the disk is full, or the log has failed.
+    /// Fails if the disk is full or the write fails.
     pub fn write(
         &mut self,
         frame: &mut Aligned,
@@ -286,11 +284,11 @@ impl<D: Disk> Segments<D> {
         Ok(())
     }
 
-    /// Brings all frames to the disk.
+    /// Makes all written frames durable.
     ///
     /// # Errors
-    /// When the log has failed. Never tried again: a second sync may say that all is well
-    /// although what the first should have written is gone.
+    /// Fails if the sync fails. Never retry: a second sync may succeed although the data of the
+    /// first is lost.
     pub fn sync(&mut self) -> Result<(), LogError> {
         if let Some(current) = &self.current
             && self.synced + 1 < self.next.frame
@@ -301,14 +299,14 @@ impl<D: Disk> Segments<D> {
         Ok(())
     }
 
-    /// Removes segments that hold nothing behind this batch, and says how many.
+    /// Removes the segments that hold no batch after `known`, and returns their number.
     pub fn remove_until(&mut self, known: Position) -> usize {
         let before = self.closed.len();
         while let Some(first) = self.closed.front()
             && first.next_position <= known.next()
         {
             if let Err(error) = self.disk.remove(&self.place.segment(first.number)) {
-                tracing::warn!(%error, segment = first.number, "an old segment cannot be removed");
+                tracing::warn!(%error, segment = first.number, "cannot remove an obsolete segment");
                 break;
             }
             self.closed.pop_front();
@@ -321,7 +319,7 @@ impl<D: Disk> Segments<D> {
         self.written_bytes
     }
 
-    /// Where its files are.
+    /// The directory of the segments.
     pub fn folder(&self) -> &Path {
         &self.place.folder
     }

@@ -1,9 +1,8 @@
-//! A disk that fails as disks do, under a seed.
+//! A simulated disk with seeded fault injection, for tests.
 //!
-//! Owns files in memory, what of them would survive a power cut, and the faults that a test asks
-//! for. Each block that was written and not synced is kept or lost by itself, whatever the order
-//! of the writes; a file that was made or renamed has its name only once its folder was synced, or
-//! by luck. Tests use it alone.
+//! Files live in memory. At a power cut, each unsynced block is kept or lost independently,
+//! regardless of write order. A created or renamed file is certain to keep its name only after a
+//! directory sync.
 
 #![forbid(unsafe_code)]
 
@@ -17,24 +16,24 @@ use shards::journal::BLOCK_BYTES;
 
 use super::disk::{Aligned, Disk, DiskFile};
 
-/// What is to go wrong.
+/// Faults to inject.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// Syncs of files until one fails, once: what it should have brought to the disk is lost.
+    /// File syncs that succeed before one fails and loses its data.
     pub failing_sync: Option<u32>,
-    /// Writes until one fails.
+    /// Writes that succeed before one fails.
     pub failing_write: Option<u32>,
-    /// Bytes that all files together may have.
+    /// Maximum total size of all files.
     pub capacity: Option<u64>,
     /// Writes may be cut short.
     pub short_writes: bool,
-    /// Syncs until one says that it was done and has lost what it should have brought to the disk.
+    /// File syncs that succeed before one reports success but loses its data.
     pub lying_sync: Option<u32>,
-    /// New files are not there before this has ended.
+    /// Creating a file blocks while this is set.
     pub stalled: bool,
 }
 
-/// The blocks of a file by number: what is on the disk, and what was written since.
+/// A file's durable blocks and unsynced writes, by block number.
 #[derive(Clone, Default)]
 struct Content {
     len: u64,
@@ -49,7 +48,7 @@ impl Content {
     }
 }
 
-/// A change of names that a folder's sync makes last.
+/// A directory change that becomes durable at the next directory sync.
 #[derive(Clone)]
 enum NameChange {
     Put(PathBuf, usize),
@@ -64,7 +63,7 @@ struct State {
     changes: Vec<NameChange>,
     faults: Faults,
     random: u64,
-    /// Counts power cuts: files opened before one are of no use after it.
+    /// Number of power cuts. A power cut invalidates all open files.
     life: u32,
 }
 
@@ -105,7 +104,7 @@ fn strikes(countdown: &mut Option<u32>) -> bool {
     true
 }
 
-/// See the module's text.
+/// An in-memory [`Disk`] that simulates faults and power cuts. Clones share their state.
 #[derive(Clone)]
 pub struct SimDisk(Arc<Mutex<State>>);
 
@@ -117,7 +116,7 @@ pub struct SimFile {
 }
 
 impl SimDisk {
-    /// An empty disk; all that is left to chance comes from the seed.
+    /// Creates an empty disk whose random choices derive from `seed`.
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(State { random: seed, ..State::default() })))
     }
@@ -126,22 +125,22 @@ impl SimDisk {
         self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Lets these things go wrong from now on.
+    /// Replaces the faults to inject.
     pub fn set_faults(&self, faults: Faults) {
         self.state().faults = faults;
     }
 
-    /// Those that have not struck yet.
+    /// The faults that are still pending.
     pub fn faults(&self) -> Faults {
         self.state().faults
     }
 
-    /// Whether each file has content, and the disk has all of it.
+    /// Whether every file is non-empty and fully synced.
     pub fn is_synced(&self) -> bool {
         self.state().files.iter().all(|file| file.len > 0 && file.pending.is_empty())
     }
 
-    /// Cuts the power: what was synced stays, of the rest whatever chance has kept.
+    /// Simulates a power cut: synced data survives, and a random part of the rest.
     pub fn power_cut(&self) {
         let mut state = self.state();
         state.life += 1;
@@ -164,7 +163,7 @@ impl SimDisk {
         state.durable_names = names;
     }
 
-    /// Changes a byte that is on the disk.
+    /// Corrupts one durable byte of a file.
     pub fn damage(&self, path: &Path, at: u64) {
         let mut state = self.state();
         let file = state.names[path];
@@ -218,7 +217,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_folder(&self, _: &Path) -> io::Result<()> {
-        // As on a file system with a journal: all changes of names up to now, in their order.
+        // As on a journaling file system, all earlier directory changes become durable.
         let mut state = self.state();
         state.changes.clear();
         let names = state.names.clone();
@@ -279,7 +278,7 @@ impl DiskFile for SimFile {
     fn sync(&self) -> io::Result<()> {
         let mut state = self.state()?;
         if strikes(&mut state.faults.failing_sync) {
-            // As Linux does: the pages are clean from now on, whatever is on the disk.
+            // Like Linux, mark the pages clean although they were not written.
             state.files[self.file].pending.clear();
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }

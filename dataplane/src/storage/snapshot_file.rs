@@ -1,8 +1,7 @@
-//! Snapshots as files.
+//! Writes and reads snapshot files.
 //!
-//! Owns the file while it is written, and gives it its name only when it is whole and the journal
-//! is on the disk as far as it goes: a snapshot may hold half of what an operation did, and the
-//! journal has the other half.
+//! A snapshot gets its final name only when it is complete and the journal is durable up to its
+//! end, because it may hold half of an operation whose other half is in the journal.
 
 #![forbid(unsafe_code)]
 
@@ -28,11 +27,11 @@ pub struct SnapshotWriter<D: Disk> {
     entries: u64,
     /// The earliest position of a chunk.
     earliest: Option<Position>,
-    /// A chunk that goes on.
+    /// The chunk whose parts are still arriving.
     open: Option<OpenChunk>,
 }
 
-/// A chunk whose head comes last, since nobody knew how long it would become.
+/// A chunk of unknown length, whose header is filled in last.
 struct OpenChunk {
     at: u64,
     len: u64,
@@ -40,10 +39,10 @@ struct OpenChunk {
 }
 
 impl<D: Disk> SnapshotWriter<D> {
-    /// Begins the snapshot with this number; `salt` is a random number.
+    /// Creates the file of snapshot `number`. `salt` must be random.
     ///
     /// # Errors
-    /// As the system says.
+    /// Returns the I/O error if the file cannot be created.
     pub fn new(
         bulk: &Bulk<D>,
         folder: &Path,
@@ -79,10 +78,10 @@ impl<D: Disk> SnapshotWriter<D> {
         })
     }
 
-    /// Appends a chunk, or a part of one, and empties it; long values that it read are to go home.
+    /// Appends a chunk or part of one, and clears it. Adds its borrowed large values to `returned`.
     ///
     /// # Errors
-    /// As the system says: the snapshot is of no use then.
+    /// Returns the I/O error, after which the snapshot is unusable.
     pub fn add(&mut self, chunk: &mut Chunk, returned: &mut Vec<ExportId>) -> io::Result<()> {
         let written = self.write(chunk);
         chunk.records.clear(returned);
@@ -146,11 +145,11 @@ impl<D: Disk> SnapshotWriter<D> {
         self.chunks == 0
     }
 
-    /// Brings the snapshot to the disk. `end` is the journal's end, asked for after the last chunk
-    /// was taken.
+    /// Writes the end chunk and syncs the file. `end` is the journal's end position, read after the
+    /// last chunk was taken.
     ///
     /// # Errors
-    /// As the system says: the snapshot is of no use then.
+    /// Returns the I/O error, after which the snapshot is unusable.
     pub fn finish(mut self, end: Position) -> io::Result<FinishedSnapshot<D>> {
         let head = ChunkHead {
             len: 0,
@@ -168,28 +167,28 @@ impl<D: Disk> SnapshotWriter<D> {
     }
 }
 
-/// A snapshot that is on the disk and counts for nothing yet.
-#[must_use = "it counts once it is published"]
+/// A durable snapshot that recovery ignores until it is published.
+#[must_use = "recovery ignores a snapshot until it is published"]
 pub struct FinishedSnapshot<D: Disk> {
     disk: D,
     folder: PathBuf,
     number: u64,
-    /// The journal has to be on the disk up to here.
+    /// The journal must be durable up to this position before the snapshot is published.
     pub end: Position,
-    /// What the journal says up to here is not needed any more.
+    /// The snapshot makes the journal up to this position obsolete.
     pub earliest: Position,
-    /// How many keys it holds.
+    /// Number of keys in the snapshot.
     pub entries: u64,
 }
 
 impl<D: Disk> FinishedSnapshot<D> {
-    /// Lets the snapshot take the place of those before it. `written` is how far the journal is on
-    /// the disk.
+    /// Gives the snapshot its final name and removes older ones. `written` is the journal's durable
+    /// position.
     ///
     /// # Errors
-    /// As the system says: the one before still counts.
+    /// Returns the I/O error. The previous snapshot is removed only after this one is in place.
     pub fn publish(self, written: Position) -> io::Result<()> {
-        assert!(written >= self.end, "the journal is on the disk first");
+        assert!(written >= self.end, "the journal must be durable up to the snapshot");
         let path = path(&self.folder, self.number);
         self.disk.rename(&unfinished(&path), &path)?;
         self.disk.sync_folder(&self.folder)?;
@@ -207,17 +206,17 @@ pub(super) fn path(folder: &Path, number: u64) -> PathBuf {
     folder.join(format!("{number:010}"))
 }
 
-/// Numbers of the snapshots that are whole, in order.
+/// Lists the numbers of the published snapshots, in ascending order.
 pub(super) fn snapshots<D: Disk>(disk: &D, folder: &Path) -> io::Result<Vec<u64>> {
     Ok(disk.list(folder)?.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
-/// Why a chunk cannot be read.
+/// Error from reading a snapshot chunk.
 #[derive(Debug)]
 pub(super) enum ChunkError {
-    /// The system refuses.
+    /// An I/O operation failed.
     Io(io::Error),
-    /// It is damaged, or its end is missing.
+    /// The chunk is corrupt or truncated.
     Damaged,
 }
 
@@ -231,15 +230,15 @@ impl From<io::Error> for ChunkError {
 pub(super) struct ChunkReader<D: Disk> {
     file: BlockReader<D>,
     salt: Salt,
-    /// What was read and not used yet.
+    /// Bytes read from the file; those from `at` on are unconsumed.
     buffer: Vec<u8>,
     at: usize,
-    /// Where in the file the next chunk begins.
+    /// File offset of the next chunk.
     pub(super) offset: u64,
 }
 
 impl<D: Disk> ChunkReader<D> {
-    /// Begins behind the header's block.
+    /// Starts reading after the file's header block.
     pub(super) fn new(file: BlockReader<D>, salt: Salt) -> io::Result<Self> {
         let mut reader = Self { file, salt, buffer: Vec::new(), at: 0, offset: 0 };
         if reader.fill(BLOCK_BYTES)? {
@@ -268,7 +267,7 @@ impl<D: Disk> ChunkReader<D> {
         Ok((head, &self.buffer[at..at + len]))
     }
 
-    /// Goes on with the next chunk whose head is sound; `false` where there is none.
+    /// Skips to the next valid chunk header. Returns `false` if there is none.
     pub(super) fn skip_damage(&mut self) -> io::Result<bool> {
         self.skip(1);
         while self.fill(CHUNK_HEAD_BYTES)? {
@@ -286,7 +285,7 @@ impl<D: Disk> ChunkReader<D> {
         self.offset += bytes as u64;
     }
 
-    /// Reads until so many bytes are there; `false` if the file ends before.
+    /// Buffers at least `bytes` bytes. Returns `false` if the file ends first.
     fn fill(&mut self, bytes: usize) -> io::Result<bool> {
         while self.buffer.len() - self.at < bytes {
             let Some(piece) = self.file.next_piece()? else { return Ok(false) };

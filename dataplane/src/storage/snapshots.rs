@@ -1,11 +1,11 @@
-//! Snapshots of a node that runs.
+//! Takes snapshots of a running node.
 //!
-//! Owns the thread that writes them, and a ring to and from each shard. A shard takes a step in a
-//! turn while the thread has room for what comes, so the disk sets the pace and no client waits for
-//! it. When a snapshot is whole and the journal is on the disk as far, the journal is cut.
+//! A dedicated thread writes the chunks that the shards send over rings. A shard produces one chunk
+//! per turn while its ring has room, so the disk sets the pace and clients never wait for it. Once
+//! the snapshot is published, obsolete journal segments are removed.
 //!
 //! ```text
-//! shard 0 -- SnapshotPort --ring--> thread -> file -> sync of the journal -> publish -> cut
+//! shard 0 -- SnapshotPort --ring--> thread -> file -> journal sync -> publish -> trim journal
 //!                         <--ring-- empty buffers
 //! ```
 
@@ -34,32 +34,32 @@ use super::port::Wake;
 use super::snapshot_file::SnapshotWriter;
 use crate::mesh::ring::{Receiver, Sender, ring};
 
-/// Chunks of one shard that may wait to be written: half a megabyte.
+/// Maximum chunks queued per shard: about half a megabyte.
 const CHUNKS: usize = 8;
-/// How often the thread looks for chunks while a snapshot is taken.
+/// Interval at which the thread polls for chunks during a snapshot.
 const POLL: Duration = Duration::from_micros(500);
-/// How often it looks whether one is due.
+/// Interval at which the thread checks whether a snapshot is due.
 const LOOK: Duration = Duration::from_millis(500);
-/// A journal shorter than this is not worth a snapshot.
+/// Minimum journal growth that triggers an automatic snapshot.
 const FEWEST_JOURNAL_BYTES: u64 = 256 << 20;
 
-/// A chunk on its way to the file, and back as an empty buffer.
+/// A chunk buffer, which circulates between a shard and the snapshot thread.
 #[derive(Default)]
 struct Part {
     chunk: Chunk,
-    /// Long values that are read no more.
+    /// Borrowed large values that the thread has finished reading.
     returned: Vec<ExportId>,
-    /// The shard has no more.
+    /// Whether this is the shard's last chunk.
     last: bool,
 }
 
-/// A shard's side. Belongs to its thread.
+/// Produces one shard's snapshot chunks. Owned by the shard's thread.
 pub struct SnapshotPort {
     shard: ShardId,
     partition: Partition,
-    /// Snapshots that were begun.
+    /// Number of snapshots started on the node.
     begun: Arc<AtomicU64>,
-    /// Those that this shard has taken part in.
+    /// Number of the last snapshot that this shard has joined.
     seen: u64,
     persistence: Arc<Persistence>,
     walk: Option<Walk>,
@@ -69,16 +69,16 @@ pub struct SnapshotPort {
     back: Receiver<Part>,
 }
 
-/// What a shard has to do for a snapshot.
+/// The next action that a snapshot needs from a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotStep {
-    /// Nothing.
+    /// No work remains.
     Idle,
-    /// Another step, in the next turn.
+    /// Step again in the next turn.
     More,
-    /// Another step when what it has sent is written.
+    /// Step again when the queued chunks have been written.
     Waiting,
-    /// Another step when no operation holds this slot.
+    /// Step again when no operation holds this slot.
     Held(SlotId),
 }
 
@@ -88,7 +88,7 @@ impl SnapshotPort {
         self.persistence.clone()
     }
 
-    /// Whether this shard has to do something for a snapshot.
+    /// Whether this shard has snapshot work to do.
     #[inline]
     pub fn is_busy(&self) -> bool {
         self.walk.is_some() || self.is_new()
@@ -100,8 +100,8 @@ impl SnapshotPort {
         self.begun.load(Ordering::Acquire) != self.seen
     }
 
-    /// Takes a step of a snapshot, if one is being taken. `end` is the journal's end; what this
-    /// shard has changed must have its place there.
+    /// Produces the next chunk, if a snapshot is running. `end` is the journal's end position,
+    /// which must cover all changes of this shard.
     #[inline]
     pub fn step(&mut self, store: &mut Store, end: Position) -> SnapshotStep {
         if self.walk.is_none() {
@@ -145,14 +145,14 @@ impl SnapshotPort {
     }
 }
 
-/// The thread's side of one shard.
+/// The snapshot thread's end of one shard's rings.
 struct Lane {
     from: Receiver<Part>,
     back: Sender<Part>,
     done: bool,
 }
 
-/// Where snapshots come from.
+/// The snapshot thread's connections to all shards.
 pub struct Snapshots {
     lanes: Vec<Lane>,
     begun: Arc<AtomicU64>,
@@ -160,14 +160,14 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Rings to the shards of this partition.
+    /// Creates the rings, and one port for each shard of `partition`.
     pub fn new(partition: Partition) -> (Self, Vec<SnapshotPort>) {
         let (begun, persistence) = (Arc::<AtomicU64>::default(), Arc::<Persistence>::default());
         let shards = (0..partition.shards()).map(ShardId);
         let (lanes, ports) = shards
             .map(|shard| {
                 let (to, from) = ring(CHUNKS);
-                // Room for all that there are: those that wait, and one at each end.
+                // Room for every buffer: the queued ones, and one at each end.
                 let (give, back) = ring(CHUNKS + 2);
                 let port = SnapshotPort {
                     shard,
@@ -187,33 +187,33 @@ impl Snapshots {
     }
 }
 
-/// Whose snapshots they are.
+/// Location and numbering of a node's snapshots.
 #[derive(Clone, Debug)]
 pub struct SnapshotPlace {
     /// The data directory.
     pub root: PathBuf,
-    /// Its number.
+    /// The ID of the data directory.
     pub node: NodeId,
     /// The number of the next snapshot.
     pub next: u64,
-    /// A random number.
+    /// Random seed for the salts of snapshot files.
     pub random: u64,
 }
 
-/// Steers the thread.
+/// Handle for stopping the snapshot thread.
 #[derive(Clone)]
 pub struct SnapshotHandle(flume::Sender<Ask>);
 
 enum Ask {
-    /// Somebody wants a snapshot.
+    /// Check whether a snapshot has been requested.
     Look,
     End,
 }
 
 impl SnapshotHandle {
-    /// Ends the thread. A snapshot that is being taken is given up.
+    /// Stops the thread, abandoning any snapshot in progress.
     pub fn close(&self) {
-        // It may have ended by itself.
+        // The thread may have exited already.
         let _ = self.0.send(Ask::End);
     }
 }
@@ -228,10 +228,10 @@ struct SnapshotThread<D: Disk> {
     now: fn() -> UnixMs,
 }
 
-/// Starts the thread that takes snapshots: when it is asked to, and when the journal has grown.
+/// Starts the thread that takes snapshots on request and when the journal has grown.
 ///
 /// # Errors
-/// When the system has no thread for it.
+/// Fails if the thread cannot be spawned.
 pub fn start<D: Disk + Sync>(
     snapshots: Snapshots,
     bulk: Bulk<D>,
@@ -242,7 +242,7 @@ pub fn start<D: Disk + Sync>(
 ) -> io::Result<(SnapshotHandle, JoinHandle<()>)> {
     let (ask, asked) = flume::unbounded();
     let look = ask.clone();
-    // For an operator's command, one at a time: no request's path.
+    // Only an operator's command sends on this channel, so it is off the data path.
     let wake = move || drop(look.send(Ask::Look));
     snapshots.persistence.wake_by(Box::new(wake));
     let snapshots = SnapshotThread { snapshots, bulk, place, journal, wakes, asked, now };
@@ -278,14 +278,14 @@ impl<D: Disk> SnapshotThread<D> {
                 Ok(None) => return,
                 Err(error) => {
                     tracing::error!(%error, "no snapshot could be stored: the journal keeps growing");
-                    // Not again before the journal has grown by as much.
+                    // Retry only after the journal has grown as much again.
                     known = written;
                 }
             }
         }
     }
 
-    /// Takes one; none when the node ends meanwhile. Says how many keys and bytes it has.
+    /// Takes a snapshot, and returns its number of keys and bytes, or `None` on shutdown.
     fn take(&mut self) -> io::Result<Option<(u64, u64)>> {
         let folder = self.place.root.join(SNAPSHOTS);
         let file = self.begin(&folder);
@@ -296,12 +296,12 @@ impl<D: Disk> SnapshotThread<D> {
             Ok(file) => (Some(file), None),
             Err(error) => (None, Some(error)),
         };
-        // All chunks are taken, whatever becomes of the file: the shards have begun.
+        // Drain all chunks even if the file has failed, because the shards have started.
         let mut open = None;
         while self.snapshots.lanes.iter().any(|lane| !lane.done) {
             let mut some = false;
             for number in 0..self.snapshots.lanes.len() {
-                // A chunk that goes on is written to its end first.
+                // The parts of one chunk must be contiguous in the file.
                 while open.is_none_or(|open| open == number)
                     && let Some(mut part) = self.snapshots.lanes[number].from.pop()
                 {
@@ -319,7 +319,7 @@ impl<D: Disk> SnapshotThread<D> {
                     }
                     let lane = &mut self.snapshots.lanes[number];
                     lane.done = part.last;
-                    // There is room for all that there are.
+                    // Cannot fail: the ring fits all buffers.
                     let _ = lane.back.push(part);
                 }
             }
@@ -343,11 +343,11 @@ impl<D: Disk> SnapshotThread<D> {
         SnapshotWriter::new(&self.bulk, folder, next, node, random, (self.now)())
     }
 
-    /// The journal has to be on the disk as far as the snapshot goes before that counts.
+    /// Finishes the file, syncs the journal up to its end, then publishes it and trims the journal.
     fn publish(&self, file: SnapshotWriter<D>) -> io::Result<(u64, u64)> {
         let bytes = file.len();
         let finished = file.finish(self.journal.end())?;
-        let state = |state| io::Error::other(format!("the journal takes nothing: {state:?}"));
+        let state = |state| io::Error::other(format!("cannot sync the journal: {state:?}"));
         let written = self.journal.sync().map_err(state)?;
         let (earliest, entries) = (finished.earliest, finished.entries);
         finished.publish(written)?;

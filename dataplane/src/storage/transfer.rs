@@ -17,7 +17,7 @@ use super::loading::{Homes, Stopped};
 /// Length of the records, and the first and last cursor that they cover.
 const HEADER_BYTES: usize = 3 * size_of::<u64>();
 
-/// Why the keys of the previous process cannot be loaded.
+/// Error from loading the keys of the previous process.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
     /// A file is unreadable or incomplete.

@@ -1,7 +1,7 @@
-//! Batches: what one shard changed in one turn, or what an operation changed at several.
+//! Batches: the changes of one shard in one turn, or of one multi-shard operation.
 //!
-//! Owns how records and batches lie one behind the other, and values too long to be copied,
-//! which are lent and lie beside them. A batch is applied whole or not at all.
+//! A batch is applied atomically. Large values are borrowed instead of copied, and are kept beside
+//! the encoded records.
 //!
 //! ```text
 //! u64 length of the records | records
@@ -17,52 +17,52 @@ use super::part::encode_whole;
 use super::record::{CollectionHead, SetHead};
 use super::{Position, Record};
 
-/// Values from this length on are lent: copying one takes 25 us.
+/// Minimum size of a value that is borrowed instead of copied. Copying this much takes 25 us.
 pub(crate) const LEND_FROM_BYTES: usize = 256 << 10;
 
 /// Bytes of a record with a short key and a short value.
 const SHORT_RECORD_BYTES: usize = 64;
 
-/// What comes before the records of a batch: their length.
+/// The header of a batch: the length of its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHead(pub u64);
 
 impl BatchHead {
-    /// Its length in the file.
+    /// Size of the encoded header.
     pub const BYTES: usize = 8;
-    /// The upper 16 bits are for later; a reader that finds some must not go on.
+    /// Maximum length. The upper 16 bits are reserved, and a reader must stop if any is set.
     const MAX: u64 = (1 << 48) - 1;
 
-    /// The head's bytes.
+    /// Encodes the header.
     pub fn encode(self) -> [u8; Self::BYTES] {
-        debug_assert!(self.0 <= Self::MAX, "no memory holds that much");
+        debug_assert!(self.0 <= Self::MAX, "batch length exceeds 48 bits");
         self.0.to_le_bytes()
     }
 
-    /// Reads a head; none where a newer release has given its upper bits a meaning.
+    /// Decodes a header. Returns `None` if a reserved bit is set.
     pub fn decode(bytes: [u8; Self::BYTES]) -> Option<Self> {
         let len = u64::from_le_bytes(bytes);
         (len <= Self::MAX).then_some(Self(len))
     }
 }
 
-/// A long value that belongs between two of the bytes beside it.
+/// A borrowed large value, to be spliced into the encoded records.
 #[derive(Debug)]
 pub struct LentPart {
-    /// Before which byte.
+    /// Offset in the encoded records at which the value belongs.
     pub at: usize,
     /// The value.
     pub value: ExportedBlob,
 }
 
-/// How far records had come.
+/// A position in [`Records`], for [`Records::split_off`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordsMark {
     bytes: usize,
     lent: usize,
 }
 
-/// Records one behind the other.
+/// A buffer of encoded records, with the large values that they borrow.
 #[derive(Debug, Default)]
 pub struct Records {
     bytes: Vec<u8>,
@@ -71,17 +71,17 @@ pub struct Records {
 }
 
 impl Records {
-    /// Whether there is none.
+    /// Whether the buffer holds no record.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// Their length in the file.
+    /// Encoded size, including borrowed values.
     pub fn len(&self) -> usize {
         self.bytes.len() + self.lent_bytes
     }
 
-    /// Their length without what is lent.
+    /// Encoded size, excluding borrowed values.
     pub fn bytes_copied(&self) -> usize {
         self.bytes.len()
     }
@@ -92,20 +92,20 @@ impl Records {
         record.encode(&mut self.bytes);
     }
 
-    /// Appends a string with its key.
+    /// Appends the record of a string key.
     #[inline]
     pub(super) fn push_string(&mut self, head: &SetHead<'_>, value: &[u8]) {
         head.encode(&mut self.bytes, value.len());
         self.bytes.extend_from_slice(value);
     }
 
-    /// Appends what an entry of a store is; a long value is lent.
+    /// Appends the record of an entry, borrowing a large value.
     #[inline]
     pub fn push_entry(&mut self, entry: &StoredEntry<'_>, lender: &mut BlobExports) {
         self.push_entry_with(entry, Some(lender));
     }
 
-    /// Appends the record of an entry. Without a lender, a long value is copied.
+    /// Appends the record of an entry. Without a lender, a large value is copied.
     #[inline]
     pub(super) fn push_entry_with(
         &mut self,
@@ -131,22 +131,22 @@ impl Records {
         }
     }
 
-    /// Where records can be appended that are encoded elsewhere.
+    /// The byte buffer, for encoding records directly into it.
     pub(crate) fn encoded(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
     }
 
-    /// Appends bytes that are records already.
+    /// Appends already encoded records.
     pub fn push_encoded(&mut self, records: &[u8]) {
         self.bytes.extend_from_slice(records);
     }
 
-    /// With room for so many short strings.
+    /// Creates a buffer with capacity for `strings` short string records.
     pub(super) fn with_room(strings: usize) -> Self {
         Self { bytes: Vec::with_capacity(strings * SHORT_RECORD_BYTES), ..Self::default() }
     }
 
-    /// Moves all of another one's behind these.
+    /// Moves all records of `other` to the end of this buffer.
     pub fn append(&mut self, other: &mut Self) {
         if self.is_empty() && self.bytes.capacity() < other.bytes.len() {
             return std::mem::swap(self, other);
@@ -158,12 +158,12 @@ impl Records {
         self.lent_bytes += std::mem::take(&mut other.lent_bytes);
     }
 
-    /// Where they stand.
+    /// Returns the current end of the buffer.
     pub fn mark(&self) -> RecordsMark {
         RecordsMark { bytes: self.bytes.len(), lent: self.lent.len() }
     }
 
-    /// Takes away what has come since.
+    /// Removes and returns the records after `mark`.
     pub fn split_off(&mut self, mark: RecordsMark) -> Self {
         let mut lent = self.lent.split_off(mark.lent);
         lent.iter_mut().for_each(|part| part.at -= mark.bytes);
@@ -172,14 +172,15 @@ impl Records {
         Self { bytes: self.bytes.split_off(mark.bytes), lent, lent_bytes }
     }
 
-    /// Visits their bytes in order.
+    /// Visits the encoded bytes in order, including borrowed values.
     pub fn pieces(&self, visit: &mut dyn FnMut(&[u8])) {
         self.pieces_of(0..self.bytes.len(), visit);
     }
 
     fn pieces_of(&self, range: Range<usize>, visit: &mut dyn FnMut(&[u8])) {
         let mut from = range.start;
-        // A value's own head comes before it, so one at the very start belongs to the range before.
+        // A value follows its record header, so one at the very start belongs to the previous
+        // range.
         let lent = self.lent.iter().filter(|part| part.at > range.start && part.at <= range.end);
         for part in lent {
             visit(&self.bytes[from..part.at]);
@@ -189,55 +190,55 @@ impl Records {
         visit(&self.bytes[from..range.end]);
     }
 
-    /// Empties it and keeps its memory; what was lent is to go home.
+    /// Clears the buffer, keeping its capacity. Adds the borrowed values to `returned`.
     pub fn clear(&mut self, returned: &mut Vec<ExportId>) {
         self.bytes.clear();
         returned.extend(self.lent.drain(..).map(|part| part.value.discard()));
         self.lent_bytes = 0;
     }
 
-    /// The bytes, where nothing is lent.
+    /// The encoded records. The buffer must not hold borrowed values.
     pub fn bytes(&self) -> &[u8] {
-        debug_assert!(self.lent.is_empty(), "lent values lie elsewhere");
+        debug_assert!(self.lent.is_empty(), "the buffer holds borrowed values");
         &self.bytes
     }
 
-    /// Bytes of memory that it keeps.
+    /// Allocated bytes of the buffer.
     pub fn capacity(&self) -> usize {
         self.bytes.capacity()
     }
 }
 
-/// Where a batch ends.
+/// The position and extent of one batch in [`Batches`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// The batch's place in the journal.
+    /// The batch's journal position.
     pub position: Position,
-    /// Where its records end among the bytes.
+    /// End offset of the batch in the record buffer.
     end: usize,
-    /// Their length in the file.
+    /// Encoded size of the batch's records, including borrowed values.
     len: usize,
 }
 
-/// Batches of one shard, in their order: on the way to the journal, or from it.
+/// A sequence of one shard's batches, on their way to or from the journal.
 #[derive(Debug, Default)]
 pub struct Batches {
     records: Records,
     marks: Vec<Mark>,
     /// Length of all batches that have ended.
     ended_bytes: usize,
-    /// What was lent and is read no more: on the way home.
+    /// Borrowed values that are no longer read, to be released by their shard.
     pub returned: Vec<ExportId>,
 }
 
 impl Batches {
-    /// The records of the batch that has not ended.
+    /// The record buffer. Appended records join the open batch.
     #[inline]
     pub fn records(&mut self) -> &mut Records {
         &mut self.records
     }
 
-    /// Whether there is a record behind the last batch that has ended.
+    /// Whether records were appended since the last batch ended.
     #[inline]
     pub fn is_open(&self) -> bool {
         self.records.len() > self.ended_bytes
@@ -253,19 +254,19 @@ impl Batches {
         self.records.len()
     }
 
-    /// Ends a batch, which has this place.
+    /// Ends the open batch and assigns its journal position.
     pub fn end(&mut self, position: Position) {
         let len = self.records.len() - self.ended_bytes;
         self.ended_bytes = self.records.len();
         self.marks.push(Mark { position, end: self.records.bytes.len(), len });
     }
 
-    /// The places of its batches.
+    /// The marks of the ended batches, in order.
     pub fn marks(&self) -> &[Mark] {
         &self.marks
     }
 
-    /// Visits the bytes of a batch as they are to lie in the file, its head first.
+    /// Visits the bytes of batch `number` in file format, header first.
     pub fn pieces(&self, number: usize, visit: &mut dyn FnMut(&[u8])) {
         let start = number.checked_sub(1).map_or(0, |before| self.marks[before].end);
         let Mark { end, len, .. } = self.marks[number];
@@ -273,8 +274,8 @@ impl Batches {
         self.records.pieces_of(start..end, visit);
     }
 
-    /// Copies the bytes of a batch, as they are to lie in the file, from a place on and as far as
-    /// there is room; says how many.
+    /// Copies batch `number` in file format from offset `from`, as far as it fits. Returns the
+    /// bytes copied.
     pub fn copy(&self, number: usize, from: usize, into: &mut [u8]) -> usize {
         let (mut skip, mut copied) = (from, 0);
         self.pieces(number, &mut |piece| {
@@ -293,14 +294,14 @@ impl Batches {
         BatchHead::BYTES + self.marks[number].len
     }
 
-    /// The records of each batch with its place, where nothing is lent.
+    /// Iterates over the position and records of each batch. No values may be borrowed.
     pub fn iter(&self) -> impl Iterator<Item = (Position, &[u8])> {
         let starts = std::iter::once(0).chain(self.marks.iter().map(|mark| mark.end));
         let bytes = self.records.bytes();
         self.marks.iter().zip(starts).map(|(mark, start)| (mark.position, &bytes[start..mark.end]))
     }
 
-    /// Empties it and keeps its memory, unless that is more than `keep` bytes.
+    /// Removes all batches, and frees the buffer if its capacity exceeds `keep` bytes.
     pub fn clear(&mut self, keep: usize) {
         self.records.clear(&mut self.returned);
         if self.records.capacity() > keep {

@@ -1,9 +1,8 @@
-//! Large collections that a snapshot writes down in several steps, and what changes in them
-//! meanwhile.
+//! Captures changes to large collections while a snapshot writes them in several steps.
 //!
-//! Owns a second copy of the records of such changes: the snapshot puts them between its steps, so
-//! that in the end it has the collections as they are then. Any other change of their keys, such as
-//! a new value, makes the steps so far void.
+//! The snapshot inserts copies of the change records between its steps, and so ends with the
+//! collections' current contents. A change that is not incremental, such as a new value,
+//! invalidates the steps so far.
 
 #![forbid(unsafe_code)]
 
@@ -12,11 +11,11 @@ use crate::lock_table::LockRequest;
 
 use super::Record;
 
-/// Bytes of changes that wait for the snapshot's next step. A disk may keep it waiting for long; the
-/// collections are written down anew then.
+/// Maximum bytes of changes buffered between two snapshot steps. If a slow disk lets more
+/// accumulate, the collections are written again from the start.
 const MAX_CHANGES: usize = 1 << 20;
 
-/// See the module's text.
+/// The keys that a snapshot is writing in several steps, and their changes since the last step.
 #[derive(Debug)]
 pub(super) struct FollowedKeys {
     slot: SlotId,
@@ -31,7 +30,7 @@ impl FollowedKeys {
         Self { slot, keys, changes: Vec::new(), is_void: false }
     }
 
-    /// What has changed within them since the last time; none when the steps so far are void.
+    /// Takes the buffered changes. Returns `None` if the steps so far have been invalidated.
     pub(super) fn take(&mut self) -> Option<Vec<u8>> {
         (!self.is_void).then(|| std::mem::take(&mut self.changes))
     }
@@ -40,15 +39,15 @@ impl FollowedKeys {
         slot == self.slot && self.keys.iter().any(|(its, name)| *its == db && **name == *key)
     }
 
-    /// A key has another value.
+    /// Invalidates the steps so far if the replaced key is followed.
     pub(super) fn replaced(&mut self, slot: SlotId, db: DbId, key: &[u8]) {
         self.is_void |= self.has(slot, db, key);
     }
 
-    /// Something has changed, but not within a collection.
+    /// Handles a record that is not an incremental change of a collection.
     pub(super) fn changed(&mut self, record: &Record<'_>) {
         match record {
-            // The snapshot writes that down last.
+            // The snapshot writes a key's expiry last.
             Record::Expiry { .. } => {}
             Record::Emptied { slots, .. } | Record::Swapped { slots, .. } => {
                 self.is_void |= slots.contains(&self.slot);
@@ -61,7 +60,7 @@ impl FollowedKeys {
         }
     }
 
-    /// Parts of one collection have changed, as these records say.
+    /// Buffers the incremental change records of one collection, if it is followed.
     pub(super) fn parts_changed(&mut self, slot: SlotId, records: &[u8]) {
         if slot != self.slot || self.is_void {
             return;
@@ -77,7 +76,8 @@ impl FollowedKeys {
         }
     }
 
-    /// An operation over several shards takes these slots: it may change the keys elsewhere.
+    /// Invalidates the steps if a multi-shard operation locks the slot: it may change the keys on
+    /// another shard.
     pub(super) fn held(&mut self, slots: &LockRequest) {
         self.is_void |= match slots {
             LockRequest::All => true,

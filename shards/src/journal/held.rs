@@ -1,11 +1,11 @@
-//! What operations over several shards have changed here and not yet finished.
+//! Records of unfinished multi-shard operations on this shard.
 //!
-//! Owns, for each of them, the slots that it holds and the records of what changes there, whoever
-//! changes it: a key may expire meanwhile. The shard where the operation began joins the records of
-//! all homes into one batch, so that a restart finds all of the operation or nothing.
+//! Each operation collects all changes in the slots that it holds, including expirations. The
+//! coordinating shard merges the records of all shards into one batch, so that recovery sees all of
+//! the operation or none of it.
 //!
 //! ```text
-//! hold -> records -> take: to the shard where it began -> one batch there -> release
+//! hold -> records -> take: to the coordinating shard -> one batch there -> release
 //! ```
 
 #![forbid(unsafe_code)]
@@ -17,16 +17,16 @@ use crate::lock_table::{LockRequest, OpId};
 
 use super::Records;
 
-/// See the module's text.
+/// The slots that multi-shard operations hold, and the records of each operation.
 #[derive(Debug, Default)]
 pub(super) struct HeldSlots {
-    /// By number; none where an operation has ended, whose number is free.
+    /// Slab of operations. `free` lists the vacant indexes.
     operations: Vec<Option<HeldOperation>>,
     free: Vec<u16>,
     numbers: HashMap<OpId, u16, rapidhash::fast::RandomState>,
-    /// For each slot 0, or 1 + who holds it. Empty until something is held.
+    /// For each slot, 1 + the index of its holder, or 0. Allocated on first use.
     of_slot: Vec<u16>,
-    /// Who holds all of them.
+    /// Index of the operation that holds all slots.
     of_all: Option<u16>,
 }
 
@@ -47,7 +47,7 @@ impl HeldSlots {
         self.operations[usize::from(number)].as_mut().map(|held| &mut held.records)
     }
 
-    /// Whether an operation holds a slot, so that its content has no place in the journal yet.
+    /// Whether an operation holds the slot, so that its changes have no journal position yet.
     pub(super) fn is_held(&self, slot: SlotId) -> bool {
         !self.numbers.is_empty() && self.holder(slot).is_some()
     }
@@ -66,7 +66,7 @@ impl HeldSlots {
         let number = self.free.pop().unwrap_or_else(|| {
             self.operations.push(None);
             let number = self.operations.len() - 1;
-            u16::try_from(number).expect("no more operations than slots hold any")
+            u16::try_from(number).expect("each operation holds at least one slot")
         });
         let records = match &slots {
             LockRequest::All => {
@@ -84,8 +84,7 @@ impl HeldSlots {
         self.numbers.insert(op, number);
     }
 
-    /// Keys of another shard's slot are here for the time of a command: what changes in them belongs
-    /// to their operation, too.
+    /// Attributes changes in another shard's slot to `op`, while it borrows keys of that slot.
     pub(super) fn admit(&mut self, op: OpId, slot: SlotId) {
         if let Some(number) = self.numbers.get(&op) {
             self.of_slot.resize(usize::from(SLOTS), 0);
@@ -93,14 +92,14 @@ impl HeldSlots {
         }
     }
 
-    /// They are about to go home.
+    /// Undoes `admit` before the borrowed keys return to their shard.
     pub(super) fn dismiss(&mut self, slot: SlotId) {
         if let Some(holder) = self.of_slot.get_mut(usize::from(slot.get())) {
             *holder = 0;
         }
     }
 
-    /// Puts records behind those of an operation.
+    /// Appends `records` to those of an operation.
     pub(super) fn append(&mut self, op: OpId, records: &mut Records) {
         let number = self.numbers.get(&op);
         if let Some(held) = number.and_then(|n| self.operations[usize::from(*n)].as_mut()) {
@@ -108,14 +107,14 @@ impl HeldSlots {
         }
     }
 
-    /// What has been written down for an operation since the last time.
+    /// Takes the records that an operation has accumulated.
     pub(super) fn take(&mut self, op: OpId) -> Records {
         let number = self.numbers.get(&op);
         let held = number.and_then(|number| self.operations[usize::from(*number)].as_mut());
         held.map(|held| std::mem::take(&mut held.records)).unwrap_or_default()
     }
 
-    /// An operation has ended; returns what has changed in its slots since the last `take`.
+    /// Releases an operation's slots, and returns its records since the last `take`.
     pub(super) fn release(&mut self, op: OpId) -> Records {
         let Some(number) = self.numbers.remove(&op) else { return Records::default() };
         let Some(held) = self.operations[usize::from(number)].take() else {

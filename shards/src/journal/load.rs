@@ -1,8 +1,8 @@
-//! Puts records into a store: the end of a restart, for one shard.
+//! Applies recovered records to one shard's store.
 //!
-//! Owns what each record does, and which ones a snapshot knows already. The shards may be other
-//! ones than those that wrote the records: what concerns no slot of this one is left out, and a
-//! change of a whole database is made slot by slot where it did not concern all of them.
+//! Journal records that the snapshot already covers are skipped. The records may come from a node
+//! with another shard count, so records of other slots are ignored, and a database-wide change that
+//! covers only some of this shard's slots is applied slot by slot.
 
 #![forbid(unsafe_code)]
 
@@ -21,19 +21,20 @@ use super::part::{self, Fit, Unfit};
 use super::record::{RENAMED, SlotRange, SlotRuns, WRITTEN};
 use super::{Part, Position, Record, RecordError};
 
-/// Records that are looked at together: as many as the processor can wait for at a time, about.
+/// Records decoded and prefetched together: about the number of cache misses that a CPU can
+/// overlap.
 const AHEAD: usize = 16;
 
-/// Why records cannot be put into a store.
+/// Error from applying records to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoadError {
-    /// One cannot be read.
+    /// A record is invalid.
     Record(RecordError),
-    /// One is of a database that this node does not have.
+    /// A record refers to a database that this node does not have.
     Database {
-        /// Which.
+        /// The record's database.
         db: DbId,
-        /// How many it has.
+        /// Number of databases on this node.
         databases: u8,
     },
     /// There is not enough memory for all keys.
@@ -66,11 +67,11 @@ impl From<OutOfMemory> for LoadError {
     }
 }
 
-/// What one shard needs to know to load its keys.
+/// Applies snapshot and journal records to the store of one shard.
 #[derive(Clone, Debug)]
 pub struct Loader {
     slots: SlotRange,
-    /// What the snapshot knows, once it has been loaded.
+    /// The journal positions that the loaded snapshot covers.
     known: Arc<Positions>,
     fit: Fit,
 }
@@ -81,12 +82,12 @@ impl Loader {
         Self { slots, known: Arc::default(), fit: Fit::Exact }
     }
 
-    /// From now on some records may be missing: changes are made as far as they still can be.
+    /// Tolerates missing records from now on, applying later changes as far as possible.
     pub fn allow_gaps(&mut self) {
         self.fit = Fit::Nearest;
     }
 
-    /// The snapshot has been loaded: of the journal only what is newer counts.
+    /// Skips the journal records that the loaded snapshot covers from now on.
     pub fn after_snapshot(&mut self, known: Arc<Positions>) {
         self.known = known;
     }
@@ -94,9 +95,9 @@ impl Loader {
     /// Loads records of a snapshot.
     ///
     /// # Errors
-    /// At the first record that cannot be loaded.
+    /// Fails at the first record that cannot be applied.
     pub fn chunk(&self, store: &mut Store, records: &[u8], now: Now) -> Result<(), LoadError> {
-        // All keys of a slot come together, so its index is made as large as it will be.
+        // The keys of a slot are contiguous, so its index can be sized in advance.
         for (db, slot, keys) in SlotRuns(records) {
             if self.slots.contains(&slot) {
                 store.expect_keys(known_database(store, db)?, slot, keys);
@@ -108,7 +109,7 @@ impl Loader {
     /// Loads a batch of the journal.
     ///
     /// # Errors
-    /// At the first record that cannot be loaded.
+    /// Fails at the first record that cannot be applied.
     pub fn batch(
         &self,
         store: &mut Store,
@@ -126,7 +127,7 @@ impl Loader {
         at: Option<Position>,
         now: Now,
     ) -> Result<(), LoadError> {
-        // Nothing expires before all has come: a later record may give a key more time.
+        // Nothing may expire during loading: a later record may extend a key's TTL.
         let now = Now { wall_us: 0, ..now };
         let mut ahead: Vec<(Record<'_>, Option<Key<'_>>)> = Vec::with_capacity(AHEAD);
         loop {
@@ -146,7 +147,7 @@ impl Loader {
         }
     }
 
-    /// The hashed key of a record, if it has one that is at home here.
+    /// Hashes the record's key, if it has one that this shard owns.
     fn key_of<'a>(&self, store: &Store, record: &Record<'a>) -> Result<Option<Key<'a>>, LoadError> {
         let Some((db, slot, key)) = record.key() else { return Ok(None) };
         let db = known_database(store, db)?;
@@ -161,7 +162,8 @@ impl Loader {
         Ok(Some(key))
     }
 
-    /// Asks for the memory that the next records need, so that they do not wait for it one by one.
+    /// Prefetches the index lines and entries of the next records, so that their cache misses
+    /// overlap.
     fn prefetch(&self, store: &Store, ahead: &mut [(Record<'_>, Option<Key<'_>>)]) {
         let keys = |(record, key): &mut (Record<'_>, Option<Key<'_>>)| {
             Some((record.key()?.0, key.as_mut()?.at))
@@ -174,7 +176,7 @@ impl Loader {
         }
     }
 
-    /// Whether a change at `at` is news of what lies at this place in a scan.
+    /// Whether a change at position `at` is newer than the snapshot chunk that covers `place`.
     fn is_news(&self, at: Option<Position>, place: ScanCursor) -> bool {
         at.is_none_or(|at| at > self.known.of(place))
     }
@@ -208,7 +210,7 @@ impl Loader {
             return Ok(());
         }
         match change_key(store, (db, key), record, self.fit, now) {
-            // A part of something that the key does not hold without the missing records.
+            // The change does not fit the key, because earlier records are missing.
             Err(LoadError::Record(RecordError::Malformed { .. })) if self.fit == Fit::Nearest => {
                 Ok(())
             }
@@ -216,8 +218,8 @@ impl Loader {
         }
     }
 
-    /// The slots of this shard that a change of a whole database concerns, and whether it
-    /// concerns all that this shard has.
+    /// Intersects `slots` with this shard's. Also returns whether the change applies to all of its
+    /// keys.
     fn concerned(&self, slots: &SlotRange, at: Option<Position>) -> (SlotRange, bool) {
         let first = *slots.start().max(self.slots.start());
         let here = first..=*slots.end().min(self.slots.end());
@@ -268,7 +270,7 @@ impl Loader {
         Ok(())
     }
 
-    /// Takes the entries out of a slot for which a change at `at` is news.
+    /// Removes and returns the entries of a slot whose snapshot state is older than `at`.
     fn take_slot(
         &self,
         store: &mut Store,
@@ -297,7 +299,7 @@ impl Loader {
     }
 }
 
-/// The database, if this node has it.
+/// Checks that this node has the database.
 fn known_database(store: &Store, db: DbId) -> Result<DbId, LoadError> {
     let databases = store.databases();
     if db.0 < databases { Ok(db) } else { Err(LoadError::Database { db, databases }) }
@@ -307,7 +309,7 @@ fn numbers(slots: SlotRange) -> impl Iterator<Item = SlotId> {
     (slots.start().get()..=slots.end().get()).filter_map(SlotId::new)
 }
 
-/// Does to a key what a record says.
+/// Applies a single-key record.
 fn change_key(
     store: &mut Store,
     (db, key): (DbId, Key<'_>),
@@ -363,7 +365,7 @@ fn change_key(
     Ok(())
 }
 
-/// Changes part of a collection.
+/// Applies an incremental change to a collection.
 fn change_part(
     store: &mut Store,
     key: (DbId, Key<'_>),

@@ -1,10 +1,9 @@
-//! The journal: what shards have changed, in the one order of their node.
+//! The journal: the changes of all shards in one node-wide order.
 //!
-//! Owns the bytes: records (what a change came to), batches (what one shard changed in one
-//! turn, applied whole or not at all), frames (one write to the disk), the heads of files, and
-//! how a restart tells the end of the journal from damage in it. Never opens a file and never
-//! waits for one: `dataplane::storage` does. docs/storage-format.md draws the bytes, which every
-//! later release has to read.
+//! This module defines records (the effect of one change) and batches (one shard's changes in one
+//! turn, applied atomically), and how they are recorded and replayed. It does no I/O;
+//! `dataplane::storage` does. docs/storage-format.md specifies the format, which every later
+//! release must be able to read.
 //!
 //! ```text
 //! shard 0  Recorder -- Batches --+                          +-> Scan -> Replay -> Loader  shard 0

@@ -1,7 +1,7 @@
-//! Collections as they are written down: whole ones, and the parts of them that change.
+//! Journal encoding of collections: whole values and incremental changes.
 //!
-//! Owns the items of such records, and how they are put into a collection again. A whole one is
-//! nothing but its parts added to nothing, so that a very large one comes in several records.
+//! A whole collection is encoded as additions to an empty one, so a very large one can span several
+//! records.
 //!
 //! ```text
 //! string = u8 length, or 255 and a u32 from 255 bytes on | bytes
@@ -20,36 +20,36 @@ use crate::time::{Now, UnixMs};
 use super::record::{CollectionHead, begin, finish};
 use super::{Bytes, Record};
 
-/// Items of a whole collection go into another record from this length on.
+/// Record size at which a whole collection continues in a new record.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// What has changed, and what the items are.
+/// The kind of an incremental change to a collection. Each variant lists the encoding of its items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Part {
-    /// Fields have these values and do not expire: string field, string value.
+    /// Hash fields were set, without expiry: string field, string value.
     FieldsSet = 32,
-    /// Fields have gone: string.
+    /// Hash fields were removed: string.
     FieldsRemoved = 33,
-    /// Fields expire at another time: u64 milliseconds since 1970 or 0 for never, string field.
+    /// Field expiries changed: u64 Unix time in milliseconds or 0 for none, string field.
     FieldsExpire = 34,
-    /// Elements were put before the first, one after the other: string.
+    /// List elements were prepended, one by one: string.
     PushedLeft = 48,
-    /// Elements were put behind the last: string.
+    /// List elements were appended: string.
     PushedRight = 49,
-    /// An element was put where the one of this rank was: u64 rank, string.
+    /// A list element was inserted at an index: u64 index, string.
     Inserted = 50,
-    /// The element of this rank is another one: u64 rank, string.
+    /// A list element was replaced: u64 index, string.
     Replaced = 51,
-    /// Elements were taken out: u64 rank of the first, u64 how many.
+    /// A range of list elements was removed: u64 first index, u64 count.
     TakenOut = 52,
-    /// Members were added: string.
+    /// Set members were added: string.
     MembersAdded = 64,
-    /// Members have gone: string.
+    /// Set members were removed: string.
     MembersRemoved = 65,
-    /// Members have these scores: f64, string.
+    /// Sorted set members were added or updated: f64 score, string.
     ScoresSet = 80,
-    /// Members with scores have gone: string.
+    /// Sorted set members were removed: string.
     ScoresRemoved = 81,
     /// A stream has changed: tagged items, one for each change.
     StreamChanged = 96,
@@ -78,12 +78,12 @@ impl Part {
         Self::CountMinWritten,
     ];
 
-    /// The part with this number among the kinds of records.
+    /// Decodes a record kind byte.
     pub(super) fn numbered(number: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|part| *part as u8 == number)
     }
 
-    /// What the items of a whole collection are; none for strings.
+    /// The change kind that encodes a whole collection of this type. `None` for strings.
     pub(super) fn of_whole(kind: Kind) -> Option<Self> {
         match kind {
             Kind::Hash => Some(Self::FieldsSet),
@@ -115,7 +115,7 @@ pub(crate) fn string_bytes(string: &[u8]) -> usize {
     string.len() + if string.len() < usize::from(u8::MAX) { 1 } else { 5 }
 }
 
-/// Takes the next string off the items of a record.
+/// Decodes the next string from the items of a record.
 pub(crate) fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
     let len = match items.u8()? {
         u8::MAX => items.u32()? as usize,
@@ -124,28 +124,28 @@ pub(crate) fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
     items.take(len)
 }
 
-/// How many strings there are in some items.
+/// Counts the strings in the items of a record.
 pub(super) fn count_strings(items: &[u8]) -> usize {
     let mut items = Bytes(items);
     std::iter::from_fn(|| take_string(&mut items)).count()
 }
 
-/// Takes down what changes within the collection of one key.
+/// Encodes the incremental changes to one key's collection.
 pub(crate) struct PartLog<'a> {
     pub(crate) out: &'a mut Vec<u8>,
     pub(crate) db: DbId,
     pub(crate) slot: SlotId,
     pub(crate) key: &'a [u8],
-    /// How many fields, members or elements have changed.
+    /// Number of fields, members or elements changed.
     pub(crate) changes: &'a mut u64,
-    /// What the last one was.
+    /// Kind of the previous change.
     pub(crate) last: Option<Part>,
 }
 
 impl PartLog<'_> {
-    /// A part has changed; `write` appends its items.
+    /// Appends one change record, whose items `write` encodes.
     pub(crate) fn note(&mut self, part: Part, write: impl FnOnce(&mut Vec<u8>)) {
-        // The expiry behind a value is part of the same change.
+        // Setting a field and then its expiry counts as one change.
         let goes_on = part == Part::FieldsExpire && self.last == Some(Part::FieldsSet);
         *self.changes += u64::from(!goes_on);
         self.last = Some(part);
@@ -155,7 +155,7 @@ impl PartLog<'_> {
     }
 }
 
-/// Appends the records of a whole collection: what it holds, and which fields expire.
+/// Appends the records of a whole collection: its contents, then its field expiries.
 pub(super) fn encode_whole(
     head: &CollectionHead<'_>,
     collection: &StoredCollection<'_>,
@@ -210,9 +210,9 @@ pub(super) fn encode_whole(
     }
 }
 
-/// Why a part could not be put into its collection.
+/// Error from applying a change to a collection.
 pub(super) enum Unfit {
-    /// The items are not what they should be, or the key has a value of another kind.
+    /// The items are invalid, or the key holds another type.
     Malformed,
     Memory,
 }
@@ -226,16 +226,16 @@ impl From<Refused> for Unfit {
     }
 }
 
-/// How exactly changes have to fit what they change.
+/// How strictly list indexes in a change are validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fit {
-    /// All that came before is there: anything else is an error.
+    /// All earlier changes were applied, so an index out of range is an error.
     Exact,
-    /// Some of it may be lost: ranks behind the end of a list mean its end.
+    /// Earlier changes may be lost, so indexes are clamped to the list's length.
     Nearest,
 }
 
-/// Changes a collection as a record says.
+/// Applies a change record to a collection.
 pub(super) fn apply(
     store: &mut Store,
     (db, key): (DbId, Key<'_>),
@@ -365,7 +365,7 @@ fn change_sorted_set(
 }
 
 impl<'a> Record<'a> {
-    /// The records that a buffer holds, for tests and tools.
+    /// Decodes all records in a buffer.
     #[cfg(test)]
     pub(super) fn all(mut bytes: &'a [u8]) -> Vec<Self> {
         let next = || Record::next(&mut bytes).expect("our own record");

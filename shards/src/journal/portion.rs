@@ -1,8 +1,8 @@
-//! Large collections in portions, for snapshots.
+//! Writes large collections to a snapshot in several chunks.
 //!
-//! Owns how far a collection has been written down, and what a change means for the portions before
-//! it. Those of a list are its first elements; of others, whatever a scan has met so far, and a
-//! change may come twice.
+//! A change that arrives meanwhile is translated into its effect on the chunks already written. For
+//! a list, these hold a prefix of the elements. For other types they hold whatever a scan has
+//! visited, and a change may be recorded twice.
 
 #![forbid(unsafe_code)]
 
@@ -14,18 +14,18 @@ use super::part::{count_strings, take_string};
 use super::record::{CollectionHead, begin, finish};
 use super::{Bytes, Part, PartLog, Record, put_string};
 
-/// How far a collection has been written down.
+/// Progress of writing one collection in chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
-    /// Nothing of it.
+    /// Nothing is written yet.
     NotBegun,
-    /// Up to this cursor of a scan.
+    /// Written up to this scan cursor.
     Scan(u64),
-    /// So many elements of a list.
+    /// This many leading list elements are written.
     Elements(usize),
     /// The groups of a stream, and its entries and pending entries up to this ID.
     Stream(StreamId),
-    /// All of it.
+    /// The whole collection is written.
     Done,
 }
 
@@ -39,7 +39,7 @@ impl Progress {
     }
 }
 
-/// Appends the next `count` items of a collection, about, and says how far it is then.
+/// Appends about `count` more items of a collection, and returns the new progress.
 pub(crate) fn encode_portion(
     (db, slot, key): (DbId, SlotId, &[u8]),
     collection: &StoredCollection<'_>,
@@ -108,15 +108,14 @@ pub(crate) fn encode_portion(
     next
 }
 
-/// Appends what a change means for the portions that have been written down, and says how far the
-/// collection is then.
+/// Appends the effect of a change on the chunks already written, and returns the new progress.
 pub(crate) fn encode_change(
     record: &Record<'_>,
     progress: Progress,
     out: &mut Vec<u8>,
 ) -> Progress {
     match (progress, record) {
-        // The first portion will have it.
+        // The first chunk will include the change.
         (Progress::NotBegun, _) => progress,
         (Progress::Elements(known), Record::Part { part, items, .. }) => {
             let known = change_elements(record, (*part, items), known, out);
@@ -129,7 +128,7 @@ pub(crate) fn encode_change(
             let mut log = PartLog { out, db: *db, slot: *slot, key, changes: &mut 0, last: None };
             let mut items = Bytes(items);
             while let Some(op) = StreamOp::decode(&mut items) {
-                // Entries after the cursor come with a later portion, in their order.
+                // Entries after the cursor arrive in order with a later chunk.
                 if !matches!(op, StreamOp::Append(entry) if entry.id > cursor) {
                     log.note(Part::StreamChanged, |out| op.encode(out));
                 }
@@ -143,7 +142,7 @@ pub(crate) fn encode_change(
     }
 }
 
-/// The same for a list of which the first `known` elements have been written down.
+/// [`encode_change`] for a list whose first `known` elements are written. Returns the new count.
 fn change_elements(
     record: &Record<'_>,
     (part, items): (Part, &[u8]),
@@ -158,7 +157,7 @@ fn change_elements(
             known += count_strings(items.0);
             record.encode(log.out);
         }
-        // They come with the last portion.
+        // Appended elements arrive with the last chunk.
         Part::PushedRight => {}
         Part::Inserted | Part::Replaced => {
             while let (Some(rank), Some(element)) = (items.u64(), take_string(&mut items)) {
@@ -183,7 +182,7 @@ fn change_elements(
                 }
             }
         }
-        // The list has gone, and the key has a collection of another kind.
+        // The list was deleted, and the key now holds another type.
         _ => record.encode(log.out),
     }
     known

@@ -1,8 +1,8 @@
-//! Records: what a change came to.
+//! Journal records and their encoding.
 //!
-//! Owns their encoding. A record is an effect and never a command, with the slot and absolute
-//! times, so that it means the same to every later release, to a replica, and after the number
-//! of shards has changed. Snapshots consist of the same records.
+//! A record describes an effect, never a command, and carries its slot and absolute times. It
+//! therefore means the same to later releases, to replicas, and with any number of shards.
+//! Snapshots consist of the same records.
 //!
 //! ```text
 //! u32 length of the body | u8 kind | u8 database | u16 slot | body
@@ -19,29 +19,29 @@ use crate::time::UnixMs;
 use super::{Bytes, Part};
 use crate::store::{Kind, Section};
 
-/// Length of what precedes a record's body.
+/// Size of a record header.
 pub(super) const RECORD_HEAD_BYTES: usize = 8;
 
-/// The slots that a change of a whole database concerns: those of the shard that made it.
+/// The slots affected by a database-wide change: those of the shard that made it.
 pub type SlotRange = RangeInclusive<SlotId>;
 
-/// See the module's text.
+/// One change to the keyspace, as stored in the journal and in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record<'a> {
-    /// A database holds nothing in these slots any more.
+    /// All keys of a database in a slot range were removed.
     Emptied {
-        /// Which one.
+        /// The emptied database.
         db: DbId,
-        /// Where.
+        /// The affected slots.
         slots: SlotRange,
     },
-    /// Two databases have changed places in these slots.
+    /// Two databases were swapped within a slot range.
     Swapped {
-        /// One of them.
+        /// The first database.
         db: DbId,
-        /// The other.
+        /// The second database.
         with: DbId,
-        /// Where.
+        /// The affected slots.
         slots: SlotRange,
     },
     /// A user or library has this definition. It concerns every shard and belongs to no slot.
@@ -55,53 +55,53 @@ pub enum Record<'a> {
     },
     /// All users and libraries were removed, at the start of a full resync.
     CatalogCleared,
-    /// A key has this value and this expiry, whatever it had before.
+    /// A key was set to a string, replacing any previous value and expiry.
     Set {
-        /// Where.
+        /// The key's database.
         db: DbId,
         /// The key's slot.
         slot: SlotId,
         /// The key.
         key: &'a [u8],
-        /// Its value.
+        /// The new value.
         value: &'a [u8],
-        /// When it expires, if it does.
+        /// The key's expiry time, if any.
         expires: Option<UnixMs>,
         /// Whether APPEND or SETRANGE wrote last, which OBJECT ENCODING shows.
         modified: bool,
     },
-    /// A key has this collection and this expiry, whatever it had before. More of it may follow
-    /// in [`Record::Part`]s.
+    /// A key was set to a collection, replacing any previous value and expiry. More items may
+    /// follow in [`Record::Part`]s.
     Collection {
-        /// Where.
+        /// The key's database.
         db: DbId,
         /// The key's slot.
         slot: SlotId,
         /// The key.
         key: &'a [u8],
-        /// What kind of collection it is.
+        /// The collection's type.
         kind: Kind,
-        /// What it holds: the items of the [`Part`] that adds to it.
+        /// The contents, encoded like the items of the [`Part`] that adds to this type.
         items: &'a [u8],
-        /// When the key expires, if it does.
+        /// The key's expiry time, if any.
         expires: Option<UnixMs>,
     },
-    /// Part of a collection has changed. One that nothing is left in has gone.
+    /// An incremental change to a collection. A collection that becomes empty is deleted.
     Part {
-        /// Where.
+        /// The key's database.
         db: DbId,
         /// The key's slot.
         slot: SlotId,
         /// The key.
         key: &'a [u8],
-        /// What has changed.
+        /// The kind of change.
         part: Part,
-        /// To what.
+        /// The encoded items of the change.
         items: &'a [u8],
     },
-    /// A key has gone, whatever the reason.
+    /// A key was deleted, expired or evicted.
     Removed {
-        /// Where.
+        /// The key's database.
         db: DbId,
         /// The key's slot.
         slot: SlotId,
@@ -119,33 +119,33 @@ pub enum Record<'a> {
         /// The old name.
         from: &'a [u8],
     },
-    /// A key expires at another time, or no more.
+    /// A key's expiry was set or removed.
     Expiry {
-        /// Where.
+        /// The key's database.
         db: DbId,
         /// The key's slot.
         slot: SlotId,
         /// The key.
         key: &'a [u8],
-        /// When, if it does.
+        /// The new expiry time, or `None` to persist the key.
         expires: Option<UnixMs>,
     },
-    /// Part of a string was written; zeroes fill a gap before it.
+    /// A byte range of a string was overwritten. Any gap before it is filled with zeroes.
     Written {
-        /// Where.
+        /// The key's database.
         db: DbId,
         /// The key's slot.
         slot: SlotId,
         /// The key.
         key: &'a [u8],
-        /// Where in the value.
+        /// Offset in the value.
         offset: u32,
-        /// What.
+        /// The written bytes.
         bytes: &'a [u8],
     },
 }
 
-/// Why a record cannot be read, although its checksum is right.
+/// Error from decoding or applying a record whose checksum is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordError {
     /// A kind, a type or a flag that this release does not know.
@@ -153,17 +153,17 @@ pub enum RecordError {
         /// The record's kind.
         kind: u8,
     },
-    /// Its parts do not fit together.
+    /// The record's fields are inconsistent or truncated.
     Malformed {
-        /// The record's kind; 0 where not even that can be read.
+        /// The record's kind, or 0 if the header itself is invalid.
         kind: u8,
     },
-    /// Its key does not belong to its slot.
+    /// The record's key does not hash to its slot.
     Misplaced {
-        /// The slot.
+        /// The slot in the record.
         slot: SlotId,
     },
-    /// It makes a value longer than any can be.
+    /// The record would make a value exceed the maximum length.
     TooLong,
 }
 
@@ -171,11 +171,11 @@ impl fmt::Display for RecordError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unknown { kind } => {
-                write!(f, "a record of kind {kind} holds what only a newer release can read")
+                write!(f, "a record of kind {kind} can only be read by a newer release")
             }
             Self::Malformed { kind } => write!(f, "a record of kind {kind} is malformed"),
             Self::Misplaced { slot } => {
-                write!(f, "a key is stored in slot {}, where it does not belong", slot.get())
+                write!(f, "a key is stored in slot {} but hashes to another", slot.get())
             }
             Self::TooLong => f.write_str("a value is longer than 512 MiB"),
         }
@@ -184,7 +184,7 @@ impl fmt::Display for RecordError {
 
 impl std::error::Error for RecordError {}
 
-/// Numbers of kinds. 32 to 127 belong to parts of collections: those known are [`Part`]s.
+/// Record kind bytes. 32 to 127 are reserved for collection changes ([`Part`]).
 mod kind {
     pub(super) const EMPTIED: u8 = 1;
     pub(super) const SWAPPED: u8 = 2;
@@ -203,7 +203,7 @@ pub(super) const WRITTEN: u8 = kind::WRITTEN;
 pub(super) const RENAMED: u8 = kind::RENAMED;
 
 const TYPE_STRING: u8 = 0;
-/// Types of collections, by their numbers in files.
+/// Stored type bytes of collections.
 const TYPES: [(u8, Kind); 7] = [
     (1, Kind::Hash),
     (2, Kind::List),
@@ -220,14 +220,14 @@ fn length(body: usize) -> u32 {
     u32::try_from(body).expect("a key and a value have at most 512 MiB each")
 }
 
-/// Writes the head of a record whose body is `len` bytes long.
+/// Writes the header of a record whose body is `len` bytes long.
 fn head(out: &mut Vec<u8>, kind: u8, db: DbId, slot: SlotId, len: usize) {
     out.extend_from_slice(&length(len).to_le_bytes());
     out.extend_from_slice(&[kind, db.0]);
     out.extend_from_slice(&slot.get().to_le_bytes());
 }
 
-/// What a key has beside its value.
+/// The fields of a [`Record::Set`] other than its value.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SetHead<'a> {
     pub(super) db: DbId,
@@ -238,7 +238,7 @@ pub(super) struct SetHead<'a> {
 }
 
 impl SetHead<'_> {
-    /// Writes all of the record but its value, which is to follow.
+    /// Encodes the record up to its value, which the caller appends.
     #[inline]
     pub(super) fn encode(&self, out: &mut Vec<u8>, value_len: usize) {
         let fixed = if self.expires.is_some() { 16 } else { 8 };
@@ -246,7 +246,7 @@ impl SetHead<'_> {
         out.reserve(RECORD_HEAD_BYTES + len.min(fixed + self.key.len() + (64 << 10)));
         let expires = if self.expires.is_some() { FLAG_EXPIRES } else { 0 };
         let modified = if self.modified { FLAG_MODIFIED } else { 0 };
-        // Put together first: each part that is appended by itself costs as much as all of it.
+        // Assemble on the stack: one append costs about as much as each of several small ones.
         let mut bytes = [0; RECORD_HEAD_BYTES + 16];
         bytes[..4].copy_from_slice(&length(len).to_le_bytes());
         (bytes[4], bytes[5]) = (kind::SET, self.db.0);
@@ -259,7 +259,7 @@ impl SetHead<'_> {
     }
 }
 
-/// Begins the record of a part of a collection, whose items are to follow until [`finish`].
+/// Starts a [`Record::Part`] and returns its offset. Append the items, then call [`finish`].
 pub(super) fn begin(out: &mut Vec<u8>, part: Part, db: DbId, slot: SlotId, key: &[u8]) -> usize {
     let start = out.len();
     head(out, part as u8, db, slot, 0);
@@ -268,14 +268,14 @@ pub(super) fn begin(out: &mut Vec<u8>, part: Part, db: DbId, slot: SlotId, key: 
     start
 }
 
-/// Ends a record that began at a place, now that its length is known.
+/// Fills in the length of the record that starts at offset `start`.
 pub(super) fn finish(out: &mut [u8], start: usize) {
     let len = out.len() - start - RECORD_HEAD_BYTES;
     let len = u32::try_from(len).expect("a piece and an item of at most 1 GiB");
     out[start..start + 4].copy_from_slice(&len.to_le_bytes());
 }
 
-/// What a key has beside its collection.
+/// The fields of a [`Record::Collection`] other than its items.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CollectionHead<'a> {
     pub(super) db: DbId,
@@ -286,7 +286,7 @@ pub(super) struct CollectionHead<'a> {
 }
 
 impl CollectionHead<'_> {
-    /// Begins the record; what the collection holds is to follow until [`finish`].
+    /// Starts the record and returns its offset. Append the items, then call [`finish`].
     pub(super) fn begin(&self, out: &mut Vec<u8>) -> usize {
         let start = out.len();
         head(out, kind::SET, self.db, self.slot, 0);
@@ -365,11 +365,11 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Takes the first record off some bytes; none where there are no more.
+    /// Decodes the first record and advances `bytes`. Returns `None` at the end.
     ///
     /// # Errors
-    /// When it is not one that this release can read. It is taken off all the same, unless not
-    /// even its length can be right.
+    /// Fails if the record is malformed or unknown. It is still skipped; if its length is invalid,
+    /// so is all remaining input.
     pub fn next(bytes: &mut &'a [u8]) -> Result<Option<Self>, RecordError> {
         if bytes.is_empty() {
             return Ok(None);
@@ -389,7 +389,7 @@ impl<'a> Record<'a> {
         decode(kind, db, slot, body).map(Some)
     }
 
-    /// The key that it concerns, with its database and its slot, if it is one.
+    /// The database, slot and key, if the record affects a single key.
     #[inline]
     pub(crate) fn key(&self) -> Option<(DbId, SlotId, &'a [u8])> {
         match self {
@@ -423,8 +423,8 @@ impl<'a> Record<'a> {
     }
 }
 
-/// The first of some records, `most` bytes of them or one longer record, and the others. What
-/// cannot be read stays together.
+/// Splits at a record boundary, so that the first part is within the size limit or is a single
+/// record. Undecodable bytes are not split.
 pub fn split_records(records: &[u8], most: usize) -> (&[u8], &[u8]) {
     let (mut end, mut rest) = (0, records);
     while records.len() > most
@@ -440,8 +440,8 @@ pub fn split_records(records: &[u8], most: usize) -> (&[u8], &[u8]) {
     (records, &[])
 }
 
-/// How many keys with new values follow each other in one slot: its database, the slot, their
-/// number. Ends where something cannot be read, which [`Record::next`] explains.
+/// Iterates over runs of records in the same slot, yielding the database, the slot and the number
+/// of keys set. Stops at invalid input, which [`Record::next`] reports.
 pub(super) struct SlotRuns<'a>(pub(super) &'a [u8]);
 
 impl Iterator for SlotRuns<'_> {

@@ -1,9 +1,9 @@
-//! A shard's end of the journal: takes down what changes.
+//! Records a shard's changes for the journal.
 //!
-//! Owns the batch of this turn, those that were not passed on yet, and the long values that the
-//! journal reads from where they lie. What operations over several shards change goes apart, to be
-//! one batch with the other shards' parts (`held`). Never waits and never numbers a batch itself:
-//! the node's one counter does (`dataplane::storage`).
+//! The recorder holds the current turn's batch, the finished batches not yet sent, and the large
+//! values that it lends to the journal instead of copying. Changes of multi-shard operations are
+//! kept apart (`held`), to form one batch with the other shards' changes. It never blocks, and
+//! batch positions come from the node's counter (`dataplane::storage`).
 
 #![forbid(unsafe_code)]
 
@@ -23,18 +23,18 @@ use super::{Batches, Position, Record, Records, RecordsMark};
 /// Memory that a recorder without a journal keeps between batches.
 const KEPT_BYTES: usize = 256 << 10;
 
-/// See the module's text.
+/// Collects one shard's changes into journal batches.
 #[derive(Debug)]
 pub struct Recorder {
     batches: Box<Batches>,
     held: HeldSlots,
-    /// The operation over several shards that does something here at the moment.
+    /// The multi-shard operation currently executing on this shard.
     running: Option<OpId>,
     lender: BlobExports,
-    /// Whether long values are lent instead of copied. This needs a journal, which returns them.
+    /// Whether large values are lent instead of copied. This needs a journal, which returns them.
     lends: bool,
     changes: Changes,
-    /// Collections that a snapshot is writing down.
+    /// Large collections that a snapshot is writing in chunks.
     followed: Option<Box<FollowedKeys>>,
     whole_values: WholeValues,
 }
@@ -47,7 +47,7 @@ pub struct Recorder {
 pub struct WholeValues(Arc<()>);
 
 impl Recorder {
-    /// The recorder of a shard.
+    /// Creates the recorder of a shard with a journal.
     pub fn new(shard: ShardId) -> Self {
         Self {
             batches: Box::default(),
@@ -66,7 +66,7 @@ impl Recorder {
         Self { lends: false, ..Self::new(shard) }
     }
 
-    /// Where so many changes of a slot are written down.
+    /// Counts `changes`, and returns the buffer for the records of `slot`.
     #[inline]
     fn records_of(&mut self, slot: SlotId, changes: u64) -> &mut Records {
         self.changes.add(changes);
@@ -76,7 +76,7 @@ impl Recorder {
         }
     }
 
-    /// Something has changed.
+    /// Records one change.
     #[inline]
     pub fn record(&mut self, record: &Record<'_>) {
         if let Some(followed) = &mut self.followed {
@@ -85,18 +85,18 @@ impl Recorder {
         self.records_of(*record.slots().start(), 1).push(record);
     }
 
-    /// A database, or a slot of one, with so many keys has been emptied.
+    /// Records that a database or slot with `keys` keys was emptied.
     pub(crate) fn record_emptied(&mut self, record: &Record<'_>, keys: usize) {
         self.record(record);
         self.changes.add((keys as u64).saturating_sub(1));
     }
 
-    /// The last two changes are one: something has moved from one key to another.
+    /// Counts the last two changes as one, for a move between two keys.
     pub(crate) fn count_as_one(&mut self) {
         self.changes.take_back();
     }
 
-    /// A key has this string and this expiry now: what most writes come to.
+    /// Fast path of the most common write: a key was set to a string.
     #[inline]
     pub(crate) fn record_string(
         &mut self,
@@ -112,7 +112,7 @@ impl Recorder {
         self.records_of(slot, 1).push_string(&head, value);
     }
 
-    /// So much has changed in a slot, and is written down already.
+    /// Appends already encoded records that amount to `changes` changes.
     #[inline]
     pub(crate) fn record_encoded(&mut self, slot: SlotId, records: &[u8], changes: u64) {
         if let Some(followed) = &mut self.followed {
@@ -121,7 +121,7 @@ impl Recorder {
         self.records_of(slot, changes).push_encoded(records);
     }
 
-    /// A key is now what this entry of the store is.
+    /// Records the entire current value and expiry of an entry.
     #[inline]
     pub fn record_entry(&mut self, entry: &StoredEntry<'_>) {
         if let Some(followed) = &mut self.followed {
@@ -135,8 +135,8 @@ impl Recorder {
         records.push_entry_with(entry, self.lends.then_some(&mut self.lender));
     }
 
-    /// An operation over several shards holds these slots from now on. What changes in them is no
-    /// part of this shard's batches until it releases them.
+    /// Diverts the changes in `slots` to the multi-shard operation `op`. They stay out of this
+    /// shard's batches until [`Recorder::release`].
     pub fn hold(&mut self, op: OpId, slots: LockRequest) {
         if let Some(followed) = &mut self.followed {
             followed.held(&slots);
@@ -144,19 +144,19 @@ impl Recorder {
         self.held.hold(op, slots);
     }
 
-    /// A snapshot writes these collections of a slot down in several steps, and wants to know of
-    /// all that changes in them until [`Recorder::unfollow`].
+    /// Starts capturing changes to collections that a snapshot writes in several steps, until
+    /// [`Recorder::unfollow`].
     pub(crate) fn follow(&mut self, slot: SlotId, keys: Vec<(DbId, Box<[u8]>)>) {
         self.followed = Some(Box::new(FollowedKeys::new(slot, keys)));
     }
 
-    /// Records of what has changed in them since the last time; none when more than that has
-    /// happened, or none are followed.
+    /// Takes the captured changes to the followed collections. Returns `None` if none are followed,
+    /// or if they changed in a way that is not incremental.
     pub(crate) fn followed_changes(&mut self) -> Option<Vec<u8>> {
         self.followed.as_mut()?.take()
     }
 
-    /// The snapshot has all of them.
+    /// Stops capturing changes for a snapshot.
     pub fn unfollow(&mut self) {
         self.followed = None;
     }
@@ -166,7 +166,7 @@ impl Recorder {
         self.followed.is_some()
     }
 
-    /// Visits the bytes of the batch that has ended last, its head first.
+    /// Visits the bytes of the most recently ended batch, header first.
     pub fn last_batch(&self, visit: &mut dyn FnMut(&[u8])) {
         if let Some(last) = self.batches.marks().len().checked_sub(1) {
             self.batches.pieces(last, visit);
@@ -195,63 +195,62 @@ impl Recorder {
         Arc::strong_count(&self.whole_values.0) == 1
     }
 
-    /// How much of this turn has been written down.
+    /// Returns the current end of this turn's records.
     pub fn mark(&mut self) -> RecordsMark {
         self.batches.records().mark()
     }
 
-    /// A script goes on in a later turn: what it has changed since the mark belongs together with what
-    /// is to come, and these slots are its own until [`Recorder::release`].
+    /// Suspends a script's changes: moves the records since `mark` to `op`, so that they stay
+    /// atomic with its later changes, and holds `slots` until [`Recorder::release`].
     pub fn hold_since(&mut self, mark: RecordsMark, op: OpId, slots: LockRequest) {
         let mut begun = self.batches.records().split_off(mark);
         self.hold(op, slots);
         self.held.append(op, &mut begun);
     }
 
-    /// An operation does something here from now on, or has done it.
+    /// Sets or clears the multi-shard operation that is executing on this shard.
     pub(crate) fn set_running(&mut self, op: Option<OpId>) {
         self.running = op;
     }
 
-    /// A key of another shard's slot is here for the time of one command of the running operation.
-    /// What changes in it is written down here.
+    /// Records changes in another shard's `slot` under the running operation, while one of its keys
+    /// is borrowed for a command.
     pub(crate) fn admit(&mut self, slot: SlotId) {
         if let Some(op) = self.running {
             self.held.admit(op, slot);
         }
     }
 
-    /// It is about to go home.
+    /// Undoes [`Recorder::admit`] before the borrowed key returns to its shard.
     pub(crate) fn dismiss(&mut self, slot: SlotId) {
         self.held.dismiss(slot);
     }
 
-    /// What has changed in the slots of an operation since the last time, for the shard where it
-    /// began.
+    /// Takes the records of operation `op`, for the shard that coordinates it.
     pub fn take_held(&mut self, op: OpId) -> Records {
         self.held.take(op)
     }
 
-    /// An operation has ended, and what was taken of it has its place in the journal. What has
-    /// changed in its slots since then is this shard's own.
+    /// Releases the slots of a finished operation, once its taken records have a journal position.
+    /// Its remaining records join this shard's batch.
     pub fn release(&mut self, op: OpId) {
         let mut records = self.held.release(op);
         self.batches.records().append(&mut records);
     }
 
-    /// Whether changes in another shard's slot are recorded here; see [`Recorder::admit`]. The arrival
-    /// and departure of a visiting key are no changes.
+    /// Whether changes in another shard's slot are recorded here; see [`Recorder::admit`].
+    /// Borrowing and returning a key are not changes.
     pub(crate) fn is_admitted(&self, slot: SlotId) -> bool {
         self.held.is_named(slot)
     }
 
-    /// Whether an operation holds the slot: its content has no place in the journal yet.
+    /// Whether an operation holds the slot, so that its changes have no journal position yet.
     pub fn is_held(&self, slot: SlotId) -> bool {
         self.held.is_held(slot)
     }
 
-    /// What an operation has changed at all its homes joins this turn's batch, whole. Before any
-    /// of them releases its slots.
+    /// Adds an operation's records from all shards to this turn's batch. Must precede the release
+    /// of its slots on any shard.
     pub fn join(&mut self, records: &mut Records) {
         self.batches.records().append(records);
     }
@@ -262,33 +261,32 @@ impl Recorder {
         self.batches.is_open()
     }
 
-    /// Ends this turn's batch, which has this place from now on.
+    /// Ends this turn's batch and assigns its position.
     pub fn end_batch(&mut self, position: Position) {
         self.batches.end(position);
     }
 
-    /// Bytes of the batches that were not passed on.
+    /// Bytes of the batches not yet sent to the log thread.
     pub fn waiting_bytes(&self) -> usize {
         self.batches.bytes()
     }
 
-    /// Whether there is a batch to pass on.
+    /// Whether a finished batch is waiting to be sent.
     pub fn has_batches(&self) -> bool {
         !self.batches.is_empty()
     }
 
-    /// A snapshot of this number begins at this shard.
+    /// Records that snapshot `number` starts on this shard.
     pub fn snapshot_begins(&mut self, number: u64, node: &Persistence) {
         self.changes.snapshot_begins(number, node);
     }
 
-    /// Changes that the last snapshot does not hold.
+    /// Number of changes since the last snapshot.
     pub(crate) fn unsaved(&self, node: &Persistence) -> u64 {
         self.changes.unsaved(node)
     }
 
-    /// Takes the batches that have ended, for an empty buffer that is used from now on.
-    /// Nothing may have changed since the last one ended.
+    /// Swaps the finished batches for the empty buffer `blank`. No batch may be open.
     pub fn take(&mut self, mut blank: Box<Batches>) -> Box<Batches> {
         assert!(!self.is_open(), "a batch is passed on whole");
         self.take_returned(&mut blank);
@@ -296,12 +294,12 @@ impl Recorder {
         std::mem::replace(&mut self.batches, blank)
     }
 
-    /// Frees the long values that an empty buffer has brought home.
+    /// Releases the lent values that came back with an empty buffer.
     pub fn take_returned(&mut self, blank: &mut Batches) {
         blank.returned.drain(..).for_each(|id| self.lender.release(id));
     }
 
-    /// Whether long values are out.
+    /// Whether any large value is on loan to a storage thread.
     #[inline]
     pub fn is_lending(&self) -> bool {
         self.lender.outstanding() > 0
@@ -312,12 +310,12 @@ impl Recorder {
         self.lender.abandoned_bytes()
     }
 
-    /// A long value is read no more.
+    /// Releases a lent value that its borrower has finished reading.
     pub fn take_back(&mut self, id: ExportId) {
         self.lender.release(id);
     }
 
-    /// Who lends long values to the storage threads.
+    /// The registry of large values lent to the storage threads.
     pub fn lender(&mut self) -> &mut BlobExports {
         &mut self.lender
     }

@@ -1,7 +1,6 @@
-//! From frames back to batches.
+//! Reassembles batches from journal frames.
 //!
-//! Owns the batch that goes on in the next frame, and the count of positions. Hands out whole
-//! batches only: one whose end is missing never was.
+//! Only complete batches are delivered. A batch whose end is missing is discarded.
 
 #![forbid(unsafe_code)]
 
@@ -9,48 +8,48 @@ use std::fmt;
 
 use super::{BatchHead, FrameHead, Position};
 
-/// Something between two batches is not there.
+/// Error for missing or out-of-order batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
-    /// The batch that should have come.
+    /// The expected position.
     pub expected: Position,
-    /// The one that came.
+    /// The position found instead.
     pub found: Position,
 }
 
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "batch {} follows where {} should", self.found.0, self.expected.0)
+        write!(f, "expected batch {}, found {}", self.expected.0, self.found.0)
     }
 }
 
 impl std::error::Error for Gap {}
 
-/// See the module's text.
+/// Reassembles batches that span frames, and checks that their positions are consecutive.
 #[derive(Debug)]
 pub struct Replay {
-    /// The place of the next batch, that of the unfinished one if there is one.
+    /// Position of the next batch to deliver.
     next: Position,
-    /// The head and the records of a batch that goes on in the next frame, as far as they came.
+    /// Header and records so far of a batch that continues in the next frame.
     unfinished: Vec<u8>,
 }
 
 impl Replay {
-    /// Begins where this batch is the first.
+    /// Starts replaying at position `first`.
     pub fn new(first: Position) -> Self {
         Self { next: first, unfinished: Vec::new() }
     }
 
-    /// The place behind the last whole batch.
+    /// The position after the last complete batch.
     pub fn next(&self) -> Position {
         self.next
     }
 
-    /// A segment begins in which this is the first batch to begin. An unfinished one goes on
-    /// there, or is void if the first has its place.
+    /// Starts a segment whose first new batch is `first`. An unfinished batch continues there, or
+    /// is discarded if `first` reuses its position.
     ///
     /// # Errors
-    /// When batches between the last one and that are missing.
+    /// Fails if batches before `first` are missing.
     pub fn begin_segment(&mut self, first: Position) -> Result<(), Gap> {
         if !self.unfinished.is_empty() && first == self.next.next() {
             return Ok(());
@@ -60,10 +59,10 @@ impl Replay {
         Ok(())
     }
 
-    /// Hands out the batches that end in the next frame.
+    /// Calls `batch` for each batch that ends in this frame.
     ///
     /// # Errors
-    /// When it does not follow on the frame before.
+    /// Fails if the frame does not continue the previous one.
     pub fn frame(
         &mut self,
         head: &FrameHead,
@@ -99,15 +98,14 @@ impl Replay {
         if found == self.next { Ok(()) } else { Err(Gap { expected: self.next, found }) }
     }
 
-    /// Goes on behind damage, with the first batch that begins after it: for saving what can be
-    /// saved.
+    /// Resumes at `next`, the first batch after a damaged range. Used for salvage.
     pub fn skip_to(&mut self, next: Position) {
         self.next = next;
         self.unfinished.clear();
     }
 }
 
-/// The records of the batch at the front of some bytes, if it ends there.
+/// Returns the records of the first batch in `bytes`, if it is complete.
 fn whole(bytes: &[u8]) -> Option<&[u8]> {
     let (head, rest) = bytes.split_first_chunk()?;
     let len = usize::try_from(BatchHead::decode(*head)?.0).ok()?;

@@ -1,4 +1,4 @@
-//! Records, frames and batches: what is written is read again, and damage is found.
+//! Round trips and corruption detection of records, frames and batches.
 
 mod collections;
 
@@ -67,7 +67,7 @@ impl Parts {
 
 proptest! {
     #[test]
-    fn records_are_read_as_they_were_written(all in prop::collection::vec(parts(), 0..8)) {
+    fn records_round_trip(all in prop::collection::vec(parts(), 0..8)) {
         let mut bytes = Vec::new();
         all.iter().for_each(|parts| parts.record().encode(&mut bytes));
         let mut rest = &bytes[..];
@@ -78,7 +78,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_record_is_an_error(parts in parts(), cut in 0..100usize) {
+    fn truncated_record_is_an_error(parts in parts(), cut in 0..100usize) {
         let mut bytes = Vec::new();
         parts.record().encode(&mut bytes);
         let cut = 1 + cut % (bytes.len() - 1);
@@ -87,7 +87,7 @@ proptest! {
 }
 
 #[test]
-fn what_only_a_newer_release_knows_is_refused() {
+fn unknown_kinds_types_and_flags_are_rejected() {
     let mut bytes = Vec::new();
     let (db, slot, key) = (DbId(0), slot(7), &b"k"[..]);
     Record::Set { db, slot, key, value: b"v", expires: None, modified: false }.encode(&mut bytes);
@@ -107,8 +107,7 @@ struct Segment {
 }
 
 impl Segment {
-    /// Appends a frame with one batch of one byte for each position; all before it was synced up
-    /// to `synced`.
+    /// Appends a frame. `synced` is the last frame that was durable when it was written.
     fn frame(&mut self, sequence: u64, synced: u64, position: u64, payload: &[u8]) {
         let start = self.bytes.len();
         self.frames.push(start);
@@ -121,8 +120,8 @@ impl Segment {
     }
 }
 
-/// Three frames, of which the last follows a sync of the others or not; harms one, and says where
-/// the log ends then, or that it is damaged.
+/// Flips a bit in one of three frames and scans them. Returns the next frame number and whether the
+/// end is torn, or the offset of the corruption.
 fn harmed(synced: u64, frame: usize, byte: usize) -> Result<(u64, bool), usize> {
     let mut segment = Segment::default();
     let payload = [7; 5000];
@@ -143,7 +142,7 @@ fn harmed(synced: u64, frame: usize, byte: usize) -> Result<(u64, bool), usize> 
 }
 
 #[test]
-fn a_torn_end_is_told_from_damage() {
+fn torn_write_is_distinguished_from_corruption() {
     for byte in [0, 20, 39, 40, 5039] {
         assert_eq!(harmed(5, 2, byte), Ok((6, true)), "the last frame was under way");
         assert_eq!(harmed(3, 1, byte), Ok((5, true)), "the last two were, in any order");
@@ -153,7 +152,7 @@ fn a_torn_end_is_told_from_damage() {
 }
 
 #[test]
-fn a_segment_ends_where_the_next_one_says() {
+fn segment_ends_at_the_first_frame_of_the_next() {
     let mut segment = Segment::default();
     (1..4).for_each(|n| segment.frame(n, n - 1, n, b"x"));
     let count = |end| {
@@ -179,13 +178,13 @@ fn a_value_cannot_pose_as_a_frame() {
     let mut payload = vec![0; BLOCK_BYTES - FRAME_HEAD_BYTES];
     payload.extend_from_slice(&forged.bytes);
     segment.frame(1, 0, 1, &payload);
-    segment.bytes[50] ^= 1; // it is torn, and the value within it lies on a block
+    segment.bytes[50] ^= 1; // tear the frame; the forged one is block-aligned
     let other = Salt::new(1);
     let end = Scanned::End(ScanEnd::End { at: 0, torn: true });
     assert_eq!(Scan::new(&segment.bytes, other, 1, None).step(), end);
 }
 
-/// Cuts batches into frames of `size` bytes and replays them; the last `lost` bytes never came.
+/// Splits batches into frames of `size` bytes, drops the last `lost` bytes, and replays the rest.
 fn replayed(lens: &[usize], size: usize, lost: usize) -> Vec<(u64, Vec<u8>)> {
     let (mut stream, mut starts) = (Vec::new(), Vec::new());
     for (len, byte) in lens.iter().zip(1u8..) {
@@ -214,7 +213,7 @@ fn replayed(lens: &[usize], size: usize, lost: usize) -> Vec<(u64, Vec<u8>)> {
 
 proptest! {
     #[test]
-    fn batches_come_whole_or_not_at_all(
+    fn only_complete_batches_are_replayed(
         lens in prop::collection::vec(0..300usize, 1..9), size in 1..200usize, lost in 0..400usize,
     ) {
         let all = replayed(&lens, size, 0);
@@ -228,7 +227,7 @@ proptest! {
 }
 
 #[test]
-fn an_unfinished_batch_goes_on_or_is_void() {
+fn unfinished_batch_is_continued_or_discarded() {
     let payload = [&BatchHead(10).encode()[..], b"abc"].concat();
     let head = FrameHead { len: 11, position: Position(1), ..FrameHead::default() };
     let begun = || {
@@ -255,7 +254,7 @@ fn an_unfinished_batch_goes_on_or_is_void() {
     );
 }
 
-/// A script that goes on in a later turn takes what it has written along, and nothing else.
+/// A suspended script takes only its own records out of the turn's batch.
 #[test]
 fn records_are_divided_at_a_mark() {
     let removed = |key: &'static [u8]| Record::Removed { db: DbId(0), slot: slot(1), key };

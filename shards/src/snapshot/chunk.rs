@@ -1,42 +1,42 @@
-//! The chunks that a snapshot consists of.
+//! Snapshot chunks and their header format.
 
 #![forbid(unsafe_code)]
 
 use crate::journal::{Position, Records, Salt};
 use crate::store::ScanCursor;
 
-/// Length of a chunk's head.
+/// Size of a chunk header.
 pub const CHUNK_HEAD_BYTES: usize = 48;
 
-/// What a chunk is.
+/// The type of a snapshot chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkKind {
     /// Records of keys.
     Entries,
-    /// The last one: nothing but a head, which counts the others.
+    /// The last chunk: only a header, with the totals of the snapshot.
     End,
 }
 
-/// What comes before the records of a chunk.
+/// The header of a snapshot chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkHead {
     /// Length of the records.
     pub len: u64,
-    /// Up to where in the journal the records know of changes; of the end, where the journal
-    /// was when the last chunk had been taken.
+    /// The last journal position that the records reflect. In the end chunk: the journal position
+    /// after the last data chunk was taken.
     pub position: Position,
-    /// The first place that it covers; of the end, the number of chunks.
+    /// Start of the cursor range that the chunk covers. In the end chunk: the number of chunks.
     pub from: ScanCursor,
-    /// The first place that it does not cover; of the end, the number of entries.
+    /// Exclusive end of the cursor range. In the end chunk: the number of entries.
     pub to: ScanCursor,
-    /// Entries in it.
+    /// Number of entries in the chunk.
     pub entries: u32,
-    /// What it is.
+    /// The chunk's type.
     pub kind: ChunkKind,
 }
 
 impl ChunkHead {
-    /// That of no keys, known since the beginning.
+    /// The header of an empty chunk at position 0.
     pub(super) const NOTHING: Self = Self {
         len: 0,
         position: Position(0),
@@ -46,7 +46,7 @@ impl ChunkHead {
         kind: ChunkKind::Entries,
     };
 
-    /// The head's bytes, for records with this checksum.
+    /// Encodes the header for records with the checksum `records_sum`.
     pub fn encode(&self, records_sum: u32, salt: Salt) -> [u8; CHUNK_HEAD_BYTES] {
         let mut bytes = Vec::with_capacity(CHUNK_HEAD_BYTES);
         for word in [self.len, self.position.0, self.from.0, self.to.0] {
@@ -64,14 +64,15 @@ impl ChunkHead {
         bytes.try_into().expect("4 * 8 + 4 + 2 + 2 + 4 + 4 bytes")
     }
 
-    /// The salt of a file that has this chunk, if the head is sound.
+    /// Derives the file's salt from a chunk header. The result is correct only if the header is
+    /// intact.
     pub fn salt(bytes: &[u8; CHUNK_HEAD_BYTES]) -> Option<Salt> {
         let (head, sum) = bytes.split_last_chunk()?;
         Some(Salt::behind(head, u32::from_le_bytes(*sum)))
     }
 
-    /// Reads a head and the checksum of its records; none where it is damaged, or of a kind
-    /// that this release does not know.
+    /// Decodes a header and the checksum of its records. Returns `None` if it is corrupt or of an
+    /// unknown kind.
     pub fn decode(bytes: &[u8; CHUNK_HEAD_BYTES], salt: Salt) -> Option<(Self, u32)> {
         let (body, sum) = bytes.split_last_chunk::<4>()?;
         if salt.sum(body) != u32::from_le_bytes(*sum) {
@@ -90,14 +91,14 @@ impl ChunkHead {
     }
 }
 
-/// A chunk on its way to the disk.
+/// A snapshot chunk, or part of one, waiting to be written.
 #[derive(Debug)]
 pub struct Chunk {
-    /// All of its head but the length.
+    /// The header, except for its length.
     pub head: ChunkHead,
-    /// What its keys are.
+    /// The records of the chunk's keys.
     pub records: Records,
-    /// More of it follows, and its head with the last of that.
+    /// Whether more parts of this chunk follow. The last part carries the header.
     pub goes_on: bool,
 }
 

@@ -1,12 +1,11 @@
-//! Collections that are too large for one step.
+//! Snapshots collections that are too large for one step.
 //!
-//! Owns one place of the walk, with the large collections of all databases there. They are written
-//! down in portions, between which they change: those changes follow each portion, so that the
-//! chunk ends with the collections as they are then. Where a key gets another value meanwhile it
-//! begins anew.
+//! The large collections at one cursor, in all databases, are written a part per step. Changes made
+//! between steps are appended too, so the chunk ends with the collections' current contents. If a
+//! key is replaced meanwhile, writing starts over.
 //!
 //! ```text
-//! one chunk = portion | changes, portion | changes, portion | changes, expiry, small entries
+//! one chunk = part | changes, part | changes, part | changes, expiry, small entries
 //! ```
 
 #![forbid(unsafe_code)]
@@ -17,20 +16,20 @@ use crate::store::{Kind, ScanCursor, Store};
 
 use super::walk::STEP_BYTES;
 
-/// Items of the first portion, before it is known how long they are.
+/// Items in the first step, before their average size is known.
 const FIRST_ITEMS: usize = 16;
-/// Most items of a portion: 30 us.
+/// Maximum items per step: about 30 us.
 const MAX_ITEMS: usize = 512;
-/// After so many beginnings the rest is written down in one step, or it might never end.
+/// Attempts after which everything is written in one step, to guarantee progress.
 const MAX_ATTEMPTS: u32 = 8;
 
-/// See the module's text.
+/// Progress of writing the large collections at one scan cursor.
 #[derive(Clone, Debug)]
 pub(super) struct LargePlace {
     at: ScanCursor,
     slot: SlotId,
     keys: Vec<LargeKey>,
-    /// Keys of which this chunk has something, whatever they are by now.
+    /// Keys that already have records in this chunk, including those of abandoned attempts.
     written: Vec<(DbId, Box<[u8]>)>,
     attempts: u32,
     items: usize,
@@ -51,21 +50,20 @@ impl LargeKey {
 }
 
 impl LargePlace {
-    /// The place where there are some.
+    /// Starts at the cursor `at`, which has at least one large collection.
     pub(super) fn new(at: ScanCursor, slot: SlotId) -> Self {
         let (keys, written) = (Vec::new(), Vec::new());
         Self { at, slot, keys, written, attempts: 0, items: FIRST_ITEMS }
     }
 
-    /// Where it is.
     pub(super) fn at(&self) -> ScanCursor {
         self.at
     }
 
-    /// Takes the next step. Says how many keys there are at the place once that was the last one.
+    /// Writes the next part. After the last one, returns the number of keys at the cursor.
     ///
     /// # Errors
-    /// The slot, when an operation over several shards holds it.
+    /// Returns the slot if a multi-shard operation holds it.
     pub(super) fn step(
         &mut self,
         store: &Store,
@@ -92,7 +90,7 @@ impl LargePlace {
         Ok(Some(entries))
     }
 
-    /// Begins, or begins anew.
+    /// Starts or restarts writing the large collections at the cursor.
     fn begin(&mut self, store: &Store, recorder: &mut Recorder) {
         self.attempts += 1;
         self.keys.clear();
@@ -110,7 +108,7 @@ impl LargePlace {
         ScanCursor(self.at.0 + 1)
     }
 
-    /// Adds what has changed since the last step.
+    /// Appends the changes made since the last step.
     fn add_changes(&mut self, mut changes: &[u8], out: &mut Vec<u8>) {
         while let Ok(Some(record)) = Record::next(&mut changes) {
             let Some((db, _, name)) = record.key() else { continue };
@@ -120,12 +118,12 @@ impl LargePlace {
         }
     }
 
-    /// Adds some items of a collection; `false` when it has become one of another kind.
+    /// Appends the next items of a collection. Returns `false` if the key's type has changed.
     fn add_portion(&mut self, number: usize, store: &Store, out: &mut Vec<u8>) -> bool {
         let key = &mut self.keys[number];
         let hashed = store.hasher().key(&key.name);
         let Some(entry) = store.stored_entry(key.db, hashed) else {
-            // Its last items have gone, one by one.
+            // The collection was emptied by incremental changes.
             key.progress = Progress::Done;
             return true;
         };
@@ -142,8 +140,8 @@ impl LargePlace {
         true
     }
 
-    /// Adds when the collections expire, and all other entries of the place. Says how many keys
-    /// there are.
+    /// Appends the collections' expiries and the other entries at the cursor. Returns the number of
+    /// keys.
     fn add_rest(&self, store: &Store, recorder: &mut Recorder, records: &mut Records) -> u32 {
         let is_large = |db, name: &[u8]| self.keys.iter().any(|key| key.is(db, name));
         let (slot, mut entries) = (self.slot, 0);

@@ -1,10 +1,9 @@
-//! Snapshots: all keys and values of a node, taken while it goes on writing.
+//! Snapshots: all keys of a node, taken while writes continue.
 //!
-//! Owns the bytes and the walk through a store. A snapshot is made of chunks: some slots, or a
-//! part of a large one, with the place in the journal that they had when a shard wrote them
-//! down, in one step. A restart takes from the journal, for each key, what is newer than its
-//! chunk. So nothing is locked and nothing stops, and the shards may be other ones by then.
-//! Never opens a file: `dataplane::storage` does.
+//! A snapshot consists of chunks. Each covers some slots, or part of a large one, and records the
+//! journal position at which its shard wrote it. For each key, recovery replays the journal records
+//! that are newer than its chunk. Nothing is locked or paused, and the shard count may change. This
+//! module does no I/O; `dataplane::storage` does.
 //!
 //! ```text
 //! slots      0 ..... 40 | 41 ..... 90 | 91 (first half) | 91 (second half) | 92 ...

@@ -1,4 +1,4 @@
-//! Which changes in the journal a snapshot knows already.
+//! Tracks which journal changes a snapshot already contains.
 
 #![forbid(unsafe_code)]
 
@@ -10,35 +10,35 @@ use crate::store::{Hasher, ScanCursor};
 
 use super::ChunkHead;
 
-/// The place in the journal that each part of a snapshot had when it was taken.
+/// Maps scan cursors to the journal position at which their snapshot chunk was taken.
 #[derive(Clone, Debug, Default)]
 pub struct Positions {
-    /// Where each chunk ends, and its place; in order and without gaps.
+    /// End cursor and journal position of each chunk, sorted and without gaps.
     chunks: Vec<(ScanCursor, Position)>,
-    /// For each slot, the first chunk that reaches into it.
+    /// For each slot, the index of the first chunk that overlaps it.
     first: Vec<u32>,
 }
 
-/// The chunks of a snapshot do not cover all slots, each once.
+/// Error for a snapshot whose chunks do not cover every slot exactly once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotWhole {
-    /// The first slot that is missing, or there twice.
+    /// The first slot that is missing or duplicated.
     pub slot: u16,
 }
 
 impl fmt::Display for NotWhole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "slot {} is not there exactly once", self.slot)
+        write!(f, "slot {} is missing or duplicated", self.slot)
     }
 }
 
 impl std::error::Error for NotWhole {}
 
 impl Positions {
-    /// The places of these chunks.
+    /// Builds the map from all chunk headers of a snapshot.
     ///
     /// # Errors
-    /// When they are not a whole snapshot.
+    /// Fails if the chunks leave a gap or overlap.
     pub fn new(mut heads: Vec<ChunkHead>) -> Result<Self, NotWhole> {
         heads.sort_unstable_by_key(|head| head.from);
         let mut end = ScanCursor(0);
@@ -54,7 +54,7 @@ impl Positions {
         Ok(Self::of_sorted(&heads))
     }
 
-    /// The places of what is left of a snapshot: of the rest it knows nothing.
+    /// Builds the map from the surviving chunks of a damaged snapshot. Gaps get position 0.
     pub fn patched(mut heads: Vec<ChunkHead>) -> Self {
         heads.sort_unstable_by_key(|head| head.from);
         let mut whole: Vec<ChunkHead> = Vec::with_capacity(heads.len());
@@ -72,14 +72,14 @@ impl Positions {
         Self::of_sorted(&whole)
     }
 
-    /// The positions of single keys, by their places. All else has the position `rest`. For a snapshot
-    /// whose chunks were divided by a seed that is lost.
+    /// Builds the map from the cursors of individual keys; all other cursors get the position
+    /// `rest`. For snapshots whose hash seed is lost, which makes the chunk ranges meaningless.
     pub fn of_keys(mut keys: Vec<(ScanCursor, Position)>, rest: Position) -> Self {
         keys.retain(|(_, position)| *position != rest);
         keys.sort_unstable();
         let (mut chunks, mut end) = (Vec::with_capacity(2 * keys.len() + 1), ScanCursor(0));
         for (place, position) in keys {
-            // Two keys may have one place. The earlier position knows less, and loses nothing.
+            // Two keys may share a cursor. The earlier position replays more, so nothing is lost.
             if place < end {
                 continue;
             }
@@ -103,33 +103,33 @@ impl Positions {
         Self { chunks, first }
     }
 
-    /// The earliest of them: what the journal says before and at it is known everywhere.
+    /// The earliest chunk position. The snapshot contains all changes up to it.
     pub fn earliest(&self) -> Position {
         self.chunks.iter().map(|(_, at)| *at).min().unwrap_or_default()
     }
 
-    /// The latest of them.
+    /// The latest chunk position.
     pub fn latest(&self) -> Position {
         self.chunks.iter().map(|(_, at)| *at).max().unwrap_or_default()
     }
 
-    /// Up to where the snapshot knows of changes of a key, by its place in a scan.
+    /// The last journal position that the snapshot reflects for keys at cursor `at`.
     #[inline]
     pub fn of(&self, at: ScanCursor) -> Position {
         let Some(slot) = at.slot().filter(|_| !self.chunks.is_empty()) else { return Position(0) };
         let slot = usize::from(slot.get());
         let first = self.first[slot] as usize;
-        // The last chunk of a slot may reach into the next one.
+        // The last chunk of a slot may extend into the next slot.
         let last = self.first.get(slot + 1).map_or(self.chunks.len() - 1, |last| *last as usize);
         let before = self.chunks[first..last].partition_point(|(to, _)| *to <= at);
         self.chunks[first + before].1
     }
 }
 
-/// The places of a chunk's keys by this hasher, with the chunk's position: for [`Positions::of_keys`].
+/// Pairs the cursor of each key in a chunk with the chunk's position, for [`Positions::of_keys`].
 ///
 /// # Errors
-/// When a record cannot be read.
+/// Fails if a record cannot be decoded.
 pub fn places(
     hasher: &Hasher,
     head: &ChunkHead,

@@ -1,5 +1,5 @@
-//! Random changes to stores whose snapshot is being taken meanwhile: what a restart makes of the
-//! snapshot and the journal is what there was, whoever owns the slots then.
+//! Applies random changes during a snapshot, and checks that recovery restores the exact state with
+//! any number of shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ fn seeded(seed: u64) -> Store {
     Store::new(StoreConfig { databases: 3, seed, stats })
 }
 
-/// All that is kept, by database and key.
+/// Value, expiry and modified flag, by database and key.
 type Content = BTreeMap<(u8, Vec<u8>), (Vec<u8>, Option<u64>, bool)>;
 
 fn content(stores: &[Store]) -> Content {
@@ -42,12 +42,12 @@ fn content(stores: &[Store]) -> Content {
     content
 }
 
-/// Shards that write down what they change, as the event loop will have it.
+/// A model of a node whose shards record their changes as the event loop does.
 struct Node {
     partition: Partition,
     stores: Vec<Store>,
     recorders: Vec<Recorder>,
-    /// The journal: where each batch lies.
+    /// The position and records of each batch.
     journal: Vec<(Position, Vec<u8>)>,
     walks: Vec<Walk>,
     chunks: Vec<(ChunkHead, Vec<u8>)>,
@@ -118,7 +118,7 @@ impl Node {
                 });
             }
             _ => {
-                // All shards change their part of a database, each in a turn of its own.
+                // Each shard changes its part of the database in its own turn.
                 for shard in 0..self.stores.len() {
                     let slots = self.partition.slots(ShardId(shard as u16));
                     if what == 7 {
@@ -136,7 +136,7 @@ impl Node {
         self.end_turn(shard);
     }
 
-    /// Takes the next chunk of the snapshot at some shard; `false` when all is taken.
+    /// Takes the next chunk on a random shard. Returns `false` when the snapshot is complete.
     fn snapshot_step(&mut self, noise: usize) -> bool {
         let left: Vec<_> = (0..self.walks.len()).filter(|at| !self.walks[*at].is_done()).collect();
         let Some(&shard) = left.get(noise % left.len().max(1)) else { return false };
@@ -172,7 +172,7 @@ impl Node {
         (0..shards).map(ShardId).map(load).collect()
     }
 
-    /// The same where nobody knows the seed any more by which the chunks were divided.
+    /// Recovers with another hash seed, as salvage does when the original is lost.
     fn restart_without_seed(&self) -> Store {
         let mut store = seeded(SEED + 1);
         let mut loader = Loader::new(Partition::SINGLE.slots(ShardId(0)));
@@ -195,7 +195,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_restart_finds_what_there_was(
+    fn recovery_restores_the_exact_state(
         changes in prop::collection::vec((0..9u8, any::<u16>(), 0..200u16, 0..1000u64), 1..400),
         begin in 0..200usize, pace in 1..9usize, shards in 1..4u16, later in 1..5u16,
     ) {
@@ -216,7 +216,7 @@ proptest! {
     }
 }
 
-/// A slot of very many keys is taken in parts, each with a place of its own.
+/// A slot with very many keys is split into chunks, each with its own journal position.
 #[test]
 fn a_large_slot_is_taken_in_parts() {
     let mut node = Node::new(1);
@@ -243,7 +243,7 @@ fn a_large_slot_is_taken_in_parts() {
 }
 
 #[test]
-fn a_snapshot_with_a_gap_is_not_whole() {
+fn missing_or_duplicate_chunks_are_detected() {
     let mut node = Node::new(2);
     while node.snapshot_step(0) {}
     let heads: Vec<_> = node.chunks.iter().map(|(head, _)| *head).collect();

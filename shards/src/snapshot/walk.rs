@@ -1,8 +1,8 @@
-//! The walk of one shard through its slots, a chunk a step.
+//! Walks a shard's slots for a snapshot, producing one bounded chunk per step.
 //!
-//! Owns how large a step is. A chunk covers whole slots, or a part of one that holds very many
-//! keys, in all databases at once, so that what changes databases as a whole finds a slot's
-//! entries at one place in the journal or knows the parts.
+//! A chunk covers whole slots, or part of a slot with very many keys. It always spans all
+//! databases, so that FLUSHDB and SWAPDB can be replayed against a single journal position per
+//! cursor range.
 
 #![forbid(unsafe_code)]
 
@@ -15,29 +15,28 @@ use crate::store::{ScanCursor, Store};
 use super::large::LargePlace;
 use super::{Chunk, ChunkKind};
 
-/// Bytes that a step copies, about: 20 us.
+/// Target bytes copied per step: about 20 us.
 pub(super) const STEP_BYTES: usize = 64 << 10;
-/// Bytes that a step copies at most, unless one entry has more: 50 us.
+/// Maximum bytes copied per step, unless a single entry is larger: about 50 us.
 const MAX_STEP_BYTES: usize = 128 << 10;
-/// Most entries of a step: 30 us, and as long again where all of them are at the upper end of
-/// what lies in an entry.
+/// Maximum entries per step: about 30 us, or twice that with the largest inline values.
 const STEP_ENTRIES: usize = 256;
-/// Slots looked at in a step, most of them empty.
+/// Maximum slots examined per step.
 const STEP_SLOTS: usize = 256;
 
-/// See the module's text.
+/// An incremental snapshot of one shard's slots.
 #[derive(Clone, Debug)]
 pub struct Walk {
     next: ScanCursor,
     last: SlotId,
-    /// Parts into which the present slot is divided, and how many were taken.
+    /// While a slot is split: the number of parts taken, and the total.
     parts: Option<(u64, u64)>,
-    /// Entries of the next step, by the length of those before.
+    /// Entry limit of the next step, adapted to the average entry size.
     entries: usize,
-    /// Places of the entries at hand, what writing them down copies, and which are large
-    /// collections.
+    /// Scratch buffer: each candidate entry's cursor, its bytes to copy, and whether it is a large
+    /// collection.
     weights: Vec<(ScanCursor, usize, bool)>,
-    /// Large collections that are under way.
+    /// Large collections that are being written in several steps.
     large: Option<LargePlace>,
     /// Held while only a part of a slot has been taken.
     within_slot: Option<WholeValues>,
@@ -45,7 +44,7 @@ pub struct Walk {
 }
 
 impl Walk {
-    /// A walk through these slots.
+    /// Creates a walk over `slots`.
     pub fn new(slots: RangeInclusive<SlotId>) -> Self {
         let next = ScanCursor::within(*slots.start(), 0, 1);
         Self {
@@ -60,7 +59,7 @@ impl Walk {
         }
     }
 
-    /// The same walk as part of a whole node's copy: the first chunk of slot 0 also has the catalog.
+    /// Includes the catalog in the first chunk of slot 0, for a copy of the whole node.
     pub fn with_catalog(self) -> Self {
         Self { has_catalog: true, ..self }
     }
@@ -70,12 +69,12 @@ impl Walk {
         self.next >= ScanCursor::within(self.last, 1, 1)
     }
 
-    /// Takes the next chunk. `now_at` is the journal's end, behind all that this shard has
-    /// changed so far: its batch of this turn must have ended.
+    /// Fills `chunk` with the next keys. `now_at` is the journal's end position, which must cover
+    /// all changes of this shard: end the turn's batch first.
     ///
     /// # Errors
-    /// The next slot, when an operation over several shards holds it: what has changed there is not
-    /// in the journal yet, and values may be away.
+    /// Returns the next slot if a multi-shard operation holds it. Its changes are not journaled
+    /// yet, and its values may be on another shard.
     pub fn step(
         &mut self,
         store: &Store,
@@ -130,8 +129,8 @@ impl Walk {
         Ok(())
     }
 
-    /// Where the step has to end so that it copies no more than it may. It begins with a large
-    /// collection if that is the first entry.
+    /// Shortens the range `from..to` to fit the byte budget. Switches to `self.large` if the first
+    /// entry is a large collection.
     fn within_budget(&mut self, store: &Store, from: ScanCursor, to: ScanCursor) -> ScanCursor {
         let (mut total, mut large) = (0, false);
         self.weights.clear();
@@ -152,14 +151,14 @@ impl Walk {
         for (at, bytes, is_large) in &self.weights {
             sum += bytes;
             if *is_large || sum > MAX_STEP_BYTES && sum > *bytes {
-                // Entries of the same place stay together.
+                // Entries with the same cursor stay in one chunk.
                 return (*at).max(ScanCursor(from.0 + 1));
             }
         }
         to
     }
 
-    /// The same where there are large collections, of which a chunk takes several steps.
+    /// Takes one step through large collections, whose chunk spans several steps.
     fn step_large(
         &mut self,
         store: &Store,
@@ -179,8 +178,8 @@ impl Walk {
         Ok(())
     }
 
-    /// Whole slots while they hold no more entries than a step may have, or part of one; none that
-    /// is held.
+    /// Chooses the end of the next step: whole slots within the entry limit, or part of one slot.
+    /// Stops before a held slot.
     fn end_of_step(&mut self, store: &Store, recorder: &Recorder) -> Result<ScanCursor, SlotId> {
         let first = self.next.slot().expect("the walk is not done");
         if recorder.is_held(first) {
@@ -202,7 +201,7 @@ impl Walk {
         let Some((taken, parts)) = &mut self.parts else {
             return Ok(ScanCursor::within(self.last, 1, 1));
         };
-        // A large collection may have ended amid the slot.
+        // A large collection may have advanced the cursor past some parts.
         let mut to = self.next;
         while to <= self.next {
             *taken += 1;

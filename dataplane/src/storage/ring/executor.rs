@@ -1,4 +1,4 @@
-//! The executor's side: its start, and requests as they come.
+//! The executor thread: startup and request handling.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,11 +11,11 @@ use glommio::{LocalExecutorBuilder, Placement};
 
 use super::{Aligned, Outcome, Request, Started, Work};
 
-/// Runs the executor on this thread until nobody can make a request.
+/// Runs the executor on this thread until all request senders are dropped.
 pub(super) fn run(work: &flume::Receiver<Request>, started: &Started) {
     match LocalExecutorBuilder::new(Placement::Unbound).name("storage-bulk").make() {
         Ok(executor) => {
-            // Whoever started it waits for this.
+            // `Ring::start` is waiting for this message.
             let _ = started.send(Ok(()));
             executor.run(serve(work));
         }
@@ -23,7 +23,7 @@ pub(super) fn run(work: &flume::Receiver<Request>, started: &Started) {
     }
 }
 
-/// Serves requests until nobody can make one.
+/// Serves requests until the channel closes.
 async fn serve(requests: &flume::Receiver<Request>) {
     let mut files: HashMap<u64, Rc<DmaFile>> = HashMap::new();
     while let Ok(request) = requests.recv_async().await {
@@ -31,21 +31,21 @@ async fn serve(requests: &flume::Receiver<Request>) {
             Request::Open { number, path } => match open(&path).await {
                 Ok(file) => drop(files.insert(number, file)),
                 Err(error) => {
-                    tracing::warn!(%error, path = %path.display(), "no bulk I/O for this file");
+                    tracing::warn!(%error, path = %path.display(), "using blocking I/O");
                 }
             },
             Request::Work { number, work, answer } => {
-                // Without the file the answer's sender drops, and the caller does the work.
+                // If the file is not open, dropping the sender makes the caller do the I/O.
                 let Some(file) = files.get(&number).cloned() else { continue };
                 glommio::spawn_local(async move {
-                    // Who asked may wait no more.
+                    // The caller may have timed out.
                     let _ = answer.send(carry_out(&file, work).await);
                 })
                 .detach();
             }
             Request::Close { number } => {
                 if let Some(file) = files.remove(&number) {
-                    // Work under way keeps it open.
+                    // Requests in flight keep the file open.
                     let _ = file.close_rc().await;
                 }
             }
@@ -60,8 +60,8 @@ async fn open(path: &Path) -> io::Result<Rc<DmaFile>> {
     file.map(Rc::new).map_err(io::Error::from)
 }
 
-/// Checks everything that glommio reads from a device's folder in sysfs, because it panics on any error.
-/// It always reads minor number 0, which can be a partition without these files.
+/// Checks everything that glommio reads from a device's sysfs directory, because it panics on any
+/// error. It always reads minor number 0, which can be a partition without these files.
 fn check_device(device: &Path) -> io::Result<()> {
     const NUMBERS: [&str; 7] = [
         "rotational",
@@ -73,7 +73,7 @@ fn check_device(device: &Path) -> io::Result<()> {
         "max_segment_size",
     ];
     if !device.try_exists()? {
-        return Ok(()); // glommio takes it for memory
+        return Ok(()); // glommio treats the device as a RAM disk
     }
     let read =
         |name: &str| std::fs::read_to_string(device.join("queue").join(name)).unwrap_or_default();

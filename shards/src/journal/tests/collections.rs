@@ -1,4 +1,4 @@
-//! What is taken down of collections brings them back, part by part and as wholes.
+//! Collections are restored from their records, both incremental and whole.
 
 use std::sync::Arc;
 
@@ -98,7 +98,7 @@ fn apply(store: &mut Store, op: &Op) {
     outcome.unwrap();
 }
 
-/// All that the four keys hold, in an order that does not depend on how it lies.
+/// The contents of the four keys, in an order that does not depend on their encoding.
 fn content(store: &mut Store) -> Vec<Vec<String>> {
     let hasher = store.hasher();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -141,7 +141,7 @@ fn content(store: &mut Store) -> Vec<Vec<String>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
     #[test]
-    fn collections_come_back(ops in ops()) {
+    fn collections_round_trip(ops in ops()) {
         let mut store = store();
         store.recorder = Some(Box::new(Recorder::new(ShardId(0))));
         ops.iter().for_each(|op| apply(&mut store, op));
@@ -168,7 +168,7 @@ proptest! {
     }
 }
 
-/// A collection of more than a record holds comes in several.
+/// A collection that exceeds the record size limit spans several records.
 #[test]
 fn a_very_large_collection_is_divided() {
     let mut store = store();
@@ -194,7 +194,7 @@ fn a_very_large_collection_is_divided() {
 }
 
 #[test]
-fn items_that_are_none_are_refused() {
+fn malformed_items_are_rejected() {
     let mut store = store();
     let key = &b"k"[..];
     let slot = store.hasher().key(key).at.slot;

@@ -1,5 +1,4 @@
-//! Large collections that change while a snapshot writes them down: a restart finds them as they
-//! were.
+//! Large collections that change during a snapshot are recovered exactly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +25,7 @@ fn store() -> Store {
     Store::new(StoreConfig { databases: 2, seed: 7, stats })
 }
 
-/// What each key has: the kind, its items as texts, and when it expires.
+/// The type, items and expiry of each key.
 type Content = BTreeMap<(u8, String), (String, Vec<String>, Option<u64>)>;
 
 fn content(store: &Store) -> Content {
@@ -76,14 +75,14 @@ fn content(store: &Store) -> Content {
     content
 }
 
-/// Changes something of a key, if it has the right kind of value.
+/// Applies one generated change to the test key.
 fn change(store: &mut Store, (what, db, n): (u8, u8, usize)) {
     let (db, packing) = (DbId(db), Packing::default());
     let key = store.hasher().key(b"key");
     let at = UnixMs(1_800_000_000_000 + n as u64);
     let name = |n: usize| format!("item {}", n % 400).into_bytes();
     let several = n..n + 40;
-    // A value of another kind refuses, and stays.
+    // A change for another type fails and leaves the value as it is.
     match what {
         0..=3 => drop(store.change::<Hash, _>(db, key, &packing, NOW, |hash| {
             several.for_each(|n| {
@@ -165,7 +164,7 @@ struct Shard {
     walk: Walk,
     chunks: Vec<(ChunkHead, Vec<u8>)>,
     unfinished: Vec<u8>,
-    /// The most that a step has written.
+    /// Largest number of bytes written by one step.
     longest: usize,
 }
 
@@ -218,7 +217,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_restart_finds_collections_as_they_were(
+    fn recovery_restores_collections_changed_during_a_snapshot(
         before in prop::collection::vec((0..14u8, 0..2u8, 0..1000usize), 0..40),
         during in prop::collection::vec((0..22u8, 0..2u8, 0..1000usize), 0..60),
         pace in 1..4usize,
@@ -229,7 +228,7 @@ proptest! {
             shard.end_turn();
         }
         for (number, step) in during.into_iter().enumerate() {
-            // Until something is met that takes several steps, nothing of interest happens.
+            // Advance to a collection that takes several steps.
             while !shard.walk.is_done() && shard.unfinished.is_empty() {
                 shard.snapshot_step();
             }
@@ -262,9 +261,9 @@ fn steps_stay_short() {
     assert_eq!(content(&shard.restart()), content(&shard.store));
 }
 
-/// A disk may keep a snapshot waiting while clients write on.
+/// Clients keep writing while a slow disk stalls the snapshot.
 #[test]
-fn what_changes_while_the_disk_stalls_is_no_long_step() {
+fn changes_during_a_disk_stall_keep_steps_short() {
     let mut shard = Shard::new();
     (0..500).for_each(|n| change(&mut shard.store, (1, 0, n * 40)));
     shard.end_turn();
